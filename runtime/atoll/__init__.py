@@ -19,7 +19,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.moved_modules import MovedModules
+from atoll.moved_modules import MovedModules, RenamedNames
 
 if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
@@ -54,6 +54,7 @@ os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 if not os.environ.get("GRPC_ENABLE_FORK_SUPPORT"):
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
+sys.meta_path.insert(0, RenamedNames())
 sys.meta_path.append(MovedModules())
 
 __version__ = "0.1.0"

@@ -1,6 +1,7 @@
 """Names of earlier releases go on working, and say what has replaced them."""
 
 import importlib
+import subprocess
 import sys
 from typing import Any
 
@@ -10,7 +11,7 @@ import torch
 import atoll
 from atoll.elastic.outer import InterIslandDiLoCo
 from atoll.elastic.reference_run import ReferenceRun
-from atoll.moved_modules import MOVED
+from atoll.moved_modules import MOVED, RENAMED
 
 
 @pytest.mark.parametrize("former", MOVED)
@@ -21,11 +22,28 @@ def test_a_moved_module(former: str) -> None:
     assert module is importlib.import_module(MOVED[former])
 
 
+@pytest.mark.parametrize("home", RENAMED)
+def test_former_names_warn_at_the_callers_line(home: str) -> None:
+    module = importlib.import_module(home)
+    for former, present in RENAMED[home].items():
+        with pytest.warns(DeprecationWarning, match=f"{former} is now .*{present}$") as told:
+            getattr(module, former)
+        assert told[-1].filename == __file__
+    assert not hasattr(module, "never_there")
+
+
+def test_a_former_module_of_the_launcher_as_the_first_import() -> None:
+    program = "from atoll_launcher.remote.far import Far; print(Far.__name__)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.stdout == "SshProcess\n", done.stderr
+    assert "Far is now atoll_launcher.remote.ssh_process.SshProcess" in done.stderr
+
+
 def test_the_oracle() -> None:
     sys.modules.pop("atoll.elastic.oracle", None)
-    with pytest.warns(DeprecationWarning, match=r"reference_run\.ReferenceRun"):
-        module = importlib.import_module("atoll.elastic.oracle")
-    assert module.Oracle is ReferenceRun
+    with pytest.warns(DeprecationWarning, match="reference_run"):
+        from atoll.elastic.oracle import Oracle
+    assert Oracle is ReferenceRun
 
 
 def test_the_outer_diloco() -> None:

@@ -647,10 +647,6 @@ class CollectiveCalls(ABC):
         return partner
 
 
-MoveCalls = PairCalls = CollectiveCalls
-"""The former names of this class's parts."""
-
-
 def _time(timeout_s: float) -> int:
     return options.nanos("timeout_s", timeout_s)
 
