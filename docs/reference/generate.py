@@ -1,18 +1,21 @@
-"""Writes the API reference: what is beside this file, from the docstrings, with griffe.
+"""Writes the reference pages beside this file, from docstrings and help texts.
 
     make docs                    (or: .venv/bin/python docs/reference/generate.py)
 
-Nothing is imported but griffe; it reads the files. A test compares what is checked in with what
-this makes, and with what the packages say is public.
+It needs neither torch nor the built core: griffe reads the API without importing it. A test
+compares the output with what is checked in, and with what the packages declare public.
 """
 
 from __future__ import annotations
 
+import html
 import inspect
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import click
 import griffe
 
 HERE = Path(__file__).parent
@@ -22,7 +25,7 @@ WIDE = 100
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """names: dotted, of functions, classes and modules, whose classes are then meant."""
+    """One page. `names` are dotted paths; a module stands for all its classes."""
 
     title: str
     names: tuple[str, ...]
@@ -103,11 +106,53 @@ def rendered(package: griffe.Module) -> dict[str, str]:
     ]
     introduction = (
         "What programs may use, from the docstrings (`make docs` writes these pages).\n"
-        "Settings and environment variables are in [settings.md](../settings.md), commands in\n"
-        "[commands.md](../commands.md)."
+        "[Settings](settings.md) and [commands](commands.md) have pages of their own."
     )
     pages["README.md"] = "\n".join(["# API reference", "", introduction, "", *listed, ""])
+    pages["settings.md"] = "\n".join(_settings())
+    pages["commands.md"] = "\n".join(_commands())
     return pages
+
+
+def _settings() -> Iterator[str]:
+    from atoll.config import PREFIX, SessionSettings, describe
+
+    yield "# Settings of a session\n"
+    yield "[settings.md](../settings.md) says how to set them. [All pages](README.md).\n"
+    yield "| variable | default | meaning |\n|---|---|---|"
+    defaults = SessionSettings()
+    for name, text in describe(SessionSettings).items():
+        value = getattr(defaults, name)
+        shown = f"{value:g}" if isinstance(value, int | float) else value or ""
+        yield f"| `{PREFIX}{name.upper()}` | {shown} | {text} |"
+    yield ""
+
+
+def _commands() -> Iterator[str]:
+    from atoll_launcher.main import cli
+
+    yield "# Commands and options\n"
+    yield "[commands.md](../commands.md) has exit codes and events. [All pages](README.md).\n"
+    yield from _command(click.Context(cli, info_name="atoll"))
+
+
+def _command(context: click.Context) -> Iterator[str]:
+    command = context.command
+    if isinstance(command, click.Group):
+        for name, inner in sorted(command.commands.items()):
+            yield from _command(click.Context(inner, parent=context, info_name=name))
+        return
+    yield f"## {context.command_path}\n"
+    yield f"    {context.command_path} {' '.join(command.collect_usage_pieces(context))}\n"
+    yield inspect.cleandoc(command.help or "") + "\n"
+    options = [each for each in command.params if isinstance(each, click.Option)]
+    rows = [row for option in options if (row := option.get_help_record(context))]
+    if rows:
+        yield "| option | meaning |\n|---|---|"
+        for row in rows:
+            names, text = (cell.replace("|", r"\|") for cell in row)
+            yield f"| `{names}` | {html.escape(text, quote=False)} |"
+        yield ""
 
 
 def _short(package: griffe.Module, page: Page) -> Iterator[str]:
@@ -223,6 +268,7 @@ def _text(thing: griffe.Object) -> Iterator[str]:
 
 
 def main() -> None:
+    sys.path[:0] = [str(ROOT / "runtime"), str(ROOT / "launcher")]
     for name, text in rendered(load()).items():
         (HERE / name).write_text(text)
 

@@ -91,7 +91,9 @@ def cli() -> None:
 @click.option(
     "--elastic", is_flag=True, help="One elastic island, standalone unless it joins one: --workers."
 )
-@click.option("--workers", type=int, metavar="N", help="Of the elastic island, on this machine.")
+@click.option(
+    "--workers", type=int, metavar="N", help="Elastic workers on this machine, one thread each."
+)
 @_option("islands", type=int, metavar="N")
 @_option("nproc_per_node", type=int, metavar="K", names=("--nproc_per_node",))
 @_option("nnodes", type=int, metavar="N")
@@ -277,7 +279,7 @@ def checkpoints() -> None:
 
 def _url_argument(function: Callable[..., int]) -> Callable[..., int]:
     """Add the URL argument and --json to a command."""
-    function = click.option("--json", "as_json", is_flag=True, help="For programs.")(function)
+    function = click.option("--json", "as_json", is_flag=True, help="Print JSON.")(function)
     return click.argument("url", metavar="URL")(function)
 
 

@@ -287,12 +287,15 @@ class SessionSettings:
 
     coordinator: str | None = setting(
         None,
-        "HOST:PORT of the job's coordinator, or of several, with commas; not set: train alone.",
+        "HOST:PORT of the coordinator; not set: train alone. Given several, separated by commas, "
+        "the island follows the one that leads.",
         check=parse_addresses,
     )
     job: str = setting("job", "Name of the job; peers of another job are refused.")
     island: str | None = setting(
-        None, "Name of this island, unique in the job; not set: host name and process id."
+        None,
+        "Name of this island, unique in the job and the same in all its processes; not set: host "
+        "name and process id.",
     )
     shard: int = setting(0, "Index of this process in its island.", minimum=0)
     shards: int = setting(
@@ -306,8 +309,8 @@ class SessionSettings:
     )
     advertise_host: str = setting(
         "127.0.0.1",
-        "Address under which the other islands reach this one, or several with commas between, the "
-        "best first.",
+        "Name or IP address at which other islands reach this one. They try up to 16 in turn, "
+        "separated by commas (set bind_host to 0.0.0.0). Behind NAT, name the private address.",
         check=parse_hosts,
     )
     bind_host: str = setting("127.0.0.1", "Address on which this island listens for the others.")
@@ -326,19 +329,22 @@ class SessionSettings:
     )
     congestion: str = setting(
         "system",
-        "Congestion control of links: system, auto (BBR where the path is long and the system has "
-        "it), or a name that the system knows (cubic, bbr, reno).",
+        "TCP congestion control: system, auto (BBR, if available, for round trips of 5 ms and "
+        "more), or a name that the system knows (cubic, bbr, reno).",
     )
     shared_memory: bool = setting(
-        True, "Link with islands on the same host through shared memory instead of TCP."
+        True,
+        "Link processes of one user and network namespace through shared memory, even with TLS. "
+        "It takes 4 MiB a link and no /dev/shm. Turn it off to measure an emulated network.",
     )
     tls_cert: Path | None = setting(  # noqa: RUF009 - not mutable
         None,
-        "PEM file: this island's certificate, then intermediate ones. With it, its key and the CA, "
-        "links over the network and the way to the coordinator are TLS 1.3 with certificates from "
-        "both sides.",
+        "PEM file: this island's certificate, then intermediate ones. It needs tls_key and "
+        "tls_ca, and turns on mutual TLS 1.3 for network links and the coordinator.",
     )
-    tls_key: Path | None = setting(None, "PEM file: the certificate's private key.")  # noqa: RUF009
+    tls_key: Path | None = setting(  # noqa: RUF009 - not mutable
+        None, "PEM file: the certificate's private key, not encrypted."
+    )
     tls_ca: Path | None = setting(  # noqa: RUF009 - not mutable
         None, "PEM file: the authorities to which the other islands' certificates must chain up."
     )
@@ -351,17 +357,20 @@ class SessionSettings:
         "Listen beyond this machine without certificates, on a network that you trust.",
     )
     link_crc: bool = setting(
-        False, "A checksum (CRC-32C) on every frame that goes over a socket, in both directions."
+        False,
+        "Put a CRC-32C on every frame over a socket; it is on if either end asks. A connection "
+        "that delivers a damaged frame is replaced.",
     )
     link_compress: str = setting(
         "auto",
-        "Whether what links carry over a network is compressed, to the same bits: always, never, "
-        "or auto: while the line is slower than the compressor.",
+        "Lossless compression on network links: always, never, or auto (while the line is slower "
+        "than the compressor).",
         check=mode_of,
     )
     keepalive_s: float = setting(
         15.0,
-        "Idle connections are probed by the kernel after so long, in whole seconds; 0: never.",
+        "The kernel probes idle connections after this many whole seconds, so that middleboxes "
+        "remember them; 0: never.",
         maximum=_LONGEST_S,
         check=_whole_seconds,
     )
@@ -373,7 +382,8 @@ class SessionSettings:
     )
     heartbeat_s: float = setting(
         0.5,
-        "A connection on which nothing was sent for so long carries a heartbeat.",
+        "An idle connection carries a heartbeat this often. Keep it at or below a fifth of every "
+        "island's silence_s; not set: it shrinks with this island's.",
         # It never grows, because another island's silence_s may be shorter.
         follows=("silence_s", lambda silence_s: min(0.5, silence_s / 5)),
         minimum=0.01,
@@ -381,35 +391,39 @@ class SessionSettings:
     )
     silence_s: float = setting(
         _SILENCE_S,
-        "A link that is silent for so long is reported as lost.",
+        "A link that is silent this long is lost, and a lost connection must be replaced within "
+        "it. The defaults of the next three grow with it.",
         minimum=0.1,
         maximum=_LONGEST_S,
     )
     repair_grace_s: float = setting(
         1.0,
-        "A link has lost all connections and only the other island can dial: it has so long.",
+        "Time for the other island to redial a link that only it can dial.",
         follows=_grows_with_silence(1.0),
         minimum=0.01,
         maximum=_LONGEST_S,
     )
     dial_timeout_s: float = setting(
         10.0,
-        "How long a link to another island is tried before it is reported as unreachable.",
+        "A link that cannot be made within this time is reported as unreachable, and then retried "
+        "less and less often.",
         follows=_grows_with_silence(10.0),
         minimum=0.1,
         maximum=_LONGEST_S,
     )
     handshake_timeout_s: float = setting(
         5.0,
-        "How long a connection may take to say, with TLS if asked for, who it is.",
+        "Time for a new connection to identify itself, TLS included. Raise it for round trips of "
+        "seconds.",
         follows=_grows_with_silence(5.0),
         minimum=0.1,
         maximum=_LONGEST_S,
     )
     busy_s: float = setting(
         BUSY_S,
-        "How long the coordinator waits for a living process that runs no Python, because one call "
-        "holds the interpreter lock. Set it where the coordinator runs.",
+        "How long the coordinator waits for a live process in which one call holds the "
+        "interpreter lock. Set it where the coordinator runs. A frozen process is still detected "
+        "by its links, or within 15 s by its stream.",
         minimum=3,
         maximum=_LONGEST_S,
     )
@@ -421,8 +435,8 @@ class SessionSettings:
     )
     leave_s: float = setting(
         30.0,
-        "When this island is told to leave (SIGTERM, atoll drain), it has so long, three quarters "
-        "of it for the running round; 0: SIGTERM is not looked at.",
+        "Time to leave after SIGTERM or atoll drain, of which the running round may take three "
+        "quarters; 0: atoll does not handle SIGTERM.",
         minimum=0,
         maximum=_LONGEST_S,
     )
@@ -430,7 +444,7 @@ class SessionSettings:
         0, "Port of the Prometheus metrics; 0: any; -1: none.", minimum=-1, maximum=65535
     )
     log_dir: Path | None = setting(  # noqa: RUF009 - not mutable
-        None, "Folder for what the session writes down; not set: nothing."
+        None, "Folder of the journal of used samples; not set: none is written."
     )
     held_state: Path | None = setting(  # noqa: RUF009 - not mutable
         None,
@@ -442,7 +456,9 @@ class SessionSettings:
         "Folder or URL (s3://bucket/run) of the job's checkpoints, which all islands reach; "
         "not set: none are written or restored.",
     )
-    checkpoint_every: int = setting(10, "Rounds (or steps) between two checkpoints.", minimum=1)
+    checkpoint_every: int = setting(
+        10, "Rounds between two checkpoints; steps for elastic islands and replicas.", minimum=1
+    )
     checkpoint_keep: int = setting(3, "Complete checkpoints that are kept.", minimum=1)
     checkpoint_own: bool = setting(
         True,
@@ -451,8 +467,8 @@ class SessionSettings:
     )
     checkpoint_compress: str = setting(
         "auto",
-        "Whether checkpoints' files are compressed: always, never, or auto: where that is sooner, "
-        "and never the parameters.",
+        "Compression of checkpoint files: always, never, or auto (where it saves time, and never "
+        "for the parameters).",
         check=mode_of,
     )
     checkpoint_close_s: float = setting(

@@ -29,7 +29,7 @@ def bench() -> None:
     "sizes",
     multiple=True,
     metavar="BYTES",
-    help="Of each island's vector: 1KiB, 16MiB, 268435456; may be given several times.  "
+    help="Size of each vector: 1KiB, 16MiB, 268435456; may be given several times.  "
     "[default: 1KiB 1MiB 16MiB]",
 )
 @click.option("--codec", metavar="NAME", help="How the numbers travel.  [default: as they are]")
@@ -49,7 +49,10 @@ def bench() -> None:
     help="What islands of one machine exchange over.  [default: auto]",
 )
 @click.option(
-    "--iterations", type=int, metavar="K", help="Of each size, 7 at least; not set: by the size."
+    "--iterations",
+    type=int,
+    metavar="K",
+    help="Runs of each size, 7 at least; not set: by the size.",
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON document, for programs.")
 def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **options: Any) -> int:
@@ -73,9 +76,9 @@ def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **opti
     "model and network may be left out then, and exchanges take no time. "
     "docs/planning.md has the models, the file's format and what to expect of the numbers.",
 )
-@click.option("--params", metavar="N", help="Of the model: 10e9, 2.5B, 125M.")
-@click.option("--layers", type=int, metavar="N", help="Its transformer blocks.")
-@click.option("--step-s", type=float, metavar="S", help="What an inner step takes.")
+@click.option("--params", metavar="N", help="Parameters of the model: 10e9, 2.5B, 125M.")
+@click.option("--layers", type=int, metavar="N", help="Transformer blocks of the model.")
+@click.option("--step-s", type=float, metavar="S", help="Seconds of an inner step.")
 @click.option("--islands", type=int, metavar="N", help="1 to 10,000.")
 @click.option(
     "--link",
@@ -90,15 +93,22 @@ def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **opti
 )
 @click.option("--codec", metavar="NAME", help="How numbers travel: fp32, int8, fp4, ...")
 @click.option("--plan", metavar="PLAN", help=f"How the bytes go: {', '.join(PLANS)}.")
-@click.option("--every", type=int, metavar="STEPS", help="From one exchange to the next.")
-@click.option("--overlap", type=int, metavar="STEPS", help="That an exchange may take.")
-@click.option("--fragment-layers", type=int, metavar="N", help="Of streaming.  [default: 3]")
-@click.option("--kept", type=int, metavar="K", help="Of 4,096, sparseloco's.  [default: 64]")
+@click.option("--every", type=int, metavar="STEPS", help="Steps between two exchanges.")
+@click.option("--overlap", type=int, metavar="STEPS", help="Steps that an exchange may take.")
+@click.option(
+    "--fragment-layers",
+    type=int,
+    metavar="N",
+    help="Layers in a fragment of streaming.  [default: 3]",
+)
+@click.option(
+    "--kept", type=int, metavar="K", help="Numbers that sparseloco keeps of 4,096.  [default: 64]"
+)
 @click.option(
     "--bits",
     type=float,
     metavar="BITS",
-    help="Of a parameter on each link, all told: a fitted width in place of codec and plan.",
+    help="Total bits of a parameter on each link: a fitted width in place of codec and plan.",
 )
 @click.option(
     "--start",
@@ -113,12 +123,14 @@ def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **opti
 )
 @click.option("--restart", metavar="TIME", help="From a loss to training again.  [default: 3min]")
 @click.option(
-    "--speeds", metavar="LIST", help="Of the islands: 1,1,0.6,1; of more islands, over and over."
+    "--speeds",
+    metavar="LIST",
+    help="Speeds of the islands: 1,1,0.6,1; the list repeats for more islands.",
 )
 @click.option(
     "--pause",
     metavar="TIME",
-    help="What data parallelism stands still when an island is lost or comes.  [default: 300ms]",
+    help="Pause of data parallelism when an island is lost or joins.  [default: 300ms]",
 )
 @click.option(
     "--prices",
@@ -126,9 +138,16 @@ def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **opti
     metavar="FILE.csv",
     help="Find the cheapest fleet in this table: name,price,step_s,rate,rtt[,count,mtbf,egress].",
 )
-@click.option("--by", metavar="WHEN", help="Its deadline: 36h, monday, 'mon 9:00', 2027-03-01.")
-@click.option("--quorum", is_flag=True, help="Its rounds do not wait for slow islands.")
-@click.option("--outside-params", default="0", metavar="N", help="Of them in no block: embeddings.")
+@click.option(
+    "--by", metavar="WHEN", help="The fleet's deadline: 36h, monday, 'mon 9:00', 2027-03-01."
+)
+@click.option("--quorum", is_flag=True, help="The fleet's rounds do not wait for slow islands.")
+@click.option(
+    "--outside-params",
+    default="0",
+    metavar="N",
+    help="Parameters outside the blocks, such as embeddings.",
+)
 @click.option(
     "--steps",
     default="10000",

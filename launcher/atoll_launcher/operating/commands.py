@@ -146,7 +146,7 @@ def revoke(words: tuple[str, ...], anyway: bool, tls: Path | None) -> int:
 @click.command()
 @click.argument("words", nargs=-1, metavar="[HOST:PORT] [ISLAND]", shell_complete=island_names)
 @click.option("-n", "--lines", type=click.IntRange(1, 10_000), default=20, show_default=True)
-@click.option("-f", "--follow", is_flag=True, help="Go on with what comes, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Follow the log until Ctrl-C.")
 @TLS
 def logs(words: tuple[str, ...], lines: int, follow: bool, tls: Path | None) -> int:
     """Show the last lines of ISLAND's log, wherever it runs, or of all islands."""

@@ -20,7 +20,7 @@ from atoll_launcher.watch.plain import scaled_bytes
     "--model",
     type=Path,
     metavar="FOLDER",
-    help="Of Hugging Face (save_pretrained): its configuration and tokenizer are copied, and its "
+    help="A folder from save_pretrained: its configuration and tokenizer are copied, and its "
     "tensors that were not trained.  [default: write the parameters alone]",
 )
 def export(checkpoint: str, to: Path, model: Path | None) -> int:

@@ -89,7 +89,7 @@ def certs_issue(island: str, folder: Path, out: Path | None, days: float) -> int
 
 @certs.command("show")
 @click.argument("place", type=Path, metavar="FOLDER|FILE")
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def certs_show(place: Path, as_json: bool) -> int:
     """Show for whom a certificate speaks, and until when."""
     from atoll_launcher.trust.certs import show
@@ -100,7 +100,9 @@ def certs_show(place: Path, as_json: bool) -> int:
 @certs.command("enroll")
 @click.argument("token", metavar="[TOKEN]", required=False, envvar="ATOLL_TOKEN")
 @TOKEN_FILE
-@click.option("--island", metavar="NAME", default="", help="If the token says none.")
+@click.option(
+    "--island", metavar="NAME", default="", help="The island's name, if the token has none."
+)
 @click.option("--out", type=Path, help="Folder of the identity.  [default: .atoll/identity-...]")
 def certs_enroll(token: str | None, token_file: str | None, island: str, out: Path | None) -> int:
     """Get a certificate for this machine with a join token; its key is made here and stays.

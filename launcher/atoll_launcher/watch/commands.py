@@ -19,7 +19,7 @@ _ADDRESS = click.argument("address", metavar="[HOST:PORT[,HOST:PORT]]", required
 
 @click.command(epilog="Exit code 3 when something fails. Without a job: this machine alone.")
 @_ADDRESS
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @TLS
 def doctor(address: str | None, as_json: bool, tls: Path | None) -> int:
     """Find out what is wrong on the way to a job, and what to do about it."""
@@ -36,8 +36,10 @@ def doctor(address: str | None, as_json: bool, tls: Path | None) -> int:
 
 @click.command("links")
 @_ADDRESS
-@click.option("--measure", is_flag=True, help="Anew; some seconds, at most twice a minute.")
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option(
+    "--measure", is_flag=True, help="Measure again, which takes seconds; at most twice a minute."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @TLS
 def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -> int:
     """Show rates and round trips between the islands of a running job."""
@@ -53,10 +55,12 @@ def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -
     "--here, upon those of them that are."
 )
 @_ADDRESS
-@click.option("--seed", type=int, metavar="N", help="The same faults again.  [default: any]")
-@click.option("--mtbf", default="60s", show_default=True, metavar="TIME", help="Between faults.")
+@click.option("--seed", type=int, metavar="N", help="Seed of the faults.  [default: any]")
+@click.option(
+    "--mtbf", default="60s", show_default=True, metavar="TIME", help="Mean time between faults."
+)
 @click.option("--duration", metavar="TIME", help="Not set: until the job ends, or Ctrl-C.")
-@click.option("--faults", metavar="LIST", help="Of kill,freeze,cut.  [default: all]")
+@click.option("--faults", metavar="LIST", help="Any of kill,freeze,cut.  [default: all]")
 @click.option(
     "--spare",
     type=click.IntRange(0),
@@ -65,7 +69,7 @@ def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -
     metavar="N",
     help="Nothing is done while so few islands are left.",
 )
-@click.option("--here", is_flag=True, help="Though the job has islands elsewhere: those here.")
+@click.option("--here", is_flag=True, help="Strike the islands here, even if the job has others.")
 @click.option("--dry-run", is_flag=True, help="Say what would be done in an hour, or --duration.")
 @click.option("--json", "as_json", is_flag=True, help="A line of JSON for each fault.")
 @TLS
