@@ -23,7 +23,7 @@ from atoll.methods.exchange import Background, Exchanged, Inline, Launched, Stag
 from atoll.methods.parity import Guard
 from atoll.methods.schedule import closes, fragment_of, round_of
 from atoll.methods.shared import SharedOuter
-from atoll.methods.vectors.outer_device import beside_training
+from atoll.methods.vectors.outer_device import BesideTraining
 from atoll.methods.work import Tally
 from atoll.model.tensors import parameters_of
 
@@ -72,6 +72,7 @@ class Rounds:
         self.tally = Tally(self.fragments, weights)
         self.guard = Guard(self.shared, inner, parity_every)
         self.shares = exchange.shares()
+        self._beside_training = BesideTraining(self.shared.device)
         self._background = Background() if schedule.overlaps else None
 
         self.staged: Staged | None = None
@@ -149,11 +150,7 @@ class Rounds:
         staged, self.staged = self.staged or self._empty_contribution(late=True), None
         self.stood_in += staged.late
         self.launched += 1
-
-        def work() -> Exchanged:
-            with beside_training(self.shared.device):
-                return self.combine(staged)
-
+        work = self._beside_training.wrap(lambda: self.combine(staged))
         flight = Inline(work) if self._background is None else self._background.start(work)
         self.under_way.append(Launched(staged=staged, flight=flight))
 

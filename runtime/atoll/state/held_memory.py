@@ -20,7 +20,6 @@ import contextlib
 import fcntl
 import json
 import logging
-import mmap
 import os
 import struct
 from collections.abc import Sequence
@@ -29,6 +28,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import xxhash
+
+from atoll.accelerator.host_memory import Pages
 
 if TYPE_CHECKING:
     import torch
@@ -80,16 +81,10 @@ class HeldMemory:
 
     def tensor(self, region: int) -> torch.Tensor:
         """The memory of a region: [n] uint8."""
-        import torch
-
         one = self.regions[region]
         size = self._sizes[one.fragment]
-        mapped = mmap.mmap(self._file, max(1, size), offset=one.offset)
-        found = torch.frombuffer(mapped, dtype=torch.uint8)[:size]
-        if self._pinned and size:
-            runtime: Any = torch.cuda.cudart
-            torch.cuda.check_error(runtime().cudaHostRegister(found.data_ptr(), size, 0))
-        return found
+        pages = Pages(self._file, max(1, size), offset=one.offset)
+        return pages.tensor(pin=self._pinned)[:size]
 
     def add(self, fragment: int) -> int:
         """A new region, of zeros. Returns its number. Raises OSError when there is no room."""

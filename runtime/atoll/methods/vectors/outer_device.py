@@ -5,10 +5,9 @@ Thread: any.
 
 from __future__ import annotations
 
-import contextlib
 import logging
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, TypeVar
 
 from atoll.errors import MisuseError
 
@@ -18,6 +17,8 @@ if TYPE_CHECKING:
     from atoll.methods.layout import Layout
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _SLOTS = 2
 """The outer state has a present slot, and a spare one for the next step."""
@@ -62,16 +63,33 @@ def device_for(
     return device
 
 
-@contextlib.contextmanager
-def beside_training(device: torch.device | None) -> Iterator[None]:
-    """Runs the block in a stream of its own, so that it and the training do not wait for each
-    other. Ends when it is done. None: nothing is done there."""
-    if device is None or device.type != "cuda":
-        yield
-        return
-    import torch
+class BesideTraining:
+    """Runs exchanges in a stream of their own, so that they and the training do not wait for each
+    other. It is always the same stream, because torch caches freed memory by stream."""
 
-    stream: torch.cuda.Stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-    with torch.cuda.stream(stream):
-        yield
-        stream.synchronize()
+    def __init__(self, device: torch.device | None) -> None:
+        """device: holds the outer state; None: the host does."""
+        import torch
+
+        self._stream: torch.cuda.Stream | None = None
+        if device is not None and device.type == "cuda":
+            self._stream = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+
+    def wrap(self, work: Callable[[], T]) -> Callable[[], T]:
+        """Returns `work` for any thread to run. Its kernels follow those that the calling thread
+        has queued so far, which may still use the spare slot, and are done when it returns."""
+        import torch
+
+        if (stream := self._stream) is None:
+            return work
+        queued = torch.cuda.current_stream(stream.device).record_event()
+
+        def in_stream() -> T:
+            with torch.cuda.stream(stream):
+                stream.wait_event(queued)
+                try:
+                    return work()
+                finally:
+                    stream.synchronize()
+
+        return in_stream
