@@ -58,16 +58,20 @@ class Group:
         """Return all members' times in one list, and what they used together."""
         asked: dict[str, Any] = {"bytes": nbytes, "iterations": iterations, "warm_up": warm_up}
         asked |= {"codec": codec, "op": op}
-        for process in self._processes:
-            assert process.stdin is not None
-            process.stdin.write(json.dumps(asked).encode() + b"\n")
         patience_s = 30 + nbytes * (iterations + warm_up) * len(self._processes) / SLOWEST
-        answers = await self._answers(patience_s, f"{nbytes} bytes, {iterations} times")
+        answers = await self.ask(asked, patience_s, f"{nbytes} bytes, {iterations} times")
         return {
             "times_s": [time_s for answer in answers for time_s in answer["times_s"]],
             "cpu_s_per_op": sum(answer["cpu_s"] for answer in answers) / iterations,
             "sleeps_per_op": sum(answer["sleeps"] for answer in answers) / iterations,
         }
+
+    async def ask(self, asked: Mapping[str, Any], patience_s: float, what: str) -> list[Any]:
+        """Give all members one request, and return their answers."""
+        for process in self._processes:
+            assert process.stdin is not None
+            process.stdin.write(json.dumps(asked).encode() + b"\n")
+        return await self._answers(patience_s, what)
 
     async def ready(self) -> None:
         await self._answers(START_S, "the start")
@@ -164,7 +168,7 @@ async def hivemind_group(members: int) -> AsyncIterator[Group]:
 
 
 @contextlib.asynccontextmanager
-async def atoll_group(transport: str, members: int) -> AsyncIterator[Group]:
+async def atoll_group(transport: str, members: int, worker: Path = WORKER) -> AsyncIterator[Group]:
     """Islands of a job of their own. `transport`: tcp, tls or shm."""
     names = [f"island-{number}" for number in range(members)]
     with tempfile.TemporaryDirectory() as made:
@@ -194,7 +198,7 @@ async def atoll_group(transport: str, members: int) -> AsyncIterator[Group]:
                 for name in names
             ]
             commands = [["atoll"]] * members
-            async with _group(transport, commands, environments, folder) as group:
+            async with _group(transport, commands, environments, folder, worker) as group:
                 yield group
 
 
