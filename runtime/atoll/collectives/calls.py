@@ -111,9 +111,7 @@ class CollectiveCalls(ABC):
         reduction = options.reduction(
             op=op, codec=codec, rounding=rounding, seed=seed, weight=weight
         )
-        common = self._common(channel, priority) | options.notes(note, memo)
-        ops = self._ops()
-        timeout_ns = ops.timeout_ns(timeout_s)
+        ops, common = self._prepare(channel, priority, timeout_s, (note, memo))
         return ops.start(
             "all_reduce",
             f"all-reduce of {source.numel()} elements",
@@ -124,7 +122,6 @@ class CollectiveCalls(ABC):
                 source.numel(),
                 dtype=as_moved(source)[0],
                 plan=plan,
-                timeout_ns=timeout_ns,
                 **reduction,
                 **common,
             ),
@@ -168,9 +165,7 @@ class CollectiveCalls(ABC):
         check_bytes("encoded", encoded, size, f"{count} elements in {name}")
         check_bytes("out", out, size, f"{count} elements in {name}")
         checked = options.reduction(op="avg", codec=name, rounding=rounding, seed=0, weight=weight)
-        common = self._common(channel, priority) | options.notes(note, memo)
-        ops = self._ops()
-        timeout_ns = ops.timeout_ns(timeout_s)
+        ops, common = self._prepare(channel, priority, timeout_s, (note, memo))
         pieces = _core.PieceQueue()
         op = ops.submit(
             "all_reduce_encoded",
@@ -182,7 +177,6 @@ class CollectiveCalls(ABC):
                 name,
                 pieces,
                 weight=checked["weight"],
-                timeout_ns=timeout_ns,
                 **common,
             ),
         )
@@ -238,9 +232,7 @@ class CollectiveCalls(ABC):
         reduction = options.reduction(
             op=op, codec=codec, rounding=rounding, seed=seed, weight=weight
         )
-        common = self._common(channel, priority)
-        ops = self._ops()
-        timeout_ns = ops.timeout_ns(timeout_s)
+        ops, common = self._prepare(channel, priority, timeout_s)
         bound, _, _ = self._bound(epoch)
         part = self.part_of(source.numel(), codec=codec, epoch=bound)
         size = part.stop - part.start
@@ -257,7 +249,6 @@ class CollectiveCalls(ABC):
                 size,
                 dtype=as_moved(source)[0],
                 epoch=bound,
-                timeout_ns=timeout_ns,
                 **reduction,
                 **common,
             ),
@@ -289,9 +280,7 @@ class CollectiveCalls(ABC):
             all of them with ViewChanged, inputs intact.
         """
         check_tensor("source", source)
-        common = self._common(channel, priority) | options.notes(note, memo)
-        ops = self._ops()
-        timeout_ns = ops.timeout_ns(timeout_s)
+        ops, common = self._prepare(channel, priority, timeout_s, (note, memo))
         bound, ids, _ = self._bound(epoch)
         total = len(ids) * source.numel()
         if target is None:
@@ -311,7 +300,6 @@ class CollectiveCalls(ABC):
                 total * width,
                 dtype=dtype,
                 epoch=bound,
-                timeout_ns=timeout_ns,
                 **common,
             ),
             target=out,
@@ -342,9 +330,7 @@ class CollectiveCalls(ABC):
         check_tensor("source", source)
         if source.dim() == 0:
             raise errors.TensorError("source has no dimension; pass source.reshape(1)")
-        common = self._common(channel, priority)
-        ops = self._ops()
-        timeout_ns = ops.timeout_ns(timeout_s)
+        ops, common = self._prepare(channel, priority, timeout_s)
         bound, ids, rank = self._bound(epoch)
         if sizes is None:
             sizes = self._exchange_sizes(source, channel, timeout_s, bound)
@@ -368,7 +354,6 @@ class CollectiveCalls(ABC):
                 counts=[rows * row for rows in sizes],
                 dtype=dtype,
                 epoch=bound,
-                timeout_ns=timeout_ns,
                 **common,
             ),
             target=list(torch.split(out, list(sizes))),
@@ -394,9 +379,7 @@ class CollectiveCalls(ABC):
         check_tensor("source", source)
         why = f"source has {source.numel()} elements"
         out = target_of(source, target, source.numel(), why)
-        common = self._common(channel, priority)
-        ops = self._ops()
-        timeout_ns = ops.timeout_ns(timeout_s)
+        ops, common = self._prepare(channel, priority, timeout_s)
         bound, ids, _ = self._bound(epoch)
         if source.dim() == 0 or source.shape[0] % len(ids) != 0:
             raise errors.TensorError(
@@ -416,7 +399,6 @@ class CollectiveCalls(ABC):
                 total,
                 dtype=dtype,
                 epoch=bound,
-                timeout_ns=timeout_ns,
                 **common,
             ),
             target=out,
@@ -444,9 +426,7 @@ class CollectiveCalls(ABC):
         """
         check_tensor("tensor", tensor)
         out = target_of(tensor, target, tensor.numel(), f"tensor has {tensor.numel()} elements")
-        common = self._common(channel, priority)
-        ops = self._ops()
-        timeout_ns = ops.timeout_ns(timeout_s)
+        ops, common = self._prepare(channel, priority, timeout_s)
         bound = 0
         if not isinstance(root, bytes):
             bound, ids, _ = self._bound(epoch)
@@ -466,7 +446,6 @@ class CollectiveCalls(ABC):
                 peer,
                 dtype=dtype,
                 epoch=bound,
-                timeout_ns=timeout_ns,
                 **common,
             ),
             target=out,
@@ -620,6 +599,21 @@ class CollectiveCalls(ABC):
                 f"all-gather: the members' rows differ in shape or dtype; here they are {rest}"
             )
         return [int(count) for count in rows]
+
+    def _prepare(
+        self,
+        channel: int,
+        priority: int,
+        timeout_s: float | None,
+        notes: tuple[int, bytes] | None = None,
+    ) -> tuple[Collectives, dict[str, Any]]:
+        """Checks the shared options, enters the view, and returns the engine's arguments."""
+        common = self._common(channel, priority)
+        if notes is not None:
+            common |= options.notes(*notes)
+        ops = self._ops()
+        common["timeout_ns"] = ops.timeout_ns(timeout_s)
+        return ops, common
 
     def _common(self, channel: int, priority: int) -> dict[str, Any]:
         options.check_channel(channel)
