@@ -54,8 +54,7 @@ os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 if not os.environ.get("GRPC_ENABLE_FORK_SUPPORT"):
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
-sys.meta_path.insert(0, RenamedNames())
-sys.meta_path.append(MovedModules())
+sys.meta_path[:0] = [MovedModules(), RenamedNames()]
 
 __version__ = "0.1.0"
 

@@ -31,6 +31,7 @@ MOVED = {
     "atoll.elastic.compute": "atoll.elastic.step",
     "atoll.elastic.decision": "atoll.elastic.step",
     "atoll.elastic.landing": "atoll.elastic.live_migration",
+    "atoll.elastic.oracle": "atoll.elastic.reference_run",
     "atoll.elastic.parts": "atoll.checkpoint.catalog",
     "atoll.elastic.resume": "atoll.elastic.durable",
     "atoll.elastic.ties": "atoll.elastic.flat",
@@ -104,10 +105,7 @@ RENAMED = {
         "Said": "atoll.elastic.roster.Announcement",
         "home": "atoll.elastic.roster.home",
     },
-    "atoll.elastic.oracle": {
-        "Boundary": "atoll.elastic.reference_run.Boundary",
-        "Moments": "atoll.elastic.reference_run.Moments",
-    },
+    "atoll.elastic.reference_run": {"Oracle": "ReferenceRun"},
     "atoll.elastic.routes": {"Part": "Assignment", "part": "assignment"},
     "atoll.membership.departure": {"Parting": "PendingDeparture"},
     "atoll.membership.link_probes": {"Row": "LinkProbes"},
@@ -161,7 +159,7 @@ class MovedModules:
 
 
 class RenamedNames:
-    """The first entry of `sys.meta_path`: it adds former names to the modules of `RENAMED`."""
+    """An early entry of `sys.meta_path`: it adds former names to the modules of `RENAMED`."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
