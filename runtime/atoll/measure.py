@@ -56,8 +56,8 @@ _FLOAT32_TOLERANCE = 1e-5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AllReduce:
-    """Describes one measurement. `nbytes`: of each member's vector; a name of DTYPES; None: no
-    codec."""
+    """Describes one measurement. `nbytes` is the size of each member's vector, `dtype` a name in
+    DTYPES, and `codec` may be None."""
 
     nbytes: int
     dtype: str = "float32"
@@ -209,8 +209,8 @@ def measure_all_reduce(session: Session, what: AllReduce) -> Measurement:
 
 
 class _Group:
-    """The members at the beginning. Who comes or goes later makes the measurement void; a new view
-    of the same members does not."""
+    """The members at the start. A later join or departure voids the measurement; a new view of the
+    same members does not."""
 
     def __init__(self, session: Session) -> None:
         self._session = session

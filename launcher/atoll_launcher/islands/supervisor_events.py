@@ -56,8 +56,8 @@ class Silent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartAgain:
-    """An island is to start anew, at once: its process hangs, or an operator wants it. What it has
-    done before does not count."""
+    """An island must restart at once, because it hangs or an operator asked. Its earlier restarts
+    do not count."""
 
     island: str
 

@@ -45,7 +45,7 @@ def others_busy(before: Machine, after: Machine) -> float:
     """Return how many cores other processes kept busy in between; NaN: not known here."""
     others = after.busy_s - before.busy_s - (after.own_s - before.own_s)
     elapsed = max(1e-9, after.clock_s - before.clock_s)
-    # What the two clocks disagree about may be negative; NaN stays NaN.
+    # The difference of the two clocks may be negative; NaN stays NaN.
     return 0.0 if others < 0 else others / elapsed
 
 

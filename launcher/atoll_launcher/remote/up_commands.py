@@ -86,8 +86,8 @@ def send_folder(place: MachineTable, folder: str) -> tuple[str, ...]:
 
 
 def launcher(request: UpRequest, name: str, token: str, fingerprint: str) -> Command:
-    """Return the command of a host's launcher. `fingerprint`: of the authority, which the folder of
-    the host's certificate is called by, so that one of an older authority is not taken."""
+    """Return the command of a host's launcher. The authority's `fingerprint` names the folder of
+    the host's certificate, so that a certificate of an older authority is never reused."""
     host: HostTable = request.hosts[name]
     job = request.job
     launchers = request.launchers_on(host)

@@ -50,8 +50,8 @@ class Store(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lent:
-    """A state to be written. epoch: of the view in which its round was made. line: identifies this
-    start of the job (`atoll.checkpoint.parts`)."""
+    """A state to be written. `epoch` names the view of its round, and `line` this start of the job
+    (`atoll.checkpoint.parts`)."""
 
     store: Store
     snapshot: Snapshot

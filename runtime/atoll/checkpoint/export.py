@@ -39,8 +39,8 @@ _BESIDE = {".json", ".jinja", ".model", ".py", ".txt"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exported:
-    """Describes a finished export. name: of the checkpoint. added: tensors of the model's folder;
-    beside: files copied from there."""
+    """Describes a finished export of the checkpoint `name`. `added` tensors and the files in
+    `beside` were copied from the model's folder."""
 
     name: str
     round: int

@@ -35,9 +35,9 @@ class FileEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Part:
-    """Which part of a checkpoint this is, where islands are of several processes. line: identifies
-    the start of the job that wrote it (atoll.checkpoint.parts). whole: the newest round of which
-    the writer saw the parts of all shards, before it wrote this one; 0: of none."""
+    """Identifies one part of a checkpoint of several processes. `line` names the start of the job
+    that wrote it (atoll.checkpoint.parts). `whole` is the newest round for which the writer had
+    seen all parts, or 0."""
 
     shard: int
     shards: int
@@ -47,8 +47,8 @@ class Part:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Piece:
-    """Locates a process's piece of a tensor. shape: of the whole tensor. offsets: where the part
-    begins in it, by dimension; None: it is split in a way that a box cannot say."""
+    """Locates a process's piece in a tensor of the given `shape`. `offsets` is where the piece
+    begins in each dimension, or None if it is not rectangular."""
 
     shape: tuple[int, ...]
     offsets: tuple[int, ...] | None

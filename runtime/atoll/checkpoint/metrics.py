@@ -33,12 +33,12 @@ class CheckpointMetrics:
         self.seconds = Histogram(
             "atoll_checkpoint_seconds", "Time of one write.", buckets=_SECONDS, registry=registry
         )
-        self.bytes = Counter("atoll_checkpoint_bytes", "Written.", registry=registry)
+        self.bytes = Counter("atoll_checkpoint_bytes", "Bytes written.", registry=registry)
         self.last_success = Gauge(
             "atoll_checkpoint_last_success_timestamp_seconds",
             "Unix time of the last one that this island completed.",
             registry=registry,
         )
         self.last_round = Gauge(
-            "atoll_checkpoint_last_round", "The round of that one.", registry=registry
+            "atoll_checkpoint_last_round", "Round of the last checkpoint.", registry=registry
         )

@@ -59,8 +59,8 @@ def beginning_from(value: Mapping[str, Any]) -> Beginning:
 
 
 def heirs(members: Sequence[tuple[str, str]], there: Collection[str]) -> dict[str, str]:
-    """Which member continues from which island's own state. members: ids and
-    islands, by rank. there: own names of the islands that have left something.
+    """Assigns the saved own states to members. `members` has ids and islands by rank; `there` has
+    the own names of the islands that saved a state.
 
     An island takes what one of its name has left. The others take the rest, by rank and by name;
     a member that gets none begins as a joiner does, and surplus states stay unused.
@@ -118,8 +118,8 @@ class OwnStore:
     # --- reading ----------------------------------------------------------------------------------
 
     def beginning(self, name: str, members: Sequence[tuple[str, str]]) -> Beginning:
-        """Which member continues from which island's own state, when they begin from this part of
-        the shared state. All processes of an island find the same. Raises OSError."""
+        """Assigns own states to the members that resume from this part of the shared state. All
+        processes of an island get the same result. Raises OSError."""
         round_, stamp = round_of(name) or 0, stamp_of(name)
         complete: dict[str, int] = {}
         root = open_storage(self._shared.job_url)

@@ -46,8 +46,8 @@ class Alone:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restored:
-    """Which checkpoint was taken: the name and manifest of this part. damaged: what was wrong with
-    those before it (name, problem)."""
+    """The name and manifest of the restored part. `damaged` lists (name, problem) for each
+    checkpoint that was skipped."""
 
     name: str
     manifest: Manifest
@@ -62,7 +62,8 @@ class PartStore:
     def __init__(
         self, url: str, number: int = 0, count: int = 1, *, compress: Mode = "never"
     ) -> None:
-        """url: of all the job's checkpoints. compress: files. Raises ConfigError."""
+        """`url` holds all the job's checkpoints; `compress` applies to their files. Raises
+        ConfigError."""
         self.job_url = url
         self.number, self.count = number, count
         self._root = open_storage(url)

@@ -56,8 +56,8 @@ class Choice:
 
 
 def token_of(line: str, epoch: int, own: str) -> str:
-    """The token in a part's name. epoch: of the view in which the round was made. own: 8 hex digits
-    that its writer draws."""
+    """Returns the token in a part's name. `epoch` names the view of the round, and `own` is 8 hex
+    digits that the writer draws."""
     return xxhash.xxh3_64_hexdigest(f"{line} {epoch}".encode()) + own
 
 
@@ -160,8 +160,8 @@ def needed(
 
 
 def surplus(names: Collection[str], *, shared: Collection[str], keep: int) -> list[str]:
-    """Which parts of an island's own may be deleted, when it has written one more: those that go
-    with nothing in `shared`, the parts of the shared state that are there, but for the newest.
+    """Returns the own parts that an island may delete after a write: those that match no part in
+    `shared`, except the newest.
 
     Shared ones of the newest rounds may still be under way, or lie where this island cannot see
     them.

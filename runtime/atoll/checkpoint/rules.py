@@ -1,4 +1,4 @@
-"""Which checkpoints are due, what they and their files are called. Pure functions.
+"""Decides when checkpoints are due, and names them and their files. Pure functions.
 
 A part of a checkpoint is called `round-0000000120-5d0c7a1b9e3f2a441f3c9a2e`: its round, and a token
 whose last 8 digits its writer draws anew for every attempt. Two writers never share a name, so they

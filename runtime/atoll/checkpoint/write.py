@@ -35,8 +35,8 @@ _AT_ONCE = 4 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """A state at the end of a round. Nobody writes to its tensors while it lives; `lease` keeps
-    them so. pieces: of parameters of which this process has only a part."""
+    """A state at the end of a round. `lease` keeps its tensors unchanged while it lives. `pieces`
+    locates the parameters that this process holds only in part."""
 
     round: int
     revision: int

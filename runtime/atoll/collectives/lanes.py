@@ -33,8 +33,8 @@ class Lane(Protocol):
         """The current stream may read these, whichever stream has made them; they are free then."""
 
     def run(self, copy: Callable[[], object]) -> Event:
-        """Runs the copy after all work that is queued on the current stream. What it reads must
-        stay as it is until the event."""
+        """Runs the copy after all work that is queued on the current stream. Its source must not
+        change until the event."""
 
     def join(self, event: Event) -> None:
         """The current stream goes on when that copy is over; the host does not wait."""

@@ -70,7 +70,7 @@ def open_channel(
 
 
 async def say(call: Any, outgoing: asyncio.Queue[PeerMessage]) -> None:
-    """Writes what is put into the queue until the stream ends; whoever reads it learns why."""
+    """Writes the queue's messages until the stream ends. The stream's reader learns why it did."""
     with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
         while True:
             await call.write(breath(peer_message_to_pb(await outgoing.get()), outgoing))

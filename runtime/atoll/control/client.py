@@ -185,7 +185,7 @@ class ControlClient:
         self._post(AppReady())
 
     def holding(self, epoch: int | None = None) -> None:
-        """This peer holds the shared state of view `epoch`; None: of the one in `membership()`."""
+        """Reports that this peer holds the shared state of view `epoch` (None: the current one)."""
         known = self.membership().view.epoch if epoch is None else epoch
         self._post(AppHolding(epoch=known))
 

@@ -1,4 +1,4 @@
-"""Messages in protobuf to values and back. What comes from the wire is checked here and in fields.
+"""Converts protobuf messages to values and back. This module and `fields` validate the input.
 
 Thread: any; pure functions. A message that breaks a rule raises MalformedMessage.
 """

@@ -42,7 +42,7 @@ class CoordinatorMetrics:
         )
         self._streams = self._gauge("streams", "Open streams, registered or not.")
         self._round = self._gauge("round", "The last round that was reported as over.")
-        self._loss = self._gauge("loss", "Mean loss of that round.")
+        self._loss = self._gauge("loss", "Mean loss of the last round.")
         self._rounds = self._counter("rounds", "Rounds seen.")
         self._parity = self._counter("parity_failures", "Rounds after which members differed.")
         self._heals = self._counter("parity_heals", "States mended from the other members'.")
@@ -50,11 +50,11 @@ class CoordinatorMetrics:
         self._notices = self._counter("notices", "What islands had to say, by kind.", "kind")
         self.malformed = self._counter("malformed_messages", "Messages that broke the format.")
         self._refused = self._counter(
-            "refused_callers", "Connections and calls turned away, by why.", "reason"
+            "refused_callers", "Connections and calls turned away, by reason.", "reason"
         )
-        self._changes = self._counter("view_changes", "Views issued, by why.", "reason")
-        self._departures = self._counter("departures", "Islands gone, by why.", "reason")
-        self._min_islands = self._gauge("min_islands", "That a first view takes.")
+        self._changes = self._counter("view_changes", "Views issued, by reason.", "reason")
+        self._departures = self._counter("departures", "Islands gone, by reason.", "reason")
+        self._min_islands = self._gauge("min_islands", "Islands needed for the first view.")
         self._stands_still = self._gauge("stands_still", "1: nothing is trained, though it should.")
         self._findings = Gauge(
             "atoll_coordinator_findings",

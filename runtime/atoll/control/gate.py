@@ -51,7 +51,7 @@ PLAIN_ANSWER = (
     b"This port speaks TLS 1.3 alone, with certificates: atoll status --tls DIR HOST:PORT\n"
 )
 TLS_BEGINS, GRPC_BEGINS = b"\x16", b"PRI"
-"""First bytes: of a TLS handshake, and of calls in the clear, whose caller has no certificate."""
+"""A TLS handshake and a plaintext gRPC call begin with these bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

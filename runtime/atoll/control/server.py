@@ -179,8 +179,8 @@ class CoordinatorServer:
     async def stop(
         self, message: str = "the coordinator stops", *, hand_over: bool = False
     ) -> None:
-        """Asks every peer to leave, and ends. Bounded by a few seconds; idempotent. `hand_over`:
-        the job goes on, under whoever leads next."""
+        """Asks every peer to leave, and ends within a few seconds; idempotent. With `hand_over` the
+        job goes on under the next leader."""
         if self._server is None:
             return
         server, self._server = self._server, None

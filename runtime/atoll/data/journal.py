@@ -109,7 +109,7 @@ def parse(line: str) -> Entry:
 
 
 def append(folder: Path, island: str, entry: Entry | Restart, shard: int = 0) -> None:
-    """Adds a line to a process's journal. What goes wrong is logged: training goes on."""
+    """Adds a line to a process's journal. A failure is logged, and training goes on."""
     name = f"{island}.{shard}" if shard else island
     path = folder / f"ledger-{name}.jsonl"
     try:

@@ -100,7 +100,7 @@ class Loader:
             return map(self._load, lists)
         if self._torch is None:
             self._torch = self._make()
-        # What is left of a round that was broken off, the workers' iterator throws away by itself.
+        # The workers' iterator discards the rest of an interrupted round by itself.
         self._chosen.lists = lists
         return iter(self._torch)
 

@@ -69,8 +69,7 @@ class Plan:
         return self.size if self.drop_last else self.parts
 
     def steps_in(self, samples: int) -> int:
-        """Returns how many optimizer steps so many samples make. What is left over is less than
-        one."""
+        """Returns the number of optimizer steps in these samples; the rest is less than a step."""
         if self.drop_last:
             return samples // self.size
         return min(-(-samples // self.size), samples // self.parts)

@@ -116,8 +116,8 @@ def at_start(ledger: ShardLedger) -> bool:
 
 
 def reassigned(ledger: ShardLedger, members: Sequence[bytes]) -> ShardLedger:
-    """Gives everything to these members, none of whom has begun to read. Each keeps what it had, or
-    gets what one had that is gone. Whoever could not read a shard may do better now."""
+    """Assigns all shards to these members, which have not begun to read. Each keeps its shards or
+    inherits a lost member's. A member that failed to read a shard may try again."""
     before = dict.fromkeys(reader.seat[0] for reader in ledger.readers)
     gone = [peer for peer in before if peer not in members]
     heirs = dict(zip(gone, (peer for peer in members if peer not in before), strict=False))
@@ -169,7 +169,7 @@ def advanced(
         own = parts[part] if part < len(parts) else ()
         kept: list[Item] = []
         for item in unread(reader.items, own, peer):
-            # What it could not read is for others.
+            # Others get the shards that it could not read.
             refused = isinstance(item, Opened) and peer in item.refused
             (pool if refused else kept).append(item)
         going = [
@@ -227,7 +227,7 @@ def _dealt(
     if not plan.endless:
         table.share()
     while table.wanted if plan.endless else table.is_stuck and not table.collect():
-        # What is in the pool everybody has refused, for a whole pass.
+        # All members have refused the pool's shards for a whole pass.
         more = -(-table.wanted // (plan.shards * mean)) if plan.endless and mean else 1
         table.pool = [Unopened(passes * plan.shards, (passes + more) * plan.shards)]
         passes += more

@@ -74,7 +74,7 @@ from atoll.membership.view_change import (
 
 
 class CoordinatorMachine:
-    """Thread: none of its own; whoever calls it owns it."""
+    """The coordinator's state machine. It has no thread; the caller owns it."""
 
     def __init__(
         self, options: CoordinatorOptions, *, secret: bytes, snapshot: Snapshot | None = None

@@ -14,8 +14,8 @@ _DIGITS = re.compile(r"([0-9]+)")
 
 
 def changes(state: State) -> bool:
-    """Whether another view is wanted. That all are to stay and nobody new can come in is found out
-    without looking at the members: this is asked after every event."""
+    """Returns whether a new view is needed. This runs after every event, so the common case of no
+    change does not iterate over the members."""
     departing = (state.islands[name] for name in state.shortlists.departing)
     may = state.shortlists.gone or any(going(island) for island in departing)
     if not may and all(_kept_out(state, newcomer) for newcomer in candidates(state)):

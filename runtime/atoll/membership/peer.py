@@ -90,7 +90,7 @@ WELCOME_HEARTBEATS = 2
 
 
 class PeerMachine:
-    """Thread: none of its own; whoever calls it owns it."""
+    """A peer's state machine. It has no thread; the caller owns it."""
 
     def __init__(
         self,

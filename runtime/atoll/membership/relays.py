@@ -78,8 +78,8 @@ def _recall(state: State) -> None:
 
 
 def _choose(state: State, pair: Pair) -> PeerId | None:
-    """Linked with both, and not through a relay. One that has failed least often, members first,
-    then whoever relays least, then the oldest."""
+    """Picks a relay that is linked directly with both. It prefers the fewest failures, then
+    members, then the least loaded, then the oldest."""
     relays = state.relays
     one, other = (state.peers[peer] for peer in pair)
     load: dict[PeerId, int] = {}

@@ -303,7 +303,8 @@ class State:
         return End(reason=reason, message=which + message, shard=peer.info)
 
     def _complete_if_all_left(self) -> None:
-        """The last member has finished a job that trained: whoever still waits would begin anew."""
+        """Completes a trained job when its last member finishes; waiting peers would begin it
+        anew."""
         if self.job.complete or self.members() or self.outgoing():
             return
         self.job.complete = True

@@ -43,11 +43,11 @@ class IslandMetrics:
         from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info
 
         self.registry = CollectorRegistry()
-        about = Info("atoll_island", "What this is.", registry=self.registry)
+        about = Info("atoll_island", "Names the job and island.", registry=self.registry)
         about.info({"job": job, "island": island})
         self.rounds = Counter("atoll_rounds", "Outer rounds committed.", registry=self.registry)
         self.round = Gauge("atoll_round", "The job's rounds so far.", registry=self.registry)
-        self.loss = Gauge("atoll_train_loss", "Mean of the last round.", registry=self.registry)
+        self.loss = Gauge("atoll_train_loss", "Last round's mean loss.", registry=self.registry)
         self.validation = Gauge("atoll_validation_loss", "Last reported.", registry=self.registry)
         self.tokens = Counter("atoll_tokens", "Trained by this island.", registry=self.registry)
         self.sync_seconds = Counter(

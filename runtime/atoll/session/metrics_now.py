@@ -40,7 +40,7 @@ _LINK_COUNTERS = (
     ),
 )
 _LINK_PAIRS = (
-    ("atoll_link_bytes", "At the socket.", ("sent_bytes", "received_bytes"), 1.0),
+    ("atoll_link_bytes", "Bytes at the socket.", ("sent_bytes", "received_bytes"), 1.0),
     (
         "atoll_link_busy_seconds",
         "With something to send, or inside a frame being received.",
@@ -77,8 +77,8 @@ class NowCollector:
 
         membership = self._read_peers()
         view = membership.view
-        yield GaugeMetricFamily("atoll_view_epoch", "Of the installed view.", value=view.epoch)
-        yield GaugeMetricFamily("atoll_view_members", "Members of it.", value=len(view.members))
+        yield GaugeMetricFamily("atoll_view_epoch", "The view's number.", value=view.epoch)
+        yield GaugeMetricFamily("atoll_view_members", "The view's size.", value=len(view.members))
         for info in (*membership.peers, *view.members):
             self._islands.pop(info.id, None)
             self._islands[info.id] = info.island
@@ -156,23 +156,23 @@ def _engine(stats: _core.EngineStats) -> Iterator[Metric]:
     ops.add_metric(["rerun"], stats.ops_rerun)
     yield ops
     payload = CounterMetricFamily(
-        "atoll_payload_bytes", "Of collectives, sent, as their codec made them.", labels=["codec"]
+        "atoll_payload_bytes", "Encoded bytes sent by collectives.", labels=["codec"]
     )
     for codec, sent in stats.payload_bytes.items():
         payload.add_metric([codec], sent)
     yield payload
-    frames = CounterMetricFamily("atoll_frames", "Frames out of their time.", labels=["kind"])
+    frames = CounterMetricFamily("atoll_frames", "Stale or early frames.", labels=["kind"])
     frames.add_metric(["stale"], stats.stale_frames)
     frames.add_metric(["early"], stats.early_frames)
     yield frames
     rejected = CounterMetricFamily(
-        "atoll_connections_rejected", "Strangers, by what was wrong.", labels=["reason"]
+        "atoll_connections_rejected", "Connections refused, by reason.", labels=["reason"]
     )
     for reason in _REJECTIONS:
         rejected.add_metric([reason], getattr(stats, f"rejected_{reason}"))
     yield rejected
     yield CounterMetricFamily(
-        "atoll_protocol_errors", "Links ended for it.", value=stats.protocol_errors
+        "atoll_protocol_errors", "Links ended by a bad frame.", value=stats.protocol_errors
     )
     yield CounterMetricFamily(
         "atoll_donated_bytes", "State served to joiners.", value=stats.donated_bytes
@@ -183,13 +183,15 @@ def _engine(stats: _core.EngineStats) -> Iterator[Metric]:
         value=stats.relay_connections,
     )
     yield CounterMetricFamily(
-        "atoll_relay_connections_made", "Such pairs ever.", value=stats.relay_connections_made
+        "atoll_relay_connections_made",
+        "Relayed pairs of connections.",
+        value=stats.relay_connections_made,
     )
     yield CounterMetricFamily(
         "atoll_relay_bytes", "Carried for others, both ways.", value=stats.relay_bytes
     )
     yield CounterMetricFamily(
-        "atoll_relay_refused", "Asked for or answered in vain.", value=stats.relay_refused
+        "atoll_relay_refused", "Attempts to relay that failed.", value=stats.relay_refused
     )
     yield CounterMetricFamily(
         "atoll_shared_memory_failures",

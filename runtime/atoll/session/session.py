@@ -265,8 +265,8 @@ class Session(CollectiveCalls):
         num_workers: int = 0,
         loader: Mapping[str, Any] | None = None,
     ) -> Iterator[Any]:
-        """This process's batches: every sample once a pass over all processes of all islands,
-        through any churn. docs/data.md has examples.
+        """Yields this process's batches. The job uses every sample once a pass, through any
+        churn. docs/data.md has examples.
 
         Without rounds and epochs the k-th call gives what is left of the job's k-th pass. rounds,
         epochs: ends when so many outer rounds, or passes, of the whole job are over. It ends with

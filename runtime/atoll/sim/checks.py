@@ -32,7 +32,7 @@ class Checks:
         self.told = 0  # installs with measured links
 
     def on_issue(self, entries: Iterable[Issued]) -> None:
-        """One line: an epoch is one view, whoever asks. Ops count on from the view's base."""
+        """Checks that an epoch names one view, and that op numbers continue from its base."""
         for entry in entries:
             epoch = entry.view.epoch
             known = self._views.setdefault(epoch, entry.view)
@@ -75,7 +75,7 @@ class Checks:
             raise Violation(f"whole islands: {event.message}")
 
     def on_ended(self, peer: PeerId, view: View, error: AtollError) -> None:
-        """One line: whoever leads knows every view that was ever installed."""
+        """Checks that the leader knows every view that was ever installed."""
         if view.epoch and isinstance(error, CannotJoin):
             raise Violation(f"one line: {_name(peer)} in view {view.epoch} is refused: {error}")
 

@@ -42,8 +42,8 @@ OPTIONS = CoordinatorOptions(
 
 @dataclass(slots=True, kw_only=True)
 class Crew:
-    """One incarnation of an island: its processes, by shard, and whether whoever started them kills
-    the others when one dies."""
+    """One incarnation of an island: its processes by shard, and whether their launcher kills the
+    others when one dies."""
 
     number: int
     kills: bool

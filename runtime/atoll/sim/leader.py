@@ -54,7 +54,7 @@ class Register:
         return token == self._leader
 
     def lose(self) -> None:
-        """The disk is gone. Whoever leads next begins another job, with a secret of its own."""
+        """Loses the disk. The next leader begins another job, with a new secret."""
         self._saved = None
         self._leader += 1
         self._lives += 1

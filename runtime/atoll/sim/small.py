@@ -36,7 +36,7 @@ from atoll.sim.states import (
 
 
 class SmallWorld:
-    """Thread: whoever calls it owns it."""
+    """A small job whose states can be enumerated. It has no thread; the caller owns it."""
 
     def __init__(self, case: Case) -> None:
         self.case = case

@@ -40,7 +40,7 @@ def to_json(snapshot: Snapshot) -> str:
             "relayed": [[r.one.hex(), r.other.hex(), r.relay.hex()] for r in snapshot.relayed],
         }
     )
-    # What grows with the job is put together from texts that were written before.
+    # The parts that grow with the job are assembled from cached texts.
     issued = ", ".join(_ISSUED.text(entry) for entry in snapshot.issued)
     peers = ", ".join(map(_INFOS.text, snapshot.peers))
     holders = _HOLDERS.text(snapshot.holders)

@@ -55,7 +55,7 @@ _ADVICE = {
 
 @dataclass(slots=True)
 class _Held:
-    """The leadership. `revision`: of etcd, when it began; `state`: of the snapshot, 0 for none."""
+    """The leadership. It began at etcd's `revision`; `state` is the snapshot's revision, or 0."""
 
     lease: int
     revision: int
@@ -78,8 +78,8 @@ class EtcdStore:
         credentials: grpc.ChannelCredentials | None = None,
         login: tuple[str, str] | None = None,
     ) -> None:
-        """`endpoints`: members of one etcd, HOST:PORT each. `prefix`: of the job's keys.
-        `credentials`: None is no TLS. `login`: a user and a password."""
+        """`endpoints` has HOST:PORT of each member of one etcd. The job's keys lie under `prefix`.
+        Without `credentials` there is no TLS. `login` is a user and a password."""
         scheme = "etcd" if credentials is None else "etcds"
         self.where = f"{scheme}://{','.join(endpoints)}/{prefix}"
         self._client = EtcdClient(endpoints, credentials, login)

@@ -135,7 +135,7 @@ class BlockMemory:
         begin, end = self._blocks.tokens_of(block)
         first = cell * self._rows * self._blocks.length
         out, stream = self._memory[first : first + end - begin], self._stream
-        # What is wrong with a block is told when it is needed.
+        # A block's error is raised when the block is needed.
         with contextlib.suppress(DataError):
             if not before and stream.read_at_once(begin, out):
                 self._loads[cell] = []

@@ -1,4 +1,4 @@
-"""Which blocks are in memory, and what is read next. Pure.
+"""Tracks the blocks in memory, and decides which to read next. Pure.
 
 A *cell* is the memory for one block. A *stretch* is a row of batches whose blocks all fit into half
 of the memory. While one is used, the blocks of the next one are read into the other half.

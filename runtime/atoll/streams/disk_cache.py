@@ -64,7 +64,7 @@ class DiskCache:
         return False
 
     def write(self, key: str, data: memoryview) -> None:
-        """Keeps a piece. Where the disk does not take it, that is logged once, and all goes on."""
+        """Stores a piece. A failure to write is logged once and otherwise ignored."""
         name = _name(key)
         new = self._folder / f".new-{os.urandom(8).hex()}"
         try:

@@ -37,7 +37,7 @@ EMPTY = ArrayLayout(offset=0, dtype=np.dtype("<u2"), tokens=0)
 
 
 def of_bin(name: str, head: bytes, size: int, dtype: str | None) -> ArrayLayout:
-    """The layout of a `.bin` file. dtype: of its tokens; None: found out.
+    """Returns the layout of a `.bin` file. The tokens' `dtype` is detected if it is None.
 
     head: the first `HEAD_BYTES`, or all if it has less. Raises DataError for a file that is cut
     off, and for another dtype.

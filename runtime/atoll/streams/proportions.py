@@ -1,4 +1,4 @@
-"""Which source each position of a mixture is from: exact proportions, spread evenly. Pure."""
+"""Assigns each position of a mixture to a source, in exact and evenly spread proportions. Pure."""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ class RemoteFiles:
                 f"{self._url}: URLs need fsspec; install it with: pip install 'atoll[remote]'"
             ) from None
         try:
-            # What a listing said an hour ago must not hide that a file has changed.
+            # A cached listing must not hide that a file has changed.
             fs, _ = url_to_fs(self._url, use_listings_cache=False, **self._options)
         except (ImportError, ValueError, TypeError) as error:
             raise MisuseError(f"{self._url}: {error}") from None

@@ -37,8 +37,8 @@ class Rounds:
         settings: Mapping[str, object] | None,
         options: Mapping[str, Any],
     ) -> None:
-        """method: DiLoCo when None; options: its own. rounds: of the whole job; None: as many as
-        the trainer's steps make. settings: of `atoll.join`. Raises MisuseError."""
+        """`options` go to `method` (None: DiLoCo), and `settings` to `atoll.join`. `rounds` counts
+        for the whole job; None derives it from the trainer's steps. Raises MisuseError."""
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
         self._kind = atoll.DiLoCo if method is None else method
