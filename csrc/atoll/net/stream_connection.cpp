@@ -40,7 +40,9 @@ constexpr std::size_t kSendBudget = 2u << 20;
 }  // namespace
 
 StreamConnection::StreamConnection(std::unique_ptr<Stream> stream, bool checksums)
-    : stream_(std::move(stream)), checksums_(checksums), buffer_(new std::byte[kBufferBytes]) {}
+    : stream_(std::move(stream)),
+      checksums_(checksums),
+      buffer_(new std::byte[kBufferBytes + kHeldBytes]) {}
 
 Status StreamConnection::start(Poller& poller, ConnectionOwner& owner) {
   owner_ = &owner;
@@ -87,8 +89,7 @@ Status StreamConnection::receive() {
   while (read_ahead_ || total < kReceiveBudget || stream_->holds_input()) {
     // Beyond the budget, only bytes buffered in the stream are read: the poller does not report
     // those.
-    const bool ahead = read_ahead_.has_value();
-    const IoResult got = ahead ? *read_ahead_ : read_on(total < kReceiveBudget);
+    const IoResult got = read_ahead_ ? *read_ahead_ : read_on(total < kReceiveBudget);
     read_ahead_.reset();
     if (got.error != 0) {
       return got.error == EAGAIN
@@ -100,8 +101,7 @@ Status StreamConnection::receive() {
     }
     const std::size_t bytes = got.bytes;
     owner_->received(bytes);
-    // The next large read is for work() again.
-    total += ahead ? kReceiveBudget : bytes;
+    total += bytes;
     filled_ += std::min(bytes, direct_);
     end_ += bytes - std::min(bytes, direct_);
     if (Status status = parse(); !status.ok() || owner_->over() || retired_) {
@@ -109,6 +109,9 @@ Status StreamConnection::receive() {
     }
     if (bytes < direct_ + room_) {
       return Unit{};  // the socket is empty, or epoll says so again
+    }
+    if (shares_ && awaits_much()) {
+      total = kReceiveBudget;  // work() reads on, beside other connections
     }
   }
   return Unit{};
@@ -326,6 +329,10 @@ Status StreamConnection::flush() {
     if (batch_.empty()) {
       refill();
     }
+    if (shares_ && owes_much()) {
+      want_write(true);  // work() does it, beside other connections'
+      return Unit{};
+    }
     if (batch_.empty()) {
       const IoResult rest = stream_->flush();
       if (rest.error != 0 && rest.error != EAGAIN) {
@@ -335,10 +342,6 @@ Status StreamConnection::flush() {
       return Unit{};
     }
     const std::size_t wanted = unwritten();
-    if (shares_ && wanted >= Workers::kWorthSharing) {
-      want_write(true);  // work() does it, beside other connections'
-      return Unit{};
-    }
     const IoResult sent = write_on();
     if (sent.error == EAGAIN) {
       want_write(true);
@@ -360,14 +363,21 @@ Status StreamConnection::flush() {
 
 // ---- shared work --------------------------------------------------------------------------------
 
+// Whether reading is worth a worker: the current frame is large, or the last one was.
+bool StreamConnection::awaits_much() const { return header_.length >= Workers::kWorthSharing; }
+
+// Whether writing is. A stream holds output only after a large write.
+bool StreamConnection::owes_much() const {
+  return unwritten() >= Workers::kWorthSharing || stream_->holds_output();
+}
+
 bool StreamConnection::prepare(std::uint32_t events) {
   const bool writable = (events & EPOLLOUT) != 0;
   if (writable && batch_.empty() && !owner_->over()) {
     refill();
   }
-  writes_ = writable && unwritten() >= Workers::kWorthSharing;
-  reads_ = (events & EPOLLIN) != 0 && in_payload_ && !discard_ && !read_ahead_ &&
-           header_.length - filled_ >= Workers::kWorthSharing;
+  writes_ = writable && owes_much();
+  reads_ = (events & EPOLLIN) != 0 && !read_ahead_ && awaits_much();
   return reads_ || writes_;
 }
 
@@ -377,6 +387,10 @@ void StreamConnection::work() {
   }
   if (reads_) {
     read_ahead_ = read_on(true);
+    if (read_ahead_->bytes == direct_ + room_ && stream_->holds_input()) {
+      const iovec behind{buffer_.get() + kBufferBytes, kHeldBytes};
+      read_ahead_->bytes += stream_->read_held({&behind, 1}).bytes;
+    }
   }
 }
 

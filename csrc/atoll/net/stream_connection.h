@@ -60,6 +60,8 @@ class StreamConnection final : public Connection, public Ready {
   void renew() override;
 
  private:
+  [[nodiscard]] bool awaits_much() const;
+  [[nodiscard]] bool owes_much() const;
   IoResult read_on(bool from_socket);
   IoResult write_on();
   [[nodiscard]] std::size_t unwritten() const;
@@ -76,6 +78,9 @@ class StreamConnection final : public Connection, public Ready {
 
   // Holds a dozen small frames, and little of a large payload is copied through it.
   static constexpr std::size_t kBufferBytes = 16u << 10;
+  // A worker decrypts what TLS has read ahead into this room behind the buffer, or the reactor would
+  // have to, one connection after the other.
+  static constexpr std::size_t kHeldBytes = 32u << 10;
 
   ConnectionOwner* owner_ = nullptr;
   std::unique_ptr<Stream> stream_;

@@ -17,6 +17,11 @@ namespace {
 
 constexpr std::size_t kRecordBytes = 16u << 10;  // TLS's own bound for the plain text of a record
 
+// SSL_get_error needs an empty queue. Looking at it is much cheaper than clearing it for each record.
+void clear_errors() {
+  if (ERR_peek_error() != 0) ERR_clear_error();
+}
+
 }  // namespace
 
 // OpenSSL's view of the two buffers.
@@ -175,7 +180,7 @@ IoResult TlsStream::read_parts(std::span<const iovec> parts, bool from_socket) {
   for (const iovec& part : parts) {
     std::size_t filled = 0;
     while (filled < part.iov_len) {
-      ERR_clear_error();
+      clear_errors();
       std::size_t got = 0;
       const int done =
           SSL_read_ex(ssl_, static_cast<std::byte*>(part.iov_base) + filled, part.iov_len - filled,
@@ -200,7 +205,7 @@ IoResult TlsStream::read_parts(std::span<const iovec> parts, bool from_socket) {
 }
 
 int TlsStream::encrypt(const void* bytes, std::size_t count) {
-  ERR_clear_error();
+  clear_errors();
   // The KeyUpdate goes out ahead of this record. The peer counts and renews its own direction.
   if (++records_ > records_per_key_) {
     if (SSL_key_update(ssl_, SSL_KEY_UPDATE_NOT_REQUESTED) != 1) {
