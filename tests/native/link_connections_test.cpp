@@ -1,13 +1,11 @@
 // How many connections a new link has: those that were asked for, or what its measured path needs.
 #include <gtest/gtest.h>
-#include <netinet/in.h>
-#include <sys/socket.h>
 
 #include <cstdint>
 #include <memory>
 
 #include "atoll/base/limits.h"
-#include "atoll/net/fd.h"
+#include "atoll/net/connections_in_use.h"
 #include "atoll/net/path.h"
 #include "atoll/net/socket.h"
 #include "island.h"
@@ -51,9 +49,28 @@ TEST(Connections, OfANewLinkAreWhatItsMeasuredPathNeeds) {
 TEST(Connections, AreTheUsualOnesOnAShortPath) { EXPECT_EQ(remade_with(0, 0.1), 2u); }
 
 TEST(Connections, AreMoreOnALongPathWhateverItCarries) {
-  const Fd fd(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
-  const bool bbr = congestion_of(fd.get()) == "bbr";
-  EXPECT_EQ(remade_with(0, 0.1, 0.08), bbr ? 2u : limits::kMaxConnectionsPerLink);
+  EXPECT_EQ(remade_with(0, 0.1, 0.08), limits::kMaxConnectionsPerLink);
+}
+
+// Returns the connections in use after two seconds on a line, if each has 3 MB under way at most.
+std::uint32_t in_use_on(double mbit, double rtt_s) {
+  ConnectionsInUse in_use;
+  PathCounts counts;
+  counts.least_round_trip_s = rtt_s;
+  for (Nanos now = 0; now < 2 * kSecond; now += kMillisecond) {
+    const double bytes_per_s = std::min(mbit * 1e6 / 8, in_use.count() * 3e6 / rtt_s);
+    counts.acked_bytes += static_cast<std::uint64_t>(bytes_per_s / 1000);
+    if (in_use.due(now)) in_use.observe(counts, now);
+  }
+  counts.acked_bytes = 0;  // All were replaced.
+  in_use.observe(counts, 3 * kSecond);
+  return in_use.count();
+}
+
+TEST(Connections, InUseGrowUntilTheirWindowsHoldThePath) {
+  EXPECT_EQ(in_use_on(200, 0.08), 2u);
+  EXPECT_EQ(in_use_on(1000, 0.08), 10u);
+  EXPECT_EQ(in_use_on(1000, 0.2), limits::kMaxConnectionsPerLink);
 }
 
 TEST(Connections, AreOneForEachThreadOnAShortPath) {

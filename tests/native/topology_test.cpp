@@ -292,8 +292,8 @@ TEST(Connections, EnoughWindowsForThePath) {
 }
 
 TEST(Connections, OneForEveryFiveMillisecondsOfTheRoundTrip) {
-  const DiallingSide cubic{.most = 16, .threads = 8, .by_bbr = false};
-  const DiallingSide bbr{.most = 16, .threads = 8, .by_bbr = true};
+  const DiallingSide cubic{.most = 16, .threads = 8};
+  const DiallingSide bbr{.most = 16, .threads = 8, .relayed_by_bbr = true};
   EXPECT_EQ(connections_of_new_link(100e-6, cubic), 8u);  // threads
   EXPECT_EQ(connections_of_new_link(100e-6, bbr), 8u);
   EXPECT_EQ(connections_of_new_link(0.03, cubic), 6u);  // the round trip

@@ -12,8 +12,6 @@ from wan_profile import load
 from wan_rows import Row, Settings, limit_s, measured, size_text
 
 JUMBO = 9000
-CONNECTIONS = "16"
-"""One has some 3 MB under way (tcp_wmem of 4 MB); 1 Gbit/s over 200 ms is 25."""
 TRAINING = {
     "do": "train",
     "method": "streaming",
@@ -38,7 +36,7 @@ def gigabit(settings: Settings) -> Iterator[Row]:
         name = f"{settings.mbit:g} Mbit/s, {rtt_ms} ms"
         with (
             Lab.start(profile, mtu=JUMBO, congestion=settings.system) as lab,
-            islands(lab, connections=CONNECTIONS, **settings.ours) as group,
+            islands(lab, **settings.ours) as group,
         ):
             group.wait_measured()
             for nbytes in (settings.large // 4, settings.large):

@@ -130,9 +130,10 @@ class Reactor final : Ready,
 
   // Links.
   Link* link_to(const PeerId& peer);
-  [[nodiscard]] std::uint32_t connections_to(const PeerId& peer);
+  [[nodiscard]] std::uint32_t connections_to(const PeerId& peer, const DiallingSide& side);
   [[nodiscard]] std::uint32_t share_of_connections() const;
-  [[nodiscard]] DiallingSide as_dialler();
+  [[nodiscard]] DiallingSide as_dialler(bool relayed);
+  [[nodiscard]] bool by_bbr();
   void establish(const PeerId& peer, const Hello& ack, Streams streams, std::vector<Route> route);
   void establish(const PeerId& peer, const Nonce& nonce, Transport transport,
                  std::vector<std::unique_ptr<Connection>> connections);

@@ -38,7 +38,7 @@ Link* Reactor::link_to(const PeerId& peer) {
 }
 
 // Returns the number of connections for a new link; 0 lets its round trip decide.
-std::uint32_t Reactor::connections_to(const PeerId& peer) {
+std::uint32_t Reactor::connections_to(const PeerId& peer, const DiallingSide& side) {
   if (options_.connections != 0) {
     return options_.connections;
   }
@@ -49,7 +49,7 @@ std::uint32_t Reactor::connections_to(const PeerId& peer) {
     return 0;
   }
   const double rtt_s = view.topology->link(*mine, *other).rtt_s;
-  const std::uint32_t by_round_trip = connections_of_new_link(rtt_s, as_dialler());
+  const std::uint32_t by_round_trip = connections_of_new_link(rtt_s, side);
   const std::uint32_t by_windows =
       connections_between(*view.topology, *mine, *other, send_window());
   return std::max(by_round_trip, std::min(by_windows, share_of_connections()));
@@ -62,9 +62,13 @@ std::uint32_t Reactor::share_of_connections() const {
       share, limits::kUsualConnections, limits::kMaxConnectionsPerLink));
 }
 
-DiallingSide Reactor::as_dialler() {
+bool Reactor::by_bbr() {
   if (!by_bbr_) by_bbr_ = sends_by_bbr(options_.congestion);
-  return {share_of_connections(), options_.threads, *by_bbr_};
+  return *by_bbr_;
+}
+
+DiallingSide Reactor::as_dialler(bool relayed) {
+  return {share_of_connections(), options_.threads, relayed && by_bbr()};
 }
 
 // ---- commands -----------------------------------------------------------------------------------
@@ -220,6 +224,7 @@ void Reactor::establish(const PeerId& id, const Nonce& nonce, Transport transpor
     return;
   }
   peer.link = std::move(link.value());
+  if (options_.connections == 0 && by_bbr()) peer.link->spare_connections();
   peer.nonce = nonce;
   peer.transport = transport;
   peer.route.clear();
@@ -371,7 +376,8 @@ void Reactor::dial(const PeerId& peer, const Endpoints& endpoints,
   const Nanos now = monotonic_now();
   cancel_dial(peer);
   if (detour) {
-    dialer_->dial(peer, endpoints, connections_to(peer), as_dialler(), now, now, std::move(detour));
+    const DiallingSide side = as_dialler(true);
+    dialer_->dial(peer, endpoints, connections_to(peer, side), side, now, now, std::move(detour));
     reconsider_ = true;
     return;
   }
@@ -387,7 +393,8 @@ void Reactor::not_local(const DialTarget& target, const std::string& why) {
   if (!why.empty()) {
     not_shared(target.peer, why);
   }
-  dialer_->dial(target.peer, target.endpoints, connections_to(target.peer), as_dialler(),
+  const DiallingSide side = as_dialler(false);
+  dialer_->dial(target.peer, target.endpoints, connections_to(target.peer, side), side,
                 target.began, monotonic_now());
   reconsider_ = true;
 }

@@ -212,6 +212,12 @@ void Link::received(std::size_t bytes) { tally_.received_bytes += bytes; }
 void Link::sent(std::size_t bytes) {
   tally_.sent_bytes += bytes;
   if (packs_) owner_.packing_pace().sent(bytes);
+  if (!in_use_) return;
+  if (const Nanos now = monotonic_now(); in_use_->due(now)) {
+    const std::uint32_t before = in_use_->count();
+    in_use_->observe(path(), now);
+    if (in_use_->count() > before && !over()) want_flush();
+  }
 }
 
 void Link::inside_payload(bool inside) {
@@ -385,9 +391,19 @@ bool Link::take(Connection& connection, OutFrame& frame) {
   }
   const auto pull = [this](OutFrame& data) { return pull_in_time(data); };
   if (slot.log.take_again(frame)) return true;
-  if (slot.log.full() || !queue_.take(frame, pull)) return false;
+  if (slot.log.full() || !is_in_use(connection.slot) || !queue_.take(frame, pull)) return false;
   if (frame.header[3] == static_cast<std::byte>(FrameType::state_data)) pack_payload(frame);
   return true;
+}
+
+void Link::spare_connections() {
+  if (path().least_round_trip_s > 0) in_use_.emplace();
+}
+
+// The first connections that live are in use, so a spare one stands in for one that is lost.
+bool Link::is_in_use(std::uint32_t slot) const {
+  const auto lives = [](const Slot& one) { return one.connection && !one.connection->retired(); };
+  return !in_use_ || std::count_if(slots_.begin(), slots_.begin() + slot, lives) < in_use_->count();
 }
 
 void Link::wrote(Connection& connection, OutFrame frame) {
@@ -455,7 +471,7 @@ void Link::flush() {
       write_to(*slot.connection);
     }
   }
-  turn_ = (turn_ + 1) % count;
+  turn_ = (turn_ + 1) % (in_use_ ? std::min<std::size_t>(count, in_use_->count()) : count);
   note_sending(monotonic_now());
 }
 
@@ -523,13 +539,13 @@ bool Link::observe_path(Nanos now) {
   return true;
 }
 
-// Sums the counters of the live connections. The path's round trip is the shortest that any has
+// Sums the counters of the connections in use. The path's round trip is the shortest that any has
 // seen.
 PathCounts Link::path() const {
   PathCounts all;
   std::uint32_t counted = 0;
   for (const Slot& slot : slots_) {
-    if (!slot.connection) continue;
+    if (!slot.connection || !is_in_use(slot.connection->slot)) continue;
     const PathCounts one = slot.connection->path();
     if (one.least_round_trip_s == 0) continue;
     all.sent_bytes += one.sent_bytes;
@@ -625,6 +641,8 @@ void Link::lose(std::uint32_t index, LinkEnd reason, const std::string& why) {
   repair_ = owner_.lost(*this, index);
   if (repair_ == Repair::none) {
     fail(reason, why);
+  } else if (in_use_) {
+    want_flush();
   }
 }
 

@@ -12,6 +12,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -19,6 +20,7 @@
 #include "atoll/base/result.h"
 #include "atoll/base/time.h"
 #include "atoll/net/connection.h"
+#include "atoll/net/connections_in_use.h"
 #include "atoll/net/link_end.h"
 #include "atoll/net/pacer.h"
 #include "atoll/net/packing_pace.h"
@@ -106,6 +108,8 @@ class Link final : public ConnectionOwner {
   void flush();
   // Sets the link's share of the measured lines (Pacer::expect()). It applies only on a long path.
   bool expect(double bytes_per_s);
+  // On a long path, sends on no more connections than it needs (ConnectionsInUse).
+  void spare_connections();
   // Suspends or resumes pacing; a link is not paced while it is measured.
   void unleash(bool free);
   // Goes on with data that its pace held back. Returns when to call again; it may also ask for that
@@ -181,6 +185,7 @@ class Link final : public ConnectionOwner {
   void pack_payload(OutFrame& frame);
   Status deliver_packed(FrameHeader header, std::span<const std::byte> packed);
   [[nodiscard]] PathCounts path() const;
+  [[nodiscard]] bool is_in_use(std::uint32_t slot) const;
   bool pull_in_time(OutFrame& frame);
   void let_go();
 
@@ -193,6 +198,7 @@ class Link final : public ConnectionOwner {
   SendQueue queue_;
   Pacer pacer_;
   Budget budget_;
+  std::optional<ConnectionsInUse> in_use_;  // none: all are
   bool free_ = false;
   Nanos renewed_at_ = kNever;
   Nanos held_until_ = kNever;   // data waits for the pace; kNever: none does

@@ -66,7 +66,7 @@ std::uint32_t connections_of_new_link(double rtt_s, const DiallingSide& side) {
   std::uint32_t wanted = connections_from_round_trip(rtt_s);
   if (!(rtt_s >= kLongRoundTripS)) {
     wanted = std::max(wanted, side.threads);
-  } else if (side.by_bbr) {
+  } else if (side.relayed_by_bbr) {
     wanted = limits::kUsualConnections;
   }
   return std::max(limits::kUsualConnections, std::min(wanted, side.most));

@@ -49,12 +49,12 @@ struct RateOfConnections {
 struct DiallingSide {
   std::uint32_t most = limits::kUsualConnections;  // its share of kConnectionsOfAll
   std::uint32_t threads = 1;                       // that work on its links
-  bool by_bbr = false;                             // its congestion control on long paths
+  bool relayed_by_bbr = false;
 };
 
 // On a short path: one for each thread, so that all can work on what one link carries. On a long one: as
-// the round trip says; by BBR, which does not slow down for single losses, two: each more only makes the
-// queues overflow, unless the path carries more than their windows.
+// the round trip says; a sender with BBR uses only those that it needs (net/connections_in_use.h). Through
+// a relay, whose connections are scarce, BBR gets two.
 [[nodiscard]] std::uint32_t connections_of_new_link(double rtt_s, const DiallingSide& side);
 
 // Enough windows for the link between two members of a measured view. The path is thought to carry,
