@@ -260,9 +260,8 @@ class Links:
     def _watch(self, needs: tuple[str, ...]) -> None:
         self._check(needs)
         links = self._beyond(needs)
-        known = links._epoch
         with suppress(errors.DeadlineExceeded):
-            links._session._client.wait(lambda now: now.view.epoch != known, _SLICE_S)
+            links._session.wait_for_next_view(links._epoch, _SLICE_S)
 
     def _receive(self) -> Key:
         end_s = time.monotonic() + self._timeout_s
@@ -320,7 +319,7 @@ class Links:
     def _next_view(self) -> Interrupted:
         """Waits until the view that ended an op is known here."""
         before = self._epoch
-        self._session._client.wait(lambda now: now.view.epoch != before, self._timeout_s)
+        self._session.wait_for_next_view(before, self._timeout_s)
         return self._look()
 
     def _look(self) -> Interrupted:

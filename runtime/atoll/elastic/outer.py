@@ -8,11 +8,10 @@ none of it along. `outer_round` moves the messages. docs/methods.md describes th
 from __future__ import annotations
 
 import math
-import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
@@ -411,12 +410,3 @@ def _nesterov(state: State, total: Total, lr: float, mu: float) -> None:
 def _check_step(lr: float, momentum: float) -> None:
     if not (math.isfinite(lr) and lr >= 0 and 0 <= momentum < 1):
         raise MisuseError(f"an outer step needs lr >= 0 and momentum in [0, 1): {lr}, {momentum}")
-
-
-def __getattr__(name: str) -> Any:
-    if name != "DiLoCo":
-        raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
-    warnings.warn(
-        "atoll.elastic.outer.DiLoCo is now InterIslandDiLoCo", DeprecationWarning, stacklevel=2
-    )
-    return InterIslandDiLoCo

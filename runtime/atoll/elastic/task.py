@@ -83,6 +83,9 @@ class Task:
             ties=tuple(tie for packing in found for tie in packing.ties),
         )
 
+    spine = spec
+    """The former name of `spec`."""
+
     def layer(self, index: int, *, filled: bool = True) -> Layer:
         """Returns a copy of a layer on the device. filled: with its initial parameters."""
         made = Layer(self, index, flat.packings(self.layers[: index + 1])[index])

@@ -233,6 +233,10 @@ class SharedOuter:
             self.following.seed(self._restored)
             self._restored = None
 
+    def present(self) -> list[torch.Tensor]:
+        """Returns the bytes of the present state, in a manifest's order. Do not write to them."""
+        return self.state.bytes_of(self.state.now)
+
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         return self.state.finder(targets)
 

@@ -126,6 +126,10 @@ class FaultTolerantOptimizer:
             "scheduler=. A GradScaler is not supported: train in bf16, which needs none"
         )
 
+    def present(self) -> list[torch.Tensor]:
+        """Returns the bytes of the present state, in a manifest's order. Do not write to them."""
+        return [states.host_bytes(tensor) for tensor in self._described().tensors.values()]
+
     def publish(self) -> None:
         """Serves the state to members that have not got it. Every step does so by itself."""
         self._serve()

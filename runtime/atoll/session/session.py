@@ -193,6 +193,10 @@ class Session(CollectiveCalls):
         self._raw_ops()
         self._client.measure_links()
 
+    def wait_for_next_view(self, epoch: int, timeout_s: float) -> None:
+        """Waits until the view is another one than `epoch`. Raises DeadlineExceeded."""
+        self._client.wait(lambda now: now.view.epoch != epoch, timeout_s)
+
     def wait_for_links(self, timeout_s: float) -> bool:
         """Waits until the members have measured their links, which they do once without being
         asked: from then on plans follow the figures. Returns whether they have.

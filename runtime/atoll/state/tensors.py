@@ -83,9 +83,13 @@ class SharedTensors:
     def seed(self, revision: int, members: tuple[PeerId, ...]) -> None:
         self.revision = revision
 
+    def present(self) -> list[torch.Tensor]:
+        """Returns the bytes of the present state, in a manifest's order. Do not write to them."""
+        return list(self._slots.now)
+
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         """Returns a function that copies a chunk from the present state, if that has it."""
-        return partial(put_here, list(self._slots.now), targets)
+        return partial(put_here, self.present(), targets)
 
     def catch_up(self, manifest: Manifest, donors: Sequence[PeerId], end: float) -> None:
         """Only the program knows how its state goes on."""

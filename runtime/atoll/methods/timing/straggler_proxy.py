@@ -3,7 +3,7 @@
 An island of several processes is late when all of them are: each votes once on every op, its proxy
 when the op is overdue, or its user's thread when it comes to the op.
 
-Thread: `atoll-stand-in`, of its own; it sleeps until an op is overdue. `watch`, `has_let` and
+Thread: `atoll-straggler`, of its own; it sleeps until an op is overdue. `watch`, `has_let` and
 `stop` are the user's.
 """
 
@@ -51,7 +51,7 @@ class StragglerProxy:
             self._changed.notify()
             if self._thread is None:
                 self._thread = threading.Thread(
-                    target=self._run, name="atoll-stand-in", daemon=True
+                    target=self._run, name="atoll-straggler", daemon=True
                 )
                 self._thread.start()
 
