@@ -193,6 +193,7 @@ bench-goodput: install  ## a job with a quorum under chaos, beside its predictio
 
 bench-accelerator: install  ## kernels, stalls and memory of two islands on one accelerator (ACCELERATOR_ARGS="--quick")
 	@$(BIN)/python bench/python/accelerator_passes.py
+	@$(BIN)/python bench/python/accelerator_round.py
 	@$(BIN)/python bench/python/pretrain_accelerator.py $(ACCELERATOR_ARGS)
 
 bench-outer: install  ## what a round of each method costs an island (OUTER_ARGS="--parameters 10 --cases diloco")

@@ -95,7 +95,10 @@ def predicted(case: str, state: str, parameters: int) -> str:
     method, options = CASES[case]
     if method == "LocalSGD" or "error_feedback" in options:
         return "none"
-    choice, job = Choice(method=method.lower(), every=1, **options), Job(params=parameters, layers=1)
+    choice, job = (
+        Choice(method=method.lower(), every=1, **options),
+        Job(params=parameters, layers=1),
+    )
     return f"{accelerator_bytes_per_param(choice, job, outer_device=STATES[state][0]):.1f}"
 
 

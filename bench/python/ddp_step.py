@@ -36,7 +36,9 @@ BATCHES = {
 }
 
 
-def work(batch: str, width: int, layers: int, rows: int, steps: int) -> list[list[float]]:
+def work(
+    batch: str, width: int, layers: int, rows: int, steps: int, device: str
+) -> list[list[float]]:
     """Seconds, and CPU seconds, of each step of one process."""
     import torch
 
@@ -47,12 +49,14 @@ def work(batch: str, width: int, layers: int, rows: int, steps: int) -> list[lis
     parts = [
         part for _ in range(layers) for part in (torch.nn.Linear(width, width), torch.nn.Tanh())
     ]
-    model = torch.nn.Sequential(*parts[:-1])
+    model = torch.nn.Sequential(*parts[:-1]).to(device)
     inner = torch.optim.SGD(model.parameters(), lr=1e-3)
-    x = torch.randn(rows, width)
+    x = torch.randn(rows, width, device=device)
     took: list[list[float]] = []
 
     def now() -> tuple[float, float]:
+        if x.is_cuda:
+            torch.cuda.synchronize()
         return time.perf_counter(), time.process_time()
 
     def note(before: tuple[float, float]) -> None:
@@ -103,7 +107,7 @@ async def measure(
         await asyncio.create_subprocess_exec(
             *(sys.executable, str(Path(__file__).resolve()), "--work", batch),
             *("--width", str(args.width), "--steps", str(args.steps)),
-            *("--layers", str(args.layers), "--rows", str(args.rows)),
+            *("--layers", str(args.layers), "--rows", str(args.rows), "--device", args.device),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             env={
@@ -130,11 +134,14 @@ async def main() -> None:
     parser.add_argument("--layers", type=int, default=2)
     parser.add_argument("--rows", type=int, default=8, help="of a step's input (8)")
     parser.add_argument("--steps", type=int, default=2000)
+    parser.add_argument("--device", default="cpu", help="which all replicas share (cpu)")
     parser.add_argument("--batches", nargs="+", choices=BATCHES, default=list(BATCHES))
     parser.add_argument("--work", choices=BATCHES, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.work:
-        print(json.dumps(work(args.work, args.width, args.layers, args.rows, args.steps)))
+        print(
+            json.dumps(work(args.work, args.width, args.layers, args.rows, args.steps, args.device))
+        )
         return
     title = (
         f"{args.replicas} replicas, {args.layers * args.width * (args.width + 1):,} parameters, "

@@ -9,7 +9,8 @@ it is over. `kill-and-join` kills an island with SIGKILL, which comes back; `fsd
 two processes. Without an accelerator all of it runs on the processor, with a tiny model.
 
 step        forward, backward and the optimizer's step: the median
-stall       what the training loop waits in `outer.step`, of all its time; and in each round
+stall       what the training loop waits in `outer.step` in a round
+cost        how much longer the rounds take than as many median steps: stalls, and slower steps
 device      reserved by an island's process there, at most
 host        what the machine has in use more than before, for each island, at most
 """
@@ -40,10 +41,11 @@ LEAST_FREE = 5 << 30
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """A job. `words`: for the training script."""
+    """A job. `words`: for the training script. `sync_every`: steps in a round."""
 
     method: str
     processes: int = 1
+    sync_every: int = 10
     kills: bool = False
     words: tuple[str, ...] = ()
 
@@ -52,8 +54,8 @@ CASES = {
     "diloco-int8": Case(method="diloco-int8"),
     "diloco-int8-on-host": Case(method="diloco-int8", words=("--outer-on-host",)),
     "localsgd": Case(method="localsgd"),
-    "streaming": Case(method="streaming"),
-    "streaming-on-host": Case(method="streaming", words=("--outer-on-host",)),
+    "streaming": Case(method="streaming", sync_every=50),
+    "streaming-on-host": Case(method="streaming", sync_every=50, words=("--outer-on-host",)),
     "sparseloco": Case(method="sparseloco"),
     "noloco": Case(method="noloco"),
     "kill-and-join": Case(method="diloco-int8", kills=True),
@@ -71,7 +73,7 @@ class Result:
     rounds: int = 0
     step_s: float | None = None
     stall_s: float | None = None
-    stall_part: float | None = None
+    cost: float | None = None
     device_gib: float | None = None
     host_gib: float | None = None
     took_s: float = 0.0
@@ -239,13 +241,14 @@ def run(name: str, args: argparse.Namespace, layers: int, until_s: float) -> Res
     """One job, and what was measured until it ended, however it did."""
     case, result = CASES[name], Result(case=name, layers=layers)
     rounds = 1000 if case.kills else WARM_UP + args.rounds
+    sync_every = args.sync_every or case.sync_every
     words = {
         "--size": args.size,
         "--layers": layers,
         "--length": args.length,
         "--batch-size": args.batch_size,
-        "--sync-every": args.sync_every,
-        "--steps": args.sync_every * rounds,
+        "--sync-every": sync_every,
+        "--steps": sync_every * rounds,
         "--eval-every": 1000,
         "--lr": 3e-4,
     }
@@ -267,7 +270,7 @@ def run(name: str, args: argparse.Namespace, layers: int, until_s: float) -> Res
     result.took_s = time.monotonic() - began_s
     result.host_gib = job.most_in_use / 2**30 / 2
     result.losses = [event["loss"] for event in job.events() if event["kind"] == "round"]
-    read_steps(result, job.folder / "steps", args.sync_every)
+    read_steps(result, job.folder / "steps", sync_every)
     return result
 
 
@@ -287,7 +290,7 @@ def read_steps(result: Result, folder: Path, sync_every: int) -> None:
     computed = [step["step_s"] for steps in counted for step in steps]
     waited = [sum(step["outer_s"] for step in steps) for steps in counted]
     result.step_s, result.stall_s = statistics.median(computed), statistics.median(waited)
-    result.stall_part = sum(waited) / (sum(waited) + sum(computed))
+    result.cost = (sum(waited) + sum(computed)) / (len(computed) * result.step_s) - 1
 
 
 # --- all of them ----------------------------------------------------------------------------------
@@ -297,7 +300,7 @@ def table(results: list[Result], device: str) -> str:
     """The results in Markdown."""
     lines = [
         f"{device}; two islands share it\n",
-        "| case | parameters | step | stall, a round | of all time | device | host | loss |",
+        "| case | parameters | step | stall, a round | cost | device | host | loss |",
         "|---|---|---|---|---|---|---|---|",
     ]
 
@@ -310,7 +313,7 @@ def table(results: list[Result], device: str) -> str:
             f"{one.parameters / 1e6:,.0f} M",
             shown(one.step_s, "{:.3f} s"),
             shown(one.stall_s, "{:.3f} s"),
-            shown(one.stall_part, "{:.1%}"),
+            shown(one.cost, "{:.2%}"),
             shown(one.device_gib, "{:.1f} GiB"),
             shown(one.host_gib, "{:.1f} GiB"),
             f"{one.losses[0]:.2f} to {one.losses[-1]:.2f}" if one.losses else "",
@@ -359,7 +362,7 @@ def arguments() -> argparse.Namespace:
     add("--layers", type=int, default=0, help="of the model (as its size has)")
     add("--length", type=int, help="tokens in a sequence (1024; without an accelerator 128)")
     add("--batch-size", type=int, default=8, help="sequences in a step of an island (8)")
-    add("--sync-every", type=int, default=10, help="steps in a round (10)")
+    add("--sync-every", type=int, help="steps in a round (10; streaming 50)")
     add("--rounds", type=int, default=4, help="that are counted, after two others (4)")
     add("--compile", action="store_true", help="compile the layers")
     add("--case-s", type=float, default=150, help="a case ends after so long, as it is (150)")

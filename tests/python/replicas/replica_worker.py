@@ -88,6 +88,8 @@ def train(session: Any, batch: str, die_at: int, out: TextIO, end: int | None) -
     first: tuple[bytes, ...] = ()
 
     def dies(gradient: torch.Tensor) -> None:
+        if ddp.step == die_at:
+            ddp.reducer._launch(waits=True)  # An accelerator may still be copying the bucket.
         if ddp.step == die_at and len(ddp.exchange._flights) > 0:
             assert len(ddp.exchange._flights) < ddp.exchange.position.buckets
             os.kill(os.getpid(), signal.SIGKILL)
