@@ -3,10 +3,12 @@
 // Threads: Python's, and as many more as the caller says; the interpreter lock is released meanwhile.
 #include <pybind11/stl.h>
 
+#include <algorithm>
 #include <tuple>
 #include <vector>
 
 #include "atoll/base/limits.h"
+#include "atoll/kernels/feedback.h"
 #include "atoll/kernels/outer.h"
 #include "atoll/kernels/sparse.h"
 #include "binding/convert.h"
@@ -122,6 +124,40 @@ void feedback(Buffer delta, Buffer residual, Buffer message, Buffer left, std::u
   feed_back(step, threads);
 }
 
+FedLayer to_layer(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count) {
+  return {span_of<const float>(delta, count), span_if_given<float>(e, count),
+          span_if_given<float>(h, count), to_codec(codec)};
+}
+
+void fed_encoded(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count,
+                 Buffer wire, float eta, unsigned threads) {
+  const FedLayer layer = to_layer(codec, delta, e, h, count);
+  const auto to = span_of<std::byte>(wire, encoded_bytes(layer.codec, count));
+  const Unlocked unlocked;
+  encode_fed(layer, eta, to, threads);
+}
+
+void fed_settled(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count,
+                 Buffer wire, unsigned threads) {
+  const FedLayer layer = to_layer(codec, delta, e, h, count);
+  const auto from = span_of<const std::byte>(wire, encoded_bytes(layer.codec, count));
+  const Unlocked unlocked;
+  settle_fed(layer, from, threads);
+}
+
+void mean_decoded(const std::string& codec, const std::vector<std::pair<Buffer, float>>& wires,
+                  float total, Buffer before, Buffer out, std::uint64_t count, unsigned threads) {
+  const CodecId id = to_codec(codec);
+  const auto to = span_of<float>(out, count);
+  const auto base = span_if_given<const float>(before, count);
+  std::vector<WeightedWire> from;
+  for (const auto& [wire, weight] : wires) {
+    from.push_back({span_of<const std::byte>(wire, encoded_bytes(id, count)), weight});
+  }
+  const Unlocked unlocked;
+  decode_mean(id, from, total, base, to, threads);
+}
+
 std::pair<py::bytes, py::bytes> pull_step(
     Buffer phi, Buffer momentum, const std::vector<Buffer>& deltas,
     const std::vector<Buffer>& phis, Buffer phi_out, Buffer momentum_out,
@@ -195,6 +231,33 @@ std::optional<double> from_sparse(Buffer source, const PyGrid& of, std::uint64_t
   return decode_sparse(from, grid, k, begin, to, numbers);
 }
 
+void sparse_packed(Buffer places, Buffer values, std::uint64_t entries, Buffer target) {
+  const auto numbers = span_of<const float>(values, entries);
+  const auto bytes = span_of<const std::byte>(places, entries * sizeof(std::uint16_t));
+  const auto to = span_of<std::byte>(target, sparse_bytes(entries));
+  const Unlocked unlocked;
+  std::vector<std::uint16_t> aligned(entries);
+  std::ranges::copy(bytes, std::as_writable_bytes(std::span(aligned)).begin());
+  pack_sparse(aligned, numbers, to);
+}
+
+std::optional<double> sparse_checked(Buffer source, const PyGrid& of, std::uint64_t k,
+                                     std::uint64_t entries) {
+  const ChunkGrid grid = to_grid(of, k, entries);
+  const auto from = span_of<const std::byte>(source, sparse_bytes(entries));
+  const Unlocked unlocked;
+  return check_sparse(from, grid, k);
+}
+
+void sparse_added(Buffer source, const PyGrid& of, std::uint64_t k, std::uint64_t entries,
+                  float factor, Buffer tensor) {
+  const ChunkGrid grid = to_grid(of, k, entries);
+  const auto from = span_of<const std::byte>(source, sparse_bytes(entries));
+  const auto to = span_of<float>(tensor, grid.rows * grid.columns);
+  const Unlocked unlocked;
+  add_sparse(from, grid, k, factor, to);
+}
+
 py::bytes digests(Buffer buffer, std::uint64_t nbytes, unsigned threads) {
   const auto bytes = span_of<const std::byte>(buffer, nbytes);
   std::vector<Digest> found((nbytes + kDigestChunk - 1) / kDigestChunk);
@@ -221,6 +284,15 @@ void define_outer(py::module_& module) {
   module.def("feed_back", &feedback, py::arg("delta"), py::arg("residual"), py::arg("message"),
              py::arg("left"), py::arg("count"), py::kw_only(), py::arg("codec"),
              py::arg("weight") = 1.0F, py::arg("threads") = 1);
+  module.def("encode_fed", &fed_encoded, py::arg("codec"), py::arg("delta"), py::arg("e"),
+             py::arg("h"), py::arg("count"), py::arg("wire"), py::kw_only(), py::arg("eta") = 1.0F,
+             py::arg("threads") = 1);
+  module.def("settle_fed", &fed_settled, py::arg("codec"), py::arg("delta"), py::arg("e"),
+             py::arg("h"), py::arg("count"), py::arg("wire"), py::kw_only(),
+             py::arg("threads") = 1);
+  module.def("decode_mean", &mean_decoded, py::arg("codec"), py::arg("wires"), py::arg("total"),
+             py::arg("before"), py::arg("out"), py::arg("count"), py::kw_only(),
+             py::arg("threads") = 1);
   module.def("take_pull_step", &pull_step, py::arg("phi"), py::arg("momentum"), py::arg("deltas"),
              py::arg("phis"), py::arg("phi_out"), py::arg("momentum_out"), py::arg("count"),
              py::kw_only(), py::arg("alpha"), py::arg("beta"), py::arg("gamma"),
@@ -231,6 +303,12 @@ void define_outer(py::module_& module) {
              py::arg("entries"), py::arg("target"), py::kw_only(), py::arg("threads") = 1);
   module.def("decode_sparse", &from_sparse, py::arg("source"), py::arg("grid"), py::arg("k"),
              py::arg("entries"), py::arg("begin"), py::arg("positions"), py::arg("values"));
+  module.def("pack_sparse", &sparse_packed, py::arg("places"), py::arg("values"),
+             py::arg("entries"), py::arg("target"));
+  module.def("check_sparse", &sparse_checked, py::arg("source"), py::arg("grid"), py::arg("k"),
+             py::arg("entries"));
+  module.def("add_sparse", &sparse_added, py::arg("source"), py::arg("grid"), py::arg("k"),
+             py::arg("entries"), py::arg("factor"), py::arg("tensor"));
   module.def("digests", &digests, py::arg("buffer"), py::arg("nbytes"), py::kw_only(),
              py::arg("threads") = 1);
 }

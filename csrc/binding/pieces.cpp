@@ -74,8 +74,12 @@ void define_pieces(py::module_& module) {
       .def_property_readonly("contributions",
                              [](const PyPiece& self) { return contributions_of(*self.piece); });
   py::class_<PieceQueue, std::shared_ptr<PieceQueue>>(module, "PieceQueue", py::is_final())
-      .def(py::init<std::uint64_t>(), py::kw_only(),
-           py::arg("piece_bytes") = PieceQueue::kPieceBytes)
+      .def(py::init([](std::uint64_t piece_bytes, Buffer inbox) {
+             const auto memory = span_of<std::byte>(inbox, absent(inbox) ? 0 : py::len(inbox));
+             return std::make_shared<PieceQueue>(piece_bytes, memory);
+           }),
+           py::kw_only(), py::arg("piece_bytes") = PieceQueue::kPieceBytes,
+           py::arg("inbox") = py::none())
       .def("next",
            [](PieceQueue& self, Nanos timeout) -> std::optional<PyPiece> {
              SharedPiece piece;

@@ -171,7 +171,7 @@ class Piece:
 class PieceQueue:
     """Hands out the pieces of one `Engine.all_reduce_encoded`, `piece_bytes` at a time."""
 
-    def __init__(self, *, piece_bytes: int = 67108864) -> None: ...
+    def __init__(self, *, piece_bytes: int = 67108864, inbox: _Buffer | None = None) -> None: ...
     def next(self, timeout_ns: int) -> Piece | None:
         """Waits for a piece. Returns None after the timeout, or when the op is over."""
     def put(self, number: int) -> None:
@@ -590,6 +590,43 @@ def feed_back(
     """x = residual + delta; message = what the codec makes of weight * x, by weight; left = x -
     message. message may be delta, left may be residual."""
 
+def encode_fed(
+    codec: str,
+    delta: _Buffer,
+    e: _Buffer | None,
+    h: _Buffer | None,
+    count: int,
+    wire: _Buffer,
+    *,
+    eta: float = 1.0,
+    threads: int = 1,
+) -> None:
+    """wire = the encoding of eta * e + delta - h."""
+
+def settle_fed(
+    codec: str,
+    delta: _Buffer,
+    e: _Buffer | None,
+    h: _Buffer | None,
+    count: int,
+    wire: _Buffer,
+    *,
+    threads: int = 1,
+) -> None:
+    """With c the decoded wire: e = e + delta - h - c; h = h + c."""
+
+def decode_mean(
+    codec: str,
+    wires: Sequence[tuple[_Buffer, float]],
+    total: float,
+    before: _Buffer | None,
+    out: _Buffer,
+    count: int,
+    *,
+    threads: int = 1,
+) -> None:
+    """out = the sum of weight * decoded over (wire, weight) in their order, / total + before."""
+
 def take_pull_step(
     phi: _Buffer,
     momentum: _Buffer,
@@ -630,6 +667,24 @@ def decode_sparse(
 ) -> float | None:
     """Decodes the entries of such a share: `begin` + position, int64, and number, fp32. Returns the
     sum of the numbers' squares; None for bytes that are not one."""
+
+def pack_sparse(places: _Buffer, values: _Buffer, entries: int, target: _Buffer) -> None:
+    """Writes such a share from entries that are picked already: int16 places and fp32 values."""
+
+def check_sparse(
+    source: _Buffer, grid: tuple[int, int, int, int], k: int, entries: int
+) -> float | None:
+    """Returns what `decode_sparse` does, and writes nothing."""
+
+def add_sparse(
+    source: _Buffer,
+    grid: tuple[int, int, int, int],
+    k: int,
+    entries: int,
+    factor: float,
+    tensor: _Buffer,
+) -> None:
+    """Adds factor times the entries of a checked share to the tensor."""
 
 def is_finite(buffer: _Buffer, count: int, *, threads: int = 1) -> bool:
     """Returns whether all `count` fp32 values are finite."""

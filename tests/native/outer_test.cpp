@@ -1,6 +1,7 @@
 // The passes of an outer round against the scalar formulas, for vectors that end anywhere, and with
 // several threads.
 
+#include "atoll/kernels/feedback.h"
 #include "atoll/kernels/outer.h"
 
 #include <gtest/gtest.h>
@@ -74,8 +75,8 @@ TEST(Outer, AllInstructionSetsMixAlike) {
   const Vector data = numbers(4'096, 1);
   std::vector<std::uint64_t> expected{1, 2, 3, 4, 5, 6, 7, 8};
   std::vector<std::uint64_t> found = expected;
-  kernels::kPortableTiles.mix(expected.data(), bytes(data).data(), 16);
-  kernels::tiles().mix(found.data(), bytes(data).data(), 16);
+  kernels::kPortableTiles.mix(expected.data(), bytes(data).data(), 16, nullptr);
+  kernels::tiles().mix(found.data(), bytes(data).data(), 16, nullptr);
   EXPECT_EQ(found, expected);
 }
 

@@ -27,7 +27,7 @@ namespace atoll_core {
 struct Contribution {
   Rank from = 0;
   std::span<const std::byte> bytes;  // encoded; none: the caller's own, which it has unrounded
-  std::shared_ptr<const void> keep;  // holds them
+  std::shared_ptr<const void> keep;  // holds them, unless they lie in the inbox
 };
 
 struct Piece {
@@ -48,8 +48,12 @@ class PieceQueue {
   static constexpr std::size_t kMostPieces = 16;
 
   // `piece_bytes` of the vector are asked for at a time, more where a part has more than kMostPieces.
-  explicit PieceQueue(std::uint64_t piece_bytes = kPieceBytes) : piece_bytes_(piece_bytes) {}
+  // Contributions are received into `inbox` as far as they fit, and otherwise into new memory. It must
+  // outlive the op and its pieces.
+  explicit PieceQueue(std::uint64_t piece_bytes = kPieceBytes, std::span<std::byte> inbox = {})
+      : piece_bytes_(piece_bytes), inbox_(inbox) {}
   [[nodiscard]] std::uint64_t piece_bytes() const { return piece_bytes_; }
+  [[nodiscard]] std::span<std::byte> inbox() const { return inbox_; }
 
   // --- for the plan
   // Returns the piece's number.
@@ -73,6 +77,7 @@ class PieceQueue {
 
  private:
   const std::uint64_t piece_bytes_;
+  const std::span<std::byte> inbox_;
   std::function<void()> on_put_;
   mutable std::mutex mutex_;
   std::condition_variable changed_;

@@ -48,6 +48,15 @@ void store(std::byte* at, std::size_t i, T value) {
   std::memcpy(at + i * sizeof(T), &value, sizeof(T));
 }
 
+// `out` is `x`, or apart from it. Everything comes by value: a store of bytes might change what a
+// reference names, and then the loop is not vectorized.
+template <typename T, typename Function>
+void transform(std::span<std::byte> out, std::span<const std::byte> x, Function function) {
+  const std::size_t count = out.size() / sizeof(T);
+#pragma GCC ivdep
+  for (std::size_t i = 0; i < count; ++i) store<T>(out.data(), i, function(load<T>(x.data(), i)));
+}
+
 struct Add {
   template <typename T>
   static T of(T a, T b) {
@@ -229,30 +238,28 @@ void combine(DType dtype, Reduction reduction, std::span<std::byte> out,
 
 void scale(DType dtype, double weight, std::span<std::byte> out, std::span<const std::byte> x) {
   check(out.size() == x.size() && is_floating(dtype), "scale: not of floats of one length");
-  const std::size_t count = out.size() / dtype_bytes(dtype);
   with_type(dtype, [&](auto zero) {
     using T = decltype(zero);
     if constexpr (kHalf<T>) {
       const auto factor = static_cast<float>(weight);
-      for (std::size_t i = 0; i < count; ++i) {
-        store(out.data(), i, T::narrow(factor * T::widen(load<T>(x.data(), i))));
-      }
+      transform<T>(out, x, [factor](T one) { return T::narrow(factor * T::widen(one)); });
     } else if constexpr (std::is_floating_point_v<T>) {
-      const auto factor = static_cast<T>(weight);
-      for (std::size_t i = 0; i < count; ++i) {
-        store(out.data(), i, static_cast<T>(factor * load<T>(x.data(), i)));
-      }
+      transform<T>(out, x, [factor = static_cast<T>(weight)](T one) { return factor * one; });
     }
   });
 }
 
 void divide(DType dtype, double total, std::span<std::byte> values) {
-  const std::size_t count = values.size() / dtype_bytes(dtype);
+  // The quotient of two floats is the same with and without a detour through double, which has more
+  // than twice their digits.
+  if (dtype == DType::f32 && total <= std::numeric_limits<float>::max()) {
+    if (const auto divisor = static_cast<float>(total); divisor == total) {
+      return transform<float>(values, values, [divisor](float one) { return one / divisor; });
+    }
+  }
   with_type(dtype, [&](auto zero) {
     using T = decltype(zero);
-    for (std::size_t i = 0; i < count; ++i) {
-      store(values.data(), i, quotient(load<T>(values.data(), i), total));
-    }
+    transform<T>(values, values, [total](T one) { return quotient(one, total); });
   });
 }
 

@@ -52,10 +52,10 @@ std::uint64_t merged(const std::array<std::uint64_t, 8>& sums, const std::byte* 
 ChunkDigest::ChunkDigest(std::size_t length)
     : sums_(kStart), length_(length), left_(length < 1 ? 0 : (length - 1) / kBlockBytes) {}
 
-void ChunkDigest::pass(const std::byte* data, std::size_t length) {
+void ChunkDigest::pass(const std::byte* data, std::size_t length, const void* soon) {
   const std::size_t blocks = std::min(left_, length / kBlockBytes);
   if (blocks == 0) return;
-  tiles().mix(sums_.data(), data, blocks);
+  tiles().mix(sums_.data(), data, blocks, soon);
   left_ -= blocks;
 }
 
@@ -83,7 +83,8 @@ Digest ChunkDigest::finish(const std::byte* chunk) const {
 
 Digest digest_of_chunk(std::span<const std::byte> chunk) {
   kernels::ChunkDigest digest(chunk.size());
-  digest.pass(chunk.data(), chunk.size());
+  const std::size_t ahead = std::min(chunk.size(), kernels::kTile * sizeof(float));
+  digest.pass(chunk.data(), chunk.size(), chunk.data() + ahead);
   return digest.finish(chunk.data());
 }
 

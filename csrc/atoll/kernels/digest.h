@@ -24,7 +24,8 @@ class ChunkDigest {
  public:
   explicit ChunkDigest(std::size_t length);
   // The next bytes of the chunk, wherever they lie. All but the last ones are a multiple of 1 KiB.
-  void pass(const std::byte* data, std::size_t length);
+  // `soon` is memory that the caller reads next.
+  void pass(const std::byte* data, std::size_t length, const void* soon);
   // All bytes have passed, and lie in the chunk's memory by now.
   [[nodiscard]] Digest finish(const std::byte* chunk) const;
 

@@ -1,30 +1,25 @@
 #include "atoll/kernels/outer.h"
 
 #include <algorithm>
-#include <array>
 #include <atomic>
 #include <cstring>
 #include <optional>
 
-#include "atoll/base/exact_floats.h"
 #include "atoll/base/parallel.h"
 #include "atoll/base/result.h"
 #include "atoll/kernels/half.h"
-#include "atoll/kernels/tiles.h"
+#include "atoll/kernels/pass.h"
 
 namespace atoll_core {
 
+using kernels::by_chunks;
 using kernels::ChunkDigest;
 using kernels::kTile;
 using kernels::Oddness;
+using kernels::Tile;
+using kernels::Writer;
 
 namespace {
-
-constexpr std::size_t kChunk = kDigestChunk / sizeof(float);  // elements; a thread does whole ones
-// Results shorter than this stay in the caches, where the next pass finds them.
-constexpr std::size_t kLong = std::size_t{1} << 21;
-
-using Tile = std::array<float, kTile>;
 
 const std::byte* bytes(const float* data) {
   return reinterpret_cast<const std::byte*>(data);
@@ -38,8 +33,9 @@ class Wanted {
     to_ = &digests[chunk];
     digest_.emplace(count * sizeof(float));
   }
-  void pass(const float* tile, std::size_t count) {
-    if (to_ != nullptr) digest_->pass(bytes(tile), count * sizeof(float));
+  // `input` is a tile that the pass has just read; the one behind it is prefetched.
+  void pass(const float* tile, std::size_t count, const float* input) {
+    if (to_ != nullptr) digest_->pass(bytes(tile), count * sizeof(float), input + count);
   }
   void finish(const float* chunk) {
     if (to_ != nullptr) *to_ = digest_->finish(bytes(chunk));
@@ -53,16 +49,6 @@ class Wanted {
 void check_digests(Digests digests, std::size_t elements) {
   check(digests.empty() || digests.size() == digests_of(elements),
         "outer kernels: digests of another vector");
-}
-
-// Calls chunk(number, first element, elements) for all of a vector.
-template <class Chunk>
-void by_chunks(std::size_t elements, unsigned threads, const Chunk& chunk) {
-  in_pieces(digests_of(elements), threads, [&](std::size_t number) {
-    const ExactFloats scope;
-    const std::size_t begin = number * kChunk;
-    chunk(number, begin, std::min(kChunk, elements - begin));
-  });
 }
 
 // A parameter's part of a tile: `count` numbers from the tile's `at` on.
@@ -140,10 +126,10 @@ const float* rounded(DType precision, const float* theta, std::size_t count, flo
   return room;
 }
 
-void narrow(const float* theta, const Piece& piece) {
+void narrow(const float* theta, const Piece& piece, const Writer& writer) {
   std::byte* const values = piece.parameter->values;
   if (piece.parameter->dtype == DType::f32) {
-    std::memcpy(values + piece.first * sizeof(float), theta, piece.count * sizeof(float));
+    writer.write(reinterpret_cast<float*>(values) + piece.first, theta, piece.count);
     return;
   }
   auto* const halves = reinterpret_cast<std::uint16_t*>(values) + piece.first;
@@ -153,26 +139,6 @@ void narrow(const float* theta, const Piece& piece) {
     for (std::size_t i = 0; i < piece.count; ++i) halves[i] = kernels::float_to_fp16(theta[i]);
   }
 }
-
-// Writes tiles to a vector: past the caches if it is long, unless it has just been read.
-class Writer {
- public:
-  Writer(std::size_t elements, const float* to, const float* read)
-      : past_(elements >= kLong && to != read) {}
-  void write(float* to, const float* tile, std::size_t count) const {
-    if (past_) {
-      kernels::tiles().store(to, tile, count);
-    } else {
-      std::memcpy(to, tile, count * sizeof(float));
-    }
-  }
-  void flush() const {
-    if (past_) kernels::tiles().flush();
-  }
-
- private:
-  bool past_;
-};
 
 }  // namespace
 
@@ -209,7 +175,7 @@ bool take_delta(const DeltaStep& step, unsigned threads) {
         found |= kernels::tiles().accumulate(step.residual.data() + at, out.data(), length,
                                              step.decay);
       }
-      digest.pass(old, length);
+      digest.pass(old, length, old);
       writer.write(delta + at, out.data(), length);
     }
     digest.finish(step.theta.data() + begin);
@@ -222,10 +188,12 @@ bool take_delta(const DeltaStep& step, unsigned threads) {
 void hand_out(std::span<const float> theta, std::span<const Parameter> parameters,
               unsigned threads) {
   check_parameters(parameters, theta.size(), false);
+  const Writer writer(theta.size(), nullptr, theta.data());
   by_chunks(theta.size(), threads, [&](std::size_t, std::size_t begin, std::size_t count) {
     std::size_t from = first_at(parameters, begin);
     pieces_in(parameters, from, begin, count,
-              [&](const Piece& piece) { narrow(theta.data() + begin + piece.at, piece); });
+              [&](const Piece& piece) { narrow(theta.data() + begin + piece.at, piece, writer); });
+    writer.flush();
   });
 }
 
@@ -256,14 +224,14 @@ bool take_outer_step(const OuterStep& step, unsigned threads) {
         const float* const before = step.momentum.data() + at;
         found |= kernels::tiles().nesterov(old, before, sum, to.data(), velocity.data(), length,
                                            step.inverse_weight, step.eta, step.mu);
-        old_momentum.pass(before, length);
-        momentum.pass(velocity.data(), length);
+        old_momentum.pass(before, length, before);
+        momentum.pass(velocity.data(), length, sum);
         momentum_writer.write(step.momentum_out.data() + at, velocity.data(), length);
       } else {
         found |= kernels::tiles().descend(old, sum, to.data(), length, step.inverse_weight,
                                           step.eta);
       }
-      theta.pass(to.data(), length);
+      theta.pass(to.data(), length, old);
       theta_writer.write(step.theta_out.data() + at, to.data(), length);
     }
     theta.finish(step.theta_out.data() + begin);
@@ -276,33 +244,6 @@ bool take_outer_step(const OuterStep& step, unsigned threads) {
     odd |= found;
   });
   return (odd & kernels::kNotFinite) == 0;
-}
-
-void feed_back(const FeedbackStep& step, unsigned threads) {
-  const std::size_t elements = step.delta.size();
-  check(step.residual.size() == elements && step.message.size() == elements &&
-            step.left.size() == elements,
-        "feed_back: the spans differ in length");
-  static_assert(kTile % kCodecBlock == 0);
-  const CodecKernels& codec = kernels_for(step.codec, best_isa());
-  const Codec how{step.codec, Rounding::nearest, 0};
-  const Writer writer(elements, step.left.data(), step.residual.data());
-  by_chunks(elements, threads, [&](std::size_t, std::size_t begin, std::size_t count) {
-    alignas(64) Tile x;
-    alignas(64) Tile sent;
-    alignas(64) std::array<std::byte, sizeof(Tile) + kTile> wire;  // no codec makes more of a tile
-    for (std::size_t at = begin; at < begin + count; at += kTile) {
-      const std::size_t length = std::min(kTile, begin + count - at);
-      kernels::tiles().add(step.residual.data() + at, step.delta.data() + at, x.data(), length);
-      kernels::tiles().scale(x.data(), sent.data(), length, step.weight);
-      (void)codec.encode(sent.data(), length, wire.data(), how, at);
-      codec.decode(wire.data(), length, sent.data());
-      kernels::tiles().unscale(sent.data(), x.data(), length, step.weight);
-      std::memcpy(step.message.data() + at, sent.data(), length * sizeof(float));
-      writer.write(step.left.data() + at, x.data(), length);
-    }
-    writer.flush();
-  });
 }
 
 void take_pull_step(const PullStep& step, unsigned threads) {
@@ -338,8 +279,8 @@ void take_pull_step(const PullStep& step, unsigned threads) {
                             delta.data(), length, step.alpha, step.beta, step.gamma);
       std::memcpy(step.phi_out.data() + at, phi.data(), length * sizeof(float));
       std::memcpy(step.momentum_out.data() + at, delta.data(), length * sizeof(float));
-      new_phi.pass(phi.data(), length);
-      new_momentum.pass(delta.data(), length);
+      new_phi.pass(phi.data(), length, step.deltas[0].data() + at);
+      new_momentum.pass(delta.data(), length, step.phi.data() + at);
     }
     new_phi.finish(step.phi_out.data() + begin);
     new_momentum.finish(step.momentum_out.data() + begin);

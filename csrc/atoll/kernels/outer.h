@@ -5,7 +5,6 @@
 #include <cstddef>
 #include <span>
 
-#include "atoll/codec/codec.h"
 #include "atoll/kernels/digest.h"
 #include "atoll/wire/description.h"
 
@@ -55,17 +54,6 @@ struct OuterStep {
   Digests of_momentum = {};  // as it was
 };
 [[nodiscard]] bool take_outer_step(const OuterStep& step, unsigned threads);
-
-// Error feedback around a codec, as an island of this weight sends it: x = residual + delta;
-// message = what the codec makes of weight*x, by weight; left = x - message. message may be delta,
-// left may be residual.
-struct FeedbackStep {
-  std::span<const float> delta = {}, residual = {};
-  std::span<float> message = {}, left = {};
-  CodecId codec = CodecId::fp32;
-  float weight = 1;
-};
-void feed_back(const FeedbackStep& step, unsigned threads);
 
 // NoLoCo's outer step (arXiv 2506.10911) of an island that met `deltas` and `phis` (the own ones
 // among them, in the order in which they are added):

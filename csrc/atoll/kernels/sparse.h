@@ -29,6 +29,10 @@ inline constexpr std::size_t kSparseTable = 4;
 void encode_sparse(std::span<const float> tensor, const ChunkGrid& grid, std::size_t k,
                    std::span<std::byte> out, unsigned threads);
 
+// Does the second half of that, for entries that were picked elsewhere.
+void pack_sparse(std::span<const std::uint16_t> places, std::span<const float> values,
+                 std::span<std::byte> out);
+
 // Decodes each entry's position (`begin` + its index in the tensor) and value. Returns the sum of
 // the numbers' squares; nothing for bytes that no encoder has written: a table that is not finite,
 // places that do not ascend or are not there.
@@ -37,5 +41,13 @@ void encode_sparse(std::span<const float> tensor, const ChunkGrid& grid, std::si
                                                   std::int64_t begin,
                                                   std::span<std::int64_t> positions,
                                                   std::span<float> values);
+
+// Returns the same, and writes nothing.
+[[nodiscard]] std::optional<double> check_sparse(std::span<const std::byte> in,
+                                                 const ChunkGrid& grid, std::size_t k);
+
+// tensor = tensor + factor * entries. It stops at the first entry that check_sparse would refuse.
+void add_sparse(std::span<const std::byte> in, const ChunkGrid& grid, std::size_t k, float factor,
+                std::span<float> tensor);
 
 }  // namespace atoll_core

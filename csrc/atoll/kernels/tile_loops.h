@@ -231,10 +231,12 @@ struct Lanes {
 
 #endif
 
-void mix(std::uint64_t* sums, const std::byte* data, std::size_t blocks) {
+void mix(std::uint64_t* sums, const std::byte* data, std::size_t blocks, const void* soon) {
+  auto ahead = reinterpret_cast<std::uintptr_t>(soon);
   Lanes lanes = Lanes::load(sums);
   for (std::size_t block = 0; block < blocks; ++block, data += kBlockBytes) {
-    for (std::size_t stripe = 0; stripe < kStripes; ++stripe) {
+    for (std::size_t stripe = 0; stripe < kStripes; ++stripe, ahead += kStripeBytes) {
+      __builtin_prefetch(reinterpret_cast<const void*>(ahead), 0, 2);
       lanes.add(data + stripe * kStripeBytes, kSecret + stripe * sizeof(std::uint64_t));
     }
     lanes.stir(kSecret + kStirSecret);

@@ -45,8 +45,9 @@ struct Tiles {
                           std::uint16_t* places);
   // How many are at least `level`; all are below 2^31.
   std::size_t (*count_from)(const std::uint32_t* x, std::size_t count, std::uint32_t level);
-  // Takes whole blocks of 1 KiB into the eight sums of a digest (digest.h).
-  void (*mix)(std::uint64_t* sums, const std::byte* data, std::size_t blocks);
+  // Takes whole blocks of 1 KiB into the eight sums of a digest (digest.h). It prefetches as many
+  // bytes at `soon`, so that memory does not idle meanwhile; they need not exist.
+  void (*mix)(std::uint64_t* sums, const std::byte* data, std::size_t blocks, const void* soon);
   // Copies to memory that nobody reads soon, past the caches. `flush` comes last.
   void (*store)(float* to, const float* from, std::size_t count);
   void (*flush)();

@@ -74,6 +74,7 @@ void TopPicker::pick(const float* matrix, const ChunkGrid& grid, const ChunkGrid
   const auto least = begin + static_cast<std::ptrdiff_t>(kept) - 1;
   std::nth_element(begin, least, begin + static_cast<std::ptrdiff_t>(found), std::greater<>());
   const Bits level = *least;
+  const SmallDivisor width(chunk.width);
   auto equals = kept - static_cast<std::size_t>(
                            std::count_if(begin, least, [&](Bits one) { return one > level; }));
   for (std::size_t i = 0; i < found; ++i) {
@@ -83,7 +84,7 @@ void TopPicker::pick(const float* matrix, const ChunkGrid& grid, const ChunkGrid
       if (equals == 0) continue;
       --equals;
     }
-    *places++ = static_cast<std::uint16_t>(at / chunk.width * grid.width + at % chunk.width);
+    *places++ = static_cast<std::uint16_t>(width.quotient(at) * grid.width + width.remainder(at));
   }
 }
 

@@ -10,6 +10,18 @@ namespace atoll_core {
 
 inline constexpr std::size_t kTopChunk = 4096;
 
+// Divides by a multiplication, which is exact for dividends and divisors up to kTopChunk.
+class SmallDivisor {
+ public:
+  explicit SmallDivisor(std::size_t divisor)
+      : divisor_(divisor), inverse_((std::size_t{1} << 32) / divisor + 1) {}
+  [[nodiscard]] std::size_t quotient(std::size_t x) const { return x * inverse_ >> 32; }
+  [[nodiscard]] std::size_t remainder(std::size_t x) const { return x - quotient(x) * divisor_; }
+
+ private:
+  std::size_t divisor_, inverse_;
+};
+
 // A matrix of rows x columns in chunks of height x width, at most kTopChunk elements; those at an
 // edge may be smaller.
 struct ChunkGrid {

@@ -21,23 +21,27 @@ CODECS = frozenset(_KINDS)
 _BLOCK_BYTES = {"int8": 260, "fp4": 132, "two_bit": 68}
 _ROWS = 8
 """Blocks that one program does."""
+_ENCODING = {"int8": (8, 4), "fp4": (8, 4), "two_bit": (4, 1)}
+"""Blocks and warps of a program that encodes. The sums of two bits are fastest within one warp."""
 
 
 def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0) -> None:
     """out = the encoding of weight * x. x: fp32 [n]; out: uint8 [encoded_bytes(n)]."""
     whole = x.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
+    rows, warps = _ENCODING[codec]
     start(
         kernels.encode_blocks,
-        programs_for(whole, _ROWS),
+        programs_for(whole, rows),
         x.device,
         x,
         out,
         weight,
         whole,
         codec=_KINDS[codec],
-        rows=_ROWS,
+        rows=rows,
         block_bytes=size,
+        num_warps=warps,
     )
     if x.numel() % BLOCK:
         from atoll import _core

@@ -34,7 +34,6 @@ _STIR, _LAST_STRIPE, _LOW, _HIGH = 128, 121, 11, 117
 
 _SLAB_CHUNKS = 1024
 """One launch hashes this many chunks; their blocks' sums take a sixteenth of their bytes."""
-_CHUNK_WORDS = CHUNK_BYTES // 8
 
 
 def digests_of(data: torch.Tensor) -> tuple[str, ...]:
@@ -52,7 +51,7 @@ def digests_of(data: torch.Tensor) -> tuple[str, ...]:
             sums = found.new_empty(chunks * kernels.BLOCKS * 8)
         slab = raw[first * CHUNK_BYTES : (first + chunks) * CHUNK_BYTES]
         _digest(slab.view(torch.int64), chunks, sums, found[first:], constants)
-    digests = [row.tobytes().hex() for row in found.cpu().numpy().astype(">u8")]
+    digests = found.cpu().numpy().astype(">u8").tobytes().hex(" ", 16).split()
     if raw.numel() > whole * CHUNK_BYTES:
         digests.append(digest(bytes_of(raw[whole * CHUNK_BYTES :].cpu())))
     return tuple(digests)

@@ -33,7 +33,7 @@ class AcceleratorMean:
         self._session, self._numel, self._channel = session, numel, channel
         self._codec, self._plan = codec, plan
         self._by_piece = codec in encoded.CODECS and plan in ("auto", "direct")
-        self._room: tuple[torch.Tensor, torch.Tensor, torch.Tensor] | None = None
+        self._room: list[torch.Tensor] = []
 
     def mean(
         self, own: torch.Tensor, total: torch.Tensor, *, weight: float, note: int, memo: bytes
@@ -46,7 +46,7 @@ class AcceleratorMean:
 
         codec = str(self._codec)
         size = _core.encoded_bytes(codec, own.numel())
-        sent, got, there = (room[:size] for room in self._buffers(own.device))
+        sent, got, inbox, there = (room[:size] for room in self._buffers(own.device))
         if weight > 0:
             encoded.encode(codec, own, there, weight=weight)
             _copy(there, sent)
@@ -59,6 +59,7 @@ class AcceleratorMean:
             note=note,
             memo=memo,
             channel=self._channel,
+            inbox=inbox,
         )
         outcome = handle.sum_with(lambda piece: self._sum(piece, own, total, there, weight))
         if outcome.members > 1:  # otherwise nothing travelled, and `total` holds the sum as it is
@@ -74,8 +75,7 @@ class AcceleratorMean:
         there: torch.Tensor,
         weight: float,
     ) -> None:
-        """The mean of a part, encoded, into its room; `total` and `there` hold what is in the
-        making."""
+        """Writes the encoded mean of a piece to its room, by way of `total` and `there`."""
         codec, part = str(self._codec), slice(piece.begin, piece.end)
         ours, sums, bytes_ = own[part], total[part], there[: piece.room.numel()]
         began = False
@@ -98,7 +98,7 @@ class AcceleratorMean:
     def _through_host(
         self, own: torch.Tensor, total: torch.Tensor, weight: float, note: int, memo: bytes
     ) -> _core.Outcome:
-        sent, got, _ = (room[: own.numel()] for room in self._buffers(own.device))
+        sent, got = (room[: own.numel()] for room in self._buffers(own.device))
         if weight > 0:
             _copy(own, sent)
         handle = self._session.all_reduce(
@@ -116,32 +116,27 @@ class AcceleratorMean:
         _copy(got, total)
         return outcome
 
-    def _buffers(self, device: torch.device) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Returns the host's send and receive buffers, and one of the same size on the
-        accelerator."""
+    def _buffers(self, device: torch.device) -> list[torch.Tensor]:
+        """Returns the host's buffers for what is sent and for the result. With a codec one for the
+        others' contributions follows, and one on the accelerator."""
         import torch
 
-        if self._room is None:
-            from atoll import _core
+        from atoll import _core
 
-            is_pinned = device.type == "cuda"
-            if self._by_piece:
-                numel = _core.encoded_bytes(str(self._codec), self._numel)
-                dtype, there = torch.uint8, numel
-            else:
-                numel, dtype, there = self._numel, torch.float32, 0
-            self._room = (
-                pinned(numel, dtype=dtype, on=is_pinned),
-                pinned(numel, dtype=dtype, on=is_pinned),
-                torch.empty(there, dtype=dtype, device=device),
-            )
+        if self._room:
+            return self._room
+        on = device.type == "cuda"
+        if self._by_piece:
+            size = _core.encoded_bytes(str(self._codec), self._numel)
+            on_host = [pinned(size, dtype=torch.uint8, on=on) for _ in range(3)]
+            self._room = [*on_host, torch.empty(size, dtype=torch.uint8, device=device)]
+        else:
+            self._room = [pinned(self._numel, dtype=torch.float32, on=on) for _ in range(2)]
         return self._room
 
 
 def _copy(source: torch.Tensor, target: torch.Tensor) -> None:
-    """Returns when it is there, on the host; on an accelerator the present stream goes on with it.
-
-    A source on the host may be written to again at once."""
+    """Copies over the bus in the present stream, and waits until that is done."""
     import torch
 
     target.copy_(source, non_blocking=True)

@@ -5,6 +5,7 @@ Thread: any; on the present stream, for which those wait that say what was seen.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -41,7 +42,7 @@ def take_delta(
     """Runs the pass of this name in `atoll.methods.vectors.passes`, without digests. Returns a
     tensor of one number, which is 0 if all is finite."""
     odd = theta.new_zeros(1, dtype=_int32())
-    for (there, precision), (table, alignment) in _tables(
+    for (there, precision, alignment), table in _tables(
         _by_address(parameters), theta.device
     ).items():
         start(
@@ -66,7 +67,7 @@ def take_delta(
 
 def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
     """parameters = theta, each in its dtype."""
-    for (there, _), (table, alignment) in _tables(_by_address(parameters), theta.device).items():
+    for (there, _, alignment), table in _tables(_by_address(parameters), theta.device).items():
         start(
             kernels.hand_out,
             len(table),
@@ -151,15 +152,17 @@ def _by_address(parameters: Sequence[Placement]) -> _Addressed:
 @lru_cache(maxsize=64)
 def _tables(
     parameters: _Addressed, device: torch.device
-) -> dict[tuple[str, str], tuple[torch.Tensor, int]]:
-    """Returns, by dtype in memory and in the model, (address, first element, elements) of each
-    tile, and the elements to multiples of which all of them are aligned."""
+) -> dict[tuple[str, str, int], torch.Tensor]:
+    """Returns (address, first element, elements) of each tile, by the dtypes in memory and in the
+    model and by the alignment in elements."""
     import torch
 
-    found = {}
-    for kind in {place[3:] for place in parameters}:
-        own = np.array([place[:3] for place in parameters if place[3:] == kind], dtype=np.int64)
-        addresses, begins, counts = own.T
+    kinds, found = defaultdict(list), {}
+    for address, begin, count, there, precision in parameters:
+        alignment = 1 if address % 16 or begin % 4 or count % 4 else 4
+        kinds[there, precision, alignment].append((address, begin, count))
+    for kind, own in kinds.items():
+        addresses, begins, counts = np.array(own, dtype=np.int64).T
         tiles = -(-counts // _TILE)
         first = np.repeat(np.cumsum(tiles) - tiles, tiles)
         inside = (np.arange(tiles.sum()) - first) * _TILE
@@ -172,8 +175,7 @@ def _tables(
             ],
             axis=1,
         )
-        alignment = 4 if not (begins % 4).any() and not (addresses % 16).any() else 1
-        found[kind] = torch.from_numpy(table).to(device), alignment
+        found[kind] = torch.from_numpy(table).to(device)
     return found
 
 

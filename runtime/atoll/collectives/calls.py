@@ -143,6 +143,7 @@ class CollectiveCalls(ABC):
         channel: int = 0,
         priority: int = 0,
         timeout_s: float | None = None,
+        inbox: torch.Tensor | None = None,
     ) -> PieceHandle:
         """Takes part in `all_reduce(x, op="avg", plan="direct", codec=codec)` without x.
 
@@ -154,6 +155,8 @@ class CollectiveCalls(ABC):
             weight is 0.
         out: receives the encoded result, of the same size and kind. With one member in the view the
             result is what the caller has summed up, and not `out` (`Piece.alone`).
+        inbox: of the same size and kind, too. The others' contributions are received there as far
+            as they fit, so that they can lie in pinned memory. None: they get new memory.
         codec, weight, note, memo, and the rest: as in `all_reduce`. Rounding is to nearest.
         """
         from atoll import _core
@@ -164,9 +167,11 @@ class CollectiveCalls(ABC):
         size = _core.encoded_bytes(name, count)
         check_bytes("encoded", encoded, size, f"{count} elements in {name}")
         check_bytes("out", out, size, f"{count} elements in {name}")
+        if inbox is not None:
+            check_bytes("inbox", inbox, size, f"{count} elements in {name}")
         checked = options.reduction(op="avg", codec=name, rounding=rounding, seed=0, weight=weight)
         ops, common = self._prepare(channel, priority, timeout_s, (note, memo))
-        pieces = _core.PieceQueue()
+        pieces = _core.PieceQueue(inbox=inbox)
         op = ops.submit(
             "all_reduce_encoded",
             lambda: ops.engine.all_reduce_encoded(
@@ -187,7 +192,8 @@ class CollectiveCalls(ABC):
             codec=name,
             pieces=pieces,
             target=out,
-            buffers=(encoded, out),
+            inbox=inbox,
+            buffers=(encoded, out, inbox),
         )
         ops.follow(op, handle)
         return handle

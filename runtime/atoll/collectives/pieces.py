@@ -46,6 +46,8 @@ class Piece:
     room: torch.Tensor
     """Receives the encoded result: uint8, a part of the op's target."""
     core: _core.Piece
+    inbox: torch.Tensor | None = None
+    """Keeps the contributions' memory alive, if the caller has lent it."""
 
     @property
     def alone(self) -> bool:
@@ -74,11 +76,12 @@ class PieceHandle(Handle["torch.Tensor"]):
         codec: str,
         pieces: _core.PieceQueue,
         target: torch.Tensor,
+        inbox: torch.Tensor | None,
         buffers: tuple[Any, ...],
     ) -> None:
         super().__init__(registry, op, kind="all_reduce", what=what, target=target, buffers=buffers)
         self._codec = codec
-        self._pieces = pieces
+        self._pieces, self._inbox = pieces, inbox
 
     def next_piece(self) -> Piece | None:
         """Waits for a piece that is ready to be summed. None: the op is over, well or badly.
@@ -130,6 +133,7 @@ class PieceHandle(Handle["torch.Tensor"]):
             rank=found.rank,
             room=self._target[first:last],
             core=found,
+            inbox=self._inbox,
         )
 
 

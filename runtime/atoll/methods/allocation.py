@@ -17,6 +17,7 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 from atoll.errors import MisuseError
+from atoll.methods.vectors.passes import free_threads
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -133,41 +134,39 @@ class Layered:
 
     def encode(self, x: Tensor, wire: Tensor | None = None) -> Tensor:
         """x: [numel] fp32, contiguous; returns [nbytes] uint8: `wire`, or a new tensor."""
-        return self.encode_each(lambda part: x[part], wire)
-
-    def encode_each(self, values: Callable[[slice], Tensor], wire: Tensor | None = None) -> Tensor:
-        """Encodes layer by layer. `values` returns the layer at a slice in the vector."""
         import torch
 
         from atoll import _core
 
         if wire is None:
             wire = torch.empty(self.nbytes, dtype=torch.uint8, device="cpu")
-        for codec, (begin, _), part in self._layers():
-            layer = values(part)
-            _core.encode(codec, layer, layer.numel(), wire[begin:])
+        for codec, encoded, part in self.layers():
+            _core.encode(codec, x[part], part.stop - part.start, wire[encoded])
         return wire
 
     def decode(self, wire: Tensor) -> Tensor:
         """wire: [nbytes] uint8, contiguous; returns [numel] fp32, the same bits everywhere."""
         import torch
 
-        x = torch.empty(sum(self.sizes), device="cpu", dtype=torch.float32)
-        for part, layer in self.decode_each(wire):
-            x[part] = layer
-        return x
-
-    def decode_each(self, wire: Tensor) -> Iterator[tuple[slice, Tensor]]:
-        """The layers, and where each lies in the vector. A layer is overwritten with the next."""
-        import torch
-
         from atoll import _core
 
-        room = torch.empty(max(self.sizes, default=0), device="cpu", dtype=torch.float32)
-        for codec, (begin, _), part in self._layers():
-            layer = room[: part.stop - part.start]
-            _core.decode(codec, wire[begin:], layer.numel(), layer)
-            yield part, layer
+        x = torch.empty(sum(self.sizes), device="cpu", dtype=torch.float32)
+        for codec, encoded, part in self.layers():
+            _core.decode(codec, wire[encoded], part.stop - part.start, x[part])
+        return x
+
+    def decode_mean(
+        self, wires: Sequence[tuple[Tensor, float]], out: Tensor, *, before: Tensor | None = None
+    ) -> None:
+        """out = sum(weight * decoded) / sum(weight) + before, over (wire, weight). It adds in their
+        order and rounds each operation, so the bits are the same on every processor."""
+        from atoll import _core
+
+        total, threads = math.fsum(weight for _, weight in wires), free_threads()
+        for codec, encoded, part in self.layers():
+            own = [(wire[encoded], weight) for wire, weight in wires]
+            base, count = None if before is None else before[part], part.stop - part.start
+            _core.decode_mean(codec, own, total, base, out[part], count, threads=threads)
 
     def through(self, x: Tensor) -> Tensor:
         """C(x): what others decode of x."""
@@ -183,10 +182,11 @@ class Layered:
                 row[place] = compression_error(x[part], Layered([numel], [codec]).through)
         return rows
 
-    def _layers(self) -> Iterator[tuple[str, tuple[int, int], slice]]:
+    def layers(self) -> Iterator[tuple[str, slice, slice]]:
+        """Yields the codec, the encoded bytes and the elements of each layer that has any."""
         for codec, place, part in zip(self.codecs, self._places, self._parts, strict=True):
             if part.stop > part.start:
-                yield codec, place, part
+                yield codec, slice(*place), part
 
 
 def candidate_bytes(sizes: Sequence[int]) -> list[list[int]]:

@@ -15,6 +15,7 @@ Thread: whichever runs the exchange; one at a time.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from atoll.methods.vectors import passes
@@ -73,7 +74,7 @@ class Feedback:
         """eta: of EControl, what the residual counts inside C."""
         import torch
 
-        self._kind, self._eta = kind, eta
+        self._eta = eta if kind == "econtrol" else 1.0
         self.e = torch.zeros(
             numel if kind in ("ef", "econtrol") else 0, device="cpu", dtype=torch.float32
         )
@@ -82,52 +83,41 @@ class Feedback:
 
     def asked(self, delta: Tensor) -> Tensor:
         """Returns the compressor's input for this Delta, [numel]."""
-        return self._asked(slice(None), delta, delta.new_empty(delta.shape))
+        x = self.e * self._eta + delta if self.e.numel() else delta
+        return x - self.h if self.h.numel() else x
 
     def message(self, delta: Tensor, form: Layered, wire: Tensor | None = None) -> Tensor:
         """Encodes what is to be sent of Delta and returns the bytes. Once they are in an accepted
         mean, the caller calls `delivered`; nobody writes to Delta before that."""
-        room = delta.new_empty(max(form.sizes))
-        said = form.encode_each(lambda part: self._asked(part, delta, room), wire)
-        self._said = form, said, delta
-        return said
+        import torch
+
+        from atoll import _core
+
+        if wire is None:
+            wire = torch.empty(form.nbytes, dtype=torch.uint8, device="cpu")
+        self._said = form, wire, delta
+        self._by_layer(partial(_core.encode_fed, eta=self._eta))
+        return wire
 
     def delivered(self) -> None:
         """The last message is in a mean that was accepted."""
-        assert self._said is not None  # `message` came first
-        form, wire, delta = self._said
+        from atoll import _core
+
+        self._by_layer(_core.settle_fed)
         self._said = None
-        if self._kind is None:
-            return
-        # These are the rules above, in place, with the same order of roundings.
-        for part, said in form.decode_each(wire):
-            e, h = self.e[part], self.h[part]
-            if self._kind == "ef":
-                e.add_(delta[part]).sub_(said)
-                continue
-            if self._kind == "econtrol":
-                e.add_(delta[part]).sub_(h).sub_(said)
-            h.add_(said)
 
     def forget(self) -> None:
         """h is 0 from here on, as on all members. e stays: it was never said."""
         self.h.zero_()
         self._said = None
 
-    def _asked(self, part: slice, delta: Tensor, room: Tensor) -> Tensor:
-        import torch
-
-        g, e, h = delta[part], self.e[part], self.h[part]
-        out = room[: g.numel()]
-        match self._kind:
-            case "ef":
-                return torch.add(e, g, out=out)
-            case "ef21":
-                return torch.sub(g, h, out=out)
-            case "econtrol":
-                return torch.mul(e, self._eta, out=out).add_(g).sub_(h)
-            case None:
-                return g
+    def _by_layer(self, kernel: Callable[..., None]) -> None:
+        """Runs a kernel of the core over the last message. It rounds as the rules above do."""
+        assert self._said is not None  # `message` came first
+        (form, wire, delta), threads = self._said, passes.free_threads()
+        for codec, encoded, part in form.layers():
+            e, h = (one[part] if one.numel() else None for one in (self.e, self.h))
+            kernel(codec, delta[part], e, h, part.stop - part.start, wire[encoded], threads=threads)
 
 
 class Residual:

@@ -81,19 +81,30 @@ class Gather(Exchange[Mean]):
         self._known: Brought | None = None  # whose h are in H
 
     def open(self, shared: SharedOuter) -> None:
+        import torch
+
         super().open(shared)
         shared.keep_past_steps(None)
         (part,) = shared.layout.fragments
         sizes = [math.prod(shape) for shape in part.shapes]
         self.form = Layered(sizes, [str(self.codec)] * len(sizes))
         self.feedback = Feedback(self._kind, part.numel, eta=self._eta)
+        # New memory for each round would cost more than the encoding.
+        self._sent = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._gathered = torch.empty_like(self._sent)
 
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Mean]:
         shared = self.shared
         while True:
-            payload, note = self._payload(staged), staged.note(vote)
+            payload, note, view = self._payload(staged), staged.note(vote), shared.session.view
+            target = self._gathered.resize_(len(view.ids), len(payload))
             handle = shared.session.all_gather(
-                payload, note=note, memo=staged.memo, channel=shared.channel
+                payload,
+                target,
+                note=note,
+                memo=staged.memo,
+                channel=shared.channel,
+                epoch=view.epoch,
             )
             with contextlib.suppress(errors.ViewChanged):
                 outcome = handle.wait()
@@ -127,9 +138,9 @@ class Gather(Exchange[Mean]):
 
         form, feedback = self.form, self.feedback
         rows = len(form.sizes) * len(CANDIDATES) * 8 if self._is_due(staged.index) else 0
-        payload = torch.zeros(_HEADER.size + form.nbytes + rows, dtype=torch.uint8, device="cpu")
+        payload = self._sent.resize_(_HEADER.size + form.nbytes + rows)
         if staged.weight <= 0:
-            return payload
+            return payload.zero_()
         feedback.message(staged.delta, form, payload[_HEADER.size : _HEADER.size + form.nbytes])
         if rows:
             asked = feedback.asked(staged.delta)
@@ -140,21 +151,12 @@ class Gather(Exchange[Mean]):
         return payload
 
     def _mean(self, gathered: torch.Tensor, weights: Sequence[float], then: Slot) -> torch.Tensor:
-        """Returns sum(weight * decoded) / sum(weight), added to H if there is one. It adds in rank
-        order and rounds each operation, so the bits are the same on every processor."""
-        whole = slice(_HEADER.size, _HEADER.size + self.form.nbytes)
-        wires = [row[whole] for row, weight in zip(gathered, weights, strict=True) if weight > 0]
-        heavy, total = [weight for weight in weights if weight > 0], math.fsum(weights)
-        before = self.shared.state.now[0].tensors.get("mean")
+        """Returns sum(weight * decoded) / sum(weight), added to H if there is one."""
+        encoded = gathered[:, _HEADER.size : _HEADER.size + self.form.nbytes]
+        wires = [(row, weight) for row, weight in zip(encoded, weights, strict=True) if weight > 0]
         out = then.tensors.get("mean", then.theta)
-        for layers in zip(*map(self.form.decode_each, wires), strict=True):
-            where = layers[0][0]
-            part = out[where].zero_()
-            for (_, layer), weight in zip(layers, heavy, strict=True):
-                part.add_(layer.mul_(weight))
-            part.div_(total)
-            if before is not None:
-                part.add_(before[where])
+        if wires:
+            self.form.decode_mean(wires, out, before=self.shared.state.now[0].tensors.get("mean"))
         return out
 
     def _begin_again(self, vote: Vote) -> Vote:
@@ -240,14 +242,14 @@ def _check(codec: str | None, eta: float, allocation: int | None) -> None:
 
 def _mean_square(gathered: torch.Tensor, weights: Sequence[float]) -> float:
     """Returns the weighted mean of the members' ||Delta||^2."""
-    squares = [_HEADER.unpack(bytes(row[: _HEADER.size].numpy()))[1] for row in gathered]
+    squares = [_HEADER.unpack(bytes(row[: _HEADER.size].tolist()))[1] for row in gathered]
     products = [weight * square for weight, square in zip(weights, squares, strict=True)]
     return math.fsum(products) / math.fsum(weights) if any(weights) else math.nan
 
 
 def _weight(row: torch.Tensor) -> float:
     """Returns a member's weight, or 0 if it is nonsense. All see the same bytes."""
-    weight, _ = _HEADER.unpack(bytes(row[: _HEADER.size].numpy()))
+    weight, _ = _HEADER.unpack(bytes(row[: _HEADER.size].tolist()))
     return float(weight) if math.isfinite(weight) and weight > 0 else 0.0
 
 

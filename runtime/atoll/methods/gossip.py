@@ -11,6 +11,7 @@ Thread: whichever runs the exchange; one at a time.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -179,7 +180,7 @@ class Pairs(Exchange[Group]):
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Group]:
         if staged.weight <= 0:
             staged.delta[0] = math.inf  # partners leave it out
-        met = self._swap(staged.delta)
+        met = self._swap(staged.delta, staged.spare.theta)
         self._has_met = bool(met)
         if self._meeting.partners and not met:
             self.unpaired += 1
@@ -190,11 +191,11 @@ class Pairs(Exchange[Group]):
         exchanged = Exchanged(epoch=self._epoch, members=self._ids, notes=[], weights=[])
         return exchanged, Group(deltas=deltas or [staged.delta.zero_()], phis=phis)
 
-    def _swap(self, delta: Tensor) -> list[Met]:
+    def _swap(self, delta: Tensor, room: Tensor) -> list[Met]:
         """Returns what the partners brought. If the view changes first, its pairs meet instead."""
         end = time.monotonic() + self.deadline_s
         while True:
-            self._meeting.send_delta(delta)
+            self._meeting.send_delta(delta, room)
             came, changed = self._meeting.results(end)
             in_time = time.monotonic() < end
             told = self.shared.island.gather(
@@ -204,6 +205,7 @@ class Pairs(Exchange[Group]):
             met = [one for place, one in came.items() if all(votes & 4 << place for votes in told)]
             if met or not (all(votes & 1 for votes in told) and any(votes & 2 for votes in told)):
                 return met
+            self._meeting.forget()
             self._meeting = self._meet()
 
     def _meet(self) -> Meeting:
@@ -274,19 +276,22 @@ def tag_of(epoch: int, nth: int, part: int) -> int:
 
 
 class Rooms:
-    """Memory for what partners send, used again in later meetings."""
+    """Lends memory for what partners send, and uses it again in later meetings."""
 
     def __init__(self) -> None:
-        self._free: list[Tensor] = []
+        self._all: list[Tensor] = []
+        self._lent = 0
 
     def like(self, tensor: Tensor) -> Tensor:
         """Returns a buffer of the tensor's shape."""
-        return self._free.pop() if self._free else tensor.new_empty(tensor.shape)
+        if self._lent == len(self._all):
+            self._all.append(tensor.new_empty(tensor.shape))
+        self._lent += 1
+        return self._all[self._lent - 1]
 
-    def take_back(self, handle: Handle[Tensor] | None) -> None:
-        """Frees the buffer of an exchange, unless it may still be written to."""
-        if handle is not None and handle.done():
-            self._free.append(handle.target)
+    def take_back(self) -> None:
+        """Frees all buffers; no exchange may write to them any more."""
+        self._lent = 0
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -330,12 +335,13 @@ class Meeting:
         )
         self.partners.append(_Partner(peer=peer, place=place, phi=handle))
 
-    def send_delta(self, delta: Tensor) -> None:
-        """Begins to swap Delta with all partners. One that is not finite does not count."""
+    def send_delta(self, delta: Tensor, room: Tensor | None = None) -> None:
+        """Begins to swap Delta with all partners. One that is not finite does not count.
+        room: receives the first partner's."""
         for one in self.partners:
             one.delta = self.session.exchange(
                 delta,
-                self.rooms.like(delta),
+                room if room is not None and one is self.partners[0] else self.rooms.like(delta),
                 partner=one.peer,
                 tag=tag_of(self.epoch, self.nth, 1),
                 channel=self.channel,
@@ -375,17 +381,17 @@ class Meeting:
 
     def forget(self) -> None:
         """Frees the buffers of the partners' contributions."""
-        for one in self.partners:
-            self.rooms.take_back(one.phi)
-            self.rooms.take_back(one.delta)
+        self.rooms.take_back()
         self.partners = []
 
     def end(self) -> None:
-        """Aborts the exchanges that are still under way."""
+        """Aborts the exchanges that are still under way, and waits until their buffers are free."""
         for one in self.partners:
             for handle in (one.phi, one.delta):
                 if handle is not None and not handle.done():
                     handle.abort()
+                    with contextlib.suppress(errors.AtollError):
+                        handle.wait()
 
 
 def _sound(phi: Tensor, delta: Tensor) -> Met | None:

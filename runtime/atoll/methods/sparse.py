@@ -15,21 +15,24 @@ from __future__ import annotations
 
 import math
 import statistics
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cache
-from typing import TYPE_CHECKING
+from functools import cache, cached_property
+from typing import TYPE_CHECKING, TypeVar
 
 from atoll.errors import MisuseError
 from atoll.methods.vectors.passes import free_threads
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     import numpy as np
     import numpy.typing as npt
     from torch import Tensor
 
     Bytes = npt.NDArray[np.uint8]
+
+T = TypeVar("T")
 
 CHUNK = 4096
 SIDE = 64
@@ -114,7 +117,7 @@ def kept(grid: Grid, k: int) -> tuple[int, ...]:
 TABLE_BYTES = 16
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Section:
     """Locates one tensor's bytes in a payload."""
 
@@ -122,7 +125,7 @@ class Section:
     kept: tuple[int, ...]  # entries by chunk
     begin: int  # bytes
 
-    @property
+    @cached_property
     def entries(self) -> int:
         return sum(self.kept)
 
@@ -152,6 +155,13 @@ class SparseLayout:
         self.numel = sum(part.grid.numel for part in parts)
         self.entries = sum(part.entries for part in parts)
         self.payload_bytes = begin
+
+    def each(self, work: Callable[[Section], T]) -> list[T]:
+        """Returns `work` of every section, on the threads that are free."""
+        if (threads := free_threads()) == 1:
+            return list(map(work, self.parts))
+        with ThreadPoolExecutor(threads, thread_name_prefix="atoll-pass") as pool:
+            return list(pool.map(work, self.parts))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,41 +202,60 @@ def encode(e: Tensor, layout: SparseLayout) -> Bytes:
     return payload
 
 
-def decode(payload: Bytes, layout: SparseLayout) -> Decoded:
-    """Decodes a payload on the host.
+def checked_norm(payload: Bytes, layout: SparseLayout) -> float:
+    """Returns the norm of a payload's numbers, in double, the same on every machine.
 
     Raises MisuseError for a payload of another size, with numbers that are not finite, or with
     places that are not there or there twice; it may come from the network.
     """
-    import torch
-
     from atoll import _core
 
     if payload.shape != (layout.payload_bytes,):
         raise MisuseError(
             f"a sparse payload has {payload.size} bytes, this model's have {layout.payload_bytes}"
         )
-    positions = torch.empty(layout.entries, dtype=torch.int64, device="cpu")
-    values = torch.empty(layout.entries, device="cpu", dtype=torch.float32)
-    square, begin = 0.0, 0
-    for part in layout.parts:
-        more = _core.decode_sparse(
-            payload[part.begin :],
-            part.grid.tiling,
-            layout.k,
-            part.entries,
-            part.grid.begin,
-            positions[begin:],
-            values[begin:],
-        )
+    square = 0.0
+    for more in layout.each(lambda part: _core.check_sparse(*_section(payload, layout, part))):
         if more is None:
             raise MisuseError(
                 "a sparse payload names places that its tensor does not have, or twice, or holds "
                 "numbers that are not finite"
             )
         square += more
-        begin += part.entries
-    return Decoded(positions=positions, values=values, norm=math.sqrt(square))
+    return math.sqrt(square)
+
+
+def add_payload(total: Tensor, payload: Bytes, layout: SparseLayout, factor: float) -> None:
+    """Adds factor * hat in place, straight from a payload that is known to be valid."""
+    from atoll import _core
+
+    def add_section(part: Section) -> None:
+        _core.add_sparse(*_section(payload, layout, part), factor, total[part.grid.begin :])
+
+    layout.each(add_section)
+
+
+def decode(payload: Bytes, layout: SparseLayout) -> Decoded:
+    """Decodes a payload on the host. Raises what `checked_norm` does."""
+    import torch
+
+    from atoll import _core
+
+    norm, at = checked_norm(payload, layout), 0
+    positions = torch.empty(layout.entries, dtype=torch.int64, device="cpu")
+    values = torch.empty(layout.entries, device="cpu", dtype=torch.float32)
+    for part in layout.parts:
+        section = _section(payload, layout, part)
+        _core.decode_sparse(*section, part.grid.begin, positions[at:], values[at:])
+        at += part.entries
+    return Decoded(positions=positions, values=values, norm=norm)
+
+
+def _section(
+    payload: Bytes, layout: SparseLayout, part: Section
+) -> tuple[Bytes, tuple[int, int, int, int], int, int]:
+    """Returns the arguments by which the core reads a section."""
+    return payload[part.begin :], part.grid.tiling, layout.k, part.entries
 
 
 def residual(e: Tensor, decoded: Decoded, *, in_place: bool = False) -> Tensor:

@@ -15,7 +15,6 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.accelerator import sparse as on_accelerator
 from atoll.methods import sparse, traffic
 from atoll.methods.engine import Rounds
 from atoll.methods.exchange import Exchange, Exchanged, Mean, OpMetadata, Staged
@@ -122,9 +121,12 @@ class SparseGather(Exchange[Mean]):
         self._form = sparse.SparseLayout(part.shapes, k=self._k)
         self.residual = shared.empty(part.numel).zero_()
         self._next_residual = shared.empty(part.numel)
-        on_host = shared.device is None
-        self._encode = sparse.encode if on_host else on_accelerator.encode
-        self._add = sparse.add if on_host else on_accelerator.add
+        self._encode, self._add = sparse.encode, sparse.add_payload
+        if self.residual.is_cuda:
+            from atoll.accelerator.sparse import SparsePasses
+
+            there = SparsePasses(self._form, self.residual.device)
+            self._encode, self._add = there.encode, there.add_payload
 
     def room_for_delta(self, fragment: int, spare: Slot) -> torch.Tensor:
         return self._next_residual
@@ -139,18 +141,18 @@ class SparseGather(Exchange[Mean]):
         e = staged.delta
         if staged.weight > 0:
             hat = self._encode(e, self._form)
-            self._add(e, sparse.decode(hat, self._form), -1.0)
+            self._add(e, hat, self._form, -1.0)
             payload, staged.trained = torch.from_numpy(hat), max(1, staged.trained)
         else:
             payload = torch.zeros(self._form.payload_bytes, dtype=torch.uint8, device="cpu")
         outcome, gathered = self._gathered(payload, staged.note(vote), staged.memo)
-        hats, weights = self._decoded(gathered, list(map(OpMetadata.unpacked, outcome.notes)))
+        hats, weights = self._valid(gathered, list(map(OpMetadata.unpacked, outcome.notes)))
         factors = (1.0,) * len(hats)
         if self.even_norms and hats:
-            factors = sparse.median_norm_factors([one.norm for one in hats])
+            factors = sparse.median_norm_factors([norm for _, norm in hats])
         total = staged.spare.theta.zero_()
-        for one, factor in zip(hats, factors, strict=True):
-            self._add(total, one, factor)
+        for (hat, _), factor in zip(hats, factors, strict=True):
+            self._add(total, hat, self._form, factor)
         mean = Mean(total=total, scale=1 / max(1, len(hats)), weight=len(hats))
         return self.committed(outcome, weights), mean
 
@@ -175,11 +177,12 @@ class SparseGather(Exchange[Mean]):
             except errors.ViewChanged:
                 self.shared.repeat_op()
 
-    def _decoded(
+    def _valid(
         self, gathered: torch.Tensor, notes: list[OpMetadata]
-    ) -> tuple[list[sparse.Decoded], list[float]]:
-        """Returns the contributions, and by rank 1 for each contributor. All see the same bytes."""
-        decoded: list[sparse.Decoded] = []
+    ) -> tuple[list[tuple[sparse.Bytes, float]], list[float]]:
+        """Returns the valid payloads with their norms, and by rank 1 for each contributor. All
+        members see the same bytes."""
+        hats = []
         weights = []
         for rank, note in enumerate(notes):
             # An island of several processes is judged by what it says: another of them may have
@@ -187,7 +190,8 @@ class SparseGather(Exchange[Mean]):
             weights.append(float(note.trained > 0 and not self.shared.island.is_alone))
             if note.trained:
                 try:
-                    decoded.append(sparse.decode(gathered[rank].numpy(), self._form))
+                    hat = gathered[rank].numpy()
+                    hats.append((hat, sparse.checked_norm(hat, self._form)))
                     weights[rank] = 1.0
                 except errors.MisuseError as error:
                     logger.error("member %d's payload is left out by all: %s", rank, error)
@@ -201,7 +205,7 @@ class SparseGather(Exchange[Mean]):
                 most,
                 self._form.k,
             )
-        return decoded, weights
+        return hats, weights
 
     def own_numbers(self) -> dict[str, torch.Tensor]:
         return {"residual": self.residual}

@@ -133,7 +133,7 @@ def memory_bytes_per_param(choice: Choice, job: Job, islands: int) -> float:
         case "diloco":
             return 16.0 + encoded + kept
         case "noloco":
-            return 16.0 + 12.0 + kept  # It adds its own Delta, and the partner's Delta and phi.
+            return 16.0 + 4.0 + 8.0 + kept  # It adds the partner's phi, and a state for joiners.
         case _:
             return 16.0 + islands * choice.sparse_bits / 8 + kept
 

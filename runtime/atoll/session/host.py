@@ -89,6 +89,7 @@ class MethodHost(Protocol):
         channel: int = ...,
         priority: int = ...,
         timeout_s: float | None = ...,
+        inbox: torch.Tensor | None = ...,
     ) -> PieceHandle: ...
     def all_gather(
         self,

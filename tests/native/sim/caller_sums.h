@@ -23,7 +23,8 @@ class CallerSums {
     out_.resize(in_.size());
     (void)encode(codec_, in, in_);
     expected_ = in_;
-    pieces_ = std::make_shared<PieceQueue>(piece_bytes);
+    inbox_.resize(in_.size() * 2 / 3);  // With four members some contributions do not fit.
+    pieces_ = std::make_shared<PieceQueue>(piece_bytes, inbox_);
     request.in = in_;
     request.out = out_;
     request.pieces = pieces_;
@@ -45,10 +46,12 @@ class CallerSums {
   void poison() {
     std::fill(in_.begin(), in_.end(), kPoison);
     std::fill(out_.begin(), out_.end(), kPoison);
+    std::fill(inbox_.begin(), inbox_.end(), kPoison);
   }
   [[nodiscard]] bool is_poisoned() const {
     const auto poisoned = [](std::byte byte) { return byte == kPoison; };
     return std::all_of(in_.begin(), in_.end(), poisoned) &&
+           std::all_of(inbox_.begin(), inbox_.end(), poisoned) &&
            std::all_of(out_.begin(), out_.end(), poisoned);
   }
 
@@ -58,6 +61,7 @@ class CallerSums {
   std::vector<std::byte> in_;
   std::vector<std::byte> expected_;
   std::vector<std::byte> out_;
+  std::vector<std::byte> inbox_;
   std::shared_ptr<PieceQueue> pieces_;
 };
 

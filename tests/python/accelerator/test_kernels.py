@@ -5,10 +5,12 @@ import pytest
 import torch
 
 from atoll import _core
+from atoll.methods import sparse
 from atoll.methods.vectors import passes
 
 pytest.importorskip("triton")
 from atoll.accelerator import codecs, digests, vectors
+from atoll.accelerator.sparse import SparsePasses
 
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 CODECS = sorted(codecs.CODECS)
@@ -132,6 +134,22 @@ def test_outer_step(moves):
     assert not moves or same(s, velocity)
     s[4000] = torch.nan
     assert int(vectors.take_outer_step(t, moving[0], s, out, moving[1], **options))
+
+
+@pytest.mark.parametrize("k", [1, 37, 64])
+@pytest.mark.parametrize("has_ties", [False, True])
+def test_top_k(k, has_ties):
+    shapes = [(130, 141), (128, 64), (9_000,), (0,), (1,), (3, 70), (65, 8, 9)]
+    layout = sparse.SparseLayout(shapes, k=k)
+    e = torch.randn(layout.numel, generator=torch.Generator().manual_seed(k))
+    e = e.round() if has_ties else e
+    payload, (total,), passes_ = sparse.encode(e, layout), there(e), SparsePasses(layout, DEVICE)
+    assert passes_.encode(total, layout).tobytes() == payload.tobytes()
+    want = sparse.add(e.clone(), sparse.decode(payload, layout), 0.3)
+    passes_.add_payload(total, payload, layout, 0.3)
+    sparse.add_payload(e, payload, layout, 0.3)
+    assert same(total, want)
+    assert same(e, want)
 
 
 def test_sums_and_quotients():

@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll import _core
-from atoll.accelerator import sparse as on_accelerator
 from atoll.errors import MisuseError
 from atoll.methods import sparse
 
@@ -298,19 +297,3 @@ def test_the_kernel_adds_nothing_outside() -> None:
     with pytest.raises(_core.CoreError, match=r"not in \[0, 4\); nothing was added"):
         _core.scatter_add(acc.data_ptr(), 4, at.data_ptr(), values.data_ptr(), 2, 1.0)
     assert acc.tolist() == [0, 0, 0, 0]
-
-
-@pytest.mark.parametrize("k", [1, 37, 64])
-@pytest.mark.parametrize("has_ties", [False, True])
-def test_an_accelerator_picks_and_adds_as_the_core_does(k, has_ties, monkeypatch) -> None:
-    monkeypatch.setattr(on_accelerator, "_AT_ONCE", 8192)
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    shapes = [(200, 333), (192, 64), (13_000,), (0,), (1,), (3, 70), (65, 8, 9)]
-    layout = sparse.SparseLayout(shapes, k=k)
-    e = torch.randn(layout.numel, generator=torch.Generator().manual_seed(k))
-    e = e.round() if has_ties else e
-    payload = sparse.encode(e, layout)
-    assert on_accelerator.encode(e.to(device), layout).tobytes() == payload.tobytes()
-    hat = sparse.decode(payload, layout)
-    there = on_accelerator.add(e.to(device, copy=True), hat, 0.3)
-    assert torch.equal(there.cpu(), sparse.add(e, hat, 0.3))

@@ -30,6 +30,7 @@ class DirectEncoded final : public PlanRun {
       : setup_(setup),
         grid_(setup.bounds, sizeof(float), setup.chunk_bytes, setup.codec.id),
         queue_(*setup.pieces),
+        inbox_(queue_.inbox()),
         contributions_(setup.members),
         received_(grid_.indices(), 0),
         arrived_(setup.members * grid_.chunks(setup.self), 0) {
@@ -147,8 +148,16 @@ class DirectEncoded final : public PlanRun {
   std::span<std::byte> contribution(const ChunkName& chunk) {
     const std::uint64_t begin = grid_.begin(setup_.self);
     std::shared_ptr<std::byte[]>& bytes = contributions_[chunk.from];
-    if (!bytes) bytes.reset(new std::byte[encoded(grid_.end(setup_.self) - begin)]);
+    if (!bytes) bytes = allocate(encoded(grid_.end(setup_.self) - begin));
     return {bytes.get() + encoded(chunk.offset - begin), static_cast<std::size_t>(chunk.length)};
+  }
+
+  // Takes memory from the inbox, unless the caller may still read a piece of an earlier run there.
+  std::shared_ptr<std::byte[]> allocate(std::size_t bytes) {
+    if (bytes > inbox_.size() || queue_.lent()) {
+      return std::shared_ptr<std::byte[]>(new std::byte[bytes]);
+    }
+    return {std::exchange(inbox_, inbox_.subspan(bytes)).data(), [](std::byte*) {}};
   }
 
   // Asks the caller for the pieces that are ready.
@@ -191,6 +200,7 @@ class DirectEncoded final : public PlanRun {
   PlanSetup setup_;
   Grid grid_;
   PieceQueue& queue_;
+  std::span<std::byte> inbox_;  // the part that this run has not taken
   std::vector<std::shared_ptr<std::byte[]>> contributions_;  // to the own part, by rank
   std::vector<std::uint8_t> received_;  // by index: the sum has come from its owner
   std::vector<std::uint8_t> arrived_;   // by rank and chunk of the own part: the contribution has

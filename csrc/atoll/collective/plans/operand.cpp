@@ -42,27 +42,28 @@ Operand::Operand(const PlanSetup& setup)
       weight_(setup.weights == nullptr ? 1 : setup.weights->of(setup.self)) {}
 
 std::span<const std::byte> Operand::own(std::uint64_t offset, std::uint64_t length) {
-  const std::span<const std::byte> numbers = in_.subspan(offset, length);
-  if (weight_ == 1 || length == 0) return numbers;
+  if (weight_ == 1 || length == 0) return in_.subspan(offset, length);
   scratch_.resize(std::max<std::size_t>(scratch_.size(), length));
-  const std::span<std::byte> weighted = std::span(scratch_).first(length);
+  return weighted(std::span(scratch_).first(length), offset);
+}
+
+std::span<const std::byte> Operand::weighted(std::span<std::byte> out, std::uint64_t offset) const {
   if (absent()) {
-    fill_identity(dtype_, reduction_, weighted);
-  } else {
-    in_parts(workers_, length, kLine, [&](std::size_t begin, std::size_t end) {
-      scale(dtype_, weight_, weighted.subspan(begin, end - begin),
-            numbers.subspan(begin, end - begin));
-    });
+    fill_identity(dtype_, reduction_, out);
+    return out;
   }
-  return weighted;
+  in_parts(workers_, out.size(), kLine, [&](std::size_t begin, std::size_t end) {
+    scale(dtype_, weight_, out.subspan(begin, end - begin),
+          in_.subspan(offset + begin, end - begin));
+  });
+  return out;
 }
 
 Payload Operand::own_payload(std::uint64_t offset, std::uint64_t length) {
-  const std::span<const std::byte> numbers = own(offset, length);
-  if (coded()) return encoded(numbers, offset, 0);
-  if (weight_ == 1) return {numbers, nullptr};
-  auto copy = std::make_shared<std::vector<std::byte>>(numbers.begin(), numbers.end());
-  return {*copy, copy};
+  if (coded()) return encoded(own(offset, length), offset, 0);
+  if (weight_ == 1 || length == 0) return {own(offset, length), nullptr};
+  const std::shared_ptr<std::byte[]> buffer(new std::byte[length]);
+  return {weighted({buffer.get(), length}, offset), buffer};
 }
 
 Payload Operand::sum_payload(std::span<const std::byte> sum, std::uint64_t offset,

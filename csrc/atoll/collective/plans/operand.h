@@ -57,6 +57,8 @@ class Operand {
   [[nodiscard]] EncodeReport report() const { return report_; }
 
  private:
+  // Fills `out` with weight * the own numbers from `offset` on, and returns it.
+  std::span<const std::byte> weighted(std::span<std::byte> out, std::uint64_t offset) const;
   [[nodiscard]] Payload encoded(std::span<const std::byte> floats, std::uint64_t offset,
                                 std::uint32_t salt);
   // Own numbers, weighted; in place in `in`, or in `scratch_`.

@@ -55,7 +55,7 @@ def stir_blocks(
     total = begun + tl.zeros((rows, 8), tl.uint64)
     at = sums.to(tl.pointer_type(tl.uint64)) + (chunk[:, None] * 8192 + lane[None, :])
     prime = tl.full((1, 1), _PRIME32, tl.uint64)
-    for block in range(1023):
+    for block in tl.range(1023, loop_unroll_factor=31):  # so that many loads are under way
         total += tl.load(at + block * 8, mask=there, other=0)
         total = (total ^ (total >> 47) ^ key) * prime
     total += tl.load(at + 8184, mask=there, other=0)

@@ -55,7 +55,8 @@ def take_delta(
     """out = theta, rounded to `precision`, - a parameter's tile: one of `table` (address, first
     element in the vector, elements) for each program."""
     row = table + tl.program_id(0) * 3
-    begin, count = tl.multiple_of(tl.load(row + 1), alignment), tl.load(row + 2)
+    begin = tl.multiple_of(tl.load(row + 1), alignment)
+    count = tl.multiple_of(tl.load(row + 2), alignment)
     place = tl.arange(0, tile)
     mask = place < count
     if there == _BF16:
@@ -89,7 +90,8 @@ def hand_out(
 ) -> None:
     """A parameter's tile = theta, in the parameter's dtype; `table` as in `take_delta`."""
     row = table + tl.program_id(0) * 3
-    begin, count = tl.multiple_of(tl.load(row + 1), alignment), tl.load(row + 2)
+    begin = tl.multiple_of(tl.load(row + 1), alignment)
+    count = tl.multiple_of(tl.load(row + 2), alignment)
     place = tl.arange(0, tile)
     mask = place < count
     x = tl.load(theta + begin + place, mask=mask, other=0.0)

@@ -290,7 +290,7 @@ def digests_of(data: torch.Tensor) -> Digests:
 
 
 def _digests(raw: bytes, data: torch.Tensor) -> Digests:
-    found = [raw[at : at + _DIGEST_BYTES].hex() for at in range(0, len(raw), _DIGEST_BYTES)]
+    found = raw.hex(" ", _DIGEST_BYTES).split()
     if found:
         begin, length = chunks(data.nbytes)[-1]
         if length <= _SHORT_BYTES:
