@@ -1,6 +1,7 @@
-"""Memory of the host from and to which an accelerator copies by itself.
+"""Large buffers in the host's memory, and copies into them.
 
-torch's own (`pin_memory=True`) takes the next power of two: 8 GiB for 4.1. Thread: any.
+torch's own pinned memory (`pin_memory=True`) takes the next power of two: 8 GiB for 4.1. Its
+ordinary memory comes in small pages, whose first use costs more than a copy. Thread: any.
 """
 
 from __future__ import annotations
@@ -15,18 +16,57 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import torch
 
+_LARGE_BYTES = 2 << 20
+"""The size of a large page; smaller buffers gain nothing from this module."""
+_STAGED_BYTES = 64 << 20
+
 
 def pinned(*shape: int, dtype: torch.dtype, on: bool = True) -> torch.Tensor:
     """Returns zeros in pinned memory, rounded up to a page. on: False for ordinary memory."""
     import torch
 
     nbytes = math.prod(shape) * dtype.itemsize
-    if not on or nbytes == 0:
+    if nbytes < (1 if on else _LARGE_BYTES):
         return torch.zeros(shape, dtype=dtype, device="cpu")
     pages = Pages(-1, nbytes, flags=mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # Large pages pin faster, where the kernel has them.
+    with contextlib.suppress(OSError):  # Not every kernel has large pages.
         pages.madvise(mmap.MADV_HUGEPAGE)
-    return pages.tensor(pin=True).view(dtype).view(shape)
+    return pages.tensor(pin=on).view(dtype).view(shape)
+
+
+def zeros(*shape: int, dtype: torch.dtype) -> torch.Tensor:
+    """Returns zeros in ordinary memory; large ones take it only when they are written."""
+    return pinned(*shape, dtype=dtype, on=False)
+
+
+def copied(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a contiguous copy on the host, of the tensor as the current stream leaves it.
+
+    `Tensor.cpu()` stops the CUDA calls of all other threads until it is done, which takes seconds
+    for gigabytes. This goes through a small pinned buffer instead, in a stream of its own.
+    """
+    import torch
+
+    tensor, copy = tensor.detach(), zeros(*tensor.shape, dtype=tensor.dtype)
+    if not tensor.is_cuda or tensor.nbytes < _LARGE_BYTES:
+        return copy.copy_(tensor)
+    source, target = (one.contiguous().view(-1).view(torch.uint8) for one in (tensor, copy))
+    staged = torch.empty(_STAGED_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
+    stream = torch.Stream(tensor.device)
+    stream.wait_stream(torch.accelerator.current_stream(tensor.device))
+    with stream:
+        for at in range(0, len(source), _STAGED_BYTES):
+            part = source[at : at + _STAGED_BYTES]
+            target[at : at + _STAGED_BYTES] = staged[: len(part)].copy_(part)
+    return copy
+
+
+def host_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns [nbytes] uint8 on the host: of a contiguous host tensor its own memory."""
+    import torch
+
+    on_host = copied(tensor) if tensor.is_cuda else tensor.detach().cpu()
+    return on_host.contiguous().reshape(-1).view(torch.uint8)
 
 
 class Pages(mmap.mmap):

@@ -11,6 +11,8 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from atoll.accelerator.host_memory import host_bytes
+
 if TYPE_CHECKING:
     import torch
 
@@ -63,9 +65,8 @@ def chunks_of(tensors: Mapping[str, torch.Tensor]) -> Iterator[memoryview]:
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
     """The bytes of a tensor; a copy if it is not contiguous or not on the host."""
-    import torch
 
-    flat = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
+    flat = host_bytes(tensor)
     array: Any = flat.numpy()
     return memoryview(array)
 

@@ -18,10 +18,10 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from atoll.accelerator.host_memory import pinned
+from atoll.accelerator.host_memory import pinned, zeros
 from atoll.errors import MismatchError
 from atoll.methods.vectors import passes
-from atoll.state.apart import Arrival, Counter, Offer
+from atoll.state.apart import Arrival, Offer, OnDemand
 from atoll.state.held_memory import Current, HeldMemory, open_held
 from atoll.state.lease import Lease
 from atoll.state.manifest import Manifest, TensorEntry, digest, encode
@@ -102,7 +102,7 @@ class OuterState:
         and end with the process."""
         self._numels, self._kinds = tuple(numels), tuple(kinds)
         self._pinned, self._apart = pinned, apart
-        self._counter = Counter()
+        self._on_demand = OnDemand()
         self._arrival: Arrival | None = None
         self._identity = {**identity, "parameters": _digest_of(names)}
         # Leases end wherever their last reference does, also in the middle of these lines.
@@ -161,11 +161,7 @@ class OuterState:
         if self._apart is None:
             return self.next(fragment)
         numel = self._numels[fragment]
-        return Slot(
-            tensors={
-                kind: torch.empty(numel, dtype=torch.float32, device="cpu") for kind in self._kinds
-            }
-        )
+        return Slot(tensors={kind: zeros(numel, dtype=torch.float32) for kind in self._kinds})
 
     def taken_in(self, fragment: int, received: Slot) -> Slot:
         """Moves a received slot to the state's device, so that it can become the present state."""
@@ -346,7 +342,7 @@ class OuterState:
                 lease=lease,
                 keeps_former=keeps_former,
             )
-            self._counter.offer(offer)
+            self._on_demand.offer(offer)
             return
         buffers = [header, *tensors]
         engine.publish(

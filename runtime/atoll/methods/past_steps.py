@@ -37,6 +37,8 @@ PAST = 32
 _INDEX = PLACES
 """The place beside the shared state that says which step is in which of the places behind it."""
 
+_LOOK_S = 0.02
+
 _PATIENCE_S = 600.0
 """A lost island is expected back for this long, which covers a reboot."""
 
@@ -44,52 +46,71 @@ _PATIENCE_S = 600.0
 class PastSteps:
     """Records and serves the results of one method's last exchanges."""
 
-    def __init__(self, beside: Beside, codec: str | None, *, most_bytes: int) -> None:
+    def __init__(
+        self, beside: Beside, codec: str | None, *, most_bytes: int, awaits_lost: bool
+    ) -> None:
         """codec: in which results travel, as the core calls it. most_bytes: of the shared state;
-        more is not kept, for then that is less to fetch."""
+        more is not kept, for then that is less to fetch. awaits_lost: a lost island may come back
+        with its state, which it cannot if that was on an accelerator."""
+        self._awaits_lost = awaits_lost
         self._beside, self._codec, self._most_bytes = beside, codec, most_bytes
         self._members: frozenset[PeerId] = frozenset()
         self._wanted_until_s = 0.0
         self._number = 0
         self._lock = threading.Lock()
         self._links: dict[int, Link] = {}  # by place, the oldest first
+        self._packing: list[int] = []  # the numbers of steps that will be served soon
 
     def are_wanted(self, members: Collection[PeerId], *, is_somebody_coming: bool) -> bool:
         """Whether the result of an exchange among these members is to be recorded."""
         now, before = frozenset(members), self._members
         self._members = now
-        if before - now or is_somebody_coming:
+        if before - now and self._awaits_lost:
             self._wanted_until_s = time.monotonic() + _PATIENCE_S
-        return time.monotonic() < self._wanted_until_s
+        return is_somebody_coming or time.monotonic() < self._wanted_until_s
 
-    def record(self, fragment: int, before: str, after: str, result: torch.Tensor) -> None:
+    def record(
+        self, fragment: int, before: str, after: str, result: torch.Tensor, *, alone: bool
+    ) -> None:
         """The state of a fragment with hash `before` has become that with hash `after`, by this
-        result, which nobody writes to any more."""
-        place = _INDEX + 1 + self._number % PAST
+        result, which nobody writes to any more. alone: it has not travelled, so is not rounded."""
+        number, codec = self._number, None if alone else self._codec
         self._number += 1
 
         def pack() -> None:
-            data = packed(result, self._codec)
-            link = Link(
-                fragment=fragment,
-                before=before,
-                after=after,
-                nbytes=data.numel(),
-                codec=self._codec,
-            )
-            with self._lock:
-                self._links.pop(place, None)
-                self._links[place] = link
-                while sum(one.nbytes for one in self._links.values()) > self._most_bytes:
-                    oldest = next(iter(self._links))
-                    del self._links[oldest]
-                    self._beside.clear(oldest)
-                if place in self._links:
-                    self._beside.put(place, asdict(link), data)
-                served = {str(at): asdict(one) for at, one in self._links.items()}
-                self._beside.put(_INDEX, {"steps": served}, data[:0])
+            try:
+                data = packed(result, codec)
+                link = Link(
+                    fragment=fragment, before=before, after=after, nbytes=len(data), codec=codec
+                )
+                self._serve(_INDEX + 1 + number % PAST, link, data)
+            finally:
+                with self._lock:
+                    self._packing.remove(number)
+                    self._put_index()
 
-        threading.Thread(target=pack, name="atoll-past", daemon=True).start()
+        with self._lock:
+            self._packing.append(number)
+            self._put_index()
+        # A daemon thread would abort the process if the interpreter ended in the middle of this.
+        threading.Thread(target=pack, name="atoll-past", daemon=False).start()
+
+    def _serve(self, place: int, link: Link, data: torch.Tensor) -> None:
+        self._beside.put(place, asdict(link), data)  # This hashes the data, so no lock is held.
+        with self._lock:
+            self._links.pop(place, None)
+            self._links[place] = link
+            while sum(one.nbytes for one in self._links.values()) > self._most_bytes:
+                oldest = next(iter(self._links))
+                del self._links[oldest]
+                self._beside.clear(oldest)
+
+    def _put_index(self) -> None:
+        import torch
+
+        served = {str(at): asdict(one) for at, one in self._links.items()}
+        index = {"steps": served, "packing": list(self._packing)}
+        self._beside.put(_INDEX, index, torch.empty(0, dtype=torch.uint8, device="cpu"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +173,7 @@ def taken_again(
     """
     taken, nbytes = 0, 0
     for donor in donors:
-        served = _links(look(collectives, donor, after=after, place=_INDEX, end=end))
+        served = _when_packed(collectives, donor, after, end)
         places = way(served, here, there, sizes)
         for place in places:
             link = served[place]
@@ -179,9 +200,23 @@ def taken_again(
     return taken, nbytes
 
 
-def _links(values: Mapping[str, Any]) -> dict[int, Link]:
-    """Parses a member's index of steps; returns nothing if it is malformed."""
+def _when_packed(
+    collectives: Collectives, donor: PeerId, after: int, end: float
+) -> dict[int, Link]:
+    """Returns a member's steps once it serves those that it is packing now; without them the whole
+    state would be fetched. Returns nothing for a malformed index."""
+
+    def index() -> Mapping[str, Any]:
+        # A look finds nothing if the member publishes between two of its requests.
+        looks = (look(collectives, donor, after=after, place=_INDEX, end=end) for _ in range(3))
+        return next(filter(None, looks), {})
+
+    values = index()
     try:
+        awaited = set(values.get("packing", ()))
+        while awaited.intersection(values.get("packing", ())) and time.monotonic() < end:
+            time.sleep(_LOOK_S)
+            values = index()
         return {int(place): Link(**each) for place, each in values["steps"].items()}
     except (KeyError, TypeError, ValueError, AttributeError):
         return {}

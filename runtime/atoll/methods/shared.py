@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.accelerator.host_memory import pinned
+from atoll.accelerator.host_memory import copied, pinned
 from atoll.checkpoint.own_store import Beginning, beginning_from
 from atoll.data import ledger as ledgers
 from atoll.data.shard_position import StreamPosition
@@ -169,7 +169,8 @@ class SharedOuter:
             before = state.hash_of(fragment)
             state.advance(fragment, exchanged.slot)
             if self._past is not None and exchanged.result is not None:
-                self._past.record(fragment, before, state.hash_of(fragment), exchanged.result)
+                after, alone = state.hash_of(fragment), len(exchanged.members) == 1
+                self._past.record(fragment, before, after, exchanged.result, alone=alone)
         else:
             state.give_back(fragment, exchanged.slot or staged.slot)
         self.revision += self._exchange.is_collective
@@ -191,14 +192,18 @@ class SharedOuter:
         """Serves the last means, which travelled in `codec`, to islands that were away."""
         if self.is_identical:
             whole = 4 * len(self._kinds) * self.layout.numel
-            self._past = PastSteps(self._beside, codec, most_bytes=whole)
+            self._past = PastSteps(
+                self._beside, codec, most_bytes=whole, awaits_lost=self.device is None
+            )
 
     def copy_if_wanted(self, mean: torch.Tensor, members: Sequence[PeerId]) -> torch.Tensor | None:
         """Returns a copy of a mean on the host if an island is missing or joins."""
-        is_coming = self.session.is_somebody_coming
+        is_coming = self.session.is_somebody_coming or not set(self.session.view.ids) <= set(
+            members
+        )
         if self._past is None or not self._past.are_wanted(members, is_somebody_coming=is_coming):
             return None
-        return mean.to("cpu", copy=True)
+        return copied(mean)
 
     def unpublish(self) -> None:
         """Stops serving a state that is wrong."""

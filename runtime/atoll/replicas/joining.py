@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import torch
 
 from atoll import errors
+from atoll.accelerator import host_memory
 from atoll.replicas.position import WAITING, Position, begun, following, from_json
 from atoll.replicas.state_fetch import FetchedState, StateFetch
 from atoll.state.manifest import Manifest, decode, majority
@@ -132,7 +133,7 @@ class Joining:
             if self._told is not None:
                 self._replica.take_step(totals)
             elif began >= self._from:
-                copies = [total.clone() for total in totals.buckets]
+                copies = [host_memory.copied(total) for total in totals.buckets]
                 self._kept.append(_Kept(began, replace(totals, buckets=copies)))
         self.look()
         if not self.is_over and self._standing.is_heir:

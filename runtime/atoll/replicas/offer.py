@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from atoll.accelerator.host_memory import copied, host_bytes
 from atoll.replicas.position import EVERYTHING, received
-from atoll.replicas.state import host_bytes
 from atoll.state.lease import Lease
 from atoll.state.manifest import Manifest, TensorEntry, bytes_of, describe, encode
 
@@ -182,7 +182,7 @@ class _State:
         for index in range(first, len(self.served)):
             entry, buffer = self.served[index]
             if entry.name in self._in_place:
-                self.served[index] = entry, buffer.clone()
+                self.served[index] = entry, copied(buffer)
         return max(0, int(self.values["count"]) - first)
 
     def _run(self, more: Callable[[], None]) -> None:

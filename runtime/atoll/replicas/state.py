@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from atoll.accelerator.host_memory import host_bytes as host_bytes
 from atoll.errors import MismatchError, MisuseError
 from atoll.methods.keeping.packed import dtype_of as dtype_of
 from atoll.model.tensors import buffers_of, local_of, parameters_of
@@ -82,11 +83,6 @@ def model_tensors(model: torch.nn.Module, *, transient: bool = True) -> dict[str
     found = {f"parameter.{n}": local_of(p).detach() for n, p in parameters_of(model).items()}
     buffers = buffers_of(model, transient=transient)
     return found | {f"buffer.{n}": local_of(b).detach() for n, b in buffers.items()}
-
-
-def host_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """[nbytes] uint8 on the host; of a contiguous host tensor its own memory."""
-    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
 
 
 def persistent_tensors(model: torch.nn.Module) -> dict[str, torch.Tensor]:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from atoll import errors
+from atoll.accelerator import host_memory
 from atoll.state.fetch import ChunkFetch
 from atoll.state.manifest import Manifest, TensorEntry, decode
 from atoll.state.transfer import Fetched, Transfer, manifests, put_here
@@ -167,7 +168,7 @@ class StateFetch:
         room = self._rooms.get(entry.name)
         if room is not None and room.numel() == entry.nbytes:
             return room
-        return torch.empty(entry.nbytes, dtype=torch.uint8, device="cpu")
+        return host_memory.zeros(entry.nbytes, dtype=torch.uint8)
 
     def _is_enough(self, manifest: Manifest) -> bool:
         copy = manifest.values.get("state")

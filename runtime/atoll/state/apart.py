@@ -9,6 +9,7 @@ Thread: any.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 import weakref
@@ -17,6 +18,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from atoll.accelerator.host_memory import copied
 from atoll.errors import AtollError
 from atoll.state.manifest import CHUNK_BYTES, chunks, digest_of_zeros
 
@@ -28,9 +30,9 @@ if TYPE_CHECKING:
 
 _LOOK_S = 0.05
 """The thread checks for requests at this interval."""
-_KEPT_S = 10.0
-"""After a request the state is served whole for this time, round after round: a joiner fetches what
-has changed since."""
+_GRACE_S = 0.5
+"""A copy stays the newest revision for this time at least, so that a far peer can begin to fetch
+it. From then on the engine keeps it for as long as the peer asks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -51,13 +53,13 @@ class Offer:
         self.engine.publish(
             self.revision,
             [(buffer, buffer.numel()) for buffer in buffers],
-            (self.lease, buffers),
+            (buffers,),
             self.keeps_former,
         )
 
     def nothing(self) -> list[torch.Tensor]:
         """Returns an empty buffer for each tensor."""
-        return [one[:0].cpu() for one in self.tensors]
+        return [self.header[:0]] * len(self.tensors)
 
 
 class Arrival:
@@ -101,63 +103,57 @@ class Arrival:
                 target[place].zero_()
 
 
-class Counter:
-    """Receives other peers' requests for a state."""
+class OnDemand:
+    """Publishes each revision, and its tensors when a peer has asked for them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._offer: Offer | None = None
-        self._is_whole = False
+        self._held_until_s = 0.0  # Newer revisions wait until then.
+        self._is_published = False
         self._withheld = 0
-        self._wanted_until_s = 0.0
         self._thread: threading.Thread | None = None
 
     def offer(self, offer: Offer) -> None:
-        """This is the state from now on."""
+        """Makes this the state to serve."""
         with self._lock:
-            self._offer, self._is_whole = offer, False
-            offer.publish(offer.nothing())
+            self._offer, self._is_published = offer, False
+            self._publish()
             if self._thread is None:
                 self._thread = threading.Thread(
-                    target=_serve, args=(weakref.ref(self),), name="atoll-serving", daemon=True
+                    target=_serve, args=(weakref.ref(self),), name="atoll-serving", daemon=False
                 )
                 self._thread.start()
 
     def look(self) -> None:
-        """Brings the state to the host, or lets go of it there, as others want it."""
-        offer, now_s = self._offer, time.monotonic()
-        if offer is None:
+        """Brings the state to the host if a peer wants it. Newer revisions wait meanwhile, or
+        rounds that are shorter than a copy would never let it be served."""
+        if self._offer is None:
             return
-        withheld = offer.engine.withheld()
-        if withheld != self._withheld:
-            self._withheld, self._wanted_until_s = withheld, now_s + _KEPT_S
-        is_wanted = now_s < self._wanted_until_s
-        if is_wanted == self._is_whole:
-            return
-        there = [_on_host(one) for one in offer.tensors] if is_wanted else offer.nothing()
+        is_wanted = self._offer.engine.withheld() != self._withheld
         with self._lock:
-            if self._offer is offer:
-                offer.publish(there)
-                self._is_whole = is_wanted
+            self._publish()
+            if not (is_wanted and self._is_published):
+                return
+            offer, self._held_until_s = self._offer, math.inf
+        try:
+            offer.publish([copied(one) for one in offer.tensors])
+            self._withheld = offer.engine.withheld()
+        finally:
+            self._held_until_s = time.monotonic() + _GRACE_S
+
+    def _publish(self) -> None:
+        if self._offer and not self._is_published and time.monotonic() >= self._held_until_s:
+            self._offer.publish(self._offer.nothing())
+            self._is_published = True
 
 
-def _serve(counter: weakref.ref[Counter]) -> None:
-    pause = threading.Event()
-    while (now := counter()) is not None:
+def _serve(server: weakref.ref[OnDemand]) -> None:
+    # A daemon thread would abort the process if the interpreter ended in the middle of a copy.
+    while threading.main_thread().is_alive() and (now := server()) is not None:
         try:
             now.look()
         except AtollError:  # the session is over
             return
         del now
-        pause.wait(_LOOK_S)
-
-
-def _on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Behind nothing that trains: on a stream of this thread's own."""
-    if not tensor.is_cuda:
-        return tensor
-    import torch
-
-    stream: torch.cuda.Stream = torch.cuda.Stream(tensor.device)  # type: ignore[no-untyped-call]
-    with torch.cuda.stream(stream):
-        return tensor.cpu()
+        time.sleep(_LOOK_S)

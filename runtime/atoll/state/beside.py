@@ -18,6 +18,7 @@ import time
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
+from atoll.accelerator import host_memory
 from atoll.state.fetch import Chunk, ChunkFetch
 from atoll.state.latecomers import DONOR_FAULTS
 from atoll.state.manifest import (
@@ -171,7 +172,7 @@ def fetch_from(
         raise errors.MismatchError(
             f"a member keeps {nbytes} bytes beside the shared state, more than {most_bytes}"
         )
-    target = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+    target = host_memory.zeros(nbytes, dtype=torch.uint8)
     here: set[Chunk] = set()
     while found is not None and found[1] == manifest:
         chunk_fetch = ChunkFetch(manifest, [donor], here.__contains__)

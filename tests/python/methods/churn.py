@@ -223,7 +223,10 @@ class Job:
 
             def publish(self, revision: int, buffers: Any, keep: Any, *more: Any) -> None:
                 engine.publish(revision, buffers, keep, *more)
-                island.digests[revision] = digest(bytes(keep[1][0].numpy()))
+                self.note(revision, buffers[0][0])
+
+            def note(self, revision: int, manifest: Any) -> None:
+                island.digests[revision] = digest(bytes(manifest.numpy()))
 
         def round_over(**fields: Any) -> None:
             island.rounds[fields["round_"]] = fields["digest"]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.methods.error_feedback import econtrol_step, ef21_step, ef_step
+from atoll.methods.allocation import Layered
+from atoll.methods.error_feedback import Feedback, econtrol_step, ef21_step, ef_step
 
 
 def top_third(x: torch.Tensor) -> torch.Tensor:
@@ -97,3 +99,30 @@ def test_everything_is_sent_in_the_end() -> None:
     torch.testing.assert_close(sent / 400, g, rtol=0, atol=0.05)
     torch.testing.assert_close(h21, g)
     torch.testing.assert_close(h, g, rtol=0, atol=0.2)
+
+
+@pytest.mark.parametrize("kind", ["ef", "ef21", "econtrol"])
+@pytest.mark.parametrize("threads", [1, 2, 16])
+def test_the_fused_kernels_have_the_bits_of_the_equations(kind, threads, monkeypatch):
+    for module in ("vectors.passes", "allocation"):
+        monkeypatch.setattr(f"atoll.methods.{module}.free_threads", lambda: threads)
+    form = Layered([600_011, 0, 77, 3000], ["int8", "fp4", "two_bit", "int4"])
+    numel, random = sum(form.sizes), torch.Generator().manual_seed(1)
+    feedback, wires = Feedback(kind, numel, eta=0.3), []
+    e, h = feedback.e.clone(), feedback.h.clone()
+    for weight in (3.0, 0.7):
+        delta = torch.randn(numel, generator=random)
+        if kind == "ef":
+            said, e = ef_step(e, delta, form.through)
+        elif kind == "ef21":
+            said, h = ef21_step(h, delta, form.through)
+        else:
+            said, e, h = econtrol_step(e, h, delta, form.through, eta=0.3)
+        wires.append((feedback.message(delta, form), weight))
+        feedback.delivered()
+        assert torch.equal(form.decode(wires[-1][0]), said)
+        assert torch.equal(torch.cat([feedback.e, feedback.h]), torch.cat([e, h]))
+    form.decode_mean(wires, mean := torch.empty(numel), before=delta)
+    assert torch.equal(
+        mean, sum(form.decode(wire) * weight for wire, weight in wires) / 3.7 + delta
+    )

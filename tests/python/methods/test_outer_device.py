@@ -13,6 +13,7 @@ from test_churn import check_equal
 from test_method_heals import check_whole, flip, watch_heals
 
 import atoll
+from atoll.state.apart import OnDemand
 
 pytestmark = pytest.mark.processes
 
@@ -40,6 +41,18 @@ def stand_in(monkeypatch: pytest.MonkeyPatch) -> None:
         return None if wanted is None else torch.device("cpu")
 
     monkeypatch.setattr("atoll.methods.shared.device_for", device_for)
+
+
+@pytest.fixture(autouse=True)
+def note_every_revision(monkeypatch):
+    """The engine does not see those that pass while an earlier one is copied."""
+    usual = OnDemand.offer
+
+    def offer(self, one):
+        one.engine._engine().note(one.revision, one.header)
+        usual(self, one)
+
+    monkeypatch.setattr(OnDemand, "offer", offer)
 
 
 def maker(name: str, apart: str) -> Any:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
+from atoll.accelerator import host_memory
 from atoll.methods.keeping.packed import Packed, Unsendable, unpacked
 from atoll.methods.keeping.stateful import MISFITS, local_shape, stateful_of
 
@@ -75,7 +76,7 @@ def kept_from(values: Mapping[str, Any], data: torch.Tensor | None = None) -> Ke
             nbytes = max(
                 (int(one["at"]) + int(one["nbytes"]) for one in objects.values()), default=0
             )
-            data = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+            data = host_memory.zeros(nbytes, dtype=torch.uint8)
         return Kept(
             round=int(values["round"]),
             island=str(values["island"]),
@@ -213,7 +214,7 @@ class _Copied:
 def _new(nbytes: int) -> torch.Tensor:
     import torch
 
-    return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+    return host_memory.zeros(nbytes, dtype=torch.uint8)
 
 
 def _unpacked(found: Mapping[str, Any], data: torch.Tensor) -> Any:

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from atoll.accelerator import host_memory
 from atoll.checkpoint.write import Snapshot
 from atoll.errors import MismatchError, MisuseError
 from atoll.methods.island.divided_state import DividedState
@@ -187,7 +188,7 @@ class _Room:
 
         is_free = self._lease is None or self._lease() is None
         if self._data is None or self._data.numel() < nbytes or not is_free:
-            self._data = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+            self._data = host_memory.zeros(nbytes, dtype=torch.uint8)
         self._lease = weakref.ref(lease)
         return self._data[:nbytes]
 

@@ -13,11 +13,16 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING
 
+from atoll.accelerator import host_memory
+
 if TYPE_CHECKING:
     import torch
 
 _BLOCK = 256
 """Elements that share a scale (docs/codecs.md)."""
+
+_AT_ONCE = 1 << 20
+"""So many elements are packed at a time, which keeps the temporaries small."""
 
 _HEAD = struct.Struct("<QQ")
 _SCALED = ("int8", "int4")
@@ -31,23 +36,35 @@ def packed(values: torch.Tensor, codec: str | None) -> torch.Tensor:
 
     numel = values.numel()
     if codec is None or not numel:
-        head = torch.frombuffer(bytearray(_HEAD.pack(numel, 0)), dtype=torch.uint8)
-        return torch.cat([head, values.view(torch.uint8)])
-    wire = _encoded(values, codec)
-    wrong = _differing(values, wire, codec)
-    if codec in _SCALED and len(wrong):
-        wrong = _rescaled(values, wire, wrong, codec)
-    head = torch.frombuffer(bytearray(_HEAD.pack(numel, len(wrong))), dtype=torch.uint8)
-    whole = torch.zeros(len(wrong) * _BLOCK, device="cpu", dtype=torch.float32)
-    for row, block in enumerate(wrong.tolist()):
-        part = values[block * _BLOCK : (block + 1) * _BLOCK]
-        whole[row * _BLOCK : row * _BLOCK + len(part)] = part
-    return torch.cat([head, wrong.view(torch.uint8), whole.view(torch.uint8), wire])
+        return _joined(numel, 0, [values])
+    wires, numbers, blocks = [], [], []
+    for at in range(0, numel, _AT_ONCE):
+        part = values[at : at + _AT_ONCE]
+        wires.append(wire := _encoded(part, codec))
+        wrong = _differing(part, wire, codec)
+        if codec in _SCALED and len(wrong):
+            wrong = _rescaled(part, wire, wrong, codec)
+        if short := len(part) % _BLOCK:
+            part = torch.nn.functional.pad(part, (0, _BLOCK - short))
+        numbers.append(wrong + at // _BLOCK)
+        blocks.append(part.view(-1, _BLOCK)[wrong].view(-1))
+    return _joined(numel, sum(map(len, numbers)), [*numbers, *blocks, *wires])
+
+
+def _joined(numel: int, count: int, parts: list[torch.Tensor]) -> torch.Tensor:
+    """Returns the header and the parts' bytes."""
+    import torch
+
+    head = torch.frombuffer(bytearray(_HEAD.pack(numel, count)), dtype=torch.uint8)
+    parts = [head, *(part.view(torch.uint8) for part in parts if len(part))]
+    return torch.cat(parts, out=host_memory.zeros(sum(map(len, parts)), dtype=torch.uint8))
 
 
 def unpacked(data: torch.Tensor, codec: str | None) -> torch.Tensor:
     """The inverse of `packed`. Raises ValueError for bytes that are not its."""
     import torch
+
+    from atoll import _core
 
     if data.numel() < _HEAD.size:
         raise ValueError("a packed vector is cut off")
@@ -56,18 +73,19 @@ def unpacked(data: torch.Tensor, codec: str | None) -> torch.Tensor:
     if codec is None or not numel:
         if rest.numel() != 4 * numel:
             raise ValueError("a packed vector has another length")
-        return rest.clone().view(torch.float32)
+        return host_memory.copied(rest).view(torch.float32)
     sizes = [8 * count, 4 * _BLOCK * count, _wire_bytes(numel, codec)]
     if rest.numel() != sum(sizes):
         raise ValueError("a packed vector has another length")
     numbers, whole, wire = rest.split(sizes)  # type: ignore[no-untyped-call]
-    values = _decoded(wire.contiguous(), numel, codec)
-    blocks = numbers.clone().view(torch.int64).tolist()
-    for row, block in enumerate(blocks):
-        part = values[block * _BLOCK : (block + 1) * _BLOCK]
-        given = whole[4 * row * _BLOCK : 4 * (row * _BLOCK + len(part))]
-        part.copy_(given.clone().view(torch.float32))
-    return values
+    rows = host_memory.zeros(-(-numel // _BLOCK), _BLOCK, dtype=torch.float32)
+    _core.decode(codec, wire, numel, rows)
+    if count:
+        blocks = numbers.clone().view(torch.int64)
+        if not 0 <= blocks.min() <= blocks.max() < len(rows):
+            raise ValueError("a packed vector names a block that it does not have")
+        rows[blocks] = whole.clone().view(torch.float32).view(-1, _BLOCK)
+    return rows.view(-1)[:numel]
 
 
 def _rescaled(
@@ -78,7 +96,7 @@ def _rescaled(
 
     each = _wire_bytes(_BLOCK, codec)
     wrong = wrong[wrong < values.numel() // _BLOCK]  # the last one may be short
-    short = torch.arange(values.numel() // _BLOCK, -(-values.numel() // _BLOCK))
+    short = torch.arange(values.numel() // _BLOCK, -(-values.numel() // _BLOCK), device="cpu")
     rows = wire[: values.numel() // _BLOCK * each].view(-1, each)
     for step in (1, -2):  # one above what was found, one below
         if not len(wrong):
@@ -96,14 +114,13 @@ def _rescaled(
 
 def _differing(values: torch.Tensor, wire: torch.Tensor, codec: str) -> torch.Tensor:
     """Numbers of the blocks that are not decoded to the same bits: int64."""
+    import numpy as np
     import torch
 
     numel = values.numel()
-    is_same = _decoded(wire, numel, codec).view(torch.int32) == values.view(torch.int32)
-    whole = numel // _BLOCK * _BLOCK
-    blocks = is_same[:whole].view(-1, _BLOCK).all(1)
-    last = is_same[whole:].all().view(1) if whole < numel else blocks[:0]
-    return torch.nonzero(~torch.cat([blocks, last])).view(-1)
+    differs = _decoded(wire, numel, codec).numpy().view("i4") != values.numpy().view("i4")
+    blocks = np.logical_or.reduceat(differs, np.arange(0, numel, _BLOCK))
+    return torch.from_numpy(np.flatnonzero(blocks))
 
 
 def _wire_bytes(count: int, codec: str) -> int:

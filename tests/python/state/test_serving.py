@@ -1,0 +1,128 @@
+"""A member serves a state that lies on an accelerator, and steps that it is still packing."""
+
+import threading
+import time
+import weakref
+
+import pytest
+import torch
+
+from atoll.accelerator import host_memory
+from atoll.methods import past_steps
+from atoll.methods.vectors import lossless
+from atoll.state import apart
+from atoll.state.lease import Lease
+
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+
+
+class Engine:
+    """Records (revision, bytes served) of all that is published, and keeps it alive."""
+
+    def __init__(self):
+        self.published, self.kept, self.refusals = [], [], 0
+
+    def publish(self, revision, buffers, keep_alive, keeps_former):
+        self.published.append((revision, buffers[1][1]))
+        self.kept.append(keep_alive)
+
+    def withheld(self):
+        return self.refusals
+
+    def offer(self, revision, lease=None):
+        data = torch.ones(8, dtype=torch.uint8)
+        state = {"header": data, "tensors": [data.to(DEVICE)], "lease": lease}
+        return apart.Offer(engine=self, revision=revision, keeps_former=True, **state)
+
+
+class Clock:
+    now = 0.0
+
+    def monotonic(self):
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Lets the test take the place of the serving thread."""
+    monkeypatch.setattr(apart, "_serve", lambda server: None)
+    monkeypatch.setattr(apart, "time", made := Clock())
+    return made
+
+
+def test_a_copy_stays_for_a_slow_joiner_and_holds_no_memory_of_the_device(clock):
+    engine, server, lease = Engine(), apart.OnDemand(), Lease()
+    server.offer(engine.offer(1, lease))
+    lease = weakref.ref(lease)
+    engine.refusals += 1
+    server.look()
+    clock.now += 3600
+    server.look()
+    assert engine.published == [(1, 0), (1, 8)]
+    server.offer(engine.offer(2))
+    server.look()
+    assert engine.published[2:] == [(2, 0)]
+    assert lease() is None
+
+
+def test_a_copy_is_served_though_rounds_end_while_it_is_made(clock, monkeypatch):
+    engine, server = Engine(), apart.OnDemand()
+    monkeypatch.setattr(apart, "copied", lambda one: server.offer(engine.offer(2)) or one)
+    server.offer(engine.offer(1))
+    engine.refusals += 1
+    server.look()
+    server.look()
+    assert engine.published == [(1, 0), (1, 8)]
+    clock.now += 1
+    server.look()
+    assert engine.published[2:] == [(2, 0)]
+
+
+def test_a_joiner_waits_for_a_step_that_is_being_packed(monkeypatch):
+    places, looked, taken = {}, threading.Event(), []
+
+    class Beside:
+        def put(self, place, values, data):
+            places[place] = values, data
+
+    def look(*_, place, **__):
+        values = places[place][0]
+        looked.set()
+        return values
+
+    monkeypatch.setattr(past_steps, "packed", lambda *x: looked.wait(60) and lossless.packed(*x))
+    monkeypatch.setattr(past_steps, "look", look)
+    monkeypatch.setattr(past_steps, "fetch_from", lambda *_, place, **__: places[place])
+    past = past_steps.PastSteps(Beside(), "int8", most_bytes=8000, awaits_lost=True)
+    past.record(0, "a", "b", mean := torch.randn(1000), alone=True)
+    way = {"here": {0: "a"}, "there": {0: "b"}, "sizes": [8000], "end": time.monotonic() + 60}
+    found = past_steps.taken_again(None, [b"x"], after=3, step=lambda _, x: taken.append(x), **way)
+    assert found == (1, 16 + mean.nbytes)
+    assert torch.equal(taken[0], mean)
+
+
+@pytest.mark.parametrize("awaits_lost", [False, True])
+def test_steps_are_kept_only_for_islands_that_can_use_them(awaits_lost):
+    past = past_steps.PastSteps(None, None, most_bytes=1, awaits_lost=awaits_lost)
+    assert past.are_wanted([b"a"], is_somebody_coming=True)
+    assert not past.are_wanted([b"a", b"b"], is_somebody_coming=False)
+    assert past.are_wanted([b"a"], is_somebody_coming=False) == awaits_lost
+
+
+def test_a_vector_is_packed_in_parts(monkeypatch):
+    values = torch.randn(3000)
+    values[512:2048] = 0
+    whole = lossless.packed(values, "fp4")
+    monkeypatch.setattr(lossless, "_AT_ONCE", 1024)
+    assert torch.equal(lossless.packed(values, "fp4"), whole)
+    assert torch.equal(lossless.unpacked(whole, "fp4"), values)
+
+
+@pytest.mark.parametrize("shape", [(), (0, 3), (1500, 777)])
+def test_copies_to_the_host(shape, monkeypatch):
+    monkeypatch.setattr(host_memory, "_STAGED_BYTES", 1 << 20)
+    there = torch.randn(shape, device=DEVICE).t()
+    wanted, copy = there.cpu().clone(), host_memory.copied(there)
+    there.zero_()
+    assert copy.is_contiguous()
+    assert torch.equal(copy, wanted)
