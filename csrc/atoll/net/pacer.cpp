@@ -13,9 +13,10 @@ constexpr double kLeastPace = 250e3;
 // A new measurement within these factors of the last one changes nothing.
 constexpr double kAlike = 0.7;
 // The pace stays within these factors of the measurement. Beyond them TCP's congestion control
-// finds the pace, or the line is no bottleneck.
+// finds the pace, or the line is no bottleneck. A probe of half a second sees only TCP's slow start on
+// a long, fast path: some 30 Mbit/s over 200 ms, whatever the line carries.
 constexpr double kLeastOfExpected = 0.25;
-constexpr double kMostOfExpected = 16;
+constexpr double kMostOfExpected = 1024;
 // Factors by which the pace changes in one interval. It rises faster up to a rate that worked
 // before.
 constexpr double kSearch = 1.15;

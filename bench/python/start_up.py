@@ -1,0 +1,52 @@
+"""How long it takes until a script's first line, beside a bare interpreter and torchrun.
+
+python bench/python/start_up.py [--turns 7]
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+SCRIPT = "import sys, time\nopen(sys.argv[-1], 'w').write(str(time.monotonic()))\n"
+COMMANDS = {
+    "floor: python": ["first_line.py"],
+    "import atoll": ["-c", f"import atoll\n{SCRIPT}"],
+    "atoll run": ["-m", "atoll_launcher", "run", "--standalone", "--islands=1", "first_line.py"],
+    "torchrun": ["-m", "torch.distributed.run", "--master-addr=127.0.0.1", "first_line.py"],
+}
+
+
+def seconds(words: list[str], folder: Path) -> float:
+    # An installed package has its modules compiled; the first turn does that for a checkout.
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
+    began, command = time.monotonic(), [sys.executable, *words, str(folder / "time")]
+    # The exit code says nothing here: `atoll run` reports a script that never joins as a failure.
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    if (reached := float((folder / "time").read_text())) < began:
+        raise SystemExit(done.stdout + done.stderr)
+    return reached - began
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--turns", type=int, default=7, help="the median of so many is shown (7)")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "first_line.py").write_text(SCRIPT)
+        turns = [
+            {name: seconds(words, Path(folder)) for name, words in COMMANDS.items()}
+            for _ in range(args.turns)
+        ]
+    for name in COMMANDS:
+        print(f"{name}: {1e3 * statistics.median(turn[name] for turn in turns):.0f} ms")
+
+
+if __name__ == "__main__":
+    main()
