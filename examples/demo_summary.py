@@ -20,7 +20,7 @@ from atoll.data.journal import Audit, Entry, audit
 from atoll.data.ledger import count
 
 Journals = Mapping[str, Sequence[Entry]]
-"""By island."""
+"""The keys are the islands' names."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,7 +23,7 @@ RUNS = 15
 
 
 def seconds(work: Callable[[], object]) -> float:
-    """Of one run: the median of many, after two others."""
+    """Returns the median time of many runs, after two that warm up."""
     times = []
     for _ in range(RUNS + 2):
         begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
@@ -36,7 +36,7 @@ def seconds(work: Callable[[], object]) -> float:
 
 
 def cases(numbers: int) -> dict[str, tuple[float, Callable[[], object]]]:
-    """By name: bytes that a pass reads and writes of each number, and the pass."""
+    """Returns, by name, the bytes that a pass moves for each number, and the pass."""
     device = torch.device("cuda")
     a, b, c, d, e = (torch.randn(numbers, device=device) for _ in range(5))
     model = [one.to(torch.bfloat16) for one in a.split(50_000_000)]

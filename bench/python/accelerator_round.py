@@ -127,7 +127,7 @@ def main() -> None:
     add("--cases", nargs="+", choices=CASES, default=list(CASES), help="(all)")
     add("--parameters", type=float, default=1000, help="of the model, in millions (1000)")
     add("--state", choices=STATES, default="device", help="where the outer state lies (device)")
-    add("--link", choices=["shm", "tcp", "tls"], default="shm", help="between the islands (shm)")
+    add("--link", choices=["shm", "tcp", "tls"], default="tcp", help="between the islands (tcp)")
     add("--rounds", type=int, default=5, help="that are counted (5)")
     args = parser.parse_args()
     print(f"{args.parameters:,.0f} M parameters, state: {args.state}, link: {args.link}\n")

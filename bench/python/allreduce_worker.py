@@ -32,7 +32,7 @@ Measure = Callable[[dict[str, Any]], dict[str, Any]]
 
 
 def gloo(store: str, rank: str, members: str) -> tuple[Measure, Callable[[], None]]:
-    """In place, as dist.all_reduce is called."""
+    """Measures in place, as dist.all_reduce is called."""
     import torch.distributed as dist
 
     dist.init_process_group(

@@ -21,7 +21,7 @@ class Coordinator:
     pid: int
 
     def cpu_s(self) -> float:
-        """What it has used so far, to a hundredth of a second."""
+        """Returns its processor time so far, to a hundredth of a second."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 

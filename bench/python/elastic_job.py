@@ -98,7 +98,7 @@ def training(args: argparse.Namespace) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """What a worker notes after each step. Times and bytes count from its start."""
+    """A worker notes this after each step. Times and bytes count from its start."""
 
     number: int
     end_s: float

@@ -38,7 +38,7 @@ AFTER = (1, 2, 3, 5, 10, 20)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """Who trains before the join, and who has just begun after it."""
+    """Names the islands that train before the join, and those that begin just after it."""
 
     before: tuple[int, ...]
     new: tuple[int, ...]

@@ -181,7 +181,7 @@ def memory(name: str) -> int:
 
 
 def memory_in_use() -> int:
-    """Of the whole machine: memory that an accelerator reads is in no process's own figures."""
+    """Returns the whole machine's use, because pinned memory is in no process's figures."""
     return memory("MemTotal") - memory("MemAvailable")
 
 
@@ -205,7 +205,7 @@ def churn_of(events: list[dict[str, Any]], killed_s: float) -> dict[str, float]:
     """Seconds from the kill, and from the killed island's new start; empty until it works again."""
 
     def first(kind: str, since_s: float, **fields: object) -> float:
-        """When the first event with these fields came; inf: it has not."""
+        """Returns the time of the first event with these fields; inf if there is none."""
         times = (
             event["time"]
             for event in events

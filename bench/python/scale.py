@@ -68,7 +68,7 @@ PROGRESS = {0: Counters(started=7, done=7, committed=7)}
 
 @dataclass
 class Cost:
-    """Of what a coordinator was asked to do since it was last looked at."""
+    """Counts what a coordinator was asked to do since the last look."""
 
     longest_s: float = 0.0
     store_s: float = 0.0

@@ -25,7 +25,7 @@ WORKER = Path(__file__).with_name("scale_peers.py")
 JOB = "scale"
 PATIENCE_S = 300.0
 CALM_S = 2.0
-"""From a view to the next event: what is said after it has been said."""
+"""The next event waits this long after a view, so that its messages are over."""
 
 
 @dataclass(slots=True)

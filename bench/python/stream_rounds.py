@@ -46,7 +46,7 @@ def commits(shards: int, islands: int, processes: int, rounds: int) -> tuple[flo
 
 
 def _read(ledger: ledgers.ShardLedger, peer: bytes, part: int, wanted: int) -> list[Piece]:
-    """What a reader reports that has used so many samples."""
+    """Returns the report of a reader that has used so many samples."""
     items, pieces = ledger.items_of(peer, part), []
     while wanted and items:
         first = items[0]

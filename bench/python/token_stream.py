@@ -47,7 +47,7 @@ def write_files(folder: Path, *, megabytes: int, count: int) -> None:
 
 
 class Spent:
-    """Where this thread's time went, as the kernel counts it."""
+    """Says where this thread's time went, as the kernel counts it."""
 
     def __init__(self) -> None:
         self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
@@ -61,7 +61,7 @@ class Spent:
                 return on_one, at - on_one - for_one / 1e9
 
     def _waited_ns(self) -> int:
-        """For a processor."""
+        """The time that the thread has waited for a processor."""
         return int(os.pread(self._file, 100, 0).split()[1])
 
 

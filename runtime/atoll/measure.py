@@ -87,14 +87,14 @@ class Measurement:
     what: AllReduce
     members: int
     plan: str
-    """As used, where the engine says so; otherwise as asked for."""
+    """The plan that the engine reports, or else the one that was asked for."""
     iterations: int
     times_s: tuple[tuple[float, ...], ...]
     """Wall seconds from submit to commit, by rank and iteration."""
     cpu_s: float
     sleeps: float
     sent_bytes: tuple[float, ...]
-    """At the socket, by rank, with headers and notices."""
+    """These count at the socket, by rank, with headers and notices."""
     began_s: tuple[float, ...]
     """The start of the first timed run, by rank, by each machine's monotonic clock."""
     error: float

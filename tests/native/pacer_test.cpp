@@ -83,6 +83,14 @@ TEST(Pacer, FindsALineThatIsThreeTimesAsFastAsWasMeasured) {
   EXPECT_EQ(line.resent(), 0) << "no queue overflows";
 }
 
+TEST(Pacer, FindsAFastLineOfWhichAProbeSawOnlyTheSlowStart) {
+  Pacer pacer;
+  pacer.expect(4e6);
+  Line line(1.25e9);
+  line.run(pacer, 60);
+  EXPECT_GT(pacer.bytes_per_s(), 0.9 * line.bytes_per_s);
+}
+
 TEST(Pacer, GoesDownWithTheLineAndUpAgain) {
   Pacer pacer;
   pacer.expect(8e6);

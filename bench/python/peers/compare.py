@@ -103,7 +103,7 @@ async def restarted(job: Job) -> Found:
 async def measure(
     case: str, library: Library, replicas: int, args: argparse.Namespace
 ) -> AsyncIterator[Found]:
-    """What each event has given, until there were `args.events`, or four have ended the job."""
+    """Collects results until there were `args.events` events, or four have ended the job."""
     chosen = random.Random(args.seed)
     done, ended = 0, 0
     while done < args.events and ended < 4:

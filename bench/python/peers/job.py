@@ -116,7 +116,7 @@ class Job:
                 await asyncio.sleep(LOOK_S)
 
     def firsts(self, after_s: float, replicas: int) -> list[float] | None:
-        """When each first committed with `replicas` after that moment; None: one has not yet."""
+        """Returns each one's first commit with `replicas` since then; None if one has none."""
         found = []
         for replica in self.replicas:
             rows = replica.records.newest()

@@ -33,7 +33,7 @@ class Records:
 
     @property
     def began_s(self) -> float:
-        """When it began to join."""
+        """The time at which the replica began to join."""
         return float(self._head[0])
 
     def fetched(self, seconds: float) -> None:
@@ -41,7 +41,7 @@ class Records:
 
     @property
     def fetch_s(self) -> float:
-        """How long fetching the state took."""
+        """The time that fetching the state took."""
         return float(self._head[3])
 
     def stop(self, when_s: float) -> None:
@@ -49,12 +49,12 @@ class Records:
 
     @property
     def stopped_s(self) -> float:
-        """When it stopped itself, as it was asked to; 0: it has not."""
+        """The time at which the replica stopped itself on request; 0 if it has not."""
         return float(self._head[2])
 
     @property
     def replicas(self) -> int:
-        """How many took part in the newest commit; 0 if there was none."""
+        """The number of replicas in the newest commit; 0 if there was none."""
         count = int(self._head[1])
         return int(self._rows[(count - 1) % ROOM, 1]) if count else 0
 

@@ -32,7 +32,7 @@ EVENTS = {
     "calm": "longest gap in as long a time before",
     "normal": "an undisturbed step",
 }
-"""By what is measured, in the page's order."""
+"""The keys are the measured cases, in the page's order."""
 
 LIBRARIES = ("atoll", "torchft", "torchft-fast")
 AVERAGERS = ("atoll", "atoll-tcp", "gloo", "hivemind")

@@ -120,7 +120,7 @@ class Islands:
         )
 
     def slices(self) -> dict[str, slice]:
-        """Where each parameter lies in the flat vector."""
+        """Locates each parameter in the flat vector."""
         found, begin = {}, 0
         for name, numel in zip(self.names, self._sizes, strict=True):
             found[name] = slice(begin, begin + numel)

@@ -61,7 +61,7 @@ def numpy_scatter_add(
 
 
 def numpy_fp4(x: np.ndarray) -> np.ndarray:
-    """What fp4 makes of finite numbers, as docs/codecs.md says: by blocks of 256."""
+    """Rounds finite numbers to fp4 in blocks of 256, as docs/codecs.md says."""
     blocks = np.zeros(-(-len(x) // 256) * 256, np.float32)
     blocks[: len(x)] = x
     rows = blocks.reshape(-1, 256)
@@ -107,7 +107,7 @@ def encoded_bytes(codec: str, count: int) -> int:
 
 
 def through(codec: str, x: Tensor) -> Tensor:
-    """What arrives of x, fp32 [n], when it travels through a codec."""
+    """Returns x, fp32 [n], after encoding and decoding."""
     if codec == "fp32":
         return x
     if CORE == "numpy":

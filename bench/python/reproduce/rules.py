@@ -36,7 +36,7 @@ class Rule:
         self.bytes += traffic.data_parallel_bytes(self.islands.numel, self.members)
 
     def models(self) -> Tensor:
-        """What is evaluated, fp32 [K, numel]: the mean of their losses is the result."""
+        """Returns the models to evaluate, fp32 [K, numel]; their mean loss is the result."""
         return self.islands.gather()[:1]
 
 

@@ -133,7 +133,7 @@ def add_weighted(
 
 
 def divide(total: torch.Tensor, divisor: float) -> None:
-    """Each number by a divisor of 64 bits, rounded once."""
+    """Divides in place, in 64 bits, and rounds once."""
     import torch
 
     exact = torch.tensor([divisor], dtype=torch.float64).to(total.device)

@@ -63,7 +63,7 @@ class Saved(Protocol):
         """Copies this island's own state, if it has any."""
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:
-        """As `restoring`, for `own_snapshot`."""
+        """Does for `own_snapshot` what `restoring` does for the shared state."""
 
     def restored_own(self) -> None:
         """The targets are filled. Raises MismatchError when it does not fit."""

@@ -65,9 +65,7 @@ def chunks_of(tensors: Mapping[str, torch.Tensor]) -> Iterator[memoryview]:
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
     """The bytes of a tensor; a copy if it is not contiguous or not on the host."""
-
-    flat = host_bytes(tensor)
-    array: Any = flat.numpy()
+    array: Any = host_bytes(tensor).numpy()
     return memoryview(array)
 
 

@@ -492,7 +492,7 @@ class CollectiveCalls(ABC):
     def begin_gather_in_island(
         self, value: int, *, tag: int, channel: int = 0, timeout_s: float | None = None
     ) -> Handle[None]:
-        """As `gather_in_island`, but returns at once: the outcome's `notes` are the values."""
+        """Starts a `gather_in_island`; the outcome's `notes` are the values."""
         options.check_note(value)
         return self._ops().gather_in_island(value, tag=tag, channel=channel, timeout_s=timeout_s)
 

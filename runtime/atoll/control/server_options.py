@@ -27,7 +27,7 @@ class ServerOptions:
     metrics_port: int | None = None
     metrics_host: str = "127.0.0.1"
     identity: Identity | None = None
-    """With it, TLS: callers need certificates of the job."""
+    """This turns on TLS: callers need certificates of the job."""
     authority: Authority | None = None
     """With it, joiners get certificates for tokens."""
     remembered: Remembered | None = None

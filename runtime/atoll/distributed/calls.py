@@ -68,7 +68,7 @@ class TorchCalls(TorchNames):
         return self._work(batch, stage, outputs, start)
 
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = dist.ReduceOp.SUM) -> Work:
-        """As `allreduce`."""
+        """Works like `allreduce`."""
         return self.allreduce(tensors, opts)
 
     def reduce(
@@ -150,7 +150,7 @@ class TorchCalls(TorchNames):
     def all_gather_single_coalesced(
         self, outputs: Tensors, inputs: Tensors, opts: Any = None
     ) -> Work:
-        """As `all_gather_single`, for several."""
+        """Runs `all_gather_single` for several tensors."""
         batch, _, calls, stage = self._call(inputs, opts)
         sources = [stage.read(source) for source in inputs]
         hosts = [stage.written(output) for output in outputs]
@@ -233,13 +233,13 @@ class TorchCalls(TorchNames):
     def reduce_scatter_single(
         self, output: torch.Tensor, input: torch.Tensor, opts: Any = dist.ReduceOp.SUM
     ) -> Work:
-        """As `reduce_scatter`, with what is for the ranks in one tensor."""
+        """Works like `reduce_scatter`, with all ranks' parts in one tensor."""
         return self.reduce_scatter_single_coalesced([output], [input], opts)
 
     def reduce_scatter_single_coalesced(
         self, outputs: Tensors, inputs: Tensors, opts: Any = dist.ReduceOp.SUM
     ) -> Work:
-        """As `reduce_scatter_single`, for several."""
+        """Runs `reduce_scatter_single` for several tensors."""
         reduce_op, batch = self._reduction(opts)
         calls, stage = self._calls, Stage()
         rules = [reduction_of(reduce_op, output.dtype) for output in outputs]

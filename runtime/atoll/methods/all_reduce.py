@@ -11,6 +11,7 @@ from atoll.methods import traffic
 from atoll.methods.batch_size import squared_norm
 from atoll.methods.error_feedback import Residual
 from atoll.methods.exchange import Exchange, Exchanged, Mean, Staged
+from atoll.methods.vectors.encoded import CODECS
 
 if TYPE_CHECKING:
     import torch
@@ -44,6 +45,10 @@ class AllReduce(Exchange[Mean]):
                     "allocation"
                 )
             adaptive_batch.constrain(self)
+        if error_feedback and codec not in CODECS:
+            self.why_on_host = f"error feedback with {codec} is computed there"
+        # A residual exists twice until its exchange has committed; an encoding takes up to 1 byte.
+        self.own_bytes = 8.0 * error_feedback + (codec in CODECS)
         self.codec = codec
         # A ring would round at every hop, and the papers' outer gradients are rounded once.
         self.plan = "direct" if codec is not None and plan == "auto" else plan

@@ -142,6 +142,8 @@ class Exchange(ABC, Generic[Result]):
 
     kinds: tuple[str, ...] = ()
     """Names the vectors that the exchange adds to the shared state."""
+    own_bytes = 0.0
+    """The bytes a parameter that it keeps beside the shared state and Delta."""
     is_collective = True
     """All members commit every op, and get the same result."""
     why_on_host = why_blocking = why_no_stream = ""

@@ -395,7 +395,7 @@ class Meeting:
 
 
 def _sound(phi: Tensor, delta: Tensor) -> Met | None:
-    """Nothing that is not finite gets in, whatever a partner sent."""
+    """Drops the parts of a partner's contribution that are not finite."""
 
     if not is_finite(phi):
         return None

@@ -178,7 +178,7 @@ class OuterState:
         return slot
 
     def arrived(self) -> None:
-        """Nothing is on its way: all has been taken in, or counts for nothing."""
+        """Ends the arrival of a state, whether or not it was taken in."""
         self._arrival = None
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:

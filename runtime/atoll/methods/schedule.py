@@ -37,7 +37,7 @@ class Do(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Event:
-    """After step `at` of the round, counted from 1. `index`: of the op."""
+    """Is due after step `at` of the round, counted from 1, and concerns op `index`."""
 
     at: int
     do: Do

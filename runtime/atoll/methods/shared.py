@@ -81,7 +81,9 @@ class SharedOuter:
         division = Division(session, self.island)
         layout = Layout(model, schedule.split, division)
         kinds = (*step.kinds, *exchange.kinds)
-        self.device = device_for(device, layout, kinds=len(kinds), why_not=exchange.why_on_host)
+        self.device = device_for(
+            device, layout, kinds=kinds, more_bytes=exchange.own_bytes, why_not=exchange.why_on_host
+        )
         """The accelerator on which the state lives; None: the host."""
         self.channel = channel
         self.round = 0

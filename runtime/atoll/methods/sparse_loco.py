@@ -108,6 +108,8 @@ class SparseLoCo(Method):
 class SparseGather(Exchange[Mean]):
     """Sends the largest numbers of the residual to every member, and keeps the rest."""
 
+    own_bytes = 4.0  # the residual
+
     def __init__(self, k: int, decay: float, *, even_norms: bool = False) -> None:
         if not 0 <= decay <= 1:
             raise errors.MisuseError(f"residual_decay must be in [0, 1], not {decay}")

@@ -21,7 +21,7 @@ class Segments(Protocol):
     dtype: np.dtype[Any]
     """The dtype of the tokens that `read` gives: uint16 or uint32."""
     rows_are_cheap: bool
-    """As in `Files`."""
+    """Works as in `Files`."""
 
     def read(self, segment: int, begin: int, out: Tokens) -> None:
         """Fills `out` with a segment's tokens from `begin` on. Raises DataError. Thread: any."""

@@ -4,6 +4,7 @@ its own, which the engine then does not read either."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +14,8 @@ from test_churn import check_equal
 from test_method_heals import check_whole, flip, watch_heals
 
 import atoll
+from atoll.methods.all_reduce import AllReduce
+from atoll.methods.vectors import outer_device
 from atoll.state.apart import OnDemand
 
 pytestmark = pytest.mark.processes
@@ -27,6 +30,7 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
     "diloco int8": ("DiLoCo", {"codec": "int8"}),
     "diloco two_bit, residual": ("DiLoCo", {"codec": "two_bit", "error_feedback": True}),
     "diloco delayed fp4": ("DiLoCo", {"codec": "fp4", "overlap": "delayed"}),
+    "diloco, two steps later": ("DiLoCo", {"codec": "int8", "delay_steps": 2}),
     "diloco bf16": ("DiLoCo", {"codec": "bf16"}),
     "streaming fp4": ("StreamingDiLoCo", {"fragments": 3, "delay_steps": 2}),
 }
@@ -96,6 +100,38 @@ def test_a_single_island_rounds_nothing(name: str) -> None:
             job.wait()
             finals.append(job.islands[0].method.outer_parameters())
     assert torch.equal(*finals)
+
+
+@pytest.mark.parametrize(
+    ("codec", "free_bytes", "warning"),
+    [("int8", 37_000, ""), ("int8", 36_000, "would need"), ("int4", 99_000, "with int4")],
+)
+def test_the_host_is_chosen_without_room_or_kernels(
+    codec, free_bytes, warning, monkeypatch, caplog
+):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (free_bytes, 0))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 0)
+    monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 0)
+    device, exchange = torch.device("cuda", 0), AllReduce(codec, error_feedback=True)
+    layout = SimpleNamespace(numel=1000, fragments=[SimpleNamespace(device=device)])
+    needs = {"more_bytes": exchange.own_bytes, "why_not": exchange.why_on_host}
+    chosen = outer_device.device_for("cuda", layout, kinds=("theta", "momentum"), **needs)
+    assert chosen == (None if warning else device)
+    assert warning in caplog.text
+
+
+@pytest.mark.parametrize("name", ["diloco two_bit, residual", "sparse"])
+def test_a_checkpoint_goes_on_with_the_same_bits_in_either_place(name, tmp_path):
+    finals = []
+    for places in (("", ""), ("a", ""), ("", "a")):
+        settings = {"checkpoint_url": str(tmp_path / "-".join(places)), "checkpoint_every": 2}
+        for rounds, apart in zip((2, 4), places, strict=True):
+            make = maker(name, apart)
+            with Job(make, rounds=rounds, founders=1, model=model, settings=settings) as job:
+                job.wait()
+        assert sorted(job.islands[0].rounds) == [3, 4]
+        finals.append(job.islands[0].method.outer_parameters())
+    assert all(torch.equal(one, finals[0]) for one in finals)
 
 
 def test_memory_that_changes_is_mended() -> None:

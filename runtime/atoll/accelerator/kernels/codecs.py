@@ -44,7 +44,7 @@ def _bounded(magnitude: tl.tensor) -> tl.tensor:
 
 @triton.jit
 def _nearest(y: tl.tensor) -> tl.tensor:
-    """To the nearest integer, ties to even, for |y| < 2^22."""
+    """Rounds to the nearest integer, ties to even, for |y| < 2^22."""
     return _bits(y + _NO_FRACTION) - _NO_FRACTION_BITS
 
 

@@ -23,7 +23,7 @@ def _look(x: tl.tensor, odd: tl.tensor) -> None:
 
 @triton.jit
 def _bf16_bits(x: tl.tensor) -> tl.tensor:
-    """To nearest even, in the lower half; x is finite."""
+    """Rounds finite numbers to the nearest bf16, and returns its 16 bits."""
     bits = x.to(tl.int32, bitcast=True)
     return ((bits + 0x7FFF + ((bits >> 16) & 1)) >> 16) & 0xFFFF
 

@@ -75,5 +75,5 @@ class DeviceCopy:
         return ours
 
     def wait(self) -> None:
-        """Until the last `to_device` has read what it was given."""
+        """Waits until the last `to_device` has read its source."""
         self._on_device.synchronize()

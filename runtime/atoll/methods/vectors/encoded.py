@@ -54,7 +54,7 @@ def add_weighted(total: torch.Tensor, own: torch.Tensor, weight: float, *, adds:
 
 
 def divide(total: torch.Tensor, divisor: float) -> None:
-    """Each number by a divisor of 64 bits, rounded once."""
+    """Divides in place, in 64 bits, and rounds once."""
     if total.is_cuda:
         from atoll.accelerator import vectors
 

@@ -6,7 +6,7 @@ Thread: any.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from atoll.errors import MisuseError
@@ -28,10 +28,15 @@ _TRAINING_BYTES = 12
 
 
 def device_for(
-    wanted: str | torch.device | None, layout: Layout, *, kinds: int, why_not: str = ""
+    wanted: str | torch.device | None,
+    layout: Layout,
+    *,
+    kinds: Sequence[str],
+    more_bytes: float,
+    why_not: str = "",
 ) -> torch.device | None:
-    """The accelerator; None: the host. kinds: vectors that a slot has. why_not: what must be done
-    on the host.
+    """Returns the accelerator, or None for the host. kinds: the vectors of a slot. more_bytes: what
+    else a parameter takes. why_not: names work that must be done on the host.
 
     The host is chosen when it is not `wanted` otherwise, when the accelerator has no room for the
     outer state beside training, and for `why_not`. Raises MisuseError when the model is elsewhere.
@@ -48,7 +53,8 @@ def device_for(
     if why_not:
         logger.warning("the outer state stays on the host: %s", why_not)
         return None
-    needed = (4 * kinds * _SLOTS + _TRAINING_BYTES) * layout.numel
+    vectors = len(kinds) * _SLOTS + ("momentum" not in kinds)  # Delta lies in a spare momentum.
+    needed = (4 * vectors + more_bytes + _TRAINING_BYTES) * layout.numel
     free, _ = torch.cuda.mem_get_info(device)
     free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     if needed > free:
