@@ -323,9 +323,9 @@ class OuterState:
         weakref.finalize(lease, self._returned, lent)
         return lease
 
-    def publish(self, engine: Publisher, manifest: Manifest, *, keeps_former: bool = True) -> None:
+    def publish(self, engine: Publisher, manifest: Manifest, *, keeps_former: bool = True) -> str:
         """Serves the present slots under the manifest's revision instead of what was served.
-        keeps_former: somebody may be in the middle of that."""
+        keeps_former: somebody may be in the middle of that. Returns the `state_digest`."""
         import torch
 
         self._publisher = weakref.ref(engine)
@@ -343,14 +343,11 @@ class OuterState:
                 keeps_former=keeps_former,
             )
             self._on_demand.offer(offer)
-            return
-        buffers = [header, *tensors]
-        engine.publish(
-            manifest.revision,
-            [(buffer, buffer.numel()) for buffer in buffers],
-            (lease, buffers),
-            keeps_former,
-        )
+        else:
+            buffers = [header, *tensors]
+            places = [(buffer, buffer.numel()) for buffer in buffers]
+            engine.publish(manifest.revision, places, (lease, buffers), keeps_former)
+        return digest(encoded)
 
     @property
     def tensor_names(self) -> list[str]:

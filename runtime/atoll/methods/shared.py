@@ -23,7 +23,7 @@ from atoll.methods.keeping.following import Following
 from atoll.methods.keeping.kept import Keep, Kept, kept_from
 from atoll.methods.keeping.own_state import OwnState
 from atoll.methods.layout import Layout
-from atoll.methods.outer_state import OuterState, Slot, state_digest
+from atoll.methods.outer_state import OuterState, Slot
 from atoll.methods.past_steps import PastSteps, taken_again
 from atoll.methods.vectors.outer_device import device_for
 from atoll.state.beside import Beside
@@ -284,8 +284,7 @@ class SharedOuter:
         """Serves the present state to joiners, and to members that must be healed."""
         manifest = self.state.manifest(self.revision, self._values())
         is_coming = self.session.is_somebody_coming
-        self.state.publish(self._beside, manifest, keeps_former=is_coming)
-        self.digest = state_digest(manifest)
+        self.digest = self.state.publish(self._beside, manifest, keeps_former=is_coming)
 
     # --- the checkpoints' side (atoll.checkpoint) -------------------------------------------------
 

@@ -92,6 +92,7 @@ def test_a_call_returns_while_the_kernel_runs(members: Members) -> None:
 @pytest.mark.parametrize("how", ["wait", "future"])
 def test_a_stream_waits_for_the_copy_of_another(members: Members, how: str) -> None:
     """With a future the result is copied back by the engine's thread, here behind a long kernel."""
+    all_sent = threading.Barrier(len(members))
 
     def part(group: ProcessGroup, rank: int) -> float:
         side = torch.cuda.Stream()
@@ -101,6 +102,7 @@ def test_a_stream_waits_for_the_copy_of_another(members: Members, how: str) -> N
         tensor = torch.full((1000,), rank + 1.0, device="cuda")
         work = group.allreduce([tensor])
         torch.cuda.current_stream().synchronize()
+        all_sent.wait(PATIENCE_S)  # or a late member would wait for another's long kernel
         torch.cuda._sleep(5 * LONG)
         late = torch.cuda.current_stream().record_event()
         future = work.get_future()

@@ -207,8 +207,8 @@ class Fragment:
                 self._remainders = None
                 return
             if self._runs == [(slice(0, self.numel), torch.float32)]:
-                torch._foreach_mul_(self._locals(), alpha)
-                torch._foreach_add_(self._locals(), new, alpha=1 - alpha)
+                torch._foreach_mul_(locals_ := self._locals(), alpha)
+                torch._foreach_add_(locals_, new, alpha=1 - alpha)
                 return
             remainders = self._remainders
             self._remainders = [
