@@ -64,7 +64,10 @@ class LogService:
 
     async def run(self) -> None:
         """Serve until cancelled or refused by the coordinator."""
-        while True:
+        task = asyncio.current_task()
+        assert task is not None
+        # A stream that ends in the same moment can swallow the CancelledError.
+        while not task.cancelling():
             try:
                 await self._serve(self._observer.stub.Supervise())
             except grpc.aio.AioRpcError as error:

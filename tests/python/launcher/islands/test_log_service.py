@@ -1,0 +1,26 @@
+"""The service that sends logs must not keep its launcher from ending."""
+
+import asyncio
+from unittest import mock
+
+import grpc
+
+from atoll.pb import control_pb2 as pb
+from atoll_launcher.islands.log_service import LogService
+
+
+def test_it_ends_when_it_is_cancelled_as_the_coordinator_goes() -> None:
+    async def main() -> None:
+        async def read() -> object:
+            asyncio.get_running_loop().call_soon(task.cancel)
+            return grpc.aio.EOF
+
+        observer = mock.Mock()
+        call = mock.Mock(read=read, write=mock.AsyncMock())
+        observer.stub.Supervise.side_effect = [call, AssertionError("it has connected again")]
+        service = LogService({}, observer, news=pb.LauncherNews, dismiss=print, restart=print)
+        task = asyncio.create_task(service.run())
+        await asyncio.wait([task])
+        assert task.cancelled() or task.result() is None
+
+    asyncio.run(main())
