@@ -3,6 +3,7 @@ has passed is remembered, and --rest runs what is left, whatever has ended the r
 
 from __future__ import annotations
 
+import gc
 import os
 
 # Before torch is imported, and for all processes that are started: sums have other bits with other
@@ -39,6 +40,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.pluginmanager.has_plugin("cacheprovider"):  # somebody may have turned it off
         config.pluginmanager.register(Rest(config), "atoll-rest")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Modules and tests live to the end of the run; the garbage collector need not walk them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # Triton would report frozen objects as leaks.
 
 
 class Rest:

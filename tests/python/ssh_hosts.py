@@ -32,6 +32,8 @@ class Sshd:
             f"AuthorizedKeysFile {folder}/user.pub\nStrictModes no\nUsePAM no\nPidFile none\n"
             "PasswordAuthentication no\nKbdInteractiveAuthentication no\n"
             "PermitRootLogin prohibit-password\nLogLevel VERBOSE\n"
+            # A cheap key exchange, and none of the user's shell start-up files.
+            f"KexAlgorithms curve25519-sha256\nSetEnv HOME={folder}\n"
         )
         if os.getuid() == 0:
             Path("/run/sshd").mkdir(exist_ok=True)

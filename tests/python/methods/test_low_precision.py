@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -54,6 +55,7 @@ class Blocks(torch.nn.Module):
         self.blocks.to(dtype)  # the norm stays fp32
 
 
+@functools.cache
 def moves(numel: int, rank: int, step: int) -> torch.Tensor:
     """By how many ULP one inner step changes each parameter: upwards in the mean."""
     generator = torch.Generator().manual_seed(1000 * step + rank)
