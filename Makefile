@@ -16,7 +16,7 @@ TORCH ?= torch==2.13.0
 # Warnings fail the native build; `make test-native WERROR=OFF` for compilers not tried yet.
 WERROR ?= ON
 # Python tests at a time: they wait more than they compute. TEST_JOBS=0: one after another.
-TEST_JOBS ?= 3
+TEST_JOBS ?= 4
 PYTEST_ARGS ?=
 CTEST_ARGS ?=
 
@@ -218,7 +218,7 @@ kills: install  ## kill islands of a real job, again and again (KILLS_ARGS="--is
 	@PYTHONPATH=tests/python OMP_NUM_THREADS=1 $(BIN)/python tests/python/processes/kill_rounds.py $(KILLS_ARGS)
 
 kill-processes: install  ## kill single processes of islands near their exchanges (KILLS_ARGS="--how fsdp --kills 100")
-	@OMP_NUM_THREADS=1 $(BIN)/python tests/python/processes/kill_processes.py $(KILLS_ARGS)
+	@PYTHONPATH=tests/python OMP_NUM_THREADS=1 $(BIN)/python tests/python/processes/kill_processes.py $(KILLS_ARGS)
 
 long-run: install streams  ## a long run in some minutes: data and checkpoints in an object store, everything killed twice (LONG_ARGS="--mb 300")
 	@OMP_NUM_THREADS=1 $(BIN)/python tests/python/streams/long_run.py $(LONG_ARGS)

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import forked
+
 # Only a test that fails waits for so long; a busy machine may take that long to import torch.
 DEADLINE_S = 60.0
 
@@ -45,6 +47,76 @@ def wait_for_death(pid: int) -> None:
         os.close(handle)
 
 
+def until(happened: Callable[[], Any], what: str, patience_s: float = DEADLINE_S) -> Any:
+    """Return the first true result of `happened`. Raises TimeoutError."""
+    end = time.monotonic() + patience_s
+    while not (found := happened()):
+        if time.monotonic() > end:
+            raise TimeoutError(f"waited {patience_s:g} s for {what}")
+        time.sleep(0.02)
+    return found
+
+
+def atoll(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Run a command to its end, in a process of its own."""
+    options = {"imported": forked.COMMANDS, "timeout": DEADLINE_S, **options}
+    return forked.run(["-m", "atoll_launcher", *arguments], **options)
+
+
+class Job:
+    """`atoll run ARGUMENTS`, watched through files. `folder` gets the islands' logs and journals,
+    and the launcher's output and events under `name`. As a context it interrupts what still runs.
+    """
+
+    def __init__(
+        self, folder: Path, *arguments: object, name: str = "launcher", **options: Any
+    ) -> None:
+        folder.mkdir(exist_ok=True)
+        self.folder = folder
+        self._log, self._events = folder / f"{name}.log", folder / f"{name}.events"
+        self._parsed: list[dict[str, Any]] = []
+        words = ["run", "--plain", "--threads=1", "--log-dir", folder, "--events", self._events]
+        self.process = forked.start(
+            ["-m", "atoll_launcher", *words, *arguments], log=self._log, **options
+        )
+
+    def __enter__(self) -> Job:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.process.send_signal(signal.SIGINT)
+        self.process.wait(20)
+
+    def events(self, *kinds: str) -> list[dict[str, Any]]:
+        lines = self._events.read_text().split("\n")[:-1] if self._events.exists() else []
+        self._parsed += map(json.loads, lines[len(self._parsed) :])
+        return [event for event in self._parsed if event["kind"] in kinds]
+
+    def alive(self) -> dict[str, list[int]]:
+        """Return the process ids of each running island."""
+        last = {event["island"]: event for event in self.events("started", "exited")}
+        return {
+            island: list(map(int, event.get("pids", [event["pid"]])))
+            for island, event in last.items()
+            if event["kind"] == "started"
+        }
+
+    def log(self) -> str:
+        return self._log.read_text(errors="replace")
+
+    def until(self, happened: Callable[[], Any], patience_s: float = DEADLINE_S) -> Any:
+        """Return the first true result of `happened`, which must come before the job's end."""
+        end = time.monotonic() + patience_s
+        while not (found := happened()):
+            assert self.process.poll() is None, self.log()[-4000:]
+            assert time.monotonic() < end, f"not within {patience_s} s\n{self.log()[-4000:]}"
+            time.sleep(0.02)
+        return found
+
+    def until_round(self, number: int) -> None:
+        self.until(lambda: any(event["round"] >= number for event in self.events("round")))
+
+
 def run_islands(
     folder: Path,
     script: Path,
@@ -52,20 +124,13 @@ def run_islands(
     islands: int = 2,
     at_least: int = 2,
     processes: int = 2,
+    **options: Any,
 ) -> str:
     """Run a job, which must go well; return what was printed."""
-    options = [f"--islands={islands}", f"--min-islands={at_least}", "--threads=1"]
-    options += [f"--nproc-per-node={processes}"] if processes > 1 else []
-    done = subprocess.run(
-        [
-            *(sys.executable, "-m", "atoll_launcher.main", "run", "--standalone", "--plain"),
-            *(*options, "--log-dir", str(folder / "logs"), str(script), *arguments),
-        ],
-        capture_output=True,
-        text=True,
-        timeout=110,
-        check=False,
-    )
+    words = ["run", "--standalone", "--plain", "--threads=1", "--log-dir", folder / "logs"]
+    words += [f"--islands={islands}", f"--min-islands={at_least}"]
+    words += [f"--nproc-per-node={processes}"] if processes > 1 else []
+    done = forked.run(["-m", "atoll_launcher", *words, script, *arguments], **options)
     assert done.returncode == 0, done.stdout + done.stderr + logs_of_islands(folder)
     return done.stdout
 
@@ -78,16 +143,10 @@ def logs_of_islands(folder: Path) -> str:
 
 class Launcher:
     """A running `atoll`. Its events come through a named pipe, so that a test can wait for them.
-    `namespace`: the network namespace in which it runs; `hosts`: a line of its /etc/hosts."""
+    `hosts` is a line of its /etc/hosts, and `options` are those of `forked.Popen`."""
 
     def __init__(
-        self,
-        folder: Path,
-        arguments: list[str],
-        *,
-        namespace: str = "",
-        hosts: str = "",
-        **options: Any,
+        self, folder: Path, arguments: list[str], *, hosts: str = "", **options: Any
     ) -> None:
         self.log_dir = folder / "logs"
         fifo = folder / "events"
@@ -97,13 +156,12 @@ class Launcher:
         self.events: list[dict[str, Any]] = []
         self._unread = 0
         run, *rest = arguments
-        inside = ["ip", "netns", "exec", namespace] if namespace else []
-        if namespace and hosts:  # `ip netns exec` gives the command mounts of its own.
+        if hosts:
             (folder / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}\n")
-            inside += ["sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "-"]
-        command = [*inside, sys.executable, "-m", "atoll_launcher", run, "--events", str(fifo)]
+            options["hosts"] = folder / "hosts"
+        command = [sys.executable, "-m", "atoll_launcher", run, "--events", str(fifo)]
         options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [*command, "--log-dir", str(self.log_dir), *rest], text=True, cwd=folder, **options
         )
 

@@ -4,12 +4,9 @@ happened."""
 from __future__ import annotations
 
 import json
-import os
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from harness import Coordinator
 from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load_file
@@ -19,8 +16,7 @@ from atoll.checkpoint.folders import own_folder_of, own_name_of, owner_of
 from atoll.checkpoint.own_store import Beginning, beginning_from, heirs
 from atoll.checkpoint.parts import surplus, token_of
 from atoll.checkpoint.rules import name_of
-from forked import ForkedScript
-from launched import DEADLINE_S, run_islands
+from launched import run_islands
 
 SCRIPT = Path(__file__).with_name("own_state_job.py")
 STEPS = 50
@@ -68,24 +64,6 @@ def test_what_goes_with_the_shared_state_stays() -> None:
     assert surplus(own[:5], shared=shared, keep=1) == []
 
 
-def run_forked(folder, arguments):
-    """Runs two islands of one process without a launcher, which saves importing torch."""
-    with Coordinator(min_islands=2) as coordinator, ExitStack() as stack:
-        job = os.environ | {
-            "ATOLL_COORDINATOR": f"127.0.0.1:{coordinator.port}",
-            "ATOLL_JOB": "reef",
-        }
-        running = {}
-        for name in ("island-0", "island-1"):
-            log = folder / f"{name}.log"
-            running[log] = ForkedScript(
-                [SCRIPT, *arguments], env=job | {"ATOLL_ISLAND": name}, log=log
-            )
-            stack.callback(running[log].kill)
-        for log, process in running.items():
-            assert process.wait(DEADLINE_S) == 0, log.read_text()
-
-
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize(
@@ -115,10 +93,7 @@ def test_a_restart_changes_no_bit(
             folder = tmp_path / name / str(end)
             folder.mkdir(parents=True)
             job = (str(folder), method, json.dumps(options), str(end))
-            if processes == 1:
-                run_forked(folder, job)
-            else:
-                run_islands(folder, SCRIPT, *job, processes=processes)
+            run_islands(folder, SCRIPT, *job, processes=processes)
         runs[name] = [
             json.loads((tmp_path / name / str(STEPS) / f"{island}.json").read_text())
             for island in ("island-0", "island-1")

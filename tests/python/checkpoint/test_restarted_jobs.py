@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import re
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -23,6 +20,7 @@ from job_worker import SAMPLES
 from atoll.checkpoint.read import Entry, survey
 from atoll.checkpoint.storage import open_storage
 from atoll.data.journal import audit, parse, read
+from launched import Job, wait_for_death
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.slow]
 
@@ -30,50 +28,19 @@ HERE = Path(__file__).parent
 PATIENCE_S = 60.0
 
 
-class Run:
+class Run(Job):
     """One launcher with its coordinator and islands. `folder` gets logs, events and journals."""
 
     script = HERE / "job_worker.py"
 
     def __init__(self, folder: Path, url: str, islands: int, *options: str, **env: str) -> None:
-        folder.mkdir()
-        self.folder = folder
-        command = [
-            *(sys.executable, "-m", "atoll_launcher.main", "run", "--standalone", "--plain"),
-            *("--islands", str(islands), "--threads", "1", "--job", "reef"),
-            *("--log-dir", str(folder), "--events", str(folder / "events.jsonl"), *options),
-            str(self.script),
-        ]
         settings = {
             "ATOLL_CHECKPOINT_URL": url,
             "ATOLL_CHECKPOINT_EVERY": "3",
             "ATOLL_CHECKPOINT_KEEP": "1000",
         }
-        with (folder / "launcher.log").open("wb") as log:
-            self.process = subprocess.Popen(
-                command, stdout=log, stderr=subprocess.STDOUT, env={**os.environ, **settings, **env}
-            )
-
-    def events(self, kind: str) -> list[dict[str, Any]]:
-        path = self.folder / "events.jsonl"
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [event for event in map(json.loads, lines) if event["kind"] == kind]
-
-    def until(self, what: Callable[[], Any], patience_s: float = PATIENCE_S) -> Any:
-        end = time.monotonic() + patience_s
-        while time.monotonic() < end:
-            found = what()
-            if found:
-                return found
-            assert self.process.poll() is None, self.log()
-            time.sleep(0.02)
-        raise AssertionError(f"nothing of the kind in {patience_s} s\n{self.log()}")
-
-    def until_round(self, number: int) -> None:
-        self.until(lambda: max((e["round"] for e in self.events("round")), default=0) >= number)
-
-    def log(self) -> str:
-        return (self.folder / "launcher.log").read_text()[-4000:]
+        words = ("--standalone", f"--islands={islands}", "--job=reef", *options, self.script)
+        super().__init__(folder, *words, env={**os.environ, **settings, **env})
 
     def pids(self) -> dict[str, int]:
         return {event["island"]: event["pid"] for event in self.events("started")}
@@ -98,17 +65,8 @@ class Run:
         ]
         self.process.send_signal(signal.SIGKILL)
         self.process.wait()
-        end = time.monotonic() + PATIENCE_S
-        while any(_lives(pid) for pid in pids):
-            assert time.monotonic() < end
-            time.sleep(0.02)
-
-
-def _lives(pid: int) -> bool:
-    try:
-        return "State:\tZ" not in Path(f"/proc/{pid}/status").read_text()
-    except OSError:
-        return False
+        for pid in pids:
+            wait_for_death(int(pid))
 
 
 AnyRun = TypeVar("AnyRun", bound=Run)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+import forked
 
 SCRIPT = """
 import asyncio, json, os, pathlib, signal, sys, time
@@ -48,16 +47,8 @@ def test_a_job_of_three_of_which_one_is_killed(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     options = ["--islands", "3", "--min-islands", "1", "--max-restarts", "0", "--threads", "1"]
-    done = subprocess.run(
-        [
-            *(sys.executable, "-m", "atoll_launcher", "run", "--standalone", "--plain", *options),
-            *("--log-dir", str(tmp_path / "logs"), str(script), str(tmp_path)),
-        ],
-        capture_output=True,
-        text=True,
-        timeout=110,
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
-    )
+    options += ["--standalone", "--plain", "--log-dir", str(tmp_path / "logs")]
+    done = forked.run(["-m", "atoll_launcher", "run", *options, script, tmp_path])
     results = [tmp_path / "0.json", tmp_path / "1.json"]
     assert all(path.exists() for path in results), done.stdout + done.stderr
     first, second = (json.loads(path.read_text()) for path in results)

@@ -13,6 +13,7 @@ from queue import Queue
 
 import pytest
 
+import forked
 from ports import free_port
 
 pytestmark = pytest.mark.processes
@@ -25,13 +26,14 @@ class Running:
     """A process and its lines, read by a thread so that waiting for one has a deadline."""
 
     def __init__(self, *arguments: str) -> None:
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [sys.executable, *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
             cwd=HERE,
+            imported=forked.COMMANDS,
         )
         self.lines: Queue[str] = Queue()
         threading.Thread(target=self._read, daemon=True).start()

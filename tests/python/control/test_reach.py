@@ -15,14 +15,15 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+import forked
 from atoll_launcher.trust.certs import issue_island, make_authority
+from launched import atoll
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -88,13 +89,9 @@ class Job:
 
     def _start(self, space: str, name: str, *words: str, **settings: str) -> None:
         environment = {**os.environ, **settings, "PYTHONUNBUFFERED": "1"}
-        with (self._folder / f"{name}.log").open("wb") as log:
-            process = subprocess.Popen(
-                ["ip", "netns", "exec", space, sys.executable, *words],
-                env=environment,
-                stdout=log,
-                stderr=log,
-            )
+        log = self._folder / f"{name}.log"
+        log.write_text("")
+        process = forked.start(words, log=log, env=environment, namespace=space)
         self.islands[name] = process
         self._at_end.callback(process.wait)
         self._at_end.callback(process.kill)
@@ -137,11 +134,9 @@ class Job:
         return (self._folder / f"{name}.log").read_text()
 
     def status(self) -> dict[str, object]:
-        command = ["ip", "netns", "exec", self._hub, sys.executable, "-m", "atoll_launcher"]
-        command += ["status", "--json", "--tls", str(self._certs / "operator")]
-        answer = subprocess.run(
-            [*command, f"{hub_address(0)}:{PORT}"], capture_output=True, text=True, check=True
-        )
+        words = ("status", "--json", "--tls", self._certs / "operator", f"{hub_address(0)}:{PORT}")
+        answer = atoll(*words, namespace=self._hub)
+        answer.check_returncode()
         found = json.loads(answer.stdout)
         assert isinstance(found, dict)
         return found

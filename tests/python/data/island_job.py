@@ -1,6 +1,6 @@
 """Runs `island_worker.py` on islands of several processes, kills some of them, and checks the data.
 
-    python tests/python/data/island_job.py --kills 4 --seed 1 -- --samples 3001 --epochs 3
+    PYTHONPATH=tests/python python tests/python/data/island_job.py --kills 4 --seed 1 -- --epochs 3
 
 The processes to be killed are taken at random, at random moments; the launcher starts their
 islands again.
@@ -9,11 +9,9 @@ islands again.
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -25,6 +23,7 @@ from typing import Protocol
 
 from atoll.data.batches import sample_at
 from atoll.data.journal import Entry, audit, parse, read
+from launched import Job
 
 HERE = Path(__file__).parent
 DEADLINE_S = 60.0
@@ -76,38 +75,23 @@ def launch(
     program: Path = HERE / "island_worker.py",
 ) -> tuple[Found, dict[str, list[Entry]]]:  # fmt: skip
     """One job to its end, and its journals. worker: arguments of the program."""
-    seen, logs, events = folder / "seen", folder / "logs", folder / "events.jsonl"
+    seen = folder / "seen"
     seen.mkdir()
-    command = [
-        *(sys.executable, "-m", "atoll_launcher.main", "run", "--standalone", "--plain"),
-        *("--islands", str(islands), "--nproc-per-node", str(processes), "--threads", "1"),
-        *("--min-islands", str(islands), "--max-restarts", "100"),
-        *("--log-dir", str(logs), "--events", str(events)),
-        *(str(program), str(seen), *worker),
-    ]
+    words = [f"--islands={islands}", f"--min-islands={islands}", f"--nproc-per-node={processes}"]
     found = Found()
-    with (folder / "launcher.log").open("wb") as log:
-        launcher = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
-    try:
-        _kill(launcher, logs, events, found, kills, random.Random(seed))
-    finally:
-        if launcher.poll() is None:
-            launcher.send_signal(signal.SIGINT)
-            launcher.wait(20)
-    if launcher.returncode:
-        found.problems.append(f"the launcher exited with {launcher.returncode}")
-    return found, read(logs)
+    with Job(folder, "--standalone", "--max-restarts=100", *words, program, seen, *worker) as job:
+        _kill(job, found, kills, random.Random(seed))
+    if job.process.returncode:
+        found.problems.append(f"the launcher exited with {job.process.returncode}")
+    return found, read(folder)
 
 
-def _kill(
-    launcher: subprocess.Popen[bytes], logs: Path, events: Path, found: Found, kills: int,
-    chance: random.Random,
-) -> None:  # fmt: skip
+def _kill(job: Job, found: Found, kills: int, chance: random.Random) -> None:
     """Returns when the job is over."""
     newest, at, kill_at = 0, time.monotonic(), float("inf")
-    while launcher.poll() is None:
-        time.sleep(0.005)
-        rounds = {path.stem: _last_round(path) for path in logs.glob("ledger-*.jsonl")}
+    while job.process.poll() is None:
+        time.sleep(0.02 if found.kills < kills else 0.2)
+        rounds = {path.stem: _last_round(path) for path in job.folder.glob("ledger-*.jsonl")}
         now = time.monotonic()
         if max(rounds.values(), default=0) > newest:
             newest, at = max(rounds.values()), now
@@ -116,7 +100,7 @@ def _kill(
         elif now - at > DEADLINE_S:
             found.problems.append(f"hung after round {newest}")
             return
-        running = alive(events)
+        running = job.alive()
         # Not an island that alone has the state: the job would begin anew.
         up_to_date = [name for name in running if rounds.get(f"ledger-{name}", 0) >= newest]
         if now >= kill_at and len(up_to_date) > 1:
@@ -129,18 +113,6 @@ def _kill(
 def _last_round(path: Path) -> int:
     lines = path.read_bytes().split(b"\n")
     return parse(lines[-2].decode()).round if len(lines) > 1 else 0
-
-
-def alive(events: Path) -> dict[str, list[int]]:
-    """Processes by island, from a launcher's events."""
-    found: dict[str, list[int]] = {}
-    for line in events.read_text().split("\n")[:-1] if events.exists() else []:
-        event = json.loads(line)
-        if event["kind"] == "started":
-            found[event["island"]] = list(map(int, event.get("pids", [event["pid"]])))
-        elif event["kind"] == "exited":
-            found.pop(event["island"], None)
-    return found
 
 
 def compare(

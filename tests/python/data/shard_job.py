@@ -1,6 +1,6 @@
 """Runs `island_worker.py` on a stream, kills some of its processes, and checks what was read.
 
-python tests/python/data/shard_job.py --kills 4 --seed 1 --shards 40 -- --step-s 0.05
+PYTHONPATH=tests/python python tests/python/data/shard_job.py --kills 4 --shards 40 -- --step-s 0.05
 """
 
 from __future__ import annotations

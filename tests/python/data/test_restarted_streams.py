@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from restarted_worker import LENGTHS, SHARDS
+from test_restarted_jobs import Run, starting
 
-HERE = Path(__file__).parent
-sys.path.append(str(HERE.parent / "checkpoint"))
-
-from restarted_worker import LENGTHS, SHARDS  # noqa: E402
-from test_restarted_jobs import Run, starting  # noqa: E402
-
-from atoll.data.journal import audit, read  # noqa: E402
+from atoll.data.journal import audit, read
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.slow]
 
 
 class StreamRun(Run):
-    script = HERE / "restarted_worker.py"
+    script = Path(__file__).with_name("restarted_worker.py")
 
 
 @pytest.fixture

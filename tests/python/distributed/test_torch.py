@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+import forked
 from forked import forkserver
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -38,7 +39,7 @@ DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
 
 def start(folder: Path, device: str, *scenarios: str) -> list[subprocess.Popen[str]]:
     return [
-        subprocess.Popen(
+        forked.Popen(
             [sys.executable, WORKER, str(folder / "store"), str(rank), str(SIZE), *scenarios],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import sys
 import time
 from dataclasses import replace
 from multiprocessing.connection import wait
@@ -16,8 +15,10 @@ from typing import Any
 
 import pytest
 import torch
+from harness import Coordinator
 from models import task
 from strict_device import DEVICE
+from worker_process import Death, Story, run
 
 from atoll.elastic import flat
 from atoll.elastic.device import prepared
@@ -25,10 +26,6 @@ from atoll.elastic.identity import RunSpec
 from atoll.elastic.layout import decode
 from atoll.elastic.reference_run import ReferenceRun
 from forked import forkserver
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "control"))
-from harness import Coordinator
-from worker_process import Death, Story, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.training]
 

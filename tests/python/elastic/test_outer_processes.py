@@ -24,6 +24,7 @@ from test_elastic_processes import full
 from worker_process import Death
 
 import atoll
+import forked
 from atoll.elastic import flat
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.methods.outer import nesterov_step, outer_gradient
@@ -105,7 +106,7 @@ def coordinator(min_islands: int) -> Iterator[int]:
     """One in a process of its own; its port."""
     command = [sys.executable, "-m", "atoll.coordinator", "--listen", "127.0.0.1:0"]
     command += ["--job", "reef", "--min-islands", str(min_islands)]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+    with forked.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stderr is not None
             said = next(line for line in process.stderr if "listening on port" in line)

@@ -17,6 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import atoll
+import forked
 from atoll import errors
 
 TEXT = b"the cat, the dog and the catalogue of 1234 cats\n    that the dog has 12 of\n" * 3
@@ -67,13 +68,12 @@ def test_many_processes_make_one_vocabulary(tmp_path: Path) -> None:
     text = tmp_path / "text"
     text.write_bytes(TEXT * 20)
     code = "import tokens, pathlib as p; train, rest = tokens.load("
-    code += f"{str(text)!r}, length=8, vocabulary=300, cache_dir=p.Path('c'))"
+    code += f"{str(text)!r}, length=8, vocabulary=300, cache_dir=p.Path('{tmp_path}/c'))"
     code += "; print(len(train), len(rest), train.fingerprint)"
     started = [
-        subprocess.Popen(
+        forked.Popen(
             [sys.executable, "-c", code],
-            cwd=tmp_path,
-            env={"PYTHONPATH": str(Path(tokens.__file__).parent)},
+            cwd=Path(tokens.__file__).parent,
             stdout=subprocess.PIPE,
             text=True,
         )

@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
 from pretrain import warm_up_and_cosine
 from tokens import load
 
+import forked
 from atoll.data.journal import audit, read
 from launched import Launcher
 
 SCRIPT = Path(__file__).resolve().parents[3] / "examples" / "pretrain.py"
 VOCABULARY, LENGTH, SYNC_EVERY = 300, 32, 5
 STEPS, WARM_UP, RATE = 4000, 50, 2e-3
+ISLAND_BATCH = 2 * 4
 REPORT = re.compile(r"round (\d+): validation loss ([\d.]+), learning rate (.*)")
 
 pytestmark = [pytest.mark.processes, pytest.mark.training]
@@ -52,22 +54,12 @@ def reports(text: str) -> dict[int, tuple[float, float]]:
 
 def test_alone_it_trains_and_two_runs_are_equal(options: list[str]) -> None:
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
-    command = [sys.executable, str(SCRIPT), *options, "--steps=30", "--warm-up=5", "--accumulate=2"]
+    words = [SCRIPT, *options, "--steps=30", "--warm-up=5", "--accumulate=2"]
     runs = [
-        subprocess.Popen(
-            command,
-            env={**env, "OMP_NUM_THREADS": "1"},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for _ in range(2)
+        forked.run(words, env=env, timeout=100, imported=how) for how in (forked.TRAINING, None)
     ]
-    said = [run.communicate(timeout=100) for run in runs]
-    assert [(run.returncode, err) for run, (_, err) in zip(runs, said, strict=True)] == [
-        (0, "")
-    ] * 2
-    first, second = (reports(out) for out, _ in said)
+    assert [(run.returncode, run.stderr) for run in runs] == [(0, "")] * 2
+    first, second = (reports(run.stdout) for run in runs)
     assert first == second
     assert list(first) == [1, 2, 3, 4, 5, 6]
     assert first[6][0] < first[1][0] - 0.5
@@ -85,6 +77,8 @@ def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(
     launcher.wait_for("started", island="island-1", attempt=1)
     both = ["island-0", "island-1"]
     last = launcher.wait_for("round", contributed=both)
+    while last["round"] < first["round"] + WARM_UP // SYNC_EVERY:  # It needs time to learn.
+        last = launcher.wait_for("round", contributed=both)
     launcher.wait_for("round", round=last["round"] + 2)
     launcher.process.send_signal(signal.SIGTERM)
     code, _, err = launcher.end()
@@ -95,13 +89,20 @@ def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(
     together = sorted(one.keys() & other.keys())
     assert together[-1] > last["round"]
     assert [one[number] for number in together] == [other[number] for number in together]
+    # The last round of a pass is shorter.
+    journals = read(launcher.log_dir)
+    shares = [
+        max(sum(end - begin for begin, end in spans) for spans in entry.used.values())
+        for entry in journals["island-0"]
+    ]
+    steps = [0, *accumulate(math.ceil(share / ISLAND_BATCH) for share in shares)]
+    assert steps[1] == SYNC_EVERY
     assert [one[number][1] for number in together] == pytest.approx(
-        [RATE * warm_up_and_cosine(n * SYNC_EVERY, WARM_UP, STEPS) for n in together], rel=0.01
+        [RATE * warm_up_and_cosine(steps[n], WARM_UP, STEPS) for n in together], rel=0.01
     )
     text, made = str(tmp_path / "text"), tmp_path / "made"
     train, _ = load(text, length=LENGTH, vocabulary=VOCABULARY, cache_dir=made)
     samples = len(train)
-    journals = read(launcher.log_dir)
     passes = max(entry.data_epoch for entries in journals.values() for entry in entries)
     assert passes > 0
     assert audit(journals, samples=samples, passes=passes).problems == ()

@@ -3,10 +3,11 @@
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+import forked
 
 SCRIPT = Path(__file__).resolve().parents[3] / "examples" / "train_gpt.py"
 
@@ -15,20 +16,14 @@ pytestmark = [pytest.mark.processes, pytest.mark.training]
 SMALL = "--rounds 3 --sync-every 4 --layers 1 --width 16 --block 32 --lr 0.01 --max-bytes 200000"
 
 
-def train(log_dir: Path, *words: str) -> subprocess.CompletedProcess[str]:
+def train(log_dir: Path, *words: str, **options) -> subprocess.CompletedProcess[str]:
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
-    return subprocess.run(
-        [sys.executable, str(SCRIPT), *SMALL.split(), *words],
-        env={**env, "ATOLL_LOG_DIR": str(log_dir), "OMP_NUM_THREADS": "1"},
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
+    env |= {"ATOLL_LOG_DIR": str(log_dir), "OMP_NUM_THREADS": "1"}
+    return forked.run([SCRIPT, *SMALL.split(), *words], env=env, timeout=100, **options)
 
 
 def test_alone_it_trains_and_two_runs_are_equal(tmp_path: Path) -> None:
-    runs = [train(tmp_path) for _ in range(2)]
+    runs = [train(tmp_path), train(tmp_path, imported=None)]
     assert [(run.returncode, run.stderr) for run in runs] == [(0, ""), (0, "")]
     losses = [float(text) for text in re.findall(r"validation loss ([\d.]+)", runs[0].stdout)]
     assert len(losses) == 4

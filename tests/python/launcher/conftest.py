@@ -14,12 +14,14 @@ from launched import Launch, Launcher
 
 
 @pytest.fixture
-def launch(tmp_path: Path) -> Iterator[Launch]:
+def launch(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Launch]:
     """Start `atoll` with arguments; the first is the command."""
     launchers: list[Launcher] = []
 
     def start(*arguments: str, **options: Any) -> Launcher:
         folder = options.pop("folder", tmp_path)
+        if request.node.get_closest_marker("fresh"):
+            options["imported"] = None
         launchers.append(Launcher(folder, list(arguments), **options))
         return launchers[-1]
 

@@ -15,9 +15,9 @@ import harness
 import pytest
 from unequal_island import BATCH, SAMPLES, STEPS
 
+import forked
 from atoll.data import journal
 from atoll.data.batches import sample_at
-from forked import ForkedScript
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -52,7 +52,7 @@ class Sites:
         for rank in range(size):
             store = f"file://{self.folder}/store-{self._started}?rank={rank}&world_size={size}"
             env = {"ATOLL_ISLAND": island, "ATOLL_SHARD": str(rank), "ATOLL_SHARDS": str(size)}
-            process = ForkedScript(
+            process = forked.start(
                 [SCRIPT, self.folder, json.dumps(jobs)],
                 env={**os.environ, **env, "ISLAND_STORE": store, "GLOO_SOCKET_IFNAME": "lo"},
                 log=self.folder / f"{island}-{self._started}.{rank}.log",

@@ -35,7 +35,8 @@ def test_islands_of_one_process(options, stream, tmp_path):
 
 @pytest.mark.slow
 def test_the_processes_of_an_island_are_late_together(tmp_path):
-    run_islands(tmp_path, Path(counting_island.__file__), str(tmp_path))
+    """They are new interpreters, so each orders its sets differently."""
+    run_islands(tmp_path, Path(counting_island.__file__), str(tmp_path), imported=None)
     ended = [torch.load(path) for path in sorted(tmp_path.glob("*.pt"))]
     assert len(ended) == 4
     check(ended, tmp_path / "logs")

@@ -10,6 +10,7 @@ import torch.distributed as dist
 import torch.multiprocessing as mp
 
 from atoll.optim.lamb import LAMB
+from forked import forkserver
 
 
 def model() -> torch.nn.Sequential:
@@ -43,7 +44,8 @@ def shard(rank: int, store: str, out: str) -> None:
 @pytest.mark.processes
 def test_dtensors_step_as_the_whole_layer_does_without_a_reduce(tmp_path: Path) -> None:
     out = tmp_path / "pairs.pt"
-    mp.spawn(shard, (str(tmp_path / "store"), str(out)), nprocs=2)
+    method = forkserver().get_start_method()
+    mp.start_processes(shard, (str(tmp_path / "store"), str(out)), nprocs=2, start_method=method)
     start = list(model().parameters())
     for (whole, sharded), before in zip(torch.load(out), start, strict=True):
         torch.testing.assert_close(sharded, whole)

@@ -6,15 +6,16 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import grpc
 
+import forked
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
+from launched import until
 from ports import free_port
 
 PATIENCE_S = 90.0
@@ -115,16 +116,14 @@ class Cluster:
     def start(self, number: int) -> None:
         """Returns when it listens."""
         began = len(self.log(number))
-        with self._log(number).open("ab") as log:
-            self.processes[number] = subprocess.Popen(
-                [
-                    *(sys.executable, "-m", "atoll.coordinator", "--job", "reef"),
-                    *("--listen", f"127.0.0.1:{self.ports[number]}", "--store", self._store),
-                    *("--min-islands", str(self._min_islands)),
-                    *("--metrics-port", str(self._metrics[number])),
-                ],
-                stderr=log,
-            )
+        words = [
+            *("-m", "atoll.coordinator", "--job", "reef", "--min-islands", self._min_islands),
+            *("--listen", f"127.0.0.1:{self.ports[number]}", "--store", self._store),
+            *("--metrics-port", self._metrics[number]),
+        ]
+        self.processes[number] = forked.start(
+            words, log=self._log(number), imported=forked.COMMANDS
+        )
         self.wait(lambda: "listening" in self.log(number)[began:], f"{number} to listen")
 
     def start_all(self) -> None:
@@ -186,10 +185,5 @@ class Cluster:
         self.wait(found_one, "a leader")
         return found[0]
 
-    def wait(self, happened: object, what: str) -> None:
-        assert callable(happened)
-        end = time.monotonic() + PATIENCE_S
-        while not happened():
-            if time.monotonic() > end:
-                raise TimeoutError(f"waited {PATIENCE_S:g} s for {what}")
-            time.sleep(0.01)
+    def wait(self, happened: Callable[[], object], what: str) -> None:
+        until(happened, what, PATIENCE_S)

@@ -1,6 +1,6 @@
 """Kills the coordinator of a real job, again and again, and checks that nothing is lost by it.
 
-    python tests/python/processes/coordinator_kills.py --kills 20 --seed 1 --store sqlite
+    PYTHONPATH=tests/python python tests/python/processes/coordinator_kills.py --kills 20 --seed 1
 
 The job's islands run `worker.py` under a launcher. The coordinator is killed at random: out of the
 blue, just after it has said what it did (a view, a join), in the middle of the change of view that
@@ -27,13 +27,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster import Cluster, Etcd
-from kill_rounds import ROUND_DEADLINE_S, _alive, _events, _last_round, _newest_rounds, _up_to_date
+from kill_rounds import ROUND_DEADLINE_S, _last_round, _newest_rounds, _up_to_date, audit_passes
 
-from atoll.data.journal import audit, read
 from atoll_launcher.exit_codes import CANNOT_JOIN
+from launched import Job
 
 HERE = Path(__file__).parent
-BATCH = 4  # of worker.py, as are two steps to a round
 END_S = 90.0
 KINDS = ("blue", "after a line", "island lost", "island joins")
 
@@ -48,11 +47,8 @@ class Options:
     elements: int = 100_000
     step_s: float = 0.05
     store: str = "sqlite"
-
-    @property
-    def samples(self) -> int:
-        """Enough for all kills, each with what it takes to come back."""
-        return (self.kills + 3) * self.islands * BATCH * round(6.0 / self.step_s)
+    samples: int = 960
+    """Of a pass. The job ends with the pass in which all train again after the last kill."""
 
 
 @dataclass(slots=True)
@@ -76,7 +72,7 @@ class Story:
         store = f"etcd://{self.etcd.addresses}/kills" if self.etcd else f"sqlite:{folder}/job.db"
         count = 3 if self.etcd else 1
         self.cluster = Cluster(folder, store, count=count, min_islands=options.islands)
-        self.launchers: list[subprocess.Popen[bytes]] = []
+        self.launchers: list[Job] = []
         self.launches = 0
         self.shot = 0  # islands killed on purpose
         self.joined = 0
@@ -90,21 +86,22 @@ class Story:
             for _ in range(self.options.kills):
                 every = (*KINDS, "stopped") if self.etcd else KINDS
                 kinds = kinds or self.chance.sample(every, len(every))  # each of them soon
-                if self.launchers[0].poll() is not None:
-                    self.outcome.problems.append("the job was over before all kills: more samples")
+                if self.launchers[0].process.poll() is not None:
+                    self.outcome.problems.append("the job was over before all kills")
                     break
                 self._strike(kinds.pop())
+            later, count = _last_round(self.folder) + 3, self.options.islands + self.joined
+            self._wait(lambda: len(_up_to_date(self.folder, later)) >= count, "all to train")
+            (self.folder / "enough").touch()
             for launcher in self.launchers:
-                code = launcher.wait(END_S)
+                code = launcher.process.wait(END_S)
                 if code:
                     self.outcome.problems.append(f"a launcher exited with {code}")
         except (TimeoutError, subprocess.TimeoutExpired) as error:
             self.outcome.problems.append(f"hung: {error}")
         finally:
             for launcher in self.launchers:
-                if launcher.poll() is None:
-                    launcher.send_signal(signal.SIGINT)
-                    launcher.wait(20)
+                launcher.__exit__()
             self.cluster.close()
             if self.etcd:
                 self.etcd.kill()
@@ -115,16 +112,13 @@ class Story:
 
     def _launch(self, islands: int) -> None:
         number, self.launches = self.launches, self.launches + 1
-        command = [
-            *(sys.executable, "-m", "atoll_launcher.main", "run", "--plain"),
-            *("--join", self.cluster.addresses, "--islands", str(islands)),
-            *("--max-restarts", "1000", "--threads", "1", "--log-dir", str(self.folder)),
-            *("--events", str(self.folder / f"events-{number}.jsonl"), str(HERE / "worker.py")),
-            *("--elements", str(self.options.elements), "--samples", str(self.options.samples)),
-            *("--step-s", str(self.options.step_s)),
+        words = [
+            *("--join", self.cluster.addresses, "--islands", islands, "--max-restarts=1000"),
+            *(HERE / "worker.py", "--until", self.folder / "enough"),
+            *("--elements", self.options.elements, "--samples", self.options.samples),
+            *("--step-s", self.options.step_s),
         ]
-        with (self.folder / f"launcher-{number}.log").open("wb") as log:
-            self.launchers.append(subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT))
+        self.launchers.append(Job(self.folder, *words, name=f"launcher-{number}"))
 
     def _strike(self, kind: str) -> None:
         leader = self.cluster.wait_leader()
@@ -135,8 +129,8 @@ class Story:
         if kind == "island joins":
             self.joined += 1
             self._launch(1)
-            # Most of it is Python's own start.
-            time.sleep(self.chance.uniform(1.5, 4.0))
+            self._wait(lambda: self.launchers[-1].alive(), "the new island's process")
+            time.sleep(self.chance.uniform(0.0, 0.3))
         elif kind == "island lost":
             time.sleep(self.chance.uniform(0.0, 0.3))
         elif kind == "after a line":
@@ -183,9 +177,7 @@ class Story:
 
     def _shoot(self) -> bool:
         """Kills an island, unless it would be the last to hold the state."""
-        alive: dict[str, int] = {}
-        for path in sorted(self.folder.glob("events-*.jsonl")):
-            alive |= _alive(path)
+        alive = {name: pids[0] for job in self.launchers for name, pids in job.alive().items()}
         newest = _last_round(self.folder)
         victims = sorted(set(_up_to_date(self.folder, newest)) & set(alive))
         if len(victims) < 2:
@@ -208,7 +200,7 @@ class Story:
 
     def _wait(self, happened: Callable[[], bool], what: str) -> None:
         end = time.monotonic() + ROUND_DEADLINE_S
-        while not happened() and self.launchers[0].poll() is None:
+        while not happened() and self.launchers[0].process.poll() is None:
             if time.monotonic() > end:
                 raise TimeoutError(f"waited {ROUND_DEADLINE_S:g} s for {what}")
             self._try_again()
@@ -218,21 +210,21 @@ class Story:
         """A launcher waits 3 s for a coordinator. One that begins just when there is none, on a
         busy machine, gives up before the killed one is back: whoever started it does so again."""
         for launcher in self.launchers[1:]:
-            if launcher.poll() == CANNOT_JOIN:
+            if launcher.process.poll() == CANNOT_JOIN:
                 self.launchers.remove(launcher)
                 self._launch(1)
 
     # --- what must have come of it ----------------------------------------------------------------
 
     def _check(self) -> None:
-        found = audit(read(self.folder), samples=self.options.samples, passes=1)
+        found = audit_passes(self.folder, self.options.samples)
         self.outcome.rounds = found.rounds
         self.outcome.problems += found.problems
         exits = [
             event
-            for path in self.folder.glob("events-*.jsonl")
-            for event in _events(path)
-            if event["kind"] == "exited" and (event["code"] or event["signal"])
+            for launcher in self.launchers
+            for event in launcher.events("exited")
+            if event["code"] or event["signal"]
         ]
         if len(exits) > self.shot:
             self.outcome.problems.append(f"{self.shot} islands were killed, but {exits} ended")

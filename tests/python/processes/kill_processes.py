@@ -1,6 +1,6 @@
 """Kills single processes of islands near an exchange: nobody may decide otherwise than the others.
 
-    python tests/python/processes/kill_processes.py --how fsdp --kills 100
+    make kill-processes KILLS_ARGS="--how fsdp --kills 100"
 
 Each kill is within 10 ms of the victim's exchange. After every round all processes of a shard group
 must hold the same parameters, with DDP all processes of all islands; with NoLoCo all of one island.
@@ -19,6 +19,8 @@ import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
+
+import forked
 
 HERE = Path(__file__).parent
 PATIENCE_S = 300.0
@@ -51,14 +53,13 @@ class Outcome:
 def run(options: Options, folder: Path) -> Outcome:
     """Runs one job until so many processes were killed, and compares what they wrote."""
     command = [
-        *(sys.executable, "-c", LAUNCHER, "run", "--standalone", "--plain"),
+        *("-c", LAUNCHER, "run", "--standalone", "--plain"),
         *("--islands", str(options.islands), "--nproc-per-node", str(options.processes)),
         *("--max-restarts", "100000", "--threads", "1", "--log-dir", str(folder / "logs")),
         *(str(HERE / "doomed_processes.py"), options.how, str(folder)),
     ]
     outcome = Outcome()
-    with (folder / "launcher.log").open("wb") as log:
-        launcher = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
+    launcher = forked.start(command, log=folder / "launcher.log")
     try:
         _kill(options, folder, launcher, outcome)
     except TimeoutError as error:

@@ -1,6 +1,6 @@
 """Kills islands of a real job at random moments of rounds and checks what must never break.
 
-    python tests/python/processes/kill_rounds.py --islands 4 --kills 10 --seed 1
+    make kills KILLS_ARGS="--islands 4 --kills 10 --seed 1"
 
 A launcher supervises the islands of `worker.py`, whose rounds are almost all transfer, and starts
 again what dies. After every kill a new round must commit within the deadline; at the end the
@@ -10,19 +10,17 @@ journals of all islands must agree, bit for bit, and show every sample used exac
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-from atoll.data.journal import Audit, Entry, audit, parse, read
+from atoll.data.journal import Audit, audit, parse, read
+from launched import Job
 
 HERE = Path(__file__).parent
 ROUND_DEADLINE_S = 60.0
@@ -37,8 +35,8 @@ class Options:
     kills: int = 4
     seed: int = 0
     elements: int = 1_000_000
-    samples: int = 6_000
-    passes: int = 1
+    samples: int = 600
+    """Of a pass. The job ends with the pass in which the last victim trains again."""
     plan: str = "auto"
     method: str = "diloco"
     """Of worker.py's."""
@@ -59,28 +57,19 @@ class Outcome:
 
 def run(options: Options, folder: Path) -> Outcome:
     """Runs one job to its end and checks it."""
-    events = folder / "events.jsonl"
-    command = [
-        *(sys.executable, "-m", "atoll_launcher.main", "run", "--standalone", "--plain"),
-        *("--islands", str(options.islands), "--max-restarts", "1000", "--threads", "1"),
-        *("--log-dir", str(folder), "--events", str(events), str(HERE / "worker.py")),
-        *("--elements", str(options.elements), "--samples", str(options.samples)),
-        *("--epochs", str(options.passes), "--plan", options.plan),
-        *("--method", options.method, "--device", options.device),
+    words = [
+        *("--standalone", "--islands", options.islands, "--max-restarts=1000", HERE / "worker.py"),
+        *("--elements", options.elements, "--samples", options.samples, "--plan", options.plan),
+        *("--method", options.method, "--device", options.device, "--until", folder / "enough"),
     ]
     outcome = Outcome()
-    with (folder / "launcher.log").open("wb") as log:
-        launcher = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
-    try:
-        _kill_at_random(options, folder, events, launcher, outcome)
-        outcome.exit_code = launcher.wait()
-    except TimeoutError as error:
-        outcome.problems.append(f"hung: {error}")
-    finally:
-        if launcher.poll() is None:
-            launcher.send_signal(signal.SIGINT)
-            launcher.wait(10)
-    found = _check(options, folder)
+    with Job(folder, *words) as job:
+        try:
+            _kill_at_random(options, job, outcome)
+            outcome.exit_code = job.process.wait()
+        except TimeoutError as error:
+            outcome.problems.append(f"hung: {error}")
+    found = audit_passes(folder, options.samples)
     outcome.rounds = found.rounds
     outcome.problems += found.problems
     if outcome.exit_code not in (0, None):
@@ -88,19 +77,13 @@ def run(options: Options, folder: Path) -> Outcome:
     return outcome
 
 
-def _kill_at_random(
-    options: Options,
-    folder: Path,
-    events: Path,
-    launcher: subprocess.Popen[bytes],
-    outcome: Outcome,
-) -> None:
+def _kill_at_random(options: Options, job: Job, outcome: Outcome) -> None:
     """Returns when the job is over. Raises TimeoutError when no round commits any more."""
     chance = random.Random(options.seed)
     seen, seen_at = 0, time.monotonic()
     kill_at, killed_at = float("inf"), None
-    left = options.kills
-    while launcher.poll() is None:
+    left, folder, killed_in = options.kills, job.folder, 0
+    while job.process.poll() is None:
         time.sleep(0.01)
         now, newest = time.monotonic(), _last_round(folder)
         if newest > seen:
@@ -115,11 +98,15 @@ def _kill_at_random(
             raise TimeoutError(f"no round after {seen} within {limit_s:.0f} s")
         if left and now >= kill_at:
             # Not the only one that holds the state: it would be gone, and the job begin anew.
-            alive = _alive(events)
+            alive = job.alive()
             victims = sorted(set(_up_to_date(folder, newest)) & set(alive))
             if len(victims) > 1:
-                os.kill(alive[chance.choice(victims)], signal.SIGKILL)
+                os.kill(alive[chance.choice(victims)][0], signal.SIGKILL)
                 kill_at, killed_at, left = float("inf"), time.monotonic(), left - 1
+                killed_in = _last_round(folder)
+        # A victim may still write the round after `killed_in`.
+        if not left and len(_up_to_date(folder, killed_in + 3)) == options.islands:
+            (folder / "enough").touch()
 
 
 def _newest_rounds(folder: Path) -> dict[str, int]:
@@ -141,32 +128,17 @@ def _up_to_date(folder: Path, newest: int) -> list[str]:
     return [name for name, number in _newest_rounds(folder).items() if number >= newest]
 
 
-def _events(path: Path) -> list[dict[str, Any]]:
-    if not path.exists():
-        return []
-    lines = path.read_text(encoding="utf-8").split("\n")
-    return [json.loads(line) for line in lines[:-1]]
-
-
-def _alive(path: Path) -> dict[str, int]:
-    pids: dict[str, int] = {}
-    for event in _events(path):
-        if event["kind"] == "started":
-            pids[event["island"]] = event["pid"]
-        elif event["kind"] == "exited":
-            pids.pop(event["island"], None)
-    return pids
-
-
 def _story(folder: Path) -> list[str]:
     """What the launcher said, without the rounds."""
     lines = (folder / "launcher.log").read_text(errors="replace").splitlines()
     return [line for line in lines if not line.startswith("round ")]
 
 
-def _check(options: Options, folder: Path) -> Audit:
-    journals: dict[str, list[Entry]] = read(folder)
-    return audit(journals, samples=options.samples, passes=options.passes)
+def audit_passes(folder: Path, samples: int) -> Audit:
+    """Checks the journals; every pass that was begun must be complete."""
+    journals = read(folder)
+    begun = [entry.data_epoch for entries in journals.values() for entry in entries if entry.spans]
+    return audit(journals, samples=samples, passes=max(begun, default=0) + 1)
 
 
 def main() -> int:

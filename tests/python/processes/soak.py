@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import multiprocessing
 import os
 import random
 import shutil
@@ -28,20 +27,13 @@ from pathlib import Path
 from soak_island import main as island_main
 
 from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
+from forked import forkserver
 
 FEWEST, MOST = 2, 10
 STARTED_OF_100 = 60
 PAUSE_S = (0.5, 2.0)
 PATIENCE_S = 10.0
 START_S = 60.0
-# All that an island imports; not soak_island, which the fork server does not find.
-PRELOADED = [
-    "torch",
-    "xxhash",
-    "atoll.control.client",
-    "atoll.session.session",
-    "atoll.state.tensors",
-]
 # An island's memory has settled when it has trained for so long; what it may grow by after that.
 SETTLED_S = 15.0
 SETTLED_OPS = 200
@@ -89,8 +81,7 @@ class Soak:
         self._folder = folder
         self._random = random.Random(seed)
         # Forked from a process that has torch: a start costs milliseconds instead of seconds.
-        self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload(PRELOADED)
+        self._context = forkserver()
         self._digests: dict[int, str] = {}
         self._newest = -1
         self._committed_s = time.monotonic()

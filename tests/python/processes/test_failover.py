@@ -16,6 +16,9 @@ from pathlib import Path
 import pytest
 from cluster import PATIENCE_S, Cluster, Etcd
 
+import forked
+from launched import atoll
+
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.timeout(180),
@@ -34,11 +37,12 @@ class Island:
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         ports = ",".join(map(str, cluster.ports))
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [sys.executable, str(ISLAND), ports, name, str(PAUSE_S)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            imported=forked.COMMANDS,
         )
         self.last = (-1, 0)
         self.sequences: list[int] = []
@@ -242,15 +246,10 @@ def test_a_leader_that_is_told_to_end_hands_over_at_once(stage: Stage) -> None:
 def test_status_and_metrics_say_who_leads(stage: Stage) -> None:
     cluster = stage.cluster
     leader = cluster.wait_leader()
-    shown = subprocess.run(
-        [sys.executable, "-m", "atoll_launcher.main", "status", cluster.addresses],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    ).stdout
-    assert f"led by 127.0.0.1:{cluster.ports[leader]}" in shown
-    assert "etcd://" in shown
+    shown = atoll("status", cluster.addresses)
+    assert shown.returncode == 0
+    assert f"led by 127.0.0.1:{cluster.ports[leader]}" in shown.stdout
+    assert "etcd://" in shown.stdout
     for number in range(3):
         with urllib.request.urlopen(cluster.metrics(number), timeout=5) as page:
             text = page.read().decode()

@@ -12,32 +12,17 @@ from kill_rounds import Options, run
 
 @pytest.mark.processes
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("plan", ["direct", "ring"])
-def test_islands_are_killed_at_random(tmp_path: Path, plan: str) -> None:
+@pytest.mark.parametrize(
+    ("plan", "method", "seed"),
+    [("direct", "diloco", 11), ("ring", "diloco", 11), ("auto", "streaming", 5)],
+)
+def test_islands_are_killed_at_random(tmp_path: Path, plan: str, method: str, seed: int) -> None:
     options = Options(
-        islands=3, kills=3, seed=11, elements=2_000_000, samples=3_000, pause_s=0.5, plan=plan
+        islands=3, kills=3, seed=seed, elements=2_000_000, pause_s=0.5, plan=plan, method=method
     )
     outcome = run(options, tmp_path)
     assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert outcome.recoveries_s
-
-
-@pytest.mark.processes
-@pytest.mark.slow
-@pytest.mark.timeout(240)
-def test_islands_that_exchange_in_the_background_are_killed_at_random(tmp_path: Path) -> None:
-    options = Options(
-        islands=3,
-        kills=3,
-        seed=5,
-        elements=2_000_000,
-        samples=3_000,
-        pause_s=0.5,
-        method="streaming",
-    )
-    outcome = run(options, tmp_path)
-    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert outcome.recoveries_s
+    assert len(outcome.recoveries_s) == options.kills
 
 
 @pytest.mark.processes
@@ -49,18 +34,11 @@ def test_islands_whose_models_are_on_an_accelerator_are_killed_at_random(
     tmp_path: Path, method: str
 ) -> None:
     options = Options(
-        islands=3,
-        kills=2,
-        seed=7,
-        elements=2_000_000,
-        samples=6_000,
-        pause_s=0.5,
-        method=method,
-        device="cuda",
+        islands=3, kills=2, seed=7, elements=2_000_000, pause_s=0.5, method=method, device="cuda"
     )
     outcome = run(options, tmp_path)
     assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert outcome.recoveries_s
+    assert len(outcome.recoveries_s) == options.kills
 
 
 @pytest.mark.processes

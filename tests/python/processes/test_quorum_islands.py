@@ -8,15 +8,14 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
-from kill_rounds import _alive, _last_round
+from kill_rounds import _last_round
 
 from atoll.data.journal import audit, read
+from launched import Job
 
 HERE = Path(__file__).parent
 PATIENCE_S = 90.0
@@ -28,40 +27,20 @@ SILENCE_S = 3.0
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("method", os.getenv("QUORUM_METHODS", "StreamingDiLoCo").split())
 def test_nobody_waits_for_a_slow_a_frozen_and_a_dying_island(method: str, tmp_path: Path) -> None:
-    events, log = tmp_path / "events.jsonl", tmp_path / "launcher.log"
-    command = [
-        *(sys.executable, "-m", "atoll_launcher.main", "run", "--standalone", "--plain"),
-        *("--islands", "4", "--max-restarts", "10", "--threads", "1"),
-        *("--log-dir", str(tmp_path), "--events", str(events)),
-        *(str(HERE / "quorum_worker.py"), method, "5", "400"),
-    ]
+    words = ("--standalone", "--islands=4", "--max-restarts=10", HERE / "quorum_worker.py")
     environment = {**os.environ, "ATOLL_SILENCE_S": str(SILENCE_S)}
-    with log.open("wb") as out:
-        job = subprocess.Popen(command, stdout=out, stderr=out, env=environment)
-    frozen = 0
-    try:
+    with Job(tmp_path, *words, method, 5, 400, env=environment) as job:
         end = time.monotonic() + PATIENCE_S
-        while _last_round(tmp_path) < 1:
-            assert time.monotonic() < end, log.read_text()[-3000:]
-            assert job.poll() is None, log.read_text()[-3000:]
-            time.sleep(0.02)
-        pids = _alive(events)
-        frozen = pids["island-2"]
+        job.until(lambda: _last_round(tmp_path) >= 1, PATIENCE_S)
+        (frozen,), (dying,) = (job.alive()[name] for name in ("island-2", "island-3"))
         os.kill(frozen, signal.SIGSTOP)
-        os.kill(pids["island-3"], signal.SIGKILL)
-        while _last_round(tmp_path) < 4:
-            assert time.monotonic() < end, log.read_text()[-3000:]
-            time.sleep(0.02)
-        os.kill(frozen, signal.SIGCONT)
-        frozen = 0
-        assert job.wait(PATIENCE_S) == 0, log.read_text()[-3000:]
-    finally:
-        if frozen:
+        try:
+            os.kill(dying, signal.SIGKILL)
+            job.until(lambda: _last_round(tmp_path) >= 4, end - time.monotonic())
+        finally:
             os.kill(frozen, signal.SIGCONT)
-        if job.poll() is None:
-            job.send_signal(signal.SIGINT)
-            job.wait(20)
+        assert job.process.wait(PATIENCE_S) == 0, job.log()[-3000:]
     assert audit(read(tmp_path), samples=1 << 20, passes=0).problems == ()
-    longest_s = re.findall(r"island-1\b.*longest ([\d.]+)", log.read_text())
+    longest_s = re.findall(r"island-1\b.*longest ([\d.]+)", job.log())
     assert longest_s
     assert float(longest_s[0]) < SILENCE_S / 2

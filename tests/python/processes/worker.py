@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import time
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -41,6 +43,14 @@ class Numbers:
         return torch.tensor(float(index))
 
 
+def batches(session: atoll.Session, args: argparse.Namespace) -> Iterator[torch.Tensor]:
+    data = Numbers(args.samples)
+    if args.until is None:
+        yield from session.batches(data, batch_size=args.batch_size, epochs=args.epochs)
+    while args.until and not args.until.exists() and not session.leaving:
+        yield from session.batches(data, batch_size=args.batch_size)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--elements", type=int, default=1_000_000)
@@ -48,6 +58,7 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, default=4)
     parser.add_argument("--sync-every", type=int, default=2)
     parser.add_argument("--epochs", type=int, default=1)
+    parser.add_argument("--until", type=Path, help="makes passes until this file exists")
     parser.add_argument("--plan", default="auto")
     parser.add_argument("--method", choices=METHODS, default="diloco")
     parser.add_argument("--device", default="cpu")
@@ -60,9 +71,8 @@ def main() -> None:
         kind, settings = METHODS[args.method]
         chosen = {"plan": args.plan, **settings} if kind != "SparseLoCo" else settings
         outer = getattr(atoll, kind)(session, model, inner, sync_every=args.sync_every, **chosen)
-        data = Numbers(args.samples)
-        for batch in session.batches(data, batch_size=args.batch_size, epochs=args.epochs):
-            scale = 1.0 + batch.mean() / len(data)
+        for batch in batches(session, args):
+            scale = 1.0 + batch.mean() / args.samples
             loss = sum((part.weight * scale - 1.0).square().mean() for part in model.blocks)
             loss.backward()
             inner.step()

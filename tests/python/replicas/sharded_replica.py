@@ -18,7 +18,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -89,6 +88,7 @@ def come_and_go(folder: Path, island: str, die_at: int) -> None:
 
 
 def main() -> None:
+    import pytest
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 

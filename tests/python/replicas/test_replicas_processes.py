@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +12,8 @@ import replica_worker
 import torch
 from harness import Coordinator
 
-from forked import ForkedScript
+import forked
+from launched import until
 
 WORKER = Path(replica_worker.__file__)
 PATIENCE_S = 60.0
@@ -24,10 +23,10 @@ DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(150)]
 
 
-def start(folder: Path, port: int, name: str, batch: str, die_at: int) -> ForkedScript:
+def start(folder: Path, port: int, name: str, batch: str, die_at: int) -> forked.Popen:
     job = {"ATOLL_COORDINATOR": f"127.0.0.1:{port}", "ATOLL_JOB": "reef", "ATOLL_ISLAND": name}
     command = [WORKER, batch, die_at, folder / f"{name}.steps"]
-    return ForkedScript(command, env=os.environ | job, log=folder / f"{name}.log")
+    return forked.start(command, env=os.environ | job, log=folder / f"{name}.log")
 
 
 def steps(folder: Path, name: str) -> list[dict[str, Any]]:
@@ -40,17 +39,10 @@ def slots(path: Path) -> list[int]:
     return [json.loads(line)["slots"] for line in lines]
 
 
-def wait_for(what: Callable[[], object]) -> None:
-    end = time.monotonic() + PATIENCE_S
-    while not what():
-        assert time.monotonic() < end, f"it did not come true within {PATIENCE_S} s"
-        time.sleep(0.02)
-
-
 def undisturbed(folder: Path, count: int) -> dict[int, str]:
     """By step, what one replica alone holds: all micro-batches are its own."""
     command = [WORKER, "fixed", "-1", str(folder / "alone.steps"), str(count)]
-    assert ForkedScript(command, env={**os.environ}, log=folder / "alone.log").wait(PATIENCE_S) == 0
+    assert forked.start(command, env={**os.environ}, log=folder / "alone.log").wait(PATIENCE_S) == 0
     return {line["step"]: line["held"] for line in steps(folder, "alone")}
 
 
@@ -68,7 +60,7 @@ def test_one_is_killed_in_a_step_and_a_new_one_heals_live(
         }
         try:
             assert running["c"].wait(PATIENCE_S) == -9
-            wait_for(lambda: 2 in slots(tmp_path / "a.steps"))
+            until(lambda: 2 in slots(tmp_path / "a.steps"), "the replicas' steps")
             running["d"] = start(tmp_path, coordinator.port, "d", batch, -1)
             for name in ("a", "b", "d"):
                 assert running[name].wait(PATIENCE_S) == 0, (tmp_path / f"{name}.log").read_text()

@@ -12,7 +12,7 @@ import torch
 from harness import Coordinator
 from sharded_replica import AFTER, STEPS, batch_of, inner_of, model
 
-from forked import ForkedScript
+import forked
 from launched import run_islands
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -47,7 +47,7 @@ DIES_AT = 4
 PATIENCE_S = 60.0
 
 
-def start(folder: Path, port: int, island: str, die_at: int) -> list[ForkedScript]:
+def start(folder: Path, port: int, island: str, die_at: int) -> list[forked.Popen]:
     """Both shards of a replica."""
     found = []
     for rank in ("0", "1"):
@@ -60,7 +60,7 @@ def start(folder: Path, port: int, island: str, die_at: int) -> list[ForkedScrip
             **{"ATOLL_SHARD": rank, "ATOLL_SHARDS": "2", "RANK": rank, "WORLD_SIZE": "2"},
         }
         log = folder / f"{island}.{rank}.log"
-        found.append(ForkedScript([SCRIPT, folder, die_at], env=environment, log=log))
+        found.append(forked.start([SCRIPT, folder, die_at], env=environment, log=log))
     return found
 
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 from parity_worker import ROUNDS
 
 from atoll.data.journal import Entry, read
+from launched import Job
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120), pytest.mark.slow]
 
@@ -22,24 +19,17 @@ class Outcome:
     """One job, run to its end."""
 
     def __init__(self, folder: Path, islands: int, *options: str) -> None:
-        command = [
-            *(sys.executable, "-m", "atoll_launcher.main", "run", "--standalone", "--plain"),
-            *("--islands", str(islands), "--min-islands", str(islands), "--threads", "1"),
-            *("--log-dir", str(folder), "--events", str(folder / "events.jsonl")),
-            *(str(WORKER), *options),
-        ]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+        counts = (f"--islands={islands}", f"--min-islands={islands}")
+        with Job(folder, "--standalone", *counts, WORKER, *options) as job:
+            code = job.process.wait(100)
         logs = "".join(path.read_text()[-3000:] for path in folder.glob("island-*.log"))
-        self.log = done.stdout + done.stderr + logs
-        assert done.returncode == 0, self.log
-        self._lines = [json.loads(line) for line in (folder / "events.jsonl").open()]
+        self.log = job.log() + logs
+        assert code == 0, self.log
+        self.events = job.events
         self.journals = {
             name: [entry for entry in entries if isinstance(entry, Entry)]
             for name, entries in read(folder).items()
         }
-
-    def events(self, kind: str) -> list[dict[str, Any]]:
-        return [event for event in self._lines if event["kind"] == kind]
 
     def unequal_rounds(self) -> list[int]:
         """After which the islands said that they hold different states."""

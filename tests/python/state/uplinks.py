@@ -24,6 +24,7 @@ from typing import IO
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parents[1]))
+import forked
 from lines import HUB_ADDRESS, Lines, address_of, spaces
 
 ISLAND = Path(__file__).with_name("uplink_island.py")
@@ -76,8 +77,9 @@ def fetch(
     with spaces(lines) as (*names, hub), contextlib.ExitStack() as at_end:
 
         def start(space: str, *words: str, **environment: str) -> subprocess.Popen[str]:
-            process = subprocess.Popen(
-                ["ip", "netns", "exec", space, sys.executable, *words],
+            process = forked.Popen(
+                [sys.executable, *words],
+                namespace=space,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,

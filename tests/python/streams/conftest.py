@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
 from atoll.streams import blocks
-
-sys.path.append(str(Path(__file__).parents[1] / "data"))  # for jobs of islands: island_job
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import random
 import signal
@@ -20,10 +19,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -32,10 +29,11 @@ import atoll
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE), str(HERE.parent), str(HERE.parent / "data")]
 
-from island_job import Found, alive, compare  # noqa: E402
+from island_job import Found, compare  # noqa: E402
 from long_run_worker import LENGTH, make_tokens  # noqa: E402
 
 from atoll.data.journal import audit, read  # noqa: E402
+from launched import Job  # noqa: E402
 from object_store import object_store  # noqa: E402
 
 FILE_SEQUENCES = 16_384
@@ -58,56 +56,36 @@ print(float(sum(chance[x, (y + step) % 250] for step in range(4)).mean()))
 """Prints how likely the model takes what can follow: 1 at best, 0.016 before training."""
 
 
-@dataclass(slots=True)
-class Life:
+class Life(Job):
     """A launcher and its islands, from their start to their end."""
 
-    folder: Path
-    islands: int
-    joins: str = ""
-    launcher: subprocess.Popen[bytes] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.folder.mkdir()
-        where = ["--join", self.joins] if self.joins else ["--standalone"]
-        least = [] if self.joins else ["--min-islands", str(self.islands)]
-        command = [
-            *(sys.executable, "-m", "atoll_launcher.main", "run", *where, *least, "--plain"),
-            *("--islands", str(self.islands), "--nproc-per-node", "2", "--threads", "1"),
-            *("--max-restarts", "100", "--job", "long"),
-            *("--log-dir", str(self.folder / "logs"), "--events", str(self.folder / "events")),
-            *(str(HERE / "long_run_worker.py"), str(self.folder.parent / "seen")),
-            *("s3://corpus/*.bin", str(self.folder.parent / "cache")),
+    def __init__(self, folder: Path, islands: int, joins: str = "") -> None:
+        words = [
+            *(["--join", joins] if joins else ["--standalone", "--min-islands", islands]),
+            *("--islands", islands, "--nproc-per-node=2", "--max-restarts=100", "--job=long"),
+            *(HERE / "long_run_worker.py", folder.parent / "seen"),
+            *("s3://corpus/*.bin", folder.parent / "cache"),
         ]
-        with (self.folder / "launcher.log").open("wb") as log:
-            self.launcher = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
-
-    def events(self) -> list[dict[str, Any]]:
-        path = self.folder / "events"
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [json.loads(line) for line in lines]
+        super().__init__(folder, *words, imported=None)
 
     def rounds(self) -> list[float]:
         """Their losses."""
-        return [event["loss"] for event in self.events() if event["kind"] == "round"]
-
-    def pids(self) -> dict[str, list[int]]:
-        return alive(self.folder / "events")
+        return [event["loss"] for event in self.events("round")]
 
     def kill(self) -> None:
         """Everything, at once."""
-        pids = [self.launcher.pid, *(pid for own in self.pids().values() for pid in own)]
+        pids = [self.process.pid, *(pid for own in self.alive().values() for pid in own)]
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self.launcher.wait()
+        self.process.wait()
 
 
 def live(life: Life, chance: random.Random, found: Found, rounds: int | None) -> None:
     """Kills an island or adds one every 20 seconds, until so many rounds are over, or all of it."""
     more: Life | None = None
     at, seen_at, number = time.monotonic(), time.monotonic(), 0
-    while life.launcher.poll() is None and (rounds is None or len(life.rounds()) < rounds):
+    while life.process.poll() is None and (rounds is None or len(life.rounds()) < rounds):
         time.sleep(0.2)
         now = time.monotonic()
         if len(life.rounds()) > number:
@@ -123,11 +101,11 @@ def live(life: Life, chance: random.Random, found: Found, rounds: int | None) ->
             more.kill()
             more = None
         elif chance.random() < 0.3:
-            address = next(e["address"] for e in life.events() if e["kind"] == "listening")
+            address = life.events("listening")[0]["address"]
             more = Life(life.folder.with_name(f"{life.folder.name}-more-{number}"), 1, address)
             continue
         else:
-            for pid in chance.choice(sorted(life.pids().values())):
+            for pid in chance.choice(sorted(life.alive().values())):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         found.kills += 1
@@ -163,11 +141,11 @@ def main() -> int:
             live(life, chance, found, rounds)
             life.kill()
             losses.append(life.rounds())
-            logs.append(life.folder / "logs")
-            logs += sorted(folder.glob(f"life-{number}-more-*/logs"))
+            logs.append(life.folder)
+            logs += sorted(folder.glob(f"life-{number}-more-*"))
             print(f"life {number}: {len(losses[-1])} rounds, loss {losses[-1][-1]:.3f}", flush=True)
-            if rounds is None and life.launcher.returncode:
-                found.problems.append(f"the launcher exited with {life.launcher.returncode}")
+            if rounds is None and life.process.returncode:
+                found.problems.append(f"the launcher exited with {life.process.returncode}")
         for before, after in pairwise(losses):
             first, last = sum(after[:3]) / 3, sum(before[-3:]) / 3
             if first > last + 0.05:

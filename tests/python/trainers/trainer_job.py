@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import importlib.util
-import json
 import os
 import re
 import signal
-import subprocess
-import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+import launched
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 PATIENCE_S = 120.0
@@ -46,43 +44,19 @@ def load(script: Path) -> Any:
     return module
 
 
-class Job:
+class Job(launched.Job):
     """Two islands of a script. `folder` gets logs and events."""
 
     def __init__(
         self, folder: Path, script: Path, *arguments: str, options: str = "", **settings: str
     ) -> None:
         """options: of `atoll run`; settings: ATOLL_* in the environment."""
-        self.folder = folder
-        command = [
-            *(sys.executable, "-m", "atoll_launcher.main", "run", "--standalone", "--plain"),
-            *("--islands", "2", "--threads", "1", *options.split()),
-            *("--log-dir", str(folder), "--events", str(folder / "events.jsonl")),
-            *(str(script), *arguments),
-        ]
         env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
-        with (folder / "launcher.log").open("wb") as log:
-            self.process = subprocess.Popen(
-                command, stdout=log, stderr=subprocess.STDOUT, env=env | settings
-            )
+        words = ("--standalone", "--islands=2", *options.split(), script, *arguments)
+        super().__init__(folder, *words, env=env | settings, imported=None)
 
-    def events(self, kind: str) -> list[dict[str, Any]]:
-        path = self.folder / "events.jsonl"
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [event for event in map(json.loads, lines) if event["kind"] == kind]
-
-    def until(self, what: Callable[[], Any]) -> Any:
-        end = time.monotonic() + PATIENCE_S
-        while time.monotonic() < end:
-            found = what()
-            if found:
-                return found
-            assert self.process.poll() is None, self.log()
-            time.sleep(0.02)
-        raise AssertionError(f"nothing of the kind in {PATIENCE_S} s\n{self.log()}")
-
-    def until_round(self, number: int) -> None:
-        self.until(lambda: max((e["round"] for e in self.events("round")), default=0) >= number)
+    def until(self, happened: Callable[[], Any], patience_s: float = PATIENCE_S) -> Any:
+        return super().until(happened, patience_s)
 
     def kill(self, island: str) -> None:
         pids = {event["island"]: event["pid"] for event in self.events("started")}
@@ -90,9 +64,6 @@ class Job:
 
     def wait(self) -> int:
         return self.process.wait(PATIENCE_S)
-
-    def log(self) -> str:
-        return (self.folder / "launcher.log").read_text()[-4000:]
 
     def ends(self, island: str) -> list[tuple[int, str]]:
         """(round, digest of the parameters) that an island said at its end."""

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import signal
 import subprocess
-import sys
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import forked
+import launched
 from ports import free_port
 
 PATIENCE_S = 100.0
@@ -20,13 +21,7 @@ WORKER = Path(__file__).parents[1] / "processes" / "worker.py"
 LIGHT = Path(__file__).parent / "light_island.py"
 
 
-def until(happened: Callable[[], object], what: str) -> None:
-    """Raises TimeoutError when it does not happen in a while."""
-    end = time.monotonic() + PATIENCE_S
-    while not happened():
-        if time.monotonic() > end:
-            raise TimeoutError(f"waited {PATIENCE_S:g} s for {what}")
-        time.sleep(0.05)
+until = functools.partial(launched.until, patience_s=PATIENCE_S)
 
 
 class RunningJob:
@@ -93,10 +88,4 @@ class RunningJob:
             process.wait()
 
     def _start(self, name: str, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{name}.log").open("ab") as log:
-            return subprocess.Popen(
-                [sys.executable, *command],
-                env={**os.environ, "OMP_NUM_THREADS": "1", **env},
-                stdout=log,
-                stderr=log,
-            )
+        return forked.start(command, log=self.folder / f"{name}.log", env=os.environ | env)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from running import RunningJob, until
 
+import forked
 from atoll_launcher.faults.cut_off import POLL_S, Cut, obstacle
 from atoll_launcher.faults.plan import LONGEST_S, Fault, steps
 from atoll_launcher.main import main
@@ -162,7 +163,7 @@ class Chaos:
 
     def __init__(self, job: RunningJob, *options: str) -> None:
         command = [sys.executable, "-m", "atoll_launcher", "chaos", job.address, "--json"]
-        self._process = subprocess.Popen([*command, *options], stdout=subprocess.PIPE, text=True)
+        self._process = forked.Popen([*command, *options], stdout=subprocess.PIPE, text=True)
         self.told: list[dict[str, Any]] = []
         assert self._process.stdout is not None
         assert "seed" in self._process.stdout.readline()

@@ -10,7 +10,7 @@ import pytest
 
 from launched import Launch, wait_for_death
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.fresh]
 
 # Forks as a DataLoader does, in the middle of its training. The child would live for ever.
 FORKS = """

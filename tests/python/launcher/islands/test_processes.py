@@ -19,7 +19,7 @@ from atoll_launcher.islands.supervisor import KILL_AFTER_S
 from fake_coordinator import FakeCoordinator
 from launched import DEADLINE_S, Launch, processes_with, wait_for_death
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.fresh]
 
 Script = Callable[[str], str]
 

@@ -19,7 +19,7 @@ Script = Callable[[str], str]
 
 # Data parallel within the island; its processes also meet through atoll's own links.
 TRAIN = """
-import os, pathlib, sys
+import os, pathlib, sys, time
 import torch
 import torch.distributed as dist
 import atoll
@@ -40,6 +40,7 @@ with atoll.join() as session:
         stops = session.all_reduce(torch.tensor([float(stop.exists())])).result(60)
         over = stops.clone()
         dist.all_reduce(over)
+        time.sleep(0.1)  # The other machines start on the same processors.
         rounds += 1
         if rounds == 3:
             session.report(phase="training")

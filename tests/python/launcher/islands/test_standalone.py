@@ -7,26 +7,19 @@ import os
 import signal
 import socket
 import sqlite3
-import subprocess
-import sys
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from launched import Launch
+from launched import Launch, atoll
 from ports import free_port
 
 pytestmark = pytest.mark.processes
 
 Script = Callable[[str], str]
 PATIENT = "import signal\nprint('ready', flush=True)\nsignal.pause()\n"
-
-
-def atoll(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "atoll_launcher", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=30)
 
 
 def test_a_job_from_start_to_end(launch: Launch, script: Script) -> None:

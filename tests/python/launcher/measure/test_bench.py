@@ -5,14 +5,13 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+import forked
 from atoll import measure
 from atoll.collectives.options import PLANS
 from atoll.errors import AtollError, MisuseError, RuntimeFault
@@ -230,14 +229,9 @@ def test_what_a_session_cannot_do() -> None:
 
 @pytest.mark.processes
 def test_two_islands_measure_and_print_one_document() -> None:
-    command = [sys.executable, "-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
+    command = ["-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
     options = ["--islands", "2", "--size", "4KiB", "--size", "1MiB", "--plan", "direct"]
-    done = subprocess.run(
-        [*command, *options, "--iterations", "7", "--json"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
+    done = forked.run([*command, *options, "--iterations", "7", "--json"], timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     document = json.loads(done.stdout)
     assert (document["operation"], document["islands"]) == ("allreduce", 2)
@@ -259,11 +253,9 @@ def test_two_islands_measure_and_print_one_document() -> None:
 
 @pytest.mark.processes
 def test_a_codec_makes_it_smaller_and_rougher() -> None:
-    command = [sys.executable, "-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
+    command = ["-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
     options = ["--islands", "2", "--size", "256KiB", "--codec", "int8", "--iterations", "7"]
-    done = subprocess.run(
-        [*command, *options, "--json"], capture_output=True, text=True, timeout=60
-    )
+    done = forked.run([*command, *options, "--json"], timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     (row,) = json.loads(done.stdout)["results"]
     assert (row["codec"], row["plan"]) == ("int8", "direct")
@@ -288,11 +280,9 @@ def test_islands_of_a_running_job_measure_themselves(launch: Launch, tmp_path: P
 
 @pytest.mark.processes
 def test_what_the_islands_complain_of_is_one_line() -> None:
-    command = [sys.executable, "-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
-    done = subprocess.run(
+    command = ["-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
+    done = forked.run(
         [*command, "--size", "1KiB", "--codec", "int8", "--dtype", "int64", "--islands=1"],
-        capture_output=True,
-        text=True,
         timeout=60,
     )
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)

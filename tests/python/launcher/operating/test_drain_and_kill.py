@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from launched import DEADLINE_S, Launch, Launcher
+import forked
+from launched import DEADLINE_S, Launch, Launcher, atoll
 
 pytestmark = pytest.mark.processes
 
@@ -21,11 +22,6 @@ WORKER = Path(__file__).parents[2] / "processes" / "worker.py"
 ENDLESS = (
     str(WORKER), "--elements=64", "--samples=1000000", "--batch-size=1", "--step-s=0.02",
 )  # fmt: skip
-
-
-def atoll(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "atoll_launcher", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, **options)
 
 
 def training(launch: Launch, *options: str) -> tuple[Launcher, str]:
@@ -44,7 +40,7 @@ def pid_of(job: Launcher, island: str) -> int:
 
 def test_an_operator_reads_logs_drains_and_kills(launch: Launch, tmp_path: Path) -> None:
     job, address = training(launch)
-    follower = subprocess.Popen(
+    follower = forked.Popen(
         [sys.executable, "-m", "atoll_launcher", "logs", address, "-f", "-n1"],
         stdout=subprocess.PIPE,
         text=True,

@@ -22,7 +22,7 @@ from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import read
 from atoll_launcher.remote.up import how_they_left
 from atoll_launcher.trust.certs import issue_island, make_authority
-from launched import DEADLINE_S, Launch, Launcher, processes_with
+from launched import Launch, Launcher, atoll, processes_with
 from ports import free_port
 from ssh_hosts import SSHD, Sshd
 
@@ -207,25 +207,15 @@ def test_a_whole_job_over_ssh(launch: Launch, sshd: Sshd, tmp_path: Path) -> Non
         (identity,) = (tmp_path / name / ".atoll").glob(f"identity-{name}-*")
         assert (identity / "key.pem").exists()
         assert not list((tmp_path / name).rglob("ca.key"))
-    command = [sys.executable, "-m", "atoll_launcher"]
     # In this folder the job is known, with the operator's certificate.
-    shown = subprocess.run(
-        [*command, "status", "--json"],
-        cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S,
-    )  # fmt: skip
+    shown = atoll("status", "--json", cwd=tmp_path)
     assert shown.returncode == 0, shown.stderr
     assert {peer["island"] for peer in json.loads(shown.stdout)["peers"]} == {"palm", "reef"}
-    stranger = subprocess.run(
-        [*command, "status", address],
-        cwd=tmp_path / "ssh", capture_output=True, text=True, timeout=DEADLINE_S,
-    )  # fmt: skip
+    stranger = atoll("status", address, cwd=tmp_path / "ssh")
     assert stranger.returncode == 3
 
     # Whom to put out for good is said without a word about where.
-    void = subprocess.run(
-        [*command, "revoke", "atoll", "--anyway"],
-        cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S,
-    )  # fmt: skip
+    void = atoll("revoke", "atoll", "--anyway", cwd=tmp_path)
     assert (void.returncode, void.stderr) == (0, "")
     assert "no island had one in use" in void.stdout
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+import forked
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
 from atoll.trust.authority import new_request
@@ -37,7 +38,7 @@ def certs(tmp_path: Path) -> Path:
 @contextlib.contextmanager
 def coordinator(certs: Path, port: int, *more: str) -> Iterator[str]:
     """Without more, of nothing but the authority's folder: its state ends with it."""
-    process = subprocess.Popen(
+    process = forked.Popen(
         [
             *(*ATOLL, "coordinator", "--listen", f"127.0.0.1:{port}", "--job", "reef"),
             *("--tls", str(certs / "coordinator"), "--authority", str(certs), *more),

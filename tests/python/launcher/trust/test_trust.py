@@ -4,31 +4,25 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import urllib.request
 from pathlib import Path
 
 import pytest
 
-from launched import Launch
+import forked
+from launched import Launch, atoll
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SCRIPT = """
-import sys, torch, atoll
+import sys, time, torch, atoll
 with atoll.join() as session:
     while session.all_reduce(torch.ones(10)).result()[0] < int(sys.argv[1]):
-        pass
+        time.sleep(0.01)
     print("transport", {link.transport for link in session.engine.stats().links if link.up})
     while session.all_reduce(torch.ones(10)).result()[0] >= int(sys.argv[2]):
-        pass
+        time.sleep(0.01)
 """
-
-
-def atoll(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "atoll_launcher", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
 @pytest.fixture
@@ -107,10 +101,9 @@ def test_a_job_that_asks_for_certificates(
     log = atoll("logs", "--tls", certs / "operator", address, "palm")
     assert (log.returncode, log.stderr) == (0, "")
     assert log.stdout.startswith("palm | ")
-    command = [sys.executable, str(script), "1", "1"]
     env = {**os.environ, "ATOLL_COORDINATOR": address, "ATOLL_JOB": "reef"}
     env |= {"ATOLL_ISLAND": "island-9", "ATOLL_TLS_DIR": str(palm)}
-    posing = subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
+    posing = forked.run([script, 1, 1], timeout=60, env=env)
     assert "it does not speak for island 'island-9'" in posing.stderr
 
     assert refusals(metrics).keys() == {"no_certificate", "authority", "used", "role", "name"}

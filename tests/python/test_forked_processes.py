@@ -1,0 +1,40 @@
+"""A process from `forked` cannot be told from a new one in what other tests rely on."""
+
+import os
+import signal
+
+import pytest
+
+import forked
+from launched import processes_with
+
+pytestmark = pytest.mark.processes
+
+SCRIPT = """
+import atexit, os, sys
+atexit.register(print, "at exit")
+print(__name__, sys.argv, os.getppid(), os.getcwd(), os.listdir("/proc/self/fd"))
+sys.exit("failed")
+"""
+
+
+def test_it_begins_and_ends_as_a_new_interpreter_does(tmp_path):
+    fork, new = (
+        forked.run(["-c", SCRIPT, "word"], cwd=tmp_path, imported=imported)
+        for imported in (forked.TRAINING, None)
+    )
+    assert (fork.returncode, fork.stdout, fork.stderr) == (1, new.stdout, "failed\n")
+
+
+def test_it_is_found_by_its_environment_and_killed(tmp_path):
+    env = os.environ | {"ATOLL_LOG_DIR": str(tmp_path)}
+    process = forked.start(["-c", "import signal; signal.pause()"], log=tmp_path / "log", env=env)
+    found = processes_with("ATOLL_LOG_DIR", str(tmp_path))
+    process.kill()
+    assert (found, process.wait()) == ([process.pid], -signal.SIGKILL)
+
+
+def test_each_draws_its_own_random_numbers():
+    code = "import random, numpy, torch; "
+    code += "print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
+    assert len({word for _ in "ab" for word in forked.run(["-c", code]).stdout.split()}) == 6
