@@ -33,7 +33,7 @@ def spawn() -> ForkServerContext:
 
 
 def _killed_once(
-    spawn: Any, chance: random.Random, url: str, keep: int, in_a_write: bool
+    spawn: Any, chance: random.Random, url: str, keep: int, after_a_write: bool, in_a_write: bool
 ) -> tuple[int | None, bool]:
     """Lets a writer go on for a moment, until it is in the middle of a write if asked for, and
     kills it: (the last round that it said is durable, whether it was in the middle of a write)."""
@@ -43,6 +43,9 @@ def _killed_once(
     writer.close()
     acknowledged = None
     assert wait([reader], 60)
+    assert os.read(reader.fileno(), 6) == b"begun\n"
+    if after_a_write:  # On a busy machine no write may fit into the moment.
+        assert wait([reader], 60)
     # Some are killed within the first writes, before anything was said.
     end = time.monotonic() + chance.uniform(0.0, 0.25)
     time.sleep(max(0.0, end - time.monotonic()))
@@ -52,7 +55,7 @@ def _killed_once(
     process.join()
     with open(os.dup(reader.fileno()), "rb") as file:
         lines = file.read().split(b"\n")
-    numbers = [int(line) for line in lines[1:] if line]
+    numbers = [int(line) for line in lines if line]
     if numbers:
         acknowledged = numbers[-1]
     return acknowledged, bool(unfinished(url))
@@ -91,7 +94,9 @@ def test_a_writer_is_killed_again_and_again(
     storage = open_storage(url)
     durable, in_the_middle = 0, 0
     for number in range(KILLS):
-        acknowledged, torn = _killed_once(spawn, chance, url, keep, number % 3 == 0)
+        acknowledged, torn = _killed_once(
+            spawn, chance, url, keep, number % 3 == 1, number % 3 == 0
+        )
         in_the_middle += torn
         durable = max(durable, acknowledged or 0)
         reader = Reader()

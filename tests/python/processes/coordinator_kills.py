@@ -92,6 +92,8 @@ class Story:
                 self._strike(kinds.pop())
             later, count = _last_round(self.folder) + 3, self.options.islands + self.joined
             self._wait(lambda: len(_up_to_date(self.folder, later)) >= count, "all to train")
+            later = _last_round(self.folder)
+            self._wait(lambda: self._launchers_know(later), "the launchers to connect again")
             (self.folder / "enough").touch()
             for launcher in self.launchers:
                 code = launcher.process.wait(END_S)
@@ -174,6 +176,10 @@ class Story:
     def _all_train(self) -> bool:
         # The next launcher names its island after those that it sees.
         return len(_newest_rounds(self.folder)) >= self.options.islands + self.joined
+
+    def _launchers_know(self, round_: int) -> bool:
+        reports = [launcher.events("report") for launcher in self.launchers]
+        return all(any(report["round"] >= round_ for report in own) for own in reports)
 
     def _shoot(self) -> bool:
         """Kills an island, unless it would be the last to hold the state."""

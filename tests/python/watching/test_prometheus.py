@@ -107,6 +107,9 @@ def prometheus(job: RunningJob, tmp_path: Path) -> Iterator[Prometheus]:
             lambda: len(running.query("atoll_checkpoints_written_total > 0")) > 0,
             "a checkpoint that was scraped",
         )
+        # An alert on an increase needs a sample from before it.
+        until(lambda: running.query("atoll_coordinator_departures_total"), "the coordinator")
+        until(lambda: running.query('atoll_compute_seconds_total{island="c"} > 0'), "c's rounds")
         job.kill("c")
         until(lambda: running.islands() == dict.fromkeys("ab", "up"), "the dead target to go")
         job.join("d")

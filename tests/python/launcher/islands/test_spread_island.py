@@ -114,8 +114,8 @@ class MachinesJob(Job):
 def restart_after_a_kill(job: Job, stop: Path, master: str) -> None:
     """Kill a process of the second node; check that the island comes back on both, and finishes."""
     nodes = [job.node(rank) for rank in (0, 1)]
-    island = nodes[1].wait_for("started")["island"]
-    pid = nodes[1].events[-1]["pid"]
+    started = nodes[1].wait_for("started")
+    island, pid = started["island"], started["pid"]
     nodes[0].wait_for("report", island=island, phase="training")
     os.kill(pid, signal.SIGKILL)
     for node in nodes:

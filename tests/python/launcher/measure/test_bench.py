@@ -23,8 +23,6 @@ from atoll_launcher.measure.bench_report import Machine, others_busy
 from atoll_launcher.measure.bench_request import Request, check_memory, parse_request, parse_size
 from launched import Launch
 
-ROOT = Path(__file__).resolve().parents[4]
-
 
 @pytest.mark.parametrize(
     ("text", "nbytes"),
