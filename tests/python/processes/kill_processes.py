@@ -21,9 +21,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import forked
+from launched import until
 
 HERE = Path(__file__).parent
 PATIENCE_S = 300.0
+ROUNDS_AFTER = 6
+"""The job goes on for so many rounds after the last restart."""
 LAUNCHER = """
 from atoll_launcher.islands import supervisor
 from atoll_launcher.main import main
@@ -120,6 +123,8 @@ def _kill(
             if time.monotonic() > end_s:
                 raise TimeoutError(f"{name} was not started again")
             time.sleep(0.05)
+    end = max(last for _, last in _written(folder).values()) + ROUNDS_AFTER
+    until(lambda: min(last for _, last in _written(folder).values()) >= end, "rounds", PATIENCE_S)
 
 
 def _compare(options: Options, folder: Path, outcome: Outcome) -> None:

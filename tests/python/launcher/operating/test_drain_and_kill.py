@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import forked
-from launched import DEADLINE_S, Launch, Launcher, atoll
+from launched import DEADLINE_S, Launch, Launcher, atoll, until
 
 pytestmark = pytest.mark.processes
 
@@ -94,9 +94,14 @@ def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch
     assert job.wait_for("exited", island="island-1")["signal"] == signal.SIGKILL
     assert job.wait_for("started", island="island-1", attempt=1)
     job.wait_for("joined", island="island-1")
-    status = json.loads(atoll("status", address, "--json").stdout)
-    known = next(one for one in status["supervised"] if one["island"] == "island-1")
-    assert (known["state"], known["restarts"]) == ("running", 1)
+
+    def runs_again():
+        status = json.loads(atoll("status", address, "--json").stdout)
+        for one in status["supervised"]:
+            if (one["island"], one["state"], one["restarts"]) == ("island-1", "running", 1):
+                return one
+
+    known = until(runs_again, "the launcher's next news")
     assert "an operator has it started again" in known["error"]
     assert atoll("stop", address).returncode == 0
     assert job.wait_for("stopping")["message"] == "an operator has stopped it"
