@@ -16,7 +16,7 @@ import torch
 from harness import Coordinator
 from replica_worker import AFTER, compute, held, loss_of, replica, train
 from test_replicas import Group, join, one_thread
-from test_replicas_processes import PATIENCE_S, slots, start, steps, wait_for
+from test_replicas_processes import PATIENCE_S, slots, start, steps
 
 import atoll
 from atoll.checkpoint import part_store
@@ -25,6 +25,7 @@ from atoll.checkpoint.read import survey
 from atoll.checkpoint.storage import open_storage
 from atoll.errors import ConfigError, MismatchError
 from atoll_launcher.main import main as command
+from launched import until
 
 EVERY = 4
 
@@ -223,7 +224,10 @@ def test_all_are_killed_at_once_and_the_job_starts_anew(
     with Coordinator(min_islands=2) as coordinator:
         running = [start(tmp_path, coordinator.port, name, "fixed", -1) for name in "ab"]
         try:
-            wait_for(lambda: len(slots(tmp_path / "a.steps")) >= 3 * EVERY and steps_at(url))
+            until(
+                lambda: len(slots(tmp_path / "a.steps")) >= 3 * EVERY and steps_at(url),
+                "the replicas' steps",
+            )
         finally:
             for process in running:
                 os.kill(process.pid, signal.SIGKILL)
