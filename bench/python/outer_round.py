@@ -99,15 +99,16 @@ def island(name: str, parameters: int, rounds: int, out: Path) -> None:
     with atoll.join({"metrics_port": -1}) as session:
         outer = getattr(atoll, case.method)(session, model, inner, sync_every=1, **case.options)
         for _ in range(WARM_UP + rounds):
+            # Other threads may exchange meanwhile, which belongs to the round and not to the copy.
+            began, own_began = time.process_time(), time.thread_time()
+            target.copy_(source)
+            copies.append(time.thread_time() - own_began)
             with torch.no_grad():  # something to exchange
                 for parameter in model.parameters():
                     parameter.mul_(0.99)
-            began = time.process_time()
+            own_s = time.thread_time() - own_began
             outer.step()
-            spent.append(time.process_time() - began)
-            began = time.process_time()
-            target.copy_(source)
-            copies.append(time.process_time() - began)
+            spent.append(time.process_time() - began - own_s)
     found = {
         "cpu_s": statistics.median(spent[WARM_UP:]),
         "copy_s": statistics.median(copies[WARM_UP:]),
