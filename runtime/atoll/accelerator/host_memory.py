@@ -22,21 +22,26 @@ _STAGED_BYTES = 64 << 20
 
 
 def pinned(*shape: int, dtype: torch.dtype, on: bool = True) -> torch.Tensor:
-    """Returns zeros in pinned memory, rounded up to a page. on: False for ordinary memory."""
-    import torch
-
-    nbytes = math.prod(shape) * dtype.itemsize
-    if nbytes < (1 if on else _LARGE_BYTES):
-        return torch.zeros(shape, dtype=dtype, device="cpu")
-    pages = Pages(-1, nbytes, flags=mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # Not every kernel has large pages.
-        pages.madvise(mmap.MADV_HUGEPAGE)
-    return pages.tensor(pin=on).view(dtype).view(shape)
+    """Returns zeros in pinned memory, rounded up to a page. on: False for ordinary memory, which
+    is written once, so that no exchange waits for its pages."""
+    return _mapped(shape, dtype, pin=True) if on else zeros(*shape, dtype=dtype).zero_()
 
 
 def zeros(*shape: int, dtype: torch.dtype) -> torch.Tensor:
     """Returns zeros in ordinary memory; large ones take it only when they are written."""
-    return pinned(*shape, dtype=dtype, on=False)
+    return _mapped(shape, dtype, pin=False)
+
+
+def _mapped(shape: tuple[int, ...], dtype: torch.dtype, *, pin: bool) -> torch.Tensor:
+    import torch
+
+    nbytes = math.prod(shape) * dtype.itemsize
+    if nbytes < (1 if pin else _LARGE_BYTES):
+        return torch.zeros(shape, dtype=dtype, device="cpu")
+    pages = Pages(-1, nbytes, flags=mmap.MAP_PRIVATE)
+    with contextlib.suppress(OSError):  # Not every kernel has large pages.
+        pages.madvise(mmap.MADV_HUGEPAGE)
+    return pages.tensor(pin=pin).view(dtype).view(shape)
 
 
 def copied(tensor: torch.Tensor) -> torch.Tensor:
