@@ -204,6 +204,7 @@ def _open_ledger(source: Source) -> None:
     if jobs is not None:
         if not (_is_former(mine, jobs) or _has_changed(source, jobs)):
             check_plan(mine, jobs)
+            method.open_ledger(jobs)  # Another shard group of this process may not have it yet.
             return
         if mine.batch_size == jobs.batch_size:
             mine = replace(mine, grown=jobs.grown)

@@ -101,6 +101,7 @@ def open_stream(source: StreamSource) -> None:
         raise errors.MisuseError("this job's data have a length; it cannot go on with a stream")
     jobs = tuple(ledger.plan for ledger in method.stream.sources if ledger.plan is not None)
     if jobs == mine:
+        method.open_stream(jobs)  # Another shard group of this process may not have them yet.
         return
     if jobs and not (all(map(ledgers.at_start, method.stream.sources)) and _is_next(source, jobs)):
         check_plans(mine, jobs)

@@ -317,7 +317,9 @@ class Rounds:
         return self.tally.has_share(self.running)
 
     def open_ledger(self, plan: ledgers.Plan) -> None:
-        """Gives the members of the running round their samples of a data set."""
+        """Gives the members of the running round their samples of a data set, unless they have."""
+        if self.ledger.plan == plan:
+            return
         self.shared.ledger = ledgers.opened(self.ledger, plan)
         self.share, self.data_epoch = self.shares.own(self.running)
         self.shared.publish()
@@ -326,6 +328,8 @@ class Rounds:
         """Does the same for a stream. Raises MisuseError if the method cannot read one."""
         if self.exchange.why_no_stream:
             raise errors.MisuseError(self.exchange.why_no_stream)
+        if [source.plan for source in self.stream.sources] == list(plans):
+            return
         self.stream.open(plans, [share.peer for share in self.ledger.shares])
         self.shared.publish()
 

@@ -66,7 +66,8 @@ class Rounds:
         return self.ledger.epoch
 
     def open_ledger(self, plan: ledgers.Plan) -> None:
-        self.ledger = ledgers.opened(self.ledger, plan)
+        if self.ledger.plan != plan:
+            self.ledger = ledgers.opened(self.ledger, plan)
 
     def begin_share(self, batches: int) -> None:
         self._steps = self._samples = 0

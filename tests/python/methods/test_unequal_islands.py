@@ -223,3 +223,13 @@ def test_a_sharded_optimizer_cannot_follow_the_job(sites):
     here.start("a", 1, here.job(1, 2, inside="fsdp", keep=["inner"]))
     assert here.islands["a"][0].wait(PATIENCE_S)
     assert "MisuseError: keep: inner is sharded" in here.logs()
+
+
+def test_every_shard_group_of_a_process_gets_the_plan(sites):
+    job = run(sites(), [2, 1], 2, [{"inside": "ddp", "data": {"rounds": 3, "half_open": True}}])
+    states = {}
+    for path in job.folder.glob("ledger-*.jsonl"):
+        for line in map(json.loads, path.read_text().splitlines()):
+            assert line["used"]
+            states.setdefault(line["round"], set()).add(line["digest"])
+    assert [len(one) for one in states.values()] == [2, 2, 2]  # one state for each shard group

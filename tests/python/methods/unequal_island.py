@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -19,6 +20,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import atoll
+from atoll.data import batches
 from atoll.methods.island import memory as island_memory
 
 SAMPLES, STEPS, BATCH = 211, 4, 4
@@ -56,7 +58,18 @@ def without_data(session, outer, model, rounds, diverges):
     outer.finish()
 
 
-def with_data(session, outer, model, steps, say, stream=False, **limits):
+def with_data(session, outer, model, steps, say, stream=False, half_open=False, **limits):
+    if half_open and session.island == "b":
+        usual = batches.open_ledger
+
+        def open_ledger(source):
+            """The first shard group has fetched its state later than the others, with the plan."""
+            outer.rounds.open_ledger(source.plan)
+            shared = outer._methods[1].rounds.shared
+            shared.ledger = replace(shared.ledger, plan=None)
+            usual(source)
+
+        batches.open_ledger = open_ledger
     data = list(range(SAMPLES))
     if stream:
         data = atoll.Shards(lambda shard: range(shard, SAMPLES, 7), count=7)
