@@ -48,7 +48,7 @@ class Options:
     step_s: float = 0.05
     store: str = "sqlite"
     samples: int = 960
-    """Of a pass. The job ends with the pass in which all train again after the last kill."""
+    """The job makes passes over them until all islands train again after the last kill."""
 
 
 @dataclass(slots=True)

@@ -36,7 +36,8 @@ class Options:
     seed: int = 0
     elements: int = 1_000_000
     samples: int = 600
-    """Of a pass. The job ends with the pass in which the last victim trains again."""
+    passes: int = 1
+    """The job makes more passes until the last victim trains again."""
     plan: str = "auto"
     method: str = "diloco"
     """Of worker.py's."""
@@ -61,6 +62,7 @@ def run(options: Options, folder: Path) -> Outcome:
         *("--standalone", "--islands", options.islands, "--max-restarts=1000", HERE / "worker.py"),
         *("--elements", options.elements, "--samples", options.samples, "--plan", options.plan),
         *("--method", options.method, "--device", options.device, "--until", folder / "enough"),
+        *("--epochs", options.passes),
     ]
     outcome = Outcome()
     with Job(folder, *words) as job:

@@ -45,8 +45,7 @@ class Numbers:
 
 def batches(session: atoll.Session, args: argparse.Namespace) -> Iterator[torch.Tensor]:
     data = Numbers(args.samples)
-    if args.until is None:
-        yield from session.batches(data, batch_size=args.batch_size, epochs=args.epochs)
+    yield from session.batches(data, batch_size=args.batch_size, epochs=args.epochs)
     while args.until and not args.until.exists() and not session.leaving:
         yield from session.batches(data, batch_size=args.batch_size)
 

@@ -22,7 +22,7 @@ _BLOCK = 256
 """Elements that share a scale (docs/codecs.md)."""
 
 _AT_ONCE = 1 << 20
-"""So many elements are packed at a time, which keeps the temporaries small."""
+"""Packing takes this many elements at a time, which keeps the temporaries small."""
 
 _HEAD = struct.Struct("<QQ")
 _SCALED = ("int8", "int4")
