@@ -118,6 +118,8 @@ def main() -> int:
     parser.add_argument("--mb", type=int, default=2000, help="megabytes of tokens")
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
+    if args.mb < 200:
+        parser.error("--mb must be 200 or more, or everything is killed before a checkpoint exists")
     import s3fs
 
     began, found, chance = time.monotonic(), Found(), random.Random(args.seed)
