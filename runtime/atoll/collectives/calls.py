@@ -169,6 +169,8 @@ class CollectiveCalls(ABC):
         check_bytes("out", out, size, f"{count} elements in {name}")
         if inbox is not None:
             check_bytes("inbox", inbox, size, f"{count} elements in {name}")
+            if any(abs(inbox.data_ptr() - one.data_ptr()) < size for one in (encoded, out)):
+                raise errors.TensorError("inbox overlaps encoded or out; give it its own memory")
         checked = options.reduction(op="avg", codec=name, rounding=rounding, seed=0, weight=weight)
         ops, common = self._prepare(channel, priority, timeout_s, (note, memo))
         pieces = _core.PieceQueue(inbox=inbox)

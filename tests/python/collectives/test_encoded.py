@@ -247,3 +247,12 @@ def test_what_cannot_be_done_is_refused_at_once(
         islands.sessions[0].all_reduce_encoded(encoded, torch.empty_like(encoded), **options)
     with pytest.raises(atoll.errors.MisuseError, match="overlap"):
         islands.sessions[0].all_reduce_encoded(encoded, encoded, count=1000, codec="int8")
+
+
+@pytest.mark.parametrize("at", [0, 300])
+def test_an_inbox_that_overlaps_another_buffer_is_refused(at):
+    memory = torch.zeros(780, dtype=torch.uint8)
+    encoded, out, inbox = memory[:260], memory[260:520], memory[at : at + 260]
+    refused = pytest.raises(atoll.errors.TensorError, match="inbox overlaps")
+    with atoll.join({"metrics_port": -1}) as session, refused:
+        session.all_reduce_encoded(encoded, out, count=256, codec="int8", inbox=inbox)
