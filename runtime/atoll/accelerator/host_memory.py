@@ -47,8 +47,8 @@ def _mapped(shape: tuple[int, ...], dtype: torch.dtype, *, pin: bool) -> torch.T
 def copied(tensor: torch.Tensor) -> torch.Tensor:
     """Returns a contiguous copy on the host, of the tensor as the current stream leaves it.
 
-    `Tensor.cpu()` stops the CUDA calls of all other threads until it is done, which takes seconds
-    for gigabytes. This goes through a small pinned buffer instead, in a stream of its own.
+    `Tensor.cpu()` takes seconds for gigabytes, and can hold up the training thread for as long.
+    This goes through a small pinned buffer instead, in a stream of its own.
     """
     import torch
 
