@@ -44,7 +44,7 @@ def main() -> None:
     nbytes = sum(tensor.nbytes for tensor in state.values())
     target = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
     folder = Path(tempfile.mkdtemp(dir=args.folder))
-    snapshot = Snapshot(round=1, revision=1, values={}, groups={"momentum": state})
+    snapshot = Snapshot(round=1, op_number=1, values={}, groups={"momentum": state})
 
     def disk() -> None:
         with (folder / "plain").open("wb", buffering=0) as file:

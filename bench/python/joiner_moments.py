@@ -1,4 +1,4 @@
-"""Whether a joiner should begin with a donor's optimizer moments or with none: the loss after it.
+"""Whether a joiner should begin with a holder's optimizer moments or with none: the loss after it.
 
     python bench/python/joiner_moments.py            # an accelerator: minutes
     python bench/python/joiner_moments.py --small --steps 900    # one core: 15 minutes
@@ -134,9 +134,9 @@ def measure(seed: int, size: Size, device: str, after: tuple[int, ...]) -> dict[
         training, saved = trained[case.before]
         training.islands.active = list(case.before)
         training.back_to(saved)
-        donor = moments(training.islands, case.before[0])
+        holder = moments(training.islands, case.before[0])
         found[name] = {"before": training.loss()}
-        for begins_with, state in (("donor", donor), ("none", None)):
+        for begins_with, state in (("holder", holder), ("none", None)):
             training.back_to(saved)
             training.join(case, state)
             losses = {}
@@ -156,7 +156,7 @@ def table(results: list[dict[str, Any]], after: tuple[int, ...]) -> str:
         "|---|---|" + "---|" * len(after),
     ]
     for name in CASES:
-        for begins_with in ("donor", "none"):
+        for begins_with in ("holder", "none"):
             mean = [
                 sum(one["losses"][name][begins_with][number] for one in results) / len(results)
                 for number in after
@@ -165,12 +165,12 @@ def table(results: list[dict[str, Any]], after: tuple[int, ...]) -> str:
             lines.append(f"| {name} | {begins_with} | {cells} |")
         cells = " | ".join(
             ", ".join(
-                f"{one['losses'][name]['none'][n] - one['losses'][name]['donor'][n]:+.4f}"
+                f"{one['losses'][name]['none'][n] - one['losses'][name]['holder'][n]:+.4f}"
                 for one in results
             )
             for n in after
         )
-        lines.append(f"| | none - donor, by seed | {cells} |")
+        lines.append(f"| | none - holder, by seed | {cells} |")
     return "\n".join(lines)
 
 

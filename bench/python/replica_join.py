@@ -1,8 +1,8 @@
 """How long a replica takes to join a `FaultTolerantDDP`, and what that costs those who train.
 
-    make bench-join              (JOIN_ARGS="--parameters 100 --donors 2 --method diloco")
+    make bench-join              (JOIN_ARGS="--parameters 100 --holders 2 --method diloco")
 
-Donors train a model of equal layers with AdamW, one thread each. After some steps another replica,
+Holders train a model of equal layers with AdamW, one thread each. After some steps another replica,
 which has its imports and its model, joins. With DiLoCo a step is a round of one step of SGD. The
 floor is of the same run, before anybody trains:
 
@@ -10,8 +10,8 @@ floor is of the same run, before anybody trains:
     transfer   of the same bytes by `atoll.SharedTensors`, hashes included, to a process that joins
 
 state: from the call of `join()` until the new replica has the job's state. own step: until it has
-completed one with work of its own. longest step: of a donor, from the call until the new replica
-has the state, beside the median before. CPU: of a donor in these steps, beyond that of as many
+completed one with work of its own. longest step: of a holder, from the call until the new replica
+has the state, beside the median before. CPU: of a holder in these steps, beyond that of as many
 before. Memory: what is resident at the most, in bytes a parameter, beyond the process with its
 imports.
 """
@@ -37,7 +37,7 @@ from rich.table import Table
 
 WIDTH = 1024
 BEFORE, AFTER = 8, 3
-"""Steps of the donors before the new replica comes, and of everybody with it."""
+"""Steps of the holders before the new replica comes, and of everybody with it."""
 
 
 class Transfers(logging.Handler):
@@ -101,7 +101,7 @@ STATE_BYTES = {"ddp": 12, "diloco": 8}
 
 
 def train(parameters: int, batch: int, joins: bool, method: str) -> None:
-    """A donor, or the replica that comes when its standard input says so."""
+    """A holder, or the replica that comes when its standard input says so."""
     import torch
 
     import atoll
@@ -133,7 +133,7 @@ def train(parameters: int, batch: int, joins: bool, method: str) -> None:
         else:
             outer = atoll.DiLoCo(session, model, inner, sync_every=1)
         say(held=True, transfers_s=transfers.seconds)
-        donors, together = session.size, 0
+        holders, together = session.size, 0
         while together < AFTER:
             if not joins and (called.step if is_ddp else outer.round) == BEFORE:
                 say(memory=resident(peak=True) - empty)
@@ -147,7 +147,7 @@ def train(parameters: int, batch: int, joins: bool, method: str) -> None:
             else:
                 inner.step()
                 outer.step(loss)
-            together += joins or (called.slots if is_ddp else session.size) > donors
+            together += joins or (called.slots if is_ddp else session.size) > holders
             say(
                 step=called.step if is_ddp else outer.round,
                 seconds=time.monotonic() - began,
@@ -218,27 +218,27 @@ async def floor(args: argparse.Namespace) -> tuple[float, float]:
 
 
 async def join(args: argparse.Namespace) -> tuple[list[Worker], Worker]:
-    """The donors, and who has joined them."""
+    """The holders, and who has joined them."""
     async with AsyncExitStack() as stack:
-        coordinator = await stack.enter_async_context(coordinating("join", args.donors))
+        coordinator = await stack.enter_async_context(coordinating("join", args.holders))
         address = coordinator.address
         joiner = await start("joins", "joiner", "join", address, args)
         await joiner.until("ready")
-        donors = [
-            await start("trains", f"donor-{number}", "join", address, args)
-            for number in range(args.donors)
+        holders = [
+            await start("trains", f"holder-{number}", "join", address, args)
+            for number in range(args.holders)
         ]
-        await asyncio.gather(*(donor.until("step", BEFORE) for donor in donors))
+        await asyncio.gather(*(holder.until("step", BEFORE) for holder in holders))
         joiner.go()
-        await asyncio.gather(*(worker.end() for worker in (joiner, *donors)))
-    return donors, joiner
+        await asyncio.gather(*(worker.end() for worker in (joiner, *holders)))
+    return holders, joiner
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--parameters", type=float, default=100, help="of the model, in millions")
     parser.add_argument("--batch", type=int, default=256, help="rows of a step's input (256)")
-    parser.add_argument("--donors", type=int, default=1)
+    parser.add_argument("--holders", "--donors", type=int, default=1)
     parser.add_argument("--method", choices=STATE_BYTES, default="ddp")
     parser.add_argument("--role", help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -248,13 +248,17 @@ def main() -> None:
     if args.role:
         return train(parameters, args.batch, args.role == "joins", args.method)
     copy_s, transfer_s = asyncio.run(floor(args))
-    donors, joiner = asyncio.run(join(args))
-    show(args, copy_s, transfer_s, donors, joiner)
+    holders, joiner = asyncio.run(join(args))
+    show(args, copy_s, transfer_s, holders, joiner)
     return None
 
 
 def show(
-    args: argparse.Namespace, copy_s: float, transfer_s: float, donors: list[Worker], joiner: Worker
+    args: argparse.Namespace,
+    copy_s: float,
+    transfer_s: float,
+    holders: list[Worker],
+    joiner: Worker,
 ) -> None:
     def first(worker: Worker, key: str) -> dict[str, Any]:
         return next(line for line in worker.said if key in line)
@@ -263,7 +267,7 @@ def show(
     own_s = first(joiner, "seconds")["at_s"]
     before, during = list[float](), list[float]()
     cpu_before, cpu_during = list[float](), list[float]()
-    for line in (line for donor in donors for line in donor.said if "seconds" in line):
+    for line in (line for holder in holders for line in holder.said if "seconds" in line):
         if line["at_s"] < called_s:
             before.append(line["seconds"])
             cpu_before.append(line["cpu_s"])
@@ -272,10 +276,10 @@ def show(
             cpu_during.append(line["cpu_s"])
     usual_s, longest_s = statistics.median(before[2:]), max(during)
     cpu_s = sum(cpu_during) - len(cpu_during) * statistics.median(cpu_before[2:])
-    memory = [line["memory"] for line in donors[0].said if "memory" in line]
+    memory = [line["memory"] for line in holders[0].said if "memory" in line]
     table = Table(
         *("", "seconds", "of the transfer"),
-        title=f"{args.donors} donors, {args.parameters:g} million parameters, {args.method}; load "
+        title=f"{args.holders} holders, {args.parameters:g} million parameters, {args.method}; load "
         f"{os.getloadavg()[0]:.1f}",
         box=MARKDOWN,
     )
@@ -285,9 +289,9 @@ def show(
         "join() returns": first(joiner, "joined")["at_s"] - called_s,
         "state": held["at_s"] - called_s,
         "own step": own_s - called_s,
-        "a donor's step, median before": usual_s,
-        "a donor's longest step": longest_s,
-        "a donor's CPU for it": cpu_s / len(donors),
+        "a holder's step, median before": usual_s,
+        "a holder's longest step": longest_s,
+        "a holder's CPU for it": cpu_s / len(holders),
     }.items():
         table.add_row(name, f"{seconds:.2f}", f"{seconds / transfer_s:.2f}")
     Console().print(table)
@@ -296,7 +300,7 @@ def show(
     ]
     print(f"longest step: {100 * (longest_s / usual_s - 1):+.0f} %")
     print(f"transfers to the new replica: {[round(s, 2) for s in held['transfers_s']]} s")
-    print("bytes a parameter: donor {:.0f}, with a join {:.0f}; joiner {:.0f}".format(*each))
+    print("bytes a parameter: holder {:.0f}, with a join {:.0f}; joiner {:.0f}".format(*each))
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ from atoll.membership.messages import (
     Suspect,
     View,
 )
-from atoll.membership.starts import Issued
+from atoll.membership.op_numbers import Issued
 from atoll.store.encode import to_json
 
 HEARTBEAT_S = CoordinatorOptions(job="bench").heartbeat_s

@@ -31,11 +31,11 @@ std::optional<Outcome> PyEngine::wait(OpId op, Nanos timeout) {
   }
 }
 
-void PyEngine::publish(std::uint64_t revision,
+void PyEngine::publish(std::uint64_t op_number,
                        const std::vector<std::pair<Buffer, std::uint64_t>>& buffers,
                        py::object keep_alive, bool keeps_former) {
   Engine::Published state;
-  state.revision = revision;
+  state.op_number = op_number;
   state.keeps_former = keeps_former;
   for (const auto& [source, bytes] : buffers) {
     state.buffers.push_back(span_of<const std::byte>(source, bytes));
@@ -155,7 +155,7 @@ void define_membership(PyClass& engine) {
              view.topology = to_topology(topology, view.size());
              self.engine().install(view, starts, to_change(kind));
            },
-           py::arg("epoch"), py::arg("members"), py::arg("starts"), py::arg("kind"),
+           py::arg("epoch"), py::arg("members"), py::arg("first_ops"), py::arg("kind"),
            py::kw_only(), py::arg("topology") = py::bytes(),
            py::arg("island") = std::vector<py::bytes>());
 }
@@ -183,19 +183,19 @@ void define_probe(PyClass& engine) {
 
 void define_state(PyClass& engine) {
   engine
-      .def("publish", &PyEngine::publish, py::arg("revision"), py::arg("buffers"),
+      .def("publish", &PyEngine::publish, py::arg("op_number"), py::arg("buffers"),
            py::arg("keep_alive"), py::arg("keeps_former") = true)
       .def("drop_unread", &PyEngine::drop_unread)
       .def("unpublish", [](PyEngine& self) { self.engine().unpublish(); })
       .def("fetch",
-           [](PyEngine& self, const py::bytes& donor, std::optional<std::uint64_t> revision,
+           [](PyEngine& self, const py::bytes& holder, std::optional<std::uint64_t> op_number,
               std::uint32_t buffer, std::uint64_t offset, Buffer target,
               std::uint64_t length, Nanos timeout) {
              const auto out = span_of<std::byte>(target, length);
              return take_or_throw(self.engine().fetch(
-                 to_peer(donor), revision.value_or(UINT64_MAX), buffer, offset, out, timeout));
+                 to_peer(holder), op_number.value_or(UINT64_MAX), buffer, offset, out, timeout));
            },
-           py::arg("donor"), py::arg("revision"), py::arg("buffer"), py::arg("offset"),
+           py::arg("holder"), py::arg("op_number"), py::arg("buffer"), py::arg("offset"),
            py::arg("target"), py::arg("length"), py::arg("timeout_ns"));
 }
 

@@ -67,7 +67,7 @@ class PyEngine {
   void drop_unread() { attic_->clear(); }
 
   std::optional<Outcome> wait(OpId op, Nanos timeout);
-  void publish(std::uint64_t revision, const std::vector<std::pair<Buffer, std::uint64_t>>&
+  void publish(std::uint64_t op_number, const std::vector<std::pair<Buffer, std::uint64_t>>&
                                            buffers, py::object keep_alive, bool keeps_former);
   std::vector<Event> take_events() {
     std::vector<Event> events = engine().take_events();

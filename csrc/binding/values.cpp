@@ -125,7 +125,7 @@ void define_values(py::module_& module) {
       .def_readonly("message", &Outcome::message)
       .def_readonly("epoch", &Outcome::epoch)
       .def_readonly("sequence", &Outcome::sequence)
-      .def_readonly("revision", &Outcome::revision)
+      .def_readonly("op_number", &Outcome::op_number)
       .def_readonly("elapsed_ns", &Outcome::elapsed)
       .def_readonly("bytes_per_s", &Outcome::bytes_per_s)
       .def_readonly("round_trip_ns", &Outcome::round_trip)

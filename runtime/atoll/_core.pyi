@@ -32,7 +32,7 @@ class Outcome:
     message: str
     epoch: int
     sequence: int
-    revision: int
+    op_number: int
     elapsed_ns: int  # from submit to the end
     bytes_per_s: float  # probes only
     round_trip_ns: int  # probes only
@@ -231,7 +231,7 @@ class Engine:
         self,
         epoch: int,
         members: Sequence[bytes],
-        starts: dict[int, int],
+        first_ops: dict[int, int],
         kind: str,
         *,
         topology: bytes = b"",
@@ -433,7 +433,7 @@ class Engine:
     def release(self, op: int) -> None: ...
     def publish(
         self,
-        revision: int,
+        op_number: int,
         buffers: Sequence[tuple[_Buffer, int]],
         keep_alive: Any,
         keeps_former: bool = True,
@@ -445,8 +445,8 @@ class Engine:
     def unpublish(self) -> None: ...
     def fetch(
         self,
-        donor: bytes,
-        revision: int | None,
+        holder: bytes,
+        op_number: int | None,
         buffer: int,
         offset: int,
         target: _Buffer,

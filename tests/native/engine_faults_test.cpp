@@ -242,9 +242,9 @@ TEST_P(EngineFaults, StrangersDoNotDisturbOps) {
   }
 }
 
-TEST_P(EngineFaults, ADonorThatIsKilledFailsTheFetchOnce) {
+TEST_P(EngineFaults, AHolderThatIsKilledFailsTheFetchOnce) {
   Island joiner(1);
-  Child donor("donate", 2, {&joiner});
+  Child holder("donate", 2, {&joiner});
   joiner.await_up(id_of(2));
   std::vector<std::byte> manifest(1'000);
   // Its publication may be on its way still.
@@ -252,9 +252,9 @@ TEST_P(EngineFaults, ADonorThatIsKilledFailsTheFetchOnce) {
   do {
     auto op = joiner.engine->fetch(id_of(2), UINT64_MAX, 0, 0, manifest, kPatience);
     outcome = joiner.finish(op.value());
-  } while (outcome.code == Code::wrong_revision);
+  } while (outcome.code == Code::wrong_op_number);
   ASSERT_EQ(outcome.code, Code::ok) << outcome.message;
-  EXPECT_EQ(outcome.revision, 5u);
+  EXPECT_EQ(outcome.op_number, 5u);
   EXPECT_EQ(outcome.sequence, 100u);
 
   std::vector<std::byte> state(kStateBytes);
@@ -270,9 +270,9 @@ TEST_P(EngineFaults, ADonorThatIsKilledFailsTheFetchOnce) {
   fetch_up_to(kStateBytes / 2);
   await_bytes(joiner, id_of(2), 2u << 20);
   // However fast the first half went, nobody serves the second.
-  donor.stop();
+  holder.stop();
   fetch_up_to(kStateBytes);
-  donor.kill();
+  holder.kill();
   std::size_t lost = 0;
   for (std::size_t i = 0; i < ops.size(); ++i) {
     const Code code = joiner.code(ops[i]);

@@ -1,4 +1,4 @@
-// The joiner's and the donor's machines, without sockets.
+// The joiner's and the holder's machines, without sockets.
 #include <gtest/gtest.h>
 
 #include <memory>
@@ -6,7 +6,7 @@
 
 #include "atoll/base/endian.h"
 #include "atoll/base/limits.h"
-#include "atoll/engine/donor.h"
+#include "atoll/engine/holder.h"
 #include "atoll/engine/fetcher.h"
 
 namespace atoll_core {
@@ -37,8 +37,8 @@ struct Joiner {
   void start(OpId op, std::size_t bytes, Nanos deadline = kNever, std::uint32_t buffer = 1) {
     FetchRequest request;
     request.op = op;
-    request.donor = peer(1);
-    request.revision = buffer == 0 ? kAnyRevision : 6;
+    request.holder = peer(1);
+    request.op_number = buffer == 0 ? kAnyOpNumber : 6;
     request.buffer = buffer;
     request.offset = 100;
     request.out = std::span(memory).first(bytes);
@@ -46,7 +46,7 @@ struct Joiner {
     fetcher.start(request);
     pump();
   }
-  // A frame of the donor's answer, as the reactor hands it over.
+  // A frame of the holder's answer, as the reactor hands it over.
   Status hear(FrameHeader header, bool deliver = true) {
     Destination destination;
     std::vector<std::byte> own(header.length);
@@ -66,12 +66,12 @@ struct Joiner {
 };
 
 FrameHeader data(OpId op, std::uint64_t offset, std::uint32_t length, bool last = false,
-                 std::uint64_t revision = 6, std::uint32_t buffer = 1) {
+                 std::uint64_t op_number = 6, std::uint32_t buffer = 1) {
   FrameHeader header;
   header.type = FrameType::state_data;
   header.sequence = op;
   header.channel = buffer;
-  header.epoch = revision;
+  header.epoch = op_number;
   header.offset = offset;
   header.length = length;
   header.phase = last ? SendQueue::kLastPhase : 0;
@@ -90,7 +90,7 @@ TEST(Fetcher, FramesMayComeInAnyOrder) {
   EXPECT_TRUE(joiner.hear(data(1, 110, 10)).ok());
   ASSERT_EQ(joiner.ended.size(), 1u);
   EXPECT_EQ(joiner.ended[0].code, Code::ok);
-  EXPECT_EQ(joiner.ended[0].revision, 6u);
+  EXPECT_EQ(joiner.ended[0].op_number, 6u);
   EXPECT_FALSE(joiner.fetcher.owns(1));
 }
 
@@ -101,14 +101,14 @@ TEST(Fetcher, AShorterManifestEndsWithItsLastFrame) {
   ASSERT_EQ(joiner.ended.size(), 1u);
   EXPECT_EQ(joiner.ended[0].code, Code::ok);
   EXPECT_EQ(joiner.ended[0].length, 7u);
-  EXPECT_EQ(joiner.ended[0].revision, 44u);
+  EXPECT_EQ(joiner.ended[0].op_number, 44u);
 }
 
 TEST(Fetcher, FramesThatDoNotFitAreRefusedAndTouchNothing) {
   const std::vector<FrameHeader> bad = {
       data(1, 99, 10),        data(1, 121, 10),     data(1, 100, 31),       data(1, UINT64_MAX, 1),
       data(1, 0, 10),         data(1, 100, 10, false, 7), data(1, 100, 10, false, 6, 2),
-      data(1, 131, 0, true),  data(1, 100, 10, false, kAnyRevision)};
+      data(1, 131, 0, true),  data(1, 100, 10, false, kAnyOpNumber)};
   for (const FrameHeader& header : bad) {
     Joiner joiner;
     joiner.start(1, 30);
@@ -124,7 +124,7 @@ TEST(Fetcher, MoreBytesThanWereAskedForAreRefused) {
   EXPECT_FALSE(joiner.hear(data(1, 100, 20)).ok());  // again
 }
 
-TEST(Fetcher, OneRevisionIsServedToItsEnd) {
+TEST(Fetcher, OneOpNumberIsServedToItsEnd) {
   Joiner joiner;
   joiner.start(1, 30, kNever, 0);
   EXPECT_TRUE(joiner.hear(data(1, 100, 10, false, 3, 0)).ok());
@@ -262,46 +262,46 @@ TEST(SendQueue, PurgeDropsOneOpsFrames) {
   EXPECT_FALSE(queue.take(frame, no_data));
 }
 
-// ---- the donor -----------------------------------------------------------------------------------
+// ---- the holder -----------------------------------------------------------------------------------
 
-FrameHeader request(std::uint64_t revision, std::uint32_t buffer, std::uint64_t offset) {
+FrameHeader request(std::uint64_t op_number, std::uint32_t buffer, std::uint64_t offset) {
   FrameHeader header;
   header.type = FrameType::state_request;
-  header.epoch = revision;
+  header.epoch = op_number;
   header.channel = buffer;
   header.offset = offset;
   header.sequence = 3;
   return header;
 }
 
-TEST(Donor, AnswersWithBytesOrWithWhatItHolds) {
-  const auto served = [](Donor& donor, const FrameHeader& header, std::uint64_t length,
+TEST(Holder, AnswersWithBytesOrWithWhatItHolds) {
+  const auto served = [](Holder& holder, const FrameHeader& header, std::uint64_t length,
                          std::size_t outstanding = 0) -> std::int64_t {
-    const auto answer = donor.answer(header, length, outstanding);
+    const auto answer = holder.answer(header, length, outstanding);
     const auto* donation = std::get_if<Donation>(&answer);
     return donation == nullptr ? -1 : static_cast<std::int64_t>(donation->rest.size());
   };
-  Donor donor;
-  EXPECT_EQ(served(donor, request(kAnyRevision, 0, 0), 1), -1);
+  Holder holder;
+  EXPECT_EQ(served(holder, request(kAnyOpNumber, 0, 0), 1), -1);
   const std::vector<std::byte> manifest(10);
   const std::vector<std::byte> tensor(100);
-  donor.publish(std::make_shared<const Engine::Published>(
+  holder.publish(std::make_shared<const Engine::Published>(
       Engine::Published{4, {manifest, tensor}, nullptr}));
-  EXPECT_EQ(served(donor, request(kAnyRevision, 0, 0), 5), 5);
-  EXPECT_EQ(served(donor, request(kAnyRevision, 0, 0), 500), 10);
-  EXPECT_EQ(served(donor, request(4, 0, 4), 500), 6);
-  EXPECT_EQ(served(donor, request(kAnyRevision, 0, 11), 0), -1);
-  EXPECT_EQ(served(donor, request(kAnyRevision, 1, 0), 1), -1);
-  EXPECT_EQ(served(donor, request(3, 0, 0), 1), -1);
-  EXPECT_EQ(served(donor, request(4, 1, 0), 100), 100);
-  EXPECT_EQ(served(donor, request(4, 1, 1), 100), -1);
-  EXPECT_EQ(served(donor, request(4, 1, UINT64_MAX), 100), -1);
-  EXPECT_EQ(served(donor, request(4, 2, 0), 1), -1);
-  EXPECT_EQ(served(donor, request(4, 0, 0), limits::kMaxStateRequestBytes), 10);
-  EXPECT_EQ(served(donor, request(4, 0, 0), limits::kMaxStateRequestBytes + 1), -1);
-  EXPECT_EQ(served(donor, request(4, 1, 0), 1, limits::kMaxStateRequestsPerPeer - 1), 1);
-  EXPECT_EQ(served(donor, request(4, 1, 0), 1, limits::kMaxStateRequestsPerPeer), -1);
-  const auto nack = std::get<OutFrame>(donor.answer(request(3, 1, 0), 1, 0));
+  EXPECT_EQ(served(holder, request(kAnyOpNumber, 0, 0), 5), 5);
+  EXPECT_EQ(served(holder, request(kAnyOpNumber, 0, 0), 500), 10);
+  EXPECT_EQ(served(holder, request(4, 0, 4), 500), 6);
+  EXPECT_EQ(served(holder, request(kAnyOpNumber, 0, 11), 0), -1);
+  EXPECT_EQ(served(holder, request(kAnyOpNumber, 1, 0), 1), -1);
+  EXPECT_EQ(served(holder, request(3, 0, 0), 1), -1);
+  EXPECT_EQ(served(holder, request(4, 1, 0), 100), 100);
+  EXPECT_EQ(served(holder, request(4, 1, 1), 100), -1);
+  EXPECT_EQ(served(holder, request(4, 1, UINT64_MAX), 100), -1);
+  EXPECT_EQ(served(holder, request(4, 2, 0), 1), -1);
+  EXPECT_EQ(served(holder, request(4, 0, 0), limits::kMaxStateRequestBytes), 10);
+  EXPECT_EQ(served(holder, request(4, 0, 0), limits::kMaxStateRequestBytes + 1), -1);
+  EXPECT_EQ(served(holder, request(4, 1, 0), 1, limits::kMaxStateRequestsPerPeer - 1), 1);
+  EXPECT_EQ(served(holder, request(4, 1, 0), 1, limits::kMaxStateRequestsPerPeer), -1);
+  const auto nack = std::get<OutFrame>(holder.answer(request(3, 1, 0), 1, 0));
   EXPECT_EQ(load_le<std::uint64_t>(nack.payload.data()), 4u);
 }
 

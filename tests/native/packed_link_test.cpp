@@ -89,11 +89,11 @@ TEST(PackedLink, AStateComesInFewerBytes) {
 TEST(PackedLink, WhoDoesNotUnpackGetsPayloadsAsTheyAre) {
   EngineOptions options = options_of(1);
   always(options);
-  Island donor(options);
+  Island holder(options);
   const auto state = std::make_shared<std::vector<float>>(weights(7, 100'000));
   const auto bytes = std::as_bytes(std::span(*state));
-  donor.engine->publish({3, {bytes, bytes}, state});
-  const RawPeer peer = linked_raw_peer(donor, 2);
+  holder.engine->publish({3, {bytes, bytes}, state});
+  const RawPeer peer = linked_raw_peer(holder, 2);
   peer.say(FrameHeader{});  // its heartbeat
   std::array<std::byte, 8> wanted{};
   store_le(wanted.data(), std::uint64_t{bytes.size()});

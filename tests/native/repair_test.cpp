@@ -153,7 +153,7 @@ TEST(Repair, StateIsFetchedWholeOverCuts) {
   Pair pair({.seed = 9, .cut_every = 1u << 20, .all_at_once = 3});
   std::vector<float> state = values_of(1, 3'000'000);
   Engine::Published published;
-  published.revision = 4;
+  published.op_number = 4;
   published.buffers.push_back(std::as_bytes(std::span(state)));
   pair.old.engine->publish(published);
   for (int round = 0; round < 3; ++round) {

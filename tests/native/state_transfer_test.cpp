@@ -1,4 +1,4 @@
-// Shared state from donor to joiner, over real sockets.
+// Shared state from holder to joiner, over real sockets.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -14,43 +14,43 @@ namespace state_transfer_test {
 
 // A manifest and one tensor whose bytes tell their place and their revision.
 struct Shared {
-  Shared(std::uint64_t its_revision, std::size_t bytes) : revision(its_revision), tensor(bytes) {
-    manifest.assign(700, static_cast<std::byte>(revision));
+  Shared(std::uint64_t its_op_number, std::size_t bytes) : op_number(its_op_number), tensor(bytes) {
+    manifest.assign(700, static_cast<std::byte>(op_number));
     for (std::size_t i = 0; i < bytes; ++i) {
-      tensor[i] = static_cast<std::byte>(i * 7 + i / 1'000 + revision);
+      tensor[i] = static_cast<std::byte>(i * 7 + i / 1'000 + op_number);
     }
   }
-  std::uint64_t revision;
+  std::uint64_t op_number;
   std::vector<std::byte> manifest;
   std::vector<std::byte> tensor;
 };
 
-std::weak_ptr<Shared> publish(Island& donor, std::uint64_t revision, std::size_t bytes) {
-  auto shared = std::make_shared<Shared>(revision, bytes);
-  donor.engine->publish({revision, {shared->manifest, shared->tensor}, shared});
+std::weak_ptr<Shared> publish(Island& holder, std::uint64_t op_number, std::size_t bytes) {
+  auto shared = std::make_shared<Shared>(op_number, bytes);
+  holder.engine->publish({op_number, {shared->manifest, shared->tensor}, shared});
   return shared;
 }
 
 class StateTransfer : public OverEachTransport {
  protected:
-  StateTransfer() : donor(1), joiner(2) {
-    donor.engine->expect(joiner.id);
-    joiner.engine->dial(donor.id, "127.0.0.1", donor.engine->port());
-    donor.await_up(joiner.id);
-    joiner.await_up(donor.id);
+  StateTransfer() : holder(1), joiner(2) {
+    holder.engine->expect(joiner.id);
+    joiner.engine->dial(holder.id, "127.0.0.1", holder.engine->port());
+    holder.await_up(joiner.id);
+    joiner.await_up(holder.id);
   }
-  OpId fetch(std::uint64_t revision, std::uint32_t buffer, std::uint64_t offset,
+  OpId fetch(std::uint64_t op_number, std::uint32_t buffer, std::uint64_t offset,
              std::span<std::byte> out, Nanos timeout = kPatience) {
-    auto op = joiner.engine->fetch(donor.id, revision, buffer, offset, out, timeout);
+    auto op = joiner.engine->fetch(holder.id, op_number, buffer, offset, out, timeout);
     EXPECT_TRUE(op.ok()) << op.error().message;
     return op.value();
   }
-  Outcome fetch_now(std::uint64_t revision, std::uint32_t buffer, std::uint64_t offset,
+  Outcome fetch_now(std::uint64_t op_number, std::uint32_t buffer, std::uint64_t offset,
                     std::span<std::byte> out) {
-    return joiner.finish(fetch(revision, buffer, offset, out));
+    return joiner.finish(fetch(op_number, buffer, offset, out));
   }
   // A command that has been answered comes after all commands before it.
-  void settle() { (void)donor.engine->stats(); }
+  void settle() { (void)holder.engine->stats(); }
   // Each turn is a round trip to the reactor: its own clock, not a guess.
   void await_freed(const std::weak_ptr<Shared>& shared) {
     const Nanos deadline = monotonic_now() + kPatience;
@@ -60,19 +60,19 @@ class StateTransfer : public OverEachTransport {
     EXPECT_TRUE(shared.expired());
   }
 
-  Island donor;
+  Island holder;
   Island joiner;
 };
 
 INSTANTIATE_TEST_SUITE_P(Over, StateTransfer, kEachTransport, transport_of);
 
-TEST_P(StateTransfer, TheManifestComesAtAnyRevisionAndSaysItsLength) {
-  publish(donor, 17, 10);
+TEST_P(StateTransfer, TheManifestComesAtAnyOpNumberAndSaysItsLength) {
+  publish(holder, 17, 10);
   settle();
   std::vector<std::byte> out(4'096);
   const Outcome outcome = fetch_now(UINT64_MAX, 0, 0, out);
   EXPECT_EQ(outcome.code, Code::ok) << outcome.message;
-  EXPECT_EQ(outcome.revision, 17u);
+  EXPECT_EQ(outcome.op_number, 17u);
   EXPECT_EQ(outcome.sequence, 700u);
   EXPECT_TRUE(std::all_of(out.begin(), out.begin() + 700,
                           [](std::byte one) { return one == std::byte{17}; }));
@@ -81,7 +81,7 @@ TEST_P(StateTransfer, TheManifestComesAtAnyRevisionAndSaysItsLength) {
 
 TEST_P(StateTransfer, PartsOfATensorComeWhole) {
   constexpr std::size_t kBytes = 20'000'003;
-  const auto shared = publish(donor, 3, kBytes);
+  const auto shared = publish(holder, 3, kBytes);
   settle();
   for (const std::size_t part : {std::size_t{1} << 20, std::size_t{777'777}, kBytes}) {
     std::vector<std::byte> out(kBytes);
@@ -93,51 +93,51 @@ TEST_P(StateTransfer, PartsOfATensorComeWhole) {
     for (const OpId op : ops) {
       const Outcome outcome = joiner.finish(op);
       EXPECT_EQ(outcome.code, Code::ok) << outcome.message;
-      EXPECT_EQ(outcome.revision, 3u);
+      EXPECT_EQ(outcome.op_number, 3u);
     }
     EXPECT_TRUE(out == shared.lock()->tensor);
   }
-  EXPECT_EQ(donor.engine->stats().donated_bytes, 3 * kBytes);
+  EXPECT_EQ(holder.engine->stats().donated_bytes, 3 * kBytes);
 }
 
 TEST_P(StateTransfer, AnEmptyPartIsFetched) {
-  publish(donor, 1, 100);
+  publish(holder, 1, 100);
   settle();
   EXPECT_EQ(fetch_now(1, 1, 100, {}).code, Code::ok);
   EXPECT_EQ(fetch_now(1, 1, 0, {}).code, Code::ok);
 }
 
-TEST_P(StateTransfer, WhatTheDonorDoesNotHoldIsRefusedWithAReason) {
+TEST_P(StateTransfer, WhatTheHolderDoesNotHoldIsRefusedWithAReason) {
   std::vector<std::byte> out(100);
   Outcome outcome = fetch_now(UINT64_MAX, 0, 0, out);  // nothing published
-  EXPECT_EQ(outcome.code, Code::wrong_revision);
-  EXPECT_EQ(outcome.revision, UINT64_MAX);
-  publish(donor, 8, 1'000);
+  EXPECT_EQ(outcome.code, Code::wrong_op_number);
+  EXPECT_EQ(outcome.op_number, UINT64_MAX);
+  publish(holder, 8, 1'000);
   settle();
   outcome = fetch_now(7, 1, 0, out);
-  EXPECT_EQ(outcome.code, Code::wrong_revision);
-  EXPECT_EQ(outcome.revision, 8u);
+  EXPECT_EQ(outcome.code, Code::wrong_op_number);
+  EXPECT_EQ(outcome.op_number, 8u);
   EXPECT_EQ(fetch_now(8, 1, 901, out).code, Code::invalid);         // beyond the end
   EXPECT_EQ(fetch_now(8, 1, UINT64_MAX, out).code, Code::invalid);  // far beyond it
   EXPECT_EQ(fetch_now(8, 2, 0, out).code, Code::invalid);           // no such buffer
   EXPECT_EQ(fetch_now(8, 1, 900, out).code, Code::ok);
-  donor.engine->unpublish();
+  holder.engine->unpublish();
   settle();
-  EXPECT_EQ(fetch_now(8, 1, 0, out).code, Code::wrong_revision);
+  EXPECT_EQ(fetch_now(8, 1, 0, out).code, Code::wrong_op_number);
 }
 
 TEST_P(StateTransfer, WhatCanBeRefusedHereIs) {
   std::vector<std::byte> out(10);
-  EXPECT_EQ(joiner.engine->fetch(donor.id, UINT64_MAX, 1, 0, out, kSecond).error().code,
+  EXPECT_EQ(joiner.engine->fetch(holder.id, UINT64_MAX, 1, 0, out, kSecond).error().code,
             Code::invalid);
   const std::span<std::byte> huge(out.data(), limits::kMaxStateRequestBytes + 1);
-  EXPECT_EQ(joiner.engine->fetch(donor.id, 1, 1, 0, huge, kSecond).error().code, Code::invalid);
+  EXPECT_EQ(joiner.engine->fetch(holder.id, 1, 1, 0, huge, kSecond).error().code, Code::invalid);
   auto op = joiner.engine->fetch(id_of(99), 1, 1, 0, out, kSecond);
   EXPECT_EQ(joiner.code(op.value()), Code::peer_lost);
 }
 
-TEST_P(StateTransfer, MoreRequestsThanTheDonorTakesWaitTheirTurn) {
-  const auto shared = publish(donor, 1, 1'000);
+TEST_P(StateTransfer, MoreRequestsThanTheHolderTakesWaitTheirTurn) {
+  const auto shared = publish(holder, 1, 1'000);
   settle();
   std::vector<std::byte> out(1'000);
   std::vector<OpId> ops;
@@ -152,9 +152,9 @@ TEST_P(StateTransfer, MoreRequestsThanTheDonorTakesWaitTheirTurn) {
 
 // A joiner that is in the middle of a revision gets the rest of it, however long it takes and however
 // many come after it; one that nobody asks for any more is freed.
-TEST_P(StateTransfer, ARevisionIsServedAsLongAsSomebodyIsInTheMiddleOfIt) {
+TEST_P(StateTransfer, AOpNumberIsServedAsLongAsSomebodyIsInTheMiddleOfIt) {
   constexpr std::size_t kPart = 1'000;
-  const auto first = publish(donor, 1, 10 * kPart);
+  const auto first = publish(holder, 1, 10 * kPart);
   settle();
   const Shared expected(1, 10 * kPart);
   std::vector<std::byte> out(10 * kPart);
@@ -162,32 +162,32 @@ TEST_P(StateTransfer, ARevisionIsServedAsLongAsSomebodyIsInTheMiddleOfIt) {
   for (std::size_t part = 0; part < 10; ++part) {
     EXPECT_EQ(fetch_now(1, 1, part * kPart, std::span(out).subspan(part * kPart, kPart)).code,
               Code::ok);
-    newest = publish(donor, 2 + part, 1'000);
+    newest = publish(holder, 2 + part, 1'000);
     settle();
   }
   EXPECT_TRUE(out == expected.tensor);
-  EXPECT_EQ(fetch_now(UINT64_MAX, 0, 0, std::span(out).first(700)).revision, 11u);
-  EXPECT_EQ(fetch_now(5, 1, 0, std::span(out).first(10)).code, Code::wrong_revision);
-  publish(donor, 12, 1'000);
+  EXPECT_EQ(fetch_now(UINT64_MAX, 0, 0, std::span(out).first(700)).op_number, 11u);
+  EXPECT_EQ(fetch_now(5, 1, 0, std::span(out).first(10)).code, Code::wrong_op_number);
+  publish(holder, 12, 1'000);
   await_freed(first);
   EXPECT_EQ(fetch_now(11, 1, 0, std::span(out).first(10)).code, Code::ok);
-  donor.engine->unpublish();
+  holder.engine->unpublish();
   await_freed(newest);
 }
 
-TEST_P(StateTransfer, ADonorThatClosesLosesItsFetchesAndFreesItsBuffers) {
+TEST_P(StateTransfer, AHolderThatClosesLosesItsFetchesAndFreesItsBuffers) {
   constexpr std::size_t kBytes = 64u << 20;
-  const auto shared = publish(donor, 1, kBytes);
+  const auto shared = publish(holder, 1, kBytes);
   settle();
   std::vector<std::byte> out(kBytes);
   const OpId op = fetch(1, 1, 0, out);
-  donor.engine->close();
+  holder.engine->close();
   const Code code = joiner.code(op);
   EXPECT_TRUE(code == Code::peer_lost || code == Code::ok) << code_name(code);
   EXPECT_TRUE(shared.expired());
 }
 
-// A donor that never answers: the joiner's deadline passes, and its buffer is free.
+// A holder that never answers: the joiner's deadline passes, and its buffer is free.
 TEST_P(StateTransfer, ADeadlineEndsAFetch) {
   RawPeer silent = linked_raw_peer(joiner, 9);
   std::vector<std::byte> out(1'000);
@@ -202,11 +202,11 @@ TEST_P(StateTransfer, ADeadlineEndsAFetch) {
   EXPECT_EQ(joiner.code(op.value()), Code::aborted);
 }
 
-FrameHeader request_for(std::uint64_t revision, std::uint32_t buffer, std::uint64_t id) {
+FrameHeader request_for(std::uint64_t op_number, std::uint32_t buffer, std::uint64_t id) {
   FrameHeader header;
   header.type = FrameType::state_request;
   header.length = 8;
-  header.epoch = revision;
+  header.epoch = op_number;
   header.channel = buffer;
   header.sequence = id;
   return header;
@@ -220,11 +220,11 @@ std::vector<std::byte> little_endian(std::uint64_t value) {
   return bytes;
 }
 
-// A joiner that reads nothing and asks for ever: the donor bounds what it keeps for it.
+// A joiner that reads nothing and asks for ever: the holder bounds what it keeps for it.
 TEST_P(StateTransfer, AGreedyJoinerIsRefusedBeyondTheBound) {
-  const auto shared = publish(donor, 1, 32u << 20);
+  const auto shared = publish(holder, 1, 32u << 20);
   settle();
-  RawPeer greedy = linked_raw_peer(donor, 9);
+  RawPeer greedy = linked_raw_peer(holder, 9);
   constexpr std::uint64_t kRequests = limits::kMaxStateRequestsPerPeer + 40;
   for (std::uint64_t id = 1; id <= kRequests; ++id) {
     greedy.say(request_for(1, 1, id), little_endian(32u << 20));
@@ -242,8 +242,8 @@ TEST_P(StateTransfer, AGreedyJoinerIsRefusedBeyondTheBound) {
   }
   EXPECT_EQ(refused, 41u);
   greedy.reset();
-  EXPECT_EQ(donor.await_down(id_of(9)).reason, LinkEnd::reset);
-  donor.engine->unpublish();
+  EXPECT_EQ(holder.await_down(id_of(9)).reason, LinkEnd::reset);
+  holder.engine->unpublish();
   await_freed(shared);
 }
 
@@ -266,9 +266,9 @@ TEST_P(StateTransfer, StateThatWasNotAskedForEndsTheLink) {
 
 TEST_P(StateTransfer, OpsRunWhileStateIsFetched) {
   constexpr std::size_t kBytes = 32u << 20;
-  const auto shared = publish(donor, 1, kBytes);
-  const View view{1, {donor.id, joiner.id}};
-  donor.install(view);
+  const auto shared = publish(holder, 1, kBytes);
+  const View view{1, {holder.id, joiner.id}};
+  holder.install(view);
   joiner.install(view);
   std::vector<std::byte> state(kBytes);
   const OpId fetching = fetch(1, 1, 0, state);
@@ -276,9 +276,9 @@ TEST_P(StateTransfer, OpsRunWhileStateIsFetched) {
   std::vector<float> out_a(in.size());
   std::vector<float> out_b(in.size());
   for (int round = 0; round < 20; ++round) {
-    const OpId a = donor.all_reduce(in, out_a);
+    const OpId a = holder.all_reduce(in, out_a);
     const OpId b = joiner.all_reduce(in, out_b);
-    ASSERT_EQ(donor.code(a), Code::ok);
+    ASSERT_EQ(holder.code(a), Code::ok);
     ASSERT_EQ(joiner.code(b), Code::ok);
     ASSERT_TRUE(std::all_of(out_b.begin(), out_b.end(), [](float x) { return x == 2; }));
   }

@@ -33,7 +33,7 @@ def groups(round_: int, scale: int = 1) -> dict[str, dict[str, torch.Tensor]]:
 def snapshot(round_: int, scale: int = 1) -> Snapshot:
     return Snapshot(
         round=round_,
-        revision=round_ + 7,
+        op_number=round_ + 7,
         values={"round": round_, "scale": scale},
         groups=groups(round_, scale),
     )

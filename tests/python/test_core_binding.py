@@ -280,9 +280,9 @@ class Blob:
         self.values = values
 
 
-def publish(engine: _core.Engine, revision: int, size: int) -> weakref.ref[Blob]:
+def publish(engine: _core.Engine, op_number: int, size: int) -> weakref.ref[Blob]:
     blob = Blob(np.arange(size, dtype=np.uint8))
-    engine.publish(revision, [(blob.values.ctypes.data, size)], blob)
+    engine.publish(op_number, [(blob.values.ctypes.data, size)], blob)
     return weakref.ref(blob)
 
 
@@ -293,12 +293,12 @@ def test_state_is_fetched(pair: tuple[_core.Engine, _core.Engine]) -> None:
     op = pair[1].fetch(peer_of(1), None, 0, 0, target.ctypes.data, 500, PATIENCE_NS)
     outcome = pair[1].wait(op, PATIENCE_NS)
     assert outcome is not None
-    assert (outcome.code, outcome.revision, outcome.sequence) == ("ok", 4, 200)
+    assert (outcome.code, outcome.op_number, outcome.sequence) == ("ok", 4, 200)
     np.testing.assert_array_equal(target[:200], np.arange(200, dtype=np.uint8))
     op = pair[1].fetch(peer_of(1), 5, 0, 0, target.ctypes.data, 10, PATIENCE_NS)
     outcome = pair[1].wait(op, PATIENCE_NS)
     assert outcome is not None
-    assert (outcome.code, outcome.revision) == ("wrong_revision", 4)
+    assert (outcome.code, outcome.op_number) == ("wrong_op_number", 4)
 
 
 def test_published_memory_is_kept_until_it_is_replaced() -> None:

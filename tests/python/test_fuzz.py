@@ -40,7 +40,7 @@ CHECKPOINT = """{"format": 1, "job": "j", "round": 3, "revision": 3, "epoch": 1,
  "pieces": {"w": {"shape": [4], "offsets": [0]}}}"""
 STATE = state.encode(
     state.Manifest(
-        revision=3, values={"round": 3}, tensors=(state.describe("w", memoryview(b"x")),)
+        op_number=3, values={"round": 3}, tensors=(state.describe("w", memoryview(b"x")),)
     )
 )
 ENTRY = """{"time": 1.5, "round": 1, "epoch": 1, "data_epoch": 0, "digest": "00", "shard": 1,

@@ -33,7 +33,7 @@ inline constexpr std::size_t kMaxCallsWaiting = 64;
 inline constexpr std::size_t kCarriedBytes = 256u << 10;
 // Calls of relays that an engine answers at a time.
 inline constexpr std::size_t kMaxAnswers = 64;
-// Shared state asked of one donor, and the longest part of a buffer that one request may name.
+// Shared state asked of one holder, and the longest part of a buffer that one request may name.
 inline constexpr std::size_t kMaxStateRequestsPerPeer = 64;
 inline constexpr std::uint64_t kMaxStateRequestBytes = std::uint64_t{1} << 30;
 // Gathers of an island that this process has not come to, or that wait for others.

@@ -17,7 +17,7 @@ const char* code_name(Code code) {
     case Code::invalid: return "invalid";
     case Code::protocol: return "protocol";
     case Code::io: return "io";
-    case Code::wrong_revision: return "wrong_revision";
+    case Code::wrong_op_number: return "wrong_op_number";
     case Code::view_changed: return "view_changed";
   }
   return "unknown";

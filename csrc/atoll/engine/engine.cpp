@@ -182,17 +182,17 @@ void Engine::publish(Published state) {
 
 void Engine::unpublish() { impl_->mailbox->post(PublishCommand{nullptr}); }
 
-Result<OpId> Engine::fetch(const PeerId& donor, std::uint64_t revision, std::uint32_t buffer,
+Result<OpId> Engine::fetch(const PeerId& holder, std::uint64_t op_number, std::uint32_t buffer,
                            std::uint64_t offset, std::span<std::byte> out, Nanos timeout) {
-  if (revision == kAnyRevision && buffer != 0) {
-    return invalid("only buffer 0 can be fetched at any revision");
+  if (op_number == kAnyOpNumber && buffer != 0) {
+    return invalid("only buffer 0 can be fetched at any op_number");
   }
   if (out.size() > limits::kMaxStateRequestBytes) {
     return invalid("a fetch has at most 1 GiB");
   }
   const Nanos now = monotonic_now();
   const OpId op = impl_->ops.open(now);
-  FetchRequest request{op, donor, revision, buffer, offset, out, kNever};
+  FetchRequest request{op, holder, op_number, buffer, offset, out, kNever};
   request.deadline = timeout >= kNever - now ? kNever : now + timeout;
   if (!impl_->mailbox->post(FetchCommand{request})) {
     impl_->ops.withdraw(op);

@@ -97,7 +97,7 @@ struct Outcome {
   std::string message;
   Epoch epoch = 0;
   Sequence sequence = 0;
-  std::uint64_t revision = 0;  // state fetch: the revision that was served (or that the donor holds)
+  std::uint64_t op_number = 0;  // state fetch: the revision that was served (or that the holder holds)
   Nanos elapsed = 0;           // from submit to the end
   double bytes_per_s = 0;      // probe: from here to the peer
   Nanos round_trip = 0;        // probe
@@ -189,18 +189,18 @@ class Engine {
   // Shared state. Buffers are named by index; what they mean is the caller's business.
   // Replaces what was published before; `keep_alive` is dropped when nothing reads the old ones.
   struct Published {
-    std::uint64_t revision = 0;
+    std::uint64_t op_number = 0;
     std::vector<std::span<const std::byte>> buffers;
     std::shared_ptr<void> keep_alive;
-    bool keeps_former = true;  // for those who are in the middle of it (donor.h)
+    bool keeps_former = true;  // for those who are in the middle of it (holder.h)
   };
   void publish(Published state);
   void unpublish();
-  // Asks `donor` for part of one buffer. revision UINT64_MAX: whatever it holds (only for buffer 0).
-  // out is filled from its beginning. A length beyond the buffer's end is an error (wrong_revision
+  // Asks `holder` for part of one buffer. revision UINT64_MAX: whatever it holds (only for buffer 0).
+  // out is filled from its beginning. A length beyond the buffer's end is an error (wrong_op_number
   // when the revision differs, invalid otherwise). The served length is out.size(), except that for
   // buffer 0 a shorter buffer is served whole and its length is Outcome::sequence.
-  Result<OpId> fetch(const PeerId& donor, std::uint64_t revision, std::uint32_t buffer,
+  Result<OpId> fetch(const PeerId& holder, std::uint64_t op_number, std::uint32_t buffer,
                      std::uint64_t offset, std::span<std::byte> out, Nanos timeout);
 
   // Tells the other processes of this island `value`, and gets theirs: Outcome::summary.notes has all,

@@ -11,42 +11,42 @@ namespace atoll_core {
 
 void Fetcher::start(const FetchRequest& request) {
   fetches_[request.op].request = request;
-  donors_[request.donor].waiting.push_back(request.op);
-  ask_more(request.donor);
+  holders_[request.holder].waiting.push_back(request.op);
+  ask_more(request.holder);
 }
 
 void Fetcher::ask_more(const PeerId& peer) {
-  Donor& donor = donors_[peer];
-  while (!donor.waiting.empty() && donor.outstanding < limits::kMaxStateRequestsPerPeer) {
-    Fetch& fetch = fetches_.at(donor.waiting.front());
-    donor.waiting.pop_front();
+  StateServer& holder = holders_[peer];
+  while (!holder.waiting.empty() && holder.outstanding < limits::kMaxStateRequestsPerPeer) {
+    Fetch& fetch = fetches_.at(holder.waiting.front());
+    holder.waiting.pop_front();
     fetch.asked = true;
-    ++donor.outstanding;
+    ++holder.outstanding;
     FetchAsk ask;
     ask.to = peer;
     ask.header.type = FrameType::state_request;
     ask.header.channel = fetch.request.buffer;
     ask.header.length = 8;
-    ask.header.epoch = fetch.request.revision;
+    ask.header.epoch = fetch.request.op_number;
     ask.header.sequence = fetch.request.op;
     ask.header.offset = fetch.request.offset;
     ask.length = fetch.request.out.size();
     actions_.emplace_back(ask);
   }
-  if (donor.waiting.empty() && donor.outstanding == 0) {
-    donors_.erase(peer);
+  if (holder.waiting.empty() && holder.outstanding == 0) {
+    holders_.erase(peer);
   }
 }
 
 // Removes a fetch whose answer is over, or will never come.
 void Fetcher::forget(OpId op) {
   const auto at = fetches_.find(op);
-  const PeerId peer = at->second.request.donor;
-  Donor& donor = donors_[peer];
+  const PeerId peer = at->second.request.holder;
+  StateServer& holder = holders_[peer];
   if (at->second.asked) {
-    --donor.outstanding;
+    --holder.outstanding;
   } else {
-    std::erase(donor.waiting, op);
+    std::erase(holder.waiting, op);
   }
   fetches_.erase(at);
   ask_more(peer);
@@ -61,7 +61,7 @@ void Fetcher::end(Fetch& fetch, Code code, std::string message) {
   action.op = fetch.request.op;
   action.code = code;
   action.message = std::move(message);
-  action.revision = fetch.revision.value_or(kAnyRevision);
+  action.op_number = fetch.op_number.value_or(kAnyOpNumber);
   action.length = fetch.received;
   actions_.emplace_back(std::move(action));
 }
@@ -82,23 +82,23 @@ void Fetcher::close() {
     end(fetch, Code::closed, "the engine is closed");
   }
   fetches_.clear();
-  donors_.clear();
+  holders_.clear();
 }
 
 Fetcher::Fetch* Fetcher::find(const PeerId& from, const FrameHeader& header) {
   const auto at = fetches_.find(header.sequence);
   const bool known =
-      at != fetches_.end() && at->second.request.donor == from && at->second.asked;
+      at != fetches_.end() && at->second.request.holder == from && at->second.asked;
   return known ? &at->second : nullptr;
 }
 
 bool Fetcher::fits(const Fetch& fetch, const FrameHeader& header) {
   const FetchRequest& request = fetch.request;
   const std::uint64_t wanted =
-      fetch.revision.value_or(request.revision);  // the first frame settles what "any" is
+      fetch.op_number.value_or(request.op_number);  // the first frame settles what "any" is
   const std::uint64_t size = request.out.size();
   return header.channel == request.buffer &&
-         (wanted == kAnyRevision || header.epoch == wanted) && header.epoch != kAnyRevision &&
+         (wanted == kAnyOpNumber || header.epoch == wanted) && header.epoch != kAnyOpNumber &&
          header.offset >= request.offset && header.offset - request.offset <= size &&
          header.length <= size - (header.offset - request.offset) &&
          header.length <= size - std::min(size, fetch.announced);
@@ -113,7 +113,7 @@ bool Fetcher::answer_is_over(const Fetch& fetch) {
 // away and never delivered.
 void Fetcher::announce(Fetch& fetch, const FrameHeader& header) {
   fetch.announced += header.length;
-  fetch.revision = header.epoch;
+  fetch.op_number = header.epoch;
   if (header.phase == SendQueue::kLastPhase) {
     fetch.total = header.offset - fetch.request.offset + header.length;
   }
@@ -155,7 +155,7 @@ Status Fetcher::deliver(const PeerId& from, const FrameHeader& header,
   }
   if (header.length == 0) {  // was not placed
     if (!fits(*fetch, header)) {
-      return Error{Code::protocol, 0, "a donor sent state that was not asked for"};
+      return Error{Code::protocol, 0, "a holder sent state that was not asked for"};
     }
     const bool ended = fetch->ended;
     announce(*fetch, header);
@@ -168,12 +168,12 @@ Status Fetcher::deliver(const PeerId& from, const FrameHeader& header,
   }
   const std::byte* expected = fetch->request.out.data() + (header.offset - fetch->request.offset);
   if (header.length > 0 && payload.data() != expected) {
-    return Error{Code::protocol, 0, "a donor sent state that was not asked for"};
+    return Error{Code::protocol, 0, "a holder sent state that was not asked for"};
   }
   fetch->received += header.length;
   if (fetch->total && fetch->received >= *fetch->total) {
     const bool whole = *fetch->total == fetch->request.out.size() || fetch->request.buffer == 0;
-    end(*fetch, whole ? Code::ok : Code::invalid, whole ? "" : "the donor's buffer is shorter");
+    end(*fetch, whole ? Code::ok : Code::invalid, whole ? "" : "the holder's buffer is shorter");
     forget(header.sequence);
   }
   return Unit{};
@@ -181,24 +181,24 @@ Status Fetcher::deliver(const PeerId& from, const FrameHeader& header,
 
 void Fetcher::deliver_nack(Fetch& fetch, std::uint64_t held) {
   const OpId op = fetch.request.op;
-  fetch.revision = held;
-  if (held == kAnyRevision) {
-    end(fetch, Code::wrong_revision, "the donor holds no shared state");
-  } else if (fetch.request.revision != kAnyRevision && fetch.request.revision != held) {
-    end(fetch, Code::wrong_revision,
-        "revision " + std::to_string(fetch.request.revision) + " was asked for, the donor holds " +
+  fetch.op_number = held;
+  if (held == kAnyOpNumber) {
+    end(fetch, Code::wrong_op_number, "the holder holds no shared state");
+  } else if (fetch.request.op_number != kAnyOpNumber && fetch.request.op_number != held) {
+    end(fetch, Code::wrong_op_number,
+        "op_number " + std::to_string(fetch.request.op_number) + " was asked for, the holder holds " +
             std::to_string(held));
   } else {
-    end(fetch, Code::invalid, "the donor has no such buffer, or it is shorter");
+    end(fetch, Code::invalid, "the holder has no such buffer, or it is shorter");
   }
   forget(op);
 }
 
 void Fetcher::link_down(const PeerId& peer) {
-  donors_.erase(peer);
+  holders_.erase(peer);
   for (auto at = fetches_.begin(); at != fetches_.end();) {
-    if (at->second.request.donor == peer) {
-      end(at->second, Code::peer_lost, "the link to donor " + peer.shorthand() + " is down");
+    if (at->second.request.holder == peer) {
+      end(at->second, Code::peer_lost, "the link to holder " + peer.shorthand() + " is down");
       at = fetches_.erase(at);
     } else {
       ++at;

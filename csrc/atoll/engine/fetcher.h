@@ -3,8 +3,8 @@
 // Thread: none of its own; the reactor's. I/O: none; actions come out of next().
 // Ownership: a request's `out` is its own until its FetchEnd; on that the reactor must first stop
 //   receiving into it.
-// A request that ended early keeps its place among those outstanding at the donor until the donor's
-// answer is over, because the donor counts it that long, too.
+// A request that ended early keeps its place among those outstanding at the holder until the holder's
+// answer is over, because the holder counts it that long, too.
 #pragma once
 
 #include <cstdint>
@@ -24,12 +24,12 @@
 
 namespace atoll_core {
 
-inline constexpr std::uint64_t kAnyRevision = UINT64_MAX;
+inline constexpr std::uint64_t kAnyOpNumber = UINT64_MAX;
 
 struct FetchRequest {
   OpId op = 0;  // also the request id on the wire
-  PeerId donor;
-  std::uint64_t revision = kAnyRevision;
+  PeerId holder;
+  std::uint64_t op_number = kAnyOpNumber;
   std::uint32_t buffer = 0;
   std::uint64_t offset = 0;
   std::span<std::byte> out;
@@ -44,7 +44,7 @@ struct FetchEnd {
   OpId op = 0;
   Code code = Code::ok;
   std::string message;
-  std::uint64_t revision = 0;
+  std::uint64_t op_number = 0;
   std::uint64_t length = 0;
 };
 using FetchAction = std::variant<FetchAsk, FetchEnd>;
@@ -72,13 +72,13 @@ class Fetcher {
   struct Fetch {
     FetchRequest request;
     bool asked = false;
-    bool ended = false;                        // its outcome is out; the donor's answer is not over
+    bool ended = false;                        // its outcome is out; the holder's answer is not over
     std::uint64_t announced = 0;               // bytes of the frames whose headers have come
     std::uint64_t received = 0;                // bytes of whole frames
     std::optional<std::uint64_t> total;        // known since the last frame's header
-    std::optional<std::uint64_t> revision;     // that the donor serves
+    std::optional<std::uint64_t> op_number;     // that the holder serves
   };
-  struct Donor {
+  struct StateServer {
     std::size_t outstanding = 0;
     std::deque<OpId> waiting;
   };
@@ -89,11 +89,11 @@ class Fetcher {
   void announce(Fetch& fetch, const FrameHeader& header);
   void end(Fetch& fetch, Code code, std::string message);
   void forget(OpId op);
-  void ask_more(const PeerId& donor);
+  void ask_more(const PeerId& holder);
   void deliver_nack(Fetch& fetch, std::uint64_t held);
 
   std::map<OpId, Fetch> fetches_;
-  std::map<PeerId, Donor> donors_;
+  std::map<PeerId, StateServer> holders_;
   std::deque<FetchAction> actions_;
 };
 

@@ -219,7 +219,7 @@ void Reactor::finish() {
       leave(std::move(peer.link), kClosePatience);
     }
   }
-  donor_.publish(nullptr);
+  state_server_.publish(nullptr);
   const Nanos give_up = monotonic_now() + kClosePatience;
   Nanos now = monotonic_now();
   tick_links(now);
@@ -299,7 +299,7 @@ void Reactor::handle(InstallCommand& command) {
   core_.install(command.view, command.starts, command.kind, monotonic_now());
 }
 
-void Reactor::handle(PublishCommand& command) { donor_.publish(std::move(command.state)); }
+void Reactor::handle(PublishCommand& command) { state_server_.publish(std::move(command.state)); }
 
 void Reactor::handle(FetchCommand& command) {
   const FetchRequest& request = command.request;
@@ -307,10 +307,10 @@ void Reactor::handle(FetchCommand& command) {
     end_op(request.op, Outcome{.code = Code::closed, .message = explain(Code::closed)});
     return;
   }
-  if (link_to(request.donor) == nullptr) {
+  if (link_to(request.holder) == nullptr) {
     end_op(request.op,
            Outcome{.code = Code::peer_lost,
-                   .message = "there is no link to donor " + request.donor.shorthand()});
+                   .message = "there is no link to holder " + request.holder.shorthand()});
     return;
   }
   fetcher_.start(request);
@@ -454,7 +454,7 @@ void Reactor::act(FetchEnd& end) {
   end_op(end.op, Outcome{.code = end.code,
                          .message = std::move(end.message),
                          .sequence = end.length,
-                         .revision = end.revision});
+                         .op_number = end.op_number});
 }
 
 // ---- measuring links ----------------------------------------------------------------------------

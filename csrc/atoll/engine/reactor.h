@@ -15,7 +15,7 @@
 
 #include "atoll/base/workers.h"
 #include "atoll/collective/core.h"
-#include "atoll/engine/donor.h"
+#include "atoll/engine/state_server.h"
 #include "atoll/engine/engine.h"
 #include "atoll/engine/event_queue.h"
 #include "atoll/engine/fetcher.h"
@@ -203,7 +203,7 @@ class Reactor final : Ready,
   std::vector<Command> taken_;
   Core core_;
   Fetcher fetcher_;
-  Donor donor_;
+  StateServer state_server_;
   Prober prober_;
   ProbeAnswers probe_answers_;
   IslandGather gather_;

@@ -290,7 +290,7 @@ Status Reactor::deliver(Link& link, const FrameHeader& header, std::span<const s
 
 Status Reactor::serve(Link& link, const FrameHeader& header, std::span<const std::byte> payload) {
   const auto length = load_le<std::uint64_t>(payload.data());
-  auto answer = donor_.answer(header, length, link.donations());
+  auto answer = state_server_.answer(header, length, link.donations());
   if (auto* donation = std::get_if<Donation>(&answer)) {
     donated_bytes_ += donation->rest.size();
     link.donate(std::move(*donation));
@@ -342,7 +342,7 @@ EngineStats Reactor::stats() const {
   stats.rejected_name = rejections.name + impostors_;
   stats.protocol_errors = protocol_errors_;
   stats.donated_bytes = donated_bytes_;
-  stats.withheld = donor_.withheld();
+  stats.withheld = state_server_.withheld();
   stats.relay = relay_->tally();
   return stats;
 }

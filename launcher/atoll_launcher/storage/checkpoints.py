@@ -130,7 +130,7 @@ def _part_as_object(finding: Finding) -> dict[str, object]:
     return head | {
         "job": manifest.job,
         "epoch": manifest.epoch,
-        "revision": manifest.revision,
+        "revision": manifest.op_number,
         "created_s": manifest.created_s,
         "island": manifest.island,
         "software": manifest.software,

@@ -62,7 +62,7 @@ class Manifest:
 
     job: str
     round: int
-    revision: int
+    op_number: int
     epoch: int
     created_s: float
     island: str
@@ -85,7 +85,9 @@ def digest(data: bytes | memoryview) -> str:
 
 def encode(manifest: Manifest) -> bytes:
     """Returns indented JSON that ends with its own digest."""
-    value = {"format": FORMAT, **asdict(manifest)}
+    value: dict[str, Any] = {"format": FORMAT}
+    for name, field in asdict(manifest).items():
+        value["revision" if name == "op_number" else name] = field  # the key in format 1
     for name in ("part", "pieces"):
         if value[name] is None:
             del value[name]
@@ -119,7 +121,7 @@ def _parsed(value: Mapping[str, Any]) -> Manifest:
     manifest = Manifest(
         job=str(value["job"]),
         round=int(value["round"]),
-        revision=int(value["revision"]),
+        op_number=int(value["revision"]),
         epoch=int(value["epoch"]),
         created_s=float(value["created_s"]),
         island=str(value["island"]),

@@ -95,7 +95,7 @@ def choose(listings: Sequence[Listing]) -> Choice:
     parts = [listing.parts for listing in listings]
     held = [listing.held for listing in listings]
     found = versions(parts)
-    if len(set(held)) > 1:  # one had fetched what another had not, when their donors were lost
+    if len(set(held)) > 1:  # one had fetched what another had not, when their holders were lost
         if found:
             return Choice(versions=tuple(found))
         rounds = ", ".join(map(str, held))

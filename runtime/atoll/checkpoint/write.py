@@ -39,7 +39,7 @@ class Snapshot:
     locates the parameters that this process holds only in part."""
 
     round: int
-    revision: int
+    op_number: int
     values: dict[str, Any]
     groups: dict[str, dict[str, torch.Tensor]]
     lease: object = None
@@ -87,7 +87,7 @@ def write(
         manifest = Manifest(
             job=origin.job,
             round=snapshot.round,
-            revision=snapshot.revision,
+            op_number=snapshot.op_number,
             epoch=epoch,
             created_s=time.time(),
             island=origin.island,

@@ -137,21 +137,21 @@ class Collectives:
 
     def fetch(
         self,
-        donor: bytes,
+        holder: bytes,
         *,
-        revision: int | None,
+        op_number: int | None,
         buffer: int,
         offset: int,
         target: torch.Tensor,
         timeout_s: float,
     ) -> Handle[torch.Tensor]:
-        """Fills `target` (uint8) from a donor's published buffer."""
+        """Fills `target` (uint8) from a holder's published buffer."""
         return self.start(
             "fetch",
-            f"state from {donor.hex()[:8]}",
+            f"state from {holder.hex()[:8]}",
             lambda: self.engine.fetch(
-                donor,
-                revision,
+                holder,
+                op_number,
                 buffer,
                 offset,
                 target,
@@ -239,7 +239,7 @@ class Collectives:
                 return errors.SessionClosed(f"{what}: the session was closed")
             case "invalid":
                 return errors.MisuseError(text)
-            case "wrong_revision":
+            case "wrong_op_number":
                 return errors.StateUnavailable(text)
             case "peer_lost":
                 return errors.PeerLost(what, "its link is gone", outcome.elapsed_ns / 1e9)

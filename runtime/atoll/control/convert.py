@@ -177,13 +177,13 @@ def _install(value: Any) -> m.Install:
     return m.Install(
         view=m.View(epoch=value.view.epoch, members=members),
         kind=fields.kind(value.kind),
-        starts=starts(value.starts),
+        first_ops=first_ops(value.starts),
         holders=fields.peer_ids(value.holders),
         topology=topology(value.topology, members),
     )
 
 
-def starts(values: Any) -> dict[int, int]:
+def first_ops(values: Any) -> dict[int, int]:
     """Returns where each channel starts."""
     fields.require(len(values) <= fields.MAX_CHANNELS, f"more than {fields.MAX_CHANNELS} channels")
     return {start.channel: start.sequence for start in values}
@@ -281,7 +281,7 @@ def coordinator_message_to_pb(message: m.CoordinatorMessage) -> pb.CoordinatorMe
                     kind=fields.KINDS[kind],
                     starts=[
                         pb.ChannelStart(channel=channel, sequence=sequence)
-                        for channel, sequence in sorted(message.starts.items())
+                        for channel, sequence in sorted(message.first_ops.items())
                     ],
                     holders=sorted(holders),
                     topology=message.topology,

@@ -54,15 +54,15 @@ class Encoder:
             change = _change(old, new, before.holders, now.holders)
             if _by_rank(_apply(old, change)) != new:
                 return convert.coordinator_message_to_pb(now)
-            starts = [
+            first_ops = [
                 pb.ChannelStart(channel=channel, sequence=sequence)
-                for channel, sequence in sorted(now.starts.items())
+                for channel, sequence in sorted(now.first_ops.items())
             ]
             install = pb.InstallChange(
                 epoch=now.view.epoch,
                 members=change,
                 kind=fields.KINDS[now.kind],
-                starts=starts,
+                starts=first_ops,
                 topology=now.topology,
             )
             return pb.CoordinatorMessage(install_change=install)
@@ -146,7 +146,7 @@ class Incoming:
         return m.Install(
             view=m.View(epoch=value.epoch, members=members),
             kind=fields.kind(value.kind),
-            starts=convert.starts(value.starts),
+            first_ops=convert.first_ops(value.starts),
             holders=_holders(known.holders, value.members),
             topology=convert.topology(value.topology, members),
         )

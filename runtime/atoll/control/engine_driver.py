@@ -154,11 +154,11 @@ class EngineDriver:
                 if self._fenced_s is None:  # an abort may supersede a drain
                     self._fenced_s = time.monotonic()
                 engine.fence(attempt, kind.value)
-            case InstallEngine(view=view, starts=starts, kind=kind, topology=topology):
+            case InstallEngine(view=view, first_ops=first_ops, kind=kind, topology=topology):
                 engine.install(
                     view.epoch,
                     list(view.ids),
-                    dict(starts),
+                    dict(first_ops),
                     kind.value,
                     topology=topology,
                     island=list(command.island),

@@ -11,18 +11,18 @@ from atoll.membership.messages import PeerId, PeerInfo, View
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:
-    """`view`, `starts` and `holders` are those that the engine has installed."""
+    """`view`, `first_ops` and `holders` are those that the engine has installed."""
 
     peer: PeerId
     order: int
     view: View
-    starts: Mapping[int, int]
+    first_ops: Mapping[int, int]
     holders: frozenset[PeerId]
     member: bool
     """Whether this peer is in `view`."""
     peers: tuple[PeerInfo, ...]
     """All listening peers, as the coordinator last listed them."""
-    donors: frozenset[PeerId]
+    current_holders: frozenset[PeerId]
     """The peers from which a joiner can fetch; empty when there is no state yet."""
     linked: frozenset[PeerId]
     connected: bool

@@ -49,7 +49,7 @@ def _values_of(collectives: Collectives, peer: PeerId, timeout_s: float) -> dict
 
     target = torch.empty(MAX_MANIFEST_BYTES, dtype=torch.uint8, device="cpu")
     handle = collectives.fetch(
-        peer, revision=None, buffer=0, offset=0, target=target, timeout_s=timeout_s
+        peer, op_number=None, buffer=0, offset=0, target=target, timeout_s=timeout_s
     )
     try:
         length = handle.wait().sequence

@@ -23,7 +23,7 @@ _READ_PAST = 16
 is that much faster than training, or the data would be too slow anyway."""
 
 _Taker = TypeVar("_Taker")
-_Donor = TypeVar("_Donor")
+_Giver = TypeVar("_Giver")
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -217,29 +217,29 @@ class Table:
     def _share_unopened(self) -> None:
         """Lets poor readers take shards that others have not opened."""
 
-        def gain(donor: Hand, parts: int) -> float:
+        def gain(giver: Hand, parts: int) -> float:
             # With enough of an open shard a reader can do without others.
-            share = (donor.unopened + self._has_opened(donor)) / parts
+            share = (giver.unopened + self._has_opened(giver)) / parts
             return share if share >= 1 else 0
 
-        donors = [hand for hand in self._free if hand.unopened]
+        givers = [hand for hand in self._free if hand.unopened]
         dry = set(map(id, self._dry()))
-        groups = _matched([hand for hand in self._free if id(hand) in dry], donors, gain)
+        groups = _matched([hand for hand in self._free if id(hand) in dry], givers, gain)
         # The others are in no hurry.
         rich = [
-            donor
-            for donor, group in zip(donors, groups, strict=True)
-            if not group and self._left(donor) > 4 * self._low
+            giver
+            for giver, group in zip(givers, groups, strict=True)
+            if not group and self._left(giver) > 4 * self._low
         ]
         patient = [hand for hand in self._hungry() if id(hand) not in dry] if rich else []
-        pairs = [*zip(donors, groups, strict=True)]
+        pairs = [*zip(givers, groups, strict=True)]
         pairs += zip(rich, _matched(patient, rich, gain), strict=True)
-        for donor, group in pairs:
-            more = self._has_opened(donor) * len(group)
-            share = (donor.unopened + more) // (len(group) + 1)
+        for giver, group in pairs:
+            more = self._has_opened(giver) * len(group)
+            share = (giver.unopened + more) // (len(group) + 1)
             for taker in group:
-                given = _cut(donor.items, share, last=True)
-                self._give_up(donor, [Move(item, (taker.seat,)) for item in given])
+                given = _cut(giver.items, share, last=True)
+                self._give_up(giver, [Move(item, (taker.seat,)) for item in given])
 
     def _share_opened(self) -> None:
         """Lets readers that still have nothing share an open shard, preferably in their own
@@ -254,11 +254,11 @@ class Table:
             self._share_among(left, self._free, among_own=False)
 
     def _share_among(
-        self, takers: Sequence[Hand], donors: Iterable[Hand], *, among_own: bool
+        self, takers: Sequence[Hand], givers: Iterable[Hand], *, among_own: bool
     ) -> list[Hand]:
         """Returns who has got nothing."""
         held: list[tuple[Hand, Opened, Item]] = []
-        for hand in donors:
+        for hand in givers:
             for item in hand.items:
                 if isinstance(item, Opened):
                     held.append((hand, item, item))
@@ -271,17 +271,17 @@ class Table:
             lambda taker, one: taker is not one[0] and taker.peer not in one[1].refused,
         )
         helped = set()
-        for (donor, shard, item), group in zip(held, groups, strict=True):
+        for (giver, shard, item), group in zip(held, groups, strict=True):
             if group:
                 helped |= set(map(id, group))
-                donor.items.remove(item)
-                seats = tuple(hand.seat for hand in (donor, *group))
-                self._give_up(donor, [Move(shard, seats)])
+                giver.items.remove(item)
+                seats = tuple(hand.seat for hand in (giver, *group))
+                self._give_up(giver, [Move(shard, seats)])
         return [hand for hand in takers if id(hand) not in helped]
 
-    def _give_up(self, donor: Hand, moves: list[Move]) -> None:
+    def _give_up(self, giver: Hand, moves: list[Move]) -> None:
         if self._lead:
-            donor.going += moves
+            giver.going += moves
         else:
             self.move(moves)
 
@@ -298,24 +298,24 @@ class Table:
 
 def _matched(
     takers: Iterable[_Taker],
-    donors: Sequence[_Donor],
-    gain: Callable[[_Donor, int], float],
-    may: Callable[[_Taker, _Donor], bool] = lambda taker, donor: True,
+    givers: Sequence[_Giver],
+    gain: Callable[[_Giver, int], float],
+    may: Callable[[_Taker, _Giver], bool] = lambda taker, giver: True,
 ) -> list[list[_Taker]]:
-    """Assigns each taker to the donor where it gets the most. `gain(donor, n)` is what each of n
-    readers gets, the donor included, or 0 if sharing does not pay."""
-    found: list[list[_Taker]] = [[] for _ in donors]
-    heap = [(-gain(donor, 2), index) for index, donor in enumerate(donors)]
+    """Assigns each taker to the giver where it gets the most. `gain(giver, n)` is what each of n
+    readers gets, the giver included, or 0 if sharing does not pay."""
+    found: list[list[_Taker]] = [[] for _ in givers]
+    heap = [(-gain(giver, 2), index) for index, giver in enumerate(givers)]
     heap = [one for one in heap if one[0]]
     heapq.heapify(heap)
     for taker in takers:
         passed = []
-        while heap and not may(taker, donors[heap[0][1]]):
+        while heap and not may(taker, givers[heap[0][1]]):
             passed.append(heapq.heappop(heap))
         if heap:
             index = heap[0][1]
             found[index].append(taker)
-            left = gain(donors[index], len(found[index]) + 2)
+            left = gain(givers[index], len(found[index]) + 2)
             if left:
                 heapq.heapreplace(heap, (-left, index))
             else:

@@ -133,7 +133,7 @@ class Durable:
             self._store = _WorkerStore(self.url, number, count, self._compress)
         self._store.floor = self._floor
         values = {"spine": worker.spec.digest(), "outer": self._outer_text}
-        snapshot = Snapshot(round=worker.step, revision=0, values=values, groups=groups)
+        snapshot = Snapshot(round=worker.step, op_number=0, values=values, groups=groups)
         line = layout.digest()
         return [Lent(store=self._store, snapshot=snapshot, epoch=layout.epoch, line=line)]
 

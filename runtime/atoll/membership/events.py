@@ -22,7 +22,7 @@ from atoll.membership.messages import (
     Relayed,
     Report,
 )
-from atoll.membership.starts import Issued
+from atoll.membership.op_numbers import Issued
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -149,7 +149,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holding:
-    """A member that now holds the shared state of its view and can be a donor."""
+    """A member that now holds the shared state of its view and can be a holder."""
 
 
 UNASKED = 0
@@ -297,7 +297,7 @@ class Relayed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Peers:
-    """Everybody who listens now, the receiver too. `holders`: a joiner's donors, if any."""
+    """Everybody who listens now, the receiver too. `holders`: a joiner's holders, if any."""
 
     peers: tuple[PeerInfo, ...]
     holders: frozenset[PeerId] = frozenset()
@@ -323,7 +323,7 @@ class Install:
 
     view: View
     kind: ChangeKind
-    starts: Mapping[int, int] = field(default_factory=dict)
+    first_ops: Mapping[int, int] = field(default_factory=dict)
     holders: frozenset[PeerId] = frozenset()
     topology: bytes = b""  # the group's link figures (`topology`); empty if unknown
 

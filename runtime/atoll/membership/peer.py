@@ -113,11 +113,11 @@ class PeerMachine:
         self.shard = shard
         self.order = 0
         self.view = View()  # as this peer's shard group sees it
-        self.starts: Mapping[int, int] = {}
+        self.first_ops: Mapping[int, int] = {}
         self.holders: frozenset[PeerId] = frozenset()
         self.peers: tuple[PeerInfo, ...] = ()
         self.island_peers: dict[PeerId, PeerInfo] = {}  # the other processes of its island
-        self.donors: frozenset[PeerId] = frozenset()
+        self.current_holders: frozenset[PeerId] = frozenset()
         self.connected = False
         self.turned_away = ""  # the last answer of a coordinator that does not lead
         self.left = False
@@ -317,7 +317,7 @@ class PeerMachine:
             case Welcome():
                 self._welcome(message)
             case Peers(peers=peers, holders=holders, relayed=relayed):
-                self.peers, self.donors, self._relayed = peers, holders, relayed
+                self.peers, self.current_holders, self._relayed = peers, holders, relayed
                 self._meet()
             case IslandPeers(peers=peers):
                 # They stay known: what one that leaves said last may still be under way.
@@ -376,7 +376,7 @@ class PeerMachine:
         self._actions.append(
             InstallEngine(
                 view=shard_group,
-                starts=message.starts,
+                first_ops=message.first_ops,
                 kind=message.kind,
                 topology=message.topology,
                 island=self._island_of(message.view),
@@ -414,7 +414,7 @@ class PeerMachine:
         if message is None or epoch <= self.view.epoch:
             return
         self._pending = {other: m for other, m in self._pending.items() if other > epoch}
-        self.view, self.starts, self.holders = message.view, message.starts, message.holders
+        self.view, self.first_ops, self.holders = message.view, message.first_ops, message.holders
         self._holding = self.peer in self.holders
         self._say(Installed(epoch=epoch))
         if not self.member:

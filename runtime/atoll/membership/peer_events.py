@@ -233,7 +233,7 @@ class InstallEngine:
     one too; an op commits only when all of them hold its result. Empty: it is the only one."""
 
     view: View
-    starts: Mapping[int, int]
+    first_ops: Mapping[int, int]
     kind: ChangeKind
     topology: bytes = b""
     island: tuple[PeerId, ...] = ()

@@ -24,9 +24,9 @@ from atoll.membership.messages import (
     StopNotice,
 )
 from atoll.membership.missing_links import MissingLinks
+from atoll.membership.op_numbers import Issued
 from atoll.membership.peer_bitset import SPARE, PeerBitset
 from atoll.membership.records import Island, Peer, Relays
-from atoll.membership.starts import Issued
 from atoll.membership.state_parts import (
     Directory,
     Forming,

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 from atoll.membership.events import JobEvent
 from atoll.membership.messages import ChangeKind, Departure, LinkFigures, PeerId, Peers, View
+from atoll.membership.op_numbers import Issued
 from atoll.membership.records import Change, Ends, Island, Roll
-from atoll.membership.starts import Issued
 
 KEPT_EVENTS = 10_000
 KEPT_ISLANDS = 1_000

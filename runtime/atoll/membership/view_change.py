@@ -35,9 +35,15 @@ from atoll.membership.messages import (
     View,
 )
 from atoll.membership.next_view import changes, clique, founding, next_islands
+from atoll.membership.op_numbers import (
+    Issued,
+    all_done,
+    behind,
+    first_ops_after_abort,
+    first_ops_after_drain,
+)
 from atoll.membership.records import Change, Island, Peer, Phase
 from atoll.membership.relays import advance_relays
-from atoll.membership.starts import Issued, abort_starts, all_done, behind, drain_starts
 from atoll.membership.state import State
 from atoll.membership.topology import encode
 
@@ -194,7 +200,7 @@ def _disputed(state: State) -> bool:
 
 def _behind(state: State, change: Change, peer: Peer, to: Issued, now: Issued) -> bool:
     """Whether a peer that starts nothing more has not started all that comes before `to`."""
-    return behind(change.answers[peer.id], to.starts, now.starts)
+    return behind(change.answers[peer.id], to.first_ops, now.first_ops)
 
 
 def _begin(state: State, kind: ChangeKind, without: frozenset[str] = frozenset()) -> None:
@@ -221,7 +227,7 @@ class _Next:
 
     islands: list[Island]
     base: int
-    starts: dict[int, int]
+    first_ops: dict[int, int]
 
 
 def _install(state: State, change: Change) -> None:
@@ -242,24 +248,24 @@ def _install(state: State, change: Change) -> None:
     joiners = {peer.id for peer in members if peer.id not in before}
     # While a member may still be short of an op before `start`, an installed joiner would look as
     # if that op were settled.
-    settled = change.kind is ChangeKind.ABORT or all_done(change.answers.values(), found.starts)
+    settled = change.kind is ChangeKind.ABORT or all_done(change.answers.values(), found.first_ops)
     change.withheld = joiners if not settled and len(joiners) < len(recipients) else set()
-    _issue(state, change, found.islands, recipients, found.base, found.starts)
+    _issue(state, change, found.islands, recipients, found.base, found.first_ops)
 
 
 def _after_abort(state: State, change: Change) -> _Next:
-    base, starts = abort_starts(change.answers, state.views.issued)
+    base, first_ops = first_ops_after_abort(change.answers, state.views.issued)
     islands = [i for i in state.member_islands() if i.whole and i.name not in change.without]
-    return _Next(islands=islands, base=base, starts=starts)
+    return _Next(islands=islands, base=base, first_ops=first_ops)
 
 
 def _after_drain(state: State, change: Change) -> _Next | None:
     """None: some members can do no more what others wait for, and only an abort helps."""
     answers = change.answers
-    cut = drain_starts(answers.values(), state.newest)
+    cut = first_ops_after_drain(answers.values(), state.newest)
 
     def behind_cut(peer: Peer) -> bool:
-        return peer.id in answers and behind(answers[peer.id], cut, state.newest.starts)
+        return peer.id in answers and behind(answers[peer.id], cut, state.newest.first_ops)
 
     stopped = {p.info.island for p in state.members() if p.leaving and behind_cut(p)}
     if stopped:
@@ -273,7 +279,7 @@ def _after_drain(state: State, change: Change) -> _Next | None:
         # They do not hold the state yet, and cannot start before they do; with the last holder gone
         # they never would, as far as this view is concerned.
         return None
-    return _Next(islands=islands, base=state.newest.view.epoch, starts=cut)
+    return _Next(islands=islands, base=state.newest.view.epoch, first_ops=cut)
 
 
 def _going(state: State) -> list[str]:
@@ -294,7 +300,7 @@ def _issue(
     islands: list[Island],
     recipients: list[Peer],
     base: int,
-    starts: dict[int, int],
+    first_ops: dict[int, int],
 ) -> None:
     epoch = state.newest.view.epoch + 1
     before = set(state.newest.view.ids)
@@ -305,7 +311,7 @@ def _issue(
         for shard in range(state.shards)
     )
     state.views.issued.append(
-        Issued(view=view, kind=change.kind, starts=starts, topologies=topologies, base=base)
+        Issued(view=view, kind=change.kind, first_ops=first_ops, topologies=topologies, base=base)
     )
     state.begin_view()
     state.views.holders &= set(view.ids)
@@ -364,7 +370,7 @@ def install_message(state: State, shard: int) -> Install:
     return Install(
         view=newest.view,
         kind=newest.kind,
-        starts=newest.starts,
+        first_ops=newest.first_ops,
         holders=state.views.holders.intersection(newest.view.shard_group(shard).ids),
         topology=newest.topology(shard),
     )

@@ -34,7 +34,7 @@ class AttachedModel:
     def __init__(
         self, model: torch.nn.Module, method: str, *, is_collective: bool, rows_of: frozen.RowsOf
     ) -> None:
-        """Without a collective, islands keep their own buffers, and a joiner copies a donor's."""
+        """Without a collective, islands keep their own buffers, and a joiner copies a holder's."""
         self.buffers = SharedBuffers(model)
         self.wrapped = wrapped_names(model)
         """The names that torch gives the parameters, where wrappers change them."""

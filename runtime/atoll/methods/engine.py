@@ -261,7 +261,7 @@ class Rounds:
         close a round, that round's data shares return to the pool.
         """
         shared = self.shared
-        shared.revision += 1
+        shared.op_number += 1
         shared.state.give_back(staged.fragment, staged.slot)
         if self.schedule.overlaps:
             shared.index += 1

@@ -46,7 +46,7 @@ class OuterMethod(Method, ABC):
     _parity = forwarded("rounds.guard.parity")
     _layout = forwarded("rounds.shared.layout")
     _state = forwarded("rounds.shared.state")
-    _revision = forwarded("rounds.shared.revision")
+    _revision = forwarded("rounds.shared.op_number")
     outer_lr = forwarded("rounds.outer_step.lr")
     outer_momentum = forwarded("rounds.outer_step.momentum")
 

@@ -1,7 +1,7 @@
 """Holds the shared tensors fragment by fragment, and serves them to joiners during training.
 
 Thread: the user's; a slot that nobody else has may be filled by any thread. Every revision of a
-fragment lives in a slot of its own; a slot is used again when nobody reads it any more, so a donor
+fragment lives in a slot of its own; a slot is used again when nobody reads it any more, so a holder
 never copies and a slow joiner never sees a torn state.
 """
 
@@ -265,13 +265,13 @@ class OuterState:
         """These values, and what the state belongs to."""
         return {**values, "identity": self._identity}
 
-    def manifest(self, revision: int, values: dict[str, Any]) -> Manifest:
+    def manifest(self, op_number: int, values: dict[str, Any]) -> Manifest:
         """The manifest of the present state; hashes what has not been."""
         for fragment, slot in enumerate(self.now):
             slot.entries = slot.entries or self.described(fragment, slot, slot.digests)
         self._hold()
         return Manifest(
-            revision=revision,
+            op_number=op_number,
             values=self.values(values),
             tensors=tuple(entry for slot in self.now for entry in slot.entries),
         )
@@ -336,7 +336,7 @@ class OuterState:
         if self._apart is not None:
             offer = Offer(
                 engine=engine,
-                revision=manifest.revision,
+                op_number=manifest.op_number,
                 header=header,
                 tensors=tensors,
                 lease=lease,
@@ -346,7 +346,7 @@ class OuterState:
         else:
             buffers = [header, *tensors]
             places = [(buffer, buffer.numel()) for buffer in buffers]
-            engine.publish(manifest.revision, places, (lease, buffers), keeps_former)
+            engine.publish(manifest.op_number, places, (lease, buffers), keeps_former)
         return digest(encoded)
 
     @property

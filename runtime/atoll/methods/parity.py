@@ -102,8 +102,8 @@ class Guard:
             return
         shared, votes = self._shared, [note.vote for note in exchanged.notes]
         shared.unpublish()
-        right = donors(votes, exchanged.members, shared.session.peer_id)
-        fetched = shared.session.heal(shared.revision, right)
+        right = holders(votes, exchanged.members, shared.session.peer_id)
+        fetched = shared.session.heal(shared.op_number, right)
         if fetched is None:
             logger.error("round %d: nobody is left to mend this island's state from", shared.round)
         else:
@@ -206,7 +206,7 @@ class Parity:
         return False
 
 
-def donors(votes: Sequence[Vote], members: Sequence[PeerId], peer: PeerId) -> frozenset[PeerId]:
+def holders(votes: Sequence[Vote], members: Sequence[PeerId], peer: PeerId) -> frozenset[PeerId]:
     """Returns the members other than `peer` whose state has won these votes."""
     return frozenset(members[rank] for rank in parity.judged(votes).right) - {peer}
 
@@ -225,8 +225,8 @@ def described(fetched: Fetched) -> str:
     total = sum(len(entry.digests) for entry in fetched.manifest.tensors)
     more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
     which = f" ({', '.join(names[:_NAMED])}{more})" if names else ""
-    donors = sum(1 for count in fetched.bytes_from.values() if count)
-    return f"{len(names)} of {total} chunks differed{which}, taken from {donors} islands"
+    holders = sum(1 for count in fetched.bytes_from.values() if count)
+    return f"{len(names)} of {total} chunks differed{which}, taken from {holders} islands"
 
 
 def clear_if_broken(inner: torch.optim.Optimizer) -> bool:

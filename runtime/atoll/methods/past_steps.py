@@ -156,7 +156,7 @@ def way(
 
 def taken_again(
     collectives: Collectives,
-    donors: Sequence[PeerId],
+    holders: Sequence[PeerId],
     *,
     after: int,
     end: float,
@@ -172,14 +172,14 @@ def taken_again(
     session.
     """
     taken, nbytes = 0, 0
-    for donor in donors:
-        served = _when_packed(collectives, donor, after, end)
+    for holder in holders:
+        served = _when_packed(collectives, holder, after, end)
         places = way(served, here, there, sizes)
         for place in places:
             link = served[place]
             got = fetch_from(
                 collectives,
-                donor,
+                holder,
                 after=after,
                 place=place,
                 wanted=asdict(link).__eq__,
@@ -201,14 +201,14 @@ def taken_again(
 
 
 def _when_packed(
-    collectives: Collectives, donor: PeerId, after: int, end: float
+    collectives: Collectives, holder: PeerId, after: int, end: float
 ) -> dict[int, Link]:
     """Returns a member's steps once it serves those that it is packing now; without them the whole
     state would be fetched. Returns nothing for a malformed index."""
 
     def index() -> Mapping[str, Any]:
         # A look finds nothing if the member publishes between two of its requests.
-        looks = (look(collectives, donor, after=after, place=_INDEX, end=end) for _ in range(3))
+        looks = (look(collectives, holder, after=after, place=_INDEX, end=end) for _ in range(3))
         return next(filter(None, looks), {})
 
     values = index()

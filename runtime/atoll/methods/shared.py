@@ -1,6 +1,6 @@
 """A method's shared state, as joiners, checkpoints and `state_dict()` see it.
 
-Thread: the user's. `revision` counts the channel's ops that the state has absorbed; `index` counts
+Thread: the user's. `op_number` counts the channel's ops that the state has absorbed; `index` counts
 those of the method's own schedule, which a checkpoint continues on another channel's count.
 """
 
@@ -106,7 +106,7 @@ class SharedOuter:
         self.ledger = ledgers.Ledger(lead=schedule.overlaps)
         self.stream = StreamPosition(lead=schedule.overlaps)
         """The place in the job's data, if these are a stream."""
-        self.revision = self.index = 0
+        self.op_number = self.index = 0
         self.digest = ""
         self.attached = AttachedModel(
             model, name, is_collective=exchange.is_collective, rows_of=division.rows_of
@@ -175,14 +175,14 @@ class SharedOuter:
                 self._past.record(fragment, before, after, exchanged.result, alone=alone)
         else:
             state.give_back(fragment, exchanged.slot or staged.slot)
-        self.revision += self._exchange.is_collective
+        self.op_number += self._exchange.is_collective
         self.index += 1
         self._is_behind = behind
 
     def repeat_op(self) -> None:
         """Counts an op that all members repeat within one exchange. A joiner may enter between the
         two, and needs the state of that revision."""
-        self.revision += 1
+        self.op_number += 1
         self.publish()
 
     def into_model(self) -> None:
@@ -231,8 +231,8 @@ class SharedOuter:
 
     # --- the state's side (atoll.state.sync) ------------------------------------------------------
 
-    def seed(self, revision: int, members: tuple[PeerId, ...]) -> None:
-        self.revision = revision
+    def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
+        self.op_number = op_number
         ledger = replace(self.ledger, at_once=self._schedule.counts_partial_rounds)
         self.ledger = ledgers.reassigned(ledger, members)
         self.stream.reassign(members)
@@ -247,7 +247,7 @@ class SharedOuter:
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         return self.state.finder(targets)
 
-    def catch_up(self, manifest: Manifest, donors: Sequence[PeerId], end: float) -> None:
+    def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
         """Takes the steps that this island has missed, if the process before it had the state from
         before them, or has just fetched it."""
         self.state.check(manifest)
@@ -258,7 +258,7 @@ class SharedOuter:
             return
         taken, nbytes = taken_again(
             self.session.collectives,
-            donors,
+            holders,
             after=1 + self.state.buffers,
             end=end,
             here=here,
@@ -276,13 +276,13 @@ class SharedOuter:
 
     def adopt(self, manifest: Manifest) -> None:
         self._take_position(manifest.values, is_live=True)
-        self.revision = manifest.revision
+        self.op_number = manifest.op_number
         self._received()
         self.state.is_as_described(manifest.tensors)
 
     def publish(self) -> None:
         """Serves the present state to joiners, and to members that must be healed."""
-        manifest = self.state.manifest(self.revision, self._values())
+        manifest = self.state.manifest(self.op_number, self._values())
         is_coming = self.session.is_somebody_coming
         self.digest = self.state.publish(self._beside, manifest, keeps_former=is_coming)
 
@@ -299,7 +299,7 @@ class SharedOuter:
             values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
         return Snapshot(
             round=self.round,
-            revision=self.revision,
+            op_number=self.op_number,
             values=values,
             groups=groups,
             lease=self.state.lend(),
@@ -344,7 +344,7 @@ class SharedOuter:
         if self._own is None or self._is_behind:
             return None
         island = self.session.island
-        return self._own.snapshot(round_=self.round, revision=self.revision, island=island)
+        return self._own.snapshot(round_=self.round, op_number=self.op_number, island=island)
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:
         assert self._own is not None  # a method that has begun has one

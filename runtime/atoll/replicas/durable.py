@@ -91,7 +91,7 @@ class DurableReplicas:
         lease = self._copy(tensors)
         return Snapshot(
             round=self.round,
-            revision=self._ddp.exchange.revision,
+            op_number=self._ddp.exchange.op_number,
             values={
                 **found.values,
                 "tensors": [each for each in found.values["tensors"] if each[0] in tensors],
@@ -140,7 +140,7 @@ class DurableReplicas:
         exchange = self._ddp.exchange
         here = (exchange.session.peer_id,)
         position = begun(exchange.position.buckets, here, step=int(values["step"]))
-        exchange.stand_at(exchange.revision, position)
+        exchange.stand_at(exchange.op_number, position)
 
     def own_snapshot(self) -> Snapshot | None:
         """Copies random generators and buffers. All other state is shared."""
@@ -148,7 +148,7 @@ class DurableReplicas:
         if self._own is None:
             return None
         island = exchange.session.island
-        return self._own.snapshot(round_=self.round, revision=exchange.revision, island=island)
+        return self._own.snapshot(round_=self.round, op_number=exchange.op_number, island=island)
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:
         assert self._own is not None  # there are checkpoints

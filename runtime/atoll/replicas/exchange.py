@@ -43,7 +43,7 @@ class Totals:
 class Exchange:
     """Runs the ops of one replica's steps.
 
-    `revision` counts the ops absorbed, and `began` is its value at the start of the running step.
+    `op_number` counts the ops absorbed, and `began` is its value at the start of the running step.
     `epoch` is the view that completed the last step, and `notes` are its members' last notes.
     `follows` makes this member's note while it lacks the state (`position.following`); a member
     that sends such a note with a step's last op gets no slot in the next step. `memo` goes with the
@@ -53,7 +53,7 @@ class Exchange:
     def __init__(self, session: Session, buckets: Sequence[Combining], *, channel: int) -> None:
         self.session = session
         self.channel = channel
-        self.revision = self.epoch = self.began = 0
+        self.op_number = self.epoch = self.began = 0
         self.follows: Callable[[], int] | None = None
         self.notes: dict[bytes, int] = {}
         self.memo = b""
@@ -72,11 +72,11 @@ class Exchange:
         peer, assigned = self.session.peer_id, self.position.assigned
         return assigned.index(peer) if peer in assigned else None
 
-    def stand_at(self, revision: int, position: Position, *, began: int | None = None) -> None:
-        """Continues at op `revision`. `began` is the running step's first op, by default the
+    def stand_at(self, op_number: int, position: Position, *, began: int | None = None) -> None:
+        """Continues at op `op_number`. `began` is the running step's first op, by default the
         same."""
-        self.revision, self.position = revision, position
-        self.began = revision if began is None else began
+        self.op_number, self.position = op_number, position
+        self.began = op_number if began is None else began
         self._begin()
 
     def launch(self, weight: float) -> None:
@@ -134,7 +134,7 @@ class Exchange:
         if handle is not None:
             self._results[bucket] = self._last = handle
         self.position = positions.absorbed(self.position, epoch=epoch, ok=handle is not None)
-        self.revision += 1
+        self.op_number += 1
         self._flights.popleft()
 
     def _waited(self, handle: Handle[torch.Tensor]) -> int:
@@ -167,6 +167,6 @@ class Exchange:
         sent = last.memos
         memos = [decode(sent[rank]) for rank in ranks if rank is not None] if sent else []
         after = positions.begun(before.buckets, able or members, step=before.step + whole)
-        self.position, self.epoch, self.began = after, epoch, self.revision
+        self.position, self.epoch, self.began = after, epoch, self.op_number
         self._begin()
         return Totals(totals, memos) if whole else None

@@ -78,7 +78,7 @@ class Joining:
         self._received = 0, 0  # as `StateFetch.progress`
         self._kept: list[_Kept] = []
         self._transfer: StateFetch | None = None
-        self._donors: frozenset[PeerId] = frozenset()
+        self._holders: frozenset[PeerId] = frozenset()
         self._told: int | None = None  # the epoch in which the state was reported as received
 
     def enter(self) -> None:
@@ -103,9 +103,9 @@ class Joining:
                 # an island must come by their state in the same step, or their slots would differ.
                 self._wait()
             return
-        revision = standing.start(exchange.channel)
+        op_number = standing.start(exchange.channel)
         buckets = exchange.position.buckets
-        self._inherit(revision, begun(buckets, standing.members, step=exchange.position.step))
+        self._inherit(op_number, begun(buckets, standing.members, step=exchange.position.step))
 
     def look(self) -> None:
         """Takes the state if it has come. Called often, also while an op is waited for. Raises what
@@ -121,7 +121,7 @@ class Joining:
             self.is_over, self._exchange.follows = True, None
         elif self._told < self._exchange.session.view.epoch:
             # The coordinator does not count a state that was lost since.
-            if standing.donors & self._donors:
+            if standing.holders & self._holders:
                 self._told = standing.has_it()
             else:
                 self._told = None
@@ -137,16 +137,16 @@ class Joining:
                 self._kept.append(_Kept(began, replace(totals, buckets=copies)))
         self.look()
         if not self.is_over and self._standing.is_heir:
-            self._inherit(self._exchange.revision, self._exchange.position)
+            self._inherit(self._exchange.op_number, self._exchange.position)
 
     # --- within -----------------------------------------------------------------------------------
 
-    def _current(self, revision: int) -> Manifest | None:
+    def _current(self, op_number: int) -> Manifest | None:
         """Fetches the job's position before this op. Returns None if no member serves it yet."""
         exchange, standing = self._exchange, self._standing
         if time.monotonic() > self._end:
             raise errors.StateUnavailable("no member said in time where the job stands")
-        served = manifests(exchange.session.collectives, standing.donors, revision, self._end)
+        served = manifests(exchange.session.collectives, standing.holders, op_number, self._end)
         chosen = majority(list(served.values()))
         if chosen is None:
             standing.pause(_LOOK_S)
@@ -178,7 +178,7 @@ class Joining:
         self.look()
         while not self.is_over:
             if self._standing.is_heir:
-                self._inherit(self._exchange.revision, self._exchange.position)
+                self._inherit(self._exchange.op_number, self._exchange.position)
                 return
             self._standing.pause(_LOOK_S)
             self.look()
@@ -193,13 +193,13 @@ class Joining:
         exchange.position = replace(exchange.position, step=int(state["step"]) + len(left))
         while left:
             self._replica.take_step(left.pop(0).totals)  # its memory is free then
-        self._donors = frozenset(fetched.bytes_from)
+        self._holders = frozenset(fetched.bytes_from)
         self._told = self._standing.has_it()
 
-    def _inherit(self, revision: int, position: Position) -> None:
+    def _inherit(self, op_number: int, position: Position) -> None:
         """The members start from this replica's state."""
         exchange = self._exchange
-        is_late = revision > 0 and self._told is None
+        is_late = op_number > 0 and self._told is None
         if self._transfer is not None:
             self._transfer.stop()
             self._transfer = None
@@ -209,7 +209,7 @@ class Joining:
             position = replace(position, step=step)
             if is_late and step == self._first_step:
                 logger.error("no holder of the state is left; starting from what this replica has")
-        exchange.stand_at(revision, position)
+        exchange.stand_at(op_number, position)
         exchange.follows = None
         self.is_over = True
 

@@ -76,11 +76,11 @@ class Offer:
             self._state = state
         state.begin(lambda: self._more(state))
 
-    def place(self, revision: int, values: Mapping[str, Any]) -> None:
+    def place(self, op_number: int, values: Mapping[str, Any]) -> None:
         """Serves this under that revision, and the state beside it. values: JSON."""
         with self._lock:
-            if self._place is None or self._place[0] != revision:
-                self._place = revision, values
+            if self._place is None or self._place[0] != op_number:
+                self._place = op_number, values
                 self._publish()
 
     def settle(self, notes: Iterable[int]) -> None:
@@ -125,11 +125,11 @@ class Offer:
 
     def _publish(self) -> None:
         assert self._place is not None
-        revision, values = self._place
+        op_number, values = self._place
         state = self._state
         served = [] if state is None else list(state.served)
         manifest = Manifest(
-            revision=revision,
+            op_number=op_number,
             values={**values, "state": None if state is None else state.values},
             tensors=tuple(entry for entry, _ in served),
         )
@@ -139,7 +139,7 @@ class Offer:
         token, returned = Lease(), threading.Event()
         weakref.finalize(token, returned.set)
         self._leases.append(returned)
-        self._engine().publish(revision, places, (buffers, token))
+        self._engine().publish(op_number, places, (buffers, token))
 
 
 class _State:

@@ -231,9 +231,11 @@ class FaultTolerantOptimizer:
                 **found.values,
             }
             self._offer.show(missing, values, states.unwritten(found.tensors))
-        # A joiner needs the position before its first op. If its donors were lost later, any
+        # A joiner needs the position before its first op. If its holders were lost later, any
         # position will do.
-        if exchange.revision == start or (exchange.revision > start and not self._offer.has_place):
+        if exchange.op_number == start or (
+            exchange.op_number > start and not self._offer.has_place
+        ):
             beginning = exchange.beginning
             place = {
                 "identity": self._identity,
@@ -243,4 +245,4 @@ class FaultTolerantOptimizer:
                 "began": exchange.began,
                 "position": to_json(position),
             }
-            self._offer.place(exchange.revision, place)
+            self._offer.place(exchange.op_number, place)

@@ -121,7 +121,7 @@ class StateFetch:
 
     def _more(self, before: FetchedState | None) -> FetchedState | None:
         """Fetches the tensors that follow `before`, or waits a moment."""
-        served = manifests(self._ops, self._standing.donors, None, self._end)
+        served = manifests(self._ops, self._standing.holders, None, self._end)
         found = {peer: decode(data) for peer, data in served.items()}
         enough = [manifest for manifest in found.values() if self._is_enough(manifest)]
         # Members that have heard of this peer in different steps serve different states.
@@ -144,19 +144,19 @@ class StateFetch:
         if not part:
             self._stopped.wait(_LOOK_S)
             return before
-        donors = [
+        holders = [
             peer
             for peer, manifest in found.items()
-            if manifest.revision == best.revision and manifest.tensors[begin:end] == part
+            if manifest.op_number == best.op_number and manifest.tensors[begin:end] == part
         ]
         targets = [self._room(entry) for entry in part]
         chunks = ChunkFetch(
-            Manifest(revision=best.revision, values={}, tensors=part),
-            donors,
+            Manifest(op_number=best.op_number, values={}, tensors=part),
+            holders,
             partial(put_here, [], targets),
         )
         first = 1 + begin  # behind the manifest
-        if Transfer(self._ops, chunks, targets, best.revision, self._end, first=first).run():
+        if Transfer(self._ops, chunks, targets, best.op_number, self._end, first=first).run():
             before.manifest = best
             before.tensors += targets
             before.bytes_from.update(chunks.tally.bytes_from)

@@ -320,15 +320,15 @@ class Session(CollectiveCalls):
         if self._metrics is not None and "validation_loss" in fields:
             self._metrics.set_if_known("validation", report.validation_loss)
 
-    def heal(self, revision: int, donors: frozenset[PeerId]) -> Fetched | None:
-        """Called by a method whose state is wrong: takes that of `donors` before the next op.
+    def heal(self, op_number: int, holders: frozenset[PeerId]) -> Fetched | None:
+        """Called by a method whose state is wrong: takes that of `holders` before the next op.
 
         None when they are all gone, or did not serve it within half an op's time. Raises what
         ended the session.
         """
         if self._state is None:
             return None
-        return self._state.heal(revision, donors, timeout_s=self.settings.op_timeout_s / 2)
+        return self._state.heal(op_number, holders, timeout_s=self.settings.op_timeout_s / 2)
 
     @property
     def is_somebody_coming(self) -> bool:

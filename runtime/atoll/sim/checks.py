@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from atoll.errors import AtollError, CannotJoin
 from atoll.membership.events import JobEvent
 from atoll.membership.messages import ChangeKind, Departure, PeerId, View
-from atoll.membership.starts import Issued
+from atoll.membership.op_numbers import Issued
 from atoll.sim.engine import Engine, Op, Result
 
 
@@ -80,7 +80,7 @@ class Checks:
             raise Violation(f"one line: {_name(peer)} in view {view.epoch} is refused: {error}")
 
     def on_install(
-        self, engine: Engine, view: View, starts: Mapping[int, int], kind: ChangeKind
+        self, engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind
     ) -> None:
         self.installs += 1
         known = self._views.get(view.epoch)
@@ -90,7 +90,7 @@ class Checks:
         if view.epoch <= engine.view.epoch:
             raise Violation(f"one line: {_name(engine.peer)} goes back to view {view.epoch}")
         if engine.member:
-            check_cut(engine, view, starts, kind)
+            check_cut(engine, view, first_ops, kind)
 
     def on_done(self, engine: Engine, channel: int, op: Op) -> None:
         check_result(engine, channel, op)
@@ -122,10 +122,10 @@ class Checks:
                 raise Violation(f"commit: {what} is not done at {_name(peer)}")
 
 
-def check_cut(engine: Engine, view: View, starts: Mapping[int, int], kind: ChangeKind) -> None:
+def check_cut(engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind) -> None:
     """Agreement: a member that goes from one view to the next has what it is told that it has."""
     for number, channel in engine.channels.items():
-        start = starts.get(number, 0)
+        start = first_ops.get(number, 0)
         what = f"{_name(engine.peer)} channel {number} at view {view.epoch}: start {start}"
         if channel.committed > start:
             raise Violation(f"agreement: {what} is before {channel.committed} committed ops")

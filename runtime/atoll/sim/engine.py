@@ -76,7 +76,7 @@ class Channel:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pending:
     view: View
-    starts: Mapping[int, int]
+    first_ops: Mapping[int, int]
     island: tuple[PeerId, ...]
 
 
@@ -86,7 +86,7 @@ class Watcher(Protocol):
     def on_done(self, engine: Engine, channel: int, op: Op) -> None: ...
     def on_commit(self, engine: Engine, channel: int, op: Op) -> None: ...
     def on_install(
-        self, engine: Engine, view: View, starts: Mapping[int, int], kind: ChangeKind
+        self, engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind
     ) -> None: ...
 
 
@@ -136,13 +136,13 @@ class Engine:
     def install(
         self,
         view: View,
-        starts: Mapping[int, int],
+        first_ops: Mapping[int, int],
         kind: ChangeKind,
         island: tuple[PeerId, ...] = (),
     ) -> None:
         if view.epoch <= self.view.epoch:
             return
-        pending = Pending(view=view, starts=starts, island=island)
+        pending = Pending(view=view, first_ops=first_ops, island=island)
         if kind is ChangeKind.ABORT or not self.member:
             self._switch(pending, kind)
         else:
@@ -200,7 +200,7 @@ class Engine:
             return
         sequence = channel.committed
         if self.fenced is ChangeKind.DRAIN and (
-            self.pending is None or sequence >= self.pending.starts.get(number, 0)
+            self.pending is None or sequence >= self.pending.first_ops.get(number, 0)
         ):
             return
         op = channel.op = Op(sequence, channel.waiting.pop(0))
@@ -260,14 +260,14 @@ class Engine:
         pending = self.pending
         if pending is None:
             return
-        if all(self.channel(n).committed >= start for n, start in pending.starts.items()):
+        if all(self.channel(n).committed >= start for n, start in pending.first_ops.items()):
             self._switch(pending, ChangeKind.DRAIN)
 
     def _switch(self, pending: Pending, kind: ChangeKind) -> None:
-        view, starts = pending.view, pending.starts
-        self.watcher.on_install(self, view, starts, kind)
-        for number in sorted(self.channels.keys() | starts.keys()):
-            self._carry_over(number, starts.get(number, 0))
+        view, first_ops = pending.view, pending.first_ops
+        self.watcher.on_install(self, view, first_ops, kind)
+        for number in sorted(self.channels.keys() | first_ops.keys()):
+            self._carry_over(number, first_ops.get(number, 0))
         self.view, self.island = view, pending.island
         self.fenced = self.pending = None
         self._early = [(s, frame) for s, frame in self._early if frame.epoch >= view.epoch]

@@ -51,8 +51,8 @@ class End(Protocol):
 class State:
     """A request for shared state, or the answer. `digest` None: a request."""
 
-    def __init__(self, revision: int, digest: str | None) -> None:
-        self.revision, self.digest = revision, digest
+    def __init__(self, op_number: int, digest: str | None) -> None:
+        self.op_number, self.digest = op_number, digest
 
 
 class Link:

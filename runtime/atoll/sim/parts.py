@@ -242,8 +242,8 @@ class Node:
     def wants_to_submit(self) -> bool:
         """Whether its program may start an op: the coordinator knows that it holds the state."""
         machine = self.machine
-        known = self.id in machine.holders or self.id in machine.donors
-        began = max(self.submitted, machine.starts.get(0, 0) if not self.submitted else 0)
+        known = self.id in machine.holders or self.id in machine.current_holders
+        began = max(self.submitted, machine.first_ops.get(0, 0) if not self.submitted else 0)
         return machine.member and known and began < self.ops
 
     @property
@@ -252,13 +252,15 @@ class Node:
         machine = self.machine
         listed = any(info.id == self.id for info in machine.peers)
         return (
-            not self.ready and listed and (not machine.donors or bool(machine.donors & self.links))
+            not self.ready
+            and listed
+            and (not machine.current_holders or bool(machine.current_holders & self.links))
         )
 
     @property
     def settled(self) -> int:
         """Ops that are committed here, or were before it came."""
-        return max(self.engine.channel(0).committed, self.machine.starts.get(0, 0))
+        return max(self.engine.channel(0).committed, self.machine.first_ops.get(0, 0))
 
     # --- the machine ------------------------------------------------------------------------------
 
@@ -287,8 +289,8 @@ class Node:
                 self._out.append(Reached(peer, False))
             case FenceEngine(attempt=attempt, kind=kind):
                 self.engine.fence(attempt, kind)
-            case InstallEngine(view=view, starts=starts, kind=kind):
-                self.engine.install(view, starts, kind)
+            case InstallEngine(view=view, first_ops=first_ops, kind=kind):
+                self.engine.install(view, first_ops, kind)
             case Ended():
                 self._out.append(Over())
             case Expect(peer=peer):
@@ -328,13 +330,13 @@ class Node:
         self.committed += (Committed(op.sequence, op.result, not self._switching),)
 
     def on_install(
-        self, engine: Engine, view: View, starts: Mapping[int, int], kind: ChangeKind
+        self, engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind
     ) -> None:
         self._switching = True
         if view.epoch <= engine.view.epoch:
             raise Violation(f"one line: {self.id!r} goes back to view {view.epoch}")
         if engine.member:
-            check_cut(engine, view, starts, kind)
+            check_cut(engine, view, first_ops, kind)
         self.installed += ((view.epoch, view.ids),)
 
 

@@ -74,7 +74,7 @@ class Process:
         self.wanted: set[PeerId] = set()
         self.carried: set[frozenset[PeerId]] = set()  # pairs that it may bring together
         self.state: str | None = None  # digest of the shared state, and
-        self.revision = -1  # how many ops of channel 0 it has absorbed
+        self.op_number = -1  # how many ops of channel 0 it has absorbed
         self.confirmed = False  # the coordinator knows that it holds the state
         self.engine = Engine(
             self.id,
@@ -179,9 +179,9 @@ class Process:
                 self._command(lambda: self._drop(peer))
             case FenceEngine(attempt=attempt, kind=kind):
                 self._command(lambda: self.engine.fence(attempt, kind))
-            case InstallEngine(view=view, starts=starts, kind=kind, island=island):
+            case InstallEngine(view=view, first_ops=first_ops, kind=kind, island=island):
                 self._checks.on_told(self.id, view, action.topology)
-                self._command(lambda: self.engine.install(view, starts, kind, island))
+                self._command(lambda: self.engine.install(view, first_ops, kind, island))
             case Probe(peer=peer):
                 self._probe(peer)
             case Ended(error=error):
@@ -277,10 +277,10 @@ class Process:
         if isinstance(payload, Frame):
             self.engine.deliver(sender, payload)
         elif payload.digest is None:
-            if self.confirmed and self.revision == payload.revision and self.state is not None:
-                link.send(self.id, State(payload.revision, self.state))
+            if self.confirmed and self.op_number == payload.op_number and self.state is not None:
+                link.send(self.id, State(payload.op_number, self.state))
         else:
-            self._receive_state(payload.revision, payload.digest)
+            self._receive_state(payload.op_number, payload.digest)
 
     # --- the program ------------------------------------------------------------------------------
 
@@ -296,7 +296,7 @@ class Process:
             if (
                 listed
                 and not machine.view.epoch
-                and (not machine.donors or machine.donors & machine.linked)
+                and (not machine.current_holders or machine.current_holders & machine.linked)
             ):
                 self._once_ready()
             return
@@ -323,10 +323,10 @@ class Process:
         machine = self.machine
         if self.id in machine.holders:
             if self.state is None:  # the first, or the last that is left
-                self.revision = machine.starts.get(0, 0)
+                self.op_number = machine.first_ops.get(0, 0)
                 self.state = f"seed-{machine.view.epoch}"
             self.confirmed = True
-        elif self.state is not None and self.id in machine.donors:
+        elif self.state is not None and self.id in machine.current_holders:
             self.confirmed = True
         return self.confirmed
 
@@ -334,17 +334,17 @@ class Process:
         machine, now_s = self.machine, self.world.now_s
         if self._state_epoch == machine.view.epoch or now_s - self._asked_s < 0.05:
             return
-        wanted = machine.starts.get(0, 0)
-        for donor in sorted(machine.holders):
-            if donor in self.links:
+        wanted = machine.first_ops.get(0, 0)
+        for holder in sorted(machine.holders):
+            if holder in self.links:
                 self._asked_s = now_s
-                self.links[donor].send(self.id, State(wanted, None))
+                self.links[holder].send(self.id, State(wanted, None))
 
-    def _receive_state(self, revision: int, digest: str) -> None:
+    def _receive_state(self, op_number: int, digest: str) -> None:
         machine = self.machine
         wanted = self._state_epoch != machine.view.epoch and not self.confirmed
-        if machine.member and wanted and revision == machine.starts.get(0, 0):
-            self.state, self.revision = digest, revision
+        if machine.member and wanted and op_number == machine.first_ops.get(0, 0):
+            self.state, self.op_number = digest, op_number
             self._state_epoch = machine.view.epoch
             self.feed(AppHolding(epoch=machine.view.epoch))
 
@@ -371,6 +371,6 @@ class Process:
             peers = ",".join(c.peer.decode() for c in op.result.contributions)
             text = f"{self.state}|{op.sequence}|{op.result.epoch}|{peers}"
             self.state = hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()[:8]
-            self.revision = op.sequence + 1
+            self.op_number = op.sequence + 1
         self._busy.discard(number)
         self.world.after(0.001, lambda: self.deliver(self._program))

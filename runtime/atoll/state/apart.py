@@ -41,7 +41,7 @@ class Offer:
     are."""
 
     engine: Publisher
-    revision: int
+    op_number: int
     header: torch.Tensor
     tensors: Sequence[torch.Tensor]
     lease: object
@@ -51,7 +51,7 @@ class Offer:
         """there: what the engine is to serve of the tensors, on the host."""
         buffers = [self.header, *there]
         self.engine.publish(
-            self.revision,
+            self.op_number,
             [(buffer, buffer.numel()) for buffer in buffers],
             (buffers,),
             self.keeps_former,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from atoll import errors
 from atoll.accelerator import host_memory
 from atoll.state.fetch import Chunk, ChunkFetch
-from atoll.state.latecomers import DONOR_FAULTS
+from atoll.state.latecomers import HOLDER_FAULTS
 from atoll.state.manifest import (
     MAX_MANIFEST_BYTES,
     Manifest,
@@ -59,7 +59,7 @@ class Publisher(Protocol):
 
     def publish(
         self,
-        revision: int,
+        op_number: int,
         buffers: Sequence[tuple[torch.Tensor, int]],
         keep_alive: Any,
         keeps_former: bool = True,
@@ -80,14 +80,14 @@ class Beside:
 
     def publish(
         self,
-        revision: int,
+        op_number: int,
         buffers: Sequence[tuple[torch.Tensor, int]],
         keep_alive: Any,
         keeps_former: bool = True,
     ) -> None:
         """Publishes a new revision of the shared state, like `Engine.publish`."""
         with self._lock:
-            self._shared = revision, buffers, keep_alive
+            self._shared = op_number, buffers, keep_alive
             self._keeps_former = keeps_former
             self._publish()
 
@@ -126,10 +126,10 @@ class Beside:
 
     def _publish(self) -> None:
         assert self._shared is not None
-        revision, buffers, keep_alive = self._shared
+        op_number, buffers, keep_alive = self._shared
         held = list(self._own)
         own = [(buffer, buffer.numel()) for place in held for buffer in place]
-        self._engine().publish(revision, [*buffers, *own], (*keep_alive, held), self._keeps_former)
+        self._engine().publish(op_number, [*buffers, *own], (*keep_alive, held), self._keeps_former)
 
 
 def _buffers(values: dict[str, Any], data: torch.Tensor) -> list[torch.Tensor]:
@@ -137,7 +137,7 @@ def _buffers(values: dict[str, Any], data: torch.Tensor) -> list[torch.Tensor]:
 
     data = data if data.numel() else torch.zeros(1, dtype=torch.uint8, device="cpu")
     manifest = encode(
-        Manifest(revision=0, values=values, tensors=(describe("own", bytes_of(data)),))
+        Manifest(op_number=0, values=values, tensors=(describe("own", bytes_of(data)),))
     )
     size = torch.frombuffer(bytearray(_SIZE.pack(len(manifest))), dtype=torch.uint8)
     header = torch.frombuffer(bytearray(manifest), dtype=torch.uint8)
@@ -146,7 +146,7 @@ def _buffers(values: dict[str, Any], data: torch.Tensor) -> list[torch.Tensor]:
 
 def fetch_from(
     collectives: Collectives,
-    donor: PeerId,
+    holder: PeerId,
     *,
     after: int,
     place: int,
@@ -163,7 +163,7 @@ def fetch_from(
     import torch
 
     after += _BUFFERS * place
-    found = _manifest(collectives, donor, after, end)
+    found = _manifest(collectives, holder, after, end)
     if found is None or found[1].values == _EMPTY or not wanted(found[1].values):
         return None
     manifest = found[1]
@@ -175,7 +175,7 @@ def fetch_from(
     target = host_memory.zeros(nbytes, dtype=torch.uint8)
     here: set[Chunk] = set()
     while found is not None and found[1] == manifest:
-        chunk_fetch = ChunkFetch(manifest, [donor], here.__contains__)
+        chunk_fetch = ChunkFetch(manifest, [holder], here.__contains__)
         transfer = Transfer(
             collectives, chunk_fetch, [target], found[0], end, first=after + len(_HEAD)
         )
@@ -185,41 +185,41 @@ def fetch_from(
             return None
         # A new revision of the shared state moves what is beside it under that number.
         here.update(chunk_fetch.tally.fetched)
-        found = _manifest(collectives, donor, after, end)
+        found = _manifest(collectives, holder, after, end)
     return None
 
 
 def look(
-    collectives: Collectives, donor: PeerId, *, after: int, place: int, end: float
+    collectives: Collectives, holder: PeerId, *, after: int, place: int, end: float
 ) -> dict[str, Any]:
     """The values of what a member serves in this place; empty when there is nothing. Raises what
     ended the session."""
-    found = _manifest(collectives, donor, after + _BUFFERS * place, end)
+    found = _manifest(collectives, holder, after + _BUFFERS * place, end)
     return {} if found is None else found[1].values
 
 
 def _manifest(
-    collectives: Collectives, donor: PeerId, after: int, end: float
+    collectives: Collectives, holder: PeerId, after: int, end: float
 ) -> tuple[int, Manifest] | None:
     """(revision of the shared state that it is beside, manifest)."""
     import torch
 
-    def read(buffer: int, nbytes: int, revision: int | None) -> tuple[int, bytes]:
+    def read(buffer: int, nbytes: int, op_number: int | None) -> tuple[int, bytes]:
         target = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
         handle = collectives.fetch(
-            donor,
-            revision=revision,
+            holder,
+            op_number=op_number,
             buffer=buffer,
             offset=0,
             target=target,
             timeout_s=left(end),
         )
-        return handle.wait().revision, target.numpy().tobytes()
+        return handle.wait().op_number, target.numpy().tobytes()
 
     try:
-        revision, _ = read(0, 1, None)
-        _, size = read(after, _SIZE.size, revision)
+        op_number, _ = read(0, 1, None)
+        _, size = read(after, _SIZE.size, op_number)
         nbytes = min(_SIZE.unpack(size)[0], MAX_MANIFEST_BYTES)
-        return revision, decode(read(after + 1, nbytes, revision)[1])
-    except (*DONOR_FAULTS, ValueError):  # the latter when it has changed between two requests
+        return op_number, decode(read(after + 1, nbytes, op_number)[1])
+    except (*HOLDER_FAULTS, ValueError):  # the latter when it has changed between two requests
         return None

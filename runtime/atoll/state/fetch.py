@@ -1,8 +1,8 @@
-"""Fetching the chunks of a state from several donors at once, as a pure state machine.
+"""Fetching the chunks of a state from several holders at once, as a pure state machine.
 
-Only chunks that this peer does not have are asked for. Each donor has a window of bytes under way,
-which grows with what it delivers; near the end a chunk goes only to a donor that will not be the
-last to deliver, and one that dawdles there is asked back. A donor that fails, refuses or serves a
+Only chunks that this peer does not have are asked for. Each holder has a window of bytes under way,
+which grows with what it delivers; near the end a chunk goes only to a holder that will not be the
+last to deliver, and one that dawdles there is asked back. A holder that fails, refuses or serves a
 chunk whose digest is wrong is not asked again; what it owed goes back to the queue. The shell does
 what `take` says and reports each end with `arrived`, `failed` or `released`. Times are seconds of
 any clock that does not jump.
@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from atoll.state.manifest import CHUNK_BYTES, Manifest, chunks
 
 FIRST_WINDOW = 2 * CHUNK_BYTES
-"""A new donor is asked for this much, so that a second chunk follows the first at once."""
+"""A new holder is asked for this much, so that a second chunk follows the first at once."""
 
 LARGEST_WINDOW = 32 * CHUNK_BYTES
-"""A path of 2.5 Gbit/s with a round trip of 100 ms is full with that. Half of what a donor bears
+"""A path of 2.5 Gbit/s with a round trip of 100 ms is full with that. Half of what a holder bears
 (`limits::kMaxStateRequestsPerPeer`)."""
 
 PATIENCE_S = 0.2
-"""Only what another donor would deliver sooner by more than this is asked back."""
+"""Only what another holder would deliver sooner by more than this is asked back."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,12 +39,12 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    donor: bytes
+    holder: bytes
     chunk: Chunk
 
 
 @dataclass(slots=True)
-class _Donor:
+class _Holder:
     window: int = FIRST_WINDOW
     load: int = 0  # bytes under way
     got: int = 0
@@ -78,12 +78,12 @@ class _Tally:
 
 
 class ChunkFetch:
-    """Done when `complete`; stuck, for want of donors, when `starved`."""
+    """Done when `complete`; stuck, for want of holders, when `starved`."""
 
     def __init__(
         self,
         manifest: Manifest,
-        donors: Iterable[bytes],
+        holders: Iterable[bytes],
         have: Callable[[Chunk], bool] = lambda chunk: False,
     ) -> None:
         """`have` says whether this peer has the chunk, and puts it in its place if so. It is asked
@@ -95,10 +95,10 @@ class ChunkFetch:
         )
         self._have = have
         self._waiting_bytes = sum(chunk.length for chunk in self._waiting)
-        self._donors = {donor: _Donor() for donor in sorted(donors)}
+        self._holders = {holder: _Holder() for holder in sorted(holders)}
         self._under_way: dict[Request, float] = {}  # since when
         self._asked_back: set[Request] = set()
-        self.tally = _Tally(bytes_from=dict.fromkeys(self._donors, 0))
+        self.tally = _Tally(bytes_from=dict.fromkeys(self._holders, 0))
 
     @property
     def complete(self) -> bool:
@@ -106,64 +106,64 @@ class ChunkFetch:
 
     @property
     def starved(self) -> bool:
-        return bool(self._waiting) and not self._donors
+        return bool(self._waiting) and not self._holders
 
-    def welcome(self, donor: bytes) -> None:
-        """One more donor, which has not been asked before."""
-        self._donors[donor] = _Donor()
-        self.tally.bytes_from[donor] = 0
+    def welcome(self, holder: bytes) -> None:
+        """One more holder, which has not been asked before."""
+        self._holders[holder] = _Holder()
+        self.tally.bytes_from[holder] = 0
 
     def take(self, now: float) -> list[Request]:
         """The requests to send now."""
         requests: list[Request] = []
         while self._waiting:
-            donor = self._next_donor(self._waiting[0].length, now)
-            if donor is None and self._donors:
+            holder = self._next_holder(self._waiting[0].length, now)
+            if holder is None and self._holders:
                 break
             chunk = self._waiting.popleft()
             self._waiting_bytes -= chunk.length
             if self._have(chunk):
                 self.tally.kept_bytes += chunk.length
-            elif donor is None:
+            elif holder is None:
                 self._again(chunk)
                 break
             else:
-                requests.append(self._ask(donor, chunk, now))
+                requests.append(self._ask(holder, chunk, now))
         return requests
 
     def arrived(self, request: Request, digest: str, now: float) -> bool:
-        """Whether the chunk is good. A donor of a bad one is not asked again."""
+        """Whether the chunk is good. A holder of a bad one is not asked again."""
         if digest != request.chunk.digest:
             self.tally.corrupt += 1
             self.failed(request)
             return False
         del self._under_way[request]
         self._asked_back.discard(request)
-        self.tally.bytes_from[request.donor] += request.chunk.length
+        self.tally.bytes_from[request.holder] += request.chunk.length
         self.tally.fetched.append(request.chunk)
-        donor = self._donors.get(request.donor)
-        if donor is not None:
-            donor.end(request.chunk.length, now)
-            donor.got += request.chunk.length
-            donor.window = min(LARGEST_WINDOW, donor.window + request.chunk.length)
+        holder = self._holders.get(request.holder)
+        if holder is not None:
+            holder.end(request.chunk.length, now)
+            holder.got += request.chunk.length
+            holder.window = min(LARGEST_WINDOW, holder.window + request.chunk.length)
         return True
 
     def failed(self, request: Request) -> None:
-        """The donor is gone, late or does not hold this revision any more."""
+        """The holder is gone, late or does not hold this revision any more."""
         self._asked_back.discard(request)
         del self._under_way[request]
         self._again(request.chunk)
-        self._donors.pop(request.donor, None)
+        self._holders.pop(request.holder, None)
 
     def dawdling(self, now: float) -> list[Request]:
-        """Requests to abort (each is named once), because a donor with nothing to do is faster.
+        """Requests to abort (each is named once), because a holder with nothing to do is faster.
 
         The shell says `released` when nothing of it comes any more, or `arrived` if it has.
         """
         if self._waiting:
             return []
-        idle = [donor for donor in self._donors.values() if not donor.load and donor.got]
-        rates = sorted((donor.rate(now) or 0.0 for donor in idle), reverse=True)
+        idle = [holder for holder in self._holders.values() if not holder.load and holder.got]
+        rates = sorted((holder.rate(now) or 0.0 for holder in idle), reverse=True)
         slowest_first = sorted(self._under_way, key=lambda one: self._rest_s(one, now))[::-1]
         back = []
         for rate, request in zip(rates, slowest_first, strict=False):
@@ -175,20 +175,20 @@ class ChunkFetch:
         return back
 
     def released(self, request: Request, now: float) -> None:
-        """A cancelled request has ended, so its donor may be asked for something else."""
+        """A cancelled request has ended, so its holder may be asked for something else."""
         self._asked_back.discard(request)
         del self._under_way[request]
         self._again(request.chunk)
-        donor = self._donors.get(request.donor)
-        if donor is not None:
-            donor.end(request.chunk.length, now)
-            donor.window = FIRST_WINDOW
+        holder = self._holders.get(request.holder)
+        if holder is not None:
+            holder.end(request.chunk.length, now)
+            holder.window = FIRST_WINDOW
 
     # --- within -----------------------------------------------------------------------------------
 
     def _ask(self, peer: bytes, chunk: Chunk, now: float) -> Request:
-        self._donors[peer].begin(chunk.length, now)
-        request = Request(donor=peer, chunk=chunk)
+        self._holders[peer].begin(chunk.length, now)
+        request = Request(holder=peer, chunk=chunk)
         self._under_way[request] = now
         return request
 
@@ -197,32 +197,32 @@ class ChunkFetch:
         self._waiting_bytes += chunk.length
 
     def _rest_s(self, request: Request, now: float) -> float:
-        """Estimates a request's remaining time from its donor's rate or its age."""
-        donor = self._donors.get(request.donor)
-        rate = None if donor is None else donor.rate(now)
+        """Estimates a request's remaining time from its holder's rate or its age."""
+        holder = self._holders.get(request.holder)
+        rate = None if holder is None else holder.rate(now)
         since = now - self._under_way[request]
-        return since if donor is None or rate is None else max(since, donor.load / rate)
+        return since if holder is None or rate is None else max(since, holder.load / rate)
 
-    def _next_donor(self, length: int, now: float) -> bytes | None:
-        """Picks the donor with room that delivers `length` bytes soonest; None if waiting is
+    def _next_holder(self, length: int, now: float) -> bytes | None:
+        """Picks the holder with room that delivers `length` bytes soonest; None if waiting is
         better.
 
         With rates r and loads l, all would be done after (waiting + sum(l)) / sum(r) at best. Who
         would take longer than that, and a chunk for each, is not asked: so at the end nobody waits
         for the slow. The soonest of all always passes, so there is always somebody to wait for.
         """
-        rates = {peer: donor.rate(now) for peer, donor in self._donors.items()}
+        rates = {peer: holder.rate(now) for peer, holder in self._holders.items()}
         known = [rate for rate in rates.values() if rate is not None]
         typical = sum(known) / len(known) if known else 1.0
         together = sum(typical if rate is None else rate for rate in rates.values())
-        left = self._waiting_bytes + sum(donor.load for donor in self._donors.values())
+        left = self._waiting_bytes + sum(holder.load for holder in self._holders.values())
         bound_s = (left + length * len(rates)) / together if together else 0.0
         best: tuple[float, bytes] | None = None
-        for peer, donor in self._donors.items():
+        for peer, holder in self._holders.items():
             rate = rates[peer]
-            if donor.load and donor.load + length > donor.window:
+            if holder.load and holder.load + length > holder.window:
                 continue
-            rest_s = (donor.load + length) / (typical if rate is None else rate)
+            rest_s = (holder.load + length) / (typical if rate is None else rate)
             if rest_s <= bound_s * 1.001 and (best is None or (rest_s, peer) < best):
                 best = (rest_s, peer)
         return None if best is None else best[1]

@@ -39,9 +39,9 @@ class TensorEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """`revision`: ops of the method's channel absorbed. `values`: JSON, decided by the method."""
+    """`op_number`: ops of the method's channel absorbed. `values`: JSON, decided by the method."""
 
-    revision: int
+    op_number: int
     values: dict[str, Any]
     tensors: tuple[TensorEntry, ...]
 
@@ -52,7 +52,7 @@ def chunks(nbytes: int) -> list[tuple[int, int]]:
 
 
 def digest(data: bytes | memoryview) -> str:
-    """xxh3, 128 bits, hex. Finds accidents; donors are authenticated by their links."""
+    """xxh3, 128 bits, hex. Finds accidents; holders are authenticated by their links."""
     return xxhash.xxh3_128_hexdigest(data)
 
 
@@ -81,7 +81,7 @@ def encode(manifest: Manifest) -> bytes:
     """Canonical JSON: sorted keys, no spaces."""
     value = {
         "format": FORMAT,
-        "revision": manifest.revision,
+        "revision": manifest.op_number,
         "values": manifest.values,
         "tensors": [
             {"name": entry.name, "nbytes": entry.nbytes, "digests": list(entry.digests)}
@@ -106,7 +106,7 @@ def decode(data: bytes) -> Manifest:
             for entry in value["tensors"]
         )
         manifest = Manifest(
-            revision=int(value["revision"]), values=dict(value["values"]), tensors=tensors
+            op_number=int(value["revision"]), values=dict(value["values"]), tensors=tensors
         )
     except (
         KeyError,
@@ -125,10 +125,10 @@ def decode(data: bytes) -> Manifest:
 
 
 def majority(manifests: Sequence[bytes]) -> bytes | None:
-    """The manifest that most donors hold; among equals the newest revision, then the bytes."""
+    """The manifest that most holders hold; among equals the newest revision, then the bytes."""
     if not manifests:
         return None
     votes: dict[bytes, int] = {}
     for data in manifests:
         votes[data] = votes.get(data, 0) + 1
-    return max(votes, key=lambda data: (votes[data], decode(data).revision, data))
+    return max(votes, key=lambda data: (votes[data], decode(data).op_number, data))

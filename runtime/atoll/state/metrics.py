@@ -18,7 +18,7 @@ class StateMetrics:
 
         self._bytes = Counter(
             "atoll_state_bytes",
-            "Of the shared state, when this island fetched it: sent by donors, or here already.",
+            "Of the shared state, when this island fetched it: sent by holders, or here already.",
             ["source"],
             registry=registry,
         )

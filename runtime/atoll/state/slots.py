@@ -1,7 +1,7 @@
 """Copies of a state, lent to whoever serves or saves them while the next one is being made.
 
 Thread: the user's; a lease may end on any thread. A slot is used again when nobody reads it any
-more, so a donor never copies, and a slow joiner never sees a torn state.
+more, so a holder never copies, and a slow joiner never sees a torn state.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Slots:
         header = torch.frombuffer(bytearray(encode(manifest)), dtype=torch.uint8)
         buffers = [header, *self.now]
         engine.publish(
-            manifest.revision,
+            manifest.op_number,
             [(buffer, buffer.numel()) for buffer in buffers],
             (self.lend(), buffers),
         )

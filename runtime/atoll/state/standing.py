@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from atoll import errors
-from atoll.state.sync import donors_of, knows_its_donors, wait_for_view
+from atoll.state.sync import knows_holders, linked_holders, wait_for_view
 
 if TYPE_CHECKING:
     from atoll.control.membership import Membership
@@ -46,7 +46,7 @@ class Standing:
     def enter(self, timeout_s: float) -> None:
         """Returns when this peer is a member. Raises CannotJoin and DeadlineExceeded."""
         end = time.monotonic() + timeout_s
-        self._client.wait(knows_its_donors, timeout_s)
+        self._client.wait(knows_holders, timeout_s)
         self._client.ready()
         wait_for_view(self._client, end)
 
@@ -57,7 +57,7 @@ class Standing:
 
     def start(self, channel: int) -> int:
         """The first of the channel's ops that runs in the installed view."""
-        return self._client.membership().starts.get(channel, 0)
+        return self._client.membership().first_ops.get(channel, 0)
 
     @property
     def is_heir(self) -> bool:
@@ -69,12 +69,12 @@ class Standing:
     def is_holder(self) -> bool:
         """The coordinator has confirmed that this peer has the state."""
         now = self._client.membership()
-        return now.peer in now.holders or now.peer in now.donors
+        return now.peer in now.holders or now.peer in now.current_holders
 
     @property
-    def donors(self) -> frozenset[PeerId]:
+    def holders(self) -> frozenset[PeerId]:
         """Other members that have the state, and that are linked with this peer."""
-        return donors_of(self._client.membership())
+        return linked_holders(self._client.membership())
 
     def has_it(self) -> int:
         """Tells the coordinator that this peer has the state; returns for which epoch."""
@@ -88,7 +88,7 @@ class Standing:
         now = self._client.membership()
         if now is not self._asked:  # a snapshot that is never written to
             self._asked = now
-            self._missing = frozenset(now.view.ids) - now.donors - now.holders - {now.peer}
+            self._missing = frozenset(now.view.ids) - now.current_holders - now.holders - {now.peer}
         return self._missing
 
     def pause(self, timeout_s: float) -> None:
@@ -108,5 +108,5 @@ class Standing:
     @property
     def _is_oldest_holder(self) -> bool:
         now = self._client.membership()
-        holders = now.holders | now.donors
+        holders = now.holders | now.current_holders
         return next((peer for peer in now.view.ids if peer in holders), None) == now.peer

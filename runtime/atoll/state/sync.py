@@ -33,7 +33,7 @@ _NEAR_S = 1.0
 """The members may wait this long for a joiner."""
 
 _RETRY_S = 0.02
-"""A donor that has not applied the last op yet will have in a moment."""
+"""A holder that has not applied the last op yet will have in a moment."""
 
 
 class ControlFace(Protocol):
@@ -50,9 +50,9 @@ class SharedState(Receiver, Protocol):
 
     channel: int
 
-    def seed(self, revision: int, members: tuple[PeerId, ...]) -> None:
+    def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
         """This peer's state becomes everybody's: the members start from it, whether it is this
-        island's own, was fetched before its donors were lost, or comes from a checkpoint."""
+        island's own, was fetched before its holders were lost, or comes from a checkpoint."""
 
     def adopt(self, manifest: Manifest) -> None:
         """The targets are filled: this is the state now."""
@@ -65,7 +65,7 @@ class SharedState(Receiver, Protocol):
 class Held:
     """Holds what this peer holds; `manifest` is empty for a state that began here."""
 
-    revision: int
+    op_number: int
     manifest: bytes
 
 
@@ -98,9 +98,9 @@ class StateSync:
         """
         end = time.monotonic() + timeout_s
         client = self._client
-        membership = client.wait(knows_its_donors, timeout_s)
+        membership = client.wait(knows_holders, timeout_s)
         held: Held | None = None
-        if not membership.member and membership.donors:
+        if not membership.member and membership.current_holders:
             held = self._fetch_until_near(end)
         client.ready()
         while True:
@@ -115,11 +115,13 @@ class StateSync:
             # The coordinator does not count a state that was lost since: the next view then has
             # other holders, and this peer must take theirs.
             now = client.wait(_settled_since(membership), max(0.0, end - time.monotonic()))
-            if now.peer in now.donors or now.peer in now.holders:
+            if now.peer in now.current_holders or now.peer in now.holders:
                 return
 
-    def heal(self, revision: int, donors: frozenset[PeerId], *, timeout_s: float) -> Fetched | None:
-        """Takes the state of `donors` at `revision`, the one before the channel's next op.
+    def heal(
+        self, op_number: int, holders: frozenset[PeerId], *, timeout_s: float
+    ) -> Fetched | None:
+        """Takes the state of `holders` at `op_number`, the one before the channel's next op.
 
         None when none of them is left, or they did not serve it in time. Raises what ended the
         session, and MismatchError.
@@ -127,10 +129,10 @@ class StateSync:
         end = time.monotonic() + timeout_s
         while time.monotonic() < end:
             membership = self._client.membership()
-            left = donors & membership.linked & frozenset(membership.view.ids)
+            left = holders & membership.linked & frozenset(membership.view.ids)
             if not left:
                 return None
-            fetched = self._fetch(left, revision, b"", end)
+            fetched = self._fetch(left, op_number, b"", end)
             if isinstance(fetched, Fetched):
                 return fetched
             with contextlib.suppress(errors.StateUnavailable):
@@ -144,7 +146,7 @@ class StateSync:
         if now is not self._asked:  # a snapshot that is never written to
             inside = frozenset(now.view.ids)
             outside = frozenset(peer.id for peer in now.peers) - inside
-            self._asked, self._missing = now, (inside - now.donors - {now.peer}, outside)
+            self._asked, self._missing = now, (inside - now.current_holders - {now.peer}, outside)
         return self._missing
 
     # --- within -----------------------------------------------------------------------------------
@@ -153,15 +155,15 @@ class StateSync:
         self, membership: Membership, held: Held | None, end: float, restore: Callable[[], bool]
     ) -> Held | None:
         """Holds what the view starts from: its holders' state, to the byte; None: not yet."""
-        needed = membership.starts.get(self._shared.channel, 0)
+        needed = membership.first_ops.get(self._shared.channel, 0)
         if membership.peer not in membership.holders:
-            return self._held(donors_of(membership), needed, held, end)
-        if held is not None and held.revision == needed:
+            return self._held(linked_holders(membership), needed, held, end)
+        if held is not None and held.op_number == needed:
             return held
         if not restore() and (needed > 0 or held is not None):
             logger.error("no holder of the state is left; starting from what this island has")
         self._shared.seed(needed, membership.view.ids)
-        return Held(revision=needed, manifest=b"")
+        return Held(op_number=needed, manifest=b"")
 
     def _fetch_until_near(self, end: float) -> Held | None:
         """Repeats the fetch until it is quick or stops getting quicker. The members go on
@@ -181,36 +183,36 @@ class StateSync:
         return held
 
     def _fetch_current(self, end: float, than: Held | None = None) -> Held | None:
-        """Fetches the current state, unless it equals `than`. Returns None if no donor is left."""
+        """Fetches the current state, unless it equals `than`. Returns None if no holder is left."""
         while True:
             membership = self._client.membership()
-            if membership.member or not membership.donors:
+            if membership.member or not membership.current_holders:
                 return None
-            held = self._held(donors_of(membership), None, than, end)
+            held = self._held(linked_holders(membership), None, than, end)
             if held is not None:
                 return held
             self._pause(membership, end)
 
     def _held(
-        self, donors: frozenset[PeerId], revision: int | None, held: Held | None, end: float
+        self, holders: frozenset[PeerId], op_number: int | None, held: Held | None, end: float
     ) -> Held | None:
-        """Fetches from these donors unless they serve `held`. Returns what is held then, or None if
+        """Fetches from these holders unless they serve `held`. Returns what is held then, or None if
         they serve nothing."""
-        fetched = self._fetch(donors, revision, b"" if held is None else held.manifest, end)
+        fetched = self._fetch(holders, op_number, b"" if held is None else held.manifest, end)
         if not isinstance(fetched, Fetched):
             return None if fetched is None else held
-        return Held(revision=fetched.manifest.revision, manifest=fetched.encoded)
+        return Held(op_number=fetched.manifest.op_number, manifest=fetched.encoded)
 
     def _fetch(
-        self, donors: frozenset[PeerId], revision: int | None, unless: bytes, end: float
+        self, holders: frozenset[PeerId], op_number: int | None, unless: bytes, end: float
     ) -> Fetched | bytes | None:
         fetched = fetch(
             self._collectives,
             self._shared,
-            donors,
-            revision=revision,
+            holders,
+            op_number=op_number,
             unless=unless,
-            reached=lambda: donors_of(self._client.membership()),
+            reached=lambda: linked_holders(self._client.membership()),
             end=end,
         )
         if isinstance(fetched, Fetched):
@@ -221,19 +223,21 @@ class StateSync:
 
     def _pause(self, before: Membership, end: float) -> None:
         if time.monotonic() > end:
-            raise errors.StateUnavailable("no donor served the shared state in time")
+            raise errors.StateUnavailable("no holder served the shared state in time")
         with contextlib.suppress(errors.DeadlineExceeded):
             self._client.wait(lambda now: now is not before and now != before, _RETRY_S)
 
 
 def _settled_since(before: Membership) -> Callable[[Membership], bool]:
-    return lambda now: now.peer in now.donors or now.view.epoch != before.view.epoch
+    return lambda now: now.peer in now.current_holders or now.view.epoch != before.view.epoch
 
 
-def knows_its_donors(membership: Membership) -> bool:
+def knows_holders(membership: Membership) -> bool:
     """Whether this peer is listed, and linked with somebody who has the state, if anybody has."""
     listed = any(peer.id == membership.peer for peer in membership.peers)
-    reachable = not membership.donors or bool(membership.donors & membership.linked)
+    reachable = not membership.current_holders or bool(
+        membership.current_holders & membership.linked
+    )
     return membership.member or (listed and reachable)
 
 
@@ -249,7 +253,7 @@ def wait_for_view(client: ControlFace, end: float) -> Membership:
         ) from None
 
 
-def donors_of(membership: Membership) -> frozenset[PeerId]:
+def linked_holders(membership: Membership) -> frozenset[PeerId]:
     """Returns the peers from which the state can be fetched."""
-    holders = membership.holders if membership.member else membership.donors
+    holders = membership.holders if membership.member else membership.current_holders
     return (holders & membership.linked) - {membership.peer}

@@ -54,7 +54,7 @@ class SharedTensors:
         """The ops of this channel count the revisions."""
         self.values: dict[str, Any] = dict(values or {})
         """The present revision's values. Do not write to it: `advance` takes the next ones."""
-        self.revision = 0
+        self.op_number = 0
         """Ops of the channel that the state has absorbed."""
         self.digest = ""
         """One hash for everything: equal on all members at the same revision."""
@@ -74,14 +74,14 @@ class SharedTensors:
         if values is not None:
             _check(values)
             self.values = dict(values)
-        self.revision += 1
+        self.op_number += 1
         self._copy_in()
         self.publish()
 
     # --- the state's side (atoll.state.sync) ------------------------------------------------------
 
-    def seed(self, revision: int, members: tuple[PeerId, ...]) -> None:
-        self.revision = revision
+    def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
+        self.op_number = op_number
 
     def present(self) -> list[torch.Tensor]:
         """Returns the bytes of the present state, in a manifest's order. Do not write to them."""
@@ -91,7 +91,7 @@ class SharedTensors:
         """Returns a function that copies a chunk from the present state, if that has it."""
         return partial(put_here, self.present(), targets)
 
-    def catch_up(self, manifest: Manifest, donors: Sequence[PeerId], end: float) -> None:
+    def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
         """Only the program knows how its state goes on."""
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
@@ -109,12 +109,12 @@ class SharedTensors:
         for tensor, data in zip(self._tensors.values(), self._slots.now, strict=True):
             tensor.detach().copy_(data.view(tensor.dtype).view(tensor.shape))
         self.values = dict(manifest.values["values"])
-        self.revision = manifest.revision
+        self.op_number = manifest.op_number
 
     def publish(self) -> None:
         entries = zip(self._tensors, self._slots.now, strict=True)
         manifest = Manifest(
-            revision=self.revision,
+            op_number=self.op_number,
             values={"tensors": self._identity, "values": self.values},
             tensors=tuple(describe(name, bytes_of(data)) for name, data in entries),
         )

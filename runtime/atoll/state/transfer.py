@@ -1,4 +1,4 @@
-"""One revision of the shared state from its donors into this peer's memory.
+"""One revision of the shared state from its holders into this peer's memory.
 
 Thread: the user's. The reactor receives, without the interpreter, while this thread verifies what
 came before (the digest runs without the interpreter lock); so verifying adds no time as long as
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from atoll import errors
 from atoll.state.fetch import Chunk, ChunkFetch, Request
-from atoll.state.latecomers import DONOR_FAULTS, Latecomers, Reached
+from atoll.state.latecomers import HOLDER_FAULTS, Latecomers, Reached
 from atoll.state.manifest import (
     MAX_MANIFEST_BYTES,
     Manifest,
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _REQUEST_TIMEOUT_S = 60.0
-"""One chunk of 1 MiB at 140 kbit/s; a slower donor is not asked again."""
+"""One chunk of 1 MiB at 140 kbit/s; a slower holder is not asked again."""
 
 _LOOK_S = 0.1
-"""A fetch looks for new and for stalled donors at this interval."""
+"""A fetch looks for new and for stalled holders at this interval."""
 
 _DRAIN_S = 10.0
 """Aborted requests get this long to end; each ends at once unless the engine hangs."""
@@ -54,7 +54,7 @@ class Receiver(Protocol):
         """Returns what says whether this peer has a chunk, which need not be fetched then, and puts
         it where `adopt` expects it. targets: as `targets` returned them."""
 
-    def catch_up(self, manifest: Manifest, donors: Sequence[PeerId], end: float) -> None:
+    def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
         """These members have that state, and this peer may have an earlier one: it may bring what
         `finder` finds nearer to theirs, until `end`."""
 
@@ -84,8 +84,8 @@ class Fetched:
         gave = sorted((count for count in self.bytes_from.values() if count), reverse=True)
         shares = ", ".join(f"{100 * count / self.fetched_bytes:.0f} %" for count in gave)
         return (
-            f"revision {self.manifest.revision}: fetched {self.fetched_bytes} bytes from "
-            f"{len(gave)} donors{f' ({shares})' if len(gave) > 1 else ''} in {self.seconds:.3f}"
+            f"revision {self.manifest.op_number}: fetched {self.fetched_bytes} bytes from "
+            f"{len(gave)} holders{f' ({shares})' if len(gave) > 1 else ''} in {self.seconds:.3f}"
             f" s ({rate / 1e6:.0f} MB/s), had {self.kept_bytes} already"
         )
 
@@ -93,39 +93,39 @@ class Fetched:
 def fetch(
     collectives: Collectives,
     receiver: Receiver,
-    donors: frozenset[PeerId],
+    holders: frozenset[PeerId],
     *,
-    revision: int | None,
+    op_number: int | None,
     unless: bytes = b"",
     reached: Reached = frozenset,
     end: float,
 ) -> Fetched | bytes | None:
-    """Fetches one revision (None: any) from these donors into the receiver's targets.
+    """Fetches one revision (None: any) from these holders into the receiver's targets.
 
-    Returns the manifest's bytes when they equal `unless`, and None when the donors do not serve
-    the revision; the targets are then of arbitrary content. reached: donors that there are links
+    Returns the manifest's bytes when they equal `unless`, and None when the holders do not serve
+    the revision; the targets are then of arbitrary content. reached: holders that there are links
     with now; new ones help. end: time.monotonic() of the latest
     answer. Raises MismatchError, and what ended the session.
     """
-    found = manifests(collectives, donors, revision, end)
+    found = manifests(collectives, holders, op_number, end)
     chosen = majority(list(found.values()))
     if chosen is None:
         return None
     manifest = decode(chosen)
-    if revision is not None and manifest.revision != revision:
+    if op_number is not None and manifest.op_number != op_number:
         return None
     if chosen == unless:
         return chosen
-    holders = [peer for peer, data in found.items() if data == chosen]
-    receiver.catch_up(manifest, holders, end)
+    agreeing = [peer for peer, data in found.items() if data == chosen]
+    receiver.catch_up(manifest, agreeing, end)
     targets = receiver.targets(manifest)
     have = receiver.finder(targets)
     began = time.monotonic()
-    chunk_fetch = ChunkFetch(manifest, holders, have)
+    chunk_fetch = ChunkFetch(manifest, agreeing, have)
     late = Latecomers(
-        collectives, reached, known=donors, manifest=chosen, revision=manifest.revision
+        collectives, reached, known=holders, manifest=chosen, op_number=manifest.op_number
     )
-    if not Transfer(collectives, chunk_fetch, targets, manifest.revision, end, late=late).run():
+    if not Transfer(collectives, chunk_fetch, targets, manifest.op_number, end, late=late).run():
         return None
     return Fetched(
         manifest=manifest,
@@ -154,20 +154,20 @@ def put_here(present: list[torch.Tensor], targets: list[torch.Tensor], chunk: Ch
 
 
 def manifests(
-    collectives: Collectives, donors: frozenset[PeerId], revision: int | None, end: float
+    collectives: Collectives, holders: frozenset[PeerId], op_number: int | None, end: float
 ) -> dict[PeerId, bytes]:
     """Returns what each of these members serves under this revision (None: any), if it does."""
     import torch
 
     asked = []
-    for donor in sorted(donors):
+    for holder in sorted(holders):
         target = torch.empty(MAX_MANIFEST_BYTES, dtype=torch.uint8, device="cpu")
         handle = collectives.fetch(
-            donor, revision=revision, buffer=0, offset=0, target=target, timeout_s=left(end)
+            holder, op_number=op_number, buffer=0, offset=0, target=target, timeout_s=left(end)
         )
-        asked.append((donor, target, handle))
+        asked.append((holder, target, handle))
     found = {}
-    for donor, target, handle in asked:
+    for holder, target, handle in asked:
         length = _length(handle)
         if length is None:
             continue
@@ -175,16 +175,16 @@ def manifests(
         try:
             decode(data)
         except ValueError as error:
-            logger.warning("donor %s serves no state: %s", donor.hex()[:8], error)
+            logger.warning("holder %s serves no state: %s", holder.hex()[:8], error)
             continue
-        found[donor] = data
+        found[holder] = data
     return found
 
 
 def _length(handle: Handle[torch.Tensor]) -> int | None:
     try:
         return handle.wait().sequence
-    except DONOR_FAULTS:
+    except HOLDER_FAULTS:
         return None
 
 
@@ -201,18 +201,18 @@ class Transfer:
         collectives: Collectives,
         chunk_fetch: ChunkFetch,
         targets: list[torch.Tensor],
-        revision: int,
+        op_number: int,
         end: float,
         *,
         first: int = 1,
         late: Latecomers | None = None,
     ) -> None:
-        """first: the donors' buffer that has the manifest's first tensor. late: donors that may
+        """first: the holders' buffer that has the manifest's first tensor. late: holders that may
         yet come."""
         self._collectives = collectives
         self._fetch = chunk_fetch
         self._targets = targets
-        self._revision = revision
+        self._op_number = op_number
         self._end = end
         self._first = first
         self._late = late
@@ -241,14 +241,14 @@ class Transfer:
         now = time.monotonic()
         if self._late is not None and now - self._looked_at >= _LOOK_S:
             self._looked_at = now
-            for donor in self._late.take(left(self._end)):
-                self._fetch.welcome(donor)
+            for holder in self._late.take(left(self._end)):
+                self._fetch.welcome(holder)
 
     def _send(self, request: Request) -> None:
         chunk = request.chunk
         handle = self._collectives.fetch(
-            request.donor,
-            revision=self._revision,
+            request.holder,
+            op_number=self._op_number,
             buffer=self._first + chunk.tensor,
             offset=chunk.offset,
             target=self._targets[chunk.tensor][chunk.offset : chunk.offset + chunk.length],
@@ -266,12 +266,12 @@ class Transfer:
             handle.wait()
         except errors.OpAborted:
             self._fetch.released(request, time.monotonic())
-        except DONOR_FAULTS:
+        except HOLDER_FAULTS:
             self._fetch.failed(request)
         else:
             found = digest(bytes_of(handle.target))
             if not self._fetch.arrived(request, found, time.monotonic()):
-                logger.warning("donor %s served a corrupt chunk", request.donor.hex()[:8])
+                logger.warning("holder %s served a corrupt chunk", request.holder.hex()[:8])
 
     def _drain(self) -> None:
         """Waits after an error until the engine no longer writes into the targets."""

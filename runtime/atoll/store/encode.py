@@ -15,7 +15,7 @@ from atoll.membership.messages import (
     Relayed,
     View,
 )
-from atoll.membership.starts import Issued
+from atoll.membership.op_numbers import Issued
 
 
 def to_json(snapshot: Snapshot) -> str:
@@ -144,7 +144,7 @@ def _issued(entry: Issued) -> str:
         {
             "epoch": entry.view.epoch,
             "kind": entry.kind.value,
-            "starts": sorted(entry.starts.items()),
+            "starts": sorted(entry.first_ops.items()),
             "topologies": [topology.hex() for topology in entry.topologies],
             "base": entry.base,
         }
@@ -160,11 +160,11 @@ _HOLDERS = _Texts(lambda holders: json.dumps(sorted(peer.hex() for peer in holde
 
 def _issued_back(data: Mapping[str, Any]) -> Issued:
     members = tuple(_info_back(info) for info in data["members"])
-    starts, topologies = _starts_back(data)
+    first_ops, topologies = _starts_back(data)
     return Issued(
         view=View(epoch=int(data["epoch"]), members=members),
         kind=ChangeKind(data["kind"]),
-        starts=starts,
+        first_ops=first_ops,
         topologies=topologies,
         base=int(data["base"]),
     )
@@ -179,7 +179,7 @@ def _starts_back(data: Mapping[str, Any]) -> tuple[dict[int, int], tuple[bytes, 
         topologies = [group["topology"] for group in data["rings"]]
     else:
         groups, topologies = [data["starts"]], [data.get("topology", "")]
-    starts: dict[int, int] = {}
+    first_ops: dict[int, int] = {}
     for channel, start in (pair for group in groups for pair in group):
-        starts[int(channel)] = max(starts.get(int(channel), 0), int(start))
-    return starts, tuple(map(bytes.fromhex, topologies))
+        first_ops[int(channel)] = max(first_ops.get(int(channel), 0), int(start))
+    return first_ops, tuple(map(bytes.fromhex, topologies))

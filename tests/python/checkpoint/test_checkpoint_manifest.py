@@ -13,7 +13,7 @@ from atoll.checkpoint.manifest import FileEntry, Manifest, decode, encode
 GOOD = Manifest(
     job="reef",
     round=120,
-    revision=121,
+    op_number=121,
     epoch=4,
     created_s=1.5,
     island="island-0",

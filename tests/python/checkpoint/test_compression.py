@@ -100,7 +100,7 @@ def test_others_read_the_parameters_as_they_are() -> None:
     store.pace.link = store.pace.compressor = 1e9
     store.pace.link, store.pace.ratio = 1e6, 0.84
     large = {"t": torch.randn(1 << 19)}
-    snapshot = Snapshot(round=1, revision=1, values={}, groups={"m": large, "parameters": large})
+    snapshot = Snapshot(round=1, op_number=1, values={}, groups={"m": large, "parameters": large})
     files = store.write(snapshot, ORIGIN, epoch=1, line="a").manifest.files
     assert [file.name for file in files] == [
         "m-00000.safetensors.atz",

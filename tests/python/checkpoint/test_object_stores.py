@@ -83,7 +83,7 @@ def test_a_file_goes_up_in_parts(server: dict[str, str]) -> None:
     import s3fs
 
     large = {"t": torch.randn(30 << 20)}
-    snapshot = Snapshot(round=1, revision=1, values={}, groups={"parameters": large})
+    snapshot = Snapshot(round=1, op_number=1, values={}, groups={"parameters": large})
     written = PartStore("s3://runs/large").write(snapshot, ORIGIN, epoch=1, line="a")
     path = f"runs/large/{written.name}/parameters-00000.safetensors"
     tag = str(s3fs.S3FileSystem().info(path)["ETag"]).strip('"')
@@ -106,7 +106,7 @@ def test_a_store_that_fails_costs_no_round() -> None:
 
         def lend() -> list[Lent]:
             snapshot = Snapshot(
-                round=1, revision=1, values={}, groups={"parameters": {"t": torch.zeros(1)}}
+                round=1, op_number=1, values={}, groups={"parameters": {"t": torch.zeros(1)}}
             )
             return [Lent(store=store, snapshot=snapshot, epoch=1, line="a")]
 

@@ -185,7 +185,7 @@ class Job:
     def _lend(self) -> list[Lent]:
         snapshot = writing.Snapshot(
             round=self.round,
-            revision=self.round,
+            op_number=self.round,
             values={},
             groups={"parameters": {"t": self.tensor.clone()}},
         )

@@ -56,7 +56,7 @@ def test_what_is_written_is_restored_bit_for_bit(storage: Storage) -> None:
     reader = Reader()
     found = reader.restore(storage)
     assert found is not None
-    assert (found.manifest.round, found.manifest.revision, found.manifest.epoch) == (20, 27, 3)
+    assert (found.manifest.round, found.manifest.op_number, found.manifest.epoch) == (20, 27, 3)
     assert reader.holds(20)
     assert not reader.holds(10)
     assert reader.damaged == []

@@ -46,10 +46,10 @@ def test_a_joiner_comes_in_at_the_op_that_is_next(coordinator: harness.Coordinat
     assert harness.barrier(clients) == ["ok"] * 2
     newcomer = harness.client(coordinator.port, "c")
     newcomer.start()
-    newcomer.wait(lambda now: len(now.linked) == 2 and bool(now.donors), harness.TIMEOUT_S)
+    newcomer.wait(lambda now: len(now.linked) == 2 and bool(now.current_holders), harness.TIMEOUT_S)
     newcomer.ready()
     now = newcomer.wait(lambda now: now.member, harness.TIMEOUT_S)
-    assert dict(now.starts) == {0: 1}
+    assert dict(now.first_ops) == {0: 1}
     clients.append(newcomer)
     assert harness.barrier(clients) == ["ok"] * 3
     harness.close(clients)
@@ -64,7 +64,7 @@ def test_a_drain_waits_for_the_op_in_flight(coordinator: harness.Coordinator) ->
     with pytest.raises(errors.DeadlineExceeded):
         newcomer.wait(lambda now: now.member, 0.5)
     late = clients[1].engine.barrier(0)
-    assert newcomer.wait(lambda now: now.member, harness.TIMEOUT_S).starts == {0: 1}
+    assert newcomer.wait(lambda now: now.member, harness.TIMEOUT_S).first_ops == {0: 1}
     for each, op in zip(clients, (early, late), strict=True):
         outcome = each.engine.wait(op, 10**9)
         assert outcome is not None

@@ -90,7 +90,7 @@ COORDINATOR_MESSAGES: st.SearchStrategy[m.CoordinatorMessage] = st.one_of(
         m.Install,
         view=st.builds(m.View, epoch=BIG, members=st.lists(INFOS, max_size=4).map(tuple)),
         kind=KINDS,
-        starts=st.dictionaries(CHANNELS, BIG, max_size=5),
+        first_ops=st.dictionaries(CHANNELS, BIG, max_size=5),
         holders=st.frozensets(IDS),
     ),
     st.builds(m.Expelled, reason=DEPARTURES, message=NAMES),

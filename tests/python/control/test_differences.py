@@ -67,8 +67,8 @@ def test_every_receiver_knows_the_whole(seed: int) -> None:
         if chance.random() < 0.2:
             chance.shuffle(listed)  # a view whose order is not that of age is told as it is
         view = View(epoch=step + 1, members=tuple(listed))
-        starts = {0: step}
-        install = Install(view=view, kind=ChangeKind.DRAIN, starts=starts, holders=holders)
+        first_ops = {0: step}
+        install = Install(view=view, kind=ChangeKind.DRAIN, first_ops=first_ops, holders=holders)
         for pair in pairs:
             for message in (peers, install):
                 if chance.random() < 0.7:

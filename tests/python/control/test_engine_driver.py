@@ -33,7 +33,7 @@ def test_from_the_first_fence_to_the_next_view(monkeypatch: pytest.MonkeyPatch) 
     )
 
     def install(kind: ChangeKind) -> None:
-        driver.do(InstallEngine(view=View(epoch=1), starts={}, kind=kind, topology=b""))
+        driver.do(InstallEngine(view=View(epoch=1), first_ops={}, kind=kind, topology=b""))
 
     install(ChangeKind.DRAIN)  # a joiner's first view: nothing of its had to wait
     assert seen == []

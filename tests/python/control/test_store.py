@@ -12,7 +12,7 @@ import pytest
 from atoll.errors import ConfigError
 from atoll.membership.events import End, Snapshot
 from atoll.membership.messages import ChangeKind, Departure, Endpoint, PeerInfo, View
-from atoll.membership.starts import Issued
+from atoll.membership.op_numbers import Issued
 from atoll.store import StoreUnavailable
 from atoll.store.encode import from_json, to_json
 from atoll.store.locate import open_store
@@ -33,7 +33,7 @@ SNAPSHOT = Snapshot(
         Issued(
             view=View(epoch=2, members=(PALM, TWIN)),
             kind=ChangeKind.DRAIN,
-            starts={0: 5, 7: 1},
+            first_ops={0: 5, 7: 1},
             topologies=(b"\1", b""),
             base=1,
         ),

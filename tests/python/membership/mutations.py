@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.membership import answers, coordinator, next_view, peer, starts, view_change
+from atoll.membership import answers, coordinator, next_view, op_numbers, peer, view_change
 from atoll.membership.events import Snapshot
 from atoll.membership.messages import (
     UNASKED,
@@ -22,8 +22,8 @@ from atoll.membership.messages import (
     View,
 )
 from atoll.membership.missing_links import MissingLinks
+from atoll.membership.op_numbers import Issued
 from atoll.membership.records import Island, Peer, Phase
-from atoll.membership.starts import Issued
 from atoll.membership.state import State
 from atoll.membership.state_parts import Views
 from atoll.sim import leader
@@ -31,42 +31,42 @@ from atoll.sim.engine import Contribution, Engine, Notice
 from atoll.sim.leader import Leader, Register
 
 Mutation = Callable[[pytest.MonkeyPatch], None]
-Starts = dict[int, int]
+FirstOps = dict[int, int]
 
 
 def start_is_the_largest_done(patch: pytest.MonkeyPatch) -> None:
-    def wrong(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, Starts]:
-        base, right = starts.abort_starts(answers, issued)
+    def wrong(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, FirstOps]:
+        base, right = op_numbers.first_ops_after_abort(answers, issued)
         for answer in answers.values():
             for channel, counters in answer.progress.items():
                 right[channel] = max(right.get(channel, 0), counters.done)
         return base, right
 
-    patch.setattr(view_change, "abort_starts", wrong)
+    patch.setattr(view_change, "first_ops_after_abort", wrong)
 
 
 def start_of_a_drain_is_the_smallest_started(patch: pytest.MonkeyPatch) -> None:
-    def wrong(answers: Sequence[Fenced], newest: Issued) -> Starts:
+    def wrong(answers: Sequence[Fenced], newest: Issued) -> FirstOps:
         counts: dict[int, list[int]] = {}
         for answer in answers:
             for channel, counters in answer.progress.items():
                 counts.setdefault(channel, []).append(counters.started)
-        right = starts.drain_starts((), newest)
+        right = op_numbers.first_ops_after_drain((), newest)
         return {**right, **{channel: min(all_) for channel, all_ in counts.items()}}
 
-    patch.setattr(view_change, "drain_starts", wrong)
+    patch.setattr(view_change, "first_ops_after_drain", wrong)
 
 
 def a_survivor_of_an_older_view_counts_with_its_own_done(patch: pytest.MonkeyPatch) -> None:
-    def wrong(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, Starts]:
+    def wrong(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, FirstOps]:
         base = max((answer.epoch for answer in answers.values()), default=0)
-        found: Starts = {}
+        found: FirstOps = {}
         for answer in answers.values():
             for channel, counters in answer.progress.items():
                 found[channel] = min(found.get(channel, counters.done), counters.done)
         return base, found
 
-    patch.setattr(view_change, "abort_starts", wrong)
+    patch.setattr(view_change, "first_ops_after_abort", wrong)
 
 
 def nobody_freezes(patch: pytest.MonkeyPatch) -> None:
@@ -115,7 +115,7 @@ def members_need_no_links(patch: pytest.MonkeyPatch) -> None:
 
 
 def joiners_install_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(view_change, "all_done", lambda answers, starts: True)
+    patch.setattr(view_change, "all_done", lambda answers, first_ops: True)
 
 
 def a_link_that_comes_back_lost_nothing(patch: pytest.MonkeyPatch) -> None:
@@ -132,7 +132,7 @@ def whatever_was_fetched_is_the_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def leavers_keep_step(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(view_change, "behind", lambda answer, starts, before: False)
+    patch.setattr(view_change, "behind", lambda answer, first_ops, before: False)
 
 
 def a_restart_forgets_the_change(patch: pytest.MonkeyPatch) -> None:
@@ -212,7 +212,7 @@ def the_fence_is_skipped(patch: pytest.MonkeyPatch) -> None:
             state.views.change.waiting = set()
 
     patch.setattr(view_change, "_begin", wrong)
-    patch.setattr(view_change, "behind", lambda answer, starts, before: False)
+    patch.setattr(view_change, "behind", lambda answer, first_ops, before: False)
     patch.setattr(view_change, "on_fenced", lambda state, peer, message: None)
 
 
@@ -310,11 +310,11 @@ def a_shard_group_decides_alone(patch: pytest.MonkeyPatch) -> None:
     def wrong(
         self: Engine,
         view: View,
-        starts: Starts,
+        first_ops: FirstOps,
         kind: ChangeKind,
         island: tuple[PeerId, ...] = (),
     ) -> None:
-        right(self, view, starts, kind)
+        right(self, view, first_ops, kind)
 
     patch.setattr(Engine, "install", wrong)
 
@@ -337,12 +337,12 @@ def done_is_said_before_the_island_agrees(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_abort_asks_one_shard_group(patch: pytest.MonkeyPatch) -> None:
-    def wrong(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, Starts]:
+    def wrong(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, FirstOps]:
         first = {info.id for entry in issued for info in entry.view.members if info.shard == 0}
         asked = {peer: answer for peer, answer in answers.items() if peer in first}
-        return starts.abort_starts(asked or answers, issued)
+        return op_numbers.first_ops_after_abort(asked or answers, issued)
 
-    patch.setattr(view_change, "abort_starts", wrong)
+    patch.setattr(view_change, "first_ops_after_abort", wrong)
 
 
 def an_island_stays_when_its_processes_lose_each_other(patch: pytest.MonkeyPatch) -> None:

@@ -36,7 +36,7 @@ def test_the_first_view_waits_for_enough_islands() -> None:
     bench.join("c", "ab")
     bench.wait(0.3, beating="abc")
     install = bench.install("c")
-    assert (install.view.epoch, install.kind, install.starts) == (1, ChangeKind.ABORT, {})
+    assert (install.view.epoch, install.kind, install.first_ops) == (1, ChangeKind.ABORT, {})
     assert install.holders == {peer_id("a")}
     assert "state_lost" not in bench.kinds()
 
@@ -71,7 +71,7 @@ def test_a_joiner_comes_in_by_a_drain() -> None:
     bench.fenced("a", 1, c0=(4, 4, 4))
     bench.fenced("b", 1, c0=(4, 4, 4))
     install = bench.install("c")
-    assert (install.kind, dict(install.starts)) == (ChangeKind.DRAIN, {0: 4})
+    assert (install.kind, dict(install.first_ops)) == (ChangeKind.DRAIN, {0: 4})
     assert bench.members() == "abc"
 
 
@@ -81,10 +81,10 @@ def test_a_joiner_installs_only_when_nobody_can_be_short_of_an_op_before_its_sta
     bench.join("c", "ab")
     bench.fenced("a", 1, c0=(5, 4, 4))
     bench.fenced("b", 1, c0=(4, 4, 4))
-    assert bench.install("a").starts == {0: 5}
+    assert bench.install("a").first_ops == {0: 5}
     assert not bench.heard_by("c", Install)
     bench.say("b", Installed(epoch=2))
-    assert bench.install("c").starts == {0: 5}
+    assert bench.install("c").first_ops == {0: 5}
 
 
 def test_a_joiner_that_is_not_linked_with_all_waits_and_is_told_in_the_end() -> None:
@@ -123,7 +123,7 @@ def test_the_last_holder_leaves_by_an_abort_when_others_could_not_start_what_it_
     bench.fenced("a", 1, c0=(1, 1, 0))
     bench.fenced("b", 1)
     install = bench.install("b")
-    assert (install.starts.get(0, 0), install.holders) == (0, {peer_id("b")})
+    assert (install.first_ops.get(0, 0), install.holders) == (0, {peer_id("b")})
 
 
 def test_a_leaver_finishes_and_is_gone_in_good_order() -> None:
@@ -150,7 +150,7 @@ def test_a_leaver_that_has_not_started_what_others_wait_in_is_left_by_an_abort()
     bench.fenced("a", 1, c0=(3, 2, 2))
     bench.fenced("b", 1, c0=(2, 2, 2))
     install = bench.install("b")
-    assert (install.kind, install.view.ids, install.starts) == (
+    assert (install.kind, install.view.ids, install.first_ops) == (
         ChangeKind.ABORT,
         (peer_id("a"),),
         {0: 2},
@@ -197,7 +197,7 @@ def test_a_broken_stream_and_a_suspicion_are_proof_at_once() -> None:
     bench.fenced("a", 1, c0=(3, 3, 2))
     bench.fenced("b", 1, c0=(3, 2, 2))
     install = bench.install("b")
-    assert (install.kind, install.starts) == (ChangeKind.ABORT, {0: 2})
+    assert (install.kind, install.first_ops) == (ChangeKind.ABORT, {0: 2})
     assert bench.members() == "ab"
 
 
@@ -258,7 +258,7 @@ def test_a_link_that_comes_back_expels_nobody_but_what_it_lost_runs_again() -> N
     bench.fenced("a", 1, c0=(3, 2, 2))
     bench.fenced("b", 1, c0=(3, 2, 2))
     assert (bench.machine.view.epoch, bench.members()) == (2, "ab")
-    assert bench.install("a").starts == {0: 2}
+    assert bench.install("a").first_ops == {0: 2}
 
 
 def test_a_member_without_heartbeats_is_silent() -> None:
@@ -296,7 +296,7 @@ def test_an_abort_supersedes_a_drain_and_late_answers_do_not_count() -> None:
     bench.say("b", Fenced(attempt=late.attempt, epoch=1, progress=progress))
     assert bench.machine.view.epoch == 1
     bench.fenced("b", 1, c0=(5, 4, 4))
-    assert (bench.members(), bench.install("a").starts) == ("ab", {0: 4})
+    assert (bench.members(), bench.install("a").first_ops) == ("ab", {0: 4})
 
 
 def test_a_pause_of_the_coordinator_itself_is_nobodys_fault() -> None:

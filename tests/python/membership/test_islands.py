@@ -24,7 +24,7 @@ from atoll.membership.messages import (
     Report,
     Suspect,
 )
-from atoll.membership.starts import abort_starts
+from atoll.membership.op_numbers import first_ops_after_abort
 
 # --- coming ---------------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ def test_a_lost_shard_takes_its_island_with_it() -> None:
     assert bench.machine.status(bench.now_s).departures == {"crashed": 1}
 
 
-def test_an_abort_starts_at_the_same_op_in_all_shard_groups() -> None:
+def test_an_first_ops_after_abort_at_the_same_op_in_all_shard_groups() -> None:
     bench = Shards()
     bench.form_islands("abc")
     bench.lose("c0", "a0")
@@ -162,7 +162,7 @@ def test_an_abort_starts_at_the_same_op_in_all_shard_groups() -> None:
     bench.fenced("b0", 1, c0=(5, 5, 4))
     bench.fenced("a1", 1, c0=(5, 5, 4))
     bench.fenced("b1", 1, c0=(5, 4, 4))
-    assert [bench.install(name).starts for name in bench.peers("ab")] == [{0: 4}] * 4
+    assert [bench.install(name).first_ops for name in bench.peers("ab")] == [{0: 4}] * 4
 
 
 def test_a_second_loss_in_the_middle_begins_again_at_the_fence() -> None:
@@ -185,7 +185,7 @@ def test_a_second_loss_in_the_middle_begins_again_at_the_fence() -> None:
     assert bench.machine.view.epoch == 1
     bench.fenced("b1", 1, c0=(5, 4, 4))
     assert bench.machine.view.islands == ("a", "b")
-    assert [bench.install(name).starts for name in bench.peers("ab")] == [{0: 4}] * 4
+    assert [bench.install(name).first_ops for name in bench.peers("ab")] == [{0: 4}] * 4
 
 
 def test_an_island_goes_when_its_processes_lose_their_link() -> None:
@@ -243,11 +243,11 @@ def test_a_drain_is_cut_after_what_any_shard_group_has_started() -> None:
     bench.fenced("b0", 1, c0=(6, 6, 6))
     bench.fenced("a1", 1, c0=(6, 6, 6), c1=(2, 2, 2))
     bench.fenced("b1", 1, c0=(6, 6, 6))
-    assert all(bench.install(name).starts == {0: 7, 1: 2} for name in bench.peers("ab"))
+    assert all(bench.install(name).first_ops == {0: 7, 1: 2} for name in bench.peers("ab"))
     # Joiners begin when some process has committed what comes before: all are done with it.
     assert not bench.heard_by("c0", Install)
     bench.say("b0", Installed(epoch=2))
-    assert bench.install("c0").starts == bench.install("c1").starts == {0: 7, 1: 2}
+    assert bench.install("c0").first_ops == bench.install("c1").first_ops == {0: 7, 1: 2}
 
 
 def test_a_newcomer_comes_in_with_the_abort_that_follows_its_drain() -> None:
@@ -265,7 +265,7 @@ def test_a_newcomer_comes_in_with_the_abort_that_follows_its_drain() -> None:
     bench.fenced("c0", 0)
     bench.fenced("c1", 0)
     assert bench.machine.view.islands == ("b", "c")
-    assert all(bench.install(name).starts == {0: 7} for name in bench.peers("bc"))
+    assert all(bench.install(name).first_ops == {0: 7} for name in bench.peers("bc"))
 
 
 def test_newcomers_begin_where_their_view_does() -> None:
@@ -279,7 +279,7 @@ def test_newcomers_begin_where_their_view_does() -> None:
         peer_id("b0"): Fenced(attempt=2, epoch=2, progress={}),
         peer_id("b1"): Fenced(attempt=2, epoch=0, progress={}),
     }
-    assert abort_starts(answers, issued) == (2, {0: 3})
+    assert first_ops_after_abort(answers, issued) == (2, {0: 3})
 
 
 # --- what is seen ---------------------------------------------------------------------------------

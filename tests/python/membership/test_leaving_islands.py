@@ -94,7 +94,7 @@ def test_the_rest_of_the_last_island_does_not_speak_for_the_shard_groups_it_has_
     bench.say("b1", Installed(epoch=2))
     bench.beat(0.5, ["a0", "a1"])
     assert bench.machine.view.islands == ("a",)
-    assert [bench.install(name).starts for name in ("a0", "a1")] == [{}, {}]
+    assert [bench.install(name).first_ops for name in ("a0", "a1")] == [{}, {}]
     assert bench.machine._state.newest.base == 0
 
 
@@ -117,4 +117,4 @@ def test_newcomers_go_by_what_is_left_of_an_island() -> None:
     # What b1 does not hold nobody has committed.
     bench.fenced("b1", 1, c0=(1, 0, 0))
     assert bench.machine.view.islands == ("a", "c")
-    assert all(bench.install(name).starts == {0: 0} for name in bench.peers("ac"))
+    assert all(bench.install(name).first_ops == {0: 0} for name in bench.peers("ac"))

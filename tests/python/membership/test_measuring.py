@@ -123,7 +123,7 @@ def test_a_drain_without_any_change_of_members_tells_them() -> None:
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.DRAIN)
     install = install_all(bench, "ab")
     assert (install.kind, install.view.ids) == (ChangeKind.DRAIN, (A, B))
-    assert install.starts == {0: 4}
+    assert install.first_ops == {0: 4}
     topology = _core.Topology(install.topology)
     assert topology.link(0, 1) == pytest.approx((3e7, 0.02))
     assert topology.link(1, 0) == pytest.approx((1e7, 0.03))

@@ -86,7 +86,7 @@ def test_a_newcomer_that_was_lost_may_come_back_while_an_abort_is_under_way() ->
     bench.streams.pop("b")
     bench.join("b", "ac")
     bench.fenced("c", 1, c0=(4, 4, 4))
-    assert (bench.members(), bench.install("b").starts) == ("acb", {0: 4})
+    assert (bench.members(), bench.install("b").first_ops) == ("acb", {0: 4})
 
 
 def test_registering_twice_is_a_breach_of_protocol() -> None:

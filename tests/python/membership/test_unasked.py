@@ -24,7 +24,7 @@ def test_who_froze_unasked_has_answered_already() -> None:
         bench.say(name, Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
     bench.fenced("a", 1, unasked=True, c0=(3, 3, 2))
     bench.fenced("b", 1, unasked=True, c0=(3, 2, 2))
-    assert bench.install("b").starts == {0: 2}
+    assert bench.install("b").first_ops == {0: 2}
     assert bench.members() == "ab"
     bench.fenced("a", 1, c0=(3, 3, 2))  # the fence that had been sent meanwhile
     assert bench.machine.view.epoch == 2
@@ -41,7 +41,7 @@ def test_who_tells_of_a_death_and_how_far_it_has_come_is_not_asked() -> None:
     assert bench.fence("b") == Fence(attempt=1, kind=ChangeKind.ABORT)
     bench.say_in_one_breath("b", death, frozen)
     assert bench.members() == "ab"
-    assert bench.install("a").starts == {0: 2}
+    assert bench.install("a").first_ops == {0: 2}
 
 
 def test_who_froze_unasked_in_the_view_before_is_asked() -> None:

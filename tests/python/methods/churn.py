@@ -171,9 +171,9 @@ class Job:
         """Revisions of which islands published different states."""
         seen: dict[int, set[str]] = {}
         for island in self.islands:
-            for revision, held in island.digests.items():
-                seen.setdefault(revision, set()).add(held)
-        return sorted(revision for revision, digests in seen.items() if len(digests) > 1)
+            for op_number, held in island.digests.items():
+                seen.setdefault(op_number, set()).add(held)
+        return sorted(op_number for op_number, digests in seen.items() if len(digests) > 1)
 
     def _run(self, island: Island) -> None:
         try:
@@ -221,12 +221,12 @@ class Job:
             def __getattr__(self, name: str) -> Any:
                 return getattr(engine, name)
 
-            def publish(self, revision: int, buffers: Any, keep: Any, *more: Any) -> None:
-                engine.publish(revision, buffers, keep, *more)
-                self.note(revision, buffers[0][0])
+            def publish(self, op_number: int, buffers: Any, keep: Any, *more: Any) -> None:
+                engine.publish(op_number, buffers, keep, *more)
+                self.note(op_number, buffers[0][0])
 
-            def note(self, revision: int, manifest: Any) -> None:
-                island.digests[revision] = digest(bytes(manifest.numpy()))
+            def note(self, op_number: int, manifest: Any) -> None:
+                island.digests[op_number] = digest(bytes(manifest.numpy()))
 
         def round_over(**fields: Any) -> None:
             island.rounds[fields["round_"]] = fields["digest"]

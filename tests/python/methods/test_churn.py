@@ -94,7 +94,7 @@ def test_somebody_dies_in_every_phase(name: str) -> None:
 def check_equal(job: Job) -> None:
     """Every revision that several islands published was the same state; and there are such."""
     assert job.unequal() == []
-    held = Counter(revision for island in job.islands for revision in island.digests)
+    held = Counter(op_number for island in job.islands for op_number in island.digests)
     assert sum(count > 1 for count in held.values()) >= STEPS
 
 

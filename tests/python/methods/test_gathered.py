@@ -138,7 +138,7 @@ def test_who_comes_and_goes_makes_all_begin_again(kind: str) -> None:
         assert all(torch.equal(outer(one), outer(living[0])) for one in living)
         torch.testing.assert_close(shared.double(), mean_h(living), rtol=1e-4, atol=1e-8)
         # More ops than rounds: every change of who contributes cost one.
-        assert method_of(living[0]).rounds.shared.revision > method_of(living[0]).round
+        assert method_of(living[0]).rounds.shared.op_number > method_of(living[0]).round
 
 
 def test_layers_travel_each_in_its_codec() -> None:

@@ -48,12 +48,12 @@ def stand_in(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def note_every_revision(monkeypatch):
+def note_every_op_number(monkeypatch):
     """The engine does not see those that pass while an earlier one is copied."""
     usual = OnDemand.offer
 
     def offer(self, one):
-        one.engine._engine().note(one.revision, one.header)
+        one.engine._engine().note(one.op_number, one.header)
         usual(self, one)
 
     monkeypatch.setattr(OnDemand, "offer", offer)

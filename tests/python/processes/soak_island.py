@@ -37,9 +37,9 @@ def contribution(peer: PeerId, op: int) -> float:
 def absorb(state: atoll.SharedTensors, tape: torch.Tensor, total: torch.Tensor) -> str:
     """Return the digest of the state after the op."""
     width = ELEMENTS // SLICES
-    at = state.revision % SLICES * width
+    at = state.op_number % SLICES * width
     tape[at : at + width] += total
-    state.advance({"ops": state.revision + 1})
+    state.advance({"ops": state.op_number + 1})
     return state.digest
 
 
@@ -49,7 +49,7 @@ def train(journal: Any) -> None:
         state = atoll.SharedTensors(session, {"tape": tape}, {"ops": 0})
         me = session.peer_id
         flying: deque[Any] = deque()
-        submitted = state.revision
+        submitted = state.op_number
         width = ELEMENTS // SLICES
         while True:
             while len(flying) < IN_FLIGHT:
@@ -58,7 +58,7 @@ def train(journal: Any) -> None:
                 submitted += 1
             handle = flying.popleft()
             outcome = handle.wait()
-            op, total = state.revision, handle.target
+            op, total = state.op_number, handle.target
             if outcome.sequence != op:
                 raise ValueError(f"op {op} is number {outcome.sequence} of its channel")
             members = session.members_of(outcome.epoch)

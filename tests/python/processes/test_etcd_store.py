@@ -18,7 +18,7 @@ from cluster import Etcd
 from atoll.errors import ConfigError
 from atoll.membership.events import Snapshot
 from atoll.membership.messages import ChangeKind, View
-from atoll.membership.starts import Issued
+from atoll.membership.op_numbers import Issued
 from atoll.pb import etcd_pb2 as pb
 from atoll.store import Deposed, StoreUnavailable
 from atoll.store.etcd import EtcdStore

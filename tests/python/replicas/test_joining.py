@@ -108,12 +108,12 @@ class Engine:
     """Remembers what was published last."""
 
     def __init__(self) -> None:
-        self.revision: int | None = None
+        self.op_number: int | None = None
         self.manifest: Manifest | None = None
         self._kept: Any = None
 
-    def publish(self, revision: int, buffers: Any, keep_alive: Any) -> None:
-        self.revision, self._kept = revision, keep_alive
+    def publish(self, op_number: int, buffers: Any, keep_alive: Any) -> None:
+        self.op_number, self._kept = op_number, keep_alive
         self.manifest = decode(keep_alive[0][0].numpy().tobytes())
 
     def served(self, tensor: int) -> list[float]:
@@ -124,7 +124,7 @@ class Engine:
         return tensor.data_ptr() in {buffer.data_ptr() for buffer in self._kept[0]}
 
     def unpublish(self) -> None:
-        self.revision = self.manifest = self._kept = None
+        self.op_number = self.manifest = self._kept = None
 
 
 def test_what_a_newcomer_lacks_is_copied_before_the_next_step() -> None:
@@ -137,7 +137,7 @@ def test_what_a_newcomer_lacks_is_copied_before_the_next_step() -> None:
     assert served.suffices(frozenset([ONE]))
     assert not served.suffices(frozenset([ONE, TWO]))
     served.settle([following(5, 1)])  # it has the first one
-    assert engine.revision == 7
+    assert engine.op_number == 7
     assert engine.manifest.values["state"] == {"began": 5, "count": 2}
     for tensor in tensors.values():
         tensor.zero_()  # the next step
@@ -149,7 +149,7 @@ def test_what_a_newcomer_lacks_is_copied_before_the_next_step() -> None:
     served.settle([0])  # it has the state by now
     assert engine.is_lent(tensors["b"])
     served.close()
-    assert engine.revision is None
+    assert engine.op_number is None
 
 
 def test_other_weights_are_not_served(monkeypatch: pytest.MonkeyPatch) -> None:

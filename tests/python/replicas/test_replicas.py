@@ -105,10 +105,10 @@ def test_somebody_comes_in_the_middle_of_a_step(
             session._client.ready = lambda: (ready(), told.set())
             stand_at = Exchange.stand_at
 
-            def stands(self: Exchange, revision: int, position: Position, **began: int) -> None:
+            def stands(self: Exchange, op_number: int, position: Position, **began: int) -> None:
                 if self.session is session:
                     entered.append(position)
-                stand_at(self, revision, position, **began)
+                stand_at(self, op_number, position, **began)
 
             monkeypatch.setattr(Exchange, "stand_at", stands)
             model, ddp, optimizer = replica(session, batch)

@@ -23,11 +23,11 @@ def membership(holder: bytes, start: int) -> Membership:
         peer=ME,
         order=1,
         view=View(epoch=4, members=infos),
-        starts={1: start},
+        first_ops={1: start},
         holders=frozenset([holder]),
         member=True,
         peers=infos,
-        donors=frozenset([holder]),
+        current_holders=frozenset([holder]),
         linked=frozenset([OTHER]),
         connected=True,
         left=False,
@@ -43,8 +43,8 @@ class Shared:
     def __init__(self) -> None:
         self.told: list[Any] = []
 
-    def seed(self, revision: int, members: tuple[bytes, ...]) -> None:
-        self.told.append(("seed", revision, members))
+    def seed(self, op_number: int, members: tuple[bytes, ...]) -> None:
+        self.told.append(("seed", op_number, members))
 
 
 def bringing(shared: Any) -> StateSync:
@@ -53,7 +53,7 @@ def bringing(shared: Any) -> StateSync:
 
 
 @pytest.mark.parametrize("found", [True, False])
-@pytest.mark.parametrize("held", [None, Held(revision=57, manifest=b"m")])
+@pytest.mark.parametrize("held", [None, Held(op_number=57, manifest=b"m")])
 def test_the_holder_restores_before_it_begins(
     held: Held | None, found: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -64,14 +64,14 @@ def test_the_holder_restores_before_it_begins(
         return found
 
     confirmed = bringing(shared)._confirm(membership(ME, 3), held, 0.0, restore)
-    assert confirmed == Held(revision=3, manifest=b"")
+    assert confirmed == Held(op_number=3, manifest=b"")
     assert shared.told == ["restore", ("seed", 3, (ME, OTHER))]
     assert ("no holder of the state is left" in caplog.text) == (not found)
 
 
 def test_who_holds_what_the_view_starts_from_restores_nothing() -> None:
     shared: Any = Shared()
-    held = Held(revision=3, manifest=b"m")
+    held = Held(op_number=3, manifest=b"m")
     fails: Any = None
     assert bringing(shared)._confirm(membership(ME, 3), held, 0.0, fails) is held
     assert shared.told == []
@@ -80,8 +80,8 @@ def test_who_holds_what_the_view_starts_from_restores_nothing() -> None:
 def test_the_others_fetch(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = []
 
-    def fetch(collectives: Any, receiver: Any, donors: Any, *, revision: int, **_: Any) -> None:
-        asked.append((donors, revision))
+    def fetch(collectives: Any, receiver: Any, holders: Any, *, op_number: int, **_: Any) -> None:
+        asked.append((holders, op_number))
 
     monkeypatch.setattr(sync, "fetch", fetch)
     shared: Any = Shared()

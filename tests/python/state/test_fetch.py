@@ -1,4 +1,4 @@
-"""Chunks from several donors, some of which die, refuse, lie or dawdle."""
+"""Chunks from several holders, some of which die, refuse, lie or dawdle."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from atoll.state.fetch import FIRST_WINDOW, LARGEST_WINDOW, Chunk, ChunkFetch, Request
 from atoll.state.manifest import CHUNK_BYTES, Manifest, TensorEntry, chunks
 
-DONORS = [bytes([index]) * 16 for index in range(3)]
+HOLDERS = [bytes([index]) * 16 for index in range(3)]
 
 
 def manifest(*sizes: int) -> Manifest:
     return Manifest(
-        revision=3,
+        op_number=3,
         values={},
         tensors=tuple(
             TensorEntry(
@@ -33,18 +33,18 @@ def arrives(fetch: ChunkFetch, request: Request, now: float = 1.0) -> bool:
     return fetch.arrived(request, request.chunk.digest, now)
 
 
-def test_the_load_is_spread_over_the_donors() -> None:
-    fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), DONORS)
+def test_the_load_is_spread_over_the_holders() -> None:
+    fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS)
     requests = fetch.take(0)
     assert len(requests) == 3 * FIRST_WINDOW // CHUNK_BYTES
-    assert {request.donor for request in requests} == set(DONORS)
+    assert {request.holder for request in requests} == set(HOLDERS)
     assert fetch.take(0) == []
 
 
-def test_a_lying_donor_is_not_asked_again() -> None:
-    fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), DONORS[:2])
+def test_a_lying_holder_is_not_asked_again() -> None:
+    fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), HOLDERS[:2])
     first = fetch.take(0)
-    bad = next(request for request in first if request.donor == DONORS[0])
+    bad = next(request for request in first if request.holder == HOLDERS[0])
     assert not fetch.arrived(bad, "something else", 1)
     waiting = [request for request in first if request != bad]
     later: list[Request] = []
@@ -55,12 +55,12 @@ def test_a_lying_donor_is_not_asked_again() -> None:
         waiting += more
     assert fetch.complete
     assert later
-    assert all(request.donor == DONORS[1] for request in later)
+    assert all(request.holder == HOLDERS[1] for request in later)
     assert fetch.tally.corrupt == 1
 
 
-def test_no_donor_left() -> None:
-    fetch = ChunkFetch(manifest(CHUNK_BYTES), DONORS[:1])
+def test_no_holder_left() -> None:
+    fetch = ChunkFetch(manifest(CHUNK_BYTES), HOLDERS[:1])
     (request,) = fetch.take(0)
     fetch.failed(request)
     assert fetch.starved
@@ -69,14 +69,14 @@ def test_no_donor_left() -> None:
 
 
 def test_nothing_to_fetch() -> None:
-    assert ChunkFetch(manifest(0), DONORS).complete
+    assert ChunkFetch(manifest(0), HOLDERS).complete
 
 
 def test_what_is_here_is_not_asked_for() -> None:
     def have(chunk: Chunk) -> bool:
         return chunk.offset != 3 * CHUNK_BYTES
 
-    fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), DONORS, have)
+    fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS, have)
     (request,) = fetch.take(0)
     assert request.chunk.offset == 3 * CHUNK_BYTES
     arrives(fetch, request)
@@ -85,25 +85,25 @@ def test_what_is_here_is_not_asked_for() -> None:
     assert fetch.tally.fetched == [request.chunk]
 
 
-def test_what_is_here_needs_no_donor() -> None:
+def test_what_is_here_needs_no_holder() -> None:
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), [], lambda chunk: True)
     assert fetch.take(0) == []
     assert fetch.complete
 
 
 def duration(rates: list[float], size: int) -> tuple[float, ChunkFetch]:
-    """Seconds until `size` bytes are here, from donors with lines of these bytes per second."""
-    fetch = ChunkFetch(manifest(size), DONORS[: len(rates)])
-    rate_of = dict(zip(DONORS, rates, strict=False))
+    """Seconds until `size` bytes are here, from holders with lines of these bytes per second."""
+    fetch = ChunkFetch(manifest(size), HOLDERS[: len(rates)])
+    rate_of = dict(zip(HOLDERS, rates, strict=False))
     free_at = dict.fromkeys(rate_of, 0.0)
     arrivals: list[tuple[float, int, Request]] = []
     aborted: set[Request] = set()
     now, number = 0.0, 0
     while not fetch.complete:
         for request in fetch.take(now):
-            begins = max(now, free_at[request.donor])
-            free_at[request.donor] = begins + request.chunk.length / rate_of[request.donor]
-            heapq.heappush(arrivals, (free_at[request.donor], number, request))
+            begins = max(now, free_at[request.holder])
+            free_at[request.holder] = begins + request.chunk.length / rate_of[request.holder]
+            heapq.heappush(arrivals, (free_at[request.holder], number, request))
             number += 1
         for request in fetch.dawdling(now):
             aborted.add(request)
@@ -120,7 +120,7 @@ def duration(rates: list[float], size: int) -> tuple[float, ChunkFetch]:
     return now, fetch
 
 
-def test_three_donors_are_three_times_as_fast_as_one() -> None:
+def test_three_holders_are_three_times_as_fast_as_one() -> None:
     size = 256 * CHUNK_BYTES
     one, _ = duration([1e8], size)
     three, fetch = duration([1e8] * 3, size)
@@ -129,31 +129,31 @@ def test_three_donors_are_three_times_as_fast_as_one() -> None:
 
 
 @pytest.mark.parametrize("slow", [1e7, 1e6, 1e5])
-def test_nobody_waits_for_a_slow_donor(slow: float) -> None:
+def test_nobody_waits_for_a_slow_holder(slow: float) -> None:
     size = 256 * CHUNK_BYTES
     took, _ = duration([1e8, 1e8, slow], size)
     assert took < 1.1 * size / (2e8 + slow) + 0.3
 
 
-def test_a_stalled_donor_is_relieved() -> None:
-    fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), DONORS[:2])
+def test_a_stalled_holder_is_relieved() -> None:
+    fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), HOLDERS[:2])
     first = fetch.take(0)
-    stalled = [request for request in first if request.donor == DONORS[0]]
+    stalled = [request for request in first if request.holder == HOLDERS[0]]
     for request in first:
-        if request.donor == DONORS[1]:
+        if request.holder == HOLDERS[1]:
             arrives(fetch, request, 0.1)
     assert fetch.take(0.1) == []
     assert fetch.dawdling(0.15) == []
-    (back,) = fetch.dawdling(5.0)  # one donor is idle: one chunk is asked back
+    (back,) = fetch.dawdling(5.0)  # one holder is idle: one chunk is asked back
     assert back in stalled
     assert fetch.dawdling(5.0) == []  # and once
     fetch.released(back, 5.0)
     (again,) = fetch.take(5.0)
-    assert again.donor == DONORS[1]
+    assert again.holder == HOLDERS[1]
 
 
 @given(st.lists(st.integers(0, 5 * CHUNK_BYTES), max_size=3), st.data())
-def test_every_chunk_arrives_once_while_a_donor_lives(
+def test_every_chunk_arrives_once_while_a_holder_lives(
     sizes: list[int], data: st.DataObject
 ) -> None:
     wanted = manifest(*sizes)
@@ -165,7 +165,7 @@ def test_every_chunk_arrives_once_while_a_donor_lives(
         kept.append(chunk)
         return True
 
-    fetch = ChunkFetch(wanted, DONORS, have)
+    fetch = ChunkFetch(wanted, HOLDERS, have)
     got: list[tuple[int, int]] = []
     under_way: list[Request] = []
     dead: set[bytes] = set()
@@ -173,8 +173,8 @@ def test_every_chunk_arrives_once_while_a_donor_lives(
     while not fetch.complete:
         now += data.draw(st.sampled_from([0.0, 0.001, 1.0]))
         under_way += fetch.take(now)
-        for donor in DONORS:
-            load = sum(one.chunk.length for one in under_way if one.donor == donor)
+        for holder in HOLDERS:
+            load = sum(one.chunk.length for one in under_way if one.holder == holder)
             assert load <= LARGEST_WINDOW
         if not under_way:
             assert fetch.complete
@@ -183,9 +183,9 @@ def test_every_chunk_arrives_once_while_a_donor_lives(
         assert set(back) <= set(under_way)
         request = under_way.pop(data.draw(st.integers(0, len(under_way) - 1)))
         if len(dead) < 2 and data.draw(st.booleans()):
-            dead.add(request.donor)
+            dead.add(request.holder)
             fetch.failed(request)
-            for lost in [other for other in under_way if other.donor == request.donor]:
+            for lost in [other for other in under_way if other.holder == request.holder]:
                 under_way.remove(lost)
                 fetch.failed(lost)
         elif request in back and data.draw(st.booleans()):
@@ -201,12 +201,12 @@ def test_every_chunk_arrives_once_while_a_donor_lives(
     assert sorted(got + [(chunk.tensor, chunk.offset) for chunk in kept]) == expected
 
 
-def test_a_donor_that_comes_late_helps() -> None:
-    fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), DONORS[:1])
+def test_a_holder_that_comes_late_helps() -> None:
+    fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS[:1])
     under_way = fetch.take(0)
-    fetch.welcome(DONORS[1])
+    fetch.welcome(HOLDERS[1])
     late = fetch.take(0)
-    assert {request.donor for request in late} == {DONORS[1]}
+    assert {request.holder for request in late} == {HOLDERS[1]}
     for request in under_way + late:
         arrives(fetch, request)
-    assert fetch.tally.bytes_from == dict.fromkeys(DONORS[:2], FIRST_WINDOW)
+    assert fetch.tally.bytes_from == dict.fromkeys(HOLDERS[:2], FIRST_WINDOW)

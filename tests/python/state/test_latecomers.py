@@ -1,4 +1,4 @@
-"""Donors that are reached while a fetch is under way are asked once, and help if they can."""
+"""Holders that are reached while a fetch is under way are asked once, and help if they can."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ MANIFEST = b'{"format":2}'
 class Asked:
     """A fetch that has ended when the test says so."""
 
-    def __init__(self, donor: bytes, target: torch.Tensor) -> None:
-        self.donor = donor
+    def __init__(self, holder: bytes, target: torch.Tensor) -> None:
+        self.holder = holder
         self.target = target
         self.is_over = False
 
@@ -25,36 +25,36 @@ class Asked:
         return self.is_over
 
     def wait(self) -> Any:
-        if self.donor == GONE:
+        if self.holder == GONE:
             raise errors.StateUnavailable("gone")
-        served = MANIFEST + (b" " if self.donor == OTHER else b"")
+        served = MANIFEST + (b" " if self.holder == OTHER else b"")
         self.target[: len(served)] = torch.tensor(list(served), dtype=torch.uint8)
         return type("Outcome", (), {"sequence": len(served)})
 
 
-class Donors:
+class Holders:
     def __init__(self) -> None:
         self.asked: list[Asked] = []
 
-    def fetch(self, donor: bytes, *, target: torch.Tensor, **_: Any) -> Asked:
-        self.asked.append(Asked(donor, target))
+    def fetch(self, holder: bytes, *, target: torch.Tensor, **_: Any) -> Asked:
+        self.asked.append(Asked(holder, target))
         return self.asked[-1]
 
 
 def test_who_serves_the_same_state_helps() -> None:
-    donors: Any = Donors()
+    holders: Any = Holders()
     reached = {FIRST}
     late = Latecomers(
-        donors, lambda: frozenset(reached), known=[FIRST], manifest=MANIFEST, revision=3
+        holders, lambda: frozenset(reached), known=[FIRST], manifest=MANIFEST, op_number=3
     )
     assert late.take(1.0) == []
-    assert donors.asked == []
+    assert holders.asked == []
 
     reached |= {SAME, OTHER, GONE}
     assert late.take(1.0) == []  # asked, and not waited for
-    assert [one.donor for one in donors.asked] == [SAME, OTHER, GONE]
-    for one in donors.asked:
+    assert [one.holder for one in holders.asked] == [SAME, OTHER, GONE]
+    for one in holders.asked:
         one.is_over = True
     assert late.take(1.0) == [SAME]
     assert late.take(1.0) == []
-    assert len(donors.asked) == 3
+    assert len(holders.asked) == 3

@@ -9,10 +9,10 @@ import pytest
 from atoll.state.manifest import CHUNK_BYTES, Manifest, decode, describe, encode, majority
 
 
-def made(revision: int, fill: int = 1) -> bytes:
+def made(op_number: int, fill: int = 1) -> bytes:
     data = memoryview(bytes([fill]) * (CHUNK_BYTES + 5))
     return encode(
-        Manifest(revision=revision, values={"round": revision}, tensors=(describe("a", data),))
+        Manifest(op_number=op_number, values={"round": op_number}, tensors=(describe("a", data),))
     )
 
 

@@ -22,17 +22,17 @@ class Engine:
     def __init__(self):
         self.published, self.kept, self.refusals = [], [], 0
 
-    def publish(self, revision, buffers, keep_alive, keeps_former):
-        self.published.append((revision, buffers[1][1]))
+    def publish(self, op_number, buffers, keep_alive, keeps_former):
+        self.published.append((op_number, buffers[1][1]))
         self.kept.append(keep_alive)
 
     def withheld(self):
         return self.refusals
 
-    def offer(self, revision, lease=None):
+    def offer(self, op_number, lease=None):
         data = torch.ones(8, dtype=torch.uint8)
         state = {"header": data, "tensors": [data.to(DEVICE)], "lease": lease}
-        return apart.Offer(engine=self, revision=revision, keeps_former=True, **state)
+        return apart.Offer(engine=self, op_number=op_number, keeps_former=True, **state)
 
 
 class Clock:

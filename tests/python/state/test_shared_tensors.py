@@ -19,7 +19,7 @@ def session() -> Iterator[atoll.Session]:
         yield session
 
 
-def test_every_op_makes_a_revision(session: atoll.Session) -> None:
+def test_every_op_makes_an_op_number(session: atoll.Session) -> None:
     weights, counts = torch.zeros(3, 2), torch.zeros(2, dtype=torch.int64)
     state = atoll.SharedTensors(session, {"w": weights, "n": counts}, {"step": 0})
     seen = {state.digest}
@@ -28,11 +28,11 @@ def test_every_op_makes_a_revision(session: atoll.Session) -> None:
         weights += step
         counts[0] += 1
         state.advance({"step": step})
-        assert state.revision == step
+        assert state.op_number == step
         seen.add(state.digest)
     assert len(seen) == 3
     same = state.digest
-    state.revision -= 1
+    state.op_number -= 1
     state.advance()
     assert (state.digest, state.values) == (same, {"step": 2})
 
@@ -42,19 +42,19 @@ def test_what_is_received_goes_where_it_belongs(session: atoll.Session) -> None:
     weights = torch.nn.Parameter(torch.zeros(3, 2))
     state = atoll.SharedTensors(session, {"w": weights}, {"step": 0})
     served = Manifest(
-        revision=7, values={"tensors": state._identity, "values": {"step": 5}}, tensors=()
+        op_number=7, values={"tensors": state._identity, "values": {"step": 5}}, tensors=()
     )
     (target,) = state.targets(served)
     target.view(torch.float32).copy_(torch.arange(6.0))
     assert weights.eq(0).all()  # not before it is verified
     state.adopt(served)
     assert torch.equal(weights.detach(), torch.arange(6.0).view(3, 2))
-    assert (state.revision, state.values) == (7, {"step": 5})
+    assert (state.op_number, state.values) == (7, {"step": 5})
 
 
 def test_other_tensors_are_refused(session: atoll.Session) -> None:
     state = atoll.SharedTensors(session, {"w": torch.zeros(3, 2)})
-    other = Manifest(revision=0, values={"tensors": "others", "values": {}}, tensors=())
+    other = Manifest(op_number=0, values={"tensors": "others", "values": {}}, tensors=())
     with pytest.raises(errors.MismatchError, match="has other tensors"):
         state.targets(other)
 

@@ -1,4 +1,4 @@
-"""Several donors behind narrow uplinks share the work (make bench-uplinks says what it gains)."""
+"""Several holders behind narrow uplinks share the work (make bench-uplinks says what it gains)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from uplinks import fetch
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-def test_three_donors_give_about_a_third_each() -> None:
-    shares = fetch(donors=3, mib=6).percent
+def test_three_holders_give_about_a_third_each() -> None:
+    shares = fetch(holders=3, mib=6).percent
     assert len(shares) == 3
     assert min(shares) >= 20
     assert max(shares) <= 47
@@ -17,6 +17,6 @@ def test_three_donors_give_about_a_third_each() -> None:
 
 def test_a_state_comes_in_fewer_bytes_over_a_slow_line() -> None:
     mib = 6
-    as_it_is = fetch(donors=1, mib=mib, dtype="bfloat16", compress="never")
+    as_it_is = fetch(holders=1, mib=mib, dtype="bfloat16", compress="never")
     assert as_it_is.received_bytes > mib << 20
-    assert fetch(donors=1, mib=mib, dtype="bfloat16").received_bytes < 0.8 * (mib << 20)
+    assert fetch(holders=1, mib=mib, dtype="bfloat16").received_bytes < 0.8 * (mib << 20)

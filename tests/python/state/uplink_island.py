@@ -22,7 +22,7 @@ _SAY_S = 0.25
 
 
 def _reaches_all(now: Membership) -> bool:
-    return bool(now.donors) and now.donors <= now.linked
+    return bool(now.current_holders) and now.current_holders <= now.linked
 
 
 def main() -> None:

@@ -1,8 +1,8 @@
 """A joiner behind a wide line fetches from members whose uplinks are narrow: from all at once.
 
-    make bench-uplinks               how much faster three donors are than one
-    make bench-uplinks UPLINKS_ARGS="--mib 48 --donors 2 4"
-    make bench-uplinks UPLINKS_ARGS="--donors 1 --mbit 100 1000 --dtypes float32 bfloat16"
+    make bench-uplinks               how much faster three holders are than one
+    make bench-uplinks UPLINKS_ARGS="--mib 48 --holders 2 4"
+    make bench-uplinks UPLINKS_ARGS="--holders 1 --mbit 100 1000 --dtypes float32 bfloat16"
                                      ... and what compressing saves on faster lines
 
 Members in network namespaces, each with a line of its own (tc tbf), train meanwhile. Needs root.
@@ -29,7 +29,7 @@ from lines import HUB_ADDRESS, Lines, address_of, spaces
 
 ISLAND = Path(__file__).with_name("uplink_island.py")
 UPLINK_MBIT = 40
-FETCHED = re.compile(r"fetched (\d+) bytes from (\d+) donors(?: \((.*?)\))? in ([0-9.]+) s")
+FETCHED = re.compile(r"fetched (\d+) bytes from (\d+) holders(?: \((.*?)\))? in ([0-9.]+) s")
 
 
 def until(stream: IO[str] | None, text: str) -> str:
@@ -49,7 +49,7 @@ class Fetch:
 
     seconds: float
     received_bytes: int  # at the joiner's sockets, by the end of it
-    percent: list[int]  # that each donor gave
+    percent: list[int]  # that each holder gave
     steps_per_s: float  # of the members, while the joiner fetched
     steps_before_per_s: float
 
@@ -63,7 +63,7 @@ def rate(steps: list[tuple[int, float]], begin: float, end: float) -> float:
 
 
 def fetch(
-    donors: int,
+    holders: int,
     mib: int,
     *,
     mbit: int = UPLINK_MBIT,
@@ -73,7 +73,7 @@ def fetch(
 ) -> Fetch:
     """A joiner's fetch. Checks what it got. watch_s: how long to look at the members before."""
     # The joiner's own line is as wide as all of theirs.
-    lines = Lines(mbit=(mbit,) * donors + (8 * mbit,), sites=(0,) * (donors + 1))
+    lines = Lines(mbit=(mbit,) * holders + (8 * mbit,), sites=(0,) * (holders + 1))
     with spaces(lines) as (*names, hub), contextlib.ExitStack() as at_end:
 
         def start(space: str, *words: str, **environment: str) -> subprocess.Popen[str]:
@@ -108,15 +108,15 @@ def fetch(
             hub,
             *("-m", "atoll.coordinator", "--job", "reef", "--listen", f"{HUB_ADDRESS}:29400"),
             "--insecure",
-            *("--store", "memory", "--min-islands", str(donors)),
+            *("--store", "memory", "--min-islands", str(holders)),
         )
         until(coordinator.stdout, "listening")
-        members = [island(rank, "member") for rank in range(donors)]
+        members = [island(rank, "member") for rank in range(holders)]
         held = {until(member.stdout, "holds").split()[1] for member in members}
-        joiner = island(donors, "joiner")
+        joiner = island(holders, "joiner")
         found = FETCHED.search(until(joiner.stdout, "shared state"))
         assert found is not None
-        assert (int(found[1]), int(found[2])) == (mib << 20, donors)
+        assert (int(found[1]), int(found[2])) == (mib << 20, holders)
         began, ended, received = map(float, until(joiner.stdout, "joined").split()[1:])
         assert {until(joiner.stdout, "holds").split()[1]} == held
         steps = [] if not watch_s else steps_until(members[0].stdout, ended)
@@ -138,42 +138,44 @@ def steps_until(stream: IO[str] | None, end: float) -> list[tuple[int, float]]:
     return steps
 
 
-def compare(mib: int, mbit: int, dtype: str, donors: int, repeats: int) -> None:
+def compare(mib: int, mbit: int, dtype: str, holders: int, repeats: int) -> None:
     """Prints what compressing saves a joiner, and what it costs the members."""
     for compress in ("never", "auto"):
         runs = [
-            fetch(donors, mib, mbit=mbit, dtype=dtype, compress=compress, watch_s=2.0)
+            fetch(holders, mib, mbit=mbit, dtype=dtype, compress=compress, watch_s=2.0)
             for _ in range(repeats)
         ]
         seconds = statistics.median(run.seconds for run in runs)
         steps = statistics.median(run.steps_per_s for run in runs)
         before = statistics.median(run.steps_before_per_s for run in runs)
         print(
-            f"{mbit} Mbit/s, {dtype}, {donors} donors, compressed {compress}: {seconds:.2f} s; "
+            f"{mbit} Mbit/s, {dtype}, {holders} holders, compressed {compress}: {seconds:.2f} s; "
             f"{steps:.0f} steps a second meanwhile, {before:.0f} before",
             flush=True,
         )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="how much faster several narrow donors are")
+    parser = argparse.ArgumentParser(description="how much faster several narrow holders are")
     parser.add_argument("--mib", type=int, default=24, help="MiB of state")
-    parser.add_argument("--donors", type=int, nargs="+", default=[3], help="beside one donor")
+    parser.add_argument(
+        "--holders", "--donors", type=int, nargs="+", default=[3], help="beside one holder"
+    )
     parser.add_argument("--mbit", type=int, nargs="+", help="compare compressing on such lines")
     parser.add_argument("--dtypes", nargs="+", default=["float32"], help="of the state, likewise")
     parser.add_argument("--repeats", type=int, default=3, help="runs of each, likewise")
     chosen = parser.parse_args()
     if chosen.mbit:
-        for donors, mbit, dtype in product(chosen.donors, chosen.mbit, chosen.dtypes):
-            compare(chosen.mib, mbit, dtype, donors, chosen.repeats)
+        for holders, mbit, dtype in product(chosen.holders, chosen.mbit, chosen.dtypes):
+            compare(chosen.mib, mbit, dtype, holders, chosen.repeats)
         return
     one = fetch(1, chosen.mib).seconds
-    print(f"1 donor: {one:.2f} s; its uplink alone {chosen.mib * 8.388608 / UPLINK_MBIT:.2f} s")
-    for donors in chosen.donors:
-        several = fetch(donors, chosen.mib)
+    print(f"1 holder: {one:.2f} s; its uplink alone {chosen.mib * 8.388608 / UPLINK_MBIT:.2f} s")
+    for holders in chosen.holders:
+        several = fetch(holders, chosen.mib)
         gave = ", ".join(f"{share} %" for share in several.percent)
         faster = one / several.seconds
-        print(f"{donors} donors ({gave}): {several.seconds:.2f} s, {faster:.2f} times as fast")
+        print(f"{holders} holders ({gave}): {several.seconds:.2f} s, {faster:.2f} times as fast")
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.02
-"""A donor that has not begun the round yet will have in a moment."""
+"""A holder that has not begun the round yet will have in a moment."""
 
 _PATIENCE_S = 10.0
 """A joiner waits so long if no member serves anything: they were started without `keep`, or have
@@ -157,13 +157,13 @@ class Following:
             return bool(values["round"] >= round_)
 
         while others := self._others():
-            for donor in others:
+            for holder in others:
                 here, other = round_ % PLACES, (round_ + 1) % PLACES
-                found = self._fetch(donor, here, wanted)
+                found = self._fetch(holder, here, wanted)
                 if found is None:
-                    found = self._fetch(donor, other, wanted)
+                    found = self._fetch(holder, other, wanted)
                     if found is not None:  # it may have begun both rounds in between
-                        found = self._fetch(donor, here, wanted) or found
+                        found = self._fetch(holder, here, wanted) or found
                 if found is not None:
                     return found
             patience_s = self._session.settings.op_timeout_s if serves else _PATIENCE_S
@@ -174,8 +174,8 @@ class Following:
 
     def _newest(self) -> Kept | None:
         """Returns the last capture of the oldest member that serves any."""
-        for donor in self._others():
-            found = [self._fetch(donor, place, lambda values: True) for place in range(PLACES)]
+        for holder in self._others():
+            found = [self._fetch(holder, place, lambda values: True) for place in range(PLACES)]
             there = [kept for kept in found if kept is not None]
             if there:
                 return max(there, key=lambda kept: kept.round)
@@ -185,10 +185,10 @@ class Following:
         mine = self._session.peer_id
         return [peer for peer in self._session.view.ids if peer != mine]
 
-    def _fetch(self, donor: PeerId, place: int, wanted: Any) -> Kept | None:
+    def _fetch(self, holder: PeerId, place: int, wanted: Any) -> Kept | None:
         found = fetch_from(
             self._session.collectives,
-            donor,
+            holder,
             after=self._after,
             place=place,
             wanted=wanted,

@@ -85,7 +85,7 @@ class OwnState:
         self._room, self._slice = _Room(), _Room()
         self._receiving: Kept | None = None
 
-    def snapshot(self, *, round_: int, revision: int, island: str) -> Snapshot:
+    def snapshot(self, *, round_: int, op_number: int, island: str) -> Snapshot:
         """Copies the state."""
         lease = Lease()
         kept = self._keep.capture(
@@ -99,7 +99,9 @@ class OwnState:
             values[_OPTIMIZER], groups[_OPTIMIZER] = self._divided.slice(
                 lambda nbytes: self._slice.take(nbytes, lease)
             )
-        return Snapshot(round=round_, revision=revision, values=values, groups=groups, lease=lease)
+        return Snapshot(
+            round=round_, op_number=op_number, values=values, groups=groups, lease=lease
+        )
 
     def restoring(self, values: dict[str, Any]) -> Targets:
         """Returns the targets for a snapshot's tensors, including other processes' slices. Raises

@@ -97,7 +97,7 @@ class QuorumRounds(Schedule):
             self._rules,
             delay_steps=self.delay_steps,
             steps_between=self.period / self.rounds.fragments,
-            op=shared.revision,
+            op=shared.op_number,
         )
         shared.session.follow(shared.channel, self._heard)
         # In a job that begins every island opens the data by itself, before the first exchange.
@@ -287,7 +287,7 @@ class QuorumRounds(Schedule):
                 with self._changed:
                     self._attendance.over(seconds)
                     # A gather that a new view has interrupted takes several op numbers.
-                    self._attendance.skip_to(rounds.shared.revision + len(rounds.under_way))
+                    self._attendance.skip_to(rounds.shared.op_number + len(rounds.under_way))
             case Did.BEGIN:
                 rounds.begin_round(self._next_round())
             case _:

@@ -1,4 +1,4 @@
-// The donor's side of state transfer: what is published, and the answers to requests. Pure; the
+// The holder's side of state transfer: what is published, and the answers to requests. Pure; the
 // reactor's thread. Published memory is held by whatever still sends from it.
 #pragma once
 
@@ -15,7 +15,7 @@ namespace atoll_core {
 
 // Fetching the state may take longer than a round. So the previous revision stays available until
 // nobody has asked for it between two publications, or the publisher knows that nobody is joining.
-class Donor {
+class StateServer {
  public:
   void publish(std::shared_ptr<const Engine::Published> state);
   // Answers a STATE_REQUEST for `length` bytes with the bytes or a STATE_NACK. The peer has

@@ -1,4 +1,4 @@
-#include "atoll/engine/donor.h"
+#include "atoll/engine/state_server.h"
 
 #include <optional>
 #include <span>
@@ -15,8 +15,8 @@ namespace {
 std::optional<std::span<const std::byte>> part_of(const Engine::Published& state,
                                                   const FrameHeader& request,
                                                   std::uint64_t length) {
-  const bool any = request.epoch == kAnyRevision && request.channel == 0;
-  if ((!any && request.epoch != state.revision) || request.channel >= state.buffers.size() ||
+  const bool any = request.epoch == kAnyOpNumber && request.channel == 0;
+  if ((!any && request.epoch != state.op_number) || request.channel >= state.buffers.size() ||
       length > limits::kMaxStateRequestBytes) {
     return std::nullopt;
   }
@@ -34,12 +34,12 @@ std::optional<std::span<const std::byte>> part_of(const Engine::Published& state
 
 }  // namespace
 
-void Donor::publish(std::shared_ptr<const Engine::Published> state) {
+void StateServer::publish(std::shared_ptr<const Engine::Published> state) {
   if (!state) {
     now_ = before_ = Served{};
     return;
   }
-  if (now_.state && now_.state->revision == state->revision) {
+  if (now_.state && now_.state->op_number == state->op_number) {
     now_.state = std::move(state);
     return;
   }
@@ -52,25 +52,25 @@ void Donor::publish(std::shared_ptr<const Engine::Published> state) {
   now_ = Served{std::move(state), false};
 }
 
-std::variant<Donation, OutFrame> Donor::answer(const FrameHeader& request, std::uint64_t length,
+std::variant<Donation, OutFrame> StateServer::answer(const FrameHeader& request, std::uint64_t length,
                                                std::size_t outstanding) {
   FrameHeader header;
   header.channel = request.channel;
   header.sequence = request.sequence;
   header.offset = request.offset;
-  header.epoch = now_.state ? now_.state->revision : kAnyRevision;
+  header.epoch = now_.state ? now_.state->op_number : kAnyOpNumber;
   if (outstanding < limits::kMaxStateRequestsPerPeer) {
     for (Served* const served : {&now_, &before_}) {
       if (!served->state) continue;
       if (const auto part = part_of(*served->state, request, length)) {
         served->asked = true;
         header.type = FrameType::state_data;
-        header.epoch = served->state->revision;
+        header.epoch = served->state->op_number;
         return Donation{header, *part, served->state};
       }
     }
   }
-  if (now_.state && request.epoch == now_.state->revision &&
+  if (now_.state && request.epoch == now_.state->op_number &&
       request.channel < now_.state->buffers.size() &&
       now_.state->buffers[request.channel].empty()) {
     ++withheld_;

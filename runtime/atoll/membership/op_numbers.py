@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from atoll.membership.messages import ChangeKind, Fenced, PeerId, View
 
-Starts = Mapping[int, int]
+FirstOps = Mapping[int, int]
 """Maps a channel to its first op number. A channel that is not named starts at 0."""
 
 
@@ -17,7 +17,7 @@ class Issued:
 
     view: View
     kind: ChangeKind
-    starts: Starts = field(default_factory=dict)
+    first_ops: FirstOps = field(default_factory=dict)
     """The same in all shard groups."""
     topologies: tuple[bytes, ...] = ()
     """Holds the known link figures of each shard group. None: nothing was started."""
@@ -27,23 +27,23 @@ class Issued:
         return self.topologies[shard] if shard < len(self.topologies) else b""
 
 
-def drain_starts(answers: Iterable[Fenced], newest: Issued) -> dict[int, int]:
+def first_ops_after_drain(answers: Iterable[Fenced], newest: Issued) -> dict[int, int]:
     """Return, per channel, the largest *started*: everything before it runs in the old view.
 
     All processes run the same program, so a process that has started the last op before the cut has
     committed what came before, and so will all others.
     """
-    starts = dict(newest.starts)
+    first_ops = dict(newest.first_ops)
     for answer in answers:
         for channel, counters in answer.progress.items():
-            starts[channel] = max(starts.get(channel, 0), counters.started)
-    return starts
+            first_ops[channel] = max(first_ops.get(channel, 0), counters.started)
+    return first_ops
 
 
-def behind(answer: Fenced, starts: Starts, before: Starts) -> bool:
-    """Whether a member has not started everything before `starts`. `before`: where its shard group
+def behind(answer: Fenced, first_ops: FirstOps, before: FirstOps) -> bool:
+    """Whether a member has not started everything before `first_ops`. `before`: where its shard group
     started in the view that it is in."""
-    for channel, start in starts.items():
+    for channel, start in first_ops.items():
         counters = answer.progress.get(channel)
         started = counters.started if counters else before.get(channel, 0)
         if started < start:
@@ -51,17 +51,17 @@ def behind(answer: Fenced, starts: Starts, before: Starts) -> bool:
     return False
 
 
-def all_done(answers: Iterable[Fenced], starts: Starts) -> bool:
-    """Whether every member held all results before `starts` when it answered."""
+def all_done(answers: Iterable[Fenced], first_ops: FirstOps) -> bool:
+    """Whether every member held all results before `first_ops` when it answered."""
     return all(
         channel in answer.progress and answer.progress[channel].done == start
         for answer in answers
-        for channel, start in starts.items()
+        for channel, start in first_ops.items()
         if start
     )
 
 
-def abort_starts(
+def first_ops_after_abort(
     answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]
 ) -> tuple[int, dict[int, int]]:
     """Return the view that the survivors carry on, and per channel their smallest *done*.
@@ -80,8 +80,8 @@ def abort_starts(
     counting = [answers[peer] for peer in base.view.ids if peer in answers]
     reached = [answer for answer in counting if answer.epoch == epoch]
     found = {}
-    for channel in sorted(set(base.starts).union(*(answer.progress for answer in reached))):
-        start = base.starts.get(channel, 0)
+    for channel in sorted(set(base.first_ops).union(*(answer.progress for answer in reached))):
+        start = base.first_ops.get(channel, 0)
         found[channel] = min(
             (
                 answer.progress[channel].done
