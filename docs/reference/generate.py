@@ -20,7 +20,7 @@ import griffe
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-WIDE = 100
+MAX_COLUMNS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ PAGES = {
 
 
 def load() -> griffe.Module:
-    """The package, read and not run. Raises SystemExit where it cannot be."""
+    """Parses the package without importing it. Raises SystemExit on failure."""
     found = griffe.load("atoll", search_paths=[str(ROOT / "runtime")], allow_inspection=False)
     if not isinstance(found, griffe.Module):
         raise SystemExit("runtime/atoll is no package")
@@ -98,7 +98,7 @@ def load() -> griffe.Module:
 
 
 def rendered(package: griffe.Module) -> dict[str, str]:
-    """The pages, by file name."""
+    """Returns the text of each page, by file name."""
     pages = {f"{name}.md": "\n".join(_page(package, page)) for name, page in PAGES.items()}
     listed = [
         f"- [{page.title}]({name}.md): {', '.join(f'`{short}`' for short in _short(package, page))}"
@@ -161,7 +161,7 @@ def _short(package: griffe.Module, page: Page) -> Iterator[str]:
 
 
 def _things(package: griffe.Module, page: Page) -> Iterator[tuple[str, griffe.Object]]:
-    """(dotted name as people write it, what it is)."""
+    """Yields each object of the page with its public dotted name."""
     for name in page.names:
         thing = package[name.removeprefix("atoll.")]
         thing = thing.final_target if isinstance(thing, griffe.Alias) else thing
@@ -199,21 +199,21 @@ def _class(thing: griffe.Class) -> Iterator[str]:
         for name, member in thing.all_members.items()
         if not name.startswith("_")
     }
-    made = thing.all_members.get("__init__")
-    if isinstance(made, griffe.Alias):
-        made = made.final_target
-    if isinstance(made, griffe.Function):
-        yield from _signature(thing.name, made)
+    constructor = thing.all_members.get("__init__")
+    if isinstance(constructor, griffe.Alias):
+        constructor = constructor.final_target
+    if isinstance(constructor, griffe.Function):
+        yield from _signature(thing.name, constructor)
     yield from _text(thing)
-    if isinstance(made, griffe.Function):
-        yield from _text(made)
+    if isinstance(constructor, griffe.Function):
+        yield from _text(constructor)
     for base in thing.mro():
-        if base.path.startswith("atoll.") and base.name.endswith("Calls"):  # of many calls alike
+        if base.path.startswith("atoll.") and base.name.endswith("Calls"):  # shared rules
             yield from _text(base)
-    bare = []
+    undocumented = []
     for name, member in members.items():
         if not member.has_docstring:
-            bare += [name] if isinstance(member, griffe.Function) else []
+            undocumented += [name] if isinstance(member, griffe.Function) else []
             continue
         yield f"### {name}"
         yield ""
@@ -222,9 +222,11 @@ def _class(thing: griffe.Class) -> Iterator[str]:
         elif isinstance(member, griffe.Attribute) and member.annotation is not None:
             yield from ["```python", f"{name}: {member.annotation}", "```", ""]
         yield from _text(member)
-    if bare:
+    if undocumented:
         yield (
-            "Also, as a base class or the library asks: " + ", ".join(f"`{n}`" for n in bare) + "."
+            "Also, as a base class or the library asks: "
+            + ", ".join(f"`{n}`" for n in undocumented)
+            + "."
         )
         yield ""
 
@@ -250,7 +252,7 @@ def _signature(name: str, function: griffe.Function) -> Iterator[str]:
     result = "" if name[0].isupper() or function.returns is None else f" -> {function.returns}"
     line = f"{name}({', '.join(shown)}){result}"
     yield "```python"
-    if len(line) <= WIDE:
+    if len(line) <= MAX_COLUMNS:
         yield line
     else:
         yield f"{name}("

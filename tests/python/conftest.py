@@ -1,16 +1,15 @@
-"""For all tests: a property's examples may take as long as they like, the machine is shared; what
-has passed is remembered, and --rest runs what is left, whatever has ended the run before."""
+"""Settings for all tests, and the option --rest, which runs the tests that have not passed yet."""
 
 from __future__ import annotations
 
 import gc
 import os
 
-# Before torch is imported, and for all processes that are started: sums have other bits with other
-# numbers of threads, and threads of a test that are replicas do not all follow set_num_threads.
+# The bits of a sum depend on the number of threads, and set_num_threads does not reach all threads
+# of a test. The variable must be set before torch is imported; child processes inherit it.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-# In CI pytest explains a wrong comparison in full. For two long lists of hashes this takes minutes,
-# and a limit of time that passes meanwhile ends the whole run.
+# In CI pytest prints full diffs. For two long lists of hashes that takes minutes, and a timeout
+# during the diff ends the whole run.
 os.environ.pop("CI", None)
 os.environ.pop("BUILD_NUMBER", None)
 # The processes that tests start share atoll's compiled modules, and import torch sooner.
@@ -22,7 +21,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 import pytest
 from hypothesis import settings
 
-# The same examples in every run: what one has passed, the next one does, too.
+# Every run draws the same examples. They have no deadline, because the machine may be loaded.
 settings.register_profile("seeded", deadline=None, derandomize=True)
 settings.load_profile("seeded")
 
@@ -38,7 +37,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.pluginmanager.has_plugin("cacheprovider"):  # somebody may have turned it off
+    if config.pluginmanager.has_plugin("cacheprovider"):  # It can be turned off.
         config.pluginmanager.register(Rest(config), "atoll-rest")
 
 
@@ -58,34 +57,34 @@ def pytest_unconfigure() -> None:
 
 
 class Rest:
-    """Which tests have passed (or were skipped), in pytest's cache. Of several processes only the
-    one that hears of all writes it."""
+    """Records the passed and skipped tests in pytest's cache. With xdist only the controller
+    writes."""
 
     def __init__(self, config: pytest.Config) -> None:
         assert config.cache is not None
         self._cache = config.cache
         self._rest = bool(config.getoption("rest"))
         self._writes = not hasattr(config, "workerinput")
-        self._over: set[str] = set()
+        self._finished: set[str] = set()
         self._failed: set[str] = set()
-        self._before = set(self._cache.get(_PASSED, []) if self._rest else [])
-        if self._rest and not self._before:
+        self._passed_earlier = set(self._cache.get(_PASSED, []) if self._rest else [])
+        if self._rest and not self._passed_earlier:
             raise pytest.UsageError("--rest: nothing has passed before; run the tests without it")
 
     def pytest_collection_modifyitems(
         self, config: pytest.Config, items: list[pytest.Item]
     ) -> None:
-        passed = [item for item in items if item.nodeid in self._before]
+        passed = [item for item in items if item.nodeid in self._passed_earlier]
         config.hook.pytest_deselected(items=passed)
-        items[:] = [item for item in items if item.nodeid not in self._before]
+        items[:] = [item for item in items if item.nodeid not in self._passed_earlier]
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
             self._failed.add(report.nodeid)
         elif report.when == "teardown":
-            self._over.add(report.nodeid)
+            self._finished.add(report.nodeid)
 
     def pytest_sessionfinish(self) -> None:
         if self._writes:
-            passed = self._before | (self._over - self._failed)
+            passed = self._passed_earlier | (self._finished - self._failed)
             self._cache.set(_PASSED, sorted(passed))

@@ -1,4 +1,4 @@
-"""A coordinator that says what a test tells it to. Islands of these tests never speak with it."""
+"""A scripted coordinator for tests of the command line. No island connects to it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from atoll.pb import control_pb2_grpc
 
 
 class FakeCoordinator(control_pb2_grpc.CoordinatorServicer):
-    """Answers Status with `status`, streams what `say` was given, remembers Stop in `stops`."""
+    """Answers Status with `status`, streams the events given to `say`, and records Stop in
+    `stops`."""
 
     def __init__(self, job: str = "lagoon") -> None:
         self.status = pb.StatusReply(job=job, min_islands=1)

@@ -1,4 +1,4 @@
-"""Real launchers for tests: started as processes, watched through their events, left by none."""
+"""Starts real launchers for tests, follows their events, and checks that no process is left."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from typing import Any
 
 import forked
 
-# Only a test that fails waits for so long; a busy machine may take that long to import torch.
+# Only a failing test waits this long. A busy machine may need it to import torch.
 DEADLINE_S = 60.0
 
 
 def processes_with(variable: str, value: str) -> list[int]:
     """Return the ids of all living processes that have the variable in their environment."""
     wanted = f"{variable}={value}".encode()
-    found = []
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
             try:
@@ -30,12 +30,12 @@ def processes_with(variable: str, value: str) -> list[int]:
             except OSError:
                 continue
             if wanted in environ.split(b"\0"):
-                found.append(int(entry.name))
-    return found
+                pids.append(int(entry.name))
+    return pids
 
 
 def wait_for_death(pid: int) -> None:
-    """Wait until a process, anybody's child, has ended."""
+    """Wait until a process has ended. It need not be a child of this one."""
     try:
         handle = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -49,12 +49,12 @@ def wait_for_death(pid: int) -> None:
 
 def until(happened: Callable[[], Any], what: str, patience_s: float = DEADLINE_S) -> Any:
     """Return the first true result of `happened`. Raises TimeoutError."""
-    end = time.monotonic() + patience_s
-    while not (found := happened()):
-        if time.monotonic() > end:
+    deadline = time.monotonic() + patience_s
+    while not (result := happened()):
+        if time.monotonic() > deadline:
             raise TimeoutError(f"waited {patience_s:g} s for {what}")
         time.sleep(0.02)
-    return found
+    return result
 
 
 def atoll(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str]:
@@ -64,8 +64,10 @@ def atoll(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str
 
 
 class Job:
-    """`atoll run ARGUMENTS`, watched through files. `folder` gets the islands' logs and journals,
-    and the launcher's output and events under `name`. As a context it interrupts what still runs.
+    """A running `atoll run ARGUMENTS`, watched through files.
+
+    `folder` receives the islands' logs and journals, and the launcher's output and events under
+    `name`. Leaving the context interrupts the job.
     """
 
     def __init__(
@@ -106,12 +108,12 @@ class Job:
 
     def until(self, happened: Callable[[], Any], patience_s: float = DEADLINE_S) -> Any:
         """Return the first true result of `happened`, which must come before the job's end."""
-        end = time.monotonic() + patience_s
-        while not (found := happened()):
+        deadline = time.monotonic() + patience_s
+        while not (result := happened()):
             assert self.process.poll() is None, self.log()[-4000:]
-            assert time.monotonic() < end, f"not within {patience_s} s\n{self.log()[-4000:]}"
+            assert time.monotonic() < deadline, f"not within {patience_s} s\n{self.log()[-4000:]}"
             time.sleep(0.02)
-        return found
+        return result
 
     def until_round(self, number: int) -> None:
         self.until(lambda: any(event["round"] >= number for event in self.events("round")))
@@ -126,7 +128,7 @@ def run_islands(
     processes: int = 2,
     **options: Any,
 ) -> str:
-    """Run a job, which must go well; return what was printed."""
+    """Run a job, assert that it succeeds, and return its output."""
     words = ["run", "--standalone", "--plain", "--threads=1", "--log-dir", folder / "logs"]
     words += [f"--islands={islands}", f"--min-islands={at_least}"]
     words += [f"--nproc-per-node={processes}"] if processes > 1 else []
@@ -136,7 +138,7 @@ def run_islands(
 
 
 def logs_of_islands(folder: Path) -> str:
-    """Return the end of what each process wrote, one after the other."""
+    """Return the tails of all islands' logs, concatenated."""
     paths = sorted((folder / "logs").glob("island-*.log"))
     return "".join(path.read_text()[-5000:] for path in paths)
 
@@ -166,7 +168,7 @@ class Launcher:
         )
 
     def wait_for(self, kind: str, **fields: object) -> dict[str, Any]:
-        """Return the next event of a kind that has these fields; earlier ones are passed over."""
+        """Return the next event of `kind` that has these fields, skipping other events."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             while self._unread < len(self.events):
@@ -187,7 +189,7 @@ class Launcher:
         self.events += [json.loads(line) for line in lines]
 
     def end(self) -> tuple[int, str, str]:
-        """Wait for the launcher's end; return exit code, stdout and stderr. Nothing may be left."""
+        """Return the launcher's exit code, stdout and stderr. Assert that no island outlives it."""
         out, err = self.process.communicate(timeout=DEADLINE_S)
         while data := os.read(self._pipe, 65536):
             *lines, self._partial = (self._partial + data).split(b"\n")

@@ -1,6 +1,6 @@
-"""Islands' lines: network namespaces behind rate-limited veth pairs and bridges.
+"""Builds network namespaces for islands, joined by rate-limited veth pairs and bridges.
 
-Needs root, ip and tc with the `tbf` discipline; tests are skipped elsewhere.
+It needs root, ip, and tc with the `tbf` discipline. Tests are skipped without them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import pytest
 
 HUB_ADDRESS = "10.77.0.254"
-"""Of the hub's namespace, for a coordinator."""
+"""The address of the hub's namespace, where a coordinator can listen."""
 
 
 def address_of(rank: int) -> str:
@@ -28,14 +28,14 @@ def run(*words: str) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Lines:
-    """By rank, each island's line in Mbit/s, both ways, and its site; the line between sites."""
+    """Each island's line rate in Mbit/s and its site, by rank, and the rate between the sites."""
 
     mbit: tuple[int, ...]
     sites: tuple[int, ...]
     between_mbit: int = 0
 
     def bytes_per_s(self, a: int, b: int) -> float:
-        """Of the slowest line from one to the other."""
+        """Returns the rate of the slowest line between ranks `a` and `b`."""
         lines = [self.mbit[a], self.mbit[b]]
         if self.sites[a] != self.sites[b]:
             lines.append(self.between_mbit)
@@ -46,8 +46,8 @@ def shape(mbit: int) -> list[str]:
     return ["root", "tbf", "rate", f"{mbit}mbit", "burst", "16kb", "latency", "100ms"]
 
 
-def lay(lines: Lines, hub: str, names: list[str]) -> None:
-    """A bridge for each site, all in one namespace; islands in namespaces of their own."""
+def connect(lines: Lines, hub: str, names: list[str]) -> None:
+    """Creates a bridge for each site in the hub's namespace, and connects the islands to them."""
     for site in set(lines.sites):
         run("ip", "-n", hub, "link", "add", f"bridge{site}", "type", "bridge")
         run("ip", "-n", hub, "link", "set", f"bridge{site}", "up")
@@ -72,22 +72,22 @@ def lay(lines: Lines, hub: str, names: list[str]) -> None:
 
 @contextlib.contextmanager
 def spaces(lines: Lines) -> Iterator[list[str]]:
-    """The islands' namespaces, and the hub's as the last."""
+    """Yields the names of the islands' namespaces, followed by the hub's."""
     if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
         pytest.skip("needs root, ip and tc")
     stem = f"atoll{os.getpid()}"
     hub = f"{stem}-hub"
     names = [f"{stem}-{rank}" for rank in range(len(lines.mbit))]
-    made: list[str] = []
+    created: list[str] = []
     try:
         try:
             for name in [hub, *names]:
                 run("ip", "netns", "add", name)
-                made.append(name)
-            lay(lines, hub, names)
+                created.append(name)
+            connect(lines, hub, names)
         except subprocess.CalledProcessError as error:
             pytest.skip(f"{' '.join(error.cmd)}: {error.stderr.strip()}")
         yield [*names, hub]
     finally:
-        for name in made:
+        for name in created:
             subprocess.run(["ip", "netns", "del", name], check=False)

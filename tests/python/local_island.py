@@ -1,8 +1,7 @@
-"""An elastic island whose workers all live in this process: the protocol's numbers, without links.
+"""An elastic island whose workers all run in this process, without links.
 
-What a job of processes does over its links is done here by calls, in the same order and with the
-same choices, so that every layout, loss and order can be compared with the reference run,
-bit for bit.
+Function calls replace the messages of a real job, in the same order and with the same choices.
+Tests can so compare every layout and every loss of a worker with the reference run, bit for bit.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from atoll.elastic.task import Task
 from atoll.errors import GateClosed, MisuseError
 
 Moment = Literal["forward", "backward", "reduce", "prepare", "commit", "apply", "gather", "move"]
-"""What was just done, once, by one worker."""
+"""The kind of action that a worker has just completed."""
 
 Killer = Callable[[Moment], frozenset[Worker]]
-"""Asked after each thing done: which workers die now."""
+"""A function that is called after each action and returns the workers that die now."""
 
 
 class Died(Exception):
-    """Thrown from where the loss happens to where the step is taken up again."""
+    """Unwinds the step from the death of workers to the recovery."""
 
     def __init__(self, workers: frozenset[Worker]) -> None:
         super().__init__(", ".join(sorted(workers)))
@@ -67,17 +66,17 @@ class LocalIsland:
         self.moved: list[Move] = []
         """Vshards that were sent from worker to worker so far."""
         self.redone: list[tuple[Redo, ...]] = []
-        """For each loss, what the stages had still to compute."""
+        """The passes that each stage still had to compute, for each loss."""
 
     @property
     def step(self) -> int:
-        """How many steps all have applied."""
+        """The number of steps that all workers have applied."""
         return min(worker.step for worker in self.workers.values())
 
     def train_step(self) -> float:
-        """One step, whoever dies in it; returns its loss.
+        """Completes one step, recovering from any deaths, and returns its loss.
 
-        Raises StateUnavailable if too many do.
+        Raises StateUnavailable if too many workers die.
         """
         self._loss = None
         target = self.step + 1
@@ -90,9 +89,9 @@ class LocalIsland:
         return self._loss
 
     def relayout(self, layout: Layout) -> None:
-        """Between two steps: what moves is moved, and everybody goes on in the new layout.
+        """Moves the state into a new layout between two steps.
 
-        Workers that are new start empty, those that are not in it are gone afterwards.
+        New workers start empty. Workers outside the layout are removed.
         """
         self._check(layout)
         step = self.step
@@ -105,14 +104,14 @@ class LocalIsland:
         self._gather()
 
     def shard(self, shard: VShard) -> Shard:
-        """The owner's state of a vshard."""
+        """Returns the owner's state of a vshard."""
         return self.workers[self.layout.owner(shard)].owned[shard]
 
     # ---- one step --------------------------------------------------------------------------------
 
     def _advance(self, target: int) -> None:
-        """From wherever the step stands to its end."""
-        self._gather()  # what a change of layout has left to be filled
+        """Runs the remaining phases of the step."""
+        self._gather()  # A change of layout may have left parameters stale.
         if self.step < target:
             if not any(worker.committed for worker in self.workers.values()):
                 self._compute()
@@ -121,7 +120,7 @@ class LocalIsland:
             self._commit_and_apply(target)
         self._gather()
 
-    def _happened(self, moment: Moment) -> None:
+    def _maybe_kill(self, moment: Moment) -> None:
         dead = self._killer(moment) if self._killer else frozenset()
         dead &= self.workers.keys()
         if dead:
@@ -141,9 +140,9 @@ class LocalIsland:
                 raise AssertionError(f"no worker can go on, with {left} left")
             for name, (kind, place, micro_batch) in ready:
                 index = self.layout.stages_of(name)[place]
-                self._make(index, name, kind, micro_batch)
+                self._run_pass(index, name, kind, micro_batch)
                 left[index][kind].discard(micro_batch)
-                self._happened(kind)
+                self._maybe_kill(kind)
 
     def _next(self, name: Worker, left: Sequence[Mapping[str, set[int]]]) -> Pass | None:
         layout, own = self.layout, set(self.layout.micro_batches_of(name))
@@ -170,7 +169,7 @@ class LocalIsland:
     def _kept(self, index: int, what: Literal["outputs", "gradients"]) -> set[int]:
         return {mb for passes in self._in_stage(index) for mb in getattr(passes, what)}
 
-    def _make(self, index: int, name: Worker, kind: str, micro_batch: int) -> None:
+    def _run_pass(self, index: int, name: Worker, kind: str, micro_batch: int) -> None:
         passes = self.workers[name].passes(self.layout.stages[index])
         if kind == "forward":
             below = self._holder(index - 1, "outputs", micro_batch)
@@ -186,7 +185,8 @@ class LocalIsland:
     def _holder(
         self, index: int, what: Literal["outputs", "gradients"], micro_batch: int
     ) -> Passes | None:
-        """Whoever keeps it of the stage; None where there is no such stage."""
+        """Returns the passes of stage `index` that hold the tensor, or None without such a
+        stage."""
         if not 0 <= index < len(self.layout.stages):
             return None
         return next(each for each in self._in_stage(index) if micro_batch in getattr(each, what))
@@ -199,7 +199,7 @@ class LocalIsland:
             for layer in self.spec.users(shard):
                 for name in self._stage_of(layer):
                     owner.take_nodes(shard, layer, self.workers[name].nodes(shard, layer))
-            self._happened("reduce")
+            self._maybe_kill("reduce")
         norm = flat.gradient_norm(x for worker in self.workers.values() for x in worker.squares())
         losses = {mb: x for w in self.workers.values() for mb, x in w.losses.items()}
         agreed = Agreed(
@@ -215,7 +215,7 @@ class LocalIsland:
             backup = self.layout.backup(shard)
             if backup is not None:
                 self.workers[backup].take_prepared(shard, gradient)
-            self._happened("prepare")
+            self._maybe_kill("prepare")
 
     def _commit_and_apply(self, target: int) -> None:
         agreed = next(w.agreed for w in self.workers.values() if w.agreed is not None)
@@ -223,11 +223,11 @@ class LocalIsland:
             if worker.step < target:
                 worker.commit(agreed)
                 self._loss = agreed.loss
-                self._happened("commit")
+                self._maybe_kill("commit")
         for worker in self.workers.values():
             if worker.step < target:
                 worker.apply()
-                self._happened("apply")
+                self._maybe_kill("apply")
         self._todo = fresh(self.spec, len(self.layout.stages))
 
     def _gather(self) -> None:
@@ -235,7 +235,7 @@ class LocalIsland:
             for shard in worker.behind():
                 state = self.shard(shard)
                 worker.write_parameters(shard, state.p, state.version)
-                self._happened("gather")
+                self._maybe_kill("gather")
 
     def _behind(self) -> bool:
         return any(worker.behind() for worker in self.workers.values())
@@ -246,7 +246,7 @@ class LocalIsland:
     # ---- changes of layout -----------------------------------------------------------------------
 
     def _recover(self, dead: frozenset[Worker]) -> None:
-        """Goes on with the survivors; another loss on the way starts this again, with fewer."""
+        """Continues with the survivors. A further death restarts the recovery."""
         while dead:
             for name in dead:
                 del self.workers[name]
@@ -268,26 +268,26 @@ class LocalIsland:
             self.redone.append(answer.redo)
 
     def _adopt(self, layout: Layout, made: tuple[Move, ...]) -> None:
-        brought: dict[Worker, dict[VShard, Shard]] = {name: {} for name in layout.workers}
+        received: dict[Worker, dict[VShard, Shard]] = {name: {} for name in layout.workers}
         for move in made:
             source = self.workers[move.source]
             state = source.owned.get(move.shard) or source.backups[move.shard]
-            brought[move.target][move.shard] = sent(state)
-            self._happened("move")
-        self._pass_gate(layout, brought)
+            received[move.target][move.shard] = sent(state)
+            self._maybe_kill("move")
+        self._pass_gate(layout, received)
         self.moved += made
         self.layout = layout
         for name in set(self.workers) - set(layout.workers):
             del self.workers[name]
         for name, worker in self.workers.items():
-            worker.adopt(layout, brought[name])
+            worker.adopt(layout, received[name])
 
-    def _pass_gate(self, layout: Layout, brought: dict[Worker, dict[VShard, Shard]]) -> None:
-        """Raises GateClosed, and nothing has changed."""
-        moved = {shard for own in brought.values() for shard in own}
-        # One process has one arithmetic.
+    def _pass_gate(self, layout: Layout, received: dict[Worker, dict[VShard, Shard]]) -> None:
+        """Raises GateClosed if the workers' states disagree. Changes nothing."""
+        moved = {shard for own in received.values() for shard in own}
+        # All workers share this process, so their fingerprints are equal.
         evidence = [
-            worker.evidence(layout, brought.get(name, {}), "", moved)
+            worker.evidence(layout, received.get(name, {}), "", moved)
             for name, worker in self.workers.items()
         ]
         found = faults(evidence, layout, self.spec, step=self.step, moved=moved)

@@ -1,4 +1,4 @@
-"""A real S3 server on loopback, in a process of its own: moto's."""
+"""Runs moto's S3 server on loopback, in a separate process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ports import free_port
 
 DEADLINE_S = 60.0
 
-# Without keys a driver would ask the machine's own network for some.
+# Without keys the driver would query the cloud's metadata service.
 SETTINGS = {
     "AWS_ACCESS_KEY_ID": "test",
     "AWS_SECRET_ACCESS_KEY": "test",
@@ -26,7 +26,7 @@ SETTINGS = {
 
 @contextlib.contextmanager
 def object_store() -> Iterator[dict[str, str]]:
-    """The environment in which s3:// stands for the server."""
+    """Yields environment variables that direct s3:// URLs to the server."""
     port = free_port()
     environment = SETTINGS | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}"}
     server = subprocess.Popen(
@@ -36,10 +36,10 @@ def object_store() -> Iterator[dict[str, str]]:
         stderr=subprocess.DEVNULL,
     )
     try:
-        end = time.monotonic() + DEADLINE_S
+        deadline = time.monotonic() + DEADLINE_S
         while not _answers(environment["AWS_ENDPOINT_URL"]):
             assert server.poll() is None, "the server has ended"
-            assert time.monotonic() < end, "the server does not answer"
+            assert time.monotonic() < deadline, "the server does not answer"
             time.sleep(0.05)
         yield environment
     finally:

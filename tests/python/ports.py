@@ -7,15 +7,15 @@ import os
 import random
 import socket
 
-BELOW = 32_768
-"""From here on the kernel takes ports for outgoing connections, of other tests, too."""
+FIRST_EPHEMERAL_PORT = 32_768
+"""The kernel takes ports from this one up for outgoing connections."""
 
 _random = random.Random(os.getpid())
 
 
 def free_port() -> int:
-    """A port of 127.0.0.1 that nobody listens on, and that no connection takes by itself."""
+    """Returns an unused port of 127.0.0.1 below the ephemeral range."""
     while True:
-        port = _random.randrange(20_000, BELOW)
+        port = _random.randrange(20_000, FIRST_EPHEMERAL_PORT)
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return port

@@ -1,4 +1,4 @@
-"""A real sshd on loopback, with keys of its own in a folder of its own."""
+"""Runs a real sshd on loopback, with temporary keys."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/l
 
 
 class Sshd:
-    """Lets in whoever has the key in its folder."""
+    """An SSH server that accepts the user key in `folder`."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(mode=0o700)
@@ -45,16 +45,16 @@ class Sshd:
 
     def _wait(self) -> None:
         assert self.process.stderr is not None
-        said = b""
-        while b"Server listening" not in said:
+        output = b""
+        while b"Server listening" not in output:
             ready, _, _ = select.select([self.process.stderr], [], [], 20)
             piece = os.read(self.process.stderr.fileno(), 4096) if ready else b""
-            assert piece, said.decode()
-            said += piece
+            assert piece, output.decode()
+            output += piece
 
     @property
     def options(self) -> str:
-        """For ssh."""
+        """The options with which ssh reaches this server."""
         return (
             f"-p {self.port} -i {self.user_key} -o IdentitiesOnly=yes -o LogLevel=ERROR "
             "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
@@ -62,11 +62,11 @@ class Sshd:
 
     @property
     def host(self) -> str:
-        """For ssh."""
+        """The destination to give to ssh."""
         return f"{getpass.getuser()}@127.0.0.1"
 
     def close(self) -> None:
-        """No new connections; those that are there go on."""
+        """Stops accepting connections. Open sessions continue."""
         self.process.terminate()
         # Open sessions hold the pipe, so reading it to its end would wait for them.
         self.process.wait()

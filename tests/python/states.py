@@ -1,4 +1,4 @@
-"""States whose every bit follows from their round, so that what is restored can be judged."""
+"""Builds states that are a function of their round, so that tests can verify a restored one."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ SHAPES = {"a.weight": (300, 40), "a.bias": (40,), "b": (), "none": (0, 3)}
 
 
 def groups(round_: int, scale: int = 1) -> dict[str, dict[str, torch.Tensor]]:
-    """Two groups of tensors that are views of flat ones, as a method's are."""
-    found: dict[str, dict[str, torch.Tensor]] = {}
+    """Returns two groups of tensors that are views of flat vectors, as a method's are."""
+    result: dict[str, dict[str, torch.Tensor]] = {}
     for number, group in enumerate(("parameters", "momentum")):
         generator = torch.Generator().manual_seed(1000 * round_ + number)
         shapes = {name: (scale * s[0], *s[1:]) if s else s for name, s in SHAPES.items()}
         sizes = [torch.Size(shape).numel() for shape in shapes.values()]
         flat = torch.randn(sum(sizes), generator=generator)
         parts = flat.split(sizes)
-        found[group] = {
+        result[group] = {
             name: part.view(shape)
             for (name, shape), part in zip(shapes.items(), parts, strict=True)
         }
-    return found
+    return result
 
 
 def snapshot(round_: int, scale: int = 1) -> Snapshot:
@@ -48,7 +48,7 @@ def retire(storage: Storage, written: Written, keep: int) -> list[str]:
 
 
 class Reader:
-    """Restores into fresh tensors and says whether they are the round's, bit for bit."""
+    """Restores into fresh tensors and compares them with a round's state, bit for bit."""
 
     def __init__(self) -> None:
         self.targets: dict[str, dict[str, torch.Tensor]] = {}

@@ -1,4 +1,4 @@
-"""Whatever people write as a setting gives the value they meant, or an error that names it."""
+"""Any value of a setting is either parsed as intended or refused with the setting's name."""
 
 import contextlib
 import dataclasses
@@ -81,13 +81,13 @@ def test_any_file_is_read_or_refused(path, data):
 
 
 @given(st.lists(st.tuples(HOSTS, st.integers(0, 65535)), min_size=1, max_size=3), BLANK)
-def test_addresses_come_back(pairs, blank):
+def test_addresses_round_trip(pairs, blank):
     written = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in pairs]
     assert list(map(parse_address, parse_addresses(f",{blank}".join(written)))) == pairs
 
 
 @pytest.mark.parametrize("host", ["[]", "a b", "10.0.0.7:7000", "http://host", '"host"'])
-def test_what_is_no_host_is_refused(host):
+def test_an_invalid_host_is_refused(host):
     for parse, text in ((parse_hosts, host), (parse_address, f"{host}:1")):
         with pytest.raises(ValueError, match="expected HOST"):
             parse(text)

@@ -1,4 +1,4 @@
-"""The extension module: what it refuses, what it does, and what it keeps alive."""
+"""The extension module checks its arguments, runs ops, and keeps published memory alive."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def test_ops_give_exact_results(pair: tuple[_core.Engine, _core.Engine]) -> None
     np.testing.assert_array_equal(target, inputs[0])
 
 
-def test_an_outcome_says_who_contributed_and_how(
+def test_an_outcome_reports_plan_and_contributors(
     pair: tuple[_core.Engine, _core.Engine],
 ) -> None:
     inputs = [np.ones(600, np.float32), np.full(600, 3, np.float32)]
@@ -235,7 +235,7 @@ def test_waiting_lets_other_threads_run(pair: tuple[_core.Engine, _core.Engine])
     assert [outcome and outcome.code for outcome in outcomes] == ["ok"]
 
 
-def test_fences_say_how_far_a_channel_is(pair: tuple[_core.Engine, _core.Engine]) -> None:
+def test_a_fence_reports_the_progress_of_channels(pair: tuple[_core.Engine, _core.Engine]) -> None:
     ops = [engine.barrier(3) for engine in pair]
     for engine, op in zip(pair, ops, strict=True):
         assert engine.wait(op, PATIENCE_NS) is not None
@@ -274,7 +274,7 @@ def test_statistics(transport: str, pair: tuple[_core.Engine, _core.Engine]) -> 
 
 
 class Blob:
-    """Something that can be watched, with memory to publish."""
+    """An owner of published memory that supports weak references."""
 
     def __init__(self, values: np.ndarray[Any, np.dtype[np.uint8]]) -> None:
         self.values = values
@@ -288,7 +288,7 @@ def publish(engine: _core.Engine, op_number: int, size: int) -> weakref.ref[Blob
 
 def test_state_is_fetched(pair: tuple[_core.Engine, _core.Engine]) -> None:
     publish(pair[0], 4, 200)
-    pair[0].stats()  # answered after the commands before it
+    pair[0].stats()  # This returns only after the earlier commands have run.
     target = np.zeros(500, np.uint8)
     op = pair[1].fetch(peer_of(1), None, 0, 0, target.ctypes.data, 500, PATIENCE_NS)
     outcome = pair[1].wait(op, PATIENCE_NS)
@@ -318,11 +318,11 @@ def test_published_memory_is_kept_until_it_is_replaced() -> None:
     third = publish(engine, 3, 100)
     engine.close()
     assert third() is None
-    fourth = publish(engine, 4, 100)  # closed: let go of at once
+    fourth = publish(engine, 4, 100)  # A closed engine releases it immediately.
     assert fourth() is None
 
 
-def test_an_engine_that_is_deleted_lets_go_of_everything() -> None:
+def test_a_deleted_engine_releases_published_memory() -> None:
     engine = engine_of(1)
     blob = publish(engine, 1, 100)
     del engine

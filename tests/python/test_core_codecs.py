@@ -34,7 +34,7 @@ def decoded(codec: str, payload: np.ndarray, count: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_what_is_decoded_is_near_and_adds_up(codec: str) -> None:
+def test_decoding_approximates_the_input_and_accumulates(codec: str) -> None:
     x = np.random.default_rng(1).standard_normal(1000).astype(np.float32)
     assert _core.encoded_bytes(codec, 256) == CODECS[codec]
     payload, report = encoded(codec, x)
@@ -58,7 +58,7 @@ def test_fp4_is_the_nearest_power_of_two_in_the_log_domain() -> None:
     np.testing.assert_array_equal(decoded("fp4", payload, 256), np.sign(x) * wanted)
 
 
-def test_what_is_not_finite_is_counted() -> None:
+def test_non_finite_values_are_counted() -> None:
     x = np.array([1, np.nan, np.inf, 1e30], np.float32)
     assert encoded("fp16", x)[1] == (2, 1)
     assert encoded("fp4", x)[1] == (2, 0)
@@ -73,7 +73,7 @@ def test_stochastic_rounding_follows_its_seed() -> None:
     assert (one != other).any()
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_invalid_arguments_are_refused() -> None:
     x = np.zeros(8, np.float32)
     with pytest.raises(_core.CoreError, match='codec "fp5" is not known'):
         encoded("fp5", x)

@@ -1,4 +1,4 @@
-"""`_core.pyi` names what the extension module has: classes, functions, arguments and defaults."""
+"""`_core.pyi` matches the extension module in classes, functions, arguments and defaults."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def stub_classes() -> list[ast.ClassDef]:
     return [node for node in body if isinstance(node, ast.ClassDef) and public([node.name])]
 
 
-def test_the_stub_names_what_the_module_names() -> None:
+def test_the_stub_has_the_names_of_the_module() -> None:
     assert stub_names(ast.parse(STUB.read_text()).body) == public(dir(_core))
 
 
 @pytest.mark.parametrize("stub", stub_classes(), ids=lambda stub: str(stub.name))
-def test_the_stub_names_what_the_class_names(stub: ast.ClassDef) -> None:
+def test_the_stub_has_the_members_of_each_class(stub: ast.ClassDef) -> None:
     own = vars(getattr(_core, stub.name))
     assert stub_names(stub.body) == public(own)
 

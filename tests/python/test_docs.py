@@ -1,4 +1,4 @@
-"""The manual: its links lead somewhere, and it lists what there is."""
+"""The manual's links, names and commands exist, and it lists all settings and metrics."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
 
 
 def prose(page: Path) -> str:
-    """The page without its code blocks."""
+    """Returns the page without its code blocks."""
     return CODE.sub("", page.read_text())
 
 
 def anchors(page: Path) -> set[str]:
-    """What GitHub makes of the page's headings."""
+    """Returns the anchors that GitHub derives from the page's headings."""
     headings = re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)
     return {slug(heading) for heading in headings}
 
@@ -72,7 +72,7 @@ def test_pages_and_sections_that_the_source_names_are_there() -> None:
 
 
 def test_names_of_the_source_are_right() -> None:
-    """Modules, their members, and files that stand in `code`."""
+    """Checks the modules, members and files that pages name in backticks."""
     listed = subprocess.run(
         ["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True
     )
@@ -111,7 +111,7 @@ def test_commands_and_their_options_are_there() -> None:
 
 
 def unknown(words: list[str]) -> Iterator[str]:
-    """What `atoll` does not know of a command line, up to the script and its options."""
+    """Yields the unknown subcommands and options of a command line, up to the script."""
     command: click.Command = cli
     while isinstance(command, click.Group) and words:
         found = command.commands.get(words[0])

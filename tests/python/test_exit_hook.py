@@ -1,4 +1,4 @@
-"""A script whose island is out of the job ends in one line and a code; any other error as ever."""
+"""An error that ends an island prints one line. Other errors keep their traceback."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ loop()
 """
 
 
-def ended(error: str) -> tuple[int, str, str]:
+def run_raising(error: str) -> tuple[int, str, str]:
     command = [sys.executable, "-c", SCRIPT.format(error=error)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     return done.returncode, done.stdout, done.stderr
@@ -40,13 +40,13 @@ def ended(error: str) -> tuple[int, str, str]:
     ],
 )
 def test_one_line_and_a_code(error: str, code: int, text: str) -> None:
-    assert ended(error) == (code, "cleaned up\n", f"atoll: {text}\n")
+    assert run_raising(error) == (code, "cleaned up\n", f"atoll: {text}\n")
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("error", ["SessionClosed('after close')", "MismatchError('sizes')"])
-def test_what_is_the_programs_own_has_its_traceback(error: str) -> None:
-    code, out, err = ended(error)
+def test_other_errors_keep_their_traceback(error: str) -> None:
+    code, out, err = run_raising(error)
     assert (code, out) == (1, "cleaned up\n")
     assert err.startswith("Traceback")
     assert "in loop" in err

@@ -1,4 +1,4 @@
-"""A process from `forked` cannot be told from a new one in what other tests rely on."""
+"""A process from `forked` behaves like a new interpreter wherever other tests rely on it."""
 
 import os
 import signal

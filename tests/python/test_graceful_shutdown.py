@@ -1,4 +1,4 @@
-"""SIGTERM as a notice: the first is told, a second ends the process, and so does the time."""
+"""The first SIGTERM starts a drain. A second one, or the deadline, ends the process."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def start() -> Iterator[Start]:
 
     yield run
     for process in begun:
-        with contextlib.suppress(ProcessLookupError):  # what it has forked, too
+        with contextlib.suppress(ProcessLookupError):  # Kill its children, too.
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
@@ -64,18 +64,18 @@ while True:
 """
 
 
-def test_the_first_is_a_notice_and_one_soon_after_is_the_same(start: Start) -> None:
+def test_two_signals_in_quick_succession_are_one_notice(start: Start) -> None:
     process = start(WAITS.format(leave_s=30, after_s=ONE_NOTICE_S + 0.1))
     process.send_signal(signal.SIGTERM)
     assert line_of(process) == "told SIGTERM\n"
-    process.send_signal(signal.SIGTERM)  # a batch system and the launcher both
+    process.send_signal(signal.SIGTERM)  # A batch system and the launcher may both send one.
     assert line_of(process) == "later\n"
     process.send_signal(signal.SIGTERM)
     out, _ = process.communicate(timeout=30)
     assert (process.returncode, out) == (-signal.SIGTERM, "")
 
 
-def test_when_the_time_is_over_the_process_ends(start: Start) -> None:
+def test_the_process_ends_at_the_deadline(start: Start) -> None:
     process = start(WAITS.format(leave_s=0.3, after_s=60))
     process.send_signal(signal.SIGTERM)
     _, err = process.communicate(timeout=30)
@@ -83,7 +83,7 @@ def test_when_the_time_is_over_the_process_ends(start: Start) -> None:
     assert "ATOLL_LEAVE_S ago" in err
 
 
-def test_a_forked_child_is_ended_by_the_first_however_soon_it_comes(start: Start) -> None:
+def test_the_first_signal_ends_a_forked_child(start: Start) -> None:
     process = start(
         "notice = SigtermNotice(drain, 30)\n"
         "print('ready', flush=True)\n"
@@ -96,7 +96,7 @@ def test_a_forked_child_is_ended_by_the_first_however_soon_it_comes(start: Start
         "os.kill(os.getpid(), signal.SIGTERM)\n"
     )
     out, _ = process.communicate(timeout=30)
-    assert out == "told SIGTERM\n"  # this process takes it as a notice all the while
+    assert out == "told SIGTERM\n"  # The parent still treats SIGTERM as a notice.
 
 
 def test_a_handler_of_the_program_stays(start: Start) -> None:
@@ -113,7 +113,7 @@ def test_a_handler_of_the_program_stays(start: Start) -> None:
     assert (process.returncode, out) == (0, "own\n")
 
 
-def test_closed_or_not_wanted_it_ends_the_process_as_ever(start: Start) -> None:
+def test_a_closed_or_disabled_notice_restores_the_default(start: Start) -> None:
     for text in ("SigtermNotice(drain, 30).close()\n", "SigtermNotice(drain, 0)\n"):
         process = start(f"{text}print('ready', flush=True)\nwhile True: time.sleep(1)\n")
         process.send_signal(signal.SIGTERM)
@@ -121,7 +121,7 @@ def test_closed_or_not_wanted_it_ends_the_process_as_ever(start: Start) -> None:
         assert process.returncode == -signal.SIGTERM
 
 
-def test_whoever_was_told_to_leave_was_drained_however_the_script_ends() -> None:
+def test_an_island_that_was_asked_to_leave_reports_drained() -> None:
     assert reason_of(None, False) is Departure.FINISHED
     assert reason_of(RuntimeError(), False) is Departure.CRASHED
     assert reason_of(None, True) is reason_of(RuntimeError(), True) is Departure.DRAINED

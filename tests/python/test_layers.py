@@ -1,4 +1,4 @@
-"""The shape of the source tree, as a lint: imports point one way, pure parts stay pure.
+"""Lints the source tree: imports point one way, and pure modules stay pure.
 
     launcher/ -> runtime/ -> csrc/
 
@@ -68,7 +68,7 @@ def module_name(path: Path, base: Path) -> str:
 
 
 def imports(path: Path, base: Path) -> Iterator[tuple[int, str]]:
-    """Yield line and absolute dotted name of all that a file imports, wherever in it.
+    """Yield the line and the absolute dotted name of every import in a file.
 
     `from a import b` yields `a.b`: whether `b` is a module is for the caller to find out.
     """
@@ -145,7 +145,7 @@ def core_includes_nothing_of_python_or_grpc(root: Path) -> Iterator[str]:
 
 
 def modules_of_tests_differ_in_name(root: Path) -> Iterator[str]:
-    """pytest imports them by their bare names; a second one of a name stops the whole suite."""
+    """pytest imports test modules by their bare names, so a duplicate stops the whole suite."""
     seen: dict[str, Path] = {}
     for path in sorted((root / "tests").rglob("*.py")):
         if path.name in ("conftest.py", "__init__.py"):
@@ -156,7 +156,7 @@ def modules_of_tests_differ_in_name(root: Path) -> Iterator[str]:
 
 
 def no_test_imports_from_a_conftest(root: Path) -> Iterator[str]:
-    """Every folder's has that name: which one is imported depends on what runs beside it."""
+    """Many folders have a conftest, and the order of collection decides which one is imported."""
     base = root / "tests" / "python"
     for path in python_files(base):
         for line, name in imports(path, base):
@@ -164,8 +164,8 @@ def no_test_imports_from_a_conftest(root: Path) -> Iterator[str]:
                 yield f"{path.relative_to(root)}:{line}: imports from a conftest; use a module"
 
 
-def the_launchers_tests_lie_as_it_does(root: Path) -> Iterator[str]:
-    """In folders of the same names."""
+def launcher_tests_mirror_the_launcher(root: Path) -> Iterator[str]:
+    """The launcher's tests use the same folder names as the launcher."""
     base = root / "tests" / "python" / "launcher"
     for path in sorted(base.rglob("test_*.py")):
         folder = path.parent.relative_to(base)
@@ -180,7 +180,7 @@ RULES: list[Rule] = [
     core_includes_nothing_of_python_or_grpc,
     modules_of_tests_differ_in_name,
     no_test_imports_from_a_conftest,
-    the_launchers_tests_lie_as_it_does,
+    launcher_tests_mirror_the_launcher,
 ]
 
 
@@ -205,7 +205,7 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (modules_of_tests_differ_in_name, "tests/python/b/test_a.py", ""),
     (no_test_imports_from_a_conftest, "tests/python/b/test_b.py", "from conftest import x"),
     (no_test_imports_from_a_conftest, "tests/python/b/test_b.py", "import conftest"),
-    (the_launchers_tests_lie_as_it_does, "tests/python/launcher/b/test_b.py", ""),
+    (launcher_tests_mirror_the_launcher, "tests/python/launcher/b/test_b.py", ""),
 ]
 
 

@@ -1,4 +1,4 @@
-"""What an island serves: every metric that docs/metrics.md lists, read over HTTP."""
+"""An island serves every documented metric over HTTP, with the right values."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def link(number: int, *, times: int = 1, up: bool = True) -> Any:
 
 
 class Island:
-    """Metrics of an island whose links and peers a test makes up."""
+    """The metrics of an island with fake links and peers."""
 
     def __init__(self) -> None:
         self.links: list[Any] = []
@@ -85,7 +85,7 @@ class Island:
 
 
 def test_each_link_has_its_counters() -> None:
-    """Those of the core, under the name of the island at its other end."""
+    """The core's counters are labelled with the name of the island at the other end."""
     island = Island()
     island.links = [link(1), link(2, times=2, up=False)]
     island.names = {1: "b", 2: "c"}
@@ -110,8 +110,8 @@ def test_each_link_has_its_counters() -> None:
     assert read("atoll_payload_bytes_total", {"codec": "int8"}) == 10
 
 
-def test_an_island_that_comes_back_counts_on_and_makes_no_new_series() -> None:
-    """Its peer has another id, and the core forgets the old one when the view changes."""
+def test_a_restarted_island_continues_its_series() -> None:
+    """The island returns with a new peer id, and the core drops the old one at the next view."""
     island = Island()
     sent = "atoll_link_bytes_total", {"peer": "b", "direction": "sent"}
     island.names = {1: "b"}
@@ -133,7 +133,7 @@ def test_an_island_that_comes_back_counts_on_and_makes_no_new_series() -> None:
     assert peers == {"b"}
 
 
-def test_a_round_is_computing_and_what_communication_costs() -> None:
+def test_a_round_is_split_into_compute_and_sync_time() -> None:
     island = Island()
     for round_, (round_s, sync_s) in enumerate([(2.0, 0.5), (1.0, 0.9)], start=1):
         island.metrics.round_over(round_, 2.5, 100, round_s=round_s, sync_s=sync_s)

@@ -1,4 +1,4 @@
-"""The API reference under docs/ is complete, and what the docstrings say today."""
+"""The generated API reference is complete and up to date."""
 
 from __future__ import annotations
 
@@ -29,16 +29,14 @@ def package(generator: ModuleType) -> griffe.Module:
     return generator.load()
 
 
-def test_the_pages_are_what_the_docstrings_say(
-    generator: ModuleType, package: griffe.Module
-) -> None:
+def test_the_pages_match_the_docstrings(generator: ModuleType, package: griffe.Module) -> None:
     made = generator.rendered(package)
     assert sorted(made) == sorted(path.name for path in REFERENCE.glob("*.md"))
     old = [name for name, text in made.items() if (REFERENCE / name).read_text() != text]
     assert old == [], "run `make docs`"
 
 
-def test_every_public_name_has_its_place(generator: ModuleType, package: griffe.Module) -> None:
+def test_every_public_name_is_on_a_page(generator: ModuleType, package: griffe.Module) -> None:
     shown = {
         name for page in generator.PAGES.values() for name, _ in generator._things(package, page)
     }
@@ -56,13 +54,13 @@ def test_every_public_name_has_its_place(generator: ModuleType, package: griffe.
     assert all(f"## {name}\n" in text for name in public)
 
 
-def test_everything_public_says_what_it_is(generator: ModuleType, package: griffe.Module) -> None:
-    """By a docstring of its own, or in its class's."""
-    silent = []
+def test_every_public_name_is_documented(generator: ModuleType, package: griffe.Module) -> None:
+    """A name needs a docstring, or a mention in the docstring of its class."""
+    undocumented = []
     for page in generator.PAGES.values():
         for name, thing in generator._things(package, page):
-            silent += [] if thing.has_docstring else [name]
-            told = " ".join(
+            undocumented += [] if thing.has_docstring else [name]
+            class_text = " ".join(
                 each.docstring.value
                 for each in (thing, thing.members.get("__init__"))
                 if each is not None and each.docstring is not None
@@ -70,9 +68,9 @@ def test_everything_public_says_what_it_is(generator: ModuleType, package: griff
             for short, member in thing.members.items():
                 if short.startswith("_") or member.is_alias or member.has_docstring:
                     continue
-                if not re.search(rf"\b{short}\b", told):
-                    silent.append(f"{name}.{short}")
-    # What libraries call by these names, and what their errors' tree says for all of them.
-    asked = ("seed", "present", "targets", "adopt", "publish", "on_", "retryable", "consistency")
-    said = [name for name in silent if not name.rpartition(".")[2].startswith(asked)]
-    assert said == []
+                if not re.search(rf"\b{short}\b", class_text):
+                    undocumented.append(f"{name}.{short}")
+    # Callbacks are documented by their callers, and the errors' fields by the error tree.
+    exempt = ("seed", "present", "targets", "adopt", "publish", "on_", "retryable", "consistency")
+    missing = [name for name in undocumented if not name.rpartition(".")[2].startswith(exempt)]
+    assert missing == []

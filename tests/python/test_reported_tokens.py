@@ -1,4 +1,4 @@
-"""The tokens that a process reports: commands and pages add up those of all processes."""
+"""Each process reports its share of the island's tokens, because readers add them up."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_processes_of_an_island_report_its_tokens_together(shards: int) -> None:
     process = SimpleNamespace(
         shard=0,
         shards=shards,
-        progress=Progress(tokens=4096, began_s=0.0),  # of the island, in each of its processes
+        progress=Progress(tokens=4096, began_s=0.0),  # Each process counts for the island.
         engine=SimpleNamespace(
             stats=lambda: SimpleNamespace(links=[], payload_bytes={}, donated_bytes=0)
         ),

@@ -1,4 +1,4 @@
-"""How a session leaves: a script that raises has not finished."""
+"""A session that ends with an exception leaves as crashed, not as finished."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def test_the_reason_follows_the_error(
 ) -> None:
     monkeypatch.delenv("ATOLL_COORDINATOR", raising=False)
     session = atoll.join({"metrics_port": -1})
-    client, said = session._client, []
+    client, reasons = session._client, []
 
     def leave(reason: Departure, timeout_s: float) -> bool:
-        said.append(reason)
+        reasons.append(reason)
         return True
 
     monkeypatch.setattr(client, "leave", leave)
@@ -36,4 +36,4 @@ def test_the_reason_follows_the_error(
         if error is not None:
             raise error
     session.close()
-    assert said == [reason]
+    assert reasons == [reason]

@@ -1,4 +1,4 @@
-"""bench/python/allreduce.py: gloo and ours really take turns; mistakes are one line."""
+"""bench/python/allreduce.py alternates between gloo and atoll, and reports wrong usage."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_gloo_and_ours_take_turns(tmp_path: Path) -> None:
         (2, 4096, "tcp"),
     ]
     for row in rows:
-        # Seven by each of two members.
+        # Each of the two members times seven iterations.
         assert [len(turn["times_s"]) for turn in row["turns"]] == [14, 14]
         assert row["median_s"] > 0
         assert row["cpu_s_per_op"] > 0

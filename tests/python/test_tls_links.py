@@ -27,7 +27,7 @@ def openssl(*arguments: str | Path) -> None:
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """<name>.pem and <name>.key of two authorities, and of a member of each: a, b."""
+    """Creates two authorities and a member of each (a and b), as NAME.pem and NAME.key."""
     if shutil.which("openssl") is None:
         pytest.skip("the openssl command is not installed")
     folder = tmp_path_factory.mktemp("certificates")
@@ -71,7 +71,7 @@ def test_an_all_reduce_over_tls(certificates: Path) -> None:
     old, young = engine_of(1, certificates, "a"), engine_of(2, certificates, "a")
     members = [bytes([1]) * 16, bytes([2]) * 16]
     old.expect(members[1])
-    young.dial(members[0], [("127.0.0.1", 1), ("127.0.0.1", old.port)])  # nobody is at the first
+    young.dial(members[0], [("127.0.0.1", 1), ("127.0.0.1", old.port)])  # Port 1 refuses.
     for engine in (old, young):
         await_event(engine, _core.LinkUp)
         engine.install(1, members, {}, "abort")

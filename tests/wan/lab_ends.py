@@ -23,7 +23,7 @@ def serve() -> None:
 
 
 def talk(address: str, count: int) -> dict[str, float]:
-    """The time of a connect (ping), or of `count` bytes until all have arrived."""
+    """Times a connect if `count` is 0, and otherwise the delivery of `count` bytes."""
     began_s = time.monotonic()
     with socket.create_connection((address, PORT), timeout=60) as connection:
         if count == 0:

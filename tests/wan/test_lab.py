@@ -1,6 +1,6 @@
-"""The laboratory itself, with real namespaces: what its links do is what was asked for.
+"""The emulated links have the configured delay, rate and loss.
 
-Needs root, /dev/net/tun and the emulator; is skipped elsewhere, and says why.
+The tests need root, /dev/net/tun and the emulator, and are skipped without them.
 """
 
 from __future__ import annotations
@@ -26,57 +26,57 @@ DELAY_MS = 25.0
 MBIT = 40.0
 
 
-def two(**changes: float) -> Profile:
+def two_hosts(**changes: float) -> Profile:
     profile = parse('[[host]]\nname = "a"\n[[host]]\nname = "b"\n', "two")
     settings = {"up_mbit": MBIT, "down_mbit": MBIT, "delay_ms": DELAY_MS, **changes}
     return profile.with_everywhere(**settings)
 
 
-def ends(lab: Lab, what: str, *words: str) -> dict[str, float]:
-    """What two processes on hosts 0 and 1 measure between them."""
+def measure(lab: Lab, what: str, *words: str) -> dict[str, float]:
+    """Runs a client on host 0 against a server on host 1, and returns its measurement."""
     server = lab.spawn(1, [sys.executable, str(ENDS), "serve"], os.environ, stdout=subprocess.PIPE)
     assert server.stdout is not None
     assert server.stdout.readline().strip() == "ready"
     command = [sys.executable, str(ENDS), what, lab.address(1), *words]
     client = lab.spawn(0, command, os.environ, stdout=subprocess.PIPE)
-    said, _ = client.communicate(timeout=60)
+    output, _ = client.communicate(timeout=60)
     server.kill()
-    measured: dict[str, float] = json.loads(said)
+    measured: dict[str, float] = json.loads(output)
     return measured
 
 
 def test_delay_and_rate_are_as_asked() -> None:
-    with Lab.start(two()) as lab:
-        assert ends(lab, "ping")["seconds"] >= 2 * DELAY_MS / 1e3
+    with Lab.start(two_hosts()) as lab:
+        assert measure(lab, "ping")["seconds"] >= 2 * DELAY_MS / 1e3
         lab.mark()
-        took_s = ends(lab, "send", str(1 << 20))["seconds"]
-        # Never faster than the line; how much slower is TCP's business and the machine's.
+        took_s = measure(lab, "send", str(1 << 20))["seconds"]
+        # Only the lower bound is certain; the rest depends on TCP and the machine.
         assert took_s >= (1 << 20) * 8 / (MBIT * 1e6)
         report = lab.report()
         assert report.hosts[0]["sent_bytes"] > 1 << 20
         assert report.packets > 0
         lab.tell("link 0 1 delay 60")
-        assert ends(lab, "ping")["seconds"] >= 0.120
+        assert measure(lab, "ping")["seconds"] >= 0.120
 
 
 def test_losses_are_those_of_packets_and_streams_survive_them() -> None:
-    with Lab.start(two(loss=0.02, delay_ms=1)) as lab:
+    with Lab.start(two_hosts(loss=0.02, delay_ms=1)) as lab:
         lab.mark()
-        assert ends(lab, "send", str(4 << 20))["bytes"] == 4 << 20
+        assert measure(lab, "send", str(4 << 20))["bytes"] == 4 << 20
         report = lab.report()
         sent = report.hosts[0]["sent_bytes"] / 1500
         assert 0.01 * sent < report.hosts[0]["dropped_lost"] < 0.03 * sent
 
 
 def test_every_offloaded_burst_arrives_whole_where_queues_overflow() -> None:
-    with Lab.start(two(queue_ms=5, delay_ms=5)) as lab:
+    with Lab.start(two_hosts(queue_ms=5, delay_ms=5)) as lab:
         lab.mark()
-        assert ends(lab, "send", str(2 << 20))["bytes"] == 2 << 20
+        assert measure(lab, "send", str(2 << 20))["bytes"] == 2 << 20
         assert lab.report().dropped("full") > 0
 
 
 def test_a_cut_holds_packets_back_until_it_heals() -> None:
-    with Lab.start(two(delay_ms=1)) as lab:
+    with Lab.start(two_hosts(delay_ms=1)) as lab:
         lab.tell("cut 0 1")
         lab.mark()
         command = [sys.executable, str(ENDS), "ping", lab.address(1)]
@@ -89,18 +89,18 @@ def test_a_cut_holds_packets_back_until_it_heals() -> None:
         while lab.report().dropped("cut") == 0:
             assert client.poll() is None
         lab.tell("heal 0 1")
-        said, _ = client.communicate(timeout=60)
-        assert json.loads(said)["seconds"] > 0
+        output, _ = client.communicate(timeout=60)
+        assert json.loads(output)["seconds"] > 0
 
 
 def test_hosts_have_the_congestion_control_that_was_asked_for() -> None:
-    with Lab.start(two(), congestion="reno") as lab:
+    with Lab.start(two_hosts(), congestion="reno") as lab:
         command = ["cat", "/proc/sys/net/ipv4/tcp_congestion_control"]
         cat = lab.spawn(0, command, os.environ, stdout=subprocess.PIPE)
         assert cat.communicate(timeout=60)[0].strip() == "reno"
     with (
         pytest.raises(LabError, match="no congestion control 'none-such'; it has"),
-        Lab.start(two(), congestion="none-such"),
+        Lab.start(two_hosts(), congestion="none-such"),
     ):
         pass
 
@@ -111,13 +111,13 @@ def names() -> set[str]:
 
 
 def test_nothing_is_left_of_a_laboratory() -> None:
-    with Lab.start(two()) as lab:
+    with Lab.start(two_hosts()) as lab:
         mine = {f"{lab.name}-0", f"{lab.name}-1"}
         assert mine <= names()
     assert not mine & names()
 
 
-def test_the_next_start_removes_what_a_killed_emulator_has_left(tmp_path: Path) -> None:
+def test_the_next_start_cleans_up_after_a_killed_emulator(tmp_path: Path) -> None:
     lost = f"lost{os.getpid()}"
     command = [str(emulator()), "--name", lost, "--hosts", "3", "--control", str(tmp_path / "c")]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -127,12 +127,12 @@ def test_the_next_start_removes_what_a_killed_emulator_has_left(tmp_path: Path) 
     process.wait()
     left = {f"{lost}-{host}" for host in range(3)}
     assert left <= names()
-    with Lab.start(two()):
+    with Lab.start(two_hosts()):
         assert not left & names()
 
 
-def test_a_laboratory_refuses_what_makes_no_sense() -> None:
-    with Lab.start(two()) as lab:
+def test_an_unknown_command_is_refused() -> None:
+    with Lab.start(two_hosts()) as lab:
         with pytest.raises(LabError, match="no command 'explode'"):
             lab.tell("explode 0")
         assert lab.tell("host 0 up 1") == "ok"
@@ -149,13 +149,13 @@ def test_a_laboratory_refuses_what_makes_no_sense() -> None:
         (["--name", "x"], "--control SOCKET is missing"),
     ],
 )
-def test_wrong_usage_of_the_emulator_is_said(words: list[str], message: str) -> None:
+def test_the_emulator_reports_wrong_usage(words: list[str], message: str) -> None:
     done = subprocess.run([str(emulator()), *words], capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     assert message in done.stderr
 
 
-def test_without_root_it_says_so() -> None:
+def test_the_emulator_reports_missing_root() -> None:
     command = ["setpriv", "--reuid=65534", "--clear-groups", str(emulator())]
     command += ["--name", "x", "--control", "/tmp/none"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

@@ -1,4 +1,4 @@
-"""Profiles: what they say, and what is wrong with them in one line."""
+"""Valid profiles are parsed, and invalid ones are refused in one line."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ def test_every_profile_that_ships_can_be_read(name: str) -> None:
     assert len(profile.commands()) == len(profile.hosts) + len(profile.links)
 
 
-def test_the_profiles_that_are_promised_are_there() -> None:
+def test_the_documented_profiles_exist() -> None:
     names = {path.stem for path in PROFILES.glob("*.toml")}
     assert {"transatlantic", "three-continents", "home-uplinks", "lossy"} <= names
 
 
-def test_what_a_table_leaves_out_comes_from_the_defaults() -> None:
+def test_missing_keys_come_from_the_defaults() -> None:
     text = "[defaults]\nup_mbit = 20\ndelay_ms = 5\nloss = 0.01\n" + TWO
     text += 'down_mbit = 7\n[[link]]\nbetween = ["b", "a"]\ndelay_ms = 9\n'
     profile = parse(text, "x")
@@ -73,7 +73,7 @@ def test_one_setting_can_be_changed_everywhere() -> None:
         ("link = 5\n" + TWO, "written as"),
     ],
 )
-def test_what_is_wrong_is_said(text: str, message: str) -> None:
+def test_an_invalid_profile_is_refused_with_its_cause(text: str, message: str) -> None:
     with pytest.raises(ProfileError) as error:
         parse(text, "x")
     assert str(error.value).startswith("profile x")
@@ -81,6 +81,6 @@ def test_what_is_wrong_is_said(text: str, message: str) -> None:
     assert "\n" not in str(error.value).replace(str(error.value.__cause__ or ""), "")
 
 
-def test_a_profile_that_is_not_there_names_those_that_are() -> None:
+def test_an_unknown_name_lists_the_known_profiles() -> None:
     with pytest.raises(ProfileError, match="home-uplinks, lossy, three-continents, transatlantic"):
         load("mars")

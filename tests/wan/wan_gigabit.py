@@ -1,4 +1,4 @@
-"""Lines of a gigabit and more over long ways, and parameters by the gigabyte."""
+"""The scenario `gigabit`: fast, long links and a gigabyte of parameters."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from statistics import median
 from wan_group import islands
 from wan_lab import Lab
 from wan_profile import load
-from wan_rows import Row, Settings, limit_s, measured, size_text
+from wan_rows import Row, Settings, limit_s, size_text, time_all_reduce
 
 JUMBO = 9000
 TRAINING = {
@@ -26,8 +26,10 @@ TRAINING = {
 
 
 def gigabit(settings: Settings) -> Iterator[Row]:
-    """Two islands with 1 Gbit/s each (or --mbit), round trips of 80 and 200 ms, jumbo frames: a
-    gigabyte of parameters, all at once and as Streaming DiLoCo in fp4 sends them."""
+    """Measures all-reduces and Streaming DiLoCo in fp4 between two islands.
+
+    Each has 1 Gbit/s (or --mbit) and jumbo frames. Round trips take 80 and 200 ms.
+    """
     rate = settings.mbit * 1e6 / 8
     for rtt_ms in (80, 200):
         profile = load("gigabit").with_everywhere(
@@ -36,12 +38,12 @@ def gigabit(settings: Settings) -> Iterator[Row]:
         name = f"{settings.mbit:g} Mbit/s, {rtt_ms} ms"
         with (
             Lab.start(profile, mtu=JUMBO, congestion=settings.system) as lab,
-            islands(lab, **settings.ours) as group,
+            islands(lab, **settings.island_settings) as group,
         ):
             group.wait_measured()
             for nbytes in (settings.large // 4, settings.large):
                 fewer = dataclasses.replace(settings, iterations=2)
-                seconds, report, _ = measured(lab, group, nbytes, fewer)
+                seconds, report, _ = time_all_reduce(lab, group, nbytes, fewer)
                 yield Row(
                     scenario="gigabit",
                     congestion=settings.name,

@@ -1,10 +1,10 @@
-"""Groups of processes on the hosts of a laboratory, one on each, that are asked in unison.
+"""Runs one process on each host of a laboratory, and sends them all the same requests.
 
     with islands(lab) as group:
         group.wait_measured()
         answers = group.ask({"do": "all_reduce", "bytes": 1024, "iterations": 5, "warm_up": 1})
 
-What goes wrong is a LabError of one line.
+Failures raise a LabError of one line.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ GLOO_PORT = 29500
 
 
 class Group:
-    """One process a host, ready to be asked."""
+    """One process per host. Requests and answers are lines of JSON."""
 
     def __init__(self, name: str, logs: Path, start: Callable[[int], subprocess.Popen[str]]):
         self.name = name
@@ -42,7 +42,7 @@ class Group:
         self._start = start
 
     def start(self, hosts: int) -> None:
-        """Starts them all, and waits until they have met."""
+        """Starts all processes and waits until they are ready."""
         self.processes = [self._start(host) for host in range(hosts)]
         self.answers(START_TIMEOUT_S, range(hosts))
 
@@ -51,24 +51,24 @@ class Group:
         self.processes[host] = self._start(host)
 
     def ask(
-        self, what: Mapping[str, Any], timeout_s: float = 120.0, of: Sequence[int] | None = None
+        self, request: Mapping[str, Any], timeout_s: float = 120.0, of: Sequence[int] | None = None
     ) -> list[Any]:
-        """The answers of all, or of some, by host."""
+        """Sends a request to the hosts in `of` (default: all) and returns their answers."""
         asked = range(len(self.processes)) if of is None else of
-        self.tell(what, asked)
+        self.tell(request, asked)
         return self.answers(timeout_s, asked)
 
-    def tell(self, what: Mapping[str, Any], to: Sequence[int]) -> None:
-        """Asks without waiting."""
+    def tell(self, request: Mapping[str, Any], to: Sequence[int]) -> None:
+        """Sends a request without waiting for the answers."""
         for host in to:
             stdin = self.processes[host].stdin
             assert stdin is not None
             with contextlib.suppress(BrokenPipeError):
-                stdin.write(json.dumps(what) + "\n")
+                stdin.write(json.dumps(request) + "\n")
                 stdin.flush()
 
     def answers(self, timeout_s: float, of: Sequence[int]) -> list[Any]:
-        """What was told to them and not answered yet."""
+        """Waits for the next answer of each host in `of`."""
         deadline_s = time.monotonic() + timeout_s
         return [self._answer(host, deadline_s) for host in of]
 
@@ -80,19 +80,19 @@ class Group:
             raise LabError(f"{self.name}: host {host} gave no answer in time")
         line = stdout.readline()
         if not line:
-            raise LabError(f"{self.name}: host {host} has ended: {self.complaint(host)}")
+            raise LabError(f"{self.name}: host {host} has ended: {self.last_error(host)}")
         return json.loads(line)
 
     def has_answered(self, host: int) -> bool:
         return bool(select.select([self.processes[host].stdout], [], [], 0)[0])
 
-    def complaint(self, host: int) -> str:
-        """The last line that it wrote on standard error."""
-        said = (self._logs / f"{host}.log").read_text(errors="replace").strip().splitlines()
-        return said[-1] if said else "no error was printed"
+    def last_error(self, host: int) -> str:
+        """Returns the last line that the host's process wrote to standard error."""
+        lines = (self._logs / f"{host}.log").read_text(errors="replace").strip().splitlines()
+        return lines[-1] if lines else "no error was printed"
 
     def wait_measured(self, epoch: int = 2) -> None:
-        """Until all members have the view that carries what was measured of their links."""
+        """Waits until all members have installed a view with measured links."""
         deadline_s = time.monotonic() + MEASURE_TIMEOUT_S
         while any(one["epoch"] < epoch for one in self.ask({"do": "state"})):
             if time.monotonic() > deadline_s:
@@ -102,7 +102,7 @@ class Group:
 
 @contextlib.contextmanager
 def islands(lab: Lab, **settings: str) -> Iterator[Group]:
-    """Ours, with a coordinator on host 0. `settings`: ATOLL_* in lower case, for all islands."""
+    """Starts atoll's islands and a coordinator on host 0. `settings` are session settings."""
     address = f"{lab.address(0)}:{COORDINATOR_PORT}"
     command = [sys.executable, "-m", "atoll.coordinator", "--listen", address, "--job", "wan"]
     command += ["--insecure", "--min-islands", str(lab.hosts)]
@@ -112,10 +112,10 @@ def islands(lab: Lab, **settings: str) -> Iterator[Group]:
             "ATOLL_COORDINATOR": address,
             "ATOLL_JOB": "wan",
             "ATOLL_ISLAND": f"island-{host}",
-            "ATOLL_INSECURE": "1",  # the network is the test's own
+            "ATOLL_INSECURE": "1",  # The network is private to the test.
             "ATOLL_BIND_HOST": lab.address(host),
             "ATOLL_ADVERTISE_HOST": lab.address(host),
-            "ATOLL_LINK_COMPRESS": "never",  # vectors of one number would come to nothing
+            "ATOLL_LINK_COMPRESS": "never",  # Constant vectors would compress to nothing.
             **own,
         }
         for host in range(lab.hosts)
@@ -134,7 +134,7 @@ def islands(lab: Lab, **settings: str) -> Iterator[Group]:
 
 @contextlib.contextmanager
 def gloo(lab: Lab) -> Iterator[Group]:
-    """torch.distributed's, which meets on host 0."""
+    """Starts a gloo process group with its rendezvous on host 0."""
     commands = [
         ["gloo", lab.address(0), str(GLOO_PORT), str(host), str(lab.hosts)]
         for host in range(lab.hosts)
@@ -149,7 +149,7 @@ def gloo(lab: Lab) -> Iterator[Group]:
 
 @contextlib.contextmanager
 def hivemind(lab: Lab, python: str) -> Iterator[Group]:
-    """hivemind's averagers, which meet in the DHT of host 0. `python`: one that has the package."""
+    """Starts hivemind's averagers with the interpreter `python`, and their DHT on host 0."""
     commands = [[lab.address(host), str(lab.hosts)] for host in range(lab.hosts)]
     with (
         tempfile.TemporaryDirectory(prefix="atoll-wan-") as folder,
@@ -161,7 +161,7 @@ def hivemind(lab: Lab, python: str) -> Iterator[Group]:
 
 
 def environment(extra: Mapping[str, str]) -> dict[str, str]:
-    """This process's own, without what it says of other jobs."""
+    """Returns this process's environment without its ATOLL_* variables, plus `extra`."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_")}
     return {**kept, "OMP_NUM_THREADS": "1", **extra}
 
@@ -185,7 +185,7 @@ def _group(
                 stdout=subprocess.PIPE,
                 stderr=log,
                 cwd=str(ROOT),
-                start_new_session=True,  # with what it starts: hivemind's DHT outlives its parent
+                start_new_session=True,  # hivemind's DHT outlives its parent; we kill the group.
             )
 
     group = Group(name, Path(folder), start)

@@ -1,9 +1,8 @@
-"""One process on a host of the laboratory: hivemind's member of an averaging, to compare with.
+"""One member of a hivemind averaging on a host of the laboratory, for comparison.
 
-Started by wan_group.py as wan_island.py is, by an interpreter that has hivemind (`--hivemind` of
-wan_measure.py); nothing of atoll is imported here. It answers {"do": "address"} with where it can
-be reached, {"do": "meet", "peers": [...]} by joining their DHT, and {"do": "all_reduce"} with the
-seconds from when a group has formed to its average: what forming it takes is in `formed_s`.
+wan_group.py starts it with an interpreter that has hivemind; it imports nothing of atoll. The
+request "address" returns its addresses, and "meet" joins the DHT of the given peers. "all_reduce"
+returns the seconds of averaging, and separately those of matchmaking (`formed_s`).
 
     wan_hivemind.py ADDRESS MEMBERS
 """
@@ -21,11 +20,11 @@ from hivemind.averaging import DecentralizedAverager
 from hivemind.averaging.control import AveragingStage
 
 MATCHMAKING_S = 2.0
-LOOK_S = 0.002
+POLL_INTERVAL_S = 0.002
 
 
 class Member:
-    """Of the DHT, and of one averaging after the other."""
+    """A node of the DHT that runs one averaging at a time."""
 
     def __init__(self, address: str, members: int):
         self._maddr = f"/ip4/{address}/tcp/0"
@@ -56,7 +55,7 @@ class Member:
             begun_s = time.monotonic()
             step = averager.step(wait=False, timeout=120)
             while step.stage.value < AveragingStage.RUNNING_ALLREDUCE.value:
-                time.sleep(LOOK_S)
+                time.sleep(POLL_INTERVAL_S)
             running_s = time.monotonic()
             group = step.result()
             if len(group) != self._members:
@@ -73,14 +72,16 @@ def main() -> None:
     member = Member(sys.argv[1], int(sys.argv[2]))
     print(json.dumps({"ready": True}), flush=True)
     for line in sys.stdin:
-        asked = json.loads(line)
-        match asked["do"]:
+        request = json.loads(line)
+        match request["do"]:
             case "address":
                 answer: Any = member.address()
             case "meet":
-                answer = member.meet(asked["peers"])
+                answer = member.meet(request["peers"])
             case "all_reduce":
-                answer = member.all_reduce(asked["bytes"], asked["iterations"], asked["warm_up"])
+                answer = member.all_reduce(
+                    request["bytes"], request["iterations"], request["warm_up"]
+                )
             case other:
                 raise ValueError(f"nobody knows how to {other}")
         print(json.dumps(answer), flush=True)

@@ -1,8 +1,7 @@
-"""One process on a host of the laboratory: ours, gloo's or hivemind's member of an all-reduce.
+"""One member of an atoll or gloo group, on a host of the laboratory.
 
-Started by wan_group.py, never by hand. It joins its group, says {"ready": true}, and does what each
-line of JSON on its standard input asks for, with a line in answer. All members of a group get the
-same lines at the same time. The end of the input is the end of the process.
+wan_group.py starts it. It joins its group, prints {"ready": true}, and answers each line of JSON on
+standard input with one line. All members get the same requests. It exits when the input ends.
 
     wan_island.py atoll                       ATOLL_* set
     wan_island.py gloo ADDRESS PORT RANK MEMBERS
@@ -25,7 +24,7 @@ from atoll.measure import timed
 
 Answer = Callable[[dict[str, Any]], dict[str, Any]]
 TOLERANCE = 0.1
-"""Of sums of equal numbers, with codecs of few bits."""
+"""The relative error allowed in a sum, which covers codecs of few bits."""
 
 
 def atoll() -> tuple[Answer, Callable[[], None]]:
@@ -33,10 +32,10 @@ def atoll() -> tuple[Answer, Callable[[], None]]:
 
     session = atoll.join({"metrics_port": -1})
 
-    def all_reduce(asked: dict[str, Any]) -> dict[str, Any]:
-        source = torch.full((asked["bytes"] // 4,), 0.5)
+    def all_reduce(request: dict[str, Any]) -> dict[str, Any]:
+        source = torch.full((request["bytes"] // 4,), 0.5)
         target = torch.zeros_like(source)
-        options = {key: asked[key] for key in ("codec", "plan") if asked.get(key)}
+        options = {key: request[key] for key in ("codec", "plan") if request.get(key)}
         outcomes: list[Any] = []
 
         def operation() -> None:
@@ -44,38 +43,38 @@ def atoll() -> tuple[Answer, Callable[[], None]]:
             outcomes[:] = [handle.wait()]
 
         session.barrier()
-        samples = timed(operation, asked["iterations"], asked["warm_up"])
+        samples = timed(operation, request["iterations"], request["warm_up"])
         # The session may have seen another view since.
         exact = 0.5 * outcomes[0].contributors
         if not abs(target[-1].item() / exact - 1) < TOLERANCE:
             raise ValueError(f"wrong sum: {target[-1].item()} is not {exact}")
         return {**dataclasses.asdict(samples), "plan": outcomes[0].plan}
 
-    def rounds(asked: dict[str, Any]) -> dict[str, Any]:
-        """One op after the other, until all members are there again, of whom one was missing."""
-        source = torch.full((asked["bytes"] // 4,), 0.5)
+    def rounds(request: dict[str, Any]) -> dict[str, Any]:
+        """Runs all-reduces until a member has gone missing and has returned."""
+        source = torch.full((request["bytes"] // 4,), 0.5)
         times: list[tuple[float, float]] = []
-        was_missing = asked["late"]
+        was_missing = request["late"]
         while True:
             began_s = time.time()
             there = session.all_reduce(source, torch.empty_like(source)).wait().contributors
             times.append((began_s, time.time() - began_s))
-            if there < asked["members"]:
+            if there < request["members"]:
                 was_missing = True
             elif was_missing:
                 return {"rounds": times}
 
-    def answer(asked: dict[str, Any]) -> dict[str, Any]:
-        match asked["do"]:
+    def answer(request: dict[str, Any]) -> dict[str, Any]:
+        match request["do"]:
             case "meet":
                 session.barrier()
                 return {}
             case "rounds":
-                return rounds(asked)
+                return rounds(request)
             case "all_reduce":
-                return all_reduce(asked)
+                return all_reduce(request)
             case "train":
-                return train(session, asked)
+                return train(session, request)
             case "measure_links":
                 session.measure_links()
                 return {}
@@ -87,13 +86,13 @@ def atoll() -> tuple[Answer, Callable[[], None]]:
                     "links": [[one.connections, one.sent_bytes] for one in links],
                     "paces": [one.pace_bytes_per_s for one in links],
                 }
-        raise ValueError(f"nobody knows how to {asked['do']}")
+        raise ValueError(f"nobody knows how to {request['do']}")
 
     return answer, session.close
 
 
 def gloo(address: str, port: str, rank: str, members: str) -> tuple[Answer, Callable[[], None]]:
-    """In place, as dist.all_reduce is called."""
+    """Joins a gloo group. Its all-reduce works in place, as users call it."""
     import torch.distributed as dist
 
     dist.init_process_group(
@@ -104,10 +103,10 @@ def gloo(address: str, port: str, rank: str, members: str) -> tuple[Answer, Call
         timeout=timedelta(minutes=10),
     )
 
-    def answer(asked: dict[str, Any]) -> dict[str, Any]:
-        tensor = torch.full((asked["bytes"] // 4,), 2.0**-100)
+    def answer(request: dict[str, Any]) -> dict[str, Any]:
+        tensor = torch.full((request["bytes"] // 4,), 2.0**-100)
         dist.barrier()
-        samples = timed(lambda: dist.all_reduce(tensor), asked["iterations"], asked["warm_up"])
+        samples = timed(lambda: dist.all_reduce(tensor), request["iterations"], request["warm_up"])
         return dataclasses.asdict(samples)
 
     return answer, dist.destroy_process_group

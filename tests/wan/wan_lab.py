@@ -1,4 +1,4 @@
-"""A laboratory: the emulator's hosts, processes in them, and changes of the network while they run.
+"""Controls the network emulator: starts it, runs processes on its hosts, and changes its links.
 
     with Lab.start(load("transatlantic")) as lab:
         process = lab.spawn(0, [sys.executable, "island.py"], env)
@@ -6,8 +6,8 @@
         ...
         print(lab.report())
 
-Needs root, /dev/net/tun and the emulator (`make build-wan/wan_emulator`); `why_not()` says what is
-missing. Everything goes with the `with`: processes, namespaces, the control socket.
+It needs root, /dev/net/tun and the emulator (`make build-wan/wan_emulator`). Leaving the context
+removes the processes, the namespaces and the control socket.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ ANSWER_TIMEOUT_S = 10.0
 
 
 class LabError(RuntimeError):
-    """The machine or the emulator does not do what a laboratory needs; one line says what."""
+    """The machine or the emulator failed. The message is one line."""
 
 
 def emulator() -> Path | None:
-    """The newest emulator that was built in this checkout."""
+    """Returns the newest emulator that was built in this checkout."""
     built = [ROOT / folder / "wan_emulator" for folder in ("build-wan", "build-native")]
     there = [path for path in built if path.is_file()]
     return max(there, key=lambda path: path.stat().st_mtime, default=None)
 
 
 def why_not() -> str | None:
-    """What this machine lacks for a laboratory; None: nothing."""
+    """Returns the reason why this machine cannot run a laboratory, or None."""
     if os.geteuid() != 0:
         return "needs root, to make network namespaces"
     if not Path("/dev/net/tun").exists():
@@ -59,7 +59,7 @@ def why_not() -> str | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """What the emulator saw since the last mark."""
+    """The emulator's statistics since the last mark."""
 
     packets: int
     late_p50_us: int
@@ -69,7 +69,7 @@ class Report:
     hosts: tuple[dict[str, int], ...]
 
     def dropped(self, why: str) -> int:
-        """Packets of all hosts; `why`: full, lost or cut."""
+        """Returns the number of packets dropped for the reason `why`: full, lost or cut."""
         return sum(host[f"dropped_{why}"] for host in self.hosts)
 
 
@@ -96,7 +96,7 @@ class Lab:
         offload: bool = True,
         seed: int = 1,
     ) -> Iterator[Lab]:
-        """The profile's hosts and links. `congestion`: of the hosts' TCP; None: the machine's."""
+        """Creates the profile's hosts and links. `congestion` overrides the TCP algorithm."""
         if (reason := why_not()) is not None:
             raise LabError(reason)
         name = f"wan{os.getpid()}"
@@ -137,16 +137,16 @@ class Lab:
         return answer
 
     def mark(self) -> None:
-        """What is counted from here on is in the next report."""
+        """Resets the statistics."""
         self.tell("mark")
 
     def report(self) -> Report:
-        """Of all since the last mark, or the start."""
-        said: dict[str, Any] = json.loads(self.tell("report"))
-        return Report(is_void=said.pop("void"), hosts=tuple(said.pop("hosts")), **said)
+        """Returns the statistics since the last mark, or since the start."""
+        values: dict[str, Any] = json.loads(self.tell("report"))
+        return Report(is_void=values.pop("void"), hosts=tuple(values.pop("hosts")), **values)
 
     def address(self, host: int) -> str:
-        """Under which the other hosts reach it."""
+        """Returns the IP address of a host."""
         return f"10.77.0.{host + 1}"
 
     def spawn(
@@ -170,5 +170,5 @@ def _wait_until_ready(process: subprocess.Popen[str]) -> None:
     if select.select([process.stdout], [], [], START_TIMEOUT_S)[0] and process.stdout.readline():
         return
     process.kill()
-    said = process.stderr.read().strip().splitlines()
-    raise LabError(said[-1] if said else "the emulator did not start in time")
+    lines = process.stderr.read().strip().splitlines()
+    raise LabError(lines[-1] if lines else "the emulator did not start in time")

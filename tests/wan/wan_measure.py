@@ -6,12 +6,11 @@
     make wan WAN_ARGS="gigabit --mbit 2000"    # not among everything: wants cores and memory
     make wan WAN_ARGS="clean --hivemind /somewhere/bin/python"
 
-Scenarios: clean, lossy, codecs, slow, follow, cut, train, gigabit (each has a docstring that says
-what it is). Each runs with every congestion control of --congestion that the system has, for all
-hosts; `auto` leaves the hosts at the machine's and lets our links choose (ATOLL_CONGESTION=auto).
+The scenarios are the functions in `SCENARIOS`. Each runs once for every algorithm of --congestion
+that the system has. `auto` keeps the machine's default and lets atoll's links choose.
 
-A measurement during which the emulator was late (2 ms at the 99th percentile) is void: it is
-tried again, and says VOID if no try was on time.
+A measurement is repeated if the emulator was late (2 ms at the 99th percentile). It is marked VOID
+if no attempt was on time.
 """
 
 from __future__ import annotations
@@ -30,18 +29,18 @@ from wan_gigabit import gigabit
 from wan_group import Group, gloo, hivemind, islands
 from wan_lab import Lab, LabError, why_not
 from wan_profile import ProfileError, load
-from wan_rows import MIB, Row, Settings, limit_s, measured, size_text
+from wan_rows import MIB, Row, Settings, limit_s, size_text, time_all_reduce
 
 
 def transfers(
     scenario: str, profile: str, goals: dict[int, str], settings: Settings
 ) -> Iterator[Row]:
-    """All sizes by us and by gloo, over one profile."""
+    """Measures all sizes with atoll and its rivals over one profile."""
     with Lab.start(load(profile), mtu=settings.mtu, congestion=settings.system) as lab:
 
         def rows(group: Group, label: str, goal: dict[int, str], least: int = 0) -> Iterator[Row]:
             for nbytes in (one for one in settings.sizes if one >= least):
-                seconds, report, plan = measured(lab, group, nbytes, settings)
+                seconds, report, plan = time_all_reduce(lab, group, nbytes, settings)
                 yield Row(
                     scenario=scenario,
                     congestion=settings.name,
@@ -53,10 +52,10 @@ def transfers(
                     note=f"{plan} late {report.late_p99_us} us".strip(),
                 )
 
-        with islands(lab, **settings.ours) as group:
+        with islands(lab, **settings.island_settings) as group:
             group.wait_measured()
             yield from rows(group, "atoll", goals)
-        if settings.beside:
+        if settings.with_gloo:
             with gloo(lab) as group:
                 yield from rows(group, "gloo", {})
         if settings.hivemind is not None:
@@ -71,7 +70,7 @@ def clean(settings: Settings) -> Iterator[Row]:
 
 
 def lossy(settings: Settings) -> Iterator[Row]:
-    """The same, and every thousandth packet is lost."""
+    """As `clean`, but every thousandth packet is lost."""
     quick = {16 * MIB: "1.45 s" if settings.name == "cubic" else "1.2 s"}
     return transfers("lossy", "lossy", {**quick, 64 * MIB: "70 % (5.75 s)"}, settings)
 
@@ -81,12 +80,12 @@ def codecs(settings: Settings) -> Iterator[Row]:
     nbytes = max(settings.sizes)
     with (
         Lab.start(load("transatlantic"), mtu=settings.mtu, congestion=settings.system) as lab,
-        islands(lab, **settings.ours) as group,
+        islands(lab, **settings.island_settings) as group,
     ):
         group.wait_measured()
-        plain_s, _, _ = measured(lab, group, nbytes, settings)
+        plain_s, _, _ = time_all_reduce(lab, group, nbytes, settings)
         for codec, goal in (("int8", "3.6 x"), ("fp4", "")):
-            seconds, report, _ = measured(lab, group, nbytes, settings, codec=codec)
+            seconds, report, _ = time_all_reduce(lab, group, nbytes, settings, codec=codec)
             yield Row(
                 scenario="codecs",
                 congestion=settings.name,
@@ -99,7 +98,7 @@ def codecs(settings: Settings) -> Iterator[Row]:
 
 
 def slow(settings: Settings) -> Iterator[Row]:
-    """One line has 50 Mbit/s: parts sized by the measured links, and equal parts (not measured)."""
+    """One line has 50 Mbit/s. Compares equal parts with parts sized by the measured links."""
     nbytes = max(settings.sizes)
     seconds = {}
     profile = load("transatlantic")
@@ -110,11 +109,11 @@ def slow(settings: Settings) -> Iterator[Row]:
     for label, probe in (("equal parts", "0"), ("weighted parts", "1")):
         with (
             Lab.start(profile, mtu=settings.mtu, congestion=settings.system) as lab,
-            islands(lab, probe=probe, **settings.ours) as group,
+            islands(lab, probe=probe, **settings.island_settings) as group,
         ):
             if probe == "1":
                 group.wait_measured()
-            seconds[label], report, _ = measured(lab, group, nbytes, settings, plan="direct")
+            seconds[label], report, _ = time_all_reduce(lab, group, nbytes, settings, plan="direct")
             late = late or report.is_void
     faster = seconds["equal parts"] / seconds["weighted parts"]
     yield Row(
@@ -129,14 +128,14 @@ def slow(settings: Settings) -> Iterator[Row]:
 
 
 def follow(settings: Settings) -> Iterator[Row]:
-    """A line falls to 50 Mbit/s while ops run: after how many of them the plan has followed."""
+    """A line falls to 50 Mbit/s while ops run. Counts the ops until the plan adapts."""
     nbytes = 16 * MIB
     with (
         Lab.start(load("transatlantic"), mtu=settings.mtu, congestion=settings.system) as lab,
-        islands(lab, **settings.ours) as group,
+        islands(lab, **settings.island_settings) as group,
     ):
         group.wait_measured()
-        before_s, _, _ = measured(lab, group, nbytes, settings)
+        before_s, _, _ = time_all_reduce(lab, group, nbytes, settings)
         epoch = group.ask({"do": "state"})[0]["epoch"]
         lab.tell("host 3 up 50 down 50")
         times = []
@@ -145,7 +144,7 @@ def follow(settings: Settings) -> Iterator[Row]:
         while len(times) < 40 and group.ask({"do": "state"})[0]["epoch"] == epoch:
             times.append(max(answer["times_s"][0] for answer in group.ask(one)))
         settled = dataclasses.replace(settings, iterations=3)
-        after_s, report, _ = measured(lab, group, nbytes, settled)
+        after_s, report, _ = time_all_reduce(lab, group, nbytes, settled)
     yield Row(
         scenario="follow",
         congestion=settings.name,
@@ -169,7 +168,7 @@ TRAINING = {
 
 
 def train(settings: Settings) -> Iterator[Row]:
-    """Blocking DiLoCo in fp32, and streaming DiLoCo in fp4: how much of the time is computing."""
+    """Measures the share of time computing, for blocking DiLoCo in fp32 and Streaming in fp4."""
     streaming = {"method": "streaming", "fragments": 4, "delay_steps": 5, "codec": "fp4"}
     for label, goal, method in (
         ("blocking DiLoCo fp32", "below 80 %", {"method": "diloco"}),
@@ -177,7 +176,7 @@ def train(settings: Settings) -> Iterator[Row]:
     ):
         with (
             Lab.start(load("transatlantic"), mtu=settings.mtu, congestion=settings.system) as lab,
-            islands(lab, **settings.ours) as group,
+            islands(lab, **settings.island_settings) as group,
         ):
             group.wait_measured()
             lab.mark()
@@ -196,16 +195,16 @@ def train(settings: Settings) -> Iterator[Row]:
 
 
 def cut(settings: Settings) -> Iterator[Row]:
-    """An island is cut off for 20 s: what it costs the others, and whether it comes back."""
+    """An island is cut off for 20 s. Measures the others' delay and the time until it returns."""
     with (
         Lab.start(load("transatlantic"), mtu=settings.mtu, congestion=settings.system) as lab,
-        islands(lab, **settings.ours) as group,
+        islands(lab, **settings.island_settings) as group,
     ):
         group.wait_measured()
-        # No barriers between the ops: whoever comes back begins with whatever the others do next.
+        # There are no barriers, because the returning island starts at the others' next op.
         ask = {"do": "rounds", "bytes": MIB, "members": lab.hosts, "late": False}
-        everybody = [*range(lab.hosts)]
-        group.tell(ask, everybody)
+        all_hosts = [*range(lab.hosts)]
+        group.tell(ask, all_hosts)
         time.sleep(3)
         lab.tell("isolate 3")
         cut_s = time.time()
@@ -220,7 +219,7 @@ def cut(settings: Settings) -> Iterator[Row]:
             group.restart(3)
             group.answers(60, [3])
             group.tell({**ask, "late": True}, [3])
-        rounds = [answer["rounds"] for answer in group.answers(60, everybody[:3])]
+        rounds = [answer["rounds"] for answer in group.answers(60, all_hosts[:3])]
     # All three have made the same ops.
     took = [(one[0][0], max(took_s for _, took_s in one)) for one in zip(*rounds, strict=True)]
     usual_s = median(took_s for began_s, took_s in took if began_s + took_s < cut_s)
@@ -249,7 +248,7 @@ SCENARIOS: dict[str, Callable[[Settings], Iterator[Row]]] = {
     "gigabit": gigabit,
 }
 ON_REQUEST = {"gigabit"}
-"""They need more than two cores, and gigabytes of memory."""
+"""These scenarios need more than two cores, and gigabytes of memory."""
 
 
 def show(row: Row) -> None:
@@ -263,7 +262,7 @@ def show(row: Row) -> None:
 
 
 def available(names: list[str]) -> list[str]:
-    """Those that this system has; says which it has not."""
+    """Returns the congestion controls of `names` that this system has, and reports the others."""
     path = Path("/proc/sys/net/ipv4/tcp_available_congestion_control")
     there = [*path.read_text().split(), "auto"]
     for name in names:
@@ -283,26 +282,26 @@ def main() -> int:
     parser.add_argument("--mbit", type=float, default=1000.0, help="gigabit: of each line")
     parser.add_argument("--large-mib", type=int, default=1024, help="gigabit: of parameters")
     parser.add_argument("--json", type=Path)
-    chosen = parser.parse_args()
+    args = parser.parse_args()
     if (reason := why_not()) is not None:
         print(f"make wan: SKIPPED, nothing was measured: it {reason}", file=sys.stderr)
         return 0
     settings = Settings(
-        iterations=3 if chosen.quick else 5,
-        mtu=chosen.mtu,
-        sizes=(1024, 16 * MIB) if chosen.quick else (1024, 16 * MIB, 64 * MIB),
-        beside=not chosen.alone,
-        hivemind=chosen.hivemind,
-        mbit=chosen.mbit,
-        large=chosen.large_mib * MIB,
+        iterations=3 if args.quick else 5,
+        mtu=args.mtu,
+        sizes=(1024, 16 * MIB) if args.quick else (1024, 16 * MIB, 64 * MIB),
+        with_gloo=not args.alone,
+        hivemind=args.hivemind,
+        mbit=args.mbit,
+        large=args.large_mib * MIB,
     )
     os.nice(-10)
     print("| scenario | congestion | what | median, s | of the limit | goal | notes |")
     print("|---|---|---|---|---|---|---|")
     rows = []
     failed = 0
-    for name in chosen.scenarios or [one for one in SCENARIOS if one not in ON_REQUEST]:
-        for congestion in available(chosen.congestion):
+    for name in args.scenarios or [one for one in SCENARIOS if one not in ON_REQUEST]:
+        for congestion in available(args.congestion):
             try:
                 for row in SCENARIOS[name](dataclasses.replace(settings, name=congestion)):
                     rows.append(row)
@@ -310,8 +309,8 @@ def main() -> int:
             except (LabError, ProfileError) as error:
                 failed += 1
                 print(f"{name}, {congestion}: {error}", file=sys.stderr)
-    if chosen.json is not None:
-        chosen.json.write_text(json.dumps([dataclasses.asdict(row) for row in rows], indent=1))
+    if args.json is not None:
+        args.json.write_text(json.dumps([dataclasses.asdict(row) for row in rows], indent=1))
     return 1 if failed or any(row.is_void for row in rows) else 0
 
 

@@ -1,4 +1,4 @@
-"""Profiles of wide-area networks: a TOML file each, as hosts and links with checked numbers.
+"""Parses and checks profiles: TOML files that describe the hosts and links of a network.
 
     [defaults]                 # of every host and link that does not say otherwise
     up_mbit = 200
@@ -12,7 +12,7 @@
     between = ["lab", "cloud"]
     loss = 0.001
 
-Pure: text in, values out. `Profile.commands` says it in the emulator's words (emulator/control.h).
+`Profile.commands` translates a profile into commands for the emulator (emulator/control.h).
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from pathlib import Path
 from typing import Any
 
 PROFILES = Path(__file__).with_name("profiles")
-MOST_HOSTS = 64
+MAX_HOSTS = 64
 
 
 class ProfileError(ValueError):
-    """One line: where, what, and what would be right."""
+    """A profile is invalid. The message names the place and the valid values."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """A host's line. `queue_ms`: what the queues at both of its ends hold at most."""
+    """A host's access line. `queue_ms` bounds the queues at both of its ends."""
 
     name: str
     up_mbit: float = 1000.0
@@ -44,7 +44,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
-    """Both ways between two hosts. `delay_ms`: one way; `rate_mbit` 0: as the lines."""
+    """The path between two hosts. `delay_ms` is one way; a `rate_mbit` of 0 adds no limit."""
 
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
@@ -61,8 +61,8 @@ LIMITS: dict[str, tuple[float, float]] = {
     "loss": (0.0, 1.0),
     "rate_mbit": (0.0, 1e5),
 }
-_OF_HOST = tuple(field.name for field in fields(Host) if field.name != "name")
-_OF_LINK = tuple(field.name for field in fields(Link))
+_HOST_KEYS = tuple(field.name for field in fields(Host) if field.name != "name")
+_LINK_KEYS = tuple(field.name for field in fields(Link))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +74,7 @@ class Profile:
     links: dict[tuple[int, int], Link]
 
     def commands(self) -> list[str]:
-        """Lines for the emulator that make its network this one."""
+        """Returns the commands that configure the emulator for this profile."""
         lines = [
             f"host {number} up {host.up_mbit!r} down {host.down_mbit!r} queue {host.queue_ms!r}"
             for number, host in enumerate(self.hosts)
@@ -87,11 +87,11 @@ class Profile:
         return lines
 
     def with_everywhere(self, **changes: float) -> Profile:
-        """The same with `changes` on every host or link that has such a setting."""
-        of_host = {key: value for key, value in changes.items() if key in _OF_HOST}
-        of_link = {key: value for key, value in changes.items() if key in _OF_LINK}
+        """Returns a copy with `changes` applied to every host or link that has the setting."""
+        of_host = {key: value for key, value in changes.items() if key in _HOST_KEYS}
+        of_link = {key: value for key, value in changes.items() if key in _LINK_KEYS}
         if len(of_host) + len(of_link) != len(changes):
-            raise ProfileError(f"no settings {sorted(changes.keys() - {*_OF_HOST, *_OF_LINK})}")
+            raise ProfileError(f"no settings {sorted(changes.keys() - {*_HOST_KEYS, *_LINK_KEYS})}")
         for key, value in changes.items():
             _number(f"profile {self.name}", key, value)
         return replace(
@@ -116,16 +116,18 @@ def load(name: str) -> Profile:
 
 
 def parse(text: str, name: str) -> Profile:
-    """A profile from its TOML text. Raises ProfileError."""
+    """Parses a profile's TOML text. Raises ProfileError."""
     where = f"profile {name}"
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ProfileError(f"{where} is no TOML: {error}") from error
-    _known(where, document, ("defaults", "host", "link"))
-    defaults = _table(f"{where}, defaults", document.get("defaults", {}), (*_OF_HOST, *_OF_LINK))
-    of_hosts = {key: value for key, value in defaults.items() if key in _OF_HOST}
-    of_links = {key: value for key, value in defaults.items() if key in _OF_LINK}
+    _check_keys(where, document, ("defaults", "host", "link"))
+    defaults = _table(
+        f"{where}, defaults", document.get("defaults", {}), (*_HOST_KEYS, *_LINK_KEYS)
+    )
+    of_hosts = {key: value for key, value in defaults.items() if key in _HOST_KEYS}
+    of_links = {key: value for key, value in defaults.items() if key in _LINK_KEYS}
     hosts = _hosts(where, document.get("host", []), of_hosts)
     links = {(a, b): Link(**of_links) for a in range(len(hosts)) for b in range(a + 1, len(hosts))}
     numbers = {host.name: number for number, host in enumerate(hosts)}
@@ -139,8 +141,8 @@ def parse(text: str, name: str) -> Profile:
 
 
 def _hosts(where: str, entries: Any, defaults: dict[str, float]) -> list[Host]:
-    if not isinstance(entries, list) or not 2 <= len(entries) <= MOST_HOSTS:
-        raise ProfileError(f"{where}: needs 2 to {MOST_HOSTS} [[host]] tables")
+    if not isinstance(entries, list) or not 2 <= len(entries) <= MAX_HOSTS:
+        raise ProfileError(f"{where}: needs 2 to {MAX_HOSTS} [[host]] tables")
     hosts: list[Host] = []
     for entry in entries:
         name = entry.get("name") if isinstance(entry, dict) else None
@@ -149,7 +151,7 @@ def _hosts(where: str, entries: Any, defaults: dict[str, float]) -> list[Host]:
         if name in {host.name for host in hosts}:
             raise ProfileError(f"{where}: two hosts are called {name}")
         rest = {key: value for key, value in entry.items() if key != "name"}
-        values = _table(f"{where}, host {name}", rest, _OF_HOST)
+        values = _table(f"{where}, host {name}", rest, _HOST_KEYS)
         hosts.append(Host(name=name, **{**defaults, **values}))
     return hosts
 
@@ -164,12 +166,12 @@ def _link(
         if name not in numbers:
             raise ProfileError(f"{where}: a [[link]] names {name}; hosts are {', '.join(numbers)}")
     rest = {key: value for key, value in entry.items() if key != "between"}
-    values = _table(f"{where}, link {between[0]} to {between[1]}", rest, _OF_LINK)
+    values = _table(f"{where}, link {between[0]} to {between[1]}", rest, _LINK_KEYS)
     a, b = sorted(numbers[name] for name in between)
     return (a, b), Link(**{**defaults, **values})
 
 
-def _known(where: str, table: Any, names: tuple[str, ...]) -> None:
+def _check_keys(where: str, table: Any, names: tuple[str, ...]) -> None:
     if not isinstance(table, dict):
         raise ProfileError(f"{where}: is no table")
     for key in table:
@@ -180,7 +182,7 @@ def _known(where: str, table: Any, names: tuple[str, ...]) -> None:
 
 
 def _table(where: str, table: Any, names: tuple[str, ...]) -> dict[str, float]:
-    _known(where, table, names)
+    _check_keys(where, table, names)
     return {key: _number(where, key, value) for key, value in table.items()}
 
 

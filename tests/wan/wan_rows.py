@@ -1,4 +1,4 @@
-"""One transfer over an emulated network and one line of the table: what all scenarios share."""
+"""The settings, the timing of a transfer and the result rows that all scenarios share."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LINE_BYTES_PER_S = 200e6 / 8
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """One line of the table. `limit_s`: what the lines allow, payload alone; 0: not a transfer."""
+    """One row of the table. `limit_s` is the payload's time at line rate, or 0 if none applies."""
 
     scenario: str
     congestion: str
@@ -30,46 +30,47 @@ class Row:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """What the command line says."""
+    """The options of the command line. `name` is the congestion control."""
 
     iterations: int
     mtu: int
     sizes: tuple[int, ...]
-    beside: bool
+    with_gloo: bool
     hivemind: str | None = None
     name: str = "auto"
-    mbit: float = 1000.0  # of the scenario gigabit: each line,
-    large: int = 1 << 30  # and the bytes of its parameters
+    mbit: float = 1000.0  # the line rate in the scenario `gigabit`
+    large: int = 1 << 30  # the bytes of its parameters
 
     @property
     def system(self) -> str | None:
-        """Of the hosts' TCP."""
+        """The congestion control to set on the hosts, or None for the machine's default."""
         return None if self.name == "auto" else self.name
 
     @property
-    def ours(self) -> dict[str, str]:
-        """Settings of the islands."""
+    def island_settings(self) -> dict[str, str]:
+        """The session settings of the islands."""
         return {"congestion": "auto" if self.name == "auto" else "system"}
 
 
 def limit_s(nbytes: int, members: int = 4, bytes_per_s: float = LINE_BYTES_PER_S) -> float:
-    """2 (N-1)/N vectors through each member's line."""
+    """Returns the time that 2 (N-1)/N vectors take through one member's line."""
     return 2 * (members - 1) / members * nbytes / bytes_per_s
 
 
 def size_text(nbytes: int) -> str:
-    """1 KiB, 64 MiB."""
+    """Formats a size, such as "1 KiB" or "64 MiB"."""
     return f"{nbytes // MIB} MiB" if nbytes >= MIB else f"{nbytes // 1024} KiB"
 
 
-def measured(
+def time_all_reduce(
     lab: Lab, group: Group, nbytes: int, settings: Settings, **options: Any
 ) -> tuple[float, Report, str]:
-    """The median of all members' times, tried again while the emulator is late."""
-    asked = {"do": "all_reduce", "bytes": nbytes, "iterations": settings.iterations, "warm_up": 1}
+    """Returns the median time, the emulator's report and the plan. Retries if the emulator is
+    late."""
+    request = {"do": "all_reduce", "bytes": nbytes, "iterations": settings.iterations, "warm_up": 1}
     for _ in range(TRIES):
         lab.mark()
-        answers = group.ask({**asked, **options}, timeout_s=60 + 400 * limit_s(nbytes))
+        answers = group.ask({**request, **options}, timeout_s=60 + 400 * limit_s(nbytes))
         report = lab.report()
         if not report.is_void:
             break

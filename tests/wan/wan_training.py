@@ -1,7 +1,6 @@
-"""A training job on a host of the laboratory: real methods, inner steps of a fixed time.
+"""Trains with real methods and inner steps of a fixed duration, on a host of the laboratory.
 
-What is measured is the time lost to communication, so a step's computation is a sleep that ends so
-long after the step began, whatever the optimizer took of it.
+Only the time lost to communication matters, so each step sleeps until its duration has passed.
 """
 
 from __future__ import annotations
@@ -26,38 +25,38 @@ class Blocks(nn.Module):
             block.weight = nn.Parameter(torch.zeros(parameters // blocks))
 
 
-def train(session: Session, asked: dict[str, Any]) -> dict[str, Any]:
-    """Trains `rounds` rounds after one that does not count; says how much of them was computing.
+def train(session: Session, request: dict[str, Any]) -> dict[str, Any]:
+    """Trains one warm-up round and `rounds` timed ones; returns the share of time spent computing.
 
-    asked: method (diloco, streaming), parameters, blocks, step_s, sync_every, rounds, and of
-    streaming also fragments, delay_steps and codec.
+    `request` has the keys method (diloco or streaming), parameters, blocks, step_s, sync_every and
+    rounds. Streaming also needs fragments, delay_steps and codec.
     """
-    model = Blocks(asked["parameters"], asked["blocks"])
+    model = Blocks(request["parameters"], request["blocks"])
     inner = torch.optim.SGD(model.parameters(), lr=1e-3)
     for number, parameter in enumerate(model.parameters()):
         generator = torch.Generator().manual_seed(number)
         parameter.grad = torch.randn(parameter.shape, generator=generator)
-    every = asked["sync_every"]
+    every = request["sync_every"]
     outer: atoll.DiLoCo | atoll.StreamingDiLoCo
-    if asked["method"] == "diloco":
+    if request["method"] == "diloco":
         outer = atoll.DiLoCo(session, model, inner, sync_every=every)
     else:
-        chosen = {key: asked[key] for key in ("fragments", "delay_steps", "codec")}
+        chosen = {key: request[key] for key in ("fragments", "delay_steps", "codec")}
         outer = atoll.StreamingDiLoCo(session, model, inner, sync_every=every, **chosen)
 
     def rounds(count: int) -> float:
         began_s = time.monotonic()
         for _ in range(count * every):
-            step_ends_s = time.monotonic() + asked["step_s"]
+            step_ends_s = time.monotonic() + request["step_s"]
             inner.step()
             time.sleep(max(0.0, step_ends_s - time.monotonic()))
             outer.step()
         return time.monotonic() - began_s
 
     rounds(1)
-    took_s = rounds(asked["rounds"])
+    took_s = rounds(request["rounds"])
     outer.finish()
     return {
-        "compute_utilization": asked["rounds"] * every * asked["step_s"] / took_s,
-        "round_s": took_s / asked["rounds"],
+        "compute_utilization": request["rounds"] * every * request["step_s"] / took_s,
+        "round_s": took_s / request["rounds"],
     }
