@@ -1,1 +1,6 @@
-"""The outer round's arithmetic on an accelerator, with the bits of the core's kernels."""
+"""The outer round's arithmetic on an accelerator, bit-identical to the core's CPU kernels.
+
+`vectors`, `codecs`, `digests` and `sparse` launch the Triton kernels of the same names in
+`kernels`. `mean` builds an all-reduce from them, and `host_memory` provides pinned buffers.
+`atoll.methods.vectors.passes` chooses between this package and the core.
+"""

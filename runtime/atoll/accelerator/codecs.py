@@ -1,6 +1,8 @@
-"""Encodes and decodes vectors on an accelerator, with the core's bits.
+"""Encodes and decodes vectors on an accelerator, bit-identically to the core.
 
-The end of a vector that fills no block is done by the core. Thread: any; on the present stream.
+The core handles a partial block at the end of a vector.
+
+Thread: any. Kernels run on the current stream.
 """
 
 from __future__ import annotations
@@ -20,13 +22,13 @@ CODECS = frozenset(_KINDS)
 
 _BLOCK_BYTES = {"int8": 260, "fp4": 132, "two_bit": 68}
 _ROWS = 8
-"""Blocks that one program does."""
+"""Blocks per Triton program."""
 _ENCODING = {"int8": (8, 4), "fp4": (8, 4), "two_bit": (4, 1)}
-"""Blocks and warps of a program that encodes. The sums of two bits are fastest within one warp."""
+"""Blocks and warps per encoding program. two_bit's sums are fastest within a single warp."""
 
 
 def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0) -> None:
-    """out = the encoding of weight * x. x: fp32 [n]; out: uint8 [encoded_bytes(n)]."""
+    """Encodes weight * x, fp32 [n], into `out`, uint8 [encoded_bytes(n)]."""
     whole = x.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
     rows, warps = _ENCODING[codec]
@@ -53,7 +55,7 @@ def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.
 
 
 def decode(codec: str, encoded: torch.Tensor, out: torch.Tensor, *, adds: bool = False) -> None:
-    """out = what the bytes stand for; adds: out + that."""
+    """Decodes into `out`, or adds the decoded values to it if `accumulate` is set."""
     whole = out.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
     start(

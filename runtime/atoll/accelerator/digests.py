@@ -1,6 +1,6 @@
-"""Digests of vectors on an accelerator, as `atoll.state.manifest` has them.
+"""Computes the chunk digests of `atoll.state.manifest` (XXH3-128) on an accelerator.
 
-Thread: any; on the present stream, for which it waits.
+Thread: any. It runs on the current stream and waits for it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _FOURTH, _FIFTH = 0x85EBCA77C2B2AE63, 0x27D4EB2F165667C5
 _START = (0xC2B2AE3D, _FIRST, _SECOND, _THIRD, _FOURTH, 0x85EBCA77, _FIFTH, 0x9E3779B1)
 _AVALANCHE = 0x165667919E3779F9
 _STIR, _LAST_STRIPE, _LOW, _HIGH = 128, 121, 11, 117
-"""Each stage reads the secret from this byte on."""
+"""The byte offset at which each stage of XXH3 reads the secret."""
 
 _SLAB_CHUNKS = 1024
 """One launch hashes this many chunks; their blocks' sums take a sixteenth of their bytes."""

@@ -1,7 +1,9 @@
-"""Large buffers in the host's memory, and copies into them.
+"""Allocates large host buffers, and copies tensors into them.
 
-torch's own pinned memory (`pin_memory=True`) takes the next power of two: 8 GiB for 4.1. Its
-ordinary memory comes in small pages, whose first use costs more than a copy. Thread: any.
+torch rounds pinned memory (`pin_memory=True`) up to a power of two, so 4.1 GiB takes 8. Its
+ordinary memory uses small pages, and faulting those in costs more than a copy.
+
+Thread: any.
 """
 
 from __future__ import annotations
@@ -17,18 +19,21 @@ if TYPE_CHECKING:
     import torch
 
 _LARGE_BYTES = 2 << 20
-"""The size of a large page; smaller buffers gain nothing from this module."""
+"""The size of a huge page. Smaller buffers gain nothing from this module."""
 _STAGED_BYTES = 64 << 20
 
 
 def pinned(*shape: int, dtype: torch.dtype, on: bool = True) -> torch.Tensor:
-    """Returns zeros in pinned memory, rounded up to a page. on: False for ordinary memory, which
-    is written once, so that no exchange waits for its pages."""
+    """Returns zeros in pinned memory, rounded up to a page.
+
+    With `on=False` the memory is not pinned, but is touched once so that no exchange pays for page
+    faults.
+    """
     return _mapped(shape, dtype, pin=True) if on else zeros(*shape, dtype=dtype).zero_()
 
 
 def zeros(*shape: int, dtype: torch.dtype) -> torch.Tensor:
-    """Returns zeros in ordinary memory; large ones take it only when they are written."""
+    """Returns zeros in ordinary memory. A large tensor's pages are allocated on first write."""
     return _mapped(shape, dtype, pin=False)
 
 
@@ -39,16 +44,16 @@ def _mapped(shape: tuple[int, ...], dtype: torch.dtype, *, pin: bool) -> torch.T
     if nbytes < (1 if pin else _LARGE_BYTES):
         return torch.zeros(shape, dtype=dtype, device="cpu")
     pages = Pages(-1, nbytes, flags=mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # Not every kernel has large pages.
+    with contextlib.suppress(OSError):  # Not every kernel has huge pages.
         pages.madvise(mmap.MADV_HUGEPAGE)
     return pages.tensor(pin=pin).view(dtype).view(shape)
 
 
 def copied(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns a contiguous copy on the host, of the tensor as the current stream leaves it.
+    """Returns a contiguous host copy, taken after the work queued on the current stream.
 
-    `Tensor.cpu()` takes seconds for gigabytes, and can hold up the training thread for as long.
-    This goes through a small pinned buffer instead, in a stream of its own.
+    `Tensor.cpu()` takes seconds for gigabytes, and can stall the training thread for as long. This
+    uses a small pinned buffer and a separate stream instead.
     """
     import torch
 
@@ -67,7 +72,7 @@ def copied(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def host_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns [nbytes] uint8 on the host: of a contiguous host tensor its own memory."""
+    """Returns a tensor's bytes on the host, as uint8. A contiguous host tensor is not copied."""
     import torch
 
     on_host = copied(tensor) if tensor.is_cuda else tensor.detach().cpu()
@@ -85,7 +90,7 @@ class Pages(mmap.mmap):
 
         flat = torch.frombuffer(self, dtype=torch.uint8)
         if pin:
-            # A forked data loader would get a copy of all pinned pages at once.
+            # Otherwise forking a data loader would copy all pinned pages.
             self.madvise(mmap.MADV_DONTFORK)
             runtime: Any = torch.cuda.cudart
             torch.cuda.check_error(runtime().cudaHostRegister(flat.data_ptr(), flat.nbytes, 0))

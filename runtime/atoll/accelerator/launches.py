@@ -1,7 +1,6 @@
 """Starts kernels with IEEE arithmetic, on the tensors' own device.
 
-A multiplication and an addition may not become one operation with one rounding, or the bits would
-not be the core's.
+Fused multiply-add is disabled, because it would round differently from the core.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def start(kernel: Any, programs: int, device: torch.device, *arguments: Any, **fixed: Any) -> None:
-    """Runs `programs` copies of a kernel on the device's present stream. None: nothing to do."""
+    """Launches a grid of `programs`, which may be empty, on the device's current stream."""
     import torch
 
     if programs == 0:

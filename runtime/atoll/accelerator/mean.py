@@ -1,9 +1,9 @@
-"""The weighted mean of all members' vectors, where this member's lie on an accelerator.
+"""An averaging all-reduce for vectors on an accelerator.
 
-Only encoded bytes cross the bus and the network: the accelerator encodes what this member brings,
-adds up the part that it owns, and decodes the result. Members without an accelerator take part in
-the same op, and all get the bits that the core's own sums give. Vectors without a codec, or with
-one that the accelerator does not have, go through the host as they are.
+Only encoded bytes cross the bus and the network. The accelerator encodes this member's
+contribution, sums the piece that this member owns, and decodes the result. Members without an
+accelerator take part in the same op, and all get the same bits. If the accelerator has no kernel
+for the codec, or there is no codec, the vector is copied to the host and reduced there.
 
 Thread: whichever runs the exchange; one at a time.
 """
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 
 class AcceleratorMean:
-    """Keeps the buffers of one method."""
+    """Runs one method's all-reduces, and owns their staging buffers."""
 
     def __init__(
         self, session: MethodHost, numel: int, *, codec: str | None, plan: str, channel: int
     ) -> None:
-        """numel: of the longest vector. codec, plan: as in `Session.all_reduce`."""
+        """`numel` is the longest vector's size. See `Session.all_reduce` for the rest."""
         self._session, self._numel, self._channel = session, numel, channel
         self._codec, self._plan = codec, plan
         self._by_piece = codec in encoded.CODECS and plan in ("auto", "direct")
@@ -38,8 +38,7 @@ class AcceleratorMean:
     def mean(
         self, own: torch.Tensor, total: torch.Tensor, *, weight: float, note: int, memo: bytes
     ) -> _core.Outcome:
-        """total = sum of weight * own over the members, by the sum of their weights. Returns when
-        that has committed."""
+        """Writes the weighted mean of the members' `own` to `total`, and waits for the commit."""
         if not self._by_piece:
             return self._through_host(own, total, weight, note, memo)
         from atoll import _core
@@ -62,7 +61,7 @@ class AcceleratorMean:
             inbox=inbox,
         )
         outcome = handle.sum_with(lambda piece: self._sum(piece, own, total, there, weight))
-        if outcome.members > 1:  # otherwise nothing travelled, and `total` holds the sum as it is
+        if outcome.members > 1:  # a lone member's `total` already holds the exact result
             _copy(got, there)
             encoded.decode(codec, there, total)
         return outcome
@@ -75,7 +74,7 @@ class AcceleratorMean:
         there: torch.Tensor,
         weight: float,
     ) -> None:
-        """Writes the encoded mean of a piece to its room, by way of `total` and `there`."""
+        """Sums a piece's contributions and encodes their mean, using `total` and `scratch`."""
         codec, part = str(self._codec), slice(piece.begin, piece.end)
         ours, sums, bytes_ = own[part], total[part], there[: piece.room.numel()]
         began = False
@@ -117,8 +116,8 @@ class AcceleratorMean:
         return outcome
 
     def _buffers(self, device: torch.device) -> list[torch.Tensor]:
-        """Returns the host's buffers for what is sent and for the result. With a codec one for the
-        others' contributions follows, and one on the accelerator."""
+        """Returns the host's send and result buffers. When the accelerator encodes, a host inbox
+        and a scratch buffer on the device follow."""
         import torch
 
         from atoll import _core
@@ -136,7 +135,7 @@ class AcceleratorMean:
 
 
 def _copy(source: torch.Tensor, target: torch.Tensor) -> None:
-    """Copies over the bus in the present stream, and waits until that is done."""
+    """Copies over the bus on the current stream, and waits for the copy."""
     import torch
 
     target.copy_(source, non_blocking=True)

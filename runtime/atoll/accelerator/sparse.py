@@ -1,9 +1,9 @@
-"""SparseLoCo's passes for a residual on an accelerator, with the bits of the core's.
+"""SparseLoCo's passes for a residual on an accelerator, bit-identical to the core's.
 
-The accelerator picks the largest numbers of each chunk. Only these, k of 4096, cross the bus; the
-core quantizes them, because its sums have a fixed order. Payloads cross it as they are.
+The accelerator picks the top k of each chunk, and only those cross the bus. The core quantizes
+them, because its sums have a fixed order. Received payloads cross the bus still encoded.
 
-Thread: one at a time; on the present stream.
+Thread: one at a time. Kernels run on the current stream.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The passes of `atoll.methods.vectors.passes` for vectors on an accelerator.
 
-Thread: any; on the present stream, for which those wait that say what was seen.
+Thread: any. Kernels run on the current stream; reading a returned flag waits for them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from atoll.methods.vectors.passes import Placement
 
 _TILE = 4096
-"""Numbers that one program does."""
+"""Elements per Triton program."""
 _STEP_TILE = 1024
 """An outer step has smaller tiles: it holds five vectors, and larger ones would not fit in the
 registers."""
@@ -39,8 +39,8 @@ def take_delta(
     decay: float = 1.0,
     reversed_: bool = False,
 ) -> torch.Tensor:
-    """Runs the pass of this name in `atoll.methods.vectors.passes`, without digests. Returns a
-    tensor of one number, which is 0 if all is finite."""
+    """Runs `passes.take_delta` without digests. Returns a one-element tensor that is 0 if the
+    result is finite."""
     odd = theta.new_zeros(1, dtype=_int32())
     for (there, precision, alignment), table in _tables(
         _by_address(parameters), theta.device
@@ -66,7 +66,7 @@ def take_delta(
 
 
 def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
-    """parameters = theta, each in its dtype."""
+    """Copies theta into the parameters, rounding to each one's dtype."""
     for (there, _, alignment), table in _tables(_by_address(parameters), theta.device).items():
         start(
             kernels.hand_out,
@@ -91,8 +91,8 @@ def take_outer_step(
     mu: float,
     inverse_weight: float,
 ) -> torch.Tensor:
-    """Runs the pass of this name in `atoll.methods.vectors.passes`, without digests. Returns a
-    tensor of one number, which is 0 if all of `total` is finite."""
+    """Runs `passes.take_outer_step` without digests. Returns a one-element tensor that is 0 if
+    `total` is finite."""
     odd = theta.new_zeros(1, dtype=_int32())
     start(
         kernels.take_outer_step,
@@ -117,7 +117,7 @@ def take_outer_step(
 def add_weighted(
     total: torch.Tensor, own: torch.Tensor, weight: float, *, adds: bool = True
 ) -> None:
-    """total = weight * own; adds: more by that."""
+    """Writes weight * own to `total`, or adds it if `accumulate` is set."""
     programs = programs_for(total.numel(), _TILE)
     start(
         kernels.add_weighted,
@@ -153,8 +153,10 @@ def _by_address(parameters: Sequence[Placement]) -> _Addressed:
 def _tables(
     parameters: _Addressed, device: torch.device
 ) -> dict[tuple[str, str, int], torch.Tensor]:
-    """Returns (address, first element, elements) of each tile, by the dtypes in memory and in the
-    model and by the alignment in elements."""
+    """Cuts the parameters into tiles, as rows of (address, offset in the vector, length).
+
+    Returns one table per (dtype in memory, dtype in the model, alignment in elements).
+    """
     import torch
 
     kinds, found = defaultdict(list), {}

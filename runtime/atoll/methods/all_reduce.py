@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class AllReduce(Exchange[Mean]):
-    """Sends 2 (N - 1) / N times the encoded fragment."""
+    """Averages the members' Deltas. Each member sends 2 (N - 1) / N times the encoded fragment."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class AllReduce(Exchange[Mean]):
         error_feedback: bool = False,
         adaptive_batch: AdaptiveBatchSize | None = None,
     ) -> None:
-        """`DiLoCo` explains the arguments. Raises MisuseError."""
+        """See `DiLoCo` for the arguments. Raises MisuseError if they conflict."""
         super().__init__({} if codec is None else {"codec": codec_name(codec)})
         one_of("plan", plan, PLANS)
         if error_feedback and codec is None:
@@ -50,7 +50,7 @@ class AllReduce(Exchange[Mean]):
         # A residual exists twice until its exchange has committed; an encoding takes up to 1 byte.
         self.own_bytes = 8.0 * error_feedback + (codec in CODECS)
         self.codec = codec
-        # A ring would round at every hop, and the papers' outer gradients are rounded once.
+        # A ring would round at every hop, whereas the papers round an outer gradient once.
         self.plan = "direct" if codec is not None and plan == "auto" else plan
         self.residuals: list[Residual] = []
         self._has_feedback, self._adaptive = error_feedback, adaptive_batch
@@ -89,7 +89,8 @@ class AllReduce(Exchange[Mean]):
         return exchanged, Mean(total=mean, weight=outcome.total_weight)
 
     def appended(self, staged: Staged) -> torch.Tensor | None:
-        """Returns numbers to average in the same op as Delta, as many on every member."""
+        """Returns a vector to average in the same op as Delta, or None. Its length must be the same
+        on every member."""
         if self._adaptive is None:
             return None
         return staged.delta.new_tensor([squared_norm(staged.delta) if staged.weight else 0.0])
@@ -97,8 +98,8 @@ class AllReduce(Exchange[Mean]):
     def take_appended(
         self, staged: Staged, exchanged: Exchanged, mean: torch.Tensor, more: torch.Tensor
     ) -> None:
-        """Takes `more`, the mean of what the members have appended."""
-        assert self._adaptive is not None  # `appended`
+        """Handles `extra`, the mean of the members' extra payloads."""
+        assert self._adaptive is not None  # otherwise there was no extra payload
         exchanged.batch_size = self._adaptive.decide(self.shared, exchanged, mean, float(more))
 
     def _reduce(

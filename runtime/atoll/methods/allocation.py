@@ -1,11 +1,11 @@
-"""L-GreCo: a compression setting for every layer (arXiv 2210.17357).
+"""L-GreCo: chooses a compression setting for every layer (arXiv 2210.17357).
 
-The fewest bytes whose total error is no worse than that of one setting for all layers. A setting
-may be a number of bits, a rank or a k: only its error and its size count. Deterministic, decided by
-one member and told to the others; it changes at the boundary of a round.
+`allocate` minimizes the bytes sent while keeping the total error within that of one uniform
+setting. A setting may be a bit width, a rank or a k; only its error and its size matter. The choice
+is deterministic, and `gathered.Gather` applies it between rounds.
 
-`Layered` is a flat vector whose layers travel in a codec each. All bytes decode, so what came from
-others needs only the right length.
+`Layered` encodes a flat vector with one codec per layer. Any bytes decode, so a received message
+only needs the right length.
 
 Thread: any.
 """
@@ -28,18 +28,18 @@ BUCKETS = 10_000
 
 
 def compression_error(x: Tensor, compress: Callable[[Tensor], Tensor]) -> float:
-    """||x - C(x)||, the L2 norm (not squared) of what C loses of a layer's accumulated gradient."""
+    """Returns ||x - C(x)||, the L2 error (not squared) of compressing a layer's gradient."""
     return float((x - compress(x)).double().norm())
 
 
 def budget(reference_errors: Sequence[float], *, alpha: float = 1.0) -> float:
-    """E = alpha * sum over the layers of the uniform reference's errors."""
+    """Returns the error budget E = alpha * the sum of the uniform setting's errors per layer."""
     return alpha * math.fsum(reference_errors)
 
 
 def bucketed(error: float, total: float, *, buckets: int = BUCKETS) -> int:
-    """Returns how many of the budget's buckets an error takes: rounded up, at least 1; buckets + 1
-    if it is more than all of them."""
+    """Converts an error to buckets of the budget `total`, rounded up and at least 1. Returns
+    buckets + 1 if the error exceeds the budget."""
     if error > total:
         return buckets + 1
     return max(1, math.ceil(error / total * buckets)) if total > 0 else 1
@@ -53,13 +53,24 @@ def allocate(
     reference: Sequence[int],
     buckets: int = BUCKETS,
 ) -> tuple[int, ...]:
-    """The setting of each layer: an index into its row of `errors` (L2) and `sizes` (bytes).
+    """Chooses the settings with the smallest total size within an error budget (algorithm 1).
 
-    DP[l][b] = min over c of DP[l-1][b - err(l, c)] + size(l, c). Rounding errors up may leave no
-    room even for `reference`, the uniform setting (an index for each layer): it is the answer then,
-    and whenever nothing smaller is found. Of equal sizes, the smallest rounded error wins, then the
-    lowest index in the last layers. Algorithm 1. Raises MisuseError for rows that do not fit, and
-    for a total_error that the reference itself exceeds.
+    DP[l][b] = min over c of DP[l-1][b - err(l, c)] + size(l, c). Ties go to the smallest rounded
+    error, then to the lowest index in the last layers.
+
+    Args:
+        errors: The L2 error by layer and setting.
+        sizes: The encoded bytes by layer and setting.
+        total_error: The error budget.
+        reference: The index of the uniform setting for each layer.
+        buckets: The number of units into which the budget is divided.
+
+    Returns:
+        A setting's index for each layer. This is `reference` if nothing smaller fits, even when its
+        own rounded errors exceed the budget.
+
+    Raises:
+        MisuseError: The rows do not match, or `reference` exceeds `total_error`.
     """
     import numpy as np
 
@@ -81,7 +92,7 @@ def allocate(
             choice[used:][better] = index
         best = after
         choices.append(choice)
-    at = int(best.argmin())  # the first of equals
+    at = int(best.argmin())  # the first minimum has the smallest error
     reference_size = sum(row[index] for row, index in zip(sizes, reference, strict=True))
     if best[at] >= reference_size:
         return tuple(reference)
@@ -112,17 +123,17 @@ def _check(
         )
 
 
-# --- layers in codecs of their own ----------------------------------------------------------------
+# --- one codec per layer --------------------------------------------------------------------------
 
 CANDIDATES = ("two_bit", "fp4", "int4", "int8", "bf16")
-"""A layer may travel in these codecs: 2.1, 4.1, 4.5, 8.1 and 16 bits a number."""
+"""The codecs that a layer can be given: 2.1, 4.1, 4.5, 8.1 and 16 bits per element."""
 
 
 class Layered:
-    """The codecs of the layers, in the vector's order. `nbytes`: of the whole vector, encoded."""
+    """Encodes a flat vector into `nbytes` bytes, with a separate codec for each layer."""
 
     def __init__(self, sizes: Sequence[int], codecs: Sequence[str]) -> None:
-        """sizes: elements of each layer. codecs: as many, as in docs/codecs.md."""
+        """Takes each layer's element count and codec name (docs/codecs.md), in vector order."""
         from atoll import _core
 
         self.codecs = tuple(codecs)
@@ -133,7 +144,7 @@ class Layered:
         self.nbytes = sum(encoded)
 
     def encode(self, x: Tensor, wire: Tensor | None = None) -> Tensor:
-        """x: [numel] fp32, contiguous; returns [nbytes] uint8: `wire`, or a new tensor."""
+        """Encodes contiguous fp32 [numel] into uint8 [nbytes]: `wire`, or a new tensor."""
         import torch
 
         from atoll import _core
@@ -145,7 +156,7 @@ class Layered:
         return wire
 
     def decode(self, wire: Tensor) -> Tensor:
-        """wire: [nbytes] uint8, contiguous; returns [numel] fp32, the same bits everywhere."""
+        """Decodes contiguous uint8 [nbytes] into fp32 [numel], identically on every machine."""
         import torch
 
         from atoll import _core
@@ -158,8 +169,10 @@ class Layered:
     def decode_mean(
         self, wires: Sequence[tuple[Tensor, float]], out: Tensor, *, before: Tensor | None = None
     ) -> None:
-        """out = sum(weight * decoded) / sum(weight) + before, over (wire, weight). It adds in their
-        order and rounds each operation, so the bits are the same on every processor."""
+        """Computes out = sum(weight * decoded) / sum(weight) + before, from (wire, weight) pairs.
+
+        It adds in the given order and rounds each operation, so every processor gets the same bits.
+        """
         from atoll import _core
 
         total, threads = math.fsum(weight for _, weight in wires), free_threads()
@@ -169,11 +182,11 @@ class Layered:
             _core.decode_mean(codec, own, total, base, out[part], count, threads=threads)
 
     def through(self, x: Tensor) -> Tensor:
-        """C(x): what others decode of x."""
+        """Returns C(x), the vector that receivers decode."""
         return self.decode(self.encode(x))
 
     def errors(self, x: Tensor) -> Tensor:
-        """||layer - C(layer)|| for every layer and candidate: [layers, candidates] float64."""
+        """Returns ||layer - C(layer)|| as float64 [layers, candidates]."""
         import torch
 
         rows = torch.zeros(len(self.sizes), len(CANDIDATES), dtype=torch.float64, device="cpu")
@@ -183,14 +196,14 @@ class Layered:
         return rows
 
     def layers(self) -> Iterator[tuple[str, slice, slice]]:
-        """Yields the codec, the encoded bytes and the elements of each layer that has any."""
+        """Yields (codec, byte range, element range) for each non-empty layer."""
         for codec, place, part in zip(self.codecs, self._places, self._parts, strict=True):
             if part.stop > part.start:
                 yield codec, slice(*place), part
 
 
 def candidate_bytes(sizes: Sequence[int]) -> list[list[int]]:
-    """Encoded bytes of every layer in every candidate."""
+    """Returns the encoded size by layer and candidate codec."""
     from atoll import _core
 
     return [[_core.encoded_bytes(codec, numel) for codec in CANDIDATES] for numel in sizes]

@@ -1,6 +1,9 @@
-"""Looks after what a method's exchange of parameters leaves out: buffers, and changes to the model.
+"""Handles the parts of the user's model that the parameter exchange does not cover.
 
-Thread: the user's, or the one that stands in for it in `received`.
+It shares buffers, compares frozen parameters, and detects changes that the script makes to the
+model after the method was created.
+
+Thread: the user's. The straggler proxy or the quorum thread may call `merge_buffers`.
 """
 
 from __future__ import annotations
@@ -25,16 +28,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _LENGTH_BYTES = 2
-"""A memo holds the stream's part, then the buffers' part, then the latter's length."""
+"""A memo holds the data stream's part, the buffers' part, and the latter's length."""
 
 
 class AttachedModel:
-    """The user's model as one method sees it."""
+    """The buffers, frozen parameters and consistency checks of one method's model."""
 
     def __init__(
         self, model: torch.nn.Module, method: str, *, is_collective: bool, rows_of: frozen.RowsOf
     ) -> None:
-        """Without a collective, islands keep their own buffers, and a joiner copies a holder's."""
+        """Unless `is_collective`, islands keep their own buffers, and a joiner copies a state
+        holder's."""
         self.buffers = SharedBuffers(model)
         self.wrapped = wrapped_names(model)
         """The names that torch gives the parameters, where wrappers change them."""
@@ -47,15 +51,15 @@ class AttachedModel:
     # --- inner steps ------------------------------------------------------------------------------
 
     def begin(self, inner: torch.optim.Optimizer | None, keep: Mapping[str, object]) -> None:
-        """Takes note that the model now holds the job's state. `inner` is None if another peer of
-        this process looks after it."""
+        """Starts watching the model, which now holds the job's state. `inner` is None if another
+        peer of this process watches the optimizer."""
         self._watch.take_load()
         if inner is not None:
             self._watch.check_optimizer(inner)
             self._schedule = UnkeptSchedule(inner, keep)
 
     def stepped(self, steps: int, *, steps_of_job: int) -> None:
-        """Looks at the model after this process's first steps. Raises MisuseError."""
+        """Checks the model during this process's first two steps. Raises MisuseError."""
         if steps == 1:
             self._watch.check()
             if self._watch.take_load():
@@ -68,7 +72,7 @@ class AttachedModel:
             self._schedule.stepped(steps_of_job)
 
     def check(self) -> None:
-        """Looks at the model before an exchange. Raises MisuseError."""
+        """Checks the model before an exchange. Raises MisuseError if parameters were replaced."""
         self._watch.check()
         if self._watch.take_load() and not self._has_warned:
             self._has_warned = True
@@ -80,7 +84,7 @@ class AttachedModel:
     # --- the op that closes a round ---------------------------------------------------------------
 
     def contribute(self, staged: Staged, turn: int) -> None:
-        """Appends this island's buffers to the memo, if there is room."""
+        """Appends this island's buffers to the memo if they fit."""
         if not (self.buffers and self._is_collective):
             return
         part = self.buffers.contribution(turn) if staged.weight > 0 else b""
@@ -89,7 +93,7 @@ class AttachedModel:
         staged.memo += part + len(part).to_bytes(_LENGTH_BYTES, "little")
 
     def received(self, staged: Staged, exchanged: Exchanged) -> None:
-        """Takes the buffers out of the memos and into the shared state."""
+        """Strips the buffers from the received memos and merges them into the shared state."""
         if not self._is_collective:
             self.buffers.capture()
         elif self.buffers and exchanged.memos:
@@ -106,12 +110,14 @@ class AttachedModel:
         return found | ({"buffers": self.buffers.to_json()} if self.buffers else {})
 
     def check_values(self, values: Mapping[str, Any]) -> None:
-        """Raises MismatchError if the job has other frozen parameters."""
+        """Raises MismatchError if the job's frozen parameters differ from this model's."""
         frozen.check(self._frozen, values.get("frozen"))
 
     def take_values(self, values: Mapping[str, Any], *, is_live: bool = False) -> None:
-        """Takes over the job's buffers. Raises MismatchError for another model's. A checkpoint of a
-        former version has none; if a live job has none, this island shares none either."""
+        """Loads the job's buffers. Raises MismatchError if they belong to a different model.
+
+        Older checkpoints have no buffers. If a live job shares none, this island stops sharing too.
+        """
         if "buffers" in values:
             self.buffers.load_json(values["buffers"])
         elif is_live and self.buffers:
@@ -119,17 +125,18 @@ class AttachedModel:
             self.buffers = SharedBuffers(torch.nn.Module())
 
     def as_wrapped(self, named: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Returns the tensors under the names of the model as it was handed over."""
+        """Renames the tensors to the names they have in the user's (possibly wrapped) model."""
         return {self.wrapped.get(name, name): tensor for name, tensor in named.items()}
 
     def former_label(self, label: str) -> str:
-        """Returns a label of `Layout.names` as former versions wrote it, with the wrapped name."""
+        """Converts an entry of `Layout.names` to the wrapped name that older checkpoints use."""
         name, colon, shape = label.rpartition(":")
         name, at, row = name.partition("@")
         return f"{self.wrapped.get(name, name)}{at}{row}{colon}{shape}"
 
 
 def _split(memo: bytes) -> tuple[bytes, bytes]:
+    """Splits a memo into the data stream's part and the buffers' part."""
     end = max(0, len(memo) - _LENGTH_BYTES)
     begin = max(0, end - int.from_bytes(memo[end:], "little"))
     return memo[:begin], memo[begin:end]

@@ -1,7 +1,7 @@
 """Batch sizes that grow as gradients become noisy: the norm test of AdAdaGrad (arXiv 2402.11215).
 
-The inputs are reduced in the round's own exchange, so the decision is the same on all members and
-commits with the round; a new size holds from the next round on.
+The test's inputs are reduced in the round's exchange, so all members reach the same decision and it
+commits with the round. A new size applies from the next round.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ if TYPE_CHECKING:
     from atoll.methods.shared import SharedOuter
 
 _COLUMNS = 1 << 14
-"""Partial sums: few enough to add exactly, enough for a row to be worth a call."""
+"""The number of partial sums: few enough to add exactly, enough to amortize a call per row."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdaptiveBatchSize:
-    """Lets `Session.batches` give larger batches when the norm test asks for them.
+    """Grows the batches of `Session.batches` when the norm test asks for it.
 
-    A round's Delta stands for the gradient, and the samples that an island trained on in the round
-    for its batch: between islands it varies by ||Var_i||_1 / samples.
+    The test treats a round's Delta as the gradient and an island's samples in that round as the
+    batch, so Delta varies between islands by ||Var_i||_1 / samples. It counts only members that
+    contributed to the round, needs at least two, and adds 4 or 8 bytes to the exchange.
 
-    eta: the tolerated ratio of noise and gradient (above 0; the paper takes 0.1 to 0.9). cap:
-    samples of a batch, at most. every: rounds between two tests. The size is part of the data
-    position that all members share: a joiner and a checkpoint have it, a lost member takes nothing
-    of it along. Members without a part in the round are not counted in the test; with fewer than
-    two there is none. Bytes: 4 or 8 a round more.
+    The batch size is part of the shared data position. Joiners and checkpoints receive it, and it
+    survives the loss of any member.
+
+    Attributes:
+        cap: The largest batch size, in samples.
+        eta: The tolerated ratio of noise to gradient, above 0. The paper uses 0.1 to 0.9.
+        every: The number of rounds between tests.
     """
 
     cap: int
@@ -50,14 +53,17 @@ class AdaptiveBatchSize:
             raise MisuseError(f"every must be at least 1 round, not {self.every}")
 
     def is_due(self, round_: int) -> bool:
-        """Whether the round, counted from 0, ends with a test."""
+        """Returns whether the round, counted from 0, ends with a test."""
         return (round_ + 1) % self.every == 0
 
     def after(
         self, batch: int, *, mean_square: float, squared_norm: float, members: int, samples: int
     ) -> int:
-        """The next size in samples. mean_square: mean over the members of ||Delta_m||^2, each of
-        `samples` samples; squared_norm: of the mean Delta."""
+        """Returns the batch size that follows `batch`.
+
+        `mean_square` is the mean of ||Delta_m||^2 over the members, each of which trained on
+        `samples` samples. `squared_norm` is that of the mean Delta.
+        """
         if members < 2 or not (math.isfinite(mean_square) and math.isfinite(squared_norm)):
             return batch
         variance = variance_l1(
@@ -69,7 +75,7 @@ class AdaptiveBatchSize:
         return max(batch, size)
 
     def constrain(self, exchange: Exchange[Any]) -> None:
-        """Tells the exchange that carries the test what the test rules out."""
+        """Marks the features that the exchange cannot support while it carries the test."""
         exchange.identity["adaptive_batch"] = list(astuple(self))
         exchange.why_on_host = "adaptive_batch needs norms that all compute alike"
         exchange.why_blocking = "adaptive_batch is for rounds that wait for their exchange"
@@ -80,7 +86,7 @@ class AdaptiveBatchSize:
     def decide(
         self, shared: SharedOuter, exchanged: Exchanged, mean: torch.Tensor, mean_square: float
     ) -> int:
-        """Returns the size after an exchange, the same on all members; 0: it stays."""
+        """Returns the batch size after an exchange, or 0 to keep it. All members agree."""
         plan = shared.ledger.plan
         pairs = zip(exchanged.notes, exchanged.weights, strict=True)
         trained = [note.trained for note, weight in pairs if weight > 0]
@@ -96,8 +102,10 @@ class AdaptiveBatchSize:
 
 
 def squared_norm(x: torch.Tensor) -> float:
-    """||x||^2 of [n] fp32, with the same bits on every processor: products and column sums in
-    double, in order, none of them fused, and the columns' sum exact."""
+    """Returns ||x||^2 of an fp32 vector, with the same bits on every processor.
+
+    Products and column sums use unfused float64 in a fixed order, and the final sum is exact.
+    """
     import torch
 
     columns = torch.zeros(min(_COLUMNS, x.numel()), dtype=torch.float64, device=x.device)
@@ -110,11 +118,16 @@ def squared_norm(x: torch.Tensor) -> float:
 def variance_l1(
     squared_norms: float, mean_squared_norm: float, *, members: int, samples: int
 ) -> float:
-    """||Var_i g_i||_1 of one sample's gradient, from the members' mean gradients.
+    """Estimates ||Var_i g_i||_1 of one sample's gradient from the members' mean gradients g_m.
 
-    squared_norms: sum over the members of ||g_m||^2, each the mean of `samples` samples;
-    mean_squared_norm: ||g||^2 of their mean. sum ||g_m - g||^2 / (M - 1) estimates the variance of
-    g_m, which is that of one sample divided by `samples`. One member alone: 0.
+    sum ||g_m - g||^2 / (M - 1) estimates the variance of g_m, which is the variance of one sample
+    divided by `samples`.
+
+    Args:
+        squared_norms: The sum of ||g_m||^2 over the members.
+        mean_squared_norm: ||g||^2, where g is the mean of all g_m.
+        members: M. With a single member the result is 0.
+        samples: The number of samples behind each g_m.
     """
     if members < 2:
         return 0.0
@@ -125,10 +138,10 @@ def variance_l1(
 def next_batch_size(
     batch: int, *, variance_l1: float, squared_norm: float, eta: float, cap: int
 ) -> int:
-    """b <- max(b, ceil(||Var_i g_i||_1 / (eta^2 ||g||^2))), in samples, at most `cap`.
+    """Returns max(b, ceil(||Var_i g_i||_1 / (eta^2 ||g||^2))), limited to `cap` samples.
 
-    The smallest batch that passes the norm test ||Var||_1 / b <= eta^2 ||g||^2; it never shrinks
-    (unless cap is below b). A gradient of 0 asks for the cap. Section 3.2 (equation 9).
+    This is the smallest batch that passes the norm test ||Var||_1 / b <= eta^2 ||g||^2. It shrinks
+    only if `cap` is below b. A zero gradient yields `cap`. Section 3.2, equation 9.
     """
     bound = eta * eta * squared_norm
     wanted = variance_l1 / bound if bound > 0 else math.inf

@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
 
 class DesLoc(Method):
-    """Runs `LocalSGD`, and averages the moments of an Adam-like inner optimizer now and then.
+    """Runs `LocalSGD`, and periodically averages the moments of an Adam-like inner optimizer.
 
-    A joiner copies a member's moments. They travel as fp32, and each process sends all it holds.
+    A joiner copies a member's moments. Each process sends all the moments it holds, as fp32.
     """
 
     def __init__(
@@ -49,7 +49,8 @@ class DesLoc(Method):
         keep: Mapping[str, object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
     ) -> None:
-        """moments_every: K_u and K_v, in rounds. Other arguments and errors are as in `DiLoCo`."""
+        """`moments_every` is (K_u, K_v), in rounds. See `DiLoCo` for the other arguments and the
+        errors."""
         rounds = Rounds(
             session,
             model,
@@ -63,7 +64,7 @@ class DesLoc(Method):
 
 
 class WithMoments(AllReduce):
-    """Appends the moments that are due to Delta, so that one commit holds for all of them."""
+    """Appends Adam's moments to Delta when they are due, so that both commit in one op."""
 
     def __init__(self, inner: torch.optim.Optimizer, every: tuple[int, int]) -> None:
         if len(every) != 2 or min(every) < 1:
@@ -91,7 +92,7 @@ class WithMoments(AllReduce):
                 more = more[moment.numel() :]
 
     def _due(self, round_: int) -> list[torch.Tensor]:
-        """Returns the moments to average; zeros stand for those that the optimizer lacks so far."""
+        """Returns the moments to average, with zeros for any that the optimizer has not created."""
         import torch
 
         return [

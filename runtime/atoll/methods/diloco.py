@@ -7,7 +7,9 @@
         theta    = theta - eta (Delta + mu momentum)
         theta_m  = theta
 
-`engine.Rounds` runs these lines. Every variant replaces one of the three parts.
+`DiLoCo` only chooses the three parts on the right. The round itself happens in `Blocking.run`
+(timing/scheduling.py), which calls `stage`, `launch` and `absorb` of `engine.Rounds`. Every variant
+replaces one of the parts.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class DiLoCo(Method):
-    """Averages how far the islands have come, and takes a Nesterov step along the mean.
+    """Averages the islands' outer gradients, and takes a Nesterov step along the mean.
 
     All members hold the same bits, except with overlap="eager". A lost member is missing from the
     mean, and its samples return to the pool. A joiner receives the shared state, and contributes
@@ -78,42 +80,46 @@ class DiLoCo(Method):
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
-        """Joins the view and fetches the job's state into the model, or brings its own.
+        """Joins the job and loads its state into the model. A new job starts from this model.
 
-        The schedule:
+        Args:
+            session: The session that `atoll.join` returned.
+            model: The model to train.
+            inner: The optimizer of the inner steps.
+            sync_every: H, the number of inner steps per round.
+            outer_lr: The outer learning rate, eta.
+            outer_momentum: The outer momentum, mu.
+            overlap: "delayed" applies each mean one round late, which costs quality. "eager" (arXiv
+                2502.12996) applies the island's own part of the mean immediately.
+            codec: The encoding of Delta on the wire (docs/codecs.md), or None for fp32.
+            error_feedback: "ef" (or True), "ef21" or "econtrol" (arXiv 2311.05645). Carries the
+                codec's error over to later rounds.
+            feedback_eta: EControl's eta.
+            allocation: Chooses a codec for each parameter at this interval, in rounds, without
+                exceeding the total error of `codec` (L-GreCo, arXiv 2210.17357).
+            delay_steps: The number of steps to keep training before waiting for the result.
+            quorum: A number or a `Quorum`. An exchange starts without late islands once this many
+                have contributed, and training does not wait for its result.
+            every: A duration such as "60s" after which a round ends early.
+            straggler_s: The seconds after which a blocking round proceeds without this island. Its
+                work then counts in the round in which it arrives.
+            weights: How islands are weighted: "samples", "tokens", "steps", "progress" or "equal".
+            adaptive_batch: Lets the batch size grow. Requires blocking rounds.
+            plan: The all-reduce algorithm.
+            channel: The channel that carries the method's ops.
+            parity_every: The rounds between checks that all members hold the same state; 0 disables
+                the check.
+            outer_device: "cuda" keeps the outer state on the model's accelerator if it fits.
+            keep: Named objects whose state joiners and checkpoints receive: learning-rate
+                schedules, gradient scalers, random generators, or anything with `state_dict()`.
+            resume_from: An earlier `state_dict()` of this job. Only changed chunks are fetched.
+            earlier: Deprecated name of `resume_from`.
 
-        - sync_every: H, the inner steps of a round. every: "60s" ends a round sooner, by the clock.
-        - straggler_s: a blocking round that began so long ago goes on without this island, whose
-          work counts in the round in which it comes.
-        - delay_steps: training goes on for so many steps before it waits for the result.
-        - quorum: an exchange starts without late islands once so many have contributed, and nobody
-          waits for its result (a number, or a `Quorum`).
-        - overlap: "delayed" applies each mean a whole round late, which costs quality; "eager"
-          (arXiv 2502.12996) applies the island's own part of it at once.
-
-        The exchange:
-
-        - codec: how Delta travels (docs/codecs.md); None: as fp32. plan: of the all-reduce.
-        - weights: an island counts by its samples, tokens, steps, progress, or equal.
-        - error_feedback: "ef" (or True), "ef21" or "econtrol" (arXiv 2311.05645) send later what
-          the codec loses now. feedback_eta: EControl's eta.
-        - allocation: rounds between two choices of a codec for each parameter, at no larger an
-          error than `codec` has (L-GreCo, arXiv 2210.17357).
-        - adaptive_batch: lets batches grow in blocking rounds.
-
-        The outer step and the state:
-
-        - outer_lr, outer_momentum: eta and mu.
-        - outer_device: "cuda" keeps the outer state on the model's accelerator if it has room.
-        - parity_every: rounds between two checks that all members hold the same state; 0: never.
-        - keep: objects of each island that follow the job, by name: schedules, gradient scalers,
-          random generators, whatever has `state_dict()`.
-        - resume_from: an earlier `state_dict()` of this job; only what has changed since is
-          fetched. earlier: its former name.
-
-        Raises MisuseError for settings that make no sense, TensorError for parameters that are not
-        fp32, bf16 or fp16, MismatchError when the job trains something else, CannotJoin when the
-        view is not reached in time.
+        Raises:
+            MisuseError: The settings are invalid or conflict.
+            TensorError: A parameter is not fp32, bf16 or fp16.
+            MismatchError: The job trains a different model or uses different settings.
+            CannotJoin: The island did not enter the view in time.
         """
         self.overlap = overlap
         self._nesterov = Nesterov(outer_lr, outer_momentum)
@@ -169,7 +175,7 @@ class DiLoCo(Method):
 
     @property
     def layer_codecs(self) -> dict[str, str]:
-        """The codec in which each parameter travels now, by its name."""
+        """The current codec of each parameter, by name."""
         ((part, slot),), exchange = self.rounds.shared.by_fragment(), self.rounds.exchange
         if isinstance(exchange, Gather):
             return dict(zip(part.named(slot.theta), exchange.form.codecs, strict=True))
@@ -177,7 +183,7 @@ class DiLoCo(Method):
 
 
 def _kind_of(error_feedback: Kind | bool) -> Kind | None:
-    """The rule of this name; True: plain EF. Raises MisuseError."""
+    """Normalizes the `error_feedback` argument. Raises MisuseError for an unknown name."""
     if isinstance(error_feedback, bool):
         return "ef" if error_feedback else None
     one_of("error_feedback", error_feedback, KINDS)

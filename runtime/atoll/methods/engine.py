@@ -1,14 +1,14 @@
 """The round engine, which runs every method from three parts.
 
-    schedule     when a fragment is due: it calls `stage`, `launch`, `absorb` and `begin_round`
-    exchange     how the islands' Deltas travel and combine
-    outer step   what the shared parameters do with the result
+    schedule     decides when to call `stage`, `launch`, `absorb` and `begin_round`
+    exchange     sends and combines the islands' Deltas
+    outer step   updates the shared parameters from the result
 
-A blocking round makes these four calls in a row after its last inner step; other schedules spread
-them over the round. They stand below in this order.
+`Blocking.run` makes these four calls in a row after a round's last inner step; other schedules
+spread them over the round. They are defined below in the same order.
 
-Thread: the user's, or one that stands in for it while it holds the schedule's lock. `combine` runs
-in the exchange thread if the schedule overlaps.
+Thread: the user's, or a schedule's own thread while it holds the schedule's lock. `combine` runs in
+the exchange thread if the schedule overlaps exchanges with training.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ class Rounds:
         parity_every: int = 1,
         outer_device: str | torch.device | None = None,
     ) -> None:
-        """All islands must give the same `name`, and parts with the same `identity`. `DiLoCo`
-        explains the other arguments. Raises MisuseError and TensorError."""
+        """Assembles the parts. All islands must pass the same `name`, and parts with the same
+        `identity`. See `DiLoCo` for the other arguments and the errors."""
         self.session, self.model, self.inner = session, model, inner
         self.schedule, self.sync_every = schedule, schedule.period
         self.exchange: Exchange[Any] = exchange
@@ -77,22 +77,22 @@ class Rounds:
 
         self.staged: Staged | None = None
         self.launched = 0
-        """The number of the next op to launch."""
+        """The index of the next op to launch."""
         self.under_way: deque[Launched] = deque()
         self.running = 0
-        """The round that this island trains in; the one before may not have committed yet."""
+        """The round that this island is training in. The previous one may not have committed."""
         self.turn = 0
-        """Changes whenever this island begins another data share."""
+        """Incremented whenever this island begins another data share."""
         self.share: ledgers.Spans = ()
         self.data_epoch = 0
         self.due = self.sync_every
-        """The running round ends after so many inner steps."""
+        """The number of inner steps after which the running round ends."""
         self.just_synced = False
         self.stood_in = 0
         schedule.open(self)
 
     def join(self, resume_from: Mapping[str, Any] | None, keep: Mapping[str, object]) -> None:
-        """Enters the view with the job's state in the model, and begins the first round."""
+        """Enters the view, loads the job's state into the model, and begins the first round."""
         shared = self.shared
         shared.follow(keep, self.inner, self.own_numbers)
         if resume_from is not None:
@@ -109,7 +109,7 @@ class Rounds:
         self.schedule.joined()
 
     def step(self, loss: torch.Tensor | float | None) -> None:
-        """Counts one inner step, and lets the schedule do what is due after it."""
+        """Counts one inner step and runs the schedule."""
         self.just_synced = False
         self.tally.step(loss)
         self.shared.attached.stepped(self.tally.steps, steps_of_job=self.running * self.sync_every)
@@ -118,9 +118,10 @@ class Rounds:
     # --- one exchange, from top to bottom ---------------------------------------------------------
 
     def stage(self, anchor: Slot | None = None) -> Staged:
-        """Puts Delta = theta - model aside for the next op; the model may change afterwards.
+        """Captures Delta = theta - model for the next op. The model may change afterwards.
 
-        anchor: the state that the model began from, if that is not the present one.
+        Args:
+            anchor: The state that the model started from. Defaults to the current state.
         """
         self.shared.attached.check()
         shared, staged = self.shared, self._empty_contribution()
@@ -145,8 +146,11 @@ class Rounds:
         return staged
 
     def launch(self) -> None:
-        """Starts the op that was staged. If none was, the island takes part as late: with weight 0,
-        while its work and its data share go on."""
+        """Starts the staged op.
+
+        If nothing is staged, the island is late: it takes part with weight 0, and keeps its unsent
+        work and its data share.
+        """
         staged, self.staged = self.staged or self._empty_contribution(late=True), None
         self.stood_in += staged.late
         self.launched += 1
@@ -155,8 +159,10 @@ class Rounds:
         self.under_way.append(Launched(staged=staged, flight=flight))
 
     def combine(self, staged: Staged) -> Exchanged:
-        """Exchanges Delta and takes the outer step into a spare slot. It touches neither the model
-        nor the present state."""
+        """Exchanges Delta and writes the outer step's result to the spare buffer.
+
+        It changes neither the model nor the current state, so training can continue meanwhile.
+        """
         began_s, state = time.monotonic(), self.shared.state
         checked = self.guard.check(staged)
         exchanged, result = self.exchange.run(staged, checked.vote)
@@ -171,10 +177,12 @@ class Rounds:
         return exchanged
 
     def absorb(self, *, behind: bool = False, final: bool = True) -> Exchanged:
-        """Waits for the oldest op. Its result becomes the shared state and goes into the model.
+        """Waits for the oldest op, and applies its result to the shared state and the model.
 
-        behind: the user's thread is in the middle of a step, so the model stays as it is. final:
-        False if the caller changes the state once more, and then publishes it and resets the model.
+        Args:
+            mid_step: The user's thread is inside a training step, so the model must not change.
+            final: False if the caller will change the state again. The caller must then publish it
+                and reset the model.
         """
         shared, began_s = self.shared, time.monotonic()
         staged, exchanged = self._wait()
@@ -213,7 +221,7 @@ class Rounds:
         return exchanged
 
     def begin_round(self, round_: int) -> None:
-        """Begins to train on this island's data share of a round."""
+        """Starts training on this island's data share of a round."""
         self._enter(round_)
         self.turn += 1
         self.due = self.sync_every
@@ -224,7 +232,7 @@ class Rounds:
         self.schedule.round_began()
 
     def finish(self) -> None:
-        """Absorbs the ops under way, and starts nothing more until the island trains again."""
+        """Absorbs the ops in flight. No new op starts until the island trains again."""
         self.schedule.finish()
         self.exchange.finish()
 
@@ -255,10 +263,10 @@ class Rounds:
             raise
 
     def _failed(self, staged: Staged) -> None:
-        """An op has failed on all members alike, and has changed nothing.
+        """Cleans up after an op that failed on all members and left the state unchanged.
 
-        A blocking round repeats it after the next step. An overlapped one skips it; if it was to
-        close a round, that round's data shares return to the pool.
+        A blocking schedule retries the op after the next step. An overlapped one skips it; if the
+        op was to close a round, that round's data shares return to the pool.
         """
         shared = self.shared
         shared.op_number += 1
@@ -273,21 +281,21 @@ class Rounds:
         shared.publish()
 
     def _heal(self, exchanged: Exchanged) -> None:
-        """Replaces a wrong state with that of the other islands."""
-        # The others pass no op that this island has not launched, so they keep the state after the
-        # last one that it has.
+        """Replaces a corrupt state with that of the other islands."""
+        # The others cannot commit an op that this island has not launched, so they keep serving the
+        # state that follows its last launched op.
         if self.under_way:
             self.shared.publish()
             self.absorb_all()
         self.guard.fetch_if_wrong(exchanged)
-        if self.staged is not None:  # it was taken from the wrong state
+        if self.staged is not None:  # its Delta was computed from the corrupt state
             self.staged.leave_out()
         self.shared.publish()
         self.reset_model()
 
     def catch_up(self) -> None:
-        """Gives the model the shared buffers, and the shared parameters if its own were refused.
-        Raises NotFinite if they are refused again and again."""
+        """Writes the shared buffers to the model, and resets its parameters if its contribution was
+        refused. Raises NotFinite after repeated refusals."""
         self.session.sibling.once(self.shared.attached.buffers.update_model)
         if self.guard.take_refusal():
             self.reset_model()
@@ -297,7 +305,7 @@ class Rounds:
         self.shared.into_model()
         self.schedule.merge.forget()
 
-    # --- what the session's data and checkpoints call ---------------------------------------------
+    # --- called by the session's data loaders and checkpoints -------------------------------------
 
     @property
     def round(self) -> int:
@@ -313,11 +321,11 @@ class Rounds:
 
     @property
     def has_share(self) -> bool:
-        """Whether this island has a part in the running round; a joiner has none at first."""
+        """Whether this island has a data share in the running round. A new joiner has none."""
         return self.tally.has_share(self.running)
 
     def open_ledger(self, plan: ledgers.Plan) -> None:
-        """Gives the members of the running round their samples of a data set, unless they have."""
+        """Assigns a data set's samples to the members of the running round. Idempotent."""
         if self.ledger.plan == plan:
             return
         self.shared.ledger = ledgers.opened(self.ledger, plan)
@@ -325,7 +333,8 @@ class Rounds:
         self.shared.publish()
 
     def open_stream(self, plans: Sequence[ShardPlan]) -> None:
-        """Does the same for a stream. Raises MisuseError if the method cannot read one."""
+        """Assigns a stream's shards to the members. Raises MisuseError if the method does not
+        support streams."""
         if self.exchange.why_no_stream:
             raise errors.MisuseError(self.exchange.why_no_stream)
         if [source.plan for source in self.stream.sources] == list(plans):
@@ -334,23 +343,23 @@ class Rounds:
         self.shared.publish()
 
     def begin_share(self, batches: int) -> None:
-        """Ends the running round after so many inner steps."""
+        """Sets the length of the running round to `batches` inner steps."""
         self.due = max(1, batches)
 
     def drew(self, samples: int, tokens: int) -> None:
-        """Counts a batch that the user got."""
+        """Counts a batch that was handed to the training loop."""
         self.tally.drew(samples, tokens)
         self.session.progress.tokens += tokens
 
     def end_round(self) -> None:
-        """Ends the running round now: this island has nothing more to train on."""
+        """Ends the running round early because this island has run out of data."""
         self.schedule.run(None)
 
     def own_numbers(self) -> dict[str, torch.Tensor]:
-        """Returns the tensors that a checkpoint saves, and fills again, for this island alone."""
+        """Returns the tensors that checkpoints save and restore in place for this island alone."""
         numbers = self.exchange.own_numbers()
         if self.fragments == 1:
             return numbers
-        # Each fragment of the model is some steps beyond its last exchange.
+        # Each fragment has trained for some steps since its last exchange, so save the model too.
         parameters = {name: one.data for name, one in parameters_of(self.model).items()}
         return {**parameters, "since their exchange": self.tally.saved(self.round), **numbers}

@@ -1,14 +1,14 @@
 """Error feedback around a lossy compressor: EF, EF21 and EControl (arXiv 2311.05645).
 
-C is a contractive compressor, g a gradient (or an outer gradient), e the residual that a worker
-keeps, h what all know of its gradient. EF steps along the mean of the messages, the others along
-the mean of h. At the beginning e = 0 and h = 0 (or h = g0, sent dense).
+C is a contractive compressor, g a gradient (or an outer gradient), e a worker's residual, and h the
+estimate of its gradient that all workers share. EF steps along the mean of the messages, the other
+two along the mean of h. Initially e = 0 and h = 0 (or h = g0, sent dense).
 
-When members come or go, h of all is set to 0, because the shared mean of h holds everybody's;
-plain EF needs nothing, hence is the default for groups that change.
+When the membership changes, every h is reset to 0, because the shared mean includes each member's
+h. Plain EF needs no reset, which makes it the default for changing groups.
 
-`Feedback` is what an island remembers by these rules, around any compressor. A message counts as
-said only once it has been `delivered`; an exchange that failed leaves everything as it was.
+The functions state the rules; `Feedback` and `Residual` hold one island's state. That state changes
+only in `delivered`, so a failed exchange has no effect.
 
 Thread: whichever runs the exchange; one at a time.
 """
@@ -64,14 +64,14 @@ def econtrol_step(
 Kind = Literal["ef", "ef21", "econtrol"]
 KINDS = ("ef", "ef21", "econtrol")
 WITH_MEAN = ("ef21", "econtrol")
-"""Their step is along the mean of h, of which all members keep a copy."""
+"""The rules that step along the mean of h, which is part of the shared state."""
 
 
 class Feedback:
-    """One island's e and h, [numel] fp32 each, 0 at the beginning. kind None: neither."""
+    """Error-feedback state of one island: e and h, fp32 [numel], or empty if `kind` needs none."""
 
     def __init__(self, kind: Kind | None, numel: int, *, eta: float) -> None:
-        """eta: of EControl, what the residual counts inside C."""
+        """`eta` is the weight of the residual in EControl's compressor input."""
         import torch
 
         self._eta = eta if kind == "econtrol" else 1.0
@@ -87,8 +87,10 @@ class Feedback:
         return x - self.h if self.h.numel() else x
 
     def message(self, delta: Tensor, form: Layered, wire: Tensor | None = None) -> Tensor:
-        """Encodes what is to be sent of Delta and returns the bytes. Once they are in an accepted
-        mean, the caller calls `delivered`; nobody writes to Delta before that."""
+        """Encodes the message for `delta` and returns its bytes.
+
+        Call `delivered` once the exchange is accepted, and do not modify `delta` until then.
+        """
         import torch
 
         from atoll import _core
@@ -100,20 +102,21 @@ class Feedback:
         return wire
 
     def delivered(self) -> None:
-        """The last message is in a mean that was accepted."""
+        """Updates e and h after the last message has entered an accepted mean."""
         from atoll import _core
 
         self._by_layer(_core.settle_fed)
         self._said = None
 
     def forget(self) -> None:
-        """h is 0 from here on, as on all members. e stays: it was never said."""
+        """Resets h to 0, as all members do. The residual e is private and stays."""
         self.h.zero_()
         self._said = None
 
     def _by_layer(self, kernel: Callable[..., None]) -> None:
-        """Runs a kernel of the core over the last message. It rounds as the rules above do."""
-        assert self._said is not None  # `message` came first
+        """Runs a core kernel over each layer of the last message. It rounds like the functions
+        above."""
+        assert self._said is not None  # set by `message`
         (form, wire, delta), threads = self._said, passes.free_threads()
         for codec, encoded, part in form.layers():
             e, h = (one[part] if one.numel() else None for one in (self.e, self.h))
@@ -127,7 +130,7 @@ class Residual:
     """
 
     def __init__(self, numel: int, codec: str, device: torch.device | None = None) -> None:
-        """device: where it lives; None: on the host."""
+        """Allocates the residual on `device`, or on the host if that is None."""
         import torch
 
         self.e = torch.zeros(numel, device=device or "cpu", dtype=torch.float32)
@@ -137,10 +140,10 @@ class Residual:
     def fed(
         self, delta: torch.Tensor, weight: float, *, out: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """m, what is sent instead of Delta: what the codec makes of e + Delta. The collective's
-        encoder leaves that as it is with fp4, nearly with int8, and within some percent of the
-        largest number with two_bit. `delivered` comes next, if it was. out: for the result, may be
-        `delta`; None: a new tensor.
+        """Returns the message m = C(e + Delta), in `out` (which may be `delta`) or a new tensor.
+
+        The collective encodes m again. That is exact with fp4, nearly exact with int8, and within a
+        few percent of the largest element with two_bit. Call `delivered` if the exchange commits.
         """
         import torch
 
@@ -150,5 +153,5 @@ class Residual:
         return out
 
     def delivered(self) -> None:
-        """The exchange has committed with the message in it."""
+        """Adopts the new residual after the exchange has committed."""
         self.e, self._left = self._left, self.e

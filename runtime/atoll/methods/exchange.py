@@ -1,8 +1,7 @@
-"""The second part of a method: `Exchange`, the values that go in and come out, and the thread in
-which it runs while the model computes.
+"""The second part of a method: the `Exchange` interface, with its inputs and outputs.
 
-The user's thread makes and takes the values; in between they belong to the thread that runs the
-exchange. That thread holds the interpreter lock only between calls of torch and the core.
+The user's thread creates a `Staged` and consumes an `Exchanged`. In between, both belong to the
+thread that runs the exchange.
 """
 
 from __future__ import annotations
@@ -34,10 +33,12 @@ _MOST = _LATE - 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpMetadata:
-    """The 64 bits that a member tells all others with an op.
+    """The 64 bits that a member sends to all others with an op.
 
-    vote: on the fragment's state. trained: how many samples of its data share (without a data set:
-    steps) the contribution holds. late: the island was not ready, and keeps its share.
+    Attributes:
+        vote: The member's parity vote on the fragment's state.
+        trained: The samples of its data share behind the contribution, or steps without a data set.
+        late: The island was not ready and keeps its data share.
     """
 
     vote: Vote = NO_VOTE
@@ -56,7 +57,7 @@ class OpMetadata:
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Staged:
-    """An island's contribution to op `index`. It counts in the mean by `weight`."""
+    """An island's contribution to op `index`, with its `weight` in the mean."""
 
     index: int
     fragment: int
@@ -67,19 +68,20 @@ class Staged:
     trained: int = 0
     late: bool = False
     anchor: Slot | None = None
-    """The state that Delta was taken from, which `lease` keeps unchanged."""
+    """The state that Delta was computed from. `lease` keeps it unchanged."""
     lease: object = None
     slot: Slot | None = None
     are_replicas_equal: Callable[[], bool] = lambda: True
-    """Says whether the island's replicas held the same parameters. All its processes must ask."""
+    """Returns whether the island's replicas had equal parameters. All its processes must call
+    it."""
     memo: bytes = b""
-    """Tells what the island has read of a stream in the round that this op closes."""
+    """The island's progress in a data stream and its model buffers, if the op closes a round."""
     loss: torch.Tensor | float = math.nan
 
     @property
     def spare(self) -> Slot:
-        """The slot that the outer step fills. Until then Delta and the result may lie in it."""
-        assert self.slot is not None  # the engine stages with one
+        """The buffer that the outer step fills. Until then it may hold Delta and the result."""
+        assert self.slot is not None  # the engine always provides one
         return self.slot
 
     def note(self, vote: Vote) -> int:
@@ -87,16 +89,19 @@ class Staged:
         return OpMetadata(vote=vote, trained=self.trained, late=self.late).packed()
 
     def leave_out(self) -> None:
-        """This island takes part in the op, but brings nothing."""
+        """Withdraws the contribution. The island still takes part in the op, with weight 0."""
         self.weight, self.trained, self.memo = 0.0, 0, b""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Exchanged:
-    """The outcome of an op. members, notes, weights and memos are by rank in view `epoch`.
+    """The outcome of an op. Its sequences are indexed by rank in view `epoch`.
 
-    slot: the fragment's next state; None: it stays as it is. refused: why this island's parameters
-    were left out, if they were. sound: this process's state is still what it has published.
+    Attributes:
+        slot: The fragment's next state, or None if no outer step was taken.
+        refused: The reason why this island's contribution was left out, or "".
+        sound: This process's state still matches the digests that it published.
+        seconds: The duration of the exchange and the outer step.
     """
 
     epoch: int
@@ -109,16 +114,16 @@ class Exchanged:
     sound: bool = True
     seconds: float = 0.0
     extra: dict[str, Any] = field(default_factory=dict)
-    """Holds whatever else an exchange wants to pass on."""
+    """Any further results of a custom exchange."""
     batch_size: int = 0
-    """Samples of a batch from the next round on; 0: as before."""
+    """The batch size from the next round on, or 0 to keep it."""
     result: torch.Tensor | None = None
-    """A copy of the mean, if islands that are away will want to repeat the outer step."""
+    """A copy of the mean, if absent islands may need to replay the outer step."""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Launched:
-    """An op under way."""
+    """An op that has been launched but not yet absorbed."""
 
     staged: Staged
     flight: Flight[Exchanged]
@@ -126,7 +131,7 @@ class Launched:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Mean:
-    """The mean Delta is scale * total, fp32 [numel]. weight: of all contributions together."""
+    """The mean Delta, scale * total (fp32 [numel]), and the total weight of its contributions."""
 
     total: torch.Tensor
     scale: float = 1.0
@@ -134,23 +139,39 @@ class Mean:
 
 
 Result = TypeVar("Result")
-"""An exchange hands this to its outer step: a `Mean`, unless the two agree on something else."""
+"""The type that an exchange passes to its outer step, usually `Mean`."""
 
 
 class Exchange(ABC, Generic[Result]):
-    """Carries Deltas between islands. A new exchange needs only `run` and `bytes_per_round`."""
+    """Sends and combines the islands' Deltas.
+
+    A subclass implements `run` and `bytes_per_round`; all other methods are optional hooks. `run`
+    submits one op on `self.shared.channel`. A minimal one is:
+
+        def run(self, staged, vote):
+            mean = staged.spare.theta
+            outcome = self.shared.session.all_reduce(
+                staged.delta, mean, op="avg", weight=staged.weight,
+                note=staged.note(vote), memo=staged.memo, channel=self.shared.channel,
+            ).wait()
+            exchanged = self.describe(outcome, outcome.weights)
+            return exchanged, Mean(total=mean, weight=outcome.total_weight)
+
+    For each op the engine calls `prepare`, `delta_buffer`, `take_delta` (unless the weight is 0),
+    `run`, `after_outer_step` and `publish`, in this order.
+    """
 
     kinds: tuple[str, ...] = ()
-    """Names the vectors that the exchange adds to the shared state."""
+    """The names of the vectors that the exchange adds to the shared state."""
     own_bytes = 0.0
-    """The bytes a parameter that it keeps beside the shared state and Delta."""
+    """The bytes per parameter that it needs in addition to the shared state and Delta."""
     is_collective = True
-    """All members commit every op, and get the same result."""
+    """Whether all members commit every op and get the same result."""
     why_on_host = why_blocking = why_no_stream = ""
-    """Each tells users why the exchange rules something out; empty if it does not."""
+    """If not empty: why the exchange rules out an accelerator, overlapping, or streamed data."""
 
     def __init__(self, identity: Mapping[str, Any]) -> None:
-        """identity: the settings that all islands must have in common, as JSON values."""
+        """`identity` holds the settings that must be equal on all islands, as JSON values."""
         self.identity = dict(identity)
         self._free: defaultdict[int, list[torch.Tensor]] = defaultdict(list)
 
@@ -165,12 +186,13 @@ class Exchange(ABC, Generic[Result]):
 
     @abstractmethod
     def bytes_per_round(self, members: int) -> float:
-        """Returns the payload that this island sends in a round of so many members."""
+        """Returns the payload bytes that this island sends per round, given `members` islands."""
 
     def committed(
         self, outcome: _core.Outcome, weights: Sequence[float], result: torch.Tensor | None = None
     ) -> Exchanged:
-        """Describes an op that has committed. result: the mean, if others can step along it."""
+        """Converts a committed op's outcome to an `Exchanged`. Pass the mean as `result` if absent
+        islands can replay the outer step from it."""
         members = self.shared.session.members_of(outcome.epoch)
         return Exchanged(
             epoch=outcome.epoch,
@@ -188,25 +210,25 @@ class Exchange(ABC, Generic[Result]):
     # --- Delta's memory ---------------------------------------------------------------------------
 
     def room_for_delta(self, fragment: int, spare: Slot) -> torch.Tensor:
-        """Returns fp32 [numel]: the spare slot's momentum if it has one, which costs no memory."""
+        """Returns fp32 [numel] to hold Delta. It reuses the spare momentum if there is one."""
         if "momentum" in spare.tensors:
             return spare.momentum
         free = self._free[fragment]
         return free.pop() if free else self.shared.empty(spare.theta.numel())
 
     def take_delta(self, staged: Staged, theta: torch.Tensor) -> Callable[[], Taken]:
-        """Begins to fill `staged.delta` with theta - model; returns what waits for it."""
+        """Starts computing `staged.delta` = theta - model. Returns a function that waits for it."""
         return self.shared.layout.fragments[staged.fragment].subtract_from(theta, staged.delta)
 
     def stepped(self, staged: Staged, exchanged: Exchanged) -> None:
-        """The outer step is over, and needs neither Delta nor the result any more."""
+        """Releases Delta and the result, which the outer step no longer needs."""
         if "momentum" not in staged.spare.tensors:
             self._free[staged.fragment].append(staged.delta)
 
-    # --- state of the exchange's own --------------------------------------------------------------
+    # --- for exchanges with state -----------------------------------------------------------------
 
     def own_numbers(self) -> dict[str, torch.Tensor]:
-        """Returns the tensors that a checkpoint saves, and fills again, for this island alone."""
+        """Returns the tensors that checkpoints save and restore in place for this island alone."""
         return {}
 
     def values(self) -> dict[str, Any]:
@@ -214,33 +236,33 @@ class Exchange(ABC, Generic[Result]):
         return {}
 
     def take_values(self, values: Mapping[str, Any]) -> None:
-        """Takes them from another island or a checkpoint. Raises MismatchError."""
+        """Loads `values` from another island or a checkpoint. Raises MismatchError."""
 
     def repeated(self, result: torch.Tensor, then: Slot) -> None:
-        """Fills `kinds` of a slot from the result of an op that this island has missed."""
+        """Fills the `kinds` vectors of `out` from the result of an op that this island missed."""
 
     # --- for exchanges without a collective -------------------------------------------------------
 
     def shares(self) -> Shares:
-        """Returns what deals out the data."""
+        """Returns the policy that assigns data shares."""
         return LedgerShares(self.shared)
 
     def joined(self) -> None:
-        """This process holds a state of the job."""
+        """Called once this process holds the job's state."""
 
     def prepare(self) -> None:
-        """The present state is the one that the next op begins from."""
+        """Called when the state that the next op starts from is known."""
 
     def publish(self) -> None:
-        """Serves the state to joiners, after it has absorbed an op."""
+        """Serves the state to joiners after an op has been absorbed."""
         self.shared.publish()
 
     def has_contributed(self, staged: Staged) -> bool:
-        """Whether other islands have received the contribution."""
+        """Returns whether other islands have received the contribution."""
         return staged.weight > 0
 
     def finish(self) -> None:
-        """Gives up what `prepare` has begun."""
+        """Cancels any work that `prepare` started."""
 
 
 # --- the exchange thread --------------------------------------------------------------------------
@@ -253,13 +275,13 @@ _LOOK_S = 0.5
 
 
 class Flight(Protocol[T_co]):
-    """A computation that may not have ended yet."""
+    """A minimal future: a computation that may not have finished yet."""
 
     def done(self) -> bool:
-        """Whether `result` returns at once."""
+        """Returns whether `result` would return without blocking."""
 
     def result(self) -> T_co:
-        """Waits for it; raises what it raised."""
+        """Waits for the computation, and returns its value or raises its exception."""
 
 
 class Inline(Generic[T]):
@@ -301,14 +323,14 @@ class _Task(Generic[T]):
 
 
 class Background:
-    """The thread `atoll-exchange`, which starts with the first flight and lives as long as this."""
+    """Owns the thread `atoll-exchange`, which runs from the first task until this is collected."""
 
     def __init__(self) -> None:
         self._tasks: queue.SimpleQueue[_Task[object] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
     def start(self, work: Callable[[], T]) -> Flight[T]:
-        """Runs `work` after all that was started before."""
+        """Queues `work` behind all earlier tasks."""
         if self._thread is None:
             self._thread = threading.Thread(
                 target=_run, args=(self._tasks,), name="atoll-exchange", daemon=True
@@ -325,4 +347,4 @@ class Background:
 def _run(tasks: queue.SimpleQueue[_Task[object] | None]) -> None:
     while (task := tasks.get()) is not None:
         task.run()
-        del task  # its buffers are not kept until the next one comes
+        del task  # frees its buffers while the thread is idle

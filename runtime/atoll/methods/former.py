@@ -38,8 +38,11 @@ if TYPE_CHECKING:
 
 
 class OuterMethod(Method, ABC):
-    """A subclass defines `_events_of`, and whichever of `_stage`, `_exchange` and `_into_model` is
-    not DiLoCo's. Its constructor ends with `_attach`."""
+    """Deprecated base class of methods.
+
+    A subclass defines `_events_of`, overrides `_stage`, `_exchange` or `_into_model` where it
+    differs from DiLoCo, and ends its constructor with `_attach`.
+    """
 
     _session = forwarded("rounds.session")
     _fragments = forwarded("rounds.fragments")
@@ -102,7 +105,7 @@ class OuterMethod(Method, ABC):
     def _events_of(self, round_: int) -> tuple[Event, ...]: ...
 
     def _stage(self, index: int, fragment: int, weight: float, trained: int) -> Staged:
-        assert self.rounds.staged is not None  # `_Hooked.stage`
+        assert self.rounds.staged is not None  # set by `_HookedRounds.stage`
         self.rounds.staged.weight, self.rounds.staged.trained = weight, trained
         return self.rounds.staged
 
@@ -119,6 +122,8 @@ for _released in (DiLoCo, StreamingDiLoCo, SparseLoCo, NoLoCo, LocalSGD):
 
 
 class _Hooked(Rounds):
+    """An engine that calls the method's `_stage` and `_exchange` hooks."""
+
     method: OuterMethod
 
     def stage(self, anchor: Slot | None = None) -> Staged:
@@ -126,7 +131,7 @@ class _Hooked(Rounds):
         staged = self.method._stage(ours.index, ours.fragment, ours.weight, ours.trained)
         if staged is not ours:
             ours.ready()
-            ready = staged.ready  # which returned None
+            ready = staged.ready  # a hook's `ready` may return None
             staged.ready = lambda: ready() or Taken()
             staged.slot, staged.memo, staged.loss = ours.slot, ours.memo, ours.loss
         self.staged = staged
@@ -140,6 +145,8 @@ class _Hooked(Rounds):
 
 
 class _Events(Overlapped):
+    """A schedule that calls the method's `_events_of` hook."""
+
     def __init__(self, method: OuterMethod, period: int, every: str | None) -> None:
         super().__init__(period, delay_steps=0, merge=Merge(), every=every)
         self._method = method
@@ -148,12 +155,14 @@ class _Events(Overlapped):
         return self._method._events_of(round_)
 
     def run(self, steps: int | None) -> None:
-        if not self._events and not self.overlaps:  # the op has failed, and is repeated
+        if not self._events and not self.overlaps:  # the op has failed, so retry it
             self._events = deque(self.events_of(self.rounds.running))
         super().run(steps)
 
 
 class _IntoModel(Merge):
+    """A merge rule that calls the method's `_into_model` hook."""
+
     def __init__(self, method: OuterMethod) -> None:
         super().__init__()
         self._method = method

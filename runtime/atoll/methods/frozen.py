@@ -1,6 +1,6 @@
-"""Frozen parameters are not exchanged, so every island must have made the same ones.
+"""Checks that all islands have the same frozen parameters, which are never exchanged.
 
-Each member shares their digests; a joiner compares its own before it fetches anything.
+Members publish the digests, and a joiner compares its own before it fetches anything.
 """
 
 from __future__ import annotations

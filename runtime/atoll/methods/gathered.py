@@ -1,11 +1,11 @@
-"""A weighted mean whose parts all members receive as they were encoded: nothing is rounded twice.
+"""An exchange that gathers the members' encoded Deltas, so that nothing is rounded twice.
 
-An all-reduce rounds a contribution on its way and the mean on its way back. What builds on both
-ends knowing the same bits (EF21, EControl, a codec for each layer) gathers the encoded parts
-instead: every member decodes all of them and adds in rank order, in fp32. It costs (N - 1) times
-the encoded model a round instead of 2 (N - 1) / N times.
+An all-reduce rounds each contribution and then rounds the mean again. EF21, EControl and per-layer
+codecs need sender and receiver to see the same bits, so here every member decodes all contributions
+and adds them in rank order, in fp32. A member sends N - 1 times the encoded model per round instead
+of 2 (N - 1) / N times.
 
-Thread: the user's (or its straggler proxy's): rounds with this exchange wait for it.
+Thread: the user's or the straggler proxy's. This exchange supports only blocking rounds.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ if TYPE_CHECKING:
     from atoll.methods.shared import SharedOuter
 
 Brought = tuple[tuple[str, float], ...]
-"""Lists the contributors by rank: peer (hex) and weight."""
+"""The peer id (hex) and weight of each contributor, in rank order."""
 
 _HEADER = struct.Struct("<dd")
-"""The header of a payload holds its weight, and ||Delta||^2 if that is asked for."""
+"""A payload starts with its weight and, for adaptive batch sizes, ||Delta||^2."""
 
 
 class Gather(Exchange[Mean]):
     """Gathers the members' encoded messages.
 
     With EF21 and EControl the result is H, the mean of all h, which is part of the shared state. H
-    holds for certain contributors and weights. If these or the view change, the exchange is
-    discarded: every island resets h and H to 0 and repeats it.
+    is valid only for one set of contributors and weights. If these or the view change, every island
+    resets h and H to 0 and repeats the exchange.
     """
 
     why_on_host = "ef21, econtrol and allocation are computed there"
@@ -64,7 +64,7 @@ class Gather(Exchange[Mean]):
         allocation: int | None = None,
         adaptive_batch: AdaptiveBatchSize | None = None,
     ) -> None:
-        """`DiLoCo` explains the arguments. Raises MisuseError."""
+        """See `DiLoCo` for the arguments. Raises MisuseError if they conflict."""
         _check(codec, feedback_eta, allocation)
         super().__init__(
             {"codec": codec_name(codec), "feedback": feedback, "allocation": allocation}
@@ -78,7 +78,7 @@ class Gather(Exchange[Mean]):
         self._allocation, self._adaptive = allocation, adaptive_batch
         self._shares_mean = feedback in WITH_MEAN
         self.kinds = ("mean",) if self._shares_mean else ()
-        self._known: Brought | None = None  # whose h are in H
+        self._known: Brought | None = None  # the members whose h is in H
 
     def open(self, shared: SharedOuter) -> None:
         import torch
@@ -89,7 +89,7 @@ class Gather(Exchange[Mean]):
         sizes = [math.prod(shape) for shape in part.shapes]
         self.form = Layered(sizes, [str(self.codec)] * len(sizes))
         self.feedback = Feedback(self._kind, part.numel, eta=self._eta)
-        # New memory for each round would cost more than the encoding.
+        # These are reused, because allocating them every round would cost more than the encoding.
         self._sent = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._gathered = torch.empty_like(self._sent)
 
@@ -129,11 +129,14 @@ class Gather(Exchange[Mean]):
     def stepped(self, staged: Staged, exchanged: Exchanged) -> None:
         super().stepped(staged, exchanged)
         if exchanged.slot is None and self._known is not None:
-            self._known = ()  # H has not followed h, so the next exchange begins again
+            self._known = ()  # h was updated but H was not, so force a reset
 
     def _payload(self, staged: Staged) -> torch.Tensor:
-        """[bytes] uint8: the weight, the encoded message, and when it is due what every candidate
-        would have lost of each layer. The same size on all members."""
+        """Builds the uint8 payload, which has the same size on all members.
+
+        It holds the header, the encoded message and, when codecs are to be chosen, each candidate's
+        error on each layer.
+        """
         import torch
 
         form, feedback = self.form, self.feedback
@@ -176,8 +179,10 @@ class Gather(Exchange[Mean]):
         return self._allocation is not None and index % self._allocation == 0
 
     def _choose(self, gathered: torch.Tensor, weights: Sequence[float]) -> None:
-        """The layers' codecs from the next exchange on: from the sum of what the contributors say
-        they would lose, in rank order, hence the same on all members."""
+        """Chooses the layers' codecs for the next exchanges.
+
+        All members add the reported errors in rank order, so they make the same choice.
+        """
         import torch
 
         sizes, begin = self.form.sizes, _HEADER.size + self.form.nbytes
@@ -198,7 +203,7 @@ class Gather(Exchange[Mean]):
         self.form = Layered(sizes, [CANDIDATES[index] for index in choice])
 
     def own_numbers(self) -> dict[str, torch.Tensor]:
-        # h is not saved: it holds for the present members, who are others after a restart.
+        # h is not saved: it is valid only for the current members, and a restart changes them.
         return {"residual": self.feedback.e}
 
     def values(self) -> dict[str, Any]:
@@ -248,7 +253,7 @@ def _mean_square(gathered: torch.Tensor, weights: Sequence[float]) -> float:
 
 
 def _weight(row: torch.Tensor) -> float:
-    """Returns a member's weight, or 0 if it is nonsense. All see the same bytes."""
+    """Returns the weight in a payload's header, or 0 if it is invalid."""
     weight, _ = _HEADER.unpack(bytes(row[: _HEADER.size].tolist()))
     return float(weight) if math.isfinite(weight) and weight > 0 else 0.0
 

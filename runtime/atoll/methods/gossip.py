@@ -1,12 +1,8 @@
-"""NoLoCo: random pairs instead of a collective (arXiv 2506.10911).
+"""The pure rules of NoLoCo: random pairing, the outer step and its stability (arXiv 2506.10911).
 
-phi are a member's slow weights, theta its fast ones, delta its momentum. Members hold different
-phi; what keeps them together is the pull towards the partner's.
-
-The file has the pure rules for pairs and steps, then the exchange (`Pairs`, with one `Meeting` a
-round), then the data shares, on which no collective agrees here (`BlockShares`).
-
-Thread: whichever runs the exchange; one at a time.
+phi is a member's slow weights, theta its fast weights, and delta its momentum. Members hold
+different phi, and the pull towards the partner's phi keeps them together. `pairs` implements the
+exchange.
 """
 
 from __future__ import annotations
@@ -47,13 +43,13 @@ logger = logging.getLogger(__name__)
 def groups(members: int, *, seed: int, epoch: int, round_: int) -> tuple[tuple[int, ...], ...]:
     """Divides the ranks 0..members-1 into pairs and at most one group of three.
 
-    A seeded permutation by (epoch of the view, round), known to all without a word; every pairing
-    is as likely as any other. Ranks in a
-    group ascend. One member is a group of one. Section 3 (random local pairing).
+    The permutation depends only on the seed, the view's epoch and the round, so members agree on it
+    without communicating. All pairings are equally likely. Ranks ascend within a group, and a lone
+    member forms a group of one. Section 3 (random local pairing).
     """
     key = mix(mix(mix(seed) ^ epoch) ^ round_)
     order = list(range(members))
-    for place in range(members - 1, 0, -1):  # Fisher and Yates; 64 bits make the bias 2^-54
+    for place in range(members - 1, 0, -1):  # Fisher-Yates; 64 bits make the bias 2^-54
         key = mix(key)
         other = key % (place + 1)
         order[place], order[other] = order[other], order[place]
@@ -65,7 +61,7 @@ def groups(members: int, *, seed: int, epoch: int, round_: int) -> tuple[tuple[i
 
 
 def partners(rank: int, members: int, *, seed: int, epoch: int, round_: int) -> tuple[int, ...]:
-    """The ranks that `rank` meets in a round, ascending; none if it is alone."""
+    """Returns the other ranks in the group of `rank`, in ascending order."""
     for group in groups(members, seed=seed, epoch=epoch, round_=round_):
         if rank in group:
             return tuple(other for other in group if other != rank)
@@ -82,28 +78,30 @@ def noloco_step(
     beta: float,
     gamma: float,
 ) -> tuple[Tensor, Tensor]:
-    """One outer step: (phi', delta'), all of one shape; the fast weights then are phi'.
+    """Returns (phi', delta') after one outer step. The fast weights then restart from phi'.
 
     delta' = alpha * delta + beta * dbar + gamma * (pbar - phi);  phi' = phi + delta'.
-    dbar: mean over the group of theta_j - phi_j (new minus old); pbar: mean of phi_j. Alone, pass
-    the own ones. Equations 2 and 3, with the sign of beta that the paper's proof has.
+
+    `dbar` is the group's mean of theta_j - phi_j (new minus old), and `pbar` its mean of phi_j. A
+    lone member passes its own values. All tensors have one shape. Equations 2 and 3, with the sign
+    of beta that the paper's proof uses.
     """
     delta = alpha * delta + beta * dbar + gamma * (pbar - phi)
     return phi + delta, delta
 
 
 def gamma_bound(alpha: float, *, group: int = 2) -> float:
-    """The gossip is mean-square stable exactly for 0 < gamma < this, with groups of n members.
+    """Returns the bound for which gossip is mean-square stable exactly if 0 < gamma < bound.
 
-    2 (1 - alpha^2) / (1 + alpha (2/n - 1)). The spread of phi over many members obeys a linear
-    recursion of (E phi^2, E phi delta, E delta^2); this is where its largest eigenvalue is 1. The
-    paper's own condition is neither necessary nor sufficient.
+    For groups of n it is 2 (1 - alpha^2) / (1 + alpha (2/n - 1)). The spread of phi over many
+    members obeys a linear recursion of (E phi^2, E phi delta, E delta^2), whose largest eigenvalue
+    is 1 at the bound. The paper's own condition is neither necessary nor sufficient.
     """
     return 2 * (1 - alpha**2) / (1 + alpha * (2 / group - 1))
 
 
 def check_stable(alpha: float, gamma: float, *, group: int = 2) -> None:
-    """Raises MisuseError when replicas would drift apart without limit, with the bound."""
+    """Raises MisuseError, naming the bound, if the replicas would diverge."""
     if not 0 <= alpha < 1:
         raise MisuseError(f"alpha must be in [0, 1), not {alpha}")
     bound = gamma_bound(alpha, group=group)
@@ -118,18 +116,18 @@ def check_stable(alpha: float, gamma: float, *, group: int = 2) -> None:
 
 _PARTS = 4
 _LONG_S = 24 * 3600.0
-"""phi goes during the inner phase, however long that is; `Meeting.end` ends it."""
+"""Effectively no timeout: phi is in flight for a whole round, until `PairSwap.end` aborts it."""
 
 _LOOK_S = 0.2
 _MOMENT_S = 0.001
 
 _MOST_HELD = 20
-"""A published state stays for at most so many rounds because a joiner is fetching it."""
+"""Publishing is deferred for at most this many rounds while a joiner is fetching the state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Group:
-    """Holds theta - phi and phi of the islands that have met, this one's first."""
+    """The theta - phi and the phi of each island in a group, this island's first."""
 
     deltas: list[Tensor]
     phis: list[Tensor]
@@ -162,7 +160,7 @@ class Pairs(Exchange[Group]):
         self._donated = self._held = 0
 
     def joined(self) -> None:
-        # The processes of a joiner may have copied members that were at different rounds.
+        # A joiner's processes may have copied their states from members in different rounds.
         shared = self.shared
         rounds = shared.island.gather(Topic.PARTNERS, shared.round)
         firsts = shared.island.gather(Topic.PARTNERS, int(self.first_block * shared.session.shards))
@@ -179,7 +177,7 @@ class Pairs(Exchange[Group]):
 
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Group]:
         if staged.weight <= 0:
-            staged.delta[0] = math.inf  # partners leave it out
+            staged.delta[0] = math.inf  # partners drop a Delta that is not finite
         met = self._swap(staged.delta, staged.spare.theta)
         self._has_met = bool(met)
         if self._meeting.partners and not met:
@@ -192,7 +190,10 @@ class Pairs(Exchange[Group]):
         return exchanged, Group(deltas=deltas or [staged.delta.zero_()], phis=phis)
 
     def _swap(self, delta: Tensor, room: Tensor) -> list[Met]:
-        """Returns what the partners brought. If the view changes first, its pairs meet instead."""
+        """Sends Delta and returns the partners' contributions.
+
+        If the view changes before any arrives, it retries with the partners of the new view.
+        """
         end = time.monotonic() + self.deadline_s
         while True:
             self._meeting.send_delta(delta, room)
@@ -201,7 +202,7 @@ class Pairs(Exchange[Group]):
             told = self.shared.island.gather(
                 Topic.PARTNERS, in_time | changed << 1 | sum(4 << place for place in came)
             )
-            # A partner counts when all processes of this island have its part.
+            # A partner counts only if all processes of this island have received its part.
             met = [one for place, one in came.items() if all(votes & 4 << place for votes in told)]
             if met or not (all(votes & 1 for votes in told) and any(votes & 2 for votes in told)):
                 return met
@@ -209,12 +210,12 @@ class Pairs(Exchange[Group]):
             self._meeting = self._meet()
 
     def _meet(self) -> Meeting:
-        """Begins to swap phi with the partners of the next meeting."""
+        """Picks the next partners and starts swapping phi with them."""
         shared, session = self.shared, self.shared.session
-        # A new view reaches the processes of an island within moments of each other.
+        # Wait until all processes of the island see the same view, which takes only a moment.
         while len(set(shared.island.gather(Topic.PARTNERS, (view := session.view).epoch))) > 1:
             time.sleep(_MOMENT_S)
-        # A joiner may be a round behind, so meetings are counted from the view on.
+        # A joiner may be a round behind, so swaps are numbered from the start of the view.
         self._nth = self._nth + 1 if view.epoch == self._epoch else 0
         self._epoch, self._ids = view.epoch, view.ids
         meeting = Meeting(
@@ -240,7 +241,8 @@ class Pairs(Exchange[Group]):
         self._meeting.forget()
 
     def publish(self) -> None:
-        # No op holds the state for a joiner, as a collective would, so this waits for its fetch.
+        # Unlike a collective, no op here waits for a joiner. Keep serving the old state while one
+        # is fetching it.
         donated = self.shared.session.engine.stats().donated_bytes
         is_fetched, self._donated = donated != self._donated, donated
         self._held = self._held + 1 if is_fetched and self._held < _MOST_HELD else 0
@@ -271,12 +273,12 @@ class Pairs(Exchange[Group]):
 
 
 def tag_of(epoch: int, nth: int, part: int) -> int:
-    """Every meeting of a view has tags of its own."""
+    """Returns the op tag for one part (phi or Delta) of a view's `nth` swap."""
     return (epoch << 36 | (nth & ((1 << 34) - 1)) * _PARTS | part) & ((1 << 64) - 1)
 
 
 class Rooms:
-    """Lends memory for what partners send, and uses it again in later meetings."""
+    """Receive buffers that are reused from one swap to the next."""
 
     def __init__(self) -> None:
         self._all: list[Tensor] = []
@@ -290,7 +292,7 @@ class Rooms:
         return self._all[self._lent - 1]
 
     def take_back(self) -> None:
-        """Frees all buffers; no exchange may write to them any more."""
+        """Makes all buffers available again. No op may still be writing to them."""
         self._lent = 0
 
 
@@ -304,7 +306,7 @@ class _Partner:
 
 @dataclass(slots=True, kw_only=True)
 class Met:
-    """One partner's contribution: phi [numel]; delta [numel], or None if it has none to give."""
+    """One partner's phi and Delta, both [numel]. `delta` is None if it contributed no work."""
 
     phi: Tensor
     delta: Tensor | None
@@ -312,8 +314,13 @@ class Met:
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Meeting:
-    """The nth of the view `epoch`. lease: keeps what is being sent as it is. rooms: for what the
-    partners send."""
+    """One round's transfers between this island and its partners: first phi, then Delta.
+
+    Attributes:
+        nth: The number of this swap within view `epoch`.
+        lease: Keeps phi unchanged while it is being sent.
+        pool: Provides the receive buffers.
+    """
 
     session: MethodHost
     channel: int
@@ -324,7 +331,7 @@ class Meeting:
     partners: list[_Partner] = field(default_factory=list)
 
     def send_phi(self, peer: PeerId, phi: Tensor, *, place: int) -> None:
-        """Begins to swap phi with a partner; returns at once. place: the partner's in its round."""
+        """Starts swapping phi with `peer`, whose index among the partners is `place`."""
         handle = self.session.exchange(
             phi,
             self.rooms.like(phi),
@@ -336,8 +343,7 @@ class Meeting:
         self.partners.append(_Partner(peer=peer, place=place, phi=handle))
 
     def send_delta(self, delta: Tensor, room: Tensor | None = None) -> None:
-        """Begins to swap Delta with all partners. One that is not finite does not count.
-        room: receives the first partner's."""
+        """Starts swapping Delta with all partners. The first partner's is received into `out`."""
         for one in self.partners:
             one.delta = self.session.exchange(
                 delta,
@@ -349,8 +355,11 @@ class Meeting:
             )
 
     def results(self, end: float) -> tuple[dict[int, Met], bool]:
-        """Returns (the contributions that arrive until the monotonic time `end`, by partner;
-        whether the view changed meanwhile)."""
+        """Waits for the partners until the monotonic time `end`.
+
+        Returns:
+            The contributions that arrived, by partner index, and whether the view has changed.
+        """
         met = {}
         for one in self.partners:
             assert one.delta is not None
@@ -366,8 +375,10 @@ class Meeting:
         return met, self.session.view.epoch != self.epoch
 
     def _wait(self, handle: Handle[Tensor], end: float) -> None:
-        """Raises what the exchange ended with, or DeadlineExceeded: also when the view has changed,
-        for the partner may go by the new one. (What was begun before the change fails by itself.)
+        """Waits for one transfer, and raises its error if it fails.
+
+        Raises DeadlineExceeded at the deadline, and also after a view change, because the partner
+        may have moved on to the new view. Transfers started before the change fail by themselves.
         """
         while True:
             left = end - time.monotonic()
@@ -385,7 +396,7 @@ class Meeting:
         self.partners = []
 
     def end(self) -> None:
-        """Aborts the exchanges that are still under way, and waits until their buffers are free."""
+        """Aborts the transfers still in flight, and waits until their buffers are free."""
         for one in self.partners:
             for handle in (one.phi, one.delta):
                 if handle is not None and not handle.done():
@@ -424,7 +435,7 @@ def block_after(first: Fraction, members: tuple[PeerId, ...], plan: Plan | None)
 
 
 class BlockShares:
-    """Deals `Shares` by counting blocks."""
+    """Implements `Shares` by counting blocks."""
 
     def __init__(self, pairs: Pairs) -> None:
         self._pairs, self._shared = pairs, pairs.shared
@@ -439,7 +450,7 @@ class BlockShares:
 
     def own(self, round_: int) -> tuple[Spans, int]:
         members, peer = self._members[round_], self._shared.session.peer_id
-        rank = members.index(peer) if peer in members else 0  # an expelled island learns it later
+        rank = members.index(peer) if peer in members else 0  # expelled, but not yet notified
         plan = self._shared.ledger.plan
         if plan is None:
             return (), 0
@@ -466,5 +477,5 @@ class BlockShares:
 
 
 def _count(plan: Plan) -> int:
-    """Blocks of a pass; the last may be smaller."""
+    """Returns the number of blocks in a pass. The last block may be smaller."""
     return -(-plan.samples // (plan.batch_size * plan.steps))

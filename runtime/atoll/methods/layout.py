@@ -37,8 +37,8 @@ class Layout:
         """Without `split` all parameters form one fragment. `division` divides the exchange among
         the island's processes; without it this process exchanges all that it holds.
 
-        Raises TensorError for a parameter of another dtype than fp32, bf16 and fp16, MisuseError
-        when there is none.
+        Raises TensorError for a parameter that is not fp32, bf16 or fp16, and MisuseError if no
+        parameter is trainable.
         """
         self.trained = trained = trained_of(model)
         self.resharded: ReshardedModel | None = None
@@ -63,7 +63,7 @@ class Layout:
         everybody = () if held is None else max(held.holders.values(), key=len)
         is_alike = held is not None and set(held.holders.values()) == {everybody}
         self.alike = everybody if is_alike else ()
-        """The processes of the island, by shard index, that hold all parameters alike."""
+        """The shard indices that replicate all of this process's parameters, if any do."""
         if division is None or held is None:
             self.fragments = tuple(
                 Fragment([Held(name=name, parameter=trained[name]) for name in names])
@@ -91,13 +91,13 @@ class Layout:
                 self.pieces[name] = rows_of(parameter, piece, dim=band.dim, begin=band.begin)
 
     def undivided(self) -> dict[str, torch.Tensor]:
-        """Allocates host tensors for all that this process holds of the parameters, by name."""
+        """Allocates a host tensor for each local parameter at its undivided size, by name."""
         return {name: room for part in self.sliced for name, room in part.empty().items()}
 
     def divide(
         self, undivided: Mapping[str, torch.Tensor], targets: Mapping[str, torch.Tensor]
     ) -> None:
-        """Copies this process's slices of the whole tensors, by the parameters' names."""
+        """Copies this process's slices of the `undivided` tensors into `targets`."""
         for part in self.sliced:
             for name, rows in part.rows_of(undivided).items():
                 targets[name].copy_(rows)

@@ -1,4 +1,4 @@
-"""Local SGD: the mean of the parameters, every so many steps (arXiv 1805.09767).
+"""Local SGD: periodic averaging of the parameters (arXiv 1805.09767).
 
 every H inner steps:                                  schedule     Blocking
     Delta   = sum(w_m (theta - theta_m)) / sum(w_m)   exchange     AllReduce
@@ -29,8 +29,9 @@ if TYPE_CHECKING:
 class LocalSGD(Method):
     """Every `sync_every` inner steps all islands take the weighted mean of their parameters.
 
-    It is DiLoCo with eta 1 and mu 0, and FedAvg; with SGD inside and sync_every 1 it is data
-    parallelism. It travels as Delta, so that a codec loses less. Bytes and churn: see `DiLoCo`.
+    This is FedAvg, or DiLoCo with eta 1 and mu 0. With SGD as the inner optimizer and sync_every 1
+    it is data parallelism. Islands send Delta rather than parameters, so that a codec loses less.
+    Traffic and the handling of joins and losses are as in `DiLoCo`.
 
     `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings in effect.
     """
@@ -62,8 +63,7 @@ class LocalSGD(Method):
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
-        """Joins the view and fetches the job's state into the model, or brings its own. Arguments
-        and errors as of `DiLoCo`."""
+        """Joins the job and loads its state. See `DiLoCo` for the arguments and errors."""
         schedule = choose_schedule(
             sync_every, every=every, straggler_s=straggler_s, delay_steps=delay_steps, quorum=quorum
         )

@@ -1,4 +1,4 @@
-"""The face that every method shows to a training loop. `engine` does the work."""
+"""`Method`, the interface that a training loop uses. It delegates to `engine.Rounds`."""
 
 from __future__ import annotations
 
@@ -25,22 +25,41 @@ def forwarded(path: str) -> Any:
 
 
 class Method:
-    """Wraps a model and its inner optimizer; call `step()` after each inner step."""
+    """The base class of all methods. Call `step()` after each step of the inner optimizer.
+
+    A subclass only chooses a schedule, an exchange and an outer step, and passes them to the
+    engine. This is a complete method with a new outer step:
+
+        from atoll.methods.all_reduce import AllReduce
+        from atoll.methods.engine import Rounds
+        from atoll.methods.outer import OuterStep
+        from atoll.methods.timing.scheduling import Blocking
+
+        class SignStep(OuterStep):
+            def take(self, current, mean, out):
+                out.theta.copy_(current.theta - 1e-3 * mean.total.sign())
+                return mean.weight > 0
+
+        class SignLoCo(atoll.Method):
+            def __init__(self, session, model, inner):
+                parts = {"schedule": Blocking(50), "exchange": AllReduce(), "step": SignStep()}
+                super().__init__(Rounds(session, model, inner, name="sign", **parts))
+    """
 
     round: int = forwarded("rounds.shared.round")
-    """Rounds of the job that have committed."""
+    """The number of rounds that the job has committed."""
     running: int = forwarded("rounds.running")
     """The round that this island trains in, counted from 0."""
     just_synced: bool = forwarded("rounds.just_synced")
     """Whether the last `step()` has ended a round."""
     steps_taken: int = forwarded("rounds.tally.steps")
-    """Inner steps of this process so far."""
+    """The number of inner steps that this process has taken."""
     stood_in: int = forwarded("rounds.stood_in")
-    """Exchanges that went on without this island's work, because it was late."""
+    """The number of exchanges that ran without this island's work because it was late."""
     ledger: Ledger = forwarded("rounds.shared.ledger")
-    """Says which island trains on which samples."""
+    """The assignment of samples to islands."""
     sync_every: int = forwarded("rounds.sync_every")
-    """The inner steps of a round."""
+    """The number of inner steps per round."""
     inner: torch.optim.Optimizer = forwarded("rounds.inner")
 
     def __init__(
@@ -51,8 +70,7 @@ class Method:
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
-        """Joins the view and fetches the job's state into the model, or brings its own. `DiLoCo`
-        explains the arguments."""
+        """Joins the job and loads its state into the model. See `DiLoCo` for the arguments."""
         if earlier is not None:
             warnings.warn("earlier is now resume_from", DeprecationWarning, stacklevel=3)
             resume_from = earlier
@@ -61,32 +79,40 @@ class Method:
         rounds.join(resume_from, keep or {})
 
     def step(self, loss: torch.Tensor | float | None = None) -> None:
-        """Counts one inner step, and does what is due after it.
+        """Counts one inner step, and starts or completes any exchange that is due.
 
-        loss: of this step, a scalar; the round's mean is reported. Raises Expelled, SessionClosed,
-        MismatchError, DeadlineExceeded, or NotFinite for an island whose parameters have not been
-        finite for too long; after an error the outer state is what it was before the exchange.
+        After an error, the outer state is the same as before the exchange.
+
+        Args:
+            loss: This step's scalar loss. The mean over the round is reported to the coordinator.
+
+        Raises:
+            Expelled: The coordinator has removed this island.
+            SessionClosed: The session has ended.
+            MismatchError: The members disagree about the exchange.
+            DeadlineExceeded: The exchange timed out.
+            NotFinite: This island's parameters were refused in several exchanges in a row.
         """
         self.rounds.step(loss)
 
     def finish(self) -> None:
-        """Waits for the exchanges under way and takes them up. `Session.batches` ends with it."""
+        """Waits for the exchanges in flight and applies them. `Session.batches` calls it last."""
         self.rounds.finish()
 
     @property
     def consistency(self) -> Literal["identical", "divergent"]:
-        """Says whether all members hold the same outer state, bit by bit."""
+        """Whether all members hold a bitwise identical outer state."""
         return "identical" if self.rounds.shared.is_identical else "divergent"
 
     def bytes_per_round(self, members: int) -> float:
-        """Returns the payload that this island sends in a round of so many members, by formula."""
+        """Returns the payload bytes that this island sends per round, given `members` islands."""
         return self.rounds.exchange.bytes_per_round(members)
 
     def outer_parameters(self) -> torch.Tensor:
         """Returns the shared parameters, flat fp32, [numel], on the host. Do not write to it.
 
-        It is a copy, fragment after fragment, if the method has several or the processes of an
-        island divide the model.
+        If the method has several fragments, or the island's processes divide the model, this is a
+        copy with the fragments concatenated.
         """
         import torch
 
@@ -104,10 +130,10 @@ class Method:
 
     @contextlib.contextmanager
     def shared_weights(self) -> Iterator[None]:
-        """Lets the model hold the shared parameters, to be evaluated or saved; then its own again.
+        """Temporarily loads the shared parameters into the model, for evaluation or saving.
 
-        Do not train within. It costs a copy of the model on the host. One process of an island may
-        do it without the others.
+        Do not train inside the block. It costs one copy of the model on the host. A single process
+        of an island may use it without the others.
         """
         with contextlib.ExitStack() as stack:
             for fragment, slot in self.rounds.shared.by_fragment():
@@ -116,8 +142,7 @@ class Method:
             yield
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what a joiner would receive: outer parameters, the outer optimizer's state, round
-        and data position."""
+        """Returns the shared state: outer parameters, outer optimizer, round and data position."""
         return self.rounds.shared.state_dict()
 
     if not TYPE_CHECKING:
@@ -131,8 +156,8 @@ class Method:
             return SmallIslandMethod(cls, session, arguments, options)
 
         def __getattr__(self, name):
-            """Finds the calls of the session (`share`, `end_round`, `publish`, ...), which release
-            0.1 had on the method itself."""
+            """Forwards names that release 0.1 had on the method itself, such as `share`,
+            `end_round` and `publish`."""
             if name != "rounds" and not name.startswith("_"):
                 for owner in (self.rounds, self.rounds.shared):
                     if hasattr(owner, name):

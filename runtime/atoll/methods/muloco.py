@@ -1,4 +1,4 @@
-"""MuLoCo: DiLoCo with Muon inside, whose Delta loses little in two bits (arXiv 2505.23725).
+"""MuLoCo: DiLoCo with Muon as inner optimizer, whose Delta compresses well (arXiv 2505.23725).
 
 every H inner steps of Muon:                          schedule     Blocking
     m_m     = C(e_m + theta - theta_m)                exchange     AllReduce, two bits,

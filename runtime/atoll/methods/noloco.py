@@ -31,27 +31,27 @@ if TYPE_CHECKING:
 
 
 class NoLoCo(Method):
-    """Every `sync_every` inner steps an island meets one other and pulls towards it.
+    """Every `sync_every` inner steps, each island pairs up with another and moves towards it.
 
     All islands derive the pairs from a seed, with one group of three if their number is odd.
     Partners swap their slow weights phi during the inner steps, and theta - phi after them.
 
-    Consistency class: divergent. Bytes per round and island: 2 numel fp32 to each partner, half of
-    them during the inner steps.
+    Islands hold different outer states. Per round, each sends 2 numel fp32 values to each partner,
+    half of them during the inner steps.
 
-    Churn. A partner that is lost, or `deadline_s` late, makes the round an unpaired one (counted in
-    `unpaired`): the island takes the step with its own part alone. When the view changes in a
-    round, the pairs of the new view meet. Denominator: those who met. Anchor: an island's own phi.
-    Momentum (delta): an island's own, never sent but to a joiner, who copies one member's phi,
-    delta, round and data position and takes part from its next round. Residual: none.
+    Means are taken over the partners that answered. If the partner is lost or `deadline_s` late,
+    the island steps on its own contribution and counts the round in `unpaired`. If the view changes
+    during a round, islands pair up again in the new view. Momentum is private and there is no
+    residual. A joiner copies one member's phi, momentum, round and data position, and takes part
+    from its next round.
 
-    Data: shares follow from a count of blocks that every island advances by the members it sees, so
-    no samples are used twice or left out in a pass while members stay the same; every change may
-    cost or repeat about one round's samples.
+    Each island derives its data share from the members that it sees. While the membership is
+    stable, every sample is used once per pass. A change may skip or repeat about one round's
+    samples.
     """
 
     unpaired: int = forwarded("rounds.exchange.unpaired")
-    """Rounds whose partner was lost or came too late."""
+    """The number of rounds in which the partner was lost or late."""
     deadline_s: float = forwarded("rounds.exchange.deadline_s")
     seed_: int = forwarded("rounds.exchange.seed")
     """The seed from which all islands derive the pairs."""
@@ -78,12 +78,17 @@ class NoLoCo(Method):
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
-        """Joins the view and copies a member's state into the model, or brings its own.
+        """Joins the job and copies a member's state. See `DiLoCo` for other arguments and errors.
 
-        alpha, beta, gamma: of the paper; gamma must be below the bound of `gossip.gamma_bound`.
-        seed: of the pairs, the same on all. deadline_s: so long a round's partner is waited for.
-        Others as in `DiLoCo`. Raises what that does, and MisuseError with the bound for settings
-        that are not stable.
+        Args:
+            alpha: The outer momentum.
+            beta: The outer learning rate.
+            gamma: The strength of the pull towards the partner, below `gossip.gamma_bound`.
+            seed: Determines the pairs. It must be the same on all islands.
+            deadline_s: How long to wait for a round's partner.
+
+        Raises:
+            MisuseError: The settings are unstable. The message gives the bound.
         """
         rounds = Rounds(
             session,

@@ -1,7 +1,7 @@
 """The third part of a method: the outer step, which moves the shared parameters.
 
 The functions state the papers' equations. The classes run the core's kernels, which give the same
-bits on every machine (fp32, fixed order, no contraction); a test holds the two against each other.
+bits on every machine (fp32, fixed order, no contraction). Tests compare the two.
 """
 
 from __future__ import annotations
@@ -29,25 +29,38 @@ logger = logging.getLogger(__name__)
 
 
 class OuterStep(ABC, Generic[Result]):
-    """Computes a fragment's next state from its present one and the result of an exchange."""
+    """Computes a fragment's next state from its current state and the result of an exchange.
+
+    A subclass implements `take`; see `Method` for an example. Every member takes the step
+    separately, so it must give the same bits on every machine, or else set `is_identical` to False.
+    Keep optimizer state in vectors listed in `kinds`, which joiners and checkpoints receive.
+    """
 
     kinds: tuple[str, ...] = ("theta",)
-    """Names the vectors of the state, each fp32 [numel]. All but theta begin as 0."""
+    """The names of the state's vectors, each fp32 [numel]. All but theta start at 0."""
     identity: Mapping[str, Any] = {}
-    """The settings that all islands must have in common, as JSON values."""
+    """The settings that must be equal on all islands, as JSON values."""
     is_identical = True
-    """Equal results give equal states on all members."""
+    """Whether equal results give equal states on all members."""
 
     @abstractmethod
     def take(self, now: Slot, result: Result, then: Slot) -> bool:
-        """Fills `then`; returns False if the state is to stay as it is. The result may lie in the
-        memory of `then.theta`. It may run in the exchange thread."""
+        """Takes one outer step. It may run in the exchange thread.
+
+        Args:
+            current: The state before the step. Do not modify it.
+            result: The exchange's result. It may share memory with `out.theta`.
+            out: Receives the next state. Every vector in `kinds` must be written.
+
+        Returns:
+            False to discard `out` and keep the current state.
+        """
 
 
 def outer_gradient(theta_shared: Tensor, theta_local: Tensor) -> Tensor:
-    """Delta = theta_shared - theta_local, old minus new: an outer optimizer descends along it.
+    """Returns Delta = theta_shared - theta_local, along which an outer optimizer descends.
 
-    Both of one shape. DiLoCo, arXiv 2311.08105, algorithm 1, line 12.
+    DiLoCo, arXiv 2311.08105, algorithm 1, line 12.
     """
     return theta_shared - theta_local
 
@@ -55,7 +68,7 @@ def outer_gradient(theta_shared: Tensor, theta_local: Tensor) -> Tensor:
 def nesterov_step(
     theta: Tensor, momentum: Tensor, delta: Tensor, *, lr: float, mu: float
 ) -> tuple[Tensor, Tensor]:
-    """One step of SGD with Nesterov momentum: (theta', momentum'), all of one shape.
+    """Returns (theta', momentum') after one step of SGD with Nesterov momentum.
 
     momentum' = mu * momentum + delta;  theta' = theta - lr * (delta + mu * momentum').
     DiLoCo, arXiv 2311.08105, section 2 (outer optimizer).
@@ -68,7 +81,7 @@ class Nesterov(OuterStep[Mean]):
     """Takes `nesterov_step`; without momentum it is theta' = theta - lr * Delta."""
 
     def __init__(self, lr: float, momentum: float | None = None) -> None:
-        """lr is eta, momentum mu of the paper. Raises MisuseError."""
+        """`lr` and `momentum` are the paper's eta and mu. Raises MisuseError if out of range."""
         if not (math.isfinite(lr) and lr > 0):
             raise MisuseError(f"outer_lr must be above 0, not {lr}")
         self.lr, self.momentum = lr, momentum or 0.0
@@ -100,24 +113,24 @@ class Nesterov(OuterStep[Mean]):
 
 # --- outer gradients that arrive a round late (arXiv 2502.12996) ----------------------------------
 #
-# The exchange of round t may take all of round t + 1. Same bytes as DiLoCo; a latency of H inner
-# steps is hidden.
+# The exchange of round t may take all of round t + 1. It sends the same bytes as DiLoCo, and hides
+# a latency of H inner steps.
 
 
 def eager_update(
     mean_before: Tensor, delta: Tensor, delta_before: Tensor, *, share: float
 ) -> Tensor:
-    """Delta~_m(t) = mean Delta(t-1) + share * (Delta_m(t) - Delta_m(t-1)), all of one shape.
+    """Returns Delta~_m(t) = mean Delta(t-1) + share * (Delta_m(t) - Delta_m(t-1)).
 
-    The outer gradient of member m: the others' part is one round old, its own is fresh. share: its
-    part of the mean, 1/M for M equal members, else w_m / sum of w; 0 if the mean of round t-1 was
-    made without it. Differs from member to member. Section 3.2 (eager updates).
+    In this outer gradient, member m's own part is fresh and the others' is one round old, so it
+    differs between members. `share` is m's weight in the mean: w_m / sum(w), or 0 if it did not
+    contribute in round t-1. Section 3.2 (eager updates).
     """
     return mean_before + share * (delta - delta_before)
 
 
 def eager_sum(deltas_before: list[Tensor], delta: Tensor, *, member: int) -> Tensor:
-    """The same written as the paper does: 1/M (Delta_m(t) + sum over j != m of Delta_j(t-1))."""
+    """Returns `eager_update` in the paper's form: 1/M (Delta_m(t) + sum_{j != m} Delta_j(t-1))."""
     total = delta
     for other, before in enumerate(deltas_before):
         if other != member:
@@ -128,9 +141,9 @@ def eager_sum(deltas_before: list[Tensor], delta: Tensor, *, member: int) -> Ten
 def delayed_update(
     theta: Tensor, momentum: Tensor, mean_before: Tensor | None, *, lr: float, mu: float
 ) -> tuple[Tensor, Tensor]:
-    """The outer step of round t along mean Delta(t-1): (theta', momentum'), all of one shape.
+    """Returns (theta', momentum') after the outer step of round t along mean Delta(t-1).
 
-    None: of the first round, when nothing has arrived yet and nothing changes. Equal on all
+    In the first round `mean_before` is None and nothing changes. The result is equal on all
     members. Section 3.1 (naive delayed outer gradients).
     """
     if mean_before is None:
@@ -141,9 +154,9 @@ def delayed_update(
 class Eager(OuterStep[Mean]):
     """Steps along `eager_update` when an op is launched, not when it arrives.
 
-    An island applies its own part a round before the mean that contains it, and takes it out when
-    that arrives. The part is in the state ("early" = share * Delta_m), so it is taken out exactly,
-    whatever the weights and members were, and also by a joiner that has copied it.
+    An island applies its own part one round before the mean that contains it, and subtracts the
+    part when that mean arrives. The state stores it ("early" = share * Delta_m), so the subtraction
+    is exact for any weights and members, even on a joiner that copied the state.
     """
 
     is_identical = False
@@ -151,14 +164,14 @@ class Eager(OuterStep[Mean]):
     def __init__(self, step: Nesterov) -> None:
         self.kinds, self.identity = (*step.kinds, "early"), step.identity
         self._step = step
-        self._mean: Tensor | None = None  # of the last round
+        self._mean: Tensor | None = None  # from the previous round
         self._total_weight = 0.0
         self._first: tuple[Staged, Tensor] | None = None
 
     def apply_early(self, shared: SharedOuter, staged: Staged) -> None:
         """Advances and publishes the state; `staged` is about to be launched."""
         staged.ready()
-        if staged.index == 0:  # the job's first op is waited for
+        if staged.index == 0:  # the job's first op blocks
             self._first = staged, staged.delta.clone()
             return
         if self._mean is not None:
@@ -182,7 +195,7 @@ class Eager(OuterStep[Mean]):
         return self._step.take(now, result, then)
 
     def _note_early(self, slot: Slot, weight: float, delta: Tensor) -> Tensor:
-        """Writes share * Delta_m; the share is the weight among those of the last mean."""
+        """Stores and returns share * Delta_m, where share is relative to the last mean's weight."""
         import torch
 
         early = slot.tensors["early"]

@@ -1,8 +1,9 @@
 """Holds the shared tensors fragment by fragment, and serves them to joiners during training.
 
-Thread: the user's; a slot that nobody else has may be filled by any thread. Every revision of a
-fragment lives in a slot of its own; a slot is used again when nobody reads it any more, so a holder
-never copies and a slow joiner never sees a torn state.
+Each version of a fragment's state lives in its own `StateBuffer`. A buffer is reused only after its
+last reader has finished, so a holder never copies and a slow joiner never sees a torn state.
+
+Thread: the user's. Any thread may fill a buffer that it owns exclusively.
 """
 
 from __future__ import annotations
@@ -41,12 +42,14 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Slot:
-    """One revision of one fragment: its tensors by kind, fp32, numel elements each.
+    """Reusable memory that holds one version of one fragment's state.
 
-    `entries`: what a manifest says of them, once it has been computed. `digests`: by kind, of those
-    that are known before that. `region`: of the memory that outlives the process, if they lie
-    there. `momentum_before`: digests of the momentum from which it was computed, as that was in
-    memory.
+    Attributes:
+        tensors: The vectors by kind ("theta", "momentum", ...), each fp32 [numel].
+        entries: Their manifest entries, once computed.
+        digests: The digests that are already known, by kind.
+        region: The buffer's region in the memory that outlives the process, if it is there.
+        momentum_before: The digests of the old momentum, as the outer step read it.
     """
 
     tensors: dict[str, torch.Tensor]
@@ -56,7 +59,7 @@ class Slot:
     momentum_before: Digests = ()
 
     def published(self, kind: str) -> Digests:
-        """The digests under which a kind was published; empty: it was not, or there is none."""
+        """Returns the digests under which a vector was published, or () if it was not."""
         found = zip(self.tensors, self.entries, strict=False)
         return next((entry.digests for each, entry in found if each == kind), ())
 
@@ -67,7 +70,7 @@ class Slot:
 
     @property
     def momentum(self) -> torch.Tensor:
-        """The outer optimizer's, of methods that have one."""
+        """The outer momentum, if the method has one."""
         return self.tensors["momentum"]
 
 
@@ -77,11 +80,11 @@ _PATIENCE_S = 30.0
 
 
 def _nobody() -> None:
-    """Nothing has been published."""
+    """Behaves like a dead weak reference until a state is published."""
 
 
 class OuterState:
-    """The present slots, spare ones, and what is published of them."""
+    """Owns the current and spare buffers of every fragment, and publishes the current ones."""
 
     def __init__(
         self,
@@ -94,22 +97,28 @@ class OuterState:
         held: Path | None = None,
         apart: torch.device | None = None,
     ) -> None:
-        """numels: elements of each fragment. kinds: what a slot holds, `theta` first. names: of the
-        parameters. identity: what members must have in common (method, settings), JSON values.
-        pinned: in memory from which an accelerator can copy by itself. held: a file in whose memory
-        the slots are to be, so that they outlive the process (atoll.state.held_memory). apart: an
-        accelerator on which the slots are to be; they come to the host when others ask for them,
-        and end with the process."""
+        """Allocates a zeroed state.
+
+        Args:
+            numels: The number of elements in each fragment.
+            kinds: The names of a buffer's vectors, "theta" first.
+            names: The parameters' names.
+            identity: The method and settings that must be equal on all members, as JSON values.
+            pinned: Use pinned memory, which an accelerator can copy asynchronously.
+            held: A memory file that lets the buffers outlive the process (atoll.state.held_memory).
+            device: An accelerator to keep the buffers on. They are copied to the host on demand and
+                do not outlive the process.
+        """
         self._numels, self._kinds = tuple(numels), tuple(kinds)
         self._pinned, self._apart = pinned, apart
         self._on_demand = OnDemand()
         self._arrival: Arrival | None = None
         self._identity = {**identity, "parameters": _digest_of(names)}
-        # Leases end wherever their last reference does, also in the middle of these lines.
+        # Reentrant, because a lease's finalizer can run while this thread holds the lock.
         self._lock = threading.RLock()
         self._returned_one = threading.Condition(self._lock)
         self._free: list[list[Slot]] = [[] for _ in self._numels]
-        # Not held: what is published holds this state by its leases.
+        # A weak reference, because the publisher refers to this object through its leases.
         self._publisher: Callable[[], Publisher | None] = _nobody
         self._made = [0] * len(self._numels)
         self._leases: dict[int, int] = {}
@@ -117,9 +126,9 @@ class OuterState:
         of = [self._identity, self._kinds]
         self._memory = None if apart is not None else open_held(held, of, sizes, pinned=pinned)
         self._left: list[Slot] = []
-        """The previous process has left these slots, one for each fragment."""
+        """The buffers that the previous process left behind, one per fragment."""
         self._left_digests: list[str] = []
-        self._hashes: dict[int, str] = {}  # of slots that the process before this one had
+        self._hashes: dict[int, str] = {}  # of inherited buffers, by fragment
         if self._memory is not None:
             self._take_over(self._memory)
         self.now = [self.next(index) for index in range(len(self._numels))]
@@ -128,10 +137,11 @@ class OuterState:
                 tensor.zero_()
 
     def next(self, fragment: int) -> Slot:
-        """A slot that nobody reads, of arbitrary content."""
+        """Returns an unused buffer with arbitrary contents."""
         with self._returned_one:
             free, end = self._free[fragment], time.monotonic() + _MOMENT_S
-            # The engine lets go of what it has served a moment after it got the next state.
+            # The engine releases a served state shortly after it gets the next one, so wait briefly
+            # rather than allocate a third buffer.
             while not free and self._made[fragment] > 1 and time.monotonic() < end:
                 if (publisher := self._publisher()) is not None:
                     publisher.drop_unread()
@@ -141,8 +151,8 @@ class OuterState:
         return slot
 
     def _made_now(self, fragment: int) -> Slot:
-        """A new slot; where an accelerator has no room for one, one that is returned within
-        `_PATIENCE_S`: whoever copies the state to the host lets go of it."""
+        """Allocates a buffer. If the accelerator is out of memory, waits instead for one that is
+        being copied to the host."""
         import torch
 
         try:
@@ -154,8 +164,7 @@ class OuterState:
             return free.pop()
 
     def room_for(self, fragment: int) -> Slot:
-        """A slot on the host, nobody's, into which others' state can be received; `taken_in` is
-        next."""
+        """Returns a host buffer to receive a state into. Pass it to `move_to_device` afterwards."""
         import torch
 
         if self._apart is None:
@@ -164,7 +173,7 @@ class OuterState:
         return Slot(tensors={kind: zeros(numel, dtype=torch.float32) for kind in self._kinds})
 
     def taken_in(self, fragment: int, received: Slot) -> Slot:
-        """Moves a received slot to the state's device, so that it can become the present state."""
+        """Moves a received buffer to the state's device, so that it can become current."""
         if self._apart is None:
             return received
         slot, first = self.next(fragment), fragment * len(self._kinds)
@@ -178,11 +187,11 @@ class OuterState:
         return slot
 
     def arrived(self) -> None:
-        """Ends the arrival of a state, whether or not it was taken in."""
+        """Ends the reception of a state, whether or not it was adopted."""
         self._arrival = None
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
-        """Implements `atoll.state.transfer.Receiver.finder`. targets: of slots from `room_for`."""
+        """Implements `atoll.state.transfer.Receiver.finder` for targets from `receive_buffer`."""
         present = self.bytes_of(self.now)
         if self._apart is None:
             return partial(put_here, present, targets)
@@ -191,11 +200,12 @@ class OuterState:
 
     @property
     def buffers(self) -> int:
-        """Tensors of a manifest."""
+        """The number of tensors in a manifest."""
         return len(self._numels) * len(self._kinds)
 
     def advance(self, fragment: int, slot: Slot) -> None:
-        """`slot` is the fragment's present state from here on."""
+        """Makes a buffer the fragment's current state, and frees the old one unless it is
+        leased."""
         with self._lock:
             before, self.now[fragment] = self.now[fragment], slot
             self._hashes.pop(fragment, None)
@@ -203,26 +213,26 @@ class OuterState:
                 self._free[fragment].append(before)
 
     def give_back(self, fragment: int, slot: Slot | None) -> None:
-        """`slot`, from `next`, is nobody's again, unless it has become the present state."""
+        """Returns a buffer to the pool, unless it has become the current state."""
         with self._lock:
             if slot is not None and slot is not self.now[fragment]:
                 self._free[fragment].append(slot)
 
     def take_left(self) -> None:
-        """Makes the previous process's slots the present state, since little of them may have
-        changed. Nothing happens when there is none, or the second time."""
+        """Makes the previous process's buffers current, since they may be nearly up to date. Does
+        nothing if there are none or they were already adopted."""
         left, self._left = self._left, []
         for fragment, slot in enumerate(left):
             self.advance(fragment, slot)
             self._hashes[fragment] = self._left_digests[fragment]
 
     def hash_of(self, fragment: int) -> str:
-        """Returns the hash of a fragment's present state; empty if it has not been computed."""
+        """Returns the hash of a fragment's current state, or "" if it has not been computed."""
         entries = self.now[fragment].entries
         return digest_of(entries) if entries else self._hashes.get(fragment, "")
 
     def is_as_described(self, entries: Sequence[TensorEntry]) -> None:
-        """The present slots have the content that a manifest with these entries says."""
+        """Records that the current buffers match these manifest entries."""
         for slot, own in zip(self.now, self._by_fragment(entries), strict=True):
             slot.entries = own
 
@@ -235,7 +245,7 @@ class OuterState:
         return [tuple(entries[at : at + each]) for at in range(0, len(entries), each)]
 
     def bytes_of(self, slots: Sequence[Slot]) -> list[torch.Tensor]:
-        """The slots' tensors as uint8, in the manifest's order."""
+        """Returns the buffers' tensors as uint8, in manifest order."""
         import torch
 
         return [slot.tensors[kind].view(torch.uint8) for slot in slots for kind in self._kinds]
@@ -243,8 +253,7 @@ class OuterState:
     def described(
         self, fragment: int, slot: Slot, known: Mapping[str, Digests] = MappingProxyType({})
     ) -> tuple[TensorEntry, ...]:
-        """Returns a slot's entries in a manifest, from its memory as it is now. known: digests by
-        kind, of tensors that need not be read again."""
+        """Hashes a buffer and returns its manifest entries. Kinds in `known` are not read again."""
         return tuple(
             TensorEntry(
                 name=self._name(kind, fragment),
@@ -255,18 +264,17 @@ class OuterState:
         )
 
     def know(self, fragment: int, slot: Slot, digests: Mapping[str, Digests]) -> None:
-        """These are the digests of what a slot holds; those of other kinds are computed when
-        somebody needs them."""
+        """Records known digests of a buffer. Those of other kinds are computed on demand."""
         slot.digests = digests
         if digests.keys() >= slot.tensors.keys():
             slot.entries = self.described(fragment, slot, digests)
 
     def values(self, values: dict[str, Any]) -> dict[str, Any]:
-        """These values, and what the state belongs to."""
+        """Returns `values` with the state's identity added."""
         return {**values, "identity": self._identity}
 
     def manifest(self, op_number: int, values: dict[str, Any]) -> Manifest:
-        """The manifest of the present state; hashes what has not been."""
+        """Returns the manifest of the current state, computing any missing digests."""
         for fragment, slot in enumerate(self.now):
             slot.entries = slot.entries or self.described(fragment, slot, slot.digests)
         self._hold()
@@ -277,7 +285,7 @@ class OuterState:
         )
 
     def check(self, manifest: Manifest) -> None:
-        """Raises MismatchError when the manifest is of another model, method or setting."""
+        """Raises MismatchError if the manifest has a different model, method or setting."""
         self.check_identity(manifest.values)
         sizes = [(entry.name, entry.nbytes) for entry in manifest.tensors]
         expected = [
@@ -291,7 +299,7 @@ class OuterState:
             )
 
     def check_identity(self, values: dict[str, Any]) -> None:
-        """Raises MismatchError when a manifest's values are of another model, method or setting."""
+        """Raises MismatchError if the identity in a manifest's values differs from this state's."""
         theirs = values.get("identity")
         if not isinstance(theirs, dict):
             raise MismatchError("the job's shared state does not say what it belongs to")
@@ -303,18 +311,17 @@ class OuterState:
                 )
 
     def is_of(self, values: dict[str, Any], names: Sequence[str]) -> bool:
-        """Whether a manifest's values are of a state of these parameters."""
+        """Returns whether a manifest's values describe exactly these parameters."""
         identity = values.get("identity")
         return isinstance(identity, dict) and identity.get("parameters") == _digest_of(names)
 
     def as_own(self, values: dict[str, Any]) -> dict[str, Any]:
-        """The values, as though they were of this state's parameters."""
+        """Returns the values with this state's digest of the parameter names substituted."""
         own = {**values["identity"], "parameters": self._identity["parameters"]}
         return {**values, "identity": own}
 
     def lend(self) -> object:
-        """The present slots stay as they are for as long as what is returned lives. Any thread may
-        drop it."""
+        """Returns a lease that keeps the current buffers unchanged until any thread drops it."""
         lease = Lease()
         with self._lock:
             lent = list(self.now)
@@ -324,8 +331,10 @@ class OuterState:
         return lease
 
     def publish(self, engine: Publisher, manifest: Manifest, *, keeps_former: bool = True) -> str:
-        """Serves the present slots under the manifest's revision instead of what was served.
-        keeps_former: somebody may be in the middle of that. Returns the `state_digest`."""
+        """Serves the current state under the manifest's op number, and returns its digest.
+
+        With `keeps_former`, a peer that is fetching the previous state can still finish.
+        """
         import torch
 
         self._publisher = weakref.ref(engine)
@@ -359,7 +368,7 @@ class OuterState:
         return kind if len(self._numels) == 1 else f"{kind}.{fragment}"
 
     def _returned(self, slots: list[Slot]) -> None:
-        # Also on the control thread, which drains the engine's events.
+        # This may also run on the control thread, which drains the engine's events.
         with self._lock:
             for fragment, slot in enumerate(slots):
                 self._leases[id(slot)] -= 1
@@ -370,7 +379,7 @@ class OuterState:
             self._returned_one.notify_all()
 
     def _take_over(self, memory: HeldMemory) -> None:
-        """Finds the slots of the process before this one; the others can be used again."""
+        """Finds the previous process's current buffers, and adds its other buffers to the pool."""
         taken = {one.region for one in memory.current}
         try:
             self._left = [self._slot_in(one.region) for one in memory.current]
@@ -384,7 +393,7 @@ class OuterState:
             self._left_digests = [one.digest for one in memory.current]
 
     def _hold(self) -> None:
-        """The next process is to begin with the present slots."""
+        """Marks the current buffers as the ones that a restarted process inherits."""
         if self._memory is None or any(slot.region is None for slot in self.now):
             return
         self._memory.describe(
@@ -398,7 +407,7 @@ class OuterState:
     def _slot_in(self, region: int) -> Slot:
         import torch
 
-        assert self._memory is not None  # its region
+        assert self._memory is not None  # regions exist only in held memory
         flat = self._memory.tensor(region).view(torch.float32)
         numel = self._numels[self._memory.regions[region].fragment]
         parts = torch.split(flat, numel) if numel else [flat] * len(self._kinds)
@@ -415,7 +424,7 @@ class OuterState:
         return Slot(tensors=self._zeros(fragment, self._apart))
 
     def _zeros(self, fragment: int, device: torch.device | None) -> dict[str, torch.Tensor]:
-        """A slot's tensors on an accelerator; None: on the host."""
+        """Allocates a buffer's tensors on `device`, or on the host if that is None."""
         import torch
 
         numel = self._numels[fragment]
@@ -429,7 +438,7 @@ class OuterState:
 
 
 def digest_of(entries: Sequence[TensorEntry]) -> str:
-    """One hash for the content of a slot."""
+    """Returns one hash over the contents of a buffer."""
     return digest(json.dumps([each.digests for each in entries]).encode())
 
 
@@ -438,5 +447,5 @@ def _digest_of(names: Sequence[str]) -> str:
 
 
 def state_digest(manifest: Manifest) -> str:
-    """One hash for everything that must be equal on all members."""
+    """Returns one hash over everything that must be equal on all members."""
     return digest(encode(manifest))

@@ -1,8 +1,10 @@
-"""Keeps members equal: an island checks its memory and its Delta, votes, and heals itself from the
-others if its state is wrong (`atoll.state.parity` has the rule).
+"""Detects and repairs corrupt state, so that all members stay equal.
 
-A vote is on one fragment: the one that the op exchanges, as it was left by its own last exchange,
-which all members have absorbed by then, whatever else is under way.
+With every op, an island checks its memory and its Delta, and votes with a digest of its state. If
+its state is corrupt or outvoted (`atoll.state.parity`), it fetches that of the other islands.
+
+A vote covers only the fragment that the op exchanges, as of that fragment's previous exchange. All
+members have absorbed that one, whichever other ops are in flight.
 
 Thread: whichever runs the exchange; one at a time.
 """
@@ -34,11 +36,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _NAMED = 8
-"""Chunks that a message names; of others only the number is told."""
+"""A message lists at most this many chunks and counts the rest."""
 
 
 MOST_REFUSALS = 3
-"""An island leaves when so many of its contributions in a row were refused."""
+"""An island leaves after this many consecutive contributions were refused."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,10 +53,11 @@ class Checked:
 
 
 class Guard:
-    """Lets nothing wrong leave an island or stay in it. The island's processes decide as one."""
+    """Withholds invalid contributions and heals corrupt state, for a whole island together."""
 
     def __init__(self, shared: SharedOuter, inner: torch.optim.Optimizer, every: int) -> None:
-        """every: rounds between two checks of the state; 0: never. Raises MisuseError."""
+        """Checks the state once in `every` rounds, or never if 0. Raises MisuseError if
+        negative."""
         if every < 0:
             raise MisuseError(f"parity_every must be at least 0, not {every}")
         self.parity = Parity(every if shared.is_identical else 0)
@@ -63,7 +66,7 @@ class Guard:
         self._refused = self._healed = ""
 
     def check(self, staged: Staged) -> Checked:
-        """Waits for Delta, and leaves it out of the op if it or the state is wrong."""
+        """Waits for Delta, and withdraws it from the op if it or the state is invalid."""
         state, island = self._shared.state, self._shared.island
         round_, taken = round_of(staged.index, len(state.now)), staged.ready()
         is_present = staged.anchor is state.now[staged.fragment]
@@ -85,19 +88,19 @@ class Guard:
         return Checked(vote=vote or parity.NO_VOTE, sound=vote is not None, refused=refused)
 
     def is_momentum_intact(self, staged: Staged, now: Slot) -> bool:
-        """Whether the outer step has read the momentum that was published."""
+        """Returns whether the momentum that the outer step read matches its published digests."""
         round_ = round_of(staged.index, len(self._shared.state.now))
         return self.parity.is_unchanged(now, staged.spare, round_)
 
     def judge(self, exchanged: Exchanged) -> tuple[bool, bool]:
-        """Returns whether any process of the island holds a wrong state, and whether all of them
-        have taken an outer step."""
+        """Returns whether any process of the island has a corrupt state, and whether all of them
+        took an outer step."""
         own = self._is_wrong(exchanged) << 1 | (exchanged.slot is not None)
         told = self._shared.island.gather(Topic.STATE, own)
         return any(one >> 1 for one in told), all(one & 1 for one in told)
 
     def fetch_if_wrong(self, exchanged: Exchanged) -> None:
-        """Takes the state of the islands that won the vote, if this process has lost it."""
+        """Fetches the state that won the vote, if this process's state is corrupt or outvoted."""
         if not self._is_wrong(exchanged):
             return
         shared, votes = self._shared, [note.vote for note in exchanged.notes]
@@ -110,7 +113,7 @@ class Guard:
             self._healed = self._healed or f"after round {shared.round}: {described(fetched)}"
 
     def take_healed(self) -> str:
-        """Returns what was healed since the last call, for a report."""
+        """Returns a description of the first repair since the last call, or ""."""
         healed, self._healed = self._healed, ""
         return healed
 
@@ -122,8 +125,11 @@ class Guard:
             self._shared.session.count("refused")
 
     def take_refusal(self) -> bool:
-        """Returns whether a contribution was refused since the last call, and then empties the
-        inner optimizer if that is broken, too. Raises NotFinite after `MOST_REFUSALS`."""
+        """Returns whether a contribution was refused since the last call.
+
+        If so, it also clears the inner optimizer's state if that is not finite. Raises NotFinite
+        after `MAX_REFUSALS` refusals in a row.
+        """
         refused, self._refused = self._refused, ""
         if refused and self._refusals >= MOST_REFUSALS:
             raise NotFinite(
@@ -144,7 +150,7 @@ class Parity:
     """Compares a state in memory with the digests under which it was published."""
 
     def __init__(self, every: int) -> None:
-        """every: rounds between two checks; 0: never."""
+        """Checks once in `every` rounds, or never if 0."""
         self._every = every
 
     def examine(
@@ -156,9 +162,15 @@ class Parity:
         theta: Digests = (),
         later: str = "",
     ) -> Vote | None:
-        """The vote on a fragment; None: it is not what it was when it was published, which nobody
-        but the method's own step may change. NO_VOTE: no check is due. theta: its digests, if
-        somebody has just taken them. later: a kind at which the step will look (`is_unchanged`)."""
+        """Verifies a fragment's state, which only the outer step may change, and votes on it.
+
+        Args:
+            theta: Fresh digests of theta, if the caller has them.
+            later: A kind to skip because `is_unchanged` verifies it after the outer step.
+
+        Returns:
+            The vote, NO_VOTE if no check is due, or None if the state changed after publishing.
+        """
         if not self._is_due(round_):
             return parity.NO_VOTE
         slot = state.now[fragment]
@@ -176,8 +188,8 @@ class Parity:
         return self._every > 0 and round_ % self._every == 0
 
     def is_unchanged(self, slot: Slot, then: Slot, round_: int) -> bool:
-        """Whether the momentum of `slot`, from which the step into `then` was taken, was what it
-        was when it was published."""
+        """Returns whether the step into `out` read the momentum that `current` was published
+        with."""
         published, momentum = slot.published("momentum"), then.momentum_before
         if not published or not momentum or momentum == published or not self._is_due(round_):
             return True
@@ -189,11 +201,11 @@ class Parity:
         return False
 
     def may_be_anchor(self, staged: Staged, round_: int, *, theta: Digests) -> bool:
-        """Whether the outer parameters that a Delta was taken from, with these digests, were what
-        they were when they were published.
+        """Returns whether `theta`, the digests taken while computing Delta, match the published
+        ones of its anchor.
 
-        They are others than `examine` sees where the state moved on between the two, as it does
-        when exchanges are taken up a round late.
+        The anchor differs from the state that `examine` sees if another op was absorbed in between,
+        as happens with exchanges that are applied a round late.
         """
         published = () if staged.anchor is None else staged.anchor.published("theta")
         if not published or not theta or theta == published or not self._is_due(round_):
@@ -212,12 +224,12 @@ def holders(votes: Sequence[Vote], members: Sequence[PeerId], peer: PeerId) -> f
 
 
 def outvoted(votes: Sequence[Vote], members: Sequence[PeerId], peer: PeerId) -> bool:
-    """Whether most others hold another state than `peer`."""
+    """Returns whether the state of `peer` lost the vote."""
     return any(members[rank] == peer for rank in parity.judged(votes).wrong)
 
 
 def described(fetched: Fetched) -> str:
-    """Says which chunks were wrong, and how many islands supplied them."""
+    """Describes which chunks were corrupt, and how many islands supplied replacements."""
     names = [
         f"{fetched.manifest.tensors[chunk.tensor].name} at byte {chunk.offset}"
         for chunk in sorted(fetched.chunks, key=lambda one: (one.tensor, one.offset))
@@ -230,7 +242,7 @@ def described(fetched: Fetched) -> str:
 
 
 def clear_if_broken(inner: torch.optim.Optimizer) -> bool:
-    """Empties the optimizer's state if any number in it is not finite; returns whether it was."""
+    """Clears the optimizer's state if any of it is not finite. Returns whether it did."""
     import torch
 
     for state in inner.state.values():

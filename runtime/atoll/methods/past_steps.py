@@ -1,13 +1,12 @@
-"""The last steps of the shared state, for islands that were away for a moment.
+"""Lets an island that was briefly away replay the outer steps that it missed.
 
-Every exchange changes all of the state. An island that missed one or two has the state from before
-them, and what was exchanged is a fraction of that: it takes the same steps once more, and has the
-same bits. So while an island is missing, or about to join, each member keeps the exchanges' results
-and serves them beside the shared state (`atoll.state.beside`). Each names the state that it follows
-on by its hash; what comes of it is compared with the members' state by hash, like all that is
-fetched.
+Every outer step changes the whole state, but the exchanged mean is only a fraction of its size. An
+island with a slightly older state can fetch the means, repeat the steps, and reach the same bits.
+While an island is missing or joining, each member therefore records the means and serves them
+alongside the shared state. Each step names the state before and after it by hash, and the replayed
+state is verified like any fetched state.
 
-Thread: the user's, but for packing, which has one of its own for each result.
+Thread: the user's. Each mean is packed in a separate thread.
 """
 
 from __future__ import annotations
@@ -32,10 +31,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 PAST = 32
-"""Steps that are served at most."""
+"""The maximum number of steps served."""
 
 _INDEX = PLACES
-"""The place beside the shared state that says which step is in which of the places behind it."""
+"""The place that serves the index. The steps occupy the places after it."""
 
 _LOOK_S = 0.02
 
@@ -49,9 +48,14 @@ class PastSteps:
     def __init__(
         self, beside: Beside, codec: str | None, *, most_bytes: int, awaits_lost: bool
     ) -> None:
-        """codec: in which results travel, as the core calls it. most_bytes: of the shared state;
-        more is not kept, for then that is less to fetch. awaits_lost: a lost island may come back
-        with its state, which it cannot if that was on an accelerator."""
+        """Starts with no recorded steps.
+
+        Args:
+            codec: The core's name for the codec in which the means were sent.
+            most_bytes: The size of the shared state. Keeping more would not save any traffic.
+            awaits_lost: Whether a lost island can return with its state. It cannot if the state was
+                on an accelerator.
+        """
         self._awaits_lost = awaits_lost
         self._beside, self._codec, self._most_bytes = beside, codec, most_bytes
         self._members: frozenset[PeerId] = frozenset()
@@ -59,10 +63,10 @@ class PastSteps:
         self._number = 0
         self._lock = threading.Lock()
         self._links: dict[int, Link] = {}  # by place, the oldest first
-        self._packing: list[int] = []  # the numbers of steps that will be served soon
+        self._packing: list[int] = []  # the numbers of the steps still being packed
 
     def are_wanted(self, members: Collection[PeerId], *, is_somebody_coming: bool) -> bool:
-        """Whether the result of an exchange among these members is to be recorded."""
+        """Returns whether to record the result of an exchange among these members."""
         now, before = frozenset(members), self._members
         self._members = now
         if before - now and self._awaits_lost:
@@ -72,8 +76,10 @@ class PastSteps:
     def record(
         self, fragment: int, before: str, after: str, result: torch.Tensor, *, alone: bool
     ) -> None:
-        """The state of a fragment with hash `before` has become that with hash `after`, by this
-        result, which nobody writes to any more. alone: it has not travelled, so is not rounded."""
+        """Records that `result` took a fragment's state from hash `before` to hash `after`.
+
+        `result` must not change afterwards. If this island was `alone`, no codec has rounded it.
+        """
         number, codec = self._number, None if alone else self._codec
         self._number += 1
 
@@ -115,7 +121,7 @@ class PastSteps:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
-    """A step of one fragment. before, after: hashes of its state. nbytes, codec: of the result."""
+    """One outer step: the state's hashes before and after, and the size and codec of its mean."""
 
     fragment: int
     before: str
@@ -130,10 +136,15 @@ def way(
     there: Mapping[int, str],
     sizes: Sequence[int],
 ) -> list[int]:
-    """The places of those steps that lead from the state here to that there, in order. Empty for
-    fragments to which none lead, or whose whole state is less to fetch.
+    """Returns the places of the steps that lead from the local state to the job's, in order.
 
-    served: by place. here, there: hashes by fragment. sizes: bytes of each fragment's state.
+    It skips fragments that no steps lead to, or whose whole state is cheaper to fetch.
+
+    Args:
+        served: The available steps, by place.
+        here: The local state's hash, by fragment.
+        there: The job's hash, by fragment.
+        sizes: The bytes of each fragment's state.
     """
     found: list[int] = []
     for fragment, wanted in there.items():
@@ -165,11 +176,16 @@ def taken_again(
     sizes: Sequence[int],
     step: Callable[[int, torch.Tensor], None],
 ) -> tuple[int, int]:
-    """Takes those steps that lead on from what is held here; returns how many there were, and their
-    bytes.
+    """Fetches the missed steps and calls `step(fragment, mean)` for each.
 
-    after: buffers of the shared state. step: takes one. Others as in `way`. Raises what ended the
-    session.
+    `after` is the number of published buffers that belong to the shared state, and `end` is a
+    monotonic deadline. See `way` for the other arguments.
+
+    Returns:
+        The number of steps replayed, and their size in bytes.
+
+    Raises:
+        AtollError: The session has ended.
     """
     taken, nbytes = 0, 0
     for holder in holders:
@@ -196,18 +212,20 @@ def taken_again(
             step(link.fragment, result)
             taken, nbytes = taken + 1, nbytes + link.nbytes
         if places:
-            break  # all members have the same
+            break  # all members serve the same steps
     return taken, nbytes
 
 
 def _when_packed(
     collectives: Collectives, holder: PeerId, after: int, end: float
 ) -> dict[int, Link]:
-    """Returns a member's steps once it serves those that it is packing now; without them the whole
-    state would be fetched. Returns nothing for a malformed index."""
+    """Returns a member's steps by place, or none if its index is malformed.
+
+    It waits for the steps being packed, because without them the whole state would be fetched.
+    """
 
     def index() -> Mapping[str, Any]:
-        # A look finds nothing if the member publishes between two of its requests.
+        # A read fails if the member publishes between two of its requests, so retry.
         looks = (look(collectives, holder, after=after, place=_INDEX, end=end) for _ in range(3))
         return next(filter(None, looks), {})
 

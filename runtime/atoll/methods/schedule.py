@@ -1,12 +1,12 @@
-"""Computes after which steps of a round exchanges begin and are taken up. Pure.
+"""Pure functions that compute after which steps ops are launched and absorbed.
 
-Op k of a method with P fragments is of round k // P and of fragment k mod P. Fragment 0's closes
-its round, and begins at the round's last step; the others' begin in the round after, at their
-offsets (Streaming DiLoCo, arXiv 2501.18512, algorithm 2: t - t_p >= H). So every member has the
-same ops in the same order, whatever its speed. When an op is taken up is each member's own affair.
+With P fragments, op k belongs to round k // P and fragment k mod P. Fragment 0's op starts at the
+round's last step and closes the round. The other ops start in the following round, at their offsets
+(Streaming DiLoCo, arXiv 2501.18512, algorithm 2: t - t_p >= H). Every member thus launches the same
+ops in the same order, whatever its speed. Each decides for itself when to absorb them.
 
-Which part of a model is a fragment follows from the parameters' names (section 3.1), so that all
-members name the same one at the same step without a word.
+Fragments are derived from the parameters' names (section 3.1), so all members agree on them without
+communicating. The schedule classes are in `timing`.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ class Do(enum.IntEnum):
     """An action of the engine. Actions that are due after the same step run in this order."""
 
     STAGE = 0
-    """The island's own part of an exchange is put aside."""
+    """Capture the island's contribution."""
     ABSORB = 1
-    """The result of an exchange is taken up; waits for it."""
+    """Wait for an op's result and apply it."""
     LAUNCH = 2
-    """The staged contribution is sent."""
+    """Send the staged contribution."""
     ABSORB_AT_ONCE = 3
-    """The op that has just been launched is absorbed."""
+    """Absorb the op that has just been launched."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Event:
-    """Is due after step `at` of the round, counted from 1, and concerns op `index`."""
+    """An action on op `index` that is due after step `at` of the round, counted from 1."""
 
     at: int
     do: Do
@@ -45,17 +45,17 @@ class Event:
 
 
 def fragment_of(index: int, fragments: int) -> int:
-    """The fragment that op `index` exchanges."""
+    """Returns the fragment that op `index` exchanges."""
     return index % fragments
 
 
 def round_of(index: int, fragments: int) -> int:
-    """The round whose work op `index` carries."""
+    """Returns the round whose work op `index` carries."""
     return index // fragments
 
 
 def closes(index: int, fragments: int) -> bool:
-    """Whether op `index` ends its round: the data of the round is settled with it."""
+    """Returns whether op `index` closes its round and settles the round's data shares."""
     return index % fragments == 0
 
 
@@ -67,15 +67,18 @@ def launched_before(round_: int, fragments: int) -> int:
 def streaming(
     round_: int, offsets: Sequence[int], *, period: int, delay_steps: int
 ) -> tuple[Event, ...]:
-    """Returns the events of a round of `period` steps, fragment p at `offsets[p]`, taken up
-    `delay_steps` steps (tau) later. The first of the offsets is 0."""
+    """Returns the events of a round of `period` steps.
+
+    Fragment p is launched at `offsets[p]` and absorbed `delay_steps` (tau) later. `offsets[0]` is
+    0.
+    """
     count = len(offsets)
     begins = [(at, (round_ - 1) * count + p) for p, at in enumerate(offsets) if p and round_ >= 1]
     begins.append((period, round_ * count))
     events = [Event(at, do, index) for at, index in begins for do in (Do.STAGE, Do.LAUNCH)]
     if not delay_steps:
         return tuple(sorted(events + [Event(at, Do.ABSORB_AT_ONCE, k) for at, k in begins]))
-    # Those of the round before that are still under way come first.
+    # Ops from the previous round may still be in flight.
     earlier = [(at, (round_ - 2) * count + p) for p, at in enumerate(offsets) if p and round_ >= 2]
     if round_ >= 1:
         earlier.append((period, (round_ - 1) * count))
@@ -88,7 +91,7 @@ def streaming(
 
 
 def blocking(round_: int, *, period: int) -> tuple[Event, ...]:
-    """One exchange at the end of a round, which is waited for."""
+    """Returns the events of a round that ends with one blocking exchange."""
     return (
         Event(period, Do.STAGE, round_),
         Event(period, Do.LAUNCH, round_),
@@ -97,10 +100,9 @@ def blocking(round_: int, *, period: int) -> tuple[Event, ...]:
 
 
 def a_round_late(round_: int, *, period: int, first_blocks: bool) -> tuple[Event, ...]:
-    """One exchange at the end of a round, taken up at the end of the next one.
+    """Returns the events of a round whose exchange is absorbed at the end of the next round.
 
-    first_blocks: that of the first round is waited for, and there is nothing to take up at the end
-    of the second.
+    With `first_blocks`, the first round waits for its exchange, so the second absorbs nothing.
     """
     events = [Event(period, Do.STAGE, round_), Event(period, Do.LAUNCH, round_)]
     if first_blocks and round_ == 0:
@@ -117,7 +119,7 @@ Order = Literal["strided", "sequential"]
 
 @dataclass(frozen=True, slots=True)
 class Fragments:
-    """Cuts a model as `fragments` does."""
+    """The settings with which `fragments` divides a model."""
 
     count: int
     order: Order = "strided"
@@ -127,9 +129,9 @@ class Fragments:
 
 
 def block_of(name: str) -> tuple[str, int] | None:
-    """The block that a parameter belongs to, (list of blocks, index); None: to none.
+    """Returns the block of a parameter as (container, index), or None if it is in no block.
 
-    The first number in a dotted name says it: `blocks.3.mlp.0.weight` is of ("blocks", 3).
+    The first number in the name decides: `blocks.3.mlp.0.weight` belongs to ("blocks", 3).
     """
     parts = name.split(".")
     for place, part in enumerate(parts):
@@ -141,12 +143,13 @@ def block_of(name: str) -> tuple[str, int] | None:
 def fragments(
     names: Sequence[str], count: int, *, order: Order = "strided"
 ) -> tuple[tuple[str, ...], ...]:
-    """Parameters' names by fragment: `count` fragments of whole blocks, then one of all the rest.
+    """Groups parameter names into `count` fragments of whole blocks (section 3.1, figure 3).
 
-    strided: block l is in fragment l mod count. sequential: consecutive blocks share one, the
-    first ones holding a block more where count does not divide. What is no block (embeddings,
-    final norm, head) is one fragment of its own, the last, if there is any. Names keep their
-    order. Section 3.1 (figure 3). Raises MisuseError for fewer blocks than fragments.
+    With "strided", block l goes to fragment l mod count. With "sequential", consecutive blocks
+    share a fragment, and the first fragments take any remainder. Parameters outside all blocks
+    (embeddings, final norm, head) form one more fragment at the end. Names keep their order.
+
+    Raises MisuseError if there are fewer blocks than fragments.
     """
     blocks: dict[tuple[str, int], list[str]] = {}
     rest: list[str] = []
@@ -177,14 +180,14 @@ def fragments(
 
 
 def _sequential(index: int, blocks: int, count: int) -> int:
-    """The part of a block when the first blocks % count parts hold one block more."""
+    """Returns a block's fragment when the first blocks % count fragments hold one extra block."""
     size, longer = divmod(blocks, count)
     head = longer * (size + 1)
     return index // (size + 1) if index < head else longer + (index - head) // size
 
 
 def offsets(count: int, period: int) -> tuple[int, ...]:
-    """t_p = floor(p * H / P), in steps, for P = count fragments and H = period."""
+    """Returns the steps t_p = floor(p * H / P), for P = count and H = period."""
     return tuple(index * period // count for index in range(count))
 
 
@@ -205,7 +208,7 @@ def check_schedule(count: int, *, period: int, delay_steps: int) -> None:
 
 
 def starts(step: int, *, offset: int, period: int) -> bool:
-    """Whether the exchange of the fragment at `offset` (t_p) starts after inner step `step`.
+    """Returns whether the fragment at `offset` (t_p) starts its exchange after inner step `step`.
 
     (t - t_p) mod H == 0 and t - t_p >= H; steps count from 1. Algorithm 2, line 5.
     """
@@ -214,7 +217,7 @@ def starts(step: int, *, offset: int, period: int) -> bool:
 
 
 def applies(step: int, *, offset: int, period: int, delay_steps: int) -> bool:
-    """Whether the exchange that started `delay_steps` (tau) steps ago is applied after `step`.
+    """Returns whether an exchange that started `delay_steps` (tau) ago is applied after `step`.
 
     (t - t_p - tau) mod H == 0. Algorithm 2, line 10.
     """
@@ -239,9 +242,9 @@ def due(
 
 
 def mixed(theta_local: Tensor, new: Tensor, *, alpha: float) -> Tensor:
-    """alpha * theta_local + (1 - alpha) * new, both of one shape: the local copy after an exchange.
+    """Returns alpha * theta_local + (1 - alpha) * new, the local parameters after an exchange.
 
-    alpha 1: as though there had been no exchange; 0: the overlapped steps are thrown away. The
-    outer copy takes `new` unmixed. Equation 3.
+    alpha = 1 ignores the exchange, and alpha = 0 discards the overlapped steps. The outer
+    parameters become `new` unmixed. Equation 3.
     """
     return alpha * theta_local + (1 - alpha) * new

@@ -1,7 +1,9 @@
 """A method's shared state, as joiners, checkpoints and `state_dict()` see it.
 
-Thread: the user's. `op_number` counts the channel's ops that the state has absorbed; `index` counts
-those of the method's own schedule, which a checkpoint continues on another channel's count.
+`op_number` counts the channel's ops that the state has absorbed. `index` counts the ops of the
+method's schedule, and unlike `op_number` it continues when a job restarts from a checkpoint.
+
+Thread: the user's.
 """
 
 from __future__ import annotations
@@ -48,15 +50,15 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _GROUPS = {"theta": "parameters"}
-"""A checkpoint's names of what a slot holds; others are called the same."""
+"""The checkpoint group of a kind of vector, where the two names differ."""
 _KEPT = "kept"
 """This group of a checkpoint holds the writer's kept objects."""
 
 
 class SharedOuter:
-    """Outer state, round and data position of a method, published under their revision."""
+    """A method's outer state, round and data position, published under their op number."""
 
-    counts = "round"  # what `round` counts, in checkpoints' messages
+    counts = "round"  # the unit of `round` in checkpoint messages
 
     def __init__(
         self,
@@ -70,13 +72,13 @@ class SharedOuter:
         channel: int,
         device: str | torch.device | None,
     ) -> None:
-        """Begins with the model's parameters. The arguments are those of `Rounds`."""
+        """Initializes theta from the model. See `Rounds` for the arguments."""
         if schedule.overlaps and exchange.why_blocking:
             raise errors.MisuseError(exchange.why_blocking)
         self._model, self._name = model, name
         self._schedule, self._exchange, self._step = schedule, exchange, step
         self.is_identical = exchange.is_collective and step.is_identical
-        """All members hold the same bits."""
+        """Whether all members hold the same bits."""
         self.island = IslandVote(session, channel)
         division = Division(session, self.island)
         layout = Layout(model, schedule.split, division)
@@ -84,7 +86,7 @@ class SharedOuter:
         self.device = device_for(
             device, layout, kinds=kinds, more_bytes=exchange.own_bytes, why_not=exchange.why_on_host
         )
-        """The accelerator on which the state lives; None: the host."""
+        """The accelerator that holds the state, or None for the host."""
         self.channel = channel
         self.round = 0
         self.line = ""
@@ -105,7 +107,7 @@ class SharedOuter:
             fragment.gather(slot.theta)
         self.ledger = ledgers.Ledger(lead=schedule.overlaps)
         self.stream = StreamPosition(lead=schedule.overlaps)
-        """The place in the job's data, if these are a stream."""
+        """The position in the job's data, if that is a stream."""
         self.op_number = self.index = 0
         self.digest = ""
         self.attached = AttachedModel(
@@ -118,15 +120,15 @@ class SharedOuter:
         self._restored: Kept | None = None
         self._own: OwnState | None = None
         self._past: PastSteps | None = None
-        self._is_behind = False  # the model has not taken up the last op
+        self._is_behind = False  # the last op has not been applied to the model
         exchange.open(self)
 
-    # --- the engine's side ------------------------------------------------------------------------
+    # --- called by the engine ---------------------------------------------------------------------
 
     def follow(
         self, keep: Mapping[str, object], inner: torch.optim.Optimizer, numbers: Numbers
     ) -> None:
-        """Lets `keep` follow the job, and checkpoints save it with `inner` and `numbers`."""
+        """Registers `keep` for joiners, and the island's own state for checkpoints."""
         if self.layout.resharded is not None:
             self.layout.resharded.check_kept(keep)
         if keep:
@@ -151,11 +153,11 @@ class SharedOuter:
         return self.ledger.plan is not None or self.stream.is_open
 
     def by_fragment(self) -> list[tuple[Fragment, Slot]]:
-        """Returns each fragment of the model with its present state."""
+        """Returns each fragment of the model with its current state."""
         return list(zip(self.layout.fragments, self.state.now, strict=True))
 
     def empty(self, numel: int) -> torch.Tensor:
-        """Returns a new fp32 vector in the kind of memory that the state lies in."""
+        """Allocates an fp32 vector in the same kind of memory as the state."""
         import torch
 
         if self.device is not None:
@@ -165,7 +167,7 @@ class SharedOuter:
     def advance(
         self, staged: Staged, exchanged: Exchanged, *, has_stepped: bool, behind: bool
     ) -> None:
-        """Absorbs an op: its slot becomes the fragment's present state, or is spare again."""
+        """Absorbs an op. Its buffer becomes current if a step was taken, and is freed otherwise."""
         state, fragment = self.state, staged.fragment
         if has_stepped and exchanged.slot is not None:
             before = state.hash_of(fragment)
@@ -180,8 +182,8 @@ class SharedOuter:
         self._is_behind = behind
 
     def repeat_op(self) -> None:
-        """Counts an op that all members repeat within one exchange. A joiner may enter between the
-        two, and needs the state of that revision."""
+        """Counts an op that all members repeat within one exchange, and publishes again, because a
+        joiner that enters between the attempts needs the state at that op number."""
         self.op_number += 1
         self.publish()
 
@@ -191,7 +193,7 @@ class SharedOuter:
         self.session.sibling.once(self.attached.buffers.overwrite_model)
 
     def keep_past_steps(self, codec: str | None) -> None:
-        """Serves the last means, which travelled in `codec`, to islands that were away."""
+        """Enables recording of the means, sent in `codec`, for absent islands to replay."""
         if self.is_identical:
             whole = 4 * len(self._kinds) * self.layout.numel
             self._past = PastSteps(
@@ -199,7 +201,7 @@ class SharedOuter:
             )
 
     def copy_if_wanted(self, mean: torch.Tensor, members: Sequence[PeerId]) -> torch.Tensor | None:
-        """Returns a copy of a mean on the host if an island is missing or joins."""
+        """Returns a host copy of the mean if an island is missing or joining, else None."""
         is_coming = self.session.is_somebody_coming or not set(self.session.view.ids) <= set(
             members
         )
@@ -208,7 +210,7 @@ class SharedOuter:
         return copied(mean)
 
     def unpublish(self) -> None:
-        """Stops serving a state that is wrong."""
+        """Stops serving a corrupt state."""
         self._beside.unpublish()
 
     def state_dict(self) -> dict[str, Any]:
@@ -216,7 +218,7 @@ class SharedOuter:
         return {name: tensor.to("cpu", copy=True) for name, tensor in held} | self._values()
 
     def resume_from(self, state: Mapping[str, Any]) -> None:
-        """Holds an earlier state of the job. Raises MisuseError when it is of another model."""
+        """Loads an earlier `state_dict()`. Raises MisuseError if it is for a different model."""
         mine = zip(self.state.tensor_names, self._tensors(self.state.now), strict=True)
         try:
             for name, tensor in mine:
@@ -229,7 +231,7 @@ class SharedOuter:
                 f"resume_from is not what state_dict() gave for this model: {error}"
             ) from None
 
-    # --- the state's side (atoll.state.sync) ------------------------------------------------------
+    # --- called by state transfer (atoll.state.sync) ----------------------------------------------
 
     def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
         self.op_number = op_number
@@ -241,15 +243,14 @@ class SharedOuter:
             self._restored = None
 
     def present(self) -> list[torch.Tensor]:
-        """Returns the bytes of the present state, in a manifest's order. Do not write to them."""
+        """Returns the bytes of the current state, in manifest order. Do not write to them."""
         return self.state.bytes_of(self.state.now)
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         return self.state.finder(targets)
 
     def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
-        """Takes the steps that this island has missed, if the process before it had the state from
-        before them, or has just fetched it."""
+        """Replays missed outer steps on a state that was inherited or has just been fetched."""
         self.state.check(manifest)
         self.state.take_left()
         fragments = range(len(self.state.now))
@@ -281,16 +282,16 @@ class SharedOuter:
         self.state.is_as_described(manifest.tensors)
 
     def publish(self) -> None:
-        """Serves the present state to joiners, and to members that must be healed."""
+        """Serves the current state to joiners, and to members that must be healed."""
         manifest = self.state.manifest(self.op_number, self._values())
         is_coming = self.session.is_somebody_coming
         self.digest = self.state.publish(self._beside, manifest, keeps_former=is_coming)
 
-    # --- the checkpoints' side (atoll.checkpoint) -------------------------------------------------
+    # --- called by checkpoints (atoll.checkpoint) -------------------------------------------------
 
     def snapshot(self) -> Snapshot:
-        """The shared tensors by the parameters' names, round and data position; and what this
-        island keeps."""
+        """Returns the shared tensors by parameter name, the round, the data position and this
+        island's kept objects."""
         from atoll.checkpoint.write import Snapshot
 
         values, groups = self.state.values(self._values()), self._groups(self.state.now)
@@ -307,7 +308,8 @@ class SharedOuter:
         )
 
     def restoring(self, values: dict[str, Any]) -> Targets:
-        # Former versions kept the wrappers' names, and every process wrote all that it holds.
+        """Validates a checkpoint's values, and returns the tensors to read it into."""
+        # Older checkpoints use the wrappers' names, and each process wrote undivided parameters.
         names, former = self.layout.names_undivided, self.attached.former_label
         is_wrapped = self.state.is_of(values, [*map(former, names)])
         is_whole = is_wrapped or self.state.is_of(values, names)
@@ -316,7 +318,7 @@ class SharedOuter:
         self.state.check_identity(self.state.as_own(values) if is_whole or is_wrapped else values)
         self.attached.check_values(values)
         self._position(values)
-        self.state.arrived()  # what others sent before counts for nothing
+        self.state.arrived()  # discards anything fetched earlier
         targets: Targets = self._groups(self._empty_slots())
         undivided = self.layout.undivided
         self._undivided = {group: undivided() for group in targets} if is_undivided else None
@@ -329,7 +331,7 @@ class SharedOuter:
         return targets
 
     def restored(self, values: dict[str, Any]) -> None:
-        """The targets are filled: this is the state now. `seed` comes next."""
+        """Adopts the filled targets as the current state. The caller calls `seed` next."""
         if self.following is not None and self._restored is None:
             logger.warning("the checkpoint has nothing of what is kept, which begins anew")
         if self._undivided is not None:
@@ -347,13 +349,13 @@ class SharedOuter:
         return self._own.snapshot(round_=self.round, op_number=self.op_number, island=island)
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:
-        assert self._own is not None  # a method that has begun has one
+        assert self._own is not None  # set by `register_own_state`
         return self._own.restoring(values)
 
     def restored_own(self) -> None:
-        assert self._own is not None  # as above
+        assert self._own is not None  # set by `register_own_state`
         is_state_own = not self._exchange.is_collective
-        if is_state_own:  # it is read into a slot that no joiner reads
+        if is_state_own:  # restore into a buffer that no joiner is reading
             self.state.advance(0, self.state.next(0))
         self._own.restored(self.session.island)
         if is_state_own:
@@ -363,10 +365,10 @@ class SharedOuter:
         if self.following is not None:
             self.following.is_complete()
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _step_again(self, fragment: int, result: torch.Tensor) -> None:
-        """Takes an outer step that the others have taken."""
+        """Repeats an outer step that the other members have already taken."""
         if result.numel() != self.layout.fragments[fragment].numel:
             return
         now, then = self.state.now[fragment], self.state.next(fragment)
@@ -392,7 +394,7 @@ class SharedOuter:
         return found | self.attached.values() | self._exchange.values()
 
     def _position(self, values: Mapping[str, Any]) -> tuple[ledgers.Ledger, int, int]:
-        """Ledger, round and index of shared values. Raises MismatchError."""
+        """Parses the ledger, round and index from shared values. Raises MismatchError."""
         try:
             round_ = int(values["round"])
             if "beginning" in values:
@@ -425,8 +427,8 @@ class SharedOuter:
         return self._receiving
 
     def _received(self) -> None:
-        """Makes the received slots the present state."""
-        assert self._receiving is not None  # targets() or restoring() came first
+        """Makes the received buffers the current state."""
+        assert self._receiving is not None  # set by `targets` or `restoring`
         for fragment, slot in enumerate(self._receiving):
             self.state.advance(fragment, self.state.taken_in(fragment, slot))
         self.state.arrived()

@@ -1,4 +1,4 @@
-"""Which island trains on which samples in a round, as the exchanges that close rounds settle it."""
+"""Assigns each island its data share, and settles the shares when an exchange closes a round."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settled:
-    """The samples that a round has put into the model: `used` of a data set, `read` of a stream."""
+    """The samples that a round has trained on: `used` from a data set, `read` from a stream."""
 
     round: int
     data_epoch: int
@@ -25,10 +25,10 @@ class Settled:
 
 
 class Shares(Protocol):
-    """Deals out the data of the oldest open round, and of the one after it."""
+    """Assigns the data shares of the oldest open round and of the one after it."""
 
     def enter(self, round_: int) -> bool:
-        """Notes that this island enters a round; returns whether it has a share of it."""
+        """Records that this island enters a round. Returns whether it has a share in it."""
 
     def holders(self, round_: int) -> tuple[PeerId, ...]:
         """Returns the members that have a share, oldest first."""
@@ -44,7 +44,7 @@ class Shares(Protocol):
 
 
 class LedgerShares:
-    """`Shares` by the ledger, which all members advance alike: every sample is used once."""
+    """Implements `Shares` with the replicated ledger, so every sample is used exactly once."""
 
     def __init__(self, shared: SharedOuter) -> None:
         self._shared = shared

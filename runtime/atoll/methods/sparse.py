@@ -1,14 +1,12 @@
-"""SparseLoCo: the largest outer gradients in two bits, with error feedback (arXiv 2508.15706).
+"""SparseLoCo's payload format and formulas: top-k in two bits (arXiv 2508.15706).
 
-A payload holds, tensor by tensor, the table of four (fp32, little-endian), the places (12 bits
-each) and the codes (2 bits each), as csrc/atoll/kernels/sparse.h has them. How many there are
-follows from the shapes, so a model's payloads all have the same size. Whoever decodes one gets the
-same bits.
+For each tensor, a payload holds a table of four values (fp32, little-endian), the positions (12
+bits each) and the codes (2 bits each); see csrc/atoll/kernels/sparse.h. The counts follow from the
+shapes, so all payloads of a model have the same size. Every machine decodes the same bits.
 
-The largest are picked in chunks. A matrix is cut into tiles of 64 x 64, a vector into runs of 4096,
-and so is a matrix that is narrower than a tile, whose tiles would be mostly edge; what is left at
-an edge is a smaller chunk. A place in a chunk fits in 12 bits: row * 64 + column in a tile, also in
-one that is cut off.
+The top k are selected per chunk. A matrix is cut into 64 x 64 tiles. A vector, or a matrix narrower
+than a tile, is cut into runs of 4096. Chunks at an edge are smaller. A position within a tile is
+row * 64 + column, even in a partial tile, and fits in 12 bits.
 """
 
 from __future__ import annotations
@@ -42,11 +40,10 @@ SIDE = 64
 class Grid:
     """One tensor of a flat vector, as rows x columns in tiles of height x width.
 
-    A vector is one row. A tensor of more dimensions counts as the matrix of its first one and the
-    rest.
+    A vector is one row. A tensor with more than two dimensions is flattened after the first.
     """
 
-    begin: int  # of the tensor in the flat vector, elements
+    begin: int  # the tensor's offset in the flat vector, in elements
     rows: int
     columns: int
     height: int
@@ -63,7 +60,7 @@ class Grid:
 
     @property
     def across(self) -> int:
-        """Tiles side by side."""
+        """The number of tiles per row of tiles."""
         return -(-self.columns // self.width)
 
     @property
@@ -72,7 +69,7 @@ class Grid:
 
 
 def grids(shapes: Sequence[Sequence[int]]) -> tuple[Grid, ...]:
-    """The grids of tensors that lie one behind the other in a flat vector, by their shapes."""
+    """Returns the grids of consecutive tensors in a flat vector."""
     found = []
     begin = 0
     for shape in shapes:
@@ -87,10 +84,10 @@ def grids(shapes: Sequence[Sequence[int]]) -> tuple[Grid, ...]:
 
 
 def check_k(k: int) -> None:
-    """Raises MisuseError for a k that no chunk has, or so large that dense codecs are cheaper."""
+    """Raises MisuseError if k is out of range, or so large that a dense codec is cheaper."""
     if not 1 <= k <= CHUNK:
         raise MisuseError(f"k must be in [1, {CHUNK}], the elements of a chunk, not {k}")
-    # 14 bits for each kept number against 2.125 for every one of the dense 2-bit codec.
+    # A kept element costs 14 bits; the dense 2-bit codec costs 2.125 bits per element.
     most = int(CHUNK * 2.125 / 14)
     if k > most:
         raise MisuseError(
@@ -101,8 +98,7 @@ def check_k(k: int) -> None:
 
 @cache
 def kept(grid: Grid, k: int) -> tuple[int, ...]:
-    """Returns how many numbers each chunk keeps, in the chunks' order: k of a whole one, and of a
-    smaller one as many in proportion, rounded up."""
+    """Returns how many elements each chunk keeps: k, scaled and rounded up for partial chunks."""
     found = []
     for top in range(0, grid.rows, grid.height):
         high = min(grid.height, grid.rows - top)
@@ -136,12 +132,12 @@ class Section:
 
 
 class SparseLayout:
-    """The form of all payloads of one model."""
+    """The layout that all payloads of one model share."""
 
     def __init__(self, shapes: Sequence[Sequence[int]], *, k: int = 64) -> None:
-        """shapes: of the tensors, in their order in the flat vector. k: kept of 4096 elements.
+        """Lays out tensors of these shapes, in vector order, keeping `k` of every 4096 elements.
 
-        Raises MisuseError for a k that is impossible or at which a dense codec is cheaper.
+        Raises MisuseError as `check_k` does.
         """
         check_k(k)
         self.k = k
@@ -157,7 +153,7 @@ class SparseLayout:
         self.payload_bytes = begin
 
     def each(self, work: Callable[[Section], T]) -> list[T]:
-        """Returns `work` of every section, on the threads that are free."""
+        """Maps `work` over the sections, using the free threads."""
         if (threads := free_threads()) == 1:
             return list(map(work, self.parts))
         with ThreadPoolExecutor(threads, thread_name_prefix="atoll-pass") as pool:
@@ -170,13 +166,13 @@ class Decoded:
 
     positions: Tensor  # int64 [entries]
     values: Tensor  # fp32 [entries]
-    norm: float  # of the values, in double, the same on every machine
+    norm: float  # of the values; float64, identical on every machine
 
 
 def accumulated(e: Tensor, delta: Tensor, *, beta: float, out: Tensor | None = None) -> Tensor:
-    """e <- beta * e + Delta, all flat [numel]: the residual decayed, and what is new.
+    """Returns beta * e + Delta, flat [numel], in `out` or a new tensor.
 
-    Algorithm 1, line 8. A joiner begins with e = 0. out: for the result; None: a new tensor.
+    Algorithm 1, line 8. A joiner starts with e = 0.
     """
     import torch
 
@@ -184,7 +180,7 @@ def accumulated(e: Tensor, delta: Tensor, *, beta: float, out: Tensor | None = N
 
 
 def encode(e: Tensor, layout: SparseLayout) -> Bytes:
-    """Q(TopK(e)) as bytes [payload_bytes], of the accumulated e, fp32 [numel] on the host."""
+    """Returns the payload Q(TopK(e)) for the accumulated residual e, fp32 [numel] on the host."""
     import numpy as np
 
     from atoll import _core
@@ -203,10 +199,9 @@ def encode(e: Tensor, layout: SparseLayout) -> Bytes:
 
 
 def checked_norm(payload: Bytes, layout: SparseLayout) -> float:
-    """Returns the norm of a payload's numbers, in double, the same on every machine.
+    """Validates a received payload and returns its norm, which is identical on every machine.
 
-    Raises MisuseError for a payload of another size, with numbers that are not finite, or with
-    places that are not there or there twice; it may come from the network.
+    Raises MisuseError for a wrong size, non-finite values, or invalid or duplicate positions.
     """
     from atoll import _core
 
@@ -236,7 +231,7 @@ def add_payload(total: Tensor, payload: Bytes, layout: SparseLayout, factor: flo
 
 
 def decode(payload: Bytes, layout: SparseLayout) -> Decoded:
-    """Decodes a payload on the host. Raises what `checked_norm` does."""
+    """Decodes a payload on the host. Raises MisuseError as `checked_norm` does."""
     import torch
 
     from atoll import _core
@@ -259,14 +254,14 @@ def _section(
 
 
 def residual(e: Tensor, decoded: Decoded, *, in_place: bool = False) -> Tensor:
-    """e <- e - hat, [numel]: includes what quantization lost. Algorithm 1, line 10."""
+    """Returns e - hat, which includes the quantization error. Algorithm 1, line 10."""
     return add(e if in_place else e.clone(), decoded, -1.0)
 
 
 def median_norm_factors(norms: Sequence[float]) -> tuple[float, ...]:
-    """min(1, median ||v|| / ||v_r||) for each member r: a payload that is too loud is scaled down.
+    """Returns min(1, median ||v|| / ||v_r||) for each member r, which scales outliers down.
 
-    arXiv 2603.08163. An option; without it all factors are 1.
+    This implements the option `even_norms` (arXiv 2603.08163).
     """
     median = statistics.median(norms)
     return tuple(min(1.0, median / norm) if norm > 0 else 1.0 for norm in norms)
@@ -279,10 +274,9 @@ def decoded_sum(
     factors: Sequence[float] | None = None,
     out: Tensor | None = None,
 ) -> Tensor:
-    """sum over r of hat_r, fp32 [numel], added in the order given (the members'), on the host. out:
-    for the result; None: a new tensor.
+    """Returns the sum of all hat_r, fp32 [numel] on the host, in `out` or a new tensor.
 
-    The core's kernel: every member gets the same bits.
+    The core adds them in the given order, so every member gets the same bits.
     """
     import torch
 
@@ -293,7 +287,7 @@ def decoded_sum(
 
 
 def add(total: Tensor, decoded: Decoded, factor: float) -> Tensor:
-    """total + factor * hat, in place."""
+    """Adds factor * hat to `total` in place, and returns it."""
     from atoll import _core
 
     _core.scatter_add(
@@ -308,10 +302,9 @@ def add(total: Tensor, decoded: Decoded, factor: float) -> Tensor:
 
 
 def sparseloco_step(theta: Tensor, total: Tensor, *, alpha: float, members: int) -> Tensor:
-    """theta <- theta - alpha * (1/R) * sum_r hat_r, fp32 [numel] on the host; R = members.
+    """Returns theta - alpha * (1/R) * sum_r hat_r, fp32 [numel] on the host, for R members.
 
-    Divided by R, not by the contributors of a coordinate. The core's kernel (`_core.descend`).
-    Algorithm 1, line 12.
+    The divisor is R, not the number of contributors to a coordinate. Algorithm 1, line 12.
     """
     import torch
 
@@ -323,15 +316,14 @@ def sparseloco_step(theta: Tensor, total: Tensor, *, alpha: float, members: int)
 
 
 def place_entropy_bits(k: int = 64, chunk: int = CHUNK) -> float:
-    """log2 of (chunk over k), per kept number: what places cost at least; 12 bits are sent."""
+    """Returns log2(chunk choose k) / k, the minimum bits per position. The format uses 12."""
     return math.log2(math.comb(chunk, k)) / k
 
 
 def break_even_members(k: int = 64, *, dense_bits: float = 8.0) -> float:
-    """Returns from how many members on a ring all-reduce of `dense_bits` a parameter sends fewer
-    bytes.
+    """Returns the member count above which a ring all-reduce sends fewer bytes.
 
-    The all-gather sends (R - 1) * 14 k / 4096 bits a parameter, the ring 2 (R - 1) / R times
-    dense_bits.
+    Per parameter, the all-gather sends (R - 1) * 14 k / 4096 bits, and the ring sends 2 (R - 1) / R
+    * dense_bits.
     """
     return 2 * dense_bits / (14 * k / CHUNK)

@@ -42,19 +42,18 @@ logger = logging.getLogger(__name__)
 class SparseLoCo(Method):
     """DiLoCo that sends `k` of 4096 numbers in two bits each, with error feedback.
 
-    Consistency class: identical. Bytes per round and island: N - 1 times its payload, 14 k / 4096
-    bits a parameter and 16 bytes a tensor.
+    All members hold the same outer state, which has no momentum. Per round, each sends its payload
+    N - 1 times; a payload has 14 k / 4096 bits per parameter and 16 bytes per tensor.
 
-    Churn. Denominator: the members that brought a payload in the view in which the exchange
-    committed; a lost one is missing from it, and the exchange is made again by those who are left
-    with the payloads that they had. Anchor: the outer parameters last taken up. Residual: an
-    island's own; it dies with it, and a joiner begins with 0; what could not be sent (an exchange
-    that failed) stays in it. A joiner brings nothing in the round in which it comes. Momentum:
-    none.
+    The mean is taken over the members that sent a payload in the view in which the exchange
+    committed. If a member is lost, the others repeat the exchange with the same payloads. Delta is
+    measured from the last absorbed outer parameters. The residual is private: it is lost with its
+    island, and a failed exchange removes nothing from it. A joiner starts with a zero residual and
+    contributes nothing in the round in which it joins.
     """
 
     residual: torch.Tensor = forwarded("rounds.exchange.residual")
-    """e of the paper, this island's own: what it has not sent yet, fp32, [numel]."""
+    """The paper's e: the part of this island's updates that it has not sent yet, fp32 [numel]."""
     residual_decay: float = forwarded("rounds.exchange.decay")
     even_norms: bool = forwarded("rounds.exchange.even_norms")
     outer_lr: float = forwarded("rounds.outer_step.lr")
@@ -80,12 +79,16 @@ class SparseLoCo(Method):
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
-        """Joins the view and fetches the job's state into the model, or brings its own.
+        """Joins the job and loads its state. See `DiLoCo` for other arguments and errors.
 
-        k: kept of each chunk of 4096, useful from 32 to 128. outer_lr is alpha, residual_decay beta
-        of the paper. even_norms: a payload louder than the median of all is scaled down to it.
-        Others as in `DiLoCo`. Raises what that does, and MisuseError for a k at which a dense codec
-        is cheaper.
+        Args:
+            k: The elements kept per chunk of 4096. Useful values are 32 to 128.
+            outer_lr: The paper's alpha.
+            residual_decay: The paper's beta.
+            even_norms: Scales payloads whose norm exceeds the median down to the median.
+
+        Raises:
+            MisuseError: `k` is so large that a dense codec would be cheaper.
         """
         rounds = Rounds(
             session,
@@ -182,13 +185,15 @@ class SparseGather(Exchange[Mean]):
     def _valid(
         self, gathered: torch.Tensor, notes: list[OpMetadata]
     ) -> tuple[list[tuple[sparse.Bytes, float]], list[float]]:
-        """Returns the valid payloads with their norms, and by rank 1 for each contributor. All
-        members see the same bytes."""
+        """Returns the valid payloads with their norms, and each rank's weight (1 or 0).
+
+        All members see the same bytes, so they reach the same result.
+        """
         hats = []
         weights = []
         for rank, note in enumerate(notes):
-            # An island of several processes is judged by what it says: another of them may have
-            # brought what can be read.
+            # An island of several processes counts if it claims to have trained, because another of
+            # its processes may have sent a valid payload.
             weights.append(float(note.trained > 0 and not self.shared.island.is_alone))
             if note.trained:
                 try:

@@ -34,22 +34,23 @@ if TYPE_CHECKING:
 class StreamingDiLoCo(Method):
     """DiLoCo in fragments, exchanged in turn and in the background.
 
-    The model is cut into `fragments` of whole blocks, and one of everything else. Every fragment is
-    exchanged once in `sync_every` (H) inner steps, each at its own step; the result is taken up
-    `delay_steps` (tau) steps later: the outer copy takes the Nesterov step, the model's parameters
-    become mixing * own + (1 - mixing) * outer. `just_synced` is set when fragment 0 was taken up,
-    which ends a round. Evaluate `named_outer_parameters()`.
+    The model is cut into `fragments` groups of whole blocks, plus one for all other parameters.
+    Each fragment is exchanged once every `sync_every` (H) inner steps, at its own offset. Its
+    result is applied `delay_steps` (tau) steps later: the outer parameters take the Nesterov step,
+    and the model becomes mixing * model + (1 - mixing) * outer. Applying fragment 0 ends a round
+    and sets `just_synced`. Use `named_outer_parameters()` for evaluation.
 
-    Consistency class: identical, of the outer copy; the models differ. Bytes per round and island:
-    2 (N - 1) / N of the whole model as encoded, spread over the round.
+    All members hold the same outer parameters and momentum, but their models and inner optimizers
+    differ. Each sends 2 (N - 1) / N times the encoded model, spread over the round. A fragment's
+    Delta is measured from its outer parameters as of its last exchange.
 
-    Churn. Denominator: a member lost before an op has committed is missing from that fragment's
-    mean, which is divided by the weights received; ops that committed keep its part. Its round's
-    samples return to the pool unless fragment 0's op had committed. Anchor: each fragment's outer
-    parameters, as of its last exchange. A joiner receives outer parameters, momentum, round and
-    data position of the op at which it enters, in any phase; it brings nothing until it has had a
-    whole round, and takes the outer parameters unmixed until then. Momentum lives with its
-    fragment and is everybody's. The inner optimizer's state stays with its island.
+    A member lost before an op commits is missing from that fragment's mean, which is divided by the
+    weights received. Committed ops keep its part. Its samples return to the pool unless fragment
+    0's op had committed.
+
+    A joiner can enter at any op, and receives the outer parameters, momentum, round and data
+    position. Until it has trained a whole round, it contributes nothing and takes the outer
+    parameters unmixed.
 
     `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings in effect.
     """
@@ -88,16 +89,20 @@ class StreamingDiLoCo(Method):
         overlap: int | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
-        """Joins the view and fetches the job's state into the model, or brings its own.
+        """Joins the job and loads its state. See `DiLoCo` for other arguments and errors.
 
-        fragments: of whole transformer blocks (P), at most as many as there are blocks. order:
-        strided, block l in fragment l mod P, or sequential. delay_steps: tau, in inner steps, below
-        sync_every; each island may have its own; None: 1, with a quorum 2. quorum: so many islands
-        must have contributed, then an exchange starts without those that are late (a number, or
-        `Quorum` with more settings; docs/methods.md, "Quorum rounds"); None: it waits for all.
-        mixing: alpha, in [0, 1]; None: 0.5, or 0 when delay_steps is 0. codec: how Delta travels;
-        None: as fp32. overlap: the former name of delay_steps. Others as in `DiLoCo`. Raises what
-        `DiLoCo` does, and MisuseError for more fragments than blocks or steps.
+        Args:
+            fragments: P, at most the number of transformer blocks.
+            order: "strided" puts block l in fragment l mod P; "sequential" groups adjacent blocks.
+            delay_steps: tau, below `sync_every`. It may differ between islands. Defaults to 1, or
+                to 2 with a quorum.
+            quorum: A number or a `Quorum` (docs/methods.md). An exchange starts without late
+                islands once this many have contributed. By default it waits for all.
+            mixing: alpha, in [0, 1]. Defaults to 0.5, or to 0 if `delay_steps` is 0.
+            overlap: Deprecated name of `delay_steps`.
+
+        Raises:
+            MisuseError: There are more fragments than blocks, or than steps in a round.
         """
         if overlap is not None:
             warnings.warn("overlap is now delay_steps", DeprecationWarning, stacklevel=2)

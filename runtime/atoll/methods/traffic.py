@@ -1,7 +1,7 @@
 """Computes the payload bytes that one island sends in one round.
 
-numel: the model's parameters; members: islands, N. Frames and headers (docs/collectives.md) come on
-top: 48 bytes a chunk, 144 an op and other member.
+`numel` is the number of parameters, and `members` the number of islands, N. The results exclude
+framing (docs/collectives.md): 48 bytes per chunk, and 144 per op and other member.
 """
 
 from __future__ import annotations
@@ -10,44 +10,49 @@ FP32_BYTES = 4
 
 
 def all_reduce_bytes(encoded: float, members: int) -> float:
-    """2 (N - 1) / N S: ring or direct, on the average member; S = encoded bytes of the vector."""
+    """Returns 2 (N - 1) / N times the encoded size, the mean per member for ring and direct
+    plans."""
     return 2 * (members - 1) / members * encoded
 
 
 def reduce_scatter_bytes(encoded: int, members: int) -> float:
-    """(N - 1) / N S: every member's part goes to its owner once."""
+    """Returns (N - 1) / N times the encoded size, since each part goes to its owner once."""
     return (members - 1) / members * encoded
 
 
 def all_gather_bytes(own: int, members: int) -> float:
-    """(N - 1) times the own block, of `own` bytes."""
+    """Returns N - 1 times the size of this member's block."""
     return float((members - 1) * own)
 
 
 def data_parallel_bytes(numel: int, members: int, *, steps: int = 1) -> float:
-    """An fp32 all-reduce of the gradients at each of `steps` steps."""
+    """Returns the bytes of `steps` fp32 all-reduces of the gradients."""
     return steps * all_reduce_bytes(FP32_BYTES * numel, members)
 
 
 def diloco_bytes(encoded: int, members: int) -> float:
-    """One all-reduce, blocking, delayed or eager (arXiv 2311.08105, 2502.12996); in fp32 `encoded`
-    is 4 numel."""
+    """Returns the bytes of one all-reduce, whether blocking, delayed or eager (arXiv 2311.08105,
+    2502.12996). In fp32, `encoded` is 4 * numel."""
     return all_reduce_bytes(encoded, members)
 
 
 def streaming_bytes(encoded: int, members: int) -> float:
-    """Returns the bytes for one fragment, whose unreduced Delta has `encoded` bytes, as the paper
-    exchanges it: an all-gather, so that every member adds up in fp32 what was quantized once (arXiv
-    2501.18512). An all-reduce with a codec sends 2/N of that, and quantizes the mean again."""
+    """Returns the bytes of one fragment as the paper exchanges it (arXiv 2501.18512).
+
+    The paper all-gathers, so each Delta is quantized once and summed in fp32. An all-reduce with a
+    codec sends 2/N of that, and quantizes the mean again.
+    """
     return all_gather_bytes(encoded, members)
 
 
 def noloco_bytes(numel: int, *, partners: int = 1) -> float:
-    """Delta and phi to the partner: 2 numel fp32 each way, of which phi goes during the inner
-    phase (arXiv 2506.10911). partners: 2 in a group of three."""
+    """Returns the bytes of sending Delta and phi in fp32 to each partner (arXiv 2506.10911).
+
+    phi is sent during the inner steps. An island in a group of three has two partners.
+    """
     return float(partners * 2 * FP32_BYTES * numel)
 
 
 def sparseloco_bytes(payload: int, members: int) -> float:
-    """An all-gather of the payload (arXiv 2508.15706; `sparse.SparseLayout.payload_bytes`)."""
+    """Returns the bytes of all-gathering `sparse.SparseLayout.payload_bytes` (arXiv 2508.15706)."""
     return all_gather_bytes(payload, members)

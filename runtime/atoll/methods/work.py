@@ -21,7 +21,7 @@ WEIGHTS = ("samples", "tokens", "progress", "steps", "equal")
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """Counts since some moment."""
+    """An amount of training."""
 
     steps: int = 0
     samples: int = 0
@@ -34,7 +34,7 @@ class Work:
 
 
 def seconds_of(every: object) -> float:
-    """The seconds of "60s", "1.5m" or "2h". Raises MisuseError for anything else."""
+    """Parses "60s", "1.5m" or "2h" into seconds. Raises MisuseError for anything else."""
     units = {"s": 1.0, "m": 60.0, "h": 3600.0}
     try:
         if isinstance(every, str) and every[-1:] in units and 0 < float(every[:-1]) < math.inf:
@@ -45,10 +45,10 @@ def seconds_of(every: object) -> float:
 
 
 class Tally:
-    """Counts since the island began, and the losses of the running round."""
+    """Tracks an island's work in total, per round, and since each fragment's last exchange."""
 
     def __init__(self, fragments: int = 1, weights: str = "samples") -> None:
-        """weights: one of WEIGHTS. Raises MisuseError."""
+        """Raises MisuseError unless `weights` is one of WEIGHTS."""
         self._weigh_by = one_of("weights", weights, WEIGHTS)
         self._at_round = Work()
         self._at_exchange = [Work()] * fragments
@@ -61,15 +61,15 @@ class Tally:
         self._loss: torch.Tensor | float = 0.0
 
     def step(self, loss: torch.Tensor | float | None) -> None:
-        """One inner step was made."""
+        """Counts one inner step and its loss."""
         self.steps += 1
         if loss is not None:
             self._losses += 1
-            # Still a tensor: reading it now would wait for an accelerator at every step.
+            # The sum stays a tensor, because reading it would wait for the accelerator.
             self._loss = self._loss + (loss.detach() if hasattr(loss, "detach") else loss)
 
     def drew(self, samples: int, tokens: int) -> None:
-        """A batch was handed out."""
+        """Counts a batch that was handed to the training loop."""
         self._samples += samples
         self._tokens += tokens
 
@@ -78,8 +78,8 @@ class Tally:
         return Work(self.steps, self._samples, self._tokens)
 
     def take_loss(self) -> torch.Tensor | float:
-        """The mean of the losses since this was last called, still where it was computed; NaN:
-        none were told."""
+        """Returns the mean loss since the last call, still on its device, or NaN if there was
+        none."""
         mean = self._loss / self._losses if self._losses else math.nan
         self._loss, self._losses = 0.0, 0
         return mean
@@ -92,7 +92,7 @@ class Tally:
         return self.steps - self._at_round.steps
 
     def trained(self, *, has_data: bool) -> int:
-        """Returns the samples of the running round; without a data set its steps."""
+        """Returns the samples trained in the running round, or the steps without a data set."""
         return self._samples - self._at_round.samples if has_data else self.steps_in_round
 
     def note_share(self, round_: int, has_share: bool) -> None:
@@ -100,11 +100,11 @@ class Tally:
         self._has_share.pop(round_ - 3, None)
 
     def has_share(self, round_: int) -> bool:
-        """Whether the island had a data share in one of the last rounds."""
+        """Returns whether the island had a data share in `round_`, one of the last three."""
         return self._has_share.get(round_, False)
 
     def take_weight(self, fragment: int, *, has_data: bool) -> float:
-        """Returns the weight of the work since the fragment's last exchange, and counts anew."""
+        """Returns the weight of the work since the fragment's last exchange, and resets it."""
         done, self._at_exchange[fragment] = self.now - self._at_exchange[fragment], self.now
         match self._weigh_by:
             case "samples" if has_data:
@@ -119,11 +119,12 @@ class Tally:
                 return float(done.steps)
 
     def put_back(self, fragment: int) -> None:
-        """Counts the running round's work again, because its exchange has failed."""
+        """Restores the running round's work after its exchange has failed."""
         self._at_exchange[fragment] = self._at_round
 
     def saved(self, round_: int) -> torch.Tensor:
-        """Returns the work since each fragment's exchange, for a checkpoint to save or to fill."""
+        """Returns the work since each fragment's exchange, for a checkpoint to save or
+        overwrite."""
         import torch
 
         since = [astuple(self.now - mark) for mark in self._at_exchange]
@@ -131,7 +132,7 @@ class Tally:
         return self._saved
 
     def restored(self, round_: int) -> None:
-        """Goes on from what a checkpoint has written to the tensor of `saved`."""
+        """Loads the counts that a checkpoint wrote into the last `checkpoint_tensor`."""
         if self._saved is not None:
             had_share, *since = self._saved.tolist()
             self.note_share(round_ - 1, bool(had_share[0]))

@@ -1,4 +1,4 @@
-"""Keeps one copy of a model's persistent buffers (batch norm statistics, say) for all islands.
+"""Keeps a model's persistent buffers, such as batch norm statistics, equal on all islands.
 
 Buffers are not trained, so codecs and outer momentum would spoil them: a variance could turn
 negative. They travel unencoded in the memo of an op that runs anyway, and so they commit with it
@@ -76,7 +76,7 @@ class SharedBuffers:
     def contribution(self, turn: int) -> bytes:
         """Encodes one of the windows in which the model differs from the shared values.
 
-        Consecutive turns choose consecutive windows. Returns nothing if no buffer has changed.
+        Consecutive turns choose consecutive windows. Returns b"" if no buffer has changed.
         """
         local = self._read()
         changed = [
@@ -91,8 +91,10 @@ class SharedBuffers:
         return b"".join([bytes([number]), *parts])
 
     def merge(self, sent: Sequence[bytes], weights: Sequence[float], own: bytes = b"") -> None:
-        """Updates the shared values from all members' contributions, by rank. `own` is this
-        island's, if it may have trained on since."""
+        """Updates the shared values from all members' contributions, by rank.
+
+        Pass this island's contribution as `own` if it may have trained since sending it.
+        """
         by_window: dict[int, list[tuple[list[torch.Tensor], float]]] = {}
         for data, weight in zip(sent, weights, strict=False):
             if weight > 0 and (parts := self._decode(data)) is not None:
@@ -103,7 +105,7 @@ class SharedBuffers:
             self._merged[number] = self._decode(own) if own and own[0] == number else None
 
     def update_model(self) -> None:
-        """Writes what `merge` has changed into the model."""
+        """Writes the windows that `merge` has changed into the model."""
         merged, self._merged = self._merged, {}
         if not merged:
             return
@@ -117,7 +119,7 @@ class SharedBuffers:
     # --- all values at once -----------------------------------------------------------------------
 
     def capture(self) -> None:
-        """Makes the model's present buffers the shared values."""
+        """Makes the model's current buffers the shared values."""
         self._shared = self._read()
 
     def overwrite_model(self) -> None:
@@ -127,7 +129,7 @@ class SharedBuffers:
 
     @contextlib.contextmanager
     def shown(self) -> Iterator[None]:
-        """Puts the shared values into the model, and its own values back afterwards."""
+        """Temporarily loads the shared values into the model."""
         own = self._read()
         self._write(self._shared)
         try:
@@ -140,7 +142,7 @@ class SharedBuffers:
         return base64.b64encode(b"".join(chunks_of(self._named(self._shared)))).decode()
 
     def load_json(self, text: str) -> None:
-        """Takes over the job's values. Raises MismatchError for another model's buffers."""
+        """Loads the job's values. Raises MismatchError if they belong to a different model."""
         theirs, mine = tensors_in(base64.b64decode(text)), self._named(self._shared)
         for name in sorted(theirs.keys() | mine.keys()):
             if _kind(mine, name) != _kind(theirs, name):
@@ -159,7 +161,7 @@ class SharedBuffers:
         return [one[len(one) * number // count : len(one) * (number + 1) // count] for one in flats]
 
     def _decode(self, data: bytes) -> list[torch.Tensor] | None:
-        """Returns the window in a contribution, or None if it holds none of this model's."""
+        """Returns the window in a contribution, or None if it is empty or malformed."""
         if not data or data[0] >= self._windows:
             return None
         parts, begin = [torch.empty_like(one) for one in self._cut(self._shared, data[0])], 1
@@ -179,7 +181,7 @@ class SharedBuffers:
         return named
 
     def _in_model(self) -> dict[str, torch.Tensor]:
-        """Looks the buffers up anew, because modules may assign other tensors to them."""
+        """Looks the buffers up on every call, because modules may replace their tensors."""
         present, found = buffers_of(self._model) if self else {}, {}
         for shapes in self._shapes.values():
             for name, shape in shapes.items():
@@ -227,8 +229,8 @@ def _kind(tensors: Mapping[str, torch.Tensor], name: str) -> str:
 def _mean(brought: Sequence[tuple[torch.Tensor, float]], before: torch.Tensor) -> torch.Tensor:
     """Averages the finite values of each element, and keeps `before` where there are none.
 
-    Integers count or point, so they are the oldest contributor's. Each operation rounds once, which
-    gives the same bits on every processor.
+    Integers are counters or indices, so the oldest contributor's values win. Each operation rounds
+    once, which gives the same bits on every processor.
     """
     first = brought[0][0]
     if not first.is_floating_point():
@@ -244,7 +246,7 @@ def _mean(brought: Sequence[tuple[torch.Tensor, float]], before: torch.Tensor) -
 
 
 def _advanced(shared: torch.Tensor, sent: torch.Tensor, now: torch.Tensor) -> torch.Tensor:
-    """Adds to the shared values what an island has changed while its exchange was under way."""
+    """Returns the shared values plus the island's changes since it sent its contribution."""
     if not shared.is_floating_point():
         return torch.where(now == sent, shared, now)
     moved = shared + (now - sent)

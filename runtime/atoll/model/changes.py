@@ -1,4 +1,4 @@
-"""Notices what a script does to its model after handing it over, which no exchange would carry.
+"""Detects changes to a model that the exchange would miss, such as replaced parameters.
 
 Thread: the user's.
 """

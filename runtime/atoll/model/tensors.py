@@ -63,8 +63,7 @@ def buffers_of(model: torch.nn.Module, *, transient: bool = False) -> dict[str, 
 
 
 def wrapped_names(model: torch.nn.Module) -> dict[str, str]:
-    """Maps each name to the one that torch gives it, where they differ. Checkpoints of former
-    versions hold torch's names."""
+    """Maps plain names to torch's names where they differ. Older checkpoints use torch's names."""
     torchs = {id(one): name for name, one in (*model.named_parameters(), *model.named_buffers())}
     own = {**parameters_of(model), **buffers_of(model, transient=True)}
     return {name: torchs[id(one)] for name, one in own.items() if torchs.get(id(one), name) != name}

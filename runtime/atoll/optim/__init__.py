@@ -1,1 +1,1 @@
-"""Inner optimizers that torch does not have; any torch optimizer can be the inner one."""
+"""Inner optimizers that torch lacks. Methods also accept any torch optimizer."""

@@ -1,4 +1,4 @@
-"""LAMB: Adam's direction, with a step as long as the layer is large (arXiv 1904.00962)."""
+"""LAMB: Adam with each layer's step scaled to the norm of its weights (arXiv 1904.00962)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 class LAMB(Optimizer):
-    """r = m^ / (sqrt(v^) + eps) + lambda w;  w <- w - lr ||w|| / ||r|| r, a parameter a layer.
+    """The LAMB optimizer, which treats each parameter as one layer.
+
+        r = m^ / (sqrt(v^) + eps) + lambda w
+        w = w - lr (||w|| / ||r||) r
 
     m^ and v^ are Adam's bias-corrected averages of the gradient and its square. A layer with
     ||w|| = 0 or ||r|| = 0 takes the step with ratio 1. Algorithm 2 of the paper, phi(z) = z.
@@ -35,13 +38,14 @@ class LAMB(Optimizer):
         weight_decay: float = 0.01,
         reduce: Reduce | None = None,
     ) -> None:
-        """weight_decay is lambda, decayed by the same ratio.
+        """Raises MisuseError for settings that are out of range.
 
-        reduce: of an island whose layers are sharded as plain tensors (DTensors, as `fully_shard`
-        makes them, know their whole norms and need none). Given the squares of this shard's norms,
-        fp32 [2 * layers], it returns their sums over all shards, so that the norms are those of
-        the whole layers; called once a step, by all shards alike. Every shard must step with the
-        same parameters having gradients. Raises MisuseError for settings that make no sense.
+        Args:
+            weight_decay: lambda. It is scaled by the same ratio as the update.
+            reduce: Needed only if layers are sharded as plain tensors rather than DTensors. It
+                takes this shard's squared norms, fp32 [2 * layers], and returns their sums over all
+                shards. Every shard calls it once per step, and must have gradients for the same
+                parameters.
         """
         if not lr >= 0:
             raise MisuseError(f"lr must be at least 0, not {lr}")
@@ -62,7 +66,7 @@ class LAMB(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
-        """One step of every parameter that has a gradient."""
+        """Updates every parameter that has a gradient."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -89,9 +93,9 @@ class LAMB(Optimizer):
         return loss
 
     def _direction(self, parameter: Tensor, group: dict[str, Any]) -> Tensor:
-        """r; advances m and v."""
+        """Updates m and v, and returns r."""
         gradient = parameter.grad
-        assert gradient is not None  # step() picks those that have one
+        assert gradient is not None  # checked by `step`
         if gradient.is_sparse:
             raise MisuseError("LAMB takes no sparse gradients")
         state = self.state[parameter]

@@ -1,4 +1,4 @@
-"""Makes one optimizer of torch's Muon, which takes only matrices, and AdamW for the rest."""
+"""Combines torch's Muon, which handles only matrices, with AdamW for all other parameters."""
 
 from __future__ import annotations
 
@@ -29,8 +29,14 @@ class MuonAdamW(torch.optim.Optimizer):
         betas: tuple[float, float] = (0.9, 0.95),
         heads: Collection[str] = ("head", "lm_head", "output", "classifier"),
     ) -> None:
-        """momentum is Muon's, betas are AdamW's. AdamW gets embeddings, the modules whose name ends
-        in one of `heads`, and all that is no matrix. Raises MisuseError if torch has no Muon."""
+        """Raises MisuseError if this version of torch has no Muon.
+
+        Args:
+            momentum: Muon's momentum.
+            betas: AdamW's betas.
+            heads: The last name components of the output modules. AdamW trains these, embeddings,
+                and every parameter that is not a matrix.
+        """
         if not hasattr(torch.optim, "Muon"):
             raise MisuseError(f"torch {torch.__version__} has no Muon; it came with torch 2.9")
         outer = {

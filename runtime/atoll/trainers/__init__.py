@@ -1,4 +1,5 @@
 """Callbacks for other libraries' training loops: each joins a job and steps an outer method.
 
-Each file needs its library (`pip install 'atoll[trainers]'`); docs/trainers.md has the lines.
+`rounds` has the logic that they share. The other modules need their library (`pip install
+'atoll[trainers]'`). See docs/trainers.md for usage.
 """

@@ -23,12 +23,14 @@ if TYPE_CHECKING:
 
 
 class AtollCallback(TrainerCallback):
-    """Joins the job when training begins, steps an outer method after each optimizer step, stops
-    the trainer when the job's last round is over, and leaves the model with the job's parameters.
+    """Runs a Hugging Face Trainer as an island.
 
-    Each island shuffles by a seed of its own, made from the trainer's, unless `data_seed` is given.
-    The learning rate of an island that comes later goes on where the job's is (schedules of
-    transformers, which are functions of the step).
+    It joins the job when training begins, steps the method after each optimizer step, stops the
+    trainer after the job's last round, and leaves the job's parameters in the model.
+
+    Unless `data_seed` is set, each island shuffles with its own seed, derived from the trainer's.
+    On an island that joins late, a learning-rate schedule of transformers resumes at the job's
+    step.
     """
 
     def __init__(
@@ -39,13 +41,16 @@ class AtollCallback(TrainerCallback):
         settings: Mapping[str, object] | None = None,
         **options: Any,
     ) -> None:
-        """method: atoll.DiLoCo when None; options: its own, `sync_every` above all.
+        """Raises MisuseError if `rounds` is below 1.
 
-        rounds: of the whole job; None: the trainer's steps divided by sync_every. settings: of
-        `atoll.join`. Raises MisuseError.
+        Args:
+            method: The method's class. Defaults to `atoll.DiLoCo`.
+            rounds: The job's total rounds. Defaults to the trainer's steps divided by `sync_every`.
+            settings: Passed to `atoll.join`.
+            options: Passed to the method, for example `sync_every`.
         """
         self.rounds = Rounds(method, rounds=rounds, settings=settings, options=options)
-        """Its `method` and `session` are those of the job while it trains."""
+        """Gives access to the job's `method` and `session` during training."""
         self._loss: torch.Tensor | None = None
         self._losses = 0
         self._hook: torch.utils.hooks.RemovableHandle | None = None
@@ -87,11 +92,11 @@ class AtollCallback(TrainerCallback):
         self.rounds.end(kwargs["model"], keeps_model=has_best)
 
     def _forwarded(self, model: torch.nn.Module, _: Any, kwargs: Any, output: Any) -> None:
-        """Notes the loss of a micro-batch: the trainer shows it to no callback."""
+        """Records a micro-batch's loss, which the trainer does not pass to callbacks."""
         loss = output.get("loss") if isinstance(output, dict) else None
         if loss is None or not model.training:
             return
-        # With the number of a step's items, its micro-batches' losses are parts of a sum.
+        # With num_items_in_batch, the losses are already scaled and must be summed, not averaged.
         self._losses += kwargs.get("num_items_in_batch") is None
         self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
 

@@ -24,12 +24,13 @@ if TYPE_CHECKING:
 
 
 class AtollCallback(Callback):
-    """Joins the job when training begins, steps an outer method after each optimizer step, stops
-    the trainer when the job's last round is over, and leaves the module with the job's parameters.
+    """Runs a Lightning Trainer as an island. The module must have exactly one optimizer.
 
-    Each island shuffles by a seed of its own, where a loader shuffles without a generator. A
-    LambdaLR that steps with the optimizer goes on where the job is, on an island that comes later.
-    For modules with one optimizer.
+    It joins the job when training begins, steps the method after each optimizer step, stops the
+    trainer after the job's last round, and leaves the job's parameters in the module.
+
+    A loader that shuffles without a generator gets a different seed on each island. On an island
+    that joins late, a LambdaLR that steps with the optimizer resumes at the job's step.
     """
 
     def __init__(
@@ -41,13 +42,17 @@ class AtollCallback(Callback):
         settings: Mapping[str, object] | None = None,
         **options: Any,
     ) -> None:
-        """method: atoll.DiLoCo when None; options: its own, `sync_every` above all.
+        """Raises MisuseError if `rounds` is below 1.
 
-        rounds: of the whole job; None: the trainer's steps divided by sync_every. validation: the
-        metric that is reported as validation loss. settings: of `atoll.join`. Raises MisuseError.
+        Args:
+            method: The method's class. Defaults to `atoll.DiLoCo`.
+            rounds: The job's total rounds. Defaults to the trainer's steps divided by `sync_every`.
+            validation: The metric to report as the validation loss.
+            settings: Passed to `atoll.join`.
+            options: Passed to the method, for example `sync_every`.
         """
         self.rounds = Rounds(method, rounds=rounds, settings=settings, options=options)
-        """Its `method` and `session` are those of the job while it trains."""
+        """Gives access to the job's `method` and `session` during training."""
         self._validation = validation
         self._losses: list[torch.Tensor] = []
         self._steps = 0
@@ -77,7 +82,7 @@ class AtollCallback(Callback):
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, torch.Tensor):
             self._losses.append(loss.detach())
-        if trainer.global_step == self._steps:  # a micro-batch of a step
+        if trainer.global_step == self._steps:  # still accumulating gradients
             return
         self._steps = trainer.global_step
         if not self.rounds.step(self._loss(pl_module.automatic_optimization)):
@@ -99,8 +104,8 @@ class AtollCallback(Callback):
         self.rounds.end(pl_module, exception)
 
     def _loss(self, are_parts: bool) -> torch.Tensor | None:
-        """Returns the step's loss. With `are_parts`, Lightning has divided each loss by their
-        count."""
+        """Returns the step's loss. If `is_scaled`, Lightning has already divided each micro-batch's
+        loss by their count."""
         if not self._losses:
             return None
         losses = torch.stack(self._losses)
@@ -109,7 +114,7 @@ class AtollCallback(Callback):
 
 
 def _loaders(loaders: Any) -> Iterator[DataLoader[Any]]:
-    """The loaders in what a module or its user gave: one, or some in lists and dictionaries."""
+    """Yields the DataLoaders in any nesting of lists, tuples and dictionaries."""
     match loaders:
         case DataLoader():
             yield loaders

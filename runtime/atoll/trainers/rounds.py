@@ -1,7 +1,9 @@
 """Joins a job when a trainer begins and leaves it at the end, for all trainers' callbacks.
 
-A trainer draws its own batches, so there is no ledger of samples here: each island shuffles by a
-seed of its own. Thread: the user's.
+A trainer draws its own batches, so the data ledger is not used. Instead, each island shuffles with
+a different seed.
+
+Thread: the user's.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Rounds:
-    """An outer method in a loop that is somebody else's: `begin`, `step` by `step`, `end`."""
+    """Drives a method from another library's loop: `begin`, then `step` repeatedly, then `end`."""
 
     def __init__(
         self,
@@ -37,8 +39,11 @@ class Rounds:
         settings: Mapping[str, object] | None,
         options: Mapping[str, Any],
     ) -> None:
-        """`options` go to `method` (None: DiLoCo), and `settings` to `atoll.join`. `rounds` counts
-        for the whole job; None derives it from the trainer's steps. Raises MisuseError."""
+        """Passes `options` to `method` (default DiLoCo) and `settings` to `atoll.join`.
+
+        `rounds` is the job's total, by default derived from the trainer's steps. Raises MisuseError
+        if it is below 1.
+        """
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
         self._kind = atoll.DiLoCo if method is None else method
@@ -52,37 +57,37 @@ class Rounds:
 
     @property
     def method(self) -> Method:
-        """Raises MisuseError before training has begun."""
+        """The running method. Raises MisuseError before training has begun."""
         if self._method is None:
             raise errors.MisuseError("training has not begun: there is no outer method yet")
         return self._method
 
     @property
     def session(self) -> Session:
-        """Raises MisuseError before training has begun, and after its end."""
+        """The job's session. Raises MisuseError outside of training."""
         if self._session is None:
             raise errors.MisuseError("no training is going on: there is no session")
         return self._session
 
     @property
     def over(self) -> bool:
-        """Whether the job's last round is over, or this island is to leave after the last one."""
+        """Whether the job's last round has ended, or this island has decided to leave."""
         leaves = self._leave_decision is not None and self._leave_decision.decided
         return self.method.round >= self._last or leaves
 
     @property
     def steps_done(self) -> int:
-        """Inner steps that the job's rounds have taken: those of each island, not of all."""
+        """The inner steps per island in the job's committed rounds."""
         return self.method.round * self.method.sync_every
 
     def begin(
         self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, *, steps: float
     ) -> None:
-        """Joins the job; the model then holds the job's parameters.
+        """Joins the job and loads its parameters into the model.
 
-        steps: optimizer steps that the trainer is to take; infinite or less than 1: without end.
-        Raises MisuseError when these are less than a round and `rounds` is not given, and what
-        `atoll.join` and the method raise.
+        `steps` is the trainer's planned number of optimizer steps; infinity or less than 1 means
+        unlimited. Without `rounds`, raises MisuseError if that is unlimited or less than one round.
+        Errors of `atoll.join` and the method propagate.
         """
         session = self._session = atoll.join(self._settings)
         self._leave_decision = LeaveDecision(session)
@@ -100,21 +105,22 @@ class Rounds:
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4], "little")
 
     def catch_up(self, schedule: object) -> None:
-        """A schedule that is a function of the step goes on where the job is; others stay."""
+        """Advances a LambdaLR to the job's step. Other schedules are left unchanged."""
         from torch.optim.lr_scheduler import LambdaLR
 
         if isinstance(schedule, LambdaLR) and self.steps_done:
             schedule.last_epoch = self.steps_done - 1
             with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", "Detected call of")  # that no step was taken yet
+                # the optimizer has not stepped yet
+                warnings.filterwarnings("ignore", "Detected call of")
                 schedule.step()
 
     def step(self, loss: torch.Tensor | None) -> bool:
-        """Counts an optimizer step with its scalar loss. Returns whether training goes on.
+        """Counts an optimizer step with its scalar loss. Returns whether to continue training.
 
-        Raises what `Method.step` does.
+        Raises the same errors as `Method.step`.
         """
-        if self.over:  # the trainer takes no notice of its end
+        if self.over:  # the trainer has ignored the request to stop
             return False
         self.method.step(loss)
         if self.method.just_synced and self._leave_decision is not None:
@@ -122,7 +128,7 @@ class Rounds:
         return not self.over
 
     def report_validation(self, loss: float) -> None:
-        """The first island tells the coordinator: the others' models are the same after a round."""
+        """Reports a validation loss from rank 0 only, since all models are equal after a round."""
         if self.session.rank == 0:
             self.session.report(validation_loss=loss)
 
@@ -133,8 +139,11 @@ class Rounds:
         *,
         keeps_model: bool = False,
     ) -> None:
-        """Leaves the job; without an error the model holds the shared parameters and buffers, or
-        with `keeps_model` what it holds now. Idempotent."""
+        """Leaves the job. Idempotent.
+
+        Unless there was an `error`, the model ends with the shared parameters and buffers, or with
+        its current ones if `keeps_model` is set.
+        """
         if self._session is None:
             return
         session, self._session = self._session, None
@@ -149,7 +158,7 @@ class Rounds:
                         final = _copy_of(model)
         finally:
             session.__exit__(None if error is None else type(error), error, None)
-        # The last checkpoint has been written by now, from the island's state as it was trained.
+        # Write only now, so that the last checkpoint holds the island's state as it was trained.
         for tensor, value in final.items():
             local = local_of(tensor).detach()
             if not local.equal(value.to(local.device)):  # an expanded constant cannot be written

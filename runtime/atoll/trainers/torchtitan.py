@@ -4,7 +4,9 @@
 
     main(on_island(Trainer, sync_every=50))
 
-Nothing of torchtitan is imported here: the trainer's class is the caller's. Thread: the user's.
+This module does not import torchtitan; the caller passes the trainer's class.
+
+Thread: the user's.
 """
 
 from __future__ import annotations
@@ -29,19 +31,25 @@ def on_island(
     settings: Mapping[str, object] | None = None,
     **options: Any,
 ) -> type[Any]:
-    """A trainer that joins the job when training begins, steps an outer method after each step of
-    the optimizer, ends with the job's last round, and leaves the model with the job's parameters.
+    """Returns a subclass of a torchtitan trainer that runs as an island.
 
-    trainer: torchtitan's Trainer or a class made from it; what is returned is made and used as it
-    is. Of its instances `rounds.method` and `rounds.session` are those of the job while they train.
-    method: atoll.DiLoCo when None; options: its own, `sync_every` above all. rounds: of the whole
-    job; None: the trainer's steps divided by sync_every. settings: of `atoll.join`.
+    It joins the job when training begins, steps the method after each optimizer step, stops after
+    the job's last round, and leaves the job's parameters in the model. During training, an instance
+    exposes `rounds.method` and `rounds.session`.
 
-    For models of one part with one optimizer: no pipeline, no optimizer steps in backward. The
-    learning rate of an island that comes later goes on where the job's is. Every island should read
-    other data, which is the data set's business.
+    The model must have one part and one optimizer, so pipelines and optimizer steps in backward are
+    not supported. On an island that joins late, the learning rate resumes at the job's step. The
+    data set must give each island different data.
 
-    Raises MisuseError.
+    Args:
+        trainer: torchtitan's Trainer or a subclass of it.
+        method: The method's class. Defaults to `atoll.DiLoCo`.
+        rounds: The job's total rounds. Defaults to the trainer's steps divided by `sync_every`.
+        settings: Passed to `atoll.join`.
+        options: Passed to the method, for example `sync_every`.
+
+    Raises:
+        MisuseError: `rounds` is below 1.
     """
     Rounds(method, rounds=rounds, settings=settings, options=options)  # checks the arguments
 
@@ -78,7 +86,7 @@ class _OnIsland:
         self.rounds.end(self.model_parts[0])
 
     def should_continue_training(self) -> bool:
-        """Asked before every step; the first time all is set up, and a checkpoint is loaded."""
+        """Joins the job on the first call, when setup is complete and any checkpoint is loaded."""
         trainer: Any = super()
         if not self._begun:
             self._begin()
@@ -88,14 +96,14 @@ class _OnIsland:
     def forward_backward_step(self, *inputs: Any, **named: Any) -> Any:
         trainer: Any = super()
         loss = trainer.forward_backward_step(*inputs, **named)
-        self._losses.append(loss.detach().clone())  # a CUDA graph uses its memory again
+        self._losses.append(loss.detach().clone())  # a CUDA graph reuses the loss's memory
         return loss
 
     def train_step(self, *inputs: Any, **named: Any) -> None:
         trainer: Any = super()
         self._losses.clear()
         trainer.train_step(*inputs, **named)
-        # Each is this process's part of the island's mean, and so is their sum.
+        # torchtitan scales each loss to this process's part of the island's mean.
         loss = sum(self._losses[1:], self._losses[0]) * self._processes_with_data
         self.rounds.step(loss)
 

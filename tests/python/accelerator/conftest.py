@@ -1,5 +1,8 @@
-"""Without an accelerator Triton runs kernels in its interpreter, if it is told so before anybody
-imports it: this folder is collected first."""
+"""Runs Triton's interpreter if there is no accelerator.
+
+The variable must be set before Triton is imported, which works because this folder is collected
+first.
+"""
 
 import os
 

@@ -1,5 +1,4 @@
-"""The accelerator's kernels give the core's bits: on an accelerator, or without one in Triton's
-interpreter."""
+"""The Triton kernels give the same bits as the core, on an accelerator or in the interpreter."""
 
 import pytest
 import torch
@@ -16,14 +15,14 @@ DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 CODECS = sorted(codecs.CODECS)
 
 
-def same(a: torch.Tensor, b: torch.Tensor) -> bool:
+def same_bits(a: torch.Tensor, b: torch.Tensor) -> bool:
     a, b = a.cpu(), b.cpu()
     numbers = ~(torch.isnan(a) & torch.isnan(b))
     return torch.equal(a.view(torch.int32)[numbers], b.view(torch.int32)[numbers])
 
 
 def numbers(count: int, seed: int) -> torch.Tensor:
-    """Of all sizes, with blocks of zeros, of denormals, and of one number."""
+    """Returns values of all magnitudes, with blocks of zeros, of denormals, and of one nonzero."""
     random = torch.Generator().manual_seed(seed)
     x = torch.randn(count, generator=random) * torch.logspace(-12, 12, count)
     x[300:900] = 0
@@ -32,7 +31,7 @@ def numbers(count: int, seed: int) -> torch.Tensor:
     return x
 
 
-def there(*vectors_: torch.Tensor) -> list[torch.Tensor]:
+def to_device(*vectors_: torch.Tensor) -> list[torch.Tensor]:
     return [one.to(DEVICE, copy=True) for one in vectors_]
 
 
@@ -44,27 +43,27 @@ def test_codecs(codec, count, weight):
     want = torch.zeros(_core.encoded_bytes(codec, count), dtype=torch.uint8)
     weighted = x * weight
     _core.encode(codec, weighted.data_ptr(), count, want.data_ptr())
-    own, got = there(x, torch.zeros_like(want))
+    own, got = to_device(x, torch.zeros_like(want))
     codecs.encode(codec, own, got, weight=weight)
     assert torch.equal(got.cpu(), want)
 
     decoded, summed = torch.empty(count), before.clone()
     _core.decode(codec, want.data_ptr(), count, decoded.data_ptr())
     _core.decode_add(codec, want.data_ptr(), count, summed.data_ptr())
-    out, total = there(torch.zeros(count), before)
+    out, total = to_device(torch.zeros(count), before)
     codecs.decode(codec, got, out)
     codecs.decode(codec, got, total, adds=True)
-    assert same(out, decoded)
-    assert same(total, summed)
+    assert same_bits(out, decoded)
+    assert same_bits(total, summed)
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_what_is_not_finite_stays_so(codec):
+def test_non_finite_values_decode_as_nan(codec):
     x = torch.randn(512)
     x[7], x[300], x[301] = torch.nan, torch.inf, -torch.inf
     want = torch.zeros(_core.encoded_bytes(codec, 512), dtype=torch.uint8)
     _core.encode(codec, x.data_ptr(), 512, want.data_ptr())
-    own, got, out = there(x, torch.zeros_like(want), torch.zeros(512))
+    own, got, out = to_device(x, torch.zeros_like(want), torch.zeros(512))
     codecs.encode(codec, own, got)
     codecs.decode(codec, got, out)
     assert torch.equal(got.cpu(), want)
@@ -77,10 +76,10 @@ def test_error_feedback(codec):
     delta, residual = numbers(count, 3), numbers(count, 4)
     message, left = torch.empty(count), torch.empty(count)
     passes.feed_back(delta, residual, message, left, codec=codec, weight=12.0)
-    d, r = there(delta, residual)
+    d, r = to_device(delta, residual)
     codecs.feed_back(codec, d, r, d, r, weight=12.0)
-    assert same(d, message)
-    assert same(r, left)
+    assert same_bits(d, message)
+    assert same_bits(r, left)
 
 
 @pytest.mark.parametrize(
@@ -93,28 +92,28 @@ def test_delta_and_parameters(dtypes, options):
     sizes = (5000, 8192, 77)
     pairs = list(zip(sizes, dtypes, strict=True))
     held = [numbers(size, size).clamp(-1e4, 1e4).to(dtype) for size, dtype in pairs]
-    here, away = [one.clone() for one in held], there(*held)
+    on_host, on_device = [one.clone() for one in held], to_device(*held)
     theta = numbers(sum(sizes), 5).clamp(-1e4, 1e4)
     residual = numbers(sum(sizes), 6) if "decay" in options else None
 
     def places(parameters: list[torch.Tensor]) -> list[passes.Placement]:
         begins = [0, *torch.tensor(sizes).cumsum(0).tolist()]
-        found = zip(parameters, begins, strict=False)
-        return [passes.place(one, begin, one.dtype) for one, begin in found]
+        offsets = zip(parameters, begins, strict=False)
+        return [passes.place(one, begin, one.dtype) for one, begin in offsets]
 
-    want, (t, got) = torch.empty_like(theta), there(theta, torch.zeros_like(theta))
-    taken = passes.take_delta(theta, places(here), want, residual=residual, **options)
+    want, (t, got) = torch.empty_like(theta), to_device(theta, torch.zeros_like(theta))
+    taken = passes.take_delta(theta, places(on_host), want, residual=residual, **options)
     r = None if residual is None else residual.to(DEVICE)
-    odd = vectors.take_delta(t, places(away), got, residual=r, **options)
-    assert same(got, want)
-    assert taken.finite == (not int(odd))
+    non_finite = vectors.take_delta(t, places(on_device), got, residual=r, **options)
+    assert same_bits(got, want)
+    assert taken.finite == (not int(non_finite))
 
-    passes.hand_out(theta, places(here))
-    vectors.hand_out(t, places(away))
-    assert all(torch.equal(a, b.cpu()) for a, b in zip(here, away, strict=True))
+    passes.hand_out(theta, places(on_host))
+    vectors.hand_out(t, places(on_device))
+    assert all(torch.equal(a, b.cpu()) for a, b in zip(on_host, on_device, strict=True))
 
-    away[1][5] = torch.inf
-    assert int(vectors.take_delta(t, places(away), got, residual=r, **options))
+    on_device[1][5] = torch.inf
+    assert int(vectors.take_delta(t, places(on_device), got, residual=r, **options))
 
 
 @pytest.mark.parametrize("moves", [True, False])
@@ -126,12 +125,12 @@ def test_outer_step(moves):
     passes.take_outer_step(
         theta, momentum if moves else None, total, new, velocity if moves else None, **options
     )
-    t, m, s = there(theta, momentum, total)
+    t, m, s = to_device(theta, momentum, total)
     out = torch.zeros_like(t)
-    moving = (m, s) if moves else (None, None)  # over the sum itself
+    moving = (m, s) if moves else (None, None)  # the new momentum overwrites the sum
     assert not int(vectors.take_outer_step(t, moving[0], s, out, moving[1], **options))
-    assert same(out, new)
-    assert not moves or same(s, velocity)
+    assert same_bits(out, new)
+    assert not moves or same_bits(s, velocity)
     s[4000] = torch.nan
     assert int(vectors.take_outer_step(t, moving[0], s, out, moving[1], **options))
 
@@ -143,22 +142,26 @@ def test_top_k(k, has_ties):
     layout = sparse.SparseLayout(shapes, k=k)
     e = torch.randn(layout.numel, generator=torch.Generator().manual_seed(k))
     e = e.round() if has_ties else e
-    payload, (total,), passes_ = sparse.encode(e, layout), there(e), SparsePasses(layout, DEVICE)
+    payload, (total,), passes_ = (
+        sparse.encode(e, layout),
+        to_device(e),
+        SparsePasses(layout, DEVICE),
+    )
     assert passes_.encode(total, layout).tobytes() == payload.tobytes()
     want = sparse.add(e.clone(), sparse.decode(payload, layout), 0.3)
     passes_.add_payload(total, payload, layout, 0.3)
     sparse.add_payload(e, payload, layout, 0.3)
-    assert same(total, want)
-    assert same(e, want)
+    assert same_bits(total, want)
+    assert same_bits(e, want)
 
 
 def test_sums_and_quotients():
     own, total = numbers(5000, 1), numbers(5000, 2)
-    o, t = there(own, total)
+    o, t = to_device(own, total)
     vectors.add_weighted(t, o, 0.37)
-    assert same(t, total + own * 0.37)
+    assert same_bits(t, total + own * 0.37)
     vectors.divide(t, 7.3)
-    assert same(t, ((total + own * 0.37).double() / 7.3).float())
+    assert same_bits(t, ((total + own * 0.37).double() / 7.3).float())
 
 
 @pytest.mark.parametrize("count", [100, (1 << 18) + 1000])

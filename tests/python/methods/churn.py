@@ -1,7 +1,7 @@
 """Islands in threads of this process, which train, join and die at chosen steps.
 
-The sessions, engines and the coordinator are real; a death closes an island's engine and stream
-without a word. The inner steps are exact arithmetic on a model with blocks.
+The sessions, engines and the coordinator are real. A death closes an island's engine and control
+stream without notice. The inner steps are deterministic arithmetic on a model with blocks.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Make = Callable[[Session, torch.nn.Module, torch.optim.Optimizer], Any]
 
 
 class Model(torch.nn.Module):
-    """Three blocks and a rest."""
+    """Three blocks and an embedding, which make four fragments."""
 
     def __init__(self, width: int = 16) -> None:
         super().__init__()
@@ -51,21 +51,21 @@ class Numbers:
 
 
 class Died(Exception):
-    """This island is dead."""
+    """Ends the thread of an island that has simulated its death."""
 
 
 @dataclass
 class Island:
-    """One island's run. digests: of the shared state by revision, as this island published it."""
+    """The record of one island's run. `digests` has its published states, by op number."""
 
     name: str
     digests: dict[int, str] = field(default_factory=dict)
     rounds: dict[int, str] = field(default_factory=dict)
     contributed: list[tuple[int, bool]] = field(default_factory=list)
     sent: dict[int, int] = field(default_factory=dict)
-    """Bytes at the sockets, shared state apart, until the end of a round."""
+    """Socket bytes sent up to the end of each round, excluding state transfers."""
     sums: list[float] = field(default_factory=list)
-    """Of each step's batch: a step multiplies every parameter by 1 - sum / SCALE."""
+    """The sum of each step's batch. A step multiplies every parameter by 1 - sum / SCALE."""
     survived: list[BaseException] = field(default_factory=list)
     error: BaseException | None = None
     session: Session | None = None
@@ -75,7 +75,7 @@ class Island:
     thread: threading.Thread | None = None
 
     def die(self) -> None:
-        """Called by the island itself."""
+        """Simulates a crash. Call it from the island's own thread."""
         assert self.session is not None
         self.session._client.engine.close()
         self.session._client.close()
@@ -83,7 +83,7 @@ class Island:
 
 
 OnStep = Callable[["Job", Island, int, int], None]
-"""(job, island, round, step of the round), before the step is counted."""
+"""Called with (job, island, round, step of the round) before the step is counted."""
 
 
 class Job:
@@ -131,22 +131,22 @@ class Job:
         island.thread.start()
         return island
 
-    def join_now(self, beside: Island) -> Island:
-        """Called by `beside` between two of its steps: one more island is about to enter.
+    def join_now(self, member: Island) -> Island:
+        """Starts another island. `member` calls this between two of its steps.
 
-        Returns when it is in the view, or when it is ready and waits for an op under way to end.
+        Returns once the joiner is in the view, or is ready and waits for an op in flight.
         """
         joiner = self.start()
         assert joiner.begun.wait(PATIENCE_S)
         assert joiner.session is not None
-        assert beside.session is not None
+        assert member.session is not None
         peer = joiner.session.peer_id
         with contextlib.suppress(atoll.errors.DeadlineExceeded):
-            beside.session._client.wait(lambda now: peer in now.view.ids, 0.5)
+            member.session._client.wait(lambda now: peer in now.view.ids, 0.5)
         return joiner
 
     def wait(self) -> None:
-        """Until all islands have come to their ends; raises what went wrong in any."""
+        """Waits for all islands to finish, and raises the first error of any."""
         for island in list(self.islands):
             assert island.thread is not None
             island.thread.join(PATIENCE_S)
@@ -168,7 +168,7 @@ class Job:
         )
 
     def unequal(self) -> list[int]:
-        """Revisions of which islands published different states."""
+        """Returns the op numbers at which islands published different states."""
         seen: dict[int, set[str]] = {}
         for island in self.islands:
             for op_number, held in island.digests.items():
@@ -214,7 +214,7 @@ class Job:
         session.close()
 
     def _watch(self, island: Island, session: Session) -> None:
-        """Notes what the island publishes and reports."""
+        """Records the states that the island publishes and the rounds that it reports."""
         engine, over, ready = session.engine, session.round_over, session._client.ready
 
         class Watched:
@@ -236,12 +236,12 @@ class Job:
             island.sent[fields["round_"]] = sent
             over(**fields)
 
-        def told_ready() -> None:
+        def report_ready() -> None:
             ready()
             island.begun.set()
 
         session.round_over = round_over  # type: ignore[method-assign]
-        session._client.ready = told_ready  # type: ignore[method-assign]
+        session._client.ready = report_ready  # type: ignore[method-assign]
         watched = Watched()
         session.__class__ = type(
             "WatchedSession", (session.__class__,), {"engine": property(lambda self: watched)}

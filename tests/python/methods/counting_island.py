@@ -22,12 +22,12 @@ SAMPLES = SHARDS * LENGTH
 
 
 def train(session, *, stream=False, **options):
-    """One pass. island-0 is slow, and now and then stands still for more than a round."""
+    """Trains one pass. island-0 is slow, and sometimes stalls for more than a round."""
     model = torch.nn.ParameterDict({"counts": torch.zeros(SAMPLES)})
     inner = torch.optim.SGD(model.parameters())
     outer = atoll.LocalSGD(session, model, inner, sync_every=10, weights="equal", **options)
     shards = atoll.Shards(lambda n: iter(range(n * LENGTH, (n + 1) * LENGTH)), count=SHARDS)
-    chance = random.Random(session.shard)
+    rng = random.Random(session.shard)
     for step, batch in enumerate(
         session.batches(shards if stream else range(SAMPLES), batch_size=2)
     ):
@@ -35,7 +35,7 @@ def train(session, *, stream=False, **options):
         if session.shards > 1:
             dist.all_reduce(counts)
         model.counts.data += counts
-        time.sleep(chance.uniform(0, 0.004 * (3 if session.island == "island-0" else 1)))
+        time.sleep(rng.uniform(0, 0.004 * (3 if session.island == "island-0" else 1)))
         if "quorum" in options and (session.island, session.shard, step % 7) == ("island-0", 0, 3):
             late, end = outer.stood_in, time.monotonic() + 2
             while outer.stood_in < late + 2 and time.monotonic() < end:
@@ -45,7 +45,7 @@ def train(session, *, stream=False, **options):
 
 
 def expected(log_dir):
-    """The counts that follow from the journal of island-1."""
+    """Returns the counts that follow from the journal of island-1."""
     counts = torch.zeros(SAMPLES)
     journal = next(own for name, own in read(log_dir).items() if name.startswith("island-1"))
     for entry in (one for one in journal if one.shard == journal[0].shard):

@@ -2,7 +2,7 @@
 
     keeping_island.py FOLDER
 
-Every line of FOLDER/<island>.<shard>.<process id> is a step: a `Seen`, as JSON.
+Every line of FOLDER/<island>.<shard>.<process id> is one step's `StepRecord`, as JSON.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ STEPS = 4  # of a round
 GAMMA = 0.999
 
 
-class Seen(NamedTuple):
-    """What a process had at one step."""
+class StepRecord(NamedTuple):
+    """The values that a process used in one step."""
 
     round: int
     step: int  # of the round
@@ -65,7 +65,7 @@ def main() -> None:
                 ddp(batch).mean().backward()
                 inner.step()
                 inner.zero_grad()
-                now = Seen(
+                now = StepRecord(
                     round=outer.running,
                     step=step % STEPS,
                     rate=inner.param_groups[0]["lr"],

@@ -2,11 +2,12 @@
 
     replicated_island.py FOLDER METHOD OPTIONS [damaged|late|apart]
 
-OPTIONS: the method's, JSON. Every process writes a line for each round: the round, its parameters'
-digest, and the bytes that it has sent to other islands so far. In its fourth round island-0's
-second process has a number changed in its memory, or rests for a while: long enough to be late for
-a round or several, of which more follow. apart: the processes cannot read each other's memory, as
-on two machines.
+OPTIONS are the method's, as JSON. For each round, every process writes a line with the round, the
+digest of its parameters, and the bytes sent to other islands so far. The faults are:
+
+    damaged   In its fourth round, island-0's second process has a parameter corrupted.
+    late      At the same point, that process stalls for long enough to miss a round or more.
+    apart     The processes cannot read each other's memory, as if on two machines.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A training script for an island of several processes, which FSDP2 or DDP makes one.
+"""A training script for an island whose processes are joined by FSDP2 or DDP.
 
     sharded_island.py fsdp|ddp FOLDER           WORKER_DEVICE: cpu, or cuda, which all share
 
-Every island trains on numbers of its own; rank 0 writes the whole model after the last round.
+Every island trains on different data. Rank 0 saves the whole model after the last round.
 """
 
 from __future__ import annotations

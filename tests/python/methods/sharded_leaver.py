@@ -1,8 +1,8 @@
-"""An island of two processes of which one alone is told to leave: both end after the same round.
+"""An island of two processes, only one of which is drained. Both must stop after the same round.
 
     sharded_leaver.py FOLDER ISLAND
 
-The second process of ISLAND is told in its third round, when it has trained and before they meet.
+The second process of ISLAND is drained in its third round, before the exchange.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def main() -> None:
     inner = inner_of(trained)
     with atoll.join({"metrics_port": -1}) as session:
         outer = atoll.DiLoCo(session, plain, inner, sync_every=STEPS, **OUTER)
-        while session.size < 2:  # whoever comes late has no third round
+        while session.size < 2:  # a late joiner would miss the third round
             time.sleep(0.01)
         for batch in session.batches(Numbers(), batch_size=2, rounds=ROUNDS):
             train(trained, inner, batch)

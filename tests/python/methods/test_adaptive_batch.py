@@ -1,4 +1,4 @@
-"""Batches that grow by the norm test: the same size on all members, whoever comes and goes."""
+"""Adaptive batch sizes stay equal on all members through joins and deaths."""
 
 from __future__ import annotations
 
@@ -36,8 +36,10 @@ def size_of(island: Island) -> int:
     [{}, {"codec": "int8", "allocation": 3}, {"codec": "int8", "error_feedback": "ef21"}],
     ids=str,
 )
-def test_all_take_the_same_size_through_churn(options: dict[str, Any], tmp_path: Path) -> None:
-    """A death and a joiner, who trains in the size of the others; samples are used once a pass."""
+def test_all_members_use_the_same_size_through_churn(
+    options: dict[str, Any], tmp_path: Path
+) -> None:
+    """One island dies and one joins. Every sample is still used once per pass."""
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         number = job.islands.index(island)
@@ -66,16 +68,16 @@ def test_all_take_the_same_size_through_churn(options: dict[str, Any], tmp_path:
 
 
 @pytest.mark.processes
-def test_the_size_is_the_formulas(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One round of two islands, beside the variance of their Deltas written out."""
+def test_the_size_matches_the_formula(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compares one round of two islands with the variance of their Deltas, computed directly."""
     deltas: list[torch.Tensor] = []
     real = AllReduce.run
 
-    def noting(self: Any, staged: Any, vote: int) -> Any:
+    def record_delta(self: Any, staged: Any, vote: int) -> Any:
         deltas.append(staged.delta.clone())
         return real(self, staged, vote)
 
-    monkeypatch.setattr(AllReduce, "run", noting)
+    monkeypatch.setattr(AllReduce, "run", record_delta)
     test = AdaptiveBatchSize(cap=10_000, eta=0.02)
     with Job(make(adaptive_batch=test, sync_every=1), rounds=1, founders=2) as job:
         job.wait()
@@ -105,6 +107,6 @@ def test_the_norm_is_summed_in_order() -> None:
         ({"cap": 8, "every": 0}, "every must be at least 1 round, not 0"),
     ],
 )
-def test_what_is_refused(options: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(atoll.errors.MisuseError, match=message):
         AdaptiveBatchSize(**options)

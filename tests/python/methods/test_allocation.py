@@ -1,4 +1,4 @@
-"""L-GreCo against trying everything."""
+"""L-GreCo against brute force."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def tables(draw: st.DrawFn) -> Table:
     return errors, sizes
 
 
-def best_by_trying(table: Table, total: float, buckets: int) -> int | None:
+def brute_force_size(table: Table, total: float, buckets: int) -> int | None:
     errors, sizes = table
 
     def used(error: float) -> int:
@@ -33,12 +33,12 @@ def best_by_trying(table: Table, total: float, buckets: int) -> int | None:
             return buckets + 1
         return max(1, math.ceil(error / total * buckets)) if total else 1
 
-    found = None
+    smallest = None
     for choice in itertools.product(*(range(len(row)) for row in errors)):
         size = sum(row[c] for row, c in zip(sizes, choice, strict=True))
         if sum(used(row[c]) for row, c in zip(errors, choice, strict=True)) <= buckets:
-            found = size if found is None else min(found, size)
-    return found
+            smallest = size if smallest is None else min(smallest, size)
+    return smallest
 
 
 @given(tables(), st.sampled_from([7, 50, 10_000]))
@@ -49,7 +49,7 @@ def test_nothing_smaller_fits_the_budget(table: Table, buckets: int) -> None:
     choice = allocate(errors, sizes, total_error=total, reference=reference, buckets=buckets)
     size = sum(row[c] for row, c in zip(sizes, choice, strict=True))
     reference_size = sum(row[0] for row in sizes)
-    best = best_by_trying(table, total, buckets)
+    best = brute_force_size(table, total, buckets)
     assert size == min(reference_size, reference_size if best is None else best)
     error = math.fsum(row[c] for row, c in zip(errors, choice, strict=True))
     assert error <= total * (1 + 1e-9)
@@ -79,7 +79,7 @@ def test_the_error_is_the_norm_and_not_its_square() -> None:
     assert budget([1.0, 2.0], alpha=0.5) == 1.5
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_inconsistent_tables_are_refused() -> None:
     with pytest.raises(MisuseError, match="one row a layer"):
         allocate([[1.0]], [[1], [2]], total_error=1.0, reference=[0])
     with pytest.raises(MisuseError, match="finite numbers"):

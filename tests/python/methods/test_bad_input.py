@@ -1,4 +1,4 @@
-"""Settings that cannot work are refused with the bound and the number; what is not finite stays."""
+"""Invalid settings are refused with a precise message, and non-finite values do not spread."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
 ]
 
 
-def test_what_is_refused() -> None:
+def test_invalid_settings_are_refused() -> None:
     with atoll.join({"metrics_port": -1}) as session:
         for kind, options, message in REFUSED:
             model = Model()
@@ -77,8 +77,9 @@ METHODS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_one_islands_nan_stays_there_and_is_mended(name: str) -> None:
-    """Once in a round in the middle; afterwards everybody is finite and the island contributes."""
+def test_a_nan_is_contained_and_repaired(name: str) -> None:
+    """After one NaN in mid-training, all islands are finite and the affected one contributes
+    again."""
 
     def make(session: Any, model: Any, inner: Any) -> Any:
         kind = getattr(atoll, name.split()[0])
@@ -103,7 +104,7 @@ def test_one_islands_nan_stays_there_and_is_mended(name: str) -> None:
         assert job.islands[1].contributed[-1][1]
 
 
-def test_an_island_that_is_never_finite_again_leaves_and_the_others_go_on() -> None:
+def test_a_diverged_island_leaves_and_the_others_continue() -> None:
     def make(session: Any, model: Any, inner: Any) -> Any:
         return atoll.DiLoCo(session, model, inner, sync_every=2)
 
@@ -121,7 +122,7 @@ def test_an_island_that_is_never_finite_again_leaves_and_the_others_go_on() -> N
         assert sorted(first.rounds) == list(range(1, 9))
 
 
-def test_a_broken_inner_optimizer_begins_anew() -> None:
+def test_a_non_finite_inner_optimizer_is_reset() -> None:
     with atoll.join({"metrics_port": -1}) as session:
         model = torch.nn.Linear(3, 1)
         inner = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -136,7 +137,7 @@ def test_a_broken_inner_optimizer_begins_anew() -> None:
         assert outer.round == 3
 
 
-def test_too_many_members_for_sparse_payloads_are_told(
+def test_sparseloco_warns_once_about_too_many_members(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from atoll.methods import sparse
@@ -149,5 +150,5 @@ def test_too_many_members_for_sparse_payloads_are_told(
         outer = atoll.SparseLoCo(session, model, inner, sync_every=1)
         outer.step()
         outer.step()
-    (told,) = [record.getMessage() for record in caplog.records if "members:" in record.message]
-    assert told.startswith("1 members: from 0 on an int8 ring all-reduce")
+    (warning,) = [record.getMessage() for record in caplog.records if "members:" in record.message]
+    assert warning.startswith("1 members: from 0 on an int8 ring all-reduce")

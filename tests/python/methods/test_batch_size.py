@@ -17,24 +17,24 @@ def test_the_variance_is_that_of_the_members_gradients(
 ) -> None:
     rows = np.random.default_rng(seed).standard_normal((members, 40)) + 1
     mean = rows.mean(axis=0)
-    found = variance_l1(
+    actual = variance_l1(
         float((rows**2).sum()), float((mean**2).sum()), members=members, samples=samples
     )
     wanted = samples * np.abs(rows.var(axis=0, ddof=1)).sum()
-    assert math.isclose(found, wanted, rel_tol=1e-9)
+    assert math.isclose(actual, wanted, rel_tol=1e-9)
 
 
 def test_means_of_samples_estimate_one_samples_variance() -> None:
     random = np.random.default_rng(5)
     single = random.standard_normal((400, 16, 30)) * 3  # 400 members of 16 samples
     rows = single.mean(axis=1)
-    found = variance_l1(
+    actual = variance_l1(
         float((rows**2).sum()),
         float((rows.mean(axis=0) ** 2).sum()),
         members=400,
         samples=16,
     )
-    assert math.isclose(found, 30 * 9, rel_tol=0.05)
+    assert math.isclose(actual, 30 * 9, rel_tol=0.05)
 
 
 def test_the_batch_is_the_smallest_that_passes() -> None:
@@ -52,6 +52,6 @@ def test_it_never_shrinks_and_stops_at_the_cap() -> None:
     assert next_batch_size(64, variance_l1=1e308, squared_norm=1e-300, eta=1.0, cap=128) == 128
 
 
-def test_one_member_alone_knows_no_variance() -> None:
+def test_a_single_member_has_no_variance() -> None:
     assert variance_l1(4.0, 4.0, members=1, samples=8) == 0.0
     assert variance_l1(3.9, 2.0, members=2, samples=8) == 0.0  # rounding below zero

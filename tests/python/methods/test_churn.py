@@ -1,4 +1,4 @@
-"""Islands that join and die in every phase of a round: those who hold the same state stay equal."""
+"""Islands join and die at every step of a round, and the shared state stays equal."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ DIVERGENT = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_somebody_joins_in_every_phase(name: str) -> None:
-    """One round after another, each a step later; and the one who joined before leaves."""
+def test_an_island_joins_at_every_step(name: str) -> None:
+    """One island joins per round, each time one step later."""
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[0] and round_ >= 2 and step == (round_ - 2) + 1:
@@ -71,14 +71,14 @@ def test_somebody_joins_in_every_phase(name: str) -> None:
         check_equal(job)
         first = job.islands[0]
         assert sorted(first.rounds) == list(range(1, STEPS + 6))
-        # Everybody who came has contributed in the end, the last one apart.
+        # Every joiner but the last has had time to contribute.
         for joiner in job.islands[2:-1]:
             assert any(did for _, did in joiner.contributed), joiner
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_somebody_dies_in_every_phase(name: str) -> None:
-    """Seven founders, one of whom dies in each round, each a step later."""
+def test_an_island_dies_at_every_step(name: str) -> None:
+    """Of seven founders, one dies per round, each time one step later."""
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         number = job.islands.index(island)
@@ -92,15 +92,15 @@ def test_somebody_dies_in_every_phase(name: str) -> None:
 
 
 def check_equal(job: Job) -> None:
-    """Every revision that several islands published was the same state; and there are such."""
+    """Checks that islands published the same state at each op number, and shared enough of them."""
     assert job.unequal() == []
     held = Counter(op_number for island in job.islands for op_number in island.digests)
     assert sum(count > 1 for count in held.values()) >= STEPS
 
 
 @pytest.mark.parametrize("name", DIVERGENT)
-def test_divergent_methods_go_on(name: str) -> None:
-    """Joins and deaths in turn, each a step later. The first island's last round waits for them."""
+def test_divergent_methods_survive_churn(name: str) -> None:
+    """Islands join and die in turn. The first island waits for all deaths in its last round."""
     deaths: list[int] = []
     all_dead = threading.Event()
 
@@ -108,7 +108,7 @@ def test_divergent_methods_go_on(name: str) -> None:
         number = job.islands.index(island)
         if number == 0 and round_ >= 2 and step == round_ - 1:
             job.join_now(island)
-        if number == 0 and round_ == STEPS + 5:  # they count from 0
+        if number == 0 and round_ == STEPS + 5:  # rounds count from 0
             assert all_dead.wait(PATIENCE_S)
         if number in range(1, STEPS + 1) and round_ >= number + 3 and step == number:
             deaths.append(number)
@@ -124,14 +124,14 @@ def test_divergent_methods_go_on(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["diloco econtrol", "streaming", "sparse", "noloco"])
-def test_where_torch_makes_tensors_by_default_does_not_matter(name: str) -> None:
-    def elsewhere() -> torch.nn.Module:
+def test_the_default_device_does_not_affect_results(name: str) -> None:
+    def model_with_meta_default() -> torch.nn.Module:
         made = Model()
-        torch.set_default_device("meta")  # of the island's thread
+        torch.set_default_device("meta")  # affects only the island's thread
         return made
 
     ended = []
-    for model in (elsewhere, Model):
+    for model in (model_with_meta_default, Model):
         with Job({**METHODS, **DIVERGENT}[name], rounds=4, founders=1, model=model) as job:
             job.wait()
             assert len(job.islands[0].rounds) == 4

@@ -1,4 +1,4 @@
-"""torch's default dtype is the user's matter: rounds have the same bits whatever it is."""
+"""Rounds give the same bits for any default dtype of torch."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ def outer_after_rounds(method: str, dtype: torch.dtype) -> torch.Tensor:
                     parameter.mul_(0.9)
             outer.step()
         outer.finish()
-        found = outer.outer_parameters().clone()
+        actual = outer.outer_parameters().clone()
     torch.set_default_dtype(torch.float32)
-    return found
+    return actual
 
 
 @pytest.mark.usefixtures("default_dtype")
 @pytest.mark.parametrize("method", METHODS)
-def test_rounds_do_not_depend_on_it(method: str) -> None:
+def test_the_default_dtype_does_not_affect_results(method: str) -> None:
     wanted = outer_after_rounds(method, torch.float32)
     for dtype in (torch.float64, torch.bfloat16):
         assert torch.equal(outer_after_rounds(method, dtype), wanted)

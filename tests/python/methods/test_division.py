@@ -20,7 +20,7 @@ from atoll.session.siblings import Sibling
     ("shard", "shards", "warnings"),
     [(0, 1, []), (0, 2, ["torch.distributed has not joined the 2 processes"]), (1, 2, [])],
 )
-def test_one_process_warns_when_none_are_joined(
+def test_the_first_process_warns_without_a_process_group(
     shard: int, shards: int, warnings: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     session = SimpleNamespace(
@@ -41,5 +41,5 @@ def test_overlaps_name_the_chunks_that_torch_puts_each_row_in(rows, processes, g
         return [index for index, one in enumerate(chunks) for _ in one]
 
     runs = overlaps(rows, processes, groups)
-    found = [(process, group, row) for process, group, run in runs for row in run]
-    assert found == list(zip(owners(processes), owners(groups), range(rows), strict=True))
+    actual = [(process, group, row) for process, group, run in runs for row in run]
+    assert actual == list(zip(owners(processes), owners(groups), range(rows), strict=True))

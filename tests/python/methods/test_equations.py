@@ -1,5 +1,4 @@
-"""What real islands compute together, beside the papers' algorithms written in NumPy for all of
-them at once, in double precision."""
+"""Real islands against the papers' algorithms, written in NumPy in double precision."""
 
 from __future__ import annotations
 
@@ -30,12 +29,12 @@ def flat(named: Named) -> Vector:
     return np.concatenate([np.asarray(named[name]).ravel() for name in sorted(named)])
 
 
-def begin() -> Named:
+def initial_parameters() -> Named:
     return {n: p.detach().double().numpy().copy() for n, p in Model().named_parameters()}
 
 
 def train(kind: str, **options: Any) -> list[Island]:
-    """The islands after their last round, oldest first."""
+    """Returns the islands after their last round, oldest first."""
 
     def make(session: Any, model: Any, inner: Any) -> Any:
         return getattr(atoll, kind)(session, model, inner, sync_every=STEPS, **options)
@@ -60,8 +59,8 @@ def local_of(island: Island) -> Vector:
     return flat({n: p.detach().numpy() for n, p in island.model.named_parameters()})
 
 
-def close(found: Vector, wanted: Vector) -> None:
-    np.testing.assert_allclose(found, wanted, rtol=2e-5, atol=2e-6)
+def close(actual: Vector, wanted: Vector) -> None:
+    np.testing.assert_allclose(actual, wanted, rtol=2e-5, atol=2e-6)
 
 
 def inner_steps(theta: Vector, island: Island, round_: int) -> Vector:
@@ -81,7 +80,7 @@ class Nesterov:
 
 def test_diloco() -> None:
     islands = train("DiLoCo", outer_lr=0.6, outer_momentum=0.8)
-    theta, outer = flat(begin()), Nesterov(0.6, 0.8)
+    theta, outer = flat(initial_parameters()), Nesterov(0.6, 0.8)
     for round_ in range(ROUNDS):
         deltas = [theta - inner_steps(theta, one, round_) for one in islands]
         theta = outer.step(theta, np.mean(deltas, axis=0))
@@ -92,7 +91,7 @@ def test_diloco() -> None:
 
 def test_local_sgd() -> None:
     islands = train("LocalSGD")
-    theta = flat(begin())
+    theta = flat(initial_parameters())
     for round_ in range(ROUNDS):
         theta = np.mean([inner_steps(theta, one, round_) for one in islands], axis=0)
     for one in islands:
@@ -101,23 +100,23 @@ def test_local_sgd() -> None:
 
 def test_delayed() -> None:
     islands = train("DiLoCo", overlap="delayed", outer_lr=0.6, outer_momentum=0.8)
-    theta, outer = flat(begin()), Nesterov(0.6, 0.8)
+    theta, outer = flat(initial_parameters()), Nesterov(0.6, 0.8)
     before: Vector | None = None
     for round_ in range(ROUNDS):
         mean = np.mean([theta - inner_steps(theta, one, round_) for one in islands], axis=0)
         if before is not None:
             theta = outer.step(theta, before)
         before = mean
-    theta = outer.step(theta, before)  # what was under way at the end
+    theta = outer.step(theta, before)  # the op still in flight at the end
     for one in islands:
         close(outer_of(one), theta)
         close(local_of(one), theta)
 
 
 def test_eager() -> None:
-    """Each worker: 1/M (its own Delta of now, the others' of the round before)."""
+    """Each island steps along the mean of its current Delta and the others' previous ones."""
     islands = train("DiLoCo", overlap="eager", outer_lr=0.6, outer_momentum=0.8)
-    thetas = [flat(begin()) for _ in islands]
+    thetas = [flat(initial_parameters()) for _ in islands]
     outers = [Nesterov(0.6, 0.8) for _ in islands]
     before: list[Vector] = []
     for round_ in range(ROUNDS):
@@ -147,7 +146,7 @@ def test_streaming(delay_steps: int, mixing: float) -> None:
         outer_momentum=0.9,
         codec=None,
     )
-    theta = begin()
+    theta = initial_parameters()
     names = [name for name, _ in Model().named_parameters()]
     groups = schedule.fragments(names, 3)
     offsets = schedule.offsets(len(groups), STEPS)
@@ -186,12 +185,12 @@ def test_streaming(delay_steps: int, mixing: float) -> None:
         close(local_of(island), flat(one))
 
 
-def test_sparse_with_everything_kept_is_a_mean_in_two_bits() -> None:
-    """The residuals of all and the shared parameters add up: nothing is lost but time."""
+def test_sparseloco_without_decay_loses_no_update() -> None:
+    """The shared parameters and all residuals add up, so updates are delayed but never lost."""
     islands = train("SparseLoCo", k=600, residual_decay=1.0)
-    theta = flat(begin())
+    theta = flat(initial_parameters())
     names = [name for name, _ in Model().named_parameters()]
-    sizes = {name: value.size for name, value in begin().items()}
+    sizes = {name: value.size for name, value in initial_parameters().items()}
     total = np.zeros_like(theta)
     for one in islands:
         residual: Vector = one.method.residual.numpy()  # type: ignore[union-attr]
@@ -234,7 +233,7 @@ def _shared(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_noloco() -> None:
     islands = train("NoLoCo", alpha=0.5, beta=0.7, gamma=0.6, seed=3)
-    phis = [flat(begin()) for _ in islands]
+    phis = [flat(initial_parameters()) for _ in islands]
     deltas = [np.zeros_like(phis[0]) for _ in islands]
     epoch = 1
     for round_ in range(ROUNDS):
@@ -264,8 +263,8 @@ def test_error_feedback_keeps_what_the_codec_loses() -> None:
 
 
 @pytest.mark.parametrize(("codec", "lost"), [("fp4", 0.0), ("int8", 1e-5), ("two_bit", 0.1)])
-def test_a_residual_is_what_the_message_lacks(codec: str, lost: float) -> None:
-    """lost: of the largest number, when the collective encodes the message once more."""
+def test_messages_and_residual_add_up_to_the_deltas(codec: str, lost: float) -> None:
+    """`lost` bounds the collective's second rounding, relative to the largest element."""
     generator = torch.Generator().manual_seed(2)
     residual = Residual(1000, codec)
     total = sent = torch.zeros(1000)
@@ -273,18 +272,18 @@ def test_a_residual_is_what_the_message_lacks(codec: str, lost: float) -> None:
         delta = torch.randn(1000, generator=generator)
         total = total + delta
         message = residual.fed(delta, 8.0).clone()
-        again = residual.fed(delta, 8.0)  # an exchange that failed: nothing was said yet
+        again = residual.fed(delta, 8.0)  # a retry after a failed exchange
         assert torch.equal(message, again)
         residual.delivered()
         sent = sent + message
         torch.testing.assert_close(sent + residual.e, total)
         assert float(residual.e.abs().max()) > 0.001
-        off = (through(codec, message, 8.0) - message).abs().max() / message.abs().max()
+        off = (round_trip(codec, message, 8.0) - message).abs().max() / message.abs().max()
         assert float(off) <= lost
 
 
-def through(codec: str, x: torch.Tensor, weight: float) -> torch.Tensor:
-    """What others decode of x, sent by an island of this weight."""
+def round_trip(codec: str, x: torch.Tensor, weight: float) -> torch.Tensor:
+    """Returns x as others decode it from an island of this weight."""
     scaled = x * weight
     wire = torch.empty(_core.encoded_bytes(codec, x.numel()), dtype=torch.uint8)
     _core.encode(codec, scaled.data_ptr(), x.numel(), wire.data_ptr())
@@ -293,10 +292,10 @@ def through(codec: str, x: torch.Tensor, weight: float) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("codec", ["fp4", "int8", "two_bit"])
-def test_a_residual_does_not_depend_on_how_it_is_cut(codec: str) -> None:
+def test_a_residual_does_not_depend_on_tiling(codec: str) -> None:
     residual = Residual(200_001, codec)
     delta = torch.randn(200_001, generator=torch.Generator().manual_seed(3))
-    message, left = ef_step(residual.e, delta, lambda x: through(codec, x, 3.0))
+    message, left = ef_step(residual.e, delta, lambda x: round_trip(codec, x, 3.0))
     assert torch.equal(residual.fed(delta, 3.0), message)
     residual.delivered()
     assert torch.equal(residual.e, left)

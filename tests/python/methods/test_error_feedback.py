@@ -56,7 +56,7 @@ def test_all_three_against_numpy() -> None:
 
 
 @given(st.integers(0, 1000), st.floats(0, 1))
-def test_the_residual_grows_by_what_h_misses(seed: int, eta: float) -> None:
+def test_the_residual_grows_by_the_error_of_h(seed: int, eta: float) -> None:
     e = h = torch.zeros(30, dtype=torch.double)
     for g in gradients(seed):
         _, e_next, h_next = econtrol_step(e, h, g, top_third, eta=eta)

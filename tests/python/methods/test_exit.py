@@ -1,4 +1,4 @@
-"""How a script ends, and what a session leaves behind."""
+"""A script can exit at any time, and a closed session leaks no state."""
 
 from __future__ import annotations
 
@@ -26,15 +26,14 @@ with atoll.join({"metrics_port": -1}) as session:
 
 
 @pytest.mark.processes
-def test_a_script_may_end_while_a_pass_is_under_way() -> None:
+def test_a_script_may_exit_during_a_pass() -> None:
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=100, check=False
     )
     assert (done.returncode, "terminate" in done.stderr) == (3, False), done.stderr
 
 
-def test_a_closed_session_leaves_nothing_open() -> None:
-    """Neither sockets nor the state that it served."""
+def test_a_closed_session_releases_its_state() -> None:
     states = []
     for _ in range(3):
         model = torch.nn.Linear(10, 10)

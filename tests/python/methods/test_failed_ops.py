@@ -1,4 +1,4 @@
-"""An exchange that fails on all islands alike has changed nothing, and the next one goes well."""
+"""An exchange that fails on all islands changes nothing, and the next one succeeds."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.parametrize("name", ["diloco", "diloco delayed", "sparse", "streaming"])
-def test_an_exchange_that_is_too_late_is_left_out_by_all(name: str) -> None:
-    """Everybody waits for one who waits until all others have given up."""
+def test_all_islands_discard_an_exchange_that_times_out(name: str) -> None:
+    """One island stalls until the others' exchange has timed out."""
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         late = job.islands[1]
         if island is late and (round_, step) == (2, STEPS - 1) and not late.survived:
-            end = time.monotonic() + PATIENCE_S
+            deadline = time.monotonic() + PATIENCE_S
             others = [job.islands[0], job.islands[2]]
-            while not all(one.survived for one in others) and time.monotonic() < end:
+            while not all(one.survived for one in others) and time.monotonic() < deadline:
                 time.sleep(0.01)
 
     with Job(
@@ -37,5 +37,5 @@ def test_an_exchange_that_is_too_late_is_left_out_by_all(name: str) -> None:
         assert all(one.survived for one in job.islands)
         assert job.unequal() == []
         assert max(job.islands[0].rounds) == 7
-        # What was trained meanwhile, and after, is in what they share.
+        # Later work enters the shared state again.
         assert [did for _, did in job.islands[0].contributed][-2:] == [True, True]

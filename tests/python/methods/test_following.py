@@ -1,5 +1,4 @@
-"""What an island keeps follows the job: into islands that join, with every method, and out of
-checkpoints."""
+"""The `keep=` objects reach joiners and survive checkpoints, with every method."""
 
 from __future__ import annotations
 
@@ -25,8 +24,8 @@ pytestmark = pytest.mark.processes
 ROUNDS = 7
 
 
-class Things:
-    """A schedule, a generator and something large of each island; what it had at each step."""
+class Recorder:
+    """Gives each island a schedule, a generator and a large module, and records their values."""
 
     def __init__(self, **keeps: Any) -> None:
         self._keeps = keeps
@@ -35,7 +34,7 @@ class Things:
         self._of: dict[str, Any] = {}
 
     def make(self, kind: Any) -> Any:
-        """The method's maker, with `keep`."""
+        """Wraps a method's factory so that it passes `keep`."""
 
         def make(session: Session, model: torch.nn.Module, inner: Any) -> Method:
             schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.9)
@@ -64,35 +63,35 @@ ALL = {**METHODS, **DIVERGENT}
 
 @pytest.mark.parametrize("name", ALL)
 def test_a_joiner_begins_where_the_others_are(name: str) -> None:
-    things = Things()
+    recorder = Recorder()
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        things.on_step(job, island, round_, step)
+        recorder.on_step(job, island, round_, step)
         if island is job.islands[0] and (round_, step) == (2, 3):
             job.join_now(island)
 
-    with Job(things.make(ALL[name]), rounds=ROUNDS, founders=2, on_step=on_step) as job:
+    with Job(recorder.make(ALL[name]), rounds=ROUNDS, founders=2, on_step=on_step) as job:
         job.wait()
-    first, joiner = things.seen["a"], things.seen["c"]
-    # It may be late with large things, where members do not wait for each other.
+    first, joiner = recorder.seen["a"], recorder.seen["c"]
+    # Large objects may arrive a round late if members do not wait for each other.
     begun = min(joiner)
     whole = {at for at in joiner if at[0] > begun[0]}
     assert whole
     assert {at: joiner[at][0] for at in joiner} == {at: first[at][0] for at in joiner}
     assert {at: joiner[at][1] for at in whole} == {at: first[at][1] for at in whole}
-    assert len({str(drawn) for drawn in things.drawn.values()}) == 3
+    assert len({str(drawn) for drawn in recorder.drawn.values()}) == 3
 
 
 @pytest.mark.parametrize("name", ["diloco", "diloco delayed", "streaming", "noloco"])
-def test_a_job_goes_on_from_its_checkpoint(name: str, tmp_path: Path) -> None:
+def test_kept_objects_resume_from_a_checkpoint(name: str, tmp_path: Path) -> None:
     settings = {"checkpoint_url": str(tmp_path / "saved"), "checkpoint_every": 2}
-    before, after = Things(), Things()
-    for things, rounds in ((before, 3), (after, 6)):
+    before, after = Recorder(), Recorder()
+    for recorder, rounds in ((before, 3), (after, 6)):
         with Job(
-            things.make(ALL[name]),
+            recorder.make(ALL[name]),
             rounds=rounds,
             founders=2,
-            on_step=things.on_step,
+            on_step=recorder.on_step,
             settings=settings,
         ) as job:
             job.wait()
@@ -101,57 +100,57 @@ def test_a_job_goes_on_from_its_checkpoint(name: str, tmp_path: Path) -> None:
     rate, steps = before.seen["a"][last]
     for island in ("a", "b"):
         assert after.seen[island][first] == (pytest.approx(rate * 0.9), steps + 1)
-    # The island that wrote it draws on, the other one begins a stream of its own.
-    drawn = [one for things in (before, after) for each in things.drawn.values() for one in each]
+    # The checkpoint's writer continues its random stream, and the other island starts a new one.
+    drawn = [
+        one for recorder in (before, after) for each in recorder.drawn.values() for one in each
+    ]
     assert len(set(drawn)) == len(drawn)
 
 
-def test_an_old_checkpoint_and_one_that_keeps_more(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """What is not in a checkpoint begins anew; what nobody keeps any more is passed over."""
+def test_keep_may_change_between_runs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Objects missing from a checkpoint start fresh, and those no longer kept are ignored."""
     settings = {"checkpoint_url": str(tmp_path / "saved"), "checkpoint_every": 1}
-    things = Things()
-    plain, keeping = ALL["diloco"], things.make(ALL["diloco"])
+    recorder = Recorder()
+    plain, keeping = ALL["diloco"], recorder.make(ALL["diloco"])
     rates = {}
     for rounds, make in ((1, plain), (2, keeping), (3, plain)):
         with Job(
             make,
             rounds=rounds,
             founders=1,
-            on_step=things.on_step if make is keeping else lambda *_: None,
+            on_step=recorder.on_step if make is keeping else lambda *_: None,
             settings=settings,
         ) as job:
             job.wait()
             assert sorted(job.islands[0].rounds) == [rounds]
-        rates[rounds] = things.seen.get("a")
+        rates[rounds] = recorder.seen.get("a")
     assert rates[2] is not None
     assert rates[2][1, 1] == (1.0, 0)
     assert "the checkpoint has nothing of what is kept" in caplog.text
 
 
-def test_all_processes_of_an_island_take_what_one_other_island_had() -> None:
-    """The first one has copied from an island that died before the second one could."""
+def test_all_processes_copy_from_the_same_island() -> None:
+    """The first process has copied from an island that died before the second could."""
     dead, alive = (
         Kept(round=5, island=name, objects={}, numbers=[], left_out=(), data=torch.empty(0))
         for name in ("dead", "alive")
     )
-    told: list[dict[int, int]] = [{} for _ in range(3)]
+    votes: list[dict[int, int]] = [{} for _ in range(3)]
     both = threading.Barrier(2, timeout=20)
 
     def process(shard: int, finds: list[Kept]) -> Kept | None:
         def gather(value: int, *, tag: int, **_: object) -> tuple[int, ...]:
-            told[tag][shard] = value
+            votes[tag][shard] = value
             both.wait()
-            return tuple(told[tag].values())
+            return tuple(votes[tag].values())
 
         session = SimpleNamespace(
             shards=2, gather_in_island=gather, settings=SimpleNamespace(op_timeout_s=1.0)
         )
         nothing: Any = SimpleNamespace(names=())
         following = Following(cast("Any", session), nothing, nothing, after=1)
-        found = iter(finds)
-        following._wait_for = lambda round_: next(found)  # type: ignore[method-assign]
+        snapshots = iter(finds)
+        following._wait_for = lambda round_: next(snapshots)  # type: ignore[method-assign]
         return following._common(5)
 
     with ThreadPoolExecutor(2) as pool:

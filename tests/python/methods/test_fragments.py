@@ -28,8 +28,8 @@ NAMES = [
 
 
 def blocks_in(part: tuple[str, ...]) -> list[int]:
-    found = [block_of(name) for name in part]
-    return sorted({block[1] for block in found if block is not None})
+    blocks = [block_of(name) for name in part]
+    return sorted({block[1] for block in blocks if block is not None})
 
 
 def test_strided_fragments_take_every_pth_block() -> None:
@@ -66,7 +66,7 @@ def test_every_parameter_is_in_one_fragment_and_sizes_differ_by_one_block(
         assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
 
-def test_what_makes_no_sense_is_refused_with_the_bound() -> None:
+def test_invalid_settings_are_refused_with_the_bound() -> None:
     with pytest.raises(MisuseError, match=r"7 fragments .* need 7 blocks, the model has 6; .* 6"):
         fragments(NAMES, 7)
     with pytest.raises(MisuseError, match="at least 1, not 0"):
@@ -81,12 +81,12 @@ def test_what_makes_no_sense_is_refused_with_the_bound() -> None:
 
 
 def test_the_table_of_a_small_schedule() -> None:
-    """H 6, three fragments at offsets 0, 2 and 4, tau 1: what starts and is applied, by step."""
+    """Lists the fragments started and applied at each step, for H 6, three fragments and tau 1."""
     assert offsets(3, 6) == (0, 2, 4)
     table = {
-        step: found
+        step: actual
         for step in range(1, 20)
-        if (found := due(step, offsets(3, 6), period=6, delay_steps=1)) != ((), ())
+        if (actual := due(step, offsets(3, 6), period=6, delay_steps=1)) != ((), ())
     }
     assert table == {
         6: ((0,), ()),
@@ -122,12 +122,12 @@ def test_exchanges_follow_one_another(period: int, count: int, data: st.DataObje
             began[fragment] += 1
         for fragment in applied:
             assert step - under_way.pop(fragment) == delay_steps
-    # Each fragment once a period, the first time in its second one.
+    # Each fragment starts once per period, beginning with the second period.
     for fragment, times in began.items():
         assert times == sum((t - at[fragment]) % period == 0 for t in range(period, 5 * period))
 
 
-def test_overlap_zero_starts_and_applies_at_once() -> None:
+def test_without_delay_an_exchange_is_applied_immediately() -> None:
     assert starts(30, offset=0, period=30)
     assert applies(30, offset=0, period=30, delay_steps=0)
     assert not starts(10, offset=10, period=30)

@@ -1,4 +1,4 @@
-"""Frozen parameters must be the same on all islands: whoever has others is refused at the start."""
+"""An island whose frozen parameters differ from the job's is refused when it joins."""
 
 from __future__ import annotations
 
@@ -29,26 +29,26 @@ def test_a_digest_tells_bits_dtypes_and_shapes_apart() -> None:
     for index, value in enumerate(variants):
         one.register_parameter(f"p{index}", torch.nn.Parameter(value, requires_grad=False))
     one.register_parameter("trained", torch.nn.Parameter(tensor))
-    found = frozen.digests_of(one)
-    assert list(found) == [f"p{index}" for index in range(len(variants))]
-    assert found["p0"] == found["p1"]
-    assert len(set(found.values())) == len(variants) - 1
+    digests = frozen.digests_of(one)
+    assert list(digests) == [f"p{index}" for index in range(len(variants))]
+    assert digests["p0"] == digests["p1"]
+    assert len(set(digests.values())) == len(variants) - 1
 
 
-def test_a_tensor_that_consists_of_several_has_all_their_bits() -> None:
+def test_a_digest_covers_all_parts_of_a_tensor_subclass() -> None:
     from torch.testing._internal.two_tensor import TwoTensor
 
     module = torch.nn.Module()
     for name, second in (("a", 1.0), ("b", 1.0), ("c", 2.0)):
         both = TwoTensor(torch.ones(3), torch.full((3,), second))
         module.register_parameter(name, torch.nn.Parameter(both, requires_grad=False))
-    found = frozen.digests_of(module)
-    assert found["a"] == found["b"] != found["c"]
+    digests = frozen.digests_of(module)
+    assert digests["a"] == digests["b"] != digests["c"]
 
 
 def test_the_first_that_differs_is_named() -> None:
     frozen.check({"a": "1", "new": "5"}, {"a": "1", "b": "2"})
-    frozen.check({"a": "1"}, None)  # a checkpoint that is older than this
+    frozen.check({"a": "1"}, None)  # an older checkpoint without digests
     with pytest.raises(atoll.errors.MismatchError, match=r"frozen parameter b \(and 1 more\)"):
         frozen.check({"a": "1", "b": "2", "c": "3"}, {"a": "1", "b": "3", "c": "4"})
 

@@ -1,4 +1,4 @@
-"""EF21, EControl and a codec for each layer, among islands: identities, and who comes and goes."""
+"""EF21, EControl and per-layer codecs on real islands, including joins and deaths."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def mean_h(islands: list[Island]) -> torch.Tensor:
 @pytest.mark.parametrize("kind", ["ef21", "econtrol"])
 @pytest.mark.parametrize("codec", ["int8", "two_bit"])
 def test_all_know_the_mean_of_h(kind: str, codec: str) -> None:
-    """H of all is the same, and the mean of what the islands hold, but for rounding in fp32."""
+    """H is identical on all islands, and equals the mean of their h up to fp32 rounding."""
     islands = train(codec=codec, error_feedback=kind)
     shared = method_of(islands[0]).rounds.shared.state.now[0].tensors["mean"]
     for island in islands:
@@ -80,8 +80,8 @@ def test_without_loss_it_is_diloco() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", [False, "ef", "econtrol"])
-def test_layers_get_codecs_of_their_own(kind: Any) -> None:
-    """The same on all; no more bytes than the uniform codec's."""
+def test_each_layer_gets_its_own_codec(kind: Any) -> None:
+    """All islands choose the same codecs, which send fewer bytes than the uniform one."""
     islands = train(codec="int8", allocation=2, error_feedback=kind)
     chosen = method_of(islands[0]).layer_codecs
     assert all(method_of(island).layer_codecs == chosen for island in islands)
@@ -93,7 +93,7 @@ def test_layers_get_codecs_of_their_own(kind: Any) -> None:
 
 
 class Uneven(Model):
-    """One layer's numbers are a thousand times as large: rounding those is what costs."""
+    """A model with one layer a thousand times larger, which dominates the rounding error."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,7 +102,7 @@ class Uneven(Model):
 
 
 @pytest.mark.processes
-def test_the_loud_layer_gets_more_bits() -> None:
+def test_the_layer_with_large_values_gets_more_bits() -> None:
     with Job(make(codec="int4", allocation=1), rounds=3, founders=2, model=Uneven) as job:
         job.wait()
         chosen = method_of(job.islands[0]).layer_codecs
@@ -112,8 +112,8 @@ def test_the_loud_layer_gets_more_bits() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["ef21", "econtrol"])
-def test_who_comes_and_goes_makes_all_begin_again(kind: str) -> None:
-    """A death and two joins: H stays the mean of the h of those who contribute, and no more."""
+def test_a_change_of_members_resets_h(kind: str) -> None:
+    """After a death and two joins, H is still the mean of the contributors' h."""
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         number = job.islands.index(island)
@@ -137,7 +137,7 @@ def test_who_comes_and_goes_makes_all_begin_again(kind: str) -> None:
         shared = method_of(living[0]).rounds.shared.state.now[0].tensors["mean"]
         assert all(torch.equal(outer(one), outer(living[0])) for one in living)
         torch.testing.assert_close(shared.double(), mean_h(living), rtol=1e-4, atol=1e-8)
-        # More ops than rounds: every change of who contributes cost one.
+        # Every change of contributors cost an extra op.
         assert method_of(living[0]).rounds.shared.op_number > method_of(living[0]).round
 
 
@@ -153,7 +153,7 @@ def test_layers_travel_each_in_its_codec() -> None:
     assert float(losses[1].abs().max()) == 0.0
 
 
-def test_what_was_not_delivered_was_not_said() -> None:
+def test_feedback_changes_only_on_delivery() -> None:
     generator = torch.Generator().manual_seed(4)
     delta = torch.randn(512, generator=generator)
     form = Layered([512], ["two_bit"])

@@ -1,7 +1,7 @@
-"""What every method ends with for a fixed seed, to the bit: a refactor must not change it.
+"""The exact result of every method for a fixed seed, which a refactor must not change.
 
-The inner steps are exact arithmetic and the islands' order is that of their names, so a run has the
-same bits on every machine. `python tests/python/methods/test_golden.py` prints the table anew.
+The inner steps are deterministic and islands are ranked by name, so a run gives the same bits on
+every machine. `python tests/python/methods/test_golden.py` rewrites golden.json.
 """
 
 from __future__ import annotations
@@ -73,21 +73,21 @@ RUNS: dict[str, tuple[str, int, dict[str, Any]]] = {
 
 
 def run(name: str) -> list[str]:
-    """By island: a digest of its parameters, its outer state, and what it keeps of the method."""
+    """Returns a digest of each island's parameters, outer state and private tensors."""
     kind, founders, options = RUNS[name]
-    go_on = threading.Event()
+    resume = threading.Event()
 
     def make(session: Any, model: Any, inner: Any) -> Any:
         return getattr(atoll, kind)(session, model, inner, sync_every=STEPS, **options)
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        """The second island stands still for two rounds, if the method has an answer to that."""
+        """Stalls the second island for two rounds if the method has a straggler proxy."""
         if "straggler_s" not in options:
             return
         if island is job.islands[1] and len(island.sums) == STEPS + 2:
-            assert go_on.wait(30)
+            assert resume.wait(30)
         if island is job.islands[0] and round_ == 3:
-            go_on.set()
+            resume.set()
 
     job = Job(
         make,
@@ -105,17 +105,19 @@ def run(name: str) -> list[str]:
 def digest_of(island: Island) -> str:
     assert island.method is not None
     assert island.model is not None
-    found = {
+    tensors = {
         name: value for name, value in island.method.state_dict().items() if hasattr(value, "numel")
     }
-    found |= {f"own {name}": value for name, value in island.method.rounds.own_numbers().items()}
-    found |= {f"model {name}": value for name, value in island.model.named_parameters()}
-    parts = [f"{name} {digest(bytes_of(found[name].detach().view(-1)))}" for name in sorted(found)]
+    tensors |= {f"own {name}": value for name, value in island.method.rounds.own_numbers().items()}
+    tensors |= {f"model {name}": value for name, value in island.model.named_parameters()}
+    parts = [
+        f"{name} {digest(bytes_of(tensors[name].detach().view(-1)))}" for name in sorted(tensors)
+    ]
     return digest("\n".join(parts).encode())
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_the_bits_are_as_ever(name: str) -> None:
+def test_results_match_the_golden_digests(name: str) -> None:
     assert run(name) == json.loads(TABLE.read_text())[name]
 
 

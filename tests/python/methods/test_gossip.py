@@ -16,24 +16,24 @@ from atoll.methods.gossip import check_stable, gamma_bound, groups, noloco_step,
 
 
 @given(st.integers(1, 65), st.integers(0, 2**63), st.integers(0, 9), st.integers(0, 10_000))
-def test_everybody_meets_somebody_in_pairs_and_at_most_one_three(
+def test_members_form_pairs_and_at_most_one_triple(
     members: int, seed: int, epoch: int, round_: int
 ) -> None:
-    found = groups(members, seed=seed, epoch=epoch, round_=round_)
-    assert sorted(rank for group in found for rank in group) == list(range(members))
-    sizes = Counter(map(len, found))
+    actual = groups(members, seed=seed, epoch=epoch, round_=round_)
+    assert sorted(rank for group in actual for rank in group) == list(range(members))
+    sizes = Counter(map(len, actual))
     if members == 1:
         assert sizes == {1: 1}
     else:
         assert sizes[3] == members % 2
         assert sizes[2] == members // 2 - members % 2
-    for group in found:
+    for group in actual:
         for rank in group:
             others = partners(rank, members, seed=seed, epoch=epoch, round_=round_)
             assert sorted((rank, *others)) == list(group)
 
 
-def test_pairs_change_with_seed_epoch_and_round_and_meet_all_alike() -> None:
+def test_pairs_are_uniform_and_depend_on_seed_epoch_and_round() -> None:
     met = Counter(partners(0, 8, seed=3, epoch=1, round_=round_)[0] for round_ in range(2_100))
     assert set(met) == set(range(1, 8))
     # Binomial(2100, 1/7): mean 300, deviation 16.
@@ -44,32 +44,32 @@ def test_pairs_change_with_seed_epoch_and_round_and_meet_all_alike() -> None:
     assert len(set(base)) == 4
 
 
-def test_the_pairs_of_a_seed_are_what_they_were() -> None:
-    """Members of different versions must meet each other: a change here is a change of protocol."""
+def test_the_pairs_of_a_seed_never_change() -> None:
+    """Members of different versions must agree on the pairs, so these are part of the protocol."""
     assert groups(7, seed=42, epoch=3, round_=5) == ((3, 4), (2, 5), (0, 1, 6))
 
 
 def test_the_step_against_numpy() -> None:
     generator = torch.Generator().manual_seed(2)
     phi, delta, dbar, pbar = (torch.randn(101, generator=generator) for _ in range(4))
-    found = noloco_step(phi, delta, dbar, pbar, alpha=0.5, beta=0.7, gamma=0.3)
+    actual = noloco_step(phi, delta, dbar, pbar, alpha=0.5, beta=0.7, gamma=0.3)
     p, d, g, m = (x.double().numpy() for x in (phi, delta, dbar, pbar))
     wanted = 0.5 * d + 0.7 * g + 0.3 * (m - p)
-    np.testing.assert_allclose(found[1].numpy(), wanted, rtol=1e-5, atol=1e-6)
-    np.testing.assert_allclose(found[0].numpy(), p + wanted, rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(actual[1].numpy(), wanted, rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(actual[0].numpy(), p + wanted, rtol=1e-5, atol=1e-6)
 
 
 def test_alone_without_momentum_it_follows_its_own_fast_weights() -> None:
     phi, fast = torch.zeros(3), torch.tensor([1.0, -2.0, 4.0])
-    found, _ = noloco_step(phi, phi, fast - phi, phi, alpha=0.0, beta=1.0, gamma=0.7)
-    torch.testing.assert_close(found, fast)
+    actual, _ = noloco_step(phi, phi, fast - phi, phi, alpha=0.0, beta=1.0, gamma=0.7)
+    torch.testing.assert_close(actual, fast)
 
 
 def radius(alpha: float, gamma: float, group: int) -> float:
-    """The largest growth a round of (E phi^2, E phi delta, E delta^2) among endless members.
+    """Returns the largest growth per round of (E phi^2, E phi delta, E delta^2), for many members.
 
-    Derived anew: with c = 1 - 1/n the pull (mean of the group - phi) has E pull^2 = c E phi^2,
-    E phi pull = -c E phi^2 and E delta pull = -c E phi delta.
+    Derived independently: with c = 1 - 1/n, the pull (mean of the group - phi) has E pull^2 = c E
+    phi^2, E phi pull = -c E phi^2 and E delta pull = -c E phi delta.
     """
     c = 1 - 1 / group
     delta2 = np.array([gamma**2 * c, -2 * alpha * gamma * c, alpha**2])
@@ -88,7 +88,7 @@ def test_the_bound_is_exact(alpha: float, group: int) -> None:
 
 
 def spread_after(alpha: float, gamma: float, rounds: int) -> float:
-    """Mean square distance from the mean, of 512 members that only gossip, beginning at 1."""
+    """Returns the variance among 512 members that only gossip, starting from 1."""
     members = 512
     phi = torch.randn(members, 4, generator=torch.Generator().manual_seed(7), dtype=torch.double)
     delta = nothing = torch.zeros_like(phi)
@@ -101,9 +101,7 @@ def spread_after(alpha: float, gamma: float, rounds: int) -> float:
 
 
 @pytest.mark.parametrize(("alpha", "rounds"), [(0.0, 60), (0.5, 60), (0.9, 250)])
-def test_just_inside_the_bound_members_meet_and_just_outside_they_part(
-    alpha: float, rounds: int
-) -> None:
+def test_members_converge_only_inside_the_bound(alpha: float, rounds: int) -> None:
     bound = gamma_bound(alpha)
     assert spread_after(alpha, 0.9 * bound, rounds) < 0.2
     assert spread_after(alpha, 1.1 * bound, rounds) > 5

@@ -1,4 +1,4 @@
-"""Where the methods become one another: whole rounds of small models, with the core's kernels."""
+"""Special cases in which one method reduces to another, computed with the core's kernels."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NUMEL, MEMBERS, LR = 40, 3, 0.05
 
 
 def gradient(theta: torch.Tensor, member: int, step: int) -> torch.Tensor:
-    """Of a quadratic that each member sees at another place at every step."""
+    """Returns the gradient of a quadratic whose minimum differs by member and step."""
     generator = torch.Generator().manual_seed(100 * member + step)
     return theta - torch.randn(NUMEL, generator=generator)
 
@@ -74,7 +74,7 @@ def test_a_round_of_one_sgd_step_is_data_parallelism() -> None:
 
 
 def test_streaming_one_fragment_without_overlap_is_diloco() -> None:
-    """alpha 0: the local copy takes what the outer one takes."""
+    """With alpha 0, the local parameters become the outer ones."""
     names = ["blocks.0.weight"]
     assert fragments(names, 1) == (("blocks.0.weight",),)
     theta = momentum = torch.zeros(NUMEL)
@@ -105,9 +105,8 @@ def test_noloco_in_one_group_without_memory_is_federated_averaging() -> None:
         torch.testing.assert_close(phi[m], fedavg(5, 7))
 
 
-def test_sparseloco_of_all_numbers_is_federated_averaging_but_for_two_bits() -> None:
-    """Entries are all kept, so what a payload lacks is the quantizer's error, which the residual
-    holds to the bit."""
+def test_uncompressed_sparseloco_is_federated_averaging() -> None:
+    """Every entry is sent unquantized, so the residual stays zero."""
     theta = torch.zeros(NUMEL)
     everything = torch.arange(NUMEL)
     for round_ in range(3):

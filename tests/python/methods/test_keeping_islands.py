@@ -1,4 +1,4 @@
-"""What islands of two processes keep, when one of their processes is killed."""
+"""An island of two processes recovers its `keep=` objects after one process is killed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from keeping_island import GAMMA, STEPS, Seen
+from keeping_island import GAMMA, STEPS, StepRecord
 
 from launched import Launcher
 
@@ -17,10 +17,12 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPT = Path(__file__).with_name("keeping_island.py")
 
 
-def read(folder: Path, island: str, pids: list[str]) -> list[list[Seen]]:
-    """What each of an island's processes had at its steps, by shard."""
+def read(folder: Path, island: str, pids: list[str]) -> list[list[StepRecord]]:
+    """Returns the records of each of an island's processes, by shard."""
     files = [folder / f"{island}.{shard}.{pid}" for shard, pid in enumerate(pids)]
-    return [[Seen(*json.loads(line)) for line in file.read_text().splitlines()] for file in files]
+    return [
+        [StepRecord(*json.loads(line)) for line in file.read_text().splitlines()] for file in files
+    ]
 
 
 def test_a_restarted_island_has_the_job_s_schedule_and_scale(tmp_path: Path) -> None:
@@ -44,12 +46,12 @@ def test_a_restarted_island_has_the_job_s_schedule_and_scale(tmp_path: Path) -> 
         launcher.close()
 
     stayed = read(seen, "island-0", first["island-0"]["pids"])
-    came = read(seen, "island-1", again["pids"])
-    for steps in (*stayed, *came):
+    restarted = read(seen, "island-1", again["pids"])
+    for steps in (*stayed, *restarted):
         assert [one.rate for one in steps] == pytest.approx(
             [GAMMA ** (one.round * STEPS + one.step) for one in steps]
         )
         assert {one.scale for one in steps} == {stayed[0][0].scale}
-    assert min(one.round for steps in came for one in steps) > killed_in
-    drawn = [one.drawn for steps in (*stayed, *came) for one in steps]
+    assert min(one.round for steps in restarted for one in steps) > killed_in
+    drawn = [one.drawn for steps in (*stayed, *restarted) for one in steps]
     assert len(set(drawn)) == len(drawn)

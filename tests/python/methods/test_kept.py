@@ -1,4 +1,4 @@
-"""What an island keeps: states as JSON and bytes, and objects that go on from them."""
+"""Serializing the `keep=` objects, and restoring them on another island."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ SCHEDULES: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
 }
 
 
-def through(value: Any) -> Any:
-    """As it arrives at another island."""
+def round_trip(value: Any) -> Any:
+    """Returns the value as another island receives it."""
     packed = Packed(value)
     flat = torch.empty(packed.nbytes, dtype=torch.uint8)
     packed.copy_into(flat)
@@ -50,13 +50,13 @@ def optimizer(lr: float = 0.1) -> torch.optim.SGD:
 
 
 def steps(inner: torch.optim.Optimizer, schedule: Any, count: int) -> list[float]:
-    """The learning rate and the momentum of each step."""
-    found = []
+    """Takes steps, and returns the learning rate and momentum of each."""
+    values = []
     for _ in range(count):
         inner.step()
-        found += [inner.param_groups[0]["lr"], inner.param_groups[0]["momentum"]]
+        values += [inner.param_groups[0]["lr"], inner.param_groups[0]["momentum"]]
         schedule.step()
-    return found
+    return values
 
 
 def test_a_state_comes_back_as_it_was() -> None:
@@ -69,35 +69,35 @@ def test_a_state_comes_back_as_it_was() -> None:
         "$": "a key that means something elsewhere",
         "numpy": [np.int64(7), np.float32(0.5)],
     }
-    found = through(value)
-    assert found == {**value, "numpy": [7, 0.5]}
-    assert type(found["counter"]) is Counter
-    assert type(found["plain"][2]) is bool
-    assert np.isnan(through(float("nan")))
+    actual = round_trip(value)
+    assert actual == {**value, "numpy": [7, 0.5]}
+    assert type(actual["counter"]) is Counter
+    assert type(actual["plain"][2]) is bool
+    assert np.isnan(round_trip(float("nan")))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64, torch.bool])
 def test_tensors_come_back_bit_for_bit(dtype: torch.dtype) -> None:
     tensor = torch.arange(30).reshape(5, 6).to(dtype)
-    found = through([tensor, tensor.t(), tensor[0, 1], torch.empty(0, 3)])
-    assert [t.dtype for t in found[:3]] == [dtype] * 3
-    assert torch.equal(found[0], tensor)
-    assert torch.equal(found[1], tensor.t())
-    assert found[2].shape == ()
-    assert torch.equal(found[2], tensor[0, 1])
-    assert found[3].shape == (0, 3)
+    actual = round_trip([tensor, tensor.t(), tensor[0, 1], torch.empty(0, 3)])
+    assert [t.dtype for t in actual[:3]] == [dtype] * 3
+    assert torch.equal(actual[0], tensor)
+    assert torch.equal(actual[1], tensor.t())
+    assert actual[2].shape == ()
+    assert torch.equal(actual[2], tensor[0, 1])
+    assert actual[3].shape == (0, 3)
     array = np.arange(6, dtype=np.uint32)
-    assert np.array_equal(through({"a": array})["a"], array)
+    assert np.array_equal(round_trip({"a": array})["a"], array)
 
 
-def test_what_cannot_be_sent_is_named() -> None:
+def test_an_unserializable_value_is_named() -> None:
     with pytest.raises(Unsendable, match=r"^a\[1\]\.b is a builtins\.function$"):
         Packed({"a": [1, {"b": lambda: None}]})
     with pytest.raises(Unsendable, match="not made of plain numbers"):
         Packed(torch.eye(3).to_sparse())
 
 
-def test_nonsense_is_refused() -> None:
+def test_malformed_input_is_refused() -> None:
     flat = torch.empty(16, dtype=torch.uint8)
     tensor = {"$": "tensor", "dtype": "float32", "shape": [4], "at": 0}
     assert unpacked(tensor, flat).shape == (4,)
@@ -109,8 +109,8 @@ def test_nonsense_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_every_schedule_goes_on_where_it_was(name: str) -> None:
-    """Also those that compute a rate from the one before, which is the optimizer's."""
+def test_every_schedule_resumes_exactly(name: str) -> None:
+    """This includes schedules that compute the rate from the optimizer's previous one."""
     inner, other = optimizer(), optimizer()
     schedule, fresh = SCHEDULES[name](inner), SCHEDULES[name](other)
     steps(inner, schedule, 7)
@@ -122,14 +122,14 @@ def test_every_schedule_goes_on_where_it_was(name: str) -> None:
         assert steps(inner, schedule, 9) == steps(other, fresh, 9)
 
 
-def test_a_scaler_and_a_machine_s_choices() -> None:
+def test_a_scaler_is_copied_but_machine_specific_switches_are_not() -> None:
     scaler, other = (torch.amp.GradScaler("cpu", init_scale=scale) for scale in (8.0, 2.0))
     inner = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(3))], lr=0.1, foreach=True)
     mine = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(3))], lr=0.2, foreach=False)
     kept = sent(Keep({"scaler": scaler}, inner).capture(1, "a", large=False))
     Keep({"scaler": other}, mine).load(kept, "b")
     assert other.get_scale() == 8.0
-    assert mine.param_groups[0]["lr"] == 0.2  # no schedule that has computed it follows
+    assert mine.param_groups[0]["lr"] == 0.2  # the rate is copied only along with a schedule
     schedule = S.StepLR(inner, 5)
     kept = sent(Keep({"schedule": schedule}, inner).capture(1, "a", large=False))
     Keep({"schedule": S.StepLR(mine, 5)}, mine).load(kept, "b")
@@ -154,9 +154,8 @@ GENERATORS: dict[str, Callable[[], tuple[Any, Callable[[], Any]]]] = {
 
 
 @pytest.mark.parametrize("name", GENERATORS)
-def test_streams_of_random_numbers(name: str) -> None:
-    """An island that comes back after the whole job has its own; others begin new ones, which
-    depend on nothing but the job."""
+def test_other_islands_reseed_their_generators(name: str) -> None:
+    """The snapshot's own island continues its stream. Others get distinct, reproducible ones."""
     inner = optimizer()
     generator, draw = GENERATORS[name]()
     draw()
@@ -172,7 +171,7 @@ def test_streams_of_random_numbers(name: str) -> None:
     assert len({str(each) for each in drawn.values()}) == 3
 
 
-def test_large_things_are_left_out_until_they_are_needed() -> None:
+def test_large_objects_are_captured_only_on_demand() -> None:
     model = torch.nn.Linear(LARGE_BYTES // 4, 1)
     inner = torch.optim.AdamW([torch.nn.Parameter(torch.ones(3))])
     keep = Keep({"average": model, "optimizer": inner, "schedule": S.StepLR(inner, 2)}, inner)
@@ -192,7 +191,7 @@ def test_large_things_are_left_out_until_they_are_needed() -> None:
     assert all(torch.equal(state[key], wanted[key]) for key in wanted)
 
 
-def test_an_optimizer_s_moments_may_come_before_there_are_any() -> None:
+def test_the_size_limit_allows_for_future_optimizer_moments() -> None:
     parameter = torch.nn.Parameter(torch.empty(1 << 25))
     inner = torch.optim.AdamW([parameter])
     assert Keep({"optimizer": inner}, inner).most_bytes > 2 * parameter.nbytes

@@ -1,4 +1,4 @@
-"""Models in bf16 and fp16 beside the same ones in fp32: the shared fp32 state is the same."""
+"""Models in bf16 and fp16 reach the same shared fp32 state as the same models in fp32."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ METHODS: dict[str, tuple[Callable[..., Any], dict[str, Any]]] = {
 
 
 class Blocks(torch.nn.Module):
-    """Numbers in [1, 2), far from both ends."""
+    """A model whose parameters are well inside [1, 2), so that they all have the same ULP."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
@@ -57,14 +57,14 @@ class Blocks(torch.nn.Module):
 
 @functools.cache
 def moves(numel: int, rank: int, step: int) -> torch.Tensor:
-    """By how many ULP one inner step changes each parameter: upwards in the mean."""
+    """Returns one inner step's change of each parameter in ULP, which is positive on average."""
     generator = torch.Generator().manual_seed(1000 * step + rank)
     chance = torch.rand(numel, generator=generator)
     return (chance < 0.06).float() - (chance > 0.98).float()
 
 
 def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.Tensor]]:
-    """The shared parameters after all rounds, by island."""
+    """Returns how far each island's shared parameters have moved after all rounds."""
     make, options = METHODS[name]
 
     def train(session: Session, rank: int) -> dict[str, torch.Tensor]:
@@ -80,10 +80,10 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
             outer.step()
         outer.finish()
         assert outer.round >= ROUNDS - 1
-        found = {key: value - before[key] for key, value in outer.named_outer_parameters().items()}
+        moved = {key: value - before[key] for key, value in outer.named_outer_parameters().items()}
         for key, parameter in model.named_parameters():
             assert parameter.dtype == (torch.float32 if "norm" in key else dtype)
-        return found
+        return moved
 
     islands = form(2)
     return islands.each(train)
@@ -94,19 +94,18 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
     [*((name, torch.bfloat16) for name in METHODS), ("streaming", torch.float16)],
 )
 def test_changes_below_the_resolution_add_up(name: str, dtype: torch.dtype, form: Form) -> None:
-    """Inner steps that both dtypes can make, and outer ones of some hundredths of an ULP: after all
-    of them the shared parameters have gone as far as those of the fp32 model, within 2 % of an
-    ULP, and that is several ULP."""
+    """The inner steps are exact in both dtypes, and the outer steps are hundredths of an ULP. The
+    shared parameters must still move by several ULP, within 2 % of an ULP of the fp32 run."""
     low, full = trained(form, name, dtype), trained(form, name, torch.float32)
     for one, other in zip(low, full, strict=True):
         for key, value in other.items():
             torch.testing.assert_close(one[key], value, rtol=0, atol=0.02 * ULP)
-        went = torch.cat([value.flatten() for value in other.values()])
-        assert went.mean() > 2 * ULP, went.mean() / ULP
+        distance = torch.cat([value.flatten() for value in other.values()])
+        assert distance.mean() > 2 * ULP, distance.mean() / ULP
 
 
-def test_a_checkpoint_goes_on_and_is_exported_with_all_digits(tmp_path: Path) -> None:
-    """Checkpoints hold the fp32 numbers, of which the model has the nearest bf16 ones."""
+def test_checkpoints_and_exports_keep_full_precision(tmp_path: Path) -> None:
+    """Checkpoints hold the fp32 values, and the model holds their bf16 roundings."""
 
     def train(url: Path, rounds: int) -> tuple[Blocks, dict[str, torch.Tensor]]:
         model = Blocks(torch.bfloat16)
@@ -124,8 +123,8 @@ def test_a_checkpoint_goes_on_and_is_exported_with_all_digits(tmp_path: Path) ->
 
     _, wanted = train(tmp_path / "at once", 12)
     train(tmp_path / "run", 7)
-    model, found = train(tmp_path / "run", 12)
-    assert all(torch.equal(value, found[name]) for name, value in wanted.items())
+    model, actual = train(tmp_path / "run", 12)
+    assert all(torch.equal(value, actual[name]) for name, value in wanted.items())
 
     export(str(tmp_path / "run"), tmp_path / "out", model=None, on_damaged=lambda *_: None)
     weights = safetensors.torch.load_file(tmp_path / "out" / "model.safetensors")

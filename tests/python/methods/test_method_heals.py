@@ -1,4 +1,4 @@
-"""Outer state that changes in memory is found and mended, also while exchanges are under way."""
+"""Corrupt outer state is detected and healed, even while exchanges are in flight."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.processes
 
 
 def flip(state: OuterState) -> None:
-    """The fragment that is sent off last: others are under way when it is found."""
+    """Flips a bit in the last fragment, so that other ops are in flight when it is detected."""
     state.now[-1].theta.view(torch.int32)[0] ^= 1 << 30
 
 
@@ -26,12 +26,12 @@ def watch_heals(island: Island, healed: list[str]) -> None:
     assert session is not None
     over = session.round_over
 
-    def told(**fields: object) -> None:
+    def round_over_hook(**fields: object) -> None:
         if fields["healed"]:
             healed.append(str(fields["healed"]))
         over(**fields)  # type: ignore[arg-type]
 
-    session.round_over = told  # type: ignore[method-assign]
+    session.round_over = round_over_hook  # type: ignore[method-assign]
 
 
 def check_whole(job: Job, rounds: int) -> None:
@@ -46,7 +46,7 @@ def check_whole(job: Job, rounds: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["diloco", "sparse", "streaming", "streaming fp4, 4 steps later"])
-def test_memory_that_changes_is_mended(name: str) -> None:
+def test_corrupt_state_is_healed(name: str) -> None:
     healed: list[str] = []
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
@@ -57,13 +57,13 @@ def test_memory_that_changes_is_mended(name: str) -> None:
 
     with Job(METHODS[name], rounds=7, founders=3, on_step=on_step) as job:
         check_whole(job, 7)
-        (told_of,) = healed
-        assert "1 of" in told_of or "2 of" in told_of
+        (report,) = healed
+        assert "1 of" in report or "2 of" in report
         assert STEPS == 6
 
 
-def test_memory_that_changes_as_an_exchange_begins() -> None:
-    """A round late, the exchange is in a thread of its own, which sees it."""
+def test_state_corrupted_as_an_exchange_begins_is_healed() -> None:
+    """With overlap="delayed", the exchange thread detects the corruption."""
     healed: list[str] = []
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
@@ -82,31 +82,31 @@ def test_memory_that_changes_as_an_exchange_begins() -> None:
 
     with Job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step) as job:
         check_whole(job, 7)
-        (told_of,) = healed
-        assert "1 of" in told_of or "2 of" in told_of
+        (report,) = healed
+        assert "1 of" in report or "2 of" in report
 
 
-def test_what_work_began_from_changes_while_its_successor_is_ready(
+def test_a_delta_from_a_corrupt_anchor_is_left_out(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A round late, work is measured from a state that is replaced before its exchange begins."""
+    """With overlap="delayed", Delta's anchor is replaced before its exchange begins."""
     healed: list[str] = []
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[1] and (round_, step) == (2, 3):
             watch_heals(island, healed)
             assert island.method is not None
-            (under,) = island.method.rounds.under_way
-            end = time.monotonic() + PATIENCE_S
-            while not under.flight.done():  # it has made the next state from this one
-                assert time.monotonic() < end
+            (op,) = island.method.rounds.under_way
+            deadline = time.monotonic() + PATIENCE_S
+            while not op.flight.done():  # wait until the next state has been computed
+                assert time.monotonic() < deadline
                 time.sleep(0.001)
             flip(island.method.rounds.shared.state)
 
     with Job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step) as job:
         check_whole(job, 7)
-        assert healed == []  # what is wrong was replaced
+        assert healed == []  # the corrupt state was replaced anyway
         assert [number for number, did in job.islands[1].contributed if not did] == [3]
-    said = [record.getMessage() for record in caplog.records]
-    assert sum("its work is left out of this round" in line for line in said) == 1
-    assert not any("the mean of all members is not finite" in line for line in said)
+    messages = [record.getMessage() for record in caplog.records]
+    assert sum("its work is left out of this round" in line for line in messages) == 1
+    assert not any("the mean of all members is not finite" in line for line in messages)

@@ -1,4 +1,4 @@
-"""Models on a real accelerator: states as on the host, bit by bit; islands that die and come."""
+"""Models on a real accelerator match those on the host, and survive joins and deaths."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def on_accelerator() -> torch.nn.Module:
 
 
 def alone(name: str, *, on_host: bool) -> dict[str, torch.Tensor]:
-    """Where one island's model ends."""
+    """Returns the final parameters of a single island."""
     made = Model if on_host else on_accelerator
     with Job(ALL[name], rounds=ROUNDS, founders=1, model=made) as job:
         job.wait()
@@ -33,14 +33,14 @@ def alone(name: str, *, on_host: bool) -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("name", ALL)
 def test_a_model_ends_where_it_does_on_the_host(name: str) -> None:
-    """The inner steps are a multiplication and a subtraction, which both do alike."""
+    """The inner steps are a multiplication and a subtraction, which both devices round equally."""
     ours, others = alone(name, on_host=False), alone(name, on_host=True)
     for key, value in others.items():
         torch.testing.assert_close(ours[key], value, rtol=1e-6, atol=0)
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_one_dies_and_one_comes(name: str) -> None:
+def test_state_stays_equal_through_a_death_and_a_join(name: str) -> None:
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         number = job.islands.index(island)
         if number == 1 and (round_, step) == (3, 4):
@@ -60,7 +60,7 @@ def test_one_dies_and_one_comes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DIVERGENT)
-def test_divergent_methods_go_on(name: str) -> None:
+def test_divergent_methods_survive_a_death(name: str) -> None:
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if job.islands.index(island) == 1 and (round_, step) == (3, 4):
             island.die()

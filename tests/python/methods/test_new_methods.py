@@ -27,7 +27,7 @@ def test_muloco_is_diloco_in_two_bits_with_error_feedback():
     assert torch.equal(trained(atoll.MuLoCo), trained(atoll.DiLoCo, **papers))
 
 
-def test_muon_and_adamw_step_as_torchs_own_do_also_after_a_restart():
+def test_muon_adamw_matches_torch_across_restarts():
     layers = {"tokens": torch.nn.Embedding(9, 4), "hidden": torch.nn.Linear(4, 4)}
     ours = torch.nn.ModuleDict({**layers, "head": torch.nn.Linear(4, 9)})
     theirs = copy.deepcopy(ours)
@@ -81,7 +81,7 @@ def test_the_method_in_the_manual_trains():
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_subclasses_of_release_0_1_go_on_working():
+def test_subclasses_of_release_0_1_still_work():
     from atoll.methods.mean import MeanMethod
     from atoll.methods.note import Note
 

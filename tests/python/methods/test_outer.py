@@ -1,4 +1,4 @@
-"""The outer step: torch's, the core's and an independent NumPy writing of the paper's equations."""
+"""The outer step in Python and in the core, against torch's SGD and a NumPy reference."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ def vectors() -> dict[str, torch.Tensor]:
 
 def test_against_numpy(vectors: dict[str, torch.Tensor]) -> None:
     theta, momentum, local = vectors["theta"], vectors["momentum"], vectors["local"]
-    found = nesterov_step(theta, momentum, outer_gradient(theta, local), lr=0.7, mu=0.9)
+    actual = nesterov_step(theta, momentum, outer_gradient(theta, local), lr=0.7, mu=0.9)
     deltas = [(theta - local).double().numpy()]
     wanted = numpy_diloco(theta.double().numpy(), momentum.double().numpy(), deltas, 0.7, 0.9)
-    for ours, theirs in zip(found, wanted, strict=True):
+    for ours, theirs in zip(actual, wanted, strict=True):
         np.testing.assert_allclose(ours.numpy(), theirs, rtol=1e-5, atol=1e-6)
 
 
@@ -51,7 +51,7 @@ def test_against_torch_sgd(vectors: dict[str, torch.Tensor]) -> None:
     torch.testing.assert_close(parameter.detach(), theta)
 
 
-def test_the_kernel_is_the_function(vectors: dict[str, torch.Tensor]) -> None:
+def test_the_kernel_matches_the_function(vectors: dict[str, torch.Tensor]) -> None:
     theta, momentum, total = vectors["theta"], vectors["momentum"], vectors["local"]
     theta_out, momentum_out = torch.empty(1003), torch.empty(1003)
     _core.nesterov_step(
@@ -100,8 +100,8 @@ def test_a_session_of_one_is_the_paper_with_one_worker(tmp_path: Path) -> None:
             outer.step(loss)
             if outer.just_synced:
                 theta, momentum = numpy_diloco(theta, momentum, [theta - local], 0.7, 0.9)
-                found = model.weight.detach().double().numpy()
-                np.testing.assert_allclose(found, theta, rtol=1e-4, atol=1e-5)
+                actual = model.weight.detach().double().numpy()
+                np.testing.assert_allclose(actual, theta, rtol=1e-4, atol=1e-5)
         # 40 samples are 10 batches: rounds of 3, 3, 3 and 1, twice.
         assert (used, outer.round) == (80, 8)
     from atoll.data.journal import audit, read
@@ -111,7 +111,7 @@ def test_a_session_of_one_is_the_paper_with_one_worker(tmp_path: Path) -> None:
     assert found_audit.rounds == 8
 
 
-def test_what_diloco_refuses() -> None:
+def test_misuse_of_diloco_is_refused() -> None:
     with atoll.join(ALONE) as session:
         half = torch.nn.Linear(2, 1).double()
         sgd = torch.optim.SGD(half.parameters(), lr=0.1)
@@ -125,7 +125,7 @@ def test_what_diloco_refuses() -> None:
             session.report(rounds=3)
 
 
-def test_what_collectives_refuse() -> None:
+def test_misuse_of_collectives_is_refused() -> None:
     with atoll.join(ALONE) as session:
         with pytest.raises(atoll.errors.TensorError, match=r"bool; reductions take float32"):
             session.all_reduce(torch.ones(4, dtype=torch.bool))

@@ -1,6 +1,7 @@
-"""Outer state on an accelerator, beside islands that have it on the host: the same bits in all of
-them, whoever dies, comes or must be healed. Without an accelerator ordinary memory stands in for
-its own, which the engine then does not read either."""
+"""Outer state on an accelerator stays bit-identical to that of islands that keep it on the host.
+
+Without an accelerator, host memory takes its place, and the engine does not read that directly.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 @pytest.fixture(autouse=True)
-def stand_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def fake_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
     if CUDA:
         return
 
@@ -48,8 +49,8 @@ def stand_in(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def note_every_op_number(monkeypatch):
-    """The engine does not see those that pass while an earlier one is copied."""
+def record_every_op_number(monkeypatch):
+    """Records offered states, since the engine skips those replaced during an earlier copy."""
     usual = OnDemand.offer
 
     def offer(self, one):
@@ -59,12 +60,12 @@ def note_every_op_number(monkeypatch):
     monkeypatch.setattr(OnDemand, "offer", offer)
 
 
-def maker(name: str, apart: str) -> Any:
-    """apart: names of the islands whose outer state is on the accelerator."""
+def maker(name: str, on_device: str) -> Any:
+    """Returns a factory that puts the state of the islands named in `on_device` there."""
     kind, options = METHODS[name]
 
     def make(session: atoll.Session, model: torch.nn.Module, inner: Any) -> Any:
-        where = {"outer_device": "cuda"} if session.island in apart else {}
+        where = {"outer_device": "cuda"} if session.island in on_device else {}
         outer = getattr(atoll, kind)(session, model, inner, sync_every=6, **options, **where)
         assert (outer.rounds.shared.device is not None) == bool(where)
         return outer
@@ -77,7 +78,7 @@ def model() -> torch.nn.Module:
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_the_same_bits_while_one_dies_and_one_comes(name: str) -> None:
+def test_state_stays_equal_through_a_death_and_a_join(name: str) -> None:
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         number = job.islands.index(island)
         if number == 1 and (round_, step) == (3, 4):
@@ -95,8 +96,8 @@ def test_the_same_bits_while_one_dies_and_one_comes(name: str) -> None:
 @pytest.mark.parametrize("name", ["diloco int8", "streaming fp4"])
 def test_a_single_island_rounds_nothing(name: str) -> None:
     finals = []
-    for apart in ("", "a"):
-        with Job(maker(name, apart), rounds=3, founders=1, model=model) as job:
+    for on_device in ("", "a"):
+        with Job(maker(name, on_device), rounds=3, founders=1, model=model) as job:
             job.wait()
             finals.append(job.islands[0].method.outer_parameters())
     assert torch.equal(*finals)
@@ -121,12 +122,12 @@ def test_the_host_is_chosen_without_room_or_kernels(
 
 
 @pytest.mark.parametrize("name", ["diloco two_bit, residual", "sparse"])
-def test_a_checkpoint_goes_on_with_the_same_bits_in_either_place(name, tmp_path):
+def test_a_checkpoint_resumes_identically_on_either_device(name, tmp_path):
     finals = []
     for places in (("", ""), ("a", ""), ("", "a")):
         settings = {"checkpoint_url": str(tmp_path / "-".join(places)), "checkpoint_every": 2}
-        for rounds, apart in zip((2, 4), places, strict=True):
-            make = maker(name, apart)
+        for rounds, on_device in zip((2, 4), places, strict=True):
+            make = maker(name, on_device)
             with Job(make, rounds=rounds, founders=1, model=model, settings=settings) as job:
                 job.wait()
         assert sorted(job.islands[0].rounds) == [3, 4]
@@ -134,8 +135,8 @@ def test_a_checkpoint_goes_on_with_the_same_bits_in_either_place(name, tmp_path)
     assert all(torch.equal(one, finals[0]) for one in finals)
 
 
-def test_memory_that_changes_is_mended() -> None:
-    """The state of the others is copied to the host when it is asked for."""
+def test_corrupt_state_is_healed() -> None:
+    """The other islands copy their state to the host on demand."""
     healed: list[str] = []
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:

@@ -32,9 +32,9 @@ def test_eager_with_weights_replaces_the_own_term_of_the_weighted_mean() -> None
     before, now = deltas(3, 5), deltas(3, 6)
     weights = [1.0, 2.0, 5.0]
     mean = sum(w * d for w, d in zip(weights, before, strict=True)) / 8.0
-    found = eager_update(mean, now[1], before[1], share=2.0 / 8.0)
+    actual = eager_update(mean, now[1], before[1], share=2.0 / 8.0)
     wanted = (1.0 * before[0] + 2.0 * now[1] + 5.0 * before[2]) / 8.0
-    torch.testing.assert_close(found, wanted)
+    torch.testing.assert_close(actual, wanted)
 
 
 def test_eager_alone_is_the_fresh_gradient() -> None:
@@ -48,8 +48,8 @@ def test_delayed_takes_each_mean_once_one_round_late() -> None:
     wanted = theta, momentum
     for mean in means[:-1]:
         wanted = nesterov_step(*wanted, mean, lr=0.7, mu=0.9)
-    found = theta, momentum
+    actual = theta, momentum
     for late in [None, *means[:-1]]:
-        found = delayed_update(*found, late, lr=0.7, mu=0.9)
-    for ours, theirs in zip(found, wanted, strict=True):
+        actual = delayed_update(*actual, late, lr=0.7, mu=0.9)
+    for ours, theirs in zip(actual, wanted, strict=True):
         torch.testing.assert_close(ours, theirs, rtol=0, atol=0)

@@ -1,5 +1,4 @@
-"""The passes of a round in Python: digests as the manifests have them, the same bits for every
-number of threads."""
+"""The passes of a round give correct digests, and the same bits for any number of threads."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ def vector(numel: int, seed: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("numel", SIZES)
-def test_digests_are_the_librarys(numel: int) -> None:
+def test_digests_match_xxhash(numel: int) -> None:
     x = vector(numel, 1)
     data = x.numpy().tobytes()
     wanted = [
@@ -30,7 +29,7 @@ def test_digests_are_the_librarys(numel: int) -> None:
 
 
 @pytest.mark.parametrize("numel", SIZES)
-def test_a_step_knows_its_results_and_what_it_came_from(numel: int) -> None:
+def test_a_step_returns_the_digests_of_its_input_and_output(numel: int) -> None:
     theta, momentum, mean = (vector(numel, seed) for seed in range(3))
     before = passes.digests_of(momentum)
     stepped = passes.take_outer_step(
@@ -42,7 +41,7 @@ def test_a_step_knows_its_results_and_what_it_came_from(numel: int) -> None:
 
 
 def test_rounds_have_the_same_bits_with_any_number_of_threads() -> None:
-    found = []
+    results = []
     threads = torch.get_num_threads()
     for count in (1, 2, 16):
         torch.set_num_threads(count)
@@ -57,8 +56,8 @@ def test_rounds_have_the_same_bits_with_any_number_of_threads() -> None:
                 with torch.no_grad():
                     model.weight.mul_(0.9)
                 outer.step()
-            found.append((outer.state_dict()["theta"], outer.state_dict()["momentum"]))
+            results.append((outer.state_dict()["theta"], outer.state_dict()["momentum"]))
     torch.set_num_threads(threads)
-    for theta, momentum in found[1:]:
-        assert torch.equal(theta, found[0][0])
-        assert torch.equal(momentum, found[0][1])
+    for theta, momentum in results[1:]:
+        assert torch.equal(theta, results[0][0])
+        assert torch.equal(momentum, results[0][1])

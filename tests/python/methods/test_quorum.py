@@ -1,4 +1,4 @@
-"""When an exchange starts without islands that are late: the rules, stories, and a simulation."""
+"""The quorum rules: scenarios, formulas, and a seeded simulation."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ STORIES = {
 
 @pytest.mark.parametrize("name", STORIES)
 def test_stories(name: str) -> None:
-    """An island whose steps take a second, and what it knows after each line."""
+    """Each line is an event, and the resulting state of an island whose steps take a second."""
     first, *lines = [line.strip() for line in STORIES[name].strip().splitlines()]
     words = first.split()
     given = dict(zip(words[::2], words[1::2], strict=True))
     rules = Quorum(least=int(given["least"]), gamma=float(given["gamma"]))
     island = Attendance(rules, delay_steps=int(given["delay"]), steps_between=5, op=7)
     epoch, members = 1, int(given["members"])
-    told = []
+    transcript = []
     for line in lines:
         now, what, *more = line.split("  ")[0].split()
         if what == "begins":
@@ -76,21 +76,21 @@ def test_stories(name: str) -> None:
         late_s = island.late_s(own_step_s=1.0)
         state = "called" if island.is_called else "not called"
         state += f", late at {late_s}" if late_s < math.inf else ""
-        told.append(f"{line.split('  ')[0]:24} {state}")
-    assert told == lines
+        transcript.append(f"{line.split('  ')[0]:24} {state}")
+    assert transcript == lines
 
 
-def test_the_grace_time_is_the_slack_of_those_who_came_first() -> None:
+def test_the_grace_period_is_a_fraction_of_the_slack() -> None:
     assert grace_s(0.5, delay_steps=2, step_s=3, to_quorum_s=1, exchange_s=2) == 1.5
     assert grace_s(0.5, delay_steps=2, step_s=3, to_quorum_s=1, exchange_s=9) == 0
 
 
-def test_an_island_weighs_what_it_trained_on_times_how_much_in_a_step() -> None:
+def test_progress_weight_is_tokens_squared_over_steps() -> None:
     assert progress_weight(1200, 3) == 480_000
     assert progress_weight(0, 0) == 0
 
 
-def test_the_pace_of_the_others_is_seen_from_their_exchanges() -> None:
+def test_the_step_time_is_estimated_from_past_exchanges() -> None:
     island = Attendance(Quorum(gamma=1), delay_steps=2, steps_between=5, op=0)
     for op, now_s in enumerate((1.0, 11.0, 40.0, 50.0)):
         island.begun(op, b"a", 1.0, epoch=1, members=2, now_s=now_s)
@@ -109,23 +109,23 @@ def test_bad_rules_are_refused(wrong: dict[str, float]) -> None:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_slow_frozen_dying_and_joining_islands(seed: int) -> None:
-    """Nobody is waited for longer than the grace time, and every step counts once."""
+    """No exchange waits longer than the grace period, and every step counts exactly once."""
     world = World(seed)
     for _ in range(6):
-        world.run(world.now + world.chance.uniform(5, 60))
-        world.chance.choice([world.lose, world.join])()
+        world.run(world.now + world.rng.uniform(5, 60))
+        world.rng.choice([world.lose, world.join])()
     world.run(world.now + 10)
     before, fastest_s = world.op, min(island.step_s for island in world.members)
     world.run(world.now + 400)
     paced_by = sorted(island.step_s for island in world.members)
     pace_s = paced_by[min(world.rules.least, len(paced_by)) - 1]
-    # An exchange at least whenever the quorum has made its steps.
+    # There is at least one exchange each time the quorum has taken its steps.
     assert world.op - before >= 400 / (BETWEEN * pace_s + world.transfer_s + 3 * pace_s) - 3
-    most_s = world.rules.gamma * world.delay_steps * pace_s * 1.5 + 2 * world.latency_s + 1e-9
+    max_wait_s = world.rules.gamma * world.delay_steps * pace_s * 1.5 + 2 * world.latency_s + 1e-9
     quiet = [seconds for seconds in world.exchanges[before + 6 :] if seconds is not None]
     assert fastest_s
     assert quiet
-    assert max(quiet) <= most_s
+    assert max(quiet) <= max_wait_s
     for fragment in range(FRAGMENTS):
         counted: Counter[bytes] = Counter()
         for work in world.contributions[fragment::FRAGMENTS]:

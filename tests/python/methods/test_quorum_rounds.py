@@ -33,7 +33,7 @@ def make(kind: str, quorum: Any = 1) -> Callable[..., Any]:
 
 
 def pace(*speeds: float) -> Callable[[Job, Island, int, int], None]:
-    """Steps of STEP_S, divided by each island's speed."""
+    """Returns a hook that makes each step take STEP_S divided by the island's speed."""
     clock = threading.Event()
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
@@ -44,7 +44,7 @@ def pace(*speeds: float) -> Callable[[Job, Island, int, int], None]:
 
 
 @every_method
-def test_a_slow_island_holds_nobody_up_and_all_its_work_counts(kind: str, tmp_path: Path) -> None:
+def test_a_slow_island_blocks_no_other_and_its_work_counts(kind: str, tmp_path: Path) -> None:
     settings = {"log_dir": tmp_path}
     with Job(make(kind), rounds=10, founders=3, on_step=pace(1, 1, 0.2), settings=settings) as job:
         job.wait()
@@ -52,13 +52,13 @@ def test_a_slow_island_holds_nobody_up_and_all_its_work_counts(kind: str, tmp_pa
         fast, _, slow = job.islands
         assert torch.equal(fast.method.outer_parameters(), slow.method.outer_parameters())
         assert sum(did for _, did in slow.contributed) >= 3
-        assert len(slow.sums) < len(fast.sums) / 2  # as many, if they had waited
+        assert len(slow.sums) < len(fast.sums) / 2  # they would be equal if the others had waited
     assert audit(read(tmp_path), samples=1 << 16, passes=0).problems == ()
 
 
 @every_method
 def test_islands_join_and_die_while_others_train(kind: str, tmp_path: Path) -> None:
-    """One comes every 17 steps of the first island, and goes after 40 of its own."""
+    """An island joins after every 17 steps of the first, and dies after 40 steps."""
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         number, steps = job.islands.index(island), len(island.sums)
@@ -79,19 +79,19 @@ def test_islands_join_and_die_while_others_train(kind: str, tmp_path: Path) -> N
 
 @every_method
 def test_a_run_is_replayed_to_the_bit(kind: str, tmp_path: Path) -> None:
-    """Once more, at another pace: the same islands contribute to the same exchanges."""
+    """Even at different speeds, the same islands contribute to the same exchanges."""
 
-    def run(speeds: tuple[float, ...], what: str) -> list[torch.Tensor]:
-        method = make(kind, atoll.Quorum(**{what: str(tmp_path / "{island}.jsonl")}))
+    def run(speeds: tuple[float, ...], mode: str) -> list[torch.Tensor]:
+        method = make(kind, atoll.Quorum(**{mode: str(tmp_path / "{island}.jsonl")}))
         with Job(method, rounds=6, founders=3, on_step=pace(*speeds)) as job:
             job.wait()
-            found = []
+            tensors = []
             for island in job.islands:
                 assert island.model is not None
                 assert island.method is not None
-                found += [parameter.detach().clone() for parameter in island.model.parameters()]
-                found += [torch.tensor(island.sums), island.method.outer_parameters()]
-            return found
+                tensors += [parameter.detach().clone() for parameter in island.model.parameters()]
+                tensors += [torch.tensor(island.sums), island.method.outer_parameters()]
+            return tensors
 
     first = run((1, 0.7, 0.15), "record")
     again = run((1, 1, 1), "replay")

@@ -21,66 +21,66 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
     "noloco": ("NoLoCo", {}),
 }
 BYTES = {"diloco": 1, "streaming": 0.5, "sparse": 0.1, "noloco": 10}
-"""At most, for a parameter and round, by all of an island's processes; without headers. NoLoCo
-sends 8, and some of the next round's ahead."""
+"""The maximum bytes that an island sends per parameter and round, without headers. NoLoCo sends 8,
+plus part of the next round's phi."""
 
 Round = tuple[str, int]
 """Digest of the parameters, and bytes sent."""
 
 
 def run(folder: Path, *arguments: str) -> dict[str, dict[int, Round]]:
-    """By process and round."""
+    """Runs two islands, and returns their records by process and round."""
     run_islands(folder, SCRIPT, str(folder), *arguments)
-    found: dict[str, dict[int, Round]] = {}
+    records: dict[str, dict[int, Round]] = {}
     for path in folder.glob("island-*.?"):
         lines = [line.split() for line in path.read_text().splitlines()]
-        found[path.name] = {int(round_): (digest, int(sent)) for round_, digest, sent in lines}
-    assert len(found) == 4
-    return found
+        records[path.name] = {int(round_): (digest, int(sent)) for round_, digest, sent in lines}
+    assert len(records) == 4
+    return records
 
 
-def digests(found: dict[str, dict[int, Round]], round_: int) -> list[str]:
-    return [rounds[round_][0] for _, rounds in sorted(found.items())]
+def digests(records: dict[str, dict[int, Round]], round_: int) -> list[str]:
+    return [rounds[round_][0] for _, rounds in sorted(records.items())]
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_one_copy_crosses_the_line(name: str, tmp_path: Path) -> None:
+def test_an_island_sends_only_one_copy(name: str, tmp_path: Path) -> None:
     method, options = METHODS[name]
-    found = run(tmp_path, method, json.dumps(options))
+    records = run(tmp_path, method, json.dumps(options))
     for round_ in range(1, ROUNDS + 1):
-        first, second, third, last = digests(found, round_)
+        first, second, third, last = digests(records, round_)
         assert first == second
         assert third == last
         if name != "noloco" and "delay_steps" not in options:
             assert first == third
     parameters = sum(parameter.numel() for parameter in model().parameters())
-    sent = [rounds[ROUNDS][1] - rounds[ROUNDS - 2][1] for rounds in found.values()]
+    sent = [rounds[ROUNDS][1] - rounds[ROUNDS - 2][1] for rounds in records.values()]
     for own in sent:  # in two rounds
         assert 0.3 < own / sum(sent) * 2 < 0.7
     assert sum(sent) / 4 < parameters * BYTES[name] * 1.1
 
 
 def test_a_replica_that_differs_is_healed(tmp_path: Path) -> None:
-    found = run(tmp_path, "DiLoCo", "{}", "damaged")
+    records = run(tmp_path, "DiLoCo", "{}", "damaged")
     for round_ in range(1, ROUNDS + 1):
-        assert len(set(digests(found, round_))) == 1
+        assert len(set(digests(records, round_))) == 1
     text = logs_of_islands(tmp_path)
     assert text.count("differed between processes that must hold the same") == 2
     assert "island-0" in text
 
 
 def test_processes_on_several_machines_send_one_copy_too(tmp_path: Path) -> None:
-    found = run(tmp_path, "DiLoCo", "{}", "apart")
+    records = run(tmp_path, "DiLoCo", "{}", "apart")
     for round_ in range(1, ROUNDS + 1):
-        assert len(set(digests(found, round_))) == 1
+        assert len(set(digests(records, round_))) == 1
     parameters = sum(parameter.numel() for parameter in model().parameters())
-    sent = sum(rounds[ROUNDS][1] - rounds[ROUNDS - 1][1] for rounds in found.values())
+    sent = sum(rounds[ROUNDS][1] - rounds[ROUNDS - 1][1] for rounds in records.values())
     assert sent / 2 < 4 * parameters * 1.1
 
 
 def test_a_late_process_makes_its_whole_island_late(tmp_path: Path) -> None:
-    found = run(tmp_path, "DiLoCo", '{"straggler_s": 1.0}', "late")
-    last = {rounds[max(rounds)][0] for rounds in found.values()}
+    records = run(tmp_path, "DiLoCo", '{"straggler_s": 1.0}', "late")
+    last = {rounds[max(rounds)][0] for rounds in records.values()}
     assert len(last) == 1
     stood_in = [
         int(path.read_text().rpartition("stood in: ")[2].split()[0])

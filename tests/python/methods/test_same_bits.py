@@ -1,4 +1,4 @@
-"""DiLoCo's outer parameters, to the bit: what a refactor must not change.
+"""DiLoCo's exact outer parameters, which a refactor must not change.
 
 The inner steps are exact arithmetic, so the numbers are the same on every machine. Weights and
 their sums are powers of two, so it does not matter where the mean divides by them.
@@ -51,6 +51,6 @@ def test_alone() -> None:
 
 
 def test_two_islands(form: Form) -> None:
-    """Whose share is whose does not matter for a sum of two."""
-    found = form(2).each(lambda session, rank: train(session))
-    assert found == ["5187544c1f958c61ec59802e82a7b018"] * 2
+    """A sum of two does not depend on the islands' order."""
+    actual = form(2).each(lambda session, rank: train(session))
+    assert actual == ["5187544c1f958c61ec59802e82a7b018"] * 2

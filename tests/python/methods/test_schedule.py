@@ -1,4 +1,4 @@
-"""What is due in a round, beside the papers' schedules as functions of the step."""
+"""The events of a round, against the papers' schedules as functions of the step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SETTINGS = [
 
 
 def run(period: int, count: int, delay_steps: int) -> list[tuple[int, Do, int]]:
-    """(step since the beginning, what, index) of some rounds, in the order in which it is done."""
+    """Returns (global step, action, op) for some rounds, in execution order."""
     offsets = schedule.offsets(count, period)
     return [
         (round_ * period + event.at, event.do, event.index)
@@ -36,12 +36,12 @@ def check_schedule(period: int, count: int, delay_steps: int) -> None:
         starts, applies = schedule.due(step, offsets, period=period, delay_steps=delay_steps)
         here = [(do, schedule.fragment_of(index, count)) for at, do, index in done if at == step]
         assert sorted(p for do, p in here if do is Do.LAUNCH) == sorted(starts)
-        taken = [p for do, p in here if do in (Do.ABSORB, Do.ABSORB_AT_ONCE)]
-        assert sorted(taken) == sorted(applies)
+        absorbed = [p for do, p in here if do in (Do.ABSORB, Do.ABSORB_AT_ONCE)]
+        assert sorted(absorbed) == sorted(applies)
 
 
-def test_ops_are_launched_and_taken_up_in_sequence() -> None:
-    """So whoever waits for op k has launched it, and nobody waits for a later one before."""
+def test_ops_are_launched_and_absorbed_in_order() -> None:
+    """An island waits for an op only after launching it and absorbing all earlier ones."""
     for period, count, delay_steps in SETTINGS:
         check_sequence(period, count, delay_steps)
 
@@ -49,15 +49,15 @@ def test_ops_are_launched_and_taken_up_in_sequence() -> None:
 def check_sequence(period: int, count: int, delay_steps: int) -> None:
     done = run(period, count, delay_steps)
     launched = [index for _, do, index in done if do is Do.LAUNCH]
-    taken = [index for _, do, index in done if do in (Do.ABSORB, Do.ABSORB_AT_ONCE)]
+    absorbed = [index for _, do, index in done if do in (Do.ABSORB, Do.ABSORB_AT_ONCE)]
     assert launched == list(range(len(launched)))
-    assert taken == list(range(len(taken)))
+    assert absorbed == list(range(len(absorbed)))
     newest = -1
     oldest = 0
     for _, do, index in done:
         if do is Do.LAUNCH:
             newest = index
-            # A fragment's exchange is over before its next one begins.
+            # A fragment's exchange ends before its next one begins.
             assert index - oldest < count
         elif do in (Do.ABSORB, Do.ABSORB_AT_ONCE):
             assert index <= newest

@@ -19,7 +19,7 @@ DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
 
 
 def reference() -> dict[str, torch.Tensor]:
-    """DiLoCo of both islands in one process, the model in one piece."""
+    """Computes DiLoCo for both islands in one process, with an unsharded model."""
     theta = {name: p.detach().clone() for name, p in model().named_parameters()}
     momentum = {name: torch.zeros_like(value) for name, value in theta.items()}
     workers = [(model(), batches(island)) for island in ISLANDS]
@@ -44,7 +44,7 @@ def reference() -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("how", ["fsdp", "ddp"])
-def test_each_shard_exchanges_with_its_twins(
+def test_each_process_exchanges_within_its_shard_group(
     how: str, device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WORKER_DEVICE", device)

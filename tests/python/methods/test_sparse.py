@@ -1,4 +1,4 @@
-"""SparseLoCo against an independent, chunk by chunk and bit by bit writing in NumPy."""
+"""SparseLoCo's payloads and formulas against a naive NumPy implementation."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def vector(numel: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(numel, generator=torch.Generator().manual_seed(seed))
 
 
-# ---- the dumb twin -------------------------------------------------------------------------------
+# ---- the naive reference -------------------------------------------------------------------------
 
 
-def dumb_chunks(shape: tuple[int, ...], begin: int) -> list[list[tuple[int, int]]]:
-    """Per chunk, (place in it, position in the flat vector) of every element."""
+def naive_chunks(shape: tuple[int, ...], begin: int) -> list[list[tuple[int, int]]]:
+    """Returns each element's (position in the chunk, position in the vector), by chunk."""
     rows, columns = shape[0], math.prod(shape[1:])
     if len(shape) == 1 or rows < 64 or columns < 64:
         numel = rows * columns
@@ -44,12 +44,12 @@ def dumb_chunks(shape: tuple[int, ...], begin: int) -> list[list[tuple[int, int]
     ]
 
 
-def dumb_encode(e: np.ndarray, shapes: list[tuple[int, ...]], k: int) -> tuple[bytes, np.ndarray]:
-    """(payload, hat)."""
+def naive_encode(e: np.ndarray, shapes: list[tuple[int, ...]], k: int) -> tuple[bytes, np.ndarray]:
+    """Returns the payload and the vector hat that it decodes to."""
     payload, hat, begin = b"", np.zeros_like(e), 0
     for shape in shapes:
         places, positions = [], []
-        for chunk in dumb_chunks(shape, begin):
+        for chunk in naive_chunks(shape, begin):
             count = math.ceil(k * len(chunk) / 4096)
             best = sorted(chunk, key=lambda it: (-abs(e[it[1]]), it[0]))[:count]
             for place, position in sorted(best):
@@ -75,18 +75,18 @@ def dumb_encode(e: np.ndarray, shapes: list[tuple[int, ...]], k: int) -> tuple[b
     return payload, hat
 
 
-def test_a_payload_is_the_dumb_twins() -> None:
+def test_a_payload_matches_the_reference() -> None:
     layout = sparse.SparseLayout(SHAPES)
     e = vector(layout.numel)
-    found = sparse.encode(e, layout)
-    wanted, hat = dumb_encode(e.numpy(), SHAPES, 64)
-    assert len(found) == len(wanted) == layout.payload_bytes
-    decoded = sparse.decode(found, layout)
+    actual = sparse.encode(e, layout)
+    wanted, hat = naive_encode(e.numpy(), SHAPES, 64)
+    assert len(actual) == len(wanted) == layout.payload_bytes
+    decoded = sparse.decode(actual, layout)
     dense = sparse.decoded_sum([decoded], layout.numel)
     # Bin means are sums in another order; places and codes are exact.
     np.testing.assert_allclose(dense.numpy(), hat, rtol=1e-6)
     part = layout.parts[0]
-    assert found[part.begin + 16 : part.end].tobytes() == wanted[part.begin + 16 : part.end]
+    assert actual[part.begin + 16 : part.end].tobytes() == wanted[part.begin + 16 : part.end]
     assert math.isclose(decoded.norm, float(np.linalg.norm(hat.astype(np.float64))), rel_tol=1e-6)
 
 
@@ -100,10 +100,10 @@ def test_a_payload_is_the_dumb_twins() -> None:
 )
 def test_any_shapes_and_many_ties(shapes: list[tuple[int, ...]], k: int, seed: int) -> None:
     layout = sparse.SparseLayout(shapes, k=k)
-    # Few different magnitudes, so that the order of equal ones decides most.
+    # With few distinct magnitudes, the tie-breaking decides most positions.
     e = torch.randint(-2, 3, (layout.numel,), generator=torch.Generator().manual_seed(seed)).float()
     decoded = sparse.decode(sparse.encode(e, layout), layout)
-    _, hat = dumb_encode(e.numpy(), shapes, k)
+    _, hat = naive_encode(e.numpy(), shapes, k)
     assert len(decoded.positions) == layout.entries
     assert len(set(decoded.positions.tolist())) == layout.entries
     dense = sparse.decoded_sum([decoded], layout.numel).numpy()
@@ -123,12 +123,12 @@ def test_of_equal_magnitudes_the_lowest_place_is_taken() -> None:
     assert picked(x, (4096,), 5) == [0, 1, 100, 200, 300]
 
 
-def test_what_lies_beyond_an_edge_is_never_taken() -> None:
+def test_positions_beyond_an_edge_are_never_selected() -> None:
     grid = sparse.grids([(66, 65)])[0]  # 64 x 64, 64 x 1, 2 x 64, 2 x 1
     assert sparse.kept(grid, 64) == (64, 1, 2, 1)
     first, right = [*range(65, 65 + 64), *range(130, 130 + 64)], [64, 129, 194]
-    found = picked(torch.zeros(66 * 65), (66, 65), 192)
-    assert found == [*range(64), *first, *right, *range(64 * 65, 64 * 65 + 6), 64 * 65 + 64]
+    actual = picked(torch.zeros(66 * 65), (66, 65), 192)
+    assert actual == [*range(64), *first, *right, *range(64 * 65, 64 * 65 + 6), 64 * 65 + 64]
 
 
 def test_a_matrix_narrower_than_a_tile_is_a_vector() -> None:
@@ -170,7 +170,7 @@ def test_the_payload_is_146_times_smaller() -> None:
     assert layout.entries / layout.numel == 0.015625
 
 
-def test_places_cost_twelve_bits_where_seven_and_a_third_are_the_least() -> None:
+def test_the_entropy_of_a_position_matches_the_paper() -> None:
     assert round(sparse.place_entropy_bits(), 2) == 7.36
 
 
@@ -185,7 +185,7 @@ def test_an_int8_ring_is_cheaper_from_74_members_on() -> None:
 # ---- the step ------------------------------------------------------------------------------------
 
 
-def test_what_is_not_sent_stays_in_the_residual() -> None:
+def test_the_unsent_part_stays_in_the_residual() -> None:
     layout = sparse.SparseLayout(SHAPES)
     e, delta = vector(layout.numel, 1), vector(layout.numel, 2)
     now = sparse.accumulated(e, delta, beta=0.95)
@@ -217,12 +217,12 @@ def test_sum_and_step_are_numpys_fp32_to_the_bit() -> None:
             dense[one.positions.numpy()] = np.float32(factor) * one.values.numpy()
             wanted = wanted + dense
         np.testing.assert_array_equal(total.numpy(), wanted)
-        found = sparse.sparseloco_step(theta, total, alpha=0.9, members=5)
+        actual = sparse.sparseloco_step(theta, total, alpha=0.9, members=5)
         step = np.float32(0.9) * (wanted * np.float32(1 / 5))
-        np.testing.assert_array_equal(found.numpy(), theta.numpy() - step)
+        np.testing.assert_array_equal(actual.numpy(), theta.numpy() - step)
 
 
-def test_members_that_are_too_loud_are_scaled_to_the_median() -> None:
+def test_large_norms_are_scaled_down_to_the_median() -> None:
     assert sparse.median_norm_factors([1.0, 2.0, 8.0]) == (1.0, 1.0, 0.25)
     assert sparse.median_norm_factors([0.0, 0.0, 3.0]) == (1.0, 1.0, 0.0)
     layout = sparse.SparseLayout(SHAPES)
@@ -232,8 +232,8 @@ def test_members_that_are_too_loud_are_scaled_to_the_median() -> None:
     assert math.isclose(factors[2] * decoded[2].norm, decoded[1].norm)
 
 
-def test_everything_kept_and_alpha_one_is_local_sgd_but_for_the_quantizer() -> None:
-    """Without top-k (each chunk's k is all of it) the residual is what two bits lose, no more."""
+def test_alpha_one_is_local_sgd_on_the_selected_entries() -> None:
+    """With two distinct values, the selected entries lose nothing in quantization."""
     layout = sparse.SparseLayout([(16,)], k=600)
     theta = torch.zeros(16)
     delta = torch.tensor([1.0, -1.0] * 8)
@@ -244,10 +244,10 @@ def test_everything_kept_and_alpha_one_is_local_sgd_but_for_the_quantizer() -> N
     assert moved.tolist() == [-1.0, 1.0, -1.0] + [0.0] * 13
 
 
-# ---- what is refused -----------------------------------------------------------------------------
+# ---- invalid input -------------------------------------------------------------------------------
 
 
-def test_a_k_that_makes_no_sense_is_refused_with_the_bound() -> None:
+def test_an_invalid_k_is_refused_with_the_bound() -> None:
     with pytest.raises(MisuseError, match=r"k must be in \[1, 4096\].*not 4097"):
         sparse.SparseLayout([(8,)], k=4097)
     with pytest.raises(MisuseError, match=r"k must be in \[1, 4096\].*not 0"):

@@ -1,4 +1,4 @@
-"""Rounds by seconds, weights by tokens, and rounds that go on without who is late."""
+"""The straggler proxy, rounds with a time limit, and the weighting of islands."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from atoll.data.journal import audit, read
 pytestmark = pytest.mark.processes
 
 
-def test_a_round_goes_on_without_who_is_late_and_counts_its_work_later(tmp_path: Path) -> None:
-    """One island stands still in its second round until the others have done three more."""
-    go_on = threading.Event()
+def test_rounds_proceed_without_a_straggler_and_count_its_work_later(tmp_path: Path) -> None:
+    """One island stalls in its second round until the other has finished three more."""
+    resume = threading.Event()
     late: list[str] = []
 
     def make(session: Any, model: Any, inner: Any) -> Any:
@@ -27,9 +27,9 @@ def test_a_round_goes_on_without_who_is_late_and_counts_its_work_later(tmp_path:
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[1] and len(island.sums) == 5:
             late.append(island.name)
-            assert go_on.wait(30)
+            assert resume.wait(30)
         if island is job.islands[0] and round_ == 4:
-            go_on.set()
+            resume.set()
 
     settings = {"log_dir": tmp_path}
     with Job(make, rounds=9, founders=2, on_step=on_step, samples=300, settings=settings) as job:
@@ -48,8 +48,8 @@ def test_a_round_goes_on_without_who_is_late_and_counts_its_work_later(tmp_path:
     assert found.problems == ()
 
 
-def test_rounds_by_seconds_end_at_their_time_and_give_the_rest_back(tmp_path: Path) -> None:
-    """An island with many steps left in its share uses what it has trained on, and no more."""
+def test_a_timed_round_returns_unused_samples(tmp_path: Path) -> None:
+    """Only the samples that a slow island has trained on count as used."""
     slow = threading.Event()
 
     def make(session: Any, model: Any, inner: Any) -> Any:
@@ -74,7 +74,7 @@ def test_rounds_by_seconds_end_at_their_time_and_give_the_rest_back(tmp_path: Pa
 
 
 class Rows:
-    """Samples of so many tokens."""
+    """A data set whose samples have a fixed number of tokens."""
 
     def __init__(self, tokens: int) -> None:
         self._tokens = tokens

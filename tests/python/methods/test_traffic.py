@@ -1,4 +1,4 @@
-"""The formulas of bytes against counting messages, and the papers' ratios."""
+"""The traffic formulas against counted messages and the papers' ratios."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from atoll.methods.sparse import SparseLayout
 def test_all_reduce_is_what_a_ring_sends(members: int) -> None:
     segment = 840
     sent = 0
-    for _ in range(2):  # adding up, then passing on
+    for _ in range(2):  # reduce-scatter, then all-gather
         for _ in range(members - 1):
             sent += segment
     assert traffic.all_reduce_bytes(segment * members, members) == sent

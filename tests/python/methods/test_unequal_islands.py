@@ -26,13 +26,13 @@ PATIENCE_S = 600 if "UNEQUAL" in os.environ else 240
 PATIENT = dict.fromkeys(
     ("heartbeat_timeout_s", "reconnect_grace_s", "fence_timeout_s", "leave_patience_s"), 60.0
 )
-"""A loaded machine loses no island by these deadlines. The survivors report a death."""
+"""Timeouts long enough that a loaded machine loses no island. Survivors still report deaths."""
 SIZES = [json.loads(f"[{os.environ['UNEQUAL']}]")] if "UNEQUAL" in os.environ else [[2, 1], [3, 2]]
 LARGE, SMALL = SIZES[-1]
 
 
 class Sites:
-    """Starts coordinators and islands, and reads what the processes have said."""
+    """Starts coordinators and islands, and reads the records that their processes write."""
 
     def __init__(self, folder, stack):
         self.folder, self._stack, self._started = folder, stack, 0
@@ -60,7 +60,7 @@ class Sites:
             self._stack.callback(process.kill)
             self.islands[island].append(process)
 
-    def said(self, key, **where):
+    def records(self, key, **where):
         texts = [path.read_text() for path in self.folder.glob("said-*")]
         lines = [json.loads(line) for text in texts for line in text.split("\n")[:-1]]
         return [line for line in lines if key in line and where.items() <= line.items()]
@@ -72,18 +72,20 @@ class Sites:
         return [one.poll() for island in self.islands.values() for one in island]
 
     def until(self, condition):
-        end = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + PATIENCE_S
         while not condition():
             assert not any(self.codes()), self.logs()
-            assert time.monotonic() < end, self.logs()
+            assert time.monotonic() < deadline, self.logs()
             time.sleep(0.1)
 
     def finish(self):
         self.until(lambda: set(self.codes()) == {0})
         return self
 
-    def ends(self):
-        return {(one["job"], one["island"], one["shared"], one["own"]) for one in self.said("own")}
+    def final_digests(self):
+        return {
+            (one["job"], one["island"], one["shared"], one["own"]) for one in self.records("own")
+        }
 
 
 @pytest.fixture
@@ -123,11 +125,11 @@ if "UNEQUAL" in os.environ:
 def test_a_small_island_computes_the_bits_of_a_large_one(sites, large, small):
     equal = run(sites("equal"), [large, large], None, EXACT)
     unequal = run(sites("unequal"), [large, small], large, EXACT)
-    assert unequal.ends() == equal.ends()
-    assert len(unequal.ends()) == 2 * len(EXACT), "the processes of an island agree"
-    shared = {(job, digest) for job, _, digest, _ in unequal.ends() if job < IDENTICAL}
+    assert unequal.final_digests() == equal.final_digests()
+    assert len(unequal.final_digests()) == 2 * len(EXACT), "the processes of an island agree"
+    shared = {(job, digest) for job, _, digest, _ in unequal.final_digests() if job < IDENTICAL}
     assert len(shared) == IDENTICAL, "the islands agree"
-    assert not {digest for _, digest in shared} & {one["first"] for one in unequal.said("first")}
+    assert not {digest for _, digest in shared} & {one["first"] for one in unequal.records("first")}
 
 
 def test_every_sample_is_used_once_and_shares_follow_the_processes(sites):
@@ -141,13 +143,13 @@ def test_every_sample_is_used_once_and_shares_follow_the_processes(sites):
     ]
     done = run(sites(), [LARGE, SMALL], LARGE, jobs)
     for number, job in enumerate(jobs):
-        seen = Counter(s for one in done.said("samples", job=number) for s in one["samples"])
+        seen = Counter(s for one in done.records("samples", job=number) for s in one["samples"])
         assert max(seen.values()) == 1, job
         assert SAMPLES - len(seen) <= (0 if number < 2 else LARGE - 1), job
         if job.get("method") != "NoLoCo":
-            assert len({one["shared"] for one in done.said("shared", job=number)}) == 1, job
+            assert len({one["shared"] for one in done.records("shared", job=number)}) == 1, job
     for island, size in (("a", LARGE), ("b", SMALL)):
-        first = done.said("samples", job=0, island=island, running=0)
+        first = done.records("samples", job=0, island=island, running=0)
         assert [len(one["samples"]) for one in first] == [BATCH] * STEPS * size
 
 
@@ -157,9 +159,11 @@ def test_islands_join_and_are_killed(sites, inside, sizes):
     job = here.job(1, None, inside=inside, data={"rounds": 10**6})  # Nothing names the sizes.
 
     def trains(island, size):
-        since = max((one["round"] for one in here.said("round")), default=0) + 1
+        since = max((one["round"] for one in here.records("round")), default=0) + 1
         here.until(
-            lambda: any(one["round"] > since for one in here.said("lr", island=island, size=size))
+            lambda: any(
+                one["round"] > since for one in here.records("lr", island=island, size=size)
+            )
         )
 
     for before, island, size in ((None, "a", large), ("a", "b", small), ("b", "c", large)):
@@ -175,15 +179,18 @@ def test_islands_join_and_are_killed(sites, inside, sizes):
     here.finish()
 
     digests, drawn, used = defaultdict(set), defaultdict(list), defaultdict(list)
-    for one in here.said("digest"):
+    for one in here.records("digest"):
         digests[one["round"]].add(one["digest"])
     assert {len(found) for found in digests.values()} == {1}
-    assert max(one["lr"] for one in here.said("lr", island="d")) < here.said("lr", round=3)[0]["lr"]
+    assert (
+        max(one["lr"] for one in here.records("lr", island="d"))
+        < here.records("lr", round=3)[0]["lr"]
+    )
     journals = journal.read(here.folder)
     entries = {(one.round, one.shard): one for found in journals.values() for one in found}
     passes = max(one.data_epoch for one in entries.values())
     assert journal.audit(journals, samples=SAMPLES, passes=passes).problems == ()
-    for one in here.said("samples"):
+    for one in here.records("samples"):
         drawn[one["running"] + 1, one["peer"]] += one["samples"]
     for (round_, _), entry in entries.items():
         used[round_] += [sample for peer in entry.used for sample in drawn[round_, peer]]
@@ -197,7 +204,7 @@ def test_islands_join_and_are_killed(sites, inside, sizes):
 
 
 @pytest.mark.parametrize(("inside", "sizes"), [("ddp", SIZES[0]), ("fsdp", SIZES[-1])])
-def test_a_job_goes_on_from_its_checkpoint(sites, tmp_path, inside, sizes):
+def test_a_job_resumes_from_its_checkpoint(sites, tmp_path, inside, sizes):
     large, small = sizes
 
     def job(rounds, url):
@@ -207,18 +214,20 @@ def test_a_job_goes_on_from_its_checkpoint(sites, tmp_path, inside, sizes):
         return {"inside": inside, "data": data, "settings": settings, "options": options}
 
     done = run(sites(), [large, small], large, [job(4, "whole"), job(2, "cut"), job(4, "cut")])
-    assert {(one["began"], one["has_moments"]) for one in done.said("began", job=2)} == {(2, True)}
-    (last,) = {one["shared"] for number in (0, 2) for one in done.said("shared", job=number)}
+    assert {(one["began"], one["has_moments"]) for one in done.records("began", job=2)} == {
+        (2, True)
+    }
+    (last,) = {one["shared"] for number in (0, 2) for one in done.records("shared", job=number)}
 
     # The large island comes back small and writes the next checkpoint; then it is large again.
     for size, began, has_moments in ((small, 4, inside == "ddp"), (large, 5, False)):
         done = run(sites(f"of-{size}"), [size], large, [job(began + 1, "cut")])
-        found = {(one["began"], one["first"], one["has_moments"]) for one in done.said("began")}
+        found = {(one["began"], one["first"], one["has_moments"]) for one in done.records("began")}
         assert found == {(began, last, has_moments)}, done.logs()
-        (last,) = {one["shared"] for one in done.said("shared")}
+        (last,) = {one["shared"] for one in done.records("shared")}
 
 
-def test_a_sharded_optimizer_cannot_follow_the_job(sites):
+def test_keeping_a_sharded_optimizer_is_refused(sites):
     here = sites()
     here.start("a", 1, here.job(1, 2, inside="fsdp", keep=["inner"]))
     assert here.islands["a"][0].wait(PATIENCE_S)

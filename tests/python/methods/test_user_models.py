@@ -1,4 +1,4 @@
-"""Models as people bring them: wrapped, with buffers, or changed after the method was made."""
+"""Realistic user models: wrapped, with buffers, or modified after the method was created."""
 
 import copy
 import itertools
@@ -60,15 +60,15 @@ def test_wrappers_change_no_name(wrap):
     assert list(tensors.buffers_of(wrap(model))) == list(dict(model.named_buffers()))
 
 
-def test_a_wrapped_model_goes_on_unwrapped_and_is_exported_whole(tmp_path):
+def test_a_wrapped_model_resumes_and_exports_unwrapped(tmp_path):
     wanted, resumed, exported, url = net(), net(), net(), tmp_path / "run"
     train(wanted, 4)
     train(net(), 2, url=url, wrap=wrapped)
     assert train(resumed, 4, url=url).steps_taken == 6
     export(str(url), tmp_path / "out", model=None, on_damaged=pytest.fail)
     load_model(exported, tmp_path / "out/model.safetensors")
-    for found in (resumed, exported):
-        torch.testing.assert_close(found.state_dict(), wanted.state_dict(), rtol=0, atol=0)
+    for actual in (resumed, exported):
+        torch.testing.assert_close(actual.state_dict(), wanted.state_dict(), rtol=0, atol=0)
 
 
 def test_a_former_checkpoint_with_wrapped_names_opens(tmp_path, monkeypatch):
@@ -147,7 +147,7 @@ def test_a_schedule_that_is_not_kept_follows_the_job_or_is_reported(tmp_path, ca
 # --- buffers -------------------------------------------------------------------------------------
 
 
-def holding(**buffers):
+def module_with(**buffers):
     model = nn.Module()
     for name, value in buffers.items():
         model.register_buffer(name, torch.as_tensor(value))
@@ -167,7 +167,7 @@ def exchange(shared, weights, round_=0, meanwhile=lambda: None):
 def test_floats_are_averaged_where_finite_and_integers_are_the_oldest_islands():
     nan, inf = torch.nan, torch.inf
     ids = torch.arange(3).expand(2, -1)
-    a, b = (holding(x=[0.0, 0.0, 5.0, -inf], n=0, flag=False, ids=ids) for _ in range(2))
+    a, b = (module_with(x=[0.0, 0.0, 5.0, -inf], n=0, flag=False, ids=ids) for _ in range(2))
     shared = [SharedBuffers(a), SharedBuffers(b.bfloat16())]
     assert exchange(shared, [1, 1]) == [b"", b""]
     a.x, a.n, a.flag = torch.tensor([1.0, nan, nan, -inf]), a.n + (1 << 60) + 1, ~a.flag
@@ -179,7 +179,7 @@ def test_floats_are_averaged_where_finite_and_integers_are_the_oldest_islands():
 
 
 def test_progress_during_an_exchange_stays_but_no_variance_turns_negative():
-    a, b = (holding(x=[1.0, 1.0]) for _ in range(2))
+    a, b = (module_with(x=[1.0, 1.0]) for _ in range(2))
     shared = [SharedBuffers(a), SharedBuffers(b)]
     a.x, b.x = torch.tensor([2.0, 8.0]), torch.tensor([4.0, 2.0])
     exchange(shared, [1, 1], meanwhile=lambda: a.x.copy_(torch.tensor([2.5, 0.5])))
@@ -188,7 +188,7 @@ def test_progress_during_an_exchange_stays_but_no_variance_turns_negative():
 
 def test_large_buffers_travel_in_turn_and_huge_or_resized_ones_are_reported(caplog):
     sizes = {"x": WINDOW_BYTES, "grows": 1, "huge": 1 << 20}
-    models = [holding(**{name: torch.zeros(n) for name, n in sizes.items()}) for _ in range(2)]
+    models = [module_with(**{name: torch.zeros(n) for name, n in sizes.items()}) for _ in range(2)]
     shared = [SharedBuffers(model) for model in models]
     for round_ in range(3):  # five windows, two in a round
         for model in models:
@@ -201,7 +201,7 @@ def test_large_buffers_travel_in_turn_and_huge_or_resized_ones_are_reported(capl
     assert "(huge first) stay each island's own" in caplog.text
     assert "buffer grows has changed its shape" in caplog.text
     with pytest.raises(MismatchError, match="buffer grows is missing here"):
-        SharedBuffers(holding(x=[0.0])).load_json(shared[0].to_json())
+        SharedBuffers(module_with(x=[0.0])).load_json(shared[0].to_json())
 
 
 @pytest.mark.processes
@@ -221,7 +221,7 @@ def test_islands_and_a_joiner_share_their_buffers(kind, options):
 
     def model():
         made = Model()
-        made.extra = holding(statistic=0.0, drawn_at_random=float(next(numbers)))
+        made.extra = module_with(statistic=0.0, drawn_at_random=float(next(numbers)))
         return made
 
     def on_step(job, island, round_, step):
@@ -235,14 +235,14 @@ def test_islands_and_a_joiner_share_their_buffers(kind, options):
     with Job(make, rounds=8, founders=2, on_step=on_step, model=model) as job:
         job.wait()
         job.wait()  # for the joiner
-        found = set()
+        actual = set()
         for island in job.islands:
             with island.method.shared_weights():
-                found.add(tuple(map(float, island.model.extra.buffers())))
-    assert len({constant for _, constant in found}) == 1
+                actual.add(tuple(map(float, island.model.extra.buffers())))
+    assert len({constant for _, constant in actual}) == 1
     if kind != "NoLoCo":
         assert not job.unequal()
-        ((mean, _),) = found
+        ((mean, _),) = actual
         assert 1 <= mean <= 5 if "quorum" in options else mean == 3
 
 

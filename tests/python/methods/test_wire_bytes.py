@@ -1,4 +1,4 @@
-"""Bytes at the sockets of real islands, beside the formulas."""
+"""The bytes that real islands send, against the formulas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.processes
 ROUNDS = 6
 LAST = ROUNDS - 2
 FIRST = 1
-"""Counted between the ends of these rounds, while everybody is there."""
+"""Bytes are counted between the ends of these rounds, while all islands are members."""
 
 METHODS: dict[str, tuple[str, dict[str, Any]]] = {
     "fp32": ("DiLoCo", {}),
@@ -32,8 +32,9 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_bytes_are_the_formulas(name: str) -> None:
-    """Within 2 %: the headers. (Heartbeats count, too: what sends little has a larger model.)"""
+def test_sent_bytes_match_the_formulas(name: str) -> None:
+    """Headers and heartbeats may add 2 %, so SparseLoCo, which sends little, gets a larger
+    model."""
     kind, options = METHODS[name]
     width = 768 if name == "sparse" else 384
     islands = 2 if kind == "NoLoCo" else 3

@@ -1,4 +1,4 @@
-"""Whatever overlaps and whoever is late, the work on each sample counts whole and once."""
+"""The work on each sample counts in full and exactly once, despite overlap and late islands."""
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -2,8 +2,8 @@
 
     unequal_island.py FOLDER JOBS
 
-JOBS is JSON: the arguments of `take_part` for each job. Every process appends JSON lines to a file
-of its own in FOLDER.
+JOBS is a JSON list with the arguments of `run_job` for each job. Every process appends JSON lines
+to its own file in FOLDER.
 """
 
 import faulthandler
@@ -28,7 +28,7 @@ FILE_OF = island_memory._file_of
 
 
 def make_model(dtype="float32", frozen=False):
-    """Rows divide unevenly, and the last layer has fewer than an island has processes."""
+    """Returns a model whose rows divide unevenly, and whose last layer has just one."""
     torch.manual_seed(0)
     layers = [nn.Linear(7, 70), nn.Linear(70, 25), nn.Linear(25, 1), nn.Linear(1, 1, bias=False)]
     layers[1].bias.requires_grad_(not frozen)
@@ -58,7 +58,7 @@ def without_data(session, outer, model, rounds, diverges):
     outer.finish()
 
 
-def with_data(session, outer, model, steps, say, stream=False, half_open=False, **limits):
+def with_data(session, outer, model, steps, record, stream=False, half_open=False, **limits):
     if half_open and session.island == "b":
         usual = batches.open_ledger
 
@@ -73,9 +73,9 @@ def with_data(session, outer, model, steps, say, stream=False, half_open=False, 
     data = list(range(SAMPLES))
     if stream:
         data = atoll.Shards(lambda shard: range(shard, SAMPLES, 7), count=7)
-    for which in session.batches(data, batch_size=BATCH, **limits):
-        say(peer=session.peer_id.hex(), running=outer.running, samples=which.tolist())
-        x = torch.sin(which[:, None] * torch.arange(1.0, 8.0))
+    for indices in session.batches(data, batch_size=BATCH, **limits):
+        record(peer=session.peer_id.hex(), running=outer.running, samples=indices.tolist())
+        x = torch.sin(indices[:, None] * torch.arange(1.0, 8.0))
         loss = (model(x) - x.sum(1, keepdim=True)).square().mean()
         loss.backward()
         for step in steps:
@@ -83,11 +83,11 @@ def with_data(session, outer, model, steps, say, stream=False, half_open=False, 
         outer.step(loss)
         if outer.just_synced:
             rate = outer.inner.param_groups[0]["lr"]
-            say(round=outer.round, digest=digest(model.parameters()), size=session.size, lr=rate)
+            record(round=outer.round, digest=digest(model.parameters()), size=session.size, lr=rate)
 
 
-def take_part(
-    say,
+def run_job(
+    record,
     settings,
     inside,
     method="DiLoCo",
@@ -97,13 +97,13 @@ def take_part(
     keep=(),
     diverges=False,
 ):
-    """inside: "ddp", "fsdp", or "apart" for DDP over several machines."""
+    """Trains one job. `inside` is "ddp", "fsdp", or "apart" for DDP over several machines."""
     island_memory._file_of = (lambda place, secret: None) if inside == "apart" else FILE_OF
     plain = make_model(**model or {})
     if inside == "fsdp":
         wrapped = fully_shard(plain)
     else:
-        # Without this option DDP reorders its buckets after a start, and rounds its sums otherwise.
+        # Otherwise DDP reorders its buckets after a start, which changes the rounding of its sums.
         wrapped = nn.parallel.DistributedDataParallel(plain, find_unused_parameters=True)
     inner = torch.optim.Adam(plain.parameters(), lr=0.003)
     objects = {"inner": inner, "schedule": torch.optim.lr_scheduler.ExponentialLR(inner, 0.999)}
@@ -113,7 +113,7 @@ def take_part(
     with atoll.join({"metrics_port": -1, "probe": False, **settings}) as session:
         assert (session.shard, session.shards) == (dist.get_rank(), dist.get_world_size())
         outer = getattr(atoll, method)(session, plain, inner, sync_every=STEPS, **options)
-        say(
+        record(
             began=outer.round,
             has_moments=bool(inner.state),
             first=digest(plain.state_dict().values()),
@@ -124,10 +124,10 @@ def take_part(
             assert session.gather_in_island(session.shard, tag=1) == (*range(session.shards),)
         else:
             steps = inner.step, inner.zero_grad, objects["schedule"].step
-            with_data(session, outer, wrapped, steps, say, **data)
+            with_data(session, outer, wrapped, steps, record, **data)
         with outer.shared_weights():
             shared = digest(plain.state_dict().values())
-        say(shared=shared, own=digest(plain.state_dict().values()))
+        record(shared=shared, own=digest(plain.state_dict().values()))
 
 
 def main():
@@ -137,11 +137,11 @@ def main():
     with (folder / f"said-{os.getpid()}").open("w") as file:
         for number, job in enumerate(json.loads(sys.argv[2])):
 
-            def say(job=number, **what):
-                print(json.dumps({"job": job, "island": island, **what}), file=file, flush=True)
+            def record(job=number, **fields):
+                print(json.dumps({"job": job, "island": island, **fields}), file=file, flush=True)
 
-            faulthandler.dump_traceback_later(200)  # A hang shows where it is.
-            take_part(say, **job)
+            faulthandler.dump_traceback_later(200)  # shows where a process hangs
+            run_job(record, **job)
     dist.barrier()
     dist.destroy_process_group()
 

@@ -47,7 +47,7 @@ def lamb(parameters: list[torch.nn.Parameter], **options: object) -> LAMB:
     )
 
 
-def test_it_is_found_under_the_package() -> None:
+def test_lamb_is_exported() -> None:
     assert atoll.LAMB is LAMB
 
 
@@ -100,7 +100,7 @@ def test_shards_step_as_the_whole_layer_does() -> None:
         torch.testing.assert_close(joined, parameter.detach(), rtol=1e-6, atol=1e-8)
 
 
-def test_the_step_is_as_long_as_the_layer_is_large() -> None:
+def test_the_step_scales_with_the_weight_norm() -> None:
     for size in (1.0, 100.0):
         parameter = torch.nn.Parameter(torch.full((4,), size))
         parameter.grad = torch.tensor([1.0, -2.0, 3.0, 1.0])
@@ -136,7 +136,7 @@ def test_it_takes_groups_closures_and_missing_gradients() -> None:
     assert restored.state[a]["step"] == 1
 
 
-def test_settings_that_make_no_sense_are_refused() -> None:
+def test_invalid_settings_are_refused() -> None:
     parameter = torch.nn.Parameter(torch.ones(1))
     for options, message in (
         ({"lr": -1.0}, "lr must be at least 0, not -1"),

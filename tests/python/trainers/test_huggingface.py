@@ -23,9 +23,9 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
     assert [round_ for round_, _ in first] == [10]
     assert job.events("parity") == []
     losses = [event["loss"] for event in job.events("round") if event.get("loss") is not None]
-    assert 3 < losses[0] < 5  # log 64 = 4.2: of a step, be it in halves or not
+    assert 3 < losses[0] < 5  # log 64 = 4.2 per step, regardless of accumulation
     assert losses[-1] < losses[0]
-    # Each island shuffles for itself, so what they trained on, and what they lost, differs.
+    # Each island shuffles differently, so their gradients differ.
     texts = [(job.folder / f"island-{number}.log").read_text() for number in range(2)]
     grads = [re.findall(r"'grad_norm': '([\d.e-]+)'", text) for text in texts]
     assert grads[0] != grads[1]
@@ -45,7 +45,7 @@ def test_one_island_is_killed_and_the_other_trains_to_the_end(start: Callable[..
 def test_a_checkpoint_is_exported_and_loaded(
     start: Callable[..., Job], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The folder that `atoll export` writes is a model to transformers, with the job's bits."""
+    """transformers loads the output of `atoll export` with the job's exact parameters."""
     from atoll_launcher.main import main
 
     example = load(SCRIPT)
@@ -60,8 +60,8 @@ def test_a_checkpoint_is_exported_and_loaded(
     assert example.digest_of(loaded) != example.digest_of(fresh)
 
 
-def test_a_schedule_goes_on_where_the_job_is(tmp_path: Path) -> None:
-    """The second run finds the job after 2 of 4 rounds, in its checkpoint."""
+def test_a_schedule_resumes_at_the_jobs_step(tmp_path: Path) -> None:
+    """The second run resumes from a checkpoint after 2 of 4 rounds."""
     from transformers import Trainer, TrainingArguments
 
     from atoll.trainers.huggingface import AtollCallback

@@ -21,7 +21,7 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
     assert [round_ for round_, _ in first] == [10]
     assert job.events("parity") == []
     losses = [event["loss"] for event in job.events("round") if event.get("loss") is not None]
-    # The labels' mean square is 0.79: of a step, not of one of its quarters nor of all added up.
+    # The labels' mean square is 0.79. A wrong scaling of the micro-batches would be off by 4.
     assert 0.35 < losses[0] < 1.4
     assert losses[-1] < losses[0]
 
@@ -37,7 +37,7 @@ def test_one_island_is_killed_and_the_other_trains_to_the_end(start: Callable[..
     assert ["island-0"] in [event["members"] for event in job.events("view")]
 
 
-def test_islands_shuffle_by_seeds_of_their_own() -> None:
+def test_islands_shuffle_with_different_seeds() -> None:
     from lightning.pytorch import Trainer, seed_everything
     from torch.utils.data import DataLoader, TensorDataset
 

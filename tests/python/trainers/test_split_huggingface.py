@@ -82,11 +82,11 @@ def test_a_head_that_is_tied_to_the_embedding_is_one_parameter(kind: str) -> Non
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("kind", ["GPT2", "Llama"])
 def test_stages_train_it_as_one_process_does(kind: str, tied: bool) -> None:
-    """With GPT-2's own dropouts, whose draws belong to layers then."""
+    """GPT-2 keeps its dropout, which is then seeded per layer."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     model = model_of(kind, tie_word_embeddings=tied)
-    told = Task(
+    task = Task(
         seed=1,
         micro_batches=4,
         vshards=6,
@@ -95,20 +95,20 @@ def test_stages_train_it_as_one_process_does(kind: str, tied: bool) -> None:
         loss=loss,
         tokens=4 * SEQUENCES * POSITIONS,
     )
-    assert bool(told.spec().ties) == tied
-    reference = ReferenceRun(told)
-    island = LocalIsland(told, first_layout(told.spec(), ["a", "b", "c"], pipeline=2))
+    assert bool(task.spec().ties) == tied
+    reference = ReferenceRun(task)
+    island = LocalIsland(task, first_layout(task.spec(), ["a", "b", "c"], pipeline=2))
     assert [island.train_step() for _ in range(2)] == [reference.train_step() for _ in range(2)]
     torch.set_num_threads(before)
 
 
-def test_what_ties_its_head_may_be_untied() -> None:
+def test_a_tied_head_can_be_untied() -> None:
     model = model_of("GPT2", tie_word_embeddings=True)
     layers = atoll.split_layers(model, EXAMPLE, untie=True)
     assert not {*map(id, layers[0].parameters())} & {*map(id, layers[-1].parameters())}
 
 
-def test_what_the_blocks_alone_do_not_do_is_refused() -> None:
+def test_models_that_are_not_a_plain_stack_are_refused() -> None:
     with pytest.raises(MisuseError, match='attn_implementation="sdpa"'):
         atoll.split_layers(model_of("Llama", attn_implementation="eager"), EXAMPLE)
     windows = {"sliding_window": 4, "attn_implementation": "sdpa"}

@@ -31,7 +31,7 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
     assert [round_ for round_, _ in first] == [10], job.log()
     assert job.events("parity") == []
     losses = [event["loss"] for event in job.events("round") if event.get("loss") is not None]
-    assert 3 < losses[0] < 5  # log 64 = 4.2: of a step, be it in halves or not
+    assert 3 < losses[0] < 5  # log 64 = 4.2 per step, regardless of accumulation
     assert losses[-1] < losses[0]
 
 

@@ -1,4 +1,4 @@
-"""What the hook of torchtitan does to a trainer, with one that has the shape of torchtitan's."""
+"""`on_island` with a fake trainer that has the interface of torchtitan's."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.training
 
 
 class Trainer:
-    """Trains a number towards 0. As torchtitan's, it counts a step before it takes it."""
+    """Trains one number towards 0. Like torchtitan, it counts a step before taking it."""
 
     def __init__(self, config: Any) -> None:
         self.job_config = config
@@ -76,8 +76,8 @@ def test_it_steps_an_outer_method_and_ends_with_the_last_round() -> None:
         _ = trainer.rounds.session
 
 
-def test_a_schedule_goes_on_where_the_job_is(tmp_path: Any) -> None:
-    """The second run finds the job after 2 of 4 rounds, in its checkpoint."""
+def test_a_schedule_resumes_at_the_jobs_step(tmp_path: Any) -> None:
+    """The second run resumes from a checkpoint after 2 of 4 rounds."""
     settings = {"checkpoint_url": str(tmp_path / "run"), "checkpoint_every": 1}
     rates = []
     for steps in (8, 16):
@@ -88,7 +88,7 @@ def test_a_schedule_goes_on_where_the_job_is(tmp_path: Any) -> None:
     assert rates == pytest.approx([0.5 / (1 + step) for step in range(16)])
 
 
-def test_what_fails_leaves_the_job() -> None:
+def test_a_failing_trainer_leaves_the_job() -> None:
     class Broken(Trainer):
         def train_step(self, data_iterator: Any) -> None:
             raise ValueError("no data")
@@ -100,7 +100,7 @@ def test_what_fails_leaves_the_job() -> None:
         _ = trainer.rounds.session
 
 
-def test_what_is_refused() -> None:
+def test_unsupported_settings_are_refused() -> None:
     with pytest.raises(MisuseError, match="at least 1"):
         on_island(Trainer, rounds=0, sync_every=4)
     trainer = on_island(Trainer, sync_every=4)(config_of(8))

@@ -1,4 +1,4 @@
-"""Real jobs of an example: a launcher, its coordinator and islands, whose deaths are events."""
+"""Runs an example as a real job, with a launcher, a coordinator and two islands."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PATIENCE_S = 120.0
 
 
 def needs(*libraries: str) -> list[pytest.MarkDecorator]:
-    """The marks of a module whose tests run with these libraries, under `make test-trainers`."""
+    """Returns the marks for tests that need these libraries and `make test-trainers`."""
     missing = [name for name in libraries if importlib.util.find_spec(name) is None]
     asked = "TRAINER_TESTS" in os.environ
     if missing:
@@ -35,7 +35,7 @@ def needs(*libraries: str) -> list[pytest.MarkDecorator]:
 
 
 def load(script: Path) -> Any:
-    """An example as a module."""
+    """Imports an example script as a module."""
     spec = importlib.util.spec_from_file_location(script.stem, script)
     assert spec is not None
     assert spec.loader is not None
@@ -50,7 +50,7 @@ class Job(launched.Job):
     def __init__(
         self, folder: Path, script: Path, *arguments: str, options: str = "", **settings: str
     ) -> None:
-        """options: of `atoll run`; settings: ATOLL_* in the environment."""
+        """`options` go to `atoll run`, and `settings` are ATOLL_* environment variables."""
         env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
         words = ("--standalone", "--islands=2", *options.split(), script, *arguments)
         super().__init__(folder, *words, env=env | settings, imported=None)
@@ -66,7 +66,7 @@ class Job(launched.Job):
         return self.process.wait(PATIENCE_S)
 
     def ends(self, island: str) -> list[tuple[int, str]]:
-        """(round, digest of the parameters) that an island said at its end."""
+        """Returns the (round, digest of the parameters) that an island printed on finishing."""
         text = (self.folder / f"{island}.log").read_text()
-        found = re.findall(r"after round (\d+) the parameters are ([0-9a-f]+)", text)
-        return [(int(round_), digest) for round_, digest in found]
+        matches = re.findall(r"after round (\d+) the parameters are ([0-9a-f]+)", text)
+        return [(int(round_), digest) for round_, digest in matches]

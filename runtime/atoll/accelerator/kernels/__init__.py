@@ -1,1 +1,1 @@
-"""These Triton kernels run on the accelerator: one program a call, no allocation."""
+"""Triton kernels. They allocate nothing; the modules of `atoll.accelerator` launch them."""

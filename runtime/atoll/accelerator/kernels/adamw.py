@@ -1,4 +1,4 @@
-"""The AdamW of elastic islands in one pass, with the roundings of `atoll.elastic.adamw`."""
+"""A fused AdamW step for elastic islands, which rounds exactly like `atoll.elastic.adamw`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def update(
     count: int,
     block: tl.constexpr,
 ) -> None:
-    """factors: fp32 [8], in the order of `atoll.elastic.adamw.Factors`."""
+    """Updates p, m and v in place. `factors` is `atoll.elastic.adamw.Factors` as fp32 [8]."""
     at = tl.program_id(0).to(tl.int64) * block + tl.arange(0, block)
     inside = at < count
     g = tl.load(g_at + at, inside, other=0.0)

@@ -1,7 +1,6 @@
-"""Codecs on an accelerator, to nearest: the bits of csrc/atoll/codec/scalar_grid.h and
-scalar_float.h.
+"""Round-to-nearest codecs, bit-identical to csrc/atoll/codec/scalar_grid.h and scalar_float.h.
 
-A row of a tile is a block of 256 numbers. NaN stays NaN, with whichever bits.
+Each row of a tile is one block of 256 elements. A NaN stays a NaN, but its bits may differ.
 """
 
 from __future__ import annotations
@@ -67,11 +66,12 @@ def sum_of_sizes(
     feeds: tl.constexpr,
     rows: tl.constexpr,
 ) -> tl.tensor:
-    """Adds up the shrunk magnitudes of each block of weight * x, or weight * (more + x), [rows].
-    Only two bits need it.
+    """Sums the scaled-down magnitudes in each block of weight * x, or of weight * (residual + x).
+    Returns [rows]. Only two_bit needs the sums.
 
-    Lane j of 16 adds elements j, j + 16, ... in their order, as the core does. They are read once
-    more for that: they are still in the cache, and nothing moves between threads."""
+    Lane j of 16 adds elements j, j + 16, ... in order, as the core does. This reads them a second
+    time, but they are still cached and no data moves between threads.
+    """
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     there = (row < blocks)[:, None]
     lanes = tl.zeros((rows, 16), tl.float32)
@@ -88,7 +88,8 @@ def sum_of_sizes(
 
 @triton.jit
 def coded(x: tl.tensor, sums: tl.tensor, codec: tl.constexpr) -> tl.tensor:
-    """Returns (headers [rows], codes [rows, 256]) of numbers [rows, 256]. sums: `sum_of_sizes`."""
+    """Quantizes x [rows, 256] into (headers [rows], codes [rows, 256]). `sums` comes from
+    `sum_magnitudes`."""
     magnitudes = _bits(x) & _MAGNITUDE
     is_finite = magnitudes < _INFINITE
     largest = _float(tl.max(tl.where(is_finite, magnitudes, 0), 1))
@@ -119,7 +120,7 @@ def coded(x: tl.tensor, sums: tl.tensor, codec: tl.constexpr) -> tl.tensor:
 
 @triton.jit
 def meant(headers: tl.tensor, codes: tl.tensor, codec: tl.constexpr) -> tl.tensor:
-    """The numbers that codes stand for; headers and codes of shapes that go together."""
+    """Returns the values of the codes. `headers` and `codes` must broadcast."""
     is_sound = (_bits(headers) & _MAGNITUDE) < _INFINITE
     scale = tl.where(is_sound, headers, _float(_bits(headers) * 0 + _NAN))
     if codec == _INT8:
@@ -146,7 +147,7 @@ def encode_blocks(
     rows: tl.constexpr,
     block_bytes: tl.constexpr,
 ) -> None:
-    """out = the encoding of weight * x, whole blocks of it."""
+    """Encodes the whole blocks of weight * x into `out`."""
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     there = row < blocks
     at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
@@ -180,7 +181,7 @@ def decode_blocks(
     rows: tl.constexpr,
     block_bytes: tl.constexpr,
 ) -> None:
-    """out = what the bytes stand for; adds: out + that."""
+    """Decodes whole blocks into `out`, or adds them to it if `accumulate` is set."""
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     there = row < blocks
     begin = row * block_bytes
@@ -216,8 +217,7 @@ def feed_back_blocks(
     codec: tl.constexpr,
     rows: tl.constexpr,
 ) -> None:
-    """x = residual + delta; message = what the codec makes of weight * x, by weight; left = x -
-    message."""
+    """Computes x = residual + delta, message = C(weight * x) / weight, and left = x - message."""
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     there = (row < blocks)[:, None]
     at = row[:, None] * 256 + tl.arange(0, 256)[None, :]

@@ -1,7 +1,8 @@
-"""XXH3 with 128 bits of whole chunks of 1 MiB on an accelerator (csrc/atoll/kernels/digest.cpp).
+"""XXH3-128 of whole 1 MiB chunks, bit-identical to csrc/atoll/kernels/digest.cpp.
 
-A chunk is 1,024 blocks of 16 stripes of eight words. What a block adds to the eight sums does not
-depend on them, so all blocks are read at once; then each chunk's blocks are taken in turn.
+A chunk has 1,024 blocks of 16 stripes of eight words. A block's contribution to the eight
+accumulators does not depend on their values, so all blocks are summed in parallel. Each chunk then
+folds its blocks in order.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ _PRIME32 = tl.constexpr(0x9E3779B1)
 def sum_blocks(
     data: tl.tensor, secrets: tl.tensor, out: tl.tensor, blocks: tl.tensor, rows: tl.constexpr
 ) -> None:
-    """out [blocks, 8] = what each block of `data` adds. secrets [17, 8]: by stripe, and that of a
-    chunk's last stripe."""
+    """Writes each block's contribution to out [blocks, 8].
+
+    `secrets` [17, 8] has a row per stripe, and one more for a chunk's last stripe.
+    """
     block = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     stripe, lane = tl.arange(0, 16), tl.arange(0, 8)
     there = (block < blocks)[:, None, None]
@@ -46,7 +49,7 @@ def stir_blocks(
     chunks: tl.tensor,
     rows: tl.constexpr,
 ) -> None:
-    """out [chunks, 8] = the sums after all blocks of a chunk, begun from `start` [8]."""
+    """Folds each chunk's block sums into out [chunks, 8], starting from `start` [8]."""
     chunk = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     lane = tl.arange(0, 8)
     there = (chunk < chunks)[:, None]
@@ -55,7 +58,7 @@ def stir_blocks(
     total = begun + tl.zeros((rows, 8), tl.uint64)
     at = sums.to(tl.pointer_type(tl.uint64)) + (chunk[:, None] * 8192 + lane[None, :])
     prime = tl.full((1, 1), _PRIME32, tl.uint64)
-    for block in tl.range(1023, loop_unroll_factor=31):  # so that many loads are under way
+    for block in tl.range(1023, loop_unroll_factor=31):  # keeps many loads in flight
         total += tl.load(at + block * 8, mask=there, other=0)
         total = (total ^ (total >> 47) ^ key) * prime
     total += tl.load(at + 8184, mask=there, other=0)
@@ -73,8 +76,10 @@ def merge(
     chunks: tl.tensor,
     rows: tl.constexpr,
 ) -> None:
-    """out [chunks, 2] = the high and the low half of a digest. secret [2, 8], begin [2]: of each;
-    avalanche [1]."""
+    """Writes the high and low half of each digest to out [chunks, 2].
+
+    `secret` [2, 8] and `begin` [2] have an entry per half. `avalanche` is [1].
+    """
     chunk = tl.program_id(0) * rows + tl.arange(0, rows)
     there = chunk < chunks
     from_ = sums.to(tl.pointer_type(tl.uint64)) + chunk * 8

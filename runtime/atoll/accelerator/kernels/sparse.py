@@ -1,4 +1,4 @@
-"""Top-k on an accelerator: the choices of csrc/atoll/kernels/top_k.h, the bytes of sparse.h.
+"""Top-k kernels that select like csrc/atoll/kernels/top_k.h and read the format of sparse.h.
 
 A program handles one chunk of a matrix: 4096 / width rows of `width` numbers, or fewer at an edge.
 """
@@ -41,7 +41,7 @@ def pick(
     k: tl.constexpr,
     width: tl.constexpr,
 ) -> None:
-    """Writes the largest magnitudes from entry `begin` on. Of equal ones the lowest places win."""
+    """Writes the largest magnitudes, starting at entry `begin`. Ties go to the lowest positions."""
     corner, high, wide, first = _chunk(rows, columns, k, width)
     place = tl.arange(0, _CHUNK)
     row, column = place // width, place % width
@@ -80,7 +80,8 @@ def add(
     width: tl.constexpr,
     most: tl.constexpr,
 ) -> None:
-    """Adds factor times a valid section, which starts at byte `begin`. most: a power of 2, >= k."""
+    """Adds factor times the valid section at byte `begin`. `padded_k` is a power of 2, at least
+    k."""
     corner, high, wide, first = _chunk(rows, columns, k, width)
     entry = first + tl.arange(0, most)
     there = entry < first + _kept(high * wide, k)

@@ -1,6 +1,6 @@
-"""The passes of an outer round on an accelerator: the bits of csrc/atoll/kernels/tile_loops.h.
+"""The passes of an outer round, bit-identical to csrc/atoll/kernels/tile_loops.h.
 
-`odd` becomes 1 where a number that passes is not finite.
+A kernel sets the flag `non_finite` to 1 if it sees an infinity or a NaN.
 """
 
 from __future__ import annotations
@@ -52,8 +52,11 @@ def take_delta(
     alignment: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
-    """out = theta, rounded to `precision`, - a parameter's tile: one of `table` (address, first
-    element in the vector, elements) for each program."""
+    """Computes out = theta (rounded to `precision`) - parameters.
+
+    Each program handles one row of `table`: a tile's address, its offset in the vector, and its
+    length.
+    """
     row = table + tl.program_id(0) * 3
     begin = tl.multiple_of(tl.load(row + 1), alignment)
     count = tl.multiple_of(tl.load(row + 2), alignment)
@@ -88,7 +91,7 @@ def hand_out(
     alignment: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
-    """A parameter's tile = theta, in the parameter's dtype; `table` as in `take_delta`."""
+    """Copies theta into the parameters, in their dtype. `table` is as in `take_delta`."""
     row = table + tl.program_id(0) * 3
     begin = tl.multiple_of(tl.load(row + 1), alignment)
     count = tl.multiple_of(tl.load(row + 2), alignment)
@@ -122,7 +125,7 @@ def take_outer_step(
     moves: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
-    """Nesterov's step along total * inverse_weight; not `moves`: theta - eta times that."""
+    """Takes a Nesterov step along total * inverse_weight, or a plain step without momentum."""
     at = tl.program_id(0).to(tl.int64) * tile + tl.arange(0, tile)
     mask = at < numel
     summed = tl.load(total + at, mask=mask, other=0.0)
@@ -146,7 +149,7 @@ def add_weighted(
     adds: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
-    """total = weight * own; adds: more by that."""
+    """Writes weight * own to `total`, or adds it if `accumulate` is set."""
     at = tl.program_id(0).to(tl.int64) * tile + tl.arange(0, tile)
     mask = at < numel
     x = weight * tl.load(own + at, mask=mask, other=0.0)
@@ -157,7 +160,7 @@ def add_weighted(
 
 @triton.jit
 def divide(x: tl.tensor, divisor: tl.tensor, numel: tl.tensor, tile: tl.constexpr) -> None:
-    """x by a divisor of 64 bits, which lies in memory."""
+    """Divides x in place by the float64 that `divisor` points to."""
     at = tl.program_id(0).to(tl.int64) * tile + tl.arange(0, tile)
     mask = at < numel
     wide = tl.load(x + at, mask=mask, other=0.0).to(tl.float64)

@@ -1,1 +1,6 @@
-"""Lets the processes of one island divide a model, and decide as one."""
+"""Support for islands of several processes (DDP, FSDP2, tensor or pipeline parallelism).
+
+Start with `division`, which decides which parameters each process exchanges, and `vote`, through
+which the processes make every decision together. `small_island` and `resharding` let an island have
+fewer processes than the job has shard groups.
+"""

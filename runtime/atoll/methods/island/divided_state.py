@@ -1,5 +1,7 @@
-"""An optimizer's state that all processes of an island hold alike, as with DistributedDataParallel:
-each of them saves a slice of its bytes.
+"""Splits the checkpointing of a replicated optimizer among the processes of an island.
+
+With DistributedDataParallel all processes hold the same optimizer state, so each saves only a slice
+of its bytes.
 
 Thread: the user's.
 """
@@ -20,7 +22,7 @@ _ALIGNMENT = 64
 
 
 class DividedState:
-    """The slice of process `number` of `count`."""
+    """Saves slice `number` of `count`, and restores the optimizer from all slices."""
 
     def __init__(self, inner: torch.optim.Optimizer, number: int, count: int) -> None:
         self._inner = stateful_of("inner", inner)
@@ -29,7 +31,7 @@ class DividedState:
         self._json: Any = None
 
     def slice(self, room: Room) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-        """(what describes the whole state, JSON; a copy of this process's bytes, by its number)."""
+        """Returns a JSON description of the whole state, and a copy of this process's slice."""
         packed = Packed(self._inner.state())
         begin, end = self._range(self._number, packed.nbytes)
         data = room(end - begin)
@@ -38,8 +40,8 @@ class DividedState:
         return values, {str(self._number): data}
 
     def targets(self, values: dict[str, Any]) -> dict[str, torch.Tensor]:
-        """Returns where the slices of all processes belong. Raises KeyError, TypeError or
-        ValueError for other values."""
+        """Returns the tensors to read all slices into. Raises KeyError, TypeError or ValueError if
+        `values` is malformed."""
         import torch
 
         nbytes = int(values["nbytes"])
@@ -51,9 +53,9 @@ class DividedState:
         }
 
     def load(self) -> None:
-        """The targets are filled. Raises ValueError for what is another optimizer's."""
+        """Loads the filled targets. Raises ValueError if they belong to a different optimizer."""
         found, self._all = self._all, None
-        assert found is not None  # `targets` came first
+        assert found is not None  # set by `targets`
         try:
             self._inner.load(unpacked(self._json, found), None)
         except MISFITS as error:

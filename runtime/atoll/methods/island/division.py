@@ -1,9 +1,9 @@
 """Decides which range of the parameters each peer of an island exchanges.
 
 Processes that hold the same parameters divide them (`slices`). With DistributedDataParallel all
-do; with tensor or pipeline parallelism, or a mesh that also replicates, some do. They find out by
-comparing their parameters once, when the method is made. The peers of a small island take the
-ranges that the processes of an island of full size have (`resharding`).
+processes do; with tensor or pipeline parallelism, or a mesh that also replicates, some do. They
+find out by comparing digests once, when the method is created. The peers of a small island take the
+same ranges as the processes of a full-size island (`resharding`).
 
 Thread: the user's, or a sibling's. All peers of the island make the same calls.
 """
@@ -37,13 +37,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 Holders = dict[str, tuple[int, ...]]
-"""Maps a parameter's name to the shard groups whose peers hold the same of it as this one."""
+"""Maps a parameter's name to the shard groups that hold the same part of it as this peer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldAlike:
-    """Describes what several peers of an island hold alike. They read each other's slices in
-    `memory`."""
+    """The parameters that several peers replicate, and the memory in which they share slices."""
 
     holders: Holders
     memory: IslandMemory | SentSlices
@@ -54,7 +53,7 @@ class Division:
     """Divides a model among the peers of this session's island."""
 
     def __init__(self, session: MethodHost, vote: IslandVote) -> None:
-        """Raises MisuseError for a small island that torch.distributed has not joined."""
+        """Raises MisuseError if a small island has no torch.distributed process group."""
         self._session, self._vote = session, vote
         self.sibling = sibling = session.sibling
         timeout_s = session.settings.op_timeout_s
@@ -70,8 +69,12 @@ class Division:
     def reshard(
         self, parameters: Mapping[str, torch.Tensor]
     ) -> tuple[dict[str, Any], dict[str, Piece], ReshardedModel | None]:
-        """Returns the parameters as this peer's shard group has them, where their sharded parts lie
-        in the whole tensors, and what moves rows in a small island. Raises MisuseError."""
+        """Presents the parameters as this peer's shard group sees them. Raises MisuseError.
+
+        Returns:
+            The parameters, the position of each sharded one in its whole tensor, and a
+            `ReshardedModel` if this is a small island with sharded parameters.
+        """
         pieces = pieces_of(parameters.items())
         if not (self._is_small and pieces):
             return dict(parameters), pieces, None
@@ -83,15 +86,15 @@ class Division:
         return {**parameters, **chunks}, {name: one.piece for name, one in chunks.items()}, model
 
     def rows_of(self, name: str, parameter: torch.Tensor) -> torch.Tensor:
-        """Returns the present values that this peer's shard group has of one parameter."""
+        """Returns the current values of this shard group's part of one parameter."""
         return local_of(self.reshard({name: parameter})[0][name] if self._is_small else parameter)
 
     def of(
         self, trained: Mapping[str, torch.Tensor], pieces: Mapping[str, Piece]
     ) -> HeldAlike | None:
-        """Compares what `reshard` has returned; None means that no two peers hold the same.
+        """Compares the results of `reshard` across peers. Returns None if nothing is replicated.
 
-        Raises MisuseError, and what ends the session.
+        Raises MisuseError, or the error that ended the session.
         """
         shard, shards = self._session.shard, self._session.shards
         if shards == 1:

@@ -1,7 +1,8 @@
-"""Carries numbers and tensors between the processes of an island, over torch.distributed.
+"""Sends values and tensors between the processes of an island, over torch.distributed.
 
-Tensors travel through a gloo group of atoll's own, so they never mix with the program's
-collectives. Thread: one at a time in each process; all processes make the same calls.
+Tensors use a separate gloo group, so they never interleave with the program's collectives.
+
+Thread: one at a time in each process. All processes make the same calls.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ if TYPE_CHECKING:
     import torch
 
     Transfer = tuple[int, torch.Tensor]
-    """Pairs another process's index with the tensor that goes there or comes from there."""
+    """Another process's index, and the tensor to send to it or receive from it."""
 
 _T = TypeVar("_T")
 
 
 class IslandGroup:
-    """Joins process number `process` with the rest of its island."""
+    """Connects process number `process` to the rest of its island."""
 
     def __init__(self, process: int, processes: int, groups: int, *, timeout_s: float) -> None:
         self.process, self.processes, self.groups = process, processes, groups
@@ -66,14 +67,14 @@ class IslandGroup:
         return [one.cpu().numpy().tobytes() for one in found]
 
     def connect(self) -> None:
-        """Prepares for `transfer`."""
+        """Creates the gloo group that `transfer` needs."""
         import torch.distributed as dist
 
         if self._gloo is None and self.processes > 1:
             self._gloo = dist.new_group(backend="gloo", timeout=self._timeout)
 
     def transfer(self, sends: Sequence[Transfer], receives: Sequence[Transfer]) -> None:
-        """Sends and fills tensors on any device; two processes list theirs in the same order.
+        """Sends and receives tensors on any device. Both sides must list them in the same order.
 
         Raises SessionClosed when a process of the island is gone.
         """

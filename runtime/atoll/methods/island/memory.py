@@ -1,9 +1,9 @@
-"""Memory in which the processes of an island read what the others of them have exchanged.
+"""Shared memory through which the processes of an island read each other's parameter slices.
 
-Each process writes to a memory of its own, which the others map: a copy costs one pass over it, no
-process group of the user's takes part, and whoever reads later than others disturbs nobody. A part
-is there twice. What a process writes after the n-th meeting lies where that of the one before the
-last lay, and all have read that, since they came to the last one.
+Each process writes to its own memory file, which the others map. A copy costs one pass, needs none
+of the user's process groups, and a slow reader blocks no other process. Each part is
+double-buffered: a write overwrites the data from two turns ago, which all processes finished
+reading before they reached the last barrier.
 
 Thread: the user's.
 """
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from atoll.session.siblings import Sibling
 
 Gather = Callable[[int], tuple[int, ...]]
-"""Tells the other processes of the island a number in [0, 2^62); returns those of all, by shard."""
+"""All-gathers a number in [0, 2^62) within the island. The result is indexed by shard."""
 
 Table = list[list[int]]
 """Describes one part with a row of numbers for each tensor; the caller gives them meaning."""
 
 _NAME = "atoll-island"
-_HEAD = 16  # a number that only the writer knows, and the size of the tables
+_HEAD = 16  # a random token that identifies the file, and the size of the tables
 _PAGE = 4096
 
 
@@ -39,7 +39,7 @@ class IslandMemory:
     def __init__(
         self, gather: Gather, meet: Callable[[], None], shard: int, files: list[int]
     ) -> None:
-        """files: descriptors of the memories, by shard. Use `opened`."""
+        """Use `open` instead. `files` holds the memory files' descriptors, by shard."""
         self._meet, self.shard = meet, shard
         self._gather = gather
         self._files = files
@@ -51,9 +51,16 @@ class IslandMemory:
 
     @classmethod
     def opened(cls, gather: Gather, meet: Callable[[], None], shard: int) -> IslandMemory | None:
-        """gather: for now and `lay_out`. meet: returns when all processes have called it, for as
-        long as they train. None: a process cannot reach another's memory; they may be on several
-        machines."""
+        """Creates this peer's memory file and opens those of the others.
+
+        Args:
+            gather: Used here and in `lay_out`.
+            barrier: Waits for all processes of the island. Used throughout training.
+            shard: This peer's shard index.
+
+        Returns:
+            None if any process cannot open another's file, as when they are on different machines.
+        """
         own = os.memfd_create(_NAME)
         secret = os.urandom(7)
         os.write(own, secret)
@@ -88,11 +95,11 @@ class IslandMemory:
             self.tables.append(told)
 
     def share(self, number: int) -> None:
-        """Returns when every peer has written its part `number`, and this one may read them."""
+        """Waits until every peer has written its part `number`."""
         self._meet()
 
     def part(self, shard: int, number: int, turn: int) -> torch.Tensor:
-        """Returns what a process writes to a part after its `turn`-th meeting, fp32."""
+        """Returns the fp32 buffer in which `shard` writes part `number` on the given turn."""
         import torch
 
         count = self._sizes[shard][number]
@@ -103,10 +110,10 @@ class IslandMemory:
 
 
 def _file_of(place: int, secret: int) -> int | None:
-    """A descriptor of another process's memory, told as process id and descriptor there."""
+    """Opens another process's memory file, given pid << 32 | fd. Returns None on failure."""
     path = f"/proc/{place >> 32}/fd/{place & 0xFFFFFFFF}"
     try:
-        if _NAME not in os.readlink(path):  # on another machine: here it is somebody else's
+        if _NAME not in os.readlink(path):  # the pid belongs to another machine
             return None
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -118,7 +125,7 @@ def _file_of(place: int, secret: int) -> int | None:
 
 
 def _begins(tables: int, sizes: Sequence[int]) -> list[int]:
-    """Returns where the parts begin, each of them twice, and where the last one ends; in bytes."""
+    """Returns the byte offsets of both copies of each part, followed by the total size."""
     begins = [-(-(_HEAD + tables) // _PAGE) * _PAGE]
     for size in sizes:
         for _ in range(2):
@@ -127,10 +134,10 @@ def _begins(tables: int, sizes: Sequence[int]) -> list[int]:
 
 
 class SentSlices:
-    """Replaces `IslandMemory` in an island over several machines: processes send their slices."""
+    """Replaces `IslandMemory` in an island that spans machines, by sending the slices."""
 
     def __init__(self, island: IslandGroup, sibling: Sibling, alike: Collection[int]) -> None:
-        """`alike` are the shard groups that hold some of this peer's parameters, too."""
+        """`replicas` are the shard groups that replicate some of this peer's parameters."""
         self.shard = island.served[sibling.index]
         self.tables: list[list[Table]] = []
         self._island, self._sibling = island, sibling

@@ -1,8 +1,8 @@
-"""Whether the processes of an island that hold the same parameters still do.
+"""Checks that the replicas of a parameter within an island stay equal.
 
-With DistributedDataParallel they compute the same steps. A processor or memory that errs, or a
-program that trains the replicas apart, makes them differ, which nobody would see: the exchange
-takes each part of the model from another process. So they compare a checksum in every round.
+With DistributedDataParallel all processes compute the same steps. Faulty hardware or a script that
+updates them separately makes them diverge. The exchange would hide that, because it takes each
+slice from a different process, so the processes compare a checksum in every round.
 """
 
 from __future__ import annotations
@@ -24,19 +24,22 @@ if TYPE_CHECKING:
     from atoll.session.siblings import Sibling
 
     Group = tuple[tuple[int, ...], Sequence[torch.Tensor]]
-    """Processes by shard index, and the parameters that all of them hold."""
+    """The shard indices of some processes, and the parameters that they replicate."""
 
 
 class ReplicaCheck:
     """Compares this process's parameters with those of the processes that hold the same ones."""
 
     def __init__(self, vote: IslandVote, groups: Sequence[Group], sibling: Sibling) -> None:
-        """groups: as many in every process of the island; a process may be alone in some."""
+        """Every process must pass the same number of `groups`, even if it is alone in some."""
         self._vote, self._groups, self._sibling = vote, groups, sibling
 
     def begin(self) -> Callable[[], bool]:
-        """Takes checksums of the parameters as they are now. Returns what says, in any thread,
-        whether they are equal in all processes; all of them must ask."""
+        """Starts checksumming the current parameters.
+
+        Returns a function that reports whether all replicas agree. Every process must call it, from
+        any thread.
+        """
         sums = self._sibling.once(lambda: [_checksum(held) for _, held in self._groups])
 
         def are_equal() -> bool:
@@ -50,7 +53,8 @@ class ReplicaCheck:
 
 
 def _checksum(parameters: Sequence[torch.Tensor]) -> Callable[[], int]:
-    """63 bits of all the numbers; on an accelerator nothing waits before it is called."""
+    """Starts a 63-bit checksum without blocking on the accelerator. Returns a function that waits
+    for it."""
     import torch
 
     with torch.no_grad():
@@ -61,7 +65,7 @@ def _checksum(parameters: Sequence[torch.Tensor]) -> Callable[[], int]:
                 found.update(bytes_of(one.contiguous().view(-1).view(torch.uint8)))
             digest = found.intdigest() >> 1
             return lambda: digest
-        # Sums of integers do not depend on their order. Factors tell parameters apart.
+        # Integer sums do not depend on their order. The odd factors distinguish the parameters.
         words = {2: torch.int16, 4: torch.int32}
         total = torch.stack(
             [

@@ -41,7 +41,8 @@ class ReshardedParameter:
     """Relates this process's rows of one DTensor to the rows of the shard groups."""
 
     def __init__(self, name: str, parameter: torch.Tensor, island: IslandGroup) -> None:
-        """Raises MisuseError unless the parameter is cut once, over all processes."""
+        """Raises MisuseError unless the parameter is sharded on one dimension over all
+        processes."""
         self.parameter, self.dim = parameter, _sharded_dim(name, parameter, island.processes)
         self._island, rows = island, parameter.shape[self.dim]
         self._own = chunk(rows, island.process, island.processes)
@@ -58,7 +59,7 @@ class ReshardedParameter:
             for group, rows in self.held()
             if group not in island.served
         }
-        """Keeps the shared values of the rows that other processes exchange for this one."""
+        """The shared values of the local rows that other processes exchange."""
 
     @property
     def local(self) -> torch.Tensor:
@@ -69,7 +70,7 @@ class ReshardedParameter:
         return [(group, rows) for at, group, rows in self._overlaps if at == self._island.process]
 
     def borrowed(self) -> list[tuple[int, int, range]]:
-        """Returns the rows of `copies` that lie elsewhere, as (process, shard group, rows)."""
+        """Returns the rows of `copies` that other processes own, as (process, group, rows)."""
         mine = self._island.process
         return [one for one in self._overlaps if one[0] != mine and one[1] in self.copies]
 
@@ -86,7 +87,7 @@ class ReshardedParameter:
 
 
 class GroupChunk:
-    """Looks to a fragment like the DTensor of process `group` in an island of full size."""
+    """Mimics the DTensor that process `group` would have in a full-size island."""
 
     def __init__(self, of: ReshardedParameter, group: int) -> None:
         self._of, self._group = of, group
@@ -118,14 +119,14 @@ class ReshardedModel:
     def wrap(
         self, fragments: Sequence[Fragment], names: Sequence[Sequence[str]], sibling: Sibling
     ) -> tuple[Fragment, ...]:
-        """Makes a sibling's fragments keep the copies and the model in step."""
+        """Wraps a sibling's fragments so that they keep the copies and the model in sync."""
         return tuple(
             cast("Fragment", ReshardedFragment(fragment, own, self, sibling))
             for fragment, own in zip(fragments, names, strict=True)
         )
 
     def fill(self, names: Iterable[str]) -> None:
-        """Copies the present values of these parameters into the groups' copies."""
+        """Copies the current values of these parameters into the groups' copies."""
         self._move(names, back=False)
 
     def hand_back(self, names: Sequence[str], thetas: Sequence[Tensors], *, mixed: bool) -> None:
@@ -152,8 +153,8 @@ class ReshardedModel:
                     one.in_model(rows).copy_(one.in_chunk(one.copies[group], group, rows))
 
     def assembled(self, thetas: Sequence[Tensors]) -> dict[str, torch.Tensor]:
-        """Returns the shared values of this process's parameters, given each sibling's. It asks no
-        other process."""
+        """Assembles the shared values of this process's parameters from those of its siblings,
+        without communicating."""
         found, served = dict(thetas[0]), self._island.served
         for name, one in self.parameters.items():
             parts = [
@@ -179,6 +180,7 @@ class ReshardedModel:
                 )
 
     def _move(self, names: Iterable[str], *, back: bool) -> None:
+        """Copies rows from the model to the groups' copies, or the other way if `back`."""
         in_model: list[Transfer] = []
         in_copies: list[Transfer] = []
         for one in map(self.parameters.__getitem__, names):

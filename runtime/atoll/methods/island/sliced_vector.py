@@ -1,9 +1,8 @@
-"""A fragment of which this process exchanges a slice, and gets the others inside its island.
+"""A fragment that is divided among the processes of an island that replicate it.
 
-Every process of the island that holds the same parameters exchanges another slice of them with its
-shard group. The vector, and all that a method keeps by it, is as long as the slice. When the
-parameters are written, the processes meet, and each reads the slices of the others: so all hold the
-same bits.
+Each process exchanges a different slice with its shard group, so its vector and its outer state are
+only as long as that slice. To update the model, the processes write their slices to `memory`, pass
+a barrier and read the other slices, which leaves all of them with the same bits.
 
 Thread: the user's. All processes of the island write to their parameters in the same order.
 """
@@ -31,8 +30,8 @@ if TYPE_CHECKING:
 
 
 class SlicedFragment(Fragment):
-    """`Fragment` whose vector is this process's slice of the parameters that others hold, too, and
-    all of what it holds alone."""
+    """A `Fragment` over this process's slice of the replicated parameters, plus any unreplicated
+    ones."""
 
     def __init__(
         self,
@@ -60,11 +59,12 @@ class SlicedFragment(Fragment):
             ]
         )
         self.table: Table = []
-        """Describes what others read here: [parameter, dim, first row, rows, offset]."""
+        """Describes this slice to the other processes: [parameter, dim, first row, rows,
+        offset]."""
         self.shared = 0
-        """Elements that others read."""
+        """The number of elements that the other processes read."""
         self.divided: list[tuple[str, torch.nn.Parameter, Band]] = []
-        """Names the parameters and rows that others read."""
+        """The parameters and rows that the other processes read."""
         self._said: list[slice] = []
         for (place, band), (_, _, part) in zip(bands.items(), self._parts, strict=True):
             if place in divided:
@@ -77,14 +77,14 @@ class SlicedFragment(Fragment):
 
     @property
     def labels(self) -> list[str]:
-        """The parameters of the vector by name, first row and shape."""
+        """The name, first row and shape of each parameter in the vector."""
         return [
             f"{one.name}@{0 if one.band is None else one.band.begin}:{'x'.join(map(str, shape))}"
             for one, shape in zip(self._held, self.shapes, strict=True)
         ]
 
     def connect(self) -> None:
-        """The memory has been laid out: all tables are known."""
+        """Prepares to read the other slices. Call it after the memory's `lay_out`."""
         rows = {
             shard: [row for row in tables[self._number] if shard in self._holders_of(row)]
             for shard, tables in enumerate(self._memory.tables)
@@ -114,7 +114,8 @@ class SlicedFragment(Fragment):
         sibling.once(lambda: None)  # No sibling reads the model before all have written to it.
 
     def _mix_in_turn(self, mixes: Sequence[Callable[[], None]]) -> None:
-        """Every sibling has the undivided parameters in its vector, but they may change once."""
+        """Runs all siblings' mixes, but lets only one change the undivided parameters, which are in
+        every sibling's vector."""
         undivided = [local_of(one).detach() for one in self._undivided]
         for mix in mixes[1:]:
             before = [one.clone() for one in undivided]
@@ -124,8 +125,8 @@ class SlicedFragment(Fragment):
         mixes[0]()
 
     def whole(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
-        """All of the parameters by name, fp32 on the host, as the exchanges left them; `flat`: this
-        process's vector. Asks nobody."""
+        """Assembles the shared parameters by name, fp32 on the host, from this process's vector and
+        the others' last slices. It does not communicate."""
         found = self.empty()
         own: list[tuple[Fragment, torch.Tensor]] = [(self, flat)]
         others = ((other, self._part_of(shard)) for shard, other in self._others.items())
@@ -136,7 +137,7 @@ class SlicedFragment(Fragment):
         return found
 
     def empty(self) -> dict[str, torch.Tensor]:
-        """Room for `whole`."""
+        """Allocates an fp32 host tensor for each whole parameter."""
         import torch
 
         return {
@@ -145,7 +146,7 @@ class SlicedFragment(Fragment):
         }
 
     def show(self, flat: torch.Tensor) -> Callable[[], None]:
-        """Writes `whole(flat)` to the parameters; returns what undoes it. Asks nobody."""
+        """Writes `whole(flat)` to the model without communicating. Returns an undo function."""
         import torch
 
         locals_ = {name: local_of(parameter).detach() for name, parameter in self._parameters}
@@ -159,7 +160,7 @@ class SlicedFragment(Fragment):
         write(self.whole(flat))
         return lambda: write(before)
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _holders_of(self, row: Sequence[int]) -> tuple[int, ...]:
         return self._holders[self._parameters[row[0]][0]]

@@ -1,8 +1,7 @@
-"""Decides how processes of an island that hold the same parameters divide them, for exchanges.
-Pure.
+"""Pure functions that divide replicated parameters among the processes of an island.
 
-What a process has of a parameter is a run of whole rows: a box, as it is with sharded parameters.
-Nothing that goes by shapes (SparseLoCo's tiles, checkpoints) has to know where it comes from.
+A process always gets a run of whole rows, just as with sharded parameters. Code that depends on
+shapes, such as SparseLoCo's tiles and checkpoints, can therefore treat both cases alike.
 """
 
 from __future__ import annotations
@@ -23,31 +22,33 @@ if TYPE_CHECKING:
 Shape = tuple[int, ...]
 
 _UNEVEN = 8
-"""A cut may miss its right place by 1/16 of a slice, to fall between two of SparseLoCo's chunks."""
+"""A cut may move by up to 1/16 of a slice to fall on a boundary of SparseLoCo's chunks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Band:
-    """Part of a tensor: `length` of its rows, from `begin` on. Rows are counted along `dim`."""
+    """A run of `length` rows of a tensor along `dim`, starting at `begin`."""
 
     dim: int
     begin: int
     length: int
 
     def of(self, tensor: torch.Tensor) -> torch.Tensor:
-        """A view of the part."""
+        """Returns a view of these rows."""
         return tensor.narrow(self.dim, self.begin, self.length) if tensor.dim() else tensor
 
 
 def whole(shape: Shape) -> Band:
-    """All of a tensor."""
+    """Returns the band that covers a whole tensor."""
     dim, rows = _rows(shape)
     return Band(dim=dim, begin=0, length=rows)
 
 
 def cut(shapes: Sequence[Shape], count: int) -> list[list[Band | None]]:
-    """The parts of tensors of these shapes that each of `count` processes has: about as many
-    elements each, one behind the other. None: it has nothing of that tensor."""
+    """Divides tensors into `count` consecutive slices of about equal size.
+
+    Returns a band for each slice and tensor, or None where a slice has no part of the tensor.
+    """
     begins = [0, *accumulate(map(math.prod, shapes))]
     ends = [(0, 0), *(_cut_at(shapes, begins, n, count) for n in range(1, count))]
     ends.append((len(shapes), 0))
@@ -58,7 +59,7 @@ def cut(shapes: Sequence[Shape], count: int) -> list[list[Band | None]]:
 
 
 def chunk(rows: int, index: int, count: int) -> range:
-    """Returns the rows that `fully_shard` gives to process `index` of `count`; they may be none."""
+    """Returns the rows, possibly none, that `fully_shard` gives to process `index` of `count`."""
     each = -(-rows // count)
     return range(min(rows, index * each), min(rows, (index + 1) * each))
 
@@ -83,7 +84,7 @@ def _cut_at(
         return place, 0
     _, rows = _rows(shapes[place])
     width = math.prod(shapes[place]) // rows
-    # Tiles of SIDE rows, or runs of CHUNK elements; and where these are too coarse, single rows.
+    # Align to tiles of SIDE rows or runs of CHUNK elements, unless that is too coarse.
     step = SIDE if min(rows, width) >= SIDE else CHUNK // math.gcd(CHUNK, width)
     if step * width * _UNEVEN > begins[-1] // count:
         step = 1
@@ -94,6 +95,7 @@ def _cut_at(
 def _between(
     shape: Shape, place: int, first: tuple[int, int], last: tuple[int, int]
 ) -> Band | None:
+    """Returns the rows of tensor `index` between two cuts, each given as (tensor, row)."""
     dim, rows = _rows(shape)
     begin = 0 if first < (place, 0) else first[1] if first[0] == place else rows
     end = rows if last >= (place + 1, 0) else last[1] if last[0] == place else 0
@@ -101,5 +103,5 @@ def _between(
 
 
 def _rows(shape: Shape) -> tuple[int, int]:
-    """The first dimension with more than one row, and how many it has."""
+    """Returns the first dimension whose size is not 1, and that size."""
     return next(((dim, rows) for dim, rows in enumerate(shape) if rows != 1), (0, 1))

@@ -1,7 +1,8 @@
-"""A method in a small island: one ordinary method for each shard group that the process serves.
+"""Runs a method in a small island, which has fewer processes than the job has shard groups.
 
-They share the model and the inner optimizer. Each exchanges, saves and heals its own range of the
-parameters, as the process of that index does in an island of full size. The program sees one.
+The process creates one ordinary method for each shard group that it serves. These siblings share
+the model and the inner optimizer. Each exchanges, saves and heals its own range of the parameters,
+like the corresponding process of a full-size island. The program sees a single method.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _GROUPS = "shard_groups"
 
 
 class SmallIslandMethod:
-    """Stands in for a `Method`. Attributes are read from the first sibling and written to all."""
+    """A proxy for the siblings' methods. Attributes are read from the first and written to all."""
 
     _session: SmallIslandSession
     _methods: list[Method]
@@ -91,7 +92,7 @@ class SmallIslandMethod:
         states = {str(one.rounds.session.shard): one.state_dict() for one in self._methods}
         return {"round": self.round, _GROUPS: states}
 
-    # --- the data's calls -------------------------------------------------------------------------
+    # --- the data loaders' calls ------------------------------------------------------------------
 
     def open_ledger(self, plan: Plan) -> None:
         self._all(lambda one: one.rounds.open_ledger(plan))
@@ -116,7 +117,7 @@ class SmallIslandMethod:
         self._session.threads.run(call, self._methods)
 
     def _theta(self) -> dict[str, torch.Tensor]:
-        """Returns the shared values of all that this process holds of the parameters."""
+        """Returns the shared values of this process's part of the parameters."""
         resharded = self._methods[0].rounds.shared.layout.resharded
         if resharded is None:
             return _theta_of(self._methods[0])

@@ -1,8 +1,8 @@
 """Lets the processes of one island decide together.
 
-Each process has a clock and a memory of its own. Wherever a method would go by these, it asks the
-other processes first, and all of them do the same: their exchanges, samples and parameters stay
-those of one island. An island of one process asks nobody.
+Each process has its own clock and memory. Before a method acts on either, it gathers the answers of
+all processes, so that they take the same decision and keep behaving as one island. An island of one
+process does not communicate.
 
 Thread: one for each topic.
 """
@@ -19,58 +19,58 @@ if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
     from atoll.session.host import MethodHost
 
-_TOPICS = 16  # at most; a tag is the number of the question times this, plus its topic
+_TOPICS = 16  # an upper bound; tag = sequence number * _MAX_TOPICS + topic
 
 
 class Topic(enum.IntEnum):
-    """All processes of an island ask the same questions of a topic in the same order."""
+    """An ordered sequence of votes. All processes must vote on a topic in the same order."""
 
     MEETING = 0
-    """Nothing is asked: all have come to this line."""
+    """Carries no value; only waits for all processes."""
     CONTRIBUTION = 1
-    """Whether what this island brings to an exchange may count."""
+    """Whether this island's contribution to an exchange is valid."""
     REPLICAS = 2
-    """Whether processes that hold the same parameters still do."""
+    """Whether replicated parameters are still equal."""
     STATE = 3
-    """Whether the outer state must be taken from other islands."""
+    """Whether the outer state must be fetched from other islands."""
     TIME = 4
-    """Whether the round is over by the clock."""
+    """Whether the round's time limit has passed."""
     NORMS = 5
     """Squared norms of each process's part."""
     PARTNERS = 6
-    """Asks which partners came in time."""
+    """Which of NoLoCo's partners answered in time."""
     LATE = 7
     """Whether a straggler proxy takes part in an exchange."""
 
 
 class IslandVote:
-    """Asks the processes of this session's island."""
+    """Small collectives among the processes of this session's island."""
 
     def __init__(self, session: MethodHost, channel: int) -> None:
-        """channel: the method's; another method in the same session has another one."""
+        """`channel` is the method's channel, which keeps the methods of one session apart."""
         self._session, self._channel = session, channel
         self._asked: Counter[Topic] = Counter()
         self.is_alone = session.shards == 1
 
     def gather(self, topic: Topic, value: int) -> tuple[int, ...]:
-        """The values of all processes, by shard index. value: 64 bits."""
+        """Returns the 64-bit values of all processes, by shard index."""
         if self.is_alone:
             return (value,)
         return tuple(self.tell(topic, value).wait().notes)
 
     def any(self, topic: Topic, value: bool) -> bool:
-        """Whether it is true in any process."""
+        """Returns whether `value` is true in any process."""
         return any(self.gather(topic, int(value)))
 
     def sum(self, topic: Topic, value: float) -> float:
-        """The sum over all processes: the same bits in each of them."""
+        """Returns the sum over all processes, with the same bits in each."""
         if self.is_alone:
             return value
         told = self.gather(topic, *struct.unpack("<Q", struct.pack("<d", value)))
         return math.fsum(struct.unpack("<d", struct.pack("<Q", one))[0] for one in told)
 
     def tell(self, topic: Topic, value: int) -> Handle[None]:
-        """Works like `gather`, but does not wait: the outcome's `notes` are the values."""
+        """Starts a `gather` without waiting. The values are the `notes` of its outcome."""
         self._asked[topic] += 1
         tag = self._asked[topic] * _TOPICS + topic
         return self._session.begin_gather_in_island(value, tag=tag, channel=self._channel)

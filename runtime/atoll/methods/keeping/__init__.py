@@ -1,1 +1,5 @@
-"""Carries what an island has for itself, such as schedules, to joiners and checkpoints."""
+"""Transfers per-island state, such as learning-rate schedules, to joiners and checkpoints.
+
+Start with `kept`, which captures and loads the objects that the user names in `keep=`. `kept_sync`
+serves them to joiners, and `own_state` writes them to checkpoints.
+"""

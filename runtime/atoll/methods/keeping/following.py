@@ -1,10 +1,11 @@
-"""Keeps the objects named in `keep` in step with the job (docs/methods.md, "What follows an
-island").
+"""Synchronizes a joiner's `keep=` objects with the job (docs/methods.md).
 
-Every island captures it at the beginning of each round, and serves it beside the shared state. One
-that has just come takes what another had at the beginning of its own first round, so both train
-that round alike. Checkpoints hold the writer's. The processes of an island take what those of one
-other island had: a gradient scaler's scale, say, must be equal in all of them.
+Every island takes a snapshot of these objects at the start of each round, and serves it alongside
+the shared state. A joiner loads another island's snapshot of its own first round, so both train
+that round with the same settings. A checkpoint holds its writer's snapshot.
+
+All processes of a joiner must copy from the same island, because values such as a gradient scaler's
+scale must be equal within an island.
 
 Thread: the user's.
 """
@@ -32,11 +33,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.02
-"""A holder that has not begun the round yet will have in a moment."""
+"""How often a joiner polls a holder that has not begun the round yet."""
 
 _PATIENCE_S = 10.0
-"""A joiner waits so long if no member serves anything: they were started without `keep`, or have
-just begun themselves. A member that serves earlier rounds is waited for as long as an op."""
+"""How long a joiner waits if no member serves a snapshot, because they have no `keep` or have just
+started. If a member serves earlier rounds, the op timeout applies instead."""
 
 
 _CHANNEL = 5
@@ -44,34 +45,40 @@ _CHANNEL = 5
 (`atoll.data.agreement` lists the others)."""
 
 _TRIES = 5
-"""An island that dies while others copy from it may have served some processes of theirs."""
+"""A holder may die after serving only some of a joiner's processes, which forces a retry."""
 
 
 class Following:
     """Captures, serves and fetches the kept objects of one method."""
 
     def __init__(self, session: MethodHost, beside: Beside, keep: Keep, *, after: int) -> None:
-        """after: buffers of the shared state."""
+        """`after` is the number of published buffers that belong to the shared state."""
         self._session, self._beside, self._keep = session, beside, keep
         self._after = after
-        self._wanted = keep.names  # not taken from the job yet
+        self._wanted = keep.names  # not yet loaded from the job
         self._is_second_try = False
-        self._latest: Kept | None = None  # another island's, should all of them be lost
+        self._latest: Kept | None = None  # a fallback in case all other islands are lost
         self._captured: tuple[Kept, ...] = ()
         self._members: frozenset[PeerId] = frozenset()
-        self._asked = 0  # how often the processes of this island have compared what they found
+        self._asked = 0  # within the island; used as the tag
 
     def seed(self, kept: Kept | None) -> None:
-        """The members start from this island's state. kept: of its checkpoint, if that has any."""
+        """Makes this island's objects the job's, after loading a checkpoint's snapshot if given."""
         if kept is not None and self._session.sibling.is_first:
             self._keep.load(kept, self._session.island)
         self._wanted = ()
 
     def begin(self, round_: int, members: Sequence[PeerId], *, trains: bool) -> None:
-        """This island is about to begin a round, in which `members` have a share, oldest first.
-        trains: whether it has one.
+        """Fetches any objects still missing, then captures and serves the round's snapshot.
 
-        Raises MismatchError, and what ended the session.
+        Args:
+            round_: The round that this island is about to begin.
+            members: The members with a data share in it, oldest first.
+            trains: Whether this island is one of them.
+
+        Raises:
+            MismatchError: The job's state does not fit an object.
+            AtollError: The session has ended.
         """
         if self._wanted and round_ > 0:
             if trains:
@@ -83,25 +90,25 @@ class Following:
         mine = self._session.peer_id
         new = frozenset(members) - self._members - {mine}
         self._members = frozenset(members)
-        # Large things are copied when somebody begins who needs them, and by one island.
+        # Only the oldest island copies large objects, and only when a new member needs them.
         large = bool(new) and round_ > 0 and members[0] == mine
         kept = self._keep.capture(round_, self._session.island, large=large)
         self._captured = (*self._captured[1 - PLACES :], kept)
         self._beside.put(round_ % PLACES, kept.values(), kept.data)
 
     def is_complete(self) -> None:
-        """Everything has a state of the job already: nothing is taken from other islands."""
+        """Records that all objects already hold the job's state, so none is fetched."""
         self._wanted = ()
 
     def saved(self, round_: int, *, large: bool) -> Kept:
-        """Returns the capture for a checkpoint before round `round_`: everything; without `large`,
-        all that is small."""
+        """Returns the snapshot for a checkpoint before `round_`. Large objects are guaranteed only
+        if `large` is set."""
         before = next((kept for kept in self._captured if kept.round == round_), None)
         if before is not None and not (before.left_out and large):
             return before
         return self._keep.capture(round_, self._session.island, large=large, before=before)
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _take(self, round_: int) -> None:
         kept = self._common(round_)
@@ -123,8 +130,7 @@ class Following:
         self._wanted, self._is_second_try = left, True
 
     def _common(self, round_: int) -> Kept | None:
-        """Returns the capture to begin this round with, from the same island and round in all
-        processes of this one."""
+        """Fetches a snapshot that has the same origin and round in all processes of this island."""
         for _ in range(_TRIES):
             kept = self._wait_for(round_) or self._newest() or self._latest
             if self._is_common(kept):
@@ -147,7 +153,7 @@ class Following:
         return len(set(told)) == 1
 
     def _wait_for(self, round_: int) -> Kept | None:
-        """Returns a member's capture of this round or a later one; None if nobody serves one."""
+        """Waits for a member's snapshot of this round or a later one. Returns None on timeout."""
         began = time.monotonic()
         serves = False
 
@@ -162,7 +168,7 @@ class Following:
                 found = self._fetch(holder, here, wanted)
                 if found is None:
                     found = self._fetch(holder, other, wanted)
-                    if found is not None:  # it may have begun both rounds in between
+                    if found is not None:  # the holder may have begun both rounds meanwhile
                         found = self._fetch(holder, here, wanted) or found
                 if found is not None:
                     return found
@@ -173,7 +179,7 @@ class Following:
         return None
 
     def _newest(self) -> Kept | None:
-        """Returns the last capture of the oldest member that serves any."""
+        """Returns the latest snapshot of the oldest member that serves one."""
         for holder in self._others():
             found = [self._fetch(holder, place, lambda values: True) for place in range(PLACES)]
             there = [kept for kept in found if kept is not None]

@@ -1,5 +1,7 @@
-"""Captures and loads the objects that follow the job: schedules, gradient scalers, random
-generators, and whatever else has `state_dict()`. The user names them with `keep=`.
+"""Captures and loads the objects that the user names in `keep=`.
+
+These are learning-rate schedules, gradient scalers, random generators, and anything else with
+`state_dict()`.
 
 Thread: the user's, between two steps.
 """
@@ -23,8 +25,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LARGE_BYTES = 1 << 20
-"""An object with more in its tensors is copied only when somebody needs it: at 5 GB/s this takes
-0.2 ms of a round."""
+"""Larger objects are copied only on demand. At 5 GB/s this size costs 0.2 ms per round."""
 
 _MOST_BYTES = 64 << 20
 """The constant part of the limit on what another island may send."""
@@ -36,10 +37,13 @@ Room = Callable[[int], "torch.Tensor"]
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Kept:
-    """Holds an island's kept objects as they were before its first step of round `round`.
+    """The state of an island's kept objects before its first step of `round`.
 
-    objects: by name, packed. numbers: of the inner optimizer's groups, packed. left_out: large
-    objects that nobody needed then. data: the bytes of all tensors, [nbytes] uint8, on the host.
+    Attributes:
+        objects: The packed state of each object, by name.
+        numbers: The packed numeric settings of the inner optimizer's parameter groups.
+        left_out: The names of objects that were not captured, usually because they are large.
+        data: The bytes of all tensors, uint8 on the host.
     """
 
     round: int
@@ -66,8 +70,8 @@ class Kept:
 
 
 def kept_from(values: Mapping[str, Any], data: torch.Tensor | None = None) -> Kept:
-    """The inverse of `Kept.values`; without data it has room for them. Raises MismatchError for
-    other values."""
+    """Rebuilds a snapshot from its `values()`, allocating `data` if it is not given. Raises
+    MismatchError if the values are malformed."""
     import torch
 
     try:
@@ -93,9 +97,9 @@ class Keep:
     """The named objects of one island."""
 
     def __init__(self, objects: Mapping[str, object], inner: torch.optim.Optimizer) -> None:
-        """If a schedule is kept, the learning rate and other numbers of `inner` follow it.
+        """If a schedule is kept, so are the learning rate and other numeric settings of `inner`.
 
-        Raises MisuseError that names an object whose state cannot be sent.
+        Raises MisuseError if an object's state cannot be serialized.
         """
         if not isinstance(objects, Mapping):
             raise errors.MisuseError(
@@ -111,8 +115,8 @@ class Keep:
         parameters = [one for group in inner.param_groups for one in group["params"]]
         numel = sum(math.prod(local_shape(one)) for one in parameters)
         self.most_bytes = _MOST_BYTES + 2 * sum(sizes.values()) + 16 * numel
-        """The limit on what another island may send: twice what is here before training, and an
-        optimizer's state in fp32, of up to four numbers for each of this process's parameters."""
+        """The largest snapshot accepted from another island. It allows for twice the initial size,
+        plus an optimizer state of four fp32 values per local parameter."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -127,8 +131,10 @@ class Keep:
         before: Kept | None = None,
         room: Room | None = None,
     ) -> Kept:
-        """Copies the objects' states; without `large`, only the small ones. States found in
-        `before` are taken from there. `room` supplies the memory."""
+        """Copies the objects' states, including large ones only if `large` is set.
+
+        States already in `before` are reused. `allocate` supplies the memory.
+        """
         parts: dict[str, Packed | _Copied] = {}
         for name in self._objects:
             if before is not None and name in before.objects:
@@ -153,9 +159,11 @@ class Keep:
         )
 
     def load(self, kept: Kept, island: str, names: Collection[str] | None = None) -> None:
-        """Loads `kept` into the objects in `names` (None: all). Random generators begin a
-        stream of their own, unless `kept` is of an island of this name. Raises MismatchError that
-        names what does not fit."""
+        """Loads a snapshot into the objects in `names`, or into all objects.
+
+        Random generators are reseeded unless the snapshot comes from `island` itself. Raises
+        MismatchError if an object rejects its state.
+        """
         chosen = [name for name in self._objects if names is None or name in names]
         missing = [name for name in chosen if name not in (*kept.objects, *kept.left_out)]
         if missing:
@@ -180,7 +188,8 @@ class Keep:
                 _take_numbers(group, own)
 
     def _add(self, parts: dict[str, Packed | _Copied], name: str) -> None:
-        """Leaves out an object that cannot be sent any more: others can go on without it."""
+        """Packs an object into `parts`. If it is no longer serializable, logs that once and skips
+        it, since other islands can continue without it."""
         try:
             parts[name] = self._pack(name)
         except errors.MisuseError as error:
@@ -199,7 +208,7 @@ class Keep:
 
 
 class _Copied:
-    """An object as it was in an earlier `Kept`."""
+    """An object's state in an earlier snapshot, with the interface of `Packed`."""
 
     def __init__(self, kept: Kept, name: str) -> None:
         found = kept.objects[name]
@@ -232,8 +241,7 @@ def _room(part: Packed | _Copied) -> int:
 
 
 def _numbers(group: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a group's numeric settings. Switches like `fused` depend on the machine and stay
-    out."""
+    """Returns a group's numeric settings, without machine-specific switches such as `fused`."""
     return {
         key: _plain(each) for key, each in group.items() if key != "params" and _is_number(each)
     }
@@ -262,7 +270,7 @@ def _take_numbers(group: dict[str, Any], numbers: Mapping[str, Any]) -> None:
 
     for key, value in numbers.items():
         own = group.get(key)
-        if isinstance(own, torch.Tensor):  # a recorded graph reads it where it is
+        if isinstance(own, torch.Tensor):  # a captured graph refers to this tensor's memory
             own.fill_(float(value))
         else:
             group[key] = value

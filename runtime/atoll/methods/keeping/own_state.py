@@ -1,8 +1,9 @@
-"""Saves and restores an island's own state: its inner optimizer, what `keep`
-names, random generators, buffers of the model, and numbers of its method. Checkpoints hold it, so
-that a job that is started again goes on as if nothing had happened.
+"""Saves an island's own state to checkpoints, so that a restarted job continues exactly.
 
-Thread: the user's, at the end of a round; what is lent may be dropped on any.
+That state is the inner optimizer, the `keep=` objects, the random generators, the model's buffers
+and the method's private tensors.
+
+Thread: the user's, at the end of a round. Any thread may drop a snapshot's lease.
 """
 
 from __future__ import annotations
@@ -37,17 +38,17 @@ BUFFERS = "buffers"
 """The group of the model's buffers, by name. An export takes them from here."""
 
 _OPTIMIZER = "optimizer"
-"""The group of this process's slice of an optimizer that several processes hold alike."""
+"""The group that holds this process's slice of a replicated optimizer."""
 
 _PROCESSES = "processes"
 """A small island saves its number of processes under this key."""
 
 Numbers = Callable[[], Mapping[str, "torch.Tensor"]]
-"""Tensors of this process that are written to when a state is loaded."""
+"""Returns tensors of this process that are saved, and restored in place."""
 
 
 class OwnState:
-    """The state of one process that is not shared, as checkpoints see it."""
+    """Snapshots and restores the unshared state of one process."""
 
     def __init__(
         self,
@@ -61,10 +62,16 @@ class OwnState:
         is_optimizer_shared: bool = False,
         sibling: Sibling | None = None,
     ) -> None:
-        """`kept` is the user's `keep=`, and `numbers` returns the method's own tensors. `alike`
-        processes hold the same optimizer state, and this one saves slice `number` of it. With
-        `is_optimizer_shared` the optimizer belongs to the shared state and is left out here.
-        Only the first `sibling` of a process loads what belongs to the whole process."""
+        """Collects the objects to save.
+
+        Args:
+            kept: The user's `keep=`.
+            own_tensors: Returns the method's private tensors.
+            number: The slice of a replicated optimizer that this process saves.
+            replicas: The number of processes that hold the same optimizer state.
+            is_optimizer_shared: The optimizer is part of the shared state and is left out here.
+            sibling: In a small island, only the first sibling loads process-wide objects.
+        """
         self._is_first = sibling is None or sibling.is_first
         is_small = sibling is not None and sibling.threads is not None
         self._processes = sibling.processes if sibling and is_small else None
@@ -104,8 +111,8 @@ class OwnState:
         )
 
     def restoring(self, values: dict[str, Any]) -> Targets:
-        """Returns the targets for a snapshot's tensors, including other processes' slices. Raises
-        MismatchError for other values."""
+        """Returns the tensors to read a snapshot into, including other processes' slices. Raises
+        MismatchError if the snapshot does not fit this process."""
         import torch
 
         # Replicas fit any smaller island. Shards do not, and siblings save equal generators.
@@ -133,12 +140,12 @@ class OwnState:
         return targets
 
     def restored(self, island: str) -> None:
-        """Loads the filled targets. Random generators begin new streams if the state was saved by
-        another island than `island`. Raises MismatchError."""
+        """Loads the filled targets. Random generators are reseeded unless `island` itself saved
+        them. Raises MismatchError."""
         import torch
 
         kept, self._receiving = self._receiving, None
-        assert kept is not None  # `restoring` came first
+        assert kept is not None  # set by `restoring`
         if not self._is_first:
             self._keep.load(kept, island, ["method"])
             return
@@ -178,8 +185,8 @@ class _Tensors(Stateful):
 
 
 class _Room:
-    """Memory for one copy, used again when nobody reads it any more: memory that was never touched
-    costs more than the copy."""
+    """A buffer that is reused once its lease ends, because faulting in new pages costs more than
+    the copy."""
 
     def __init__(self) -> None:
         self._data: torch.Tensor | None = None
@@ -213,7 +220,7 @@ def _generators(model: torch.nn.Module) -> dict[str, object]:
 
 
 def _sendable(objects: Mapping[str, object], inner: torch.optim.Optimizer) -> dict[str, object]:
-    """Drops the objects whose state is not numbers, text and tensors."""
+    """Returns the objects that can be serialized, and warns about the rest."""
     found = {}
     for name, each in objects.items():
         try:

@@ -1,7 +1,7 @@
 """Encodes a `state_dict()` as JSON and bytes. Pickle would run code that other islands send.
 
-Lists, dictionaries with names and plain numbers are JSON as they are. Everything else is an object
-with the key "$", which says what it is; a dictionary that has such a key itself is stored as pairs.
+Lists, string-keyed dictionaries and plain numbers map directly to JSON. Any other value becomes an
+object whose key "$" names its type. A dictionary that contains "$" itself is stored as pairs.
 """
 
 from __future__ import annotations
@@ -23,23 +23,21 @@ _MARK = "$"
 
 
 class Unsendable(Exception):
-    """There is something in the state that is neither numbers, text nor tensors; the text says
-    where, and what it is."""
+    """The state contains a value that cannot be serialized. The message gives its path and type."""
 
 
 class Packed:
-    """A value in parts: `json`, and the tensors in it one after the other."""
+    """A value split into `json` and the concatenated bytes of its tensors."""
 
     def __init__(self, value: Any) -> None:
-        """Copies no tensor yet. Raises Unsendable."""
+        """Lays out the value without copying its tensors. Raises Unsendable."""
         self.nbytes = 0
         """The size of all tensors together."""
         self._tensors: list[tuple[int, torch.Tensor]] = []
         self.json: Any = self._pack(value, "")
 
     def copy_into(self, flat: torch.Tensor, begin: int = 0) -> None:
-        """Copies the tensors, as they are now, into `flat` (uint8, on the host), which holds the
-        bytes from `begin` on, as many as there is room for."""
+        """Fills `flat` (uint8, on the host) with the tensors' current bytes from offset `begin`."""
         import torch
 
         end = begin + flat.numel()
@@ -115,8 +113,8 @@ class Packed:
 
 
 def unpacked(json: Any, flat: torch.Tensor) -> Any:
-    """Decodes a packed value; its tensors are views of `flat`. Raises ValueError, TypeError,
-    KeyError or RuntimeError for what no `Packed` has made."""
+    """Decodes a packed value, whose tensors become views of `flat`. Raises ValueError, TypeError,
+    KeyError or RuntimeError for malformed input."""
     if isinstance(json, list):
         return [unpacked(one, flat) for one in json]
     if not isinstance(json, dict):
@@ -152,7 +150,7 @@ _SEQUENCES: dict[str, type[Any]] = {
 
 
 def like(value: Any, own: Any) -> Any:
-    """Turns local parts in `value` into DTensors wherever the present state `own` has DTensors."""
+    """Turns the tensors in `value` into DTensors wherever the current state `own` has DTensors."""
     import torch
 
     if isinstance(value, torch.Tensor) and hasattr(own, "to_local"):

@@ -18,12 +18,16 @@ if TYPE_CHECKING:
     import torch
 
 MISFITS = (KeyError, TypeError, ValueError, AttributeError, IndexError, RuntimeError)
-"""Objects raise these errors for a state that is not theirs."""
+"""The errors that objects raise when given a state that does not fit them."""
 
 
 class Stateful(ABC):
-    """One kind of object. grows: it is small before training begins, and large later. sets_rate: it
-    computes the inner optimizer's learning rate, perhaps from the one before."""
+    """An adapter that reads and loads the state of one kind of object.
+
+    Attributes:
+        grows: The state is small before training and large afterwards.
+        sets_rate: The object computes the inner learning rate, possibly from its previous value.
+    """
 
     grows = False
     sets_rate = False
@@ -34,8 +38,11 @@ class Stateful(ABC):
 
     @abstractmethod
     def load(self, state: Any, stream: str | None) -> None:
-        """stream: for random generators, the name of a stream that no other island has; None: the
-        state is this island's own. Raises one of `MISFITS`."""
+        """Loads a state. Raises one of `LOAD_ERRORS` if it does not fit.
+
+        `stream` is None for the island's own state. Otherwise it is a name unique to this island,
+        from which random generators derive a new seed.
+        """
 
 
 class _WithStateDict(Stateful):
@@ -48,7 +55,7 @@ class _WithStateDict(Stateful):
         return self._of.state_dict()
 
     def load(self, state: Any, stream: str | None) -> None:
-        if state:  # a scaler that is switched off has none
+        if state:  # a disabled gradient scaler has no state
             self._of.load_state_dict(like(state, self._of.state_dict()))
 
 
@@ -70,7 +77,7 @@ class _Optimizer(_WithStateDict):
 
 
 class _Generator(Stateful):
-    """A source of random numbers. Islands with equal streams would draw the same noise."""
+    """A random generator. It is reseeded on other islands, which must not draw the same noise."""
 
     def load(self, state: Any, stream: str | None) -> None:
         if stream is None:
@@ -145,6 +152,7 @@ class _NumpyRandomState(_Generator):
 
 
 def stateful_of(name: object, each: Any) -> Stateful:
+    """Returns the adapter for an object. Raises MisuseError if there is none."""
     import numpy as np
     import torch
 

@@ -1,6 +1,7 @@
-"""Catches a learning-rate schedule that `keep=` does not name, on an island that starts late.
+"""Detects a learning-rate schedule that is missing from `keep=` on an island that joins late.
 
-Such a schedule would begin anew and train at its first rate while the others are at their last.
+Such a schedule would restart at its initial rate while the other islands are far ahead.
+
 Thread: the user's.
 """
 
@@ -29,7 +30,7 @@ class UnkeptSchedule:
         self._missed = 0
 
     def stepped(self, steps_of_job: int) -> None:
-        """Call it after each of the first two steps, with the steps of the job's past rounds."""
+        """Runs after each of the first two steps. `steps_of_job` counts the job's earlier steps."""
         if self._is_done:
             return
         if self._counts:
@@ -37,14 +38,16 @@ class UnkeptSchedule:
             self._advance()
             return
         if steps_of_job and any("initial_lr" in group for group in self._inner.param_groups):
-            # An optimizer does not know its schedules, so they are searched for, once.
+            # An optimizer has no reference to its schedules, so search the heap once.
             found = [one for one in gc.get_objects() if issubclass(type(one), LRScheduler)]
             own = [one for one in found if getattr(one, "optimizer", None) is self._inner]
             self._counts = {one: getattr(one, "last_epoch", 0) for one in own}
         self._missed = steps_of_job
-        self._is_done = max(self._counts.values(), default=2) > 1  # none, or the script resumed it
+        # There is nothing to do if no schedule exists or the script has resumed it.
+        self._is_done = max(self._counts.values(), default=2) > 1
 
     def _advance(self) -> None:
+        """Warns, and moves the schedule to the job's step if it has a closed form."""
         (schedule, before), *others = self._counts.items()
         # A subclass or a lambda may already add the job's round to its own count.
         has_formula = "_get_closed_form_lr" in vars(type(schedule))

@@ -1,4 +1,4 @@
-"""Turns the arguments that methods without fragments have in common into a schedule."""
+"""Builds a schedule from the arguments that all unfragmented methods accept."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def choose_schedule(
     delay_steps: int | None = None,
     quorum: Quorum | int | None = None,
 ) -> Schedule:
-    """`DiLoCo` explains the arguments. Raises MisuseError if they exclude each other."""
+    """See `DiLoCo` for the arguments. Raises MisuseError if they conflict."""
     if quorum is None and not delay_steps:
         return Blocking(sync_every, every=every, straggler_s=straggler_s)
     if straggler_s is not None:

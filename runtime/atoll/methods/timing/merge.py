@@ -1,6 +1,6 @@
 """Writes new shared parameters to the model. Every schedule has one of these rules.
 
-Thread: the user's, but for `arriving`, which does not touch the model.
+Thread: the user's, except for `before_absorb`, which does not touch the model.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Merge:
-    """model = mixing * model + (1 - mixing) * theta (arXiv 2501.18512, equation 3)."""
+    """Sets model = mixing * model + (1 - mixing) * theta (arXiv 2501.18512, equation 3)."""
 
     def __init__(self, mixing: float | None = None) -> None:
         """With mixing None the model simply becomes theta. Raises MisuseError."""
@@ -27,10 +27,10 @@ class Merge:
         self.mixing = mixing
 
     def staged(self, shared: SharedOuter, staged: Staged) -> None:
-        """The model's work so far has gone into a contribution."""
+        """Called after the model's work so far has been captured in a contribution."""
 
     def arriving(self, shared: SharedOuter, staged: Staged) -> None:
-        """The shared state is about to absorb the op."""
+        """Called just before the shared state absorbs the op."""
 
     def apply(self, shared: SharedOuter, staged: Staged, exchanged: Exchanged) -> None:
         """Writes the fragment of an op that was absorbed to the model."""
@@ -41,19 +41,19 @@ class Merge:
             part.mix(slot.theta, self.mixing)
 
     def forget(self) -> None:
-        """The model was reset to the shared parameters."""
+        """Called after the model was reset to the shared parameters."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Base:
-    """The parameters from which a fragment's unsent work counts; `lease` keeps them unchanged."""
+    """The parameters from which unsent work is measured. `lease` keeps them unchanged."""
 
     parameters: torch.Tensor
     lease: object = None
 
 
 class KeepWork(Merge):
-    """model = theta + (model - base): the work that no exchange has carried yet stays whole.
+    """Sets model = theta + (model - base), which preserves the work that has not been sent yet.
 
     The base is the model as it was staged or, for an island that was late, the theta that it began
     from. With `mixing` a fragment that has contributed is mixed instead, which needs no copy.
@@ -62,7 +62,7 @@ class KeepWork(Merge):
     def __init__(self, mixing: float | None = None) -> None:
         super().__init__(mixing)
         self._as_staged: dict[int, torch.Tensor] = {}
-        self._pending: dict[int, _Base | None] = {}  # by fragment; None: it is to be mixed
+        self._pending: dict[int, _Base | None] = {}  # by fragment; None means mix
         self._room: torch.Tensor | None = None
 
     def staged(self, shared: SharedOuter, staged: Staged) -> None:
@@ -100,7 +100,7 @@ class KeepWork(Merge):
                 part.subtract_from(base.parameters, own)()
                 part.scatter(torch.sub(slot.theta, own, out=own))
                 if shared.layout.sliced or shared.layout.resharded:
-                    # The island's other processes take the slice written last for the shared one.
+                    # The island's other processes treat the last slice written as theta.
                     part.mix(slot.theta, 1.0)
 
     def forget(self) -> None:

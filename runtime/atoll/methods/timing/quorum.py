@@ -1,15 +1,15 @@
-"""Exchanges that start without islands that are late ("Decoupled DiLoCo", arXiv 2604.21428). Pure.
+"""The pure rules for exchanges that skip late islands ("Decoupled DiLoCo", arXiv 2604.21428).
 
-An island contributes to an exchange at the end of an inner step. When `least` islands have
-contributed there is a quorum: the others contribute at the end of their running step, and whoever
-has not come to it when the grace time is over takes part with weight 0. Its work stays, and counts
-whole in the next exchange of the same fragment. An island whose steps are so long that it would
-miss exchange after exchange puts its contribution aside one step earlier (`is_last_chance`).
+An island contributes to an exchange at the end of an inner step. Once `least` islands have
+contributed there is a quorum, and the others contribute at the end of their current step. An island
+that misses the grace period takes part with weight 0, and its work counts in full in the fragment's
+next exchange. An island whose steps are so long that it would miss every exchange stages its
+contribution one step earlier (`is_last_chance`).
 
-The paper has a central synchronizer. Here every island decides for itself: a peer hears that others
-have begun an op (the `Begun` events of the core), and an op commits when all have taken part.
+The paper uses a central synchronizer. Here every island decides for itself, from the core's `Begun`
+events, and an op commits when all members have taken part.
 
-Op numbers are those of the method's channel. Time is an argument.
+Op numbers refer to the method's channel. The caller passes in the time.
 """
 
 from __future__ import annotations
@@ -23,19 +23,23 @@ from itertools import pairwise
 from atoll.errors import MisuseError
 
 UNDER_WAY = 2
-"""Exchanges of an island that may be under way at once: while one travels, the next collects."""
+"""An island may have two ops in flight: one transferring, and one waiting for contributions."""
 
 _REMEMBERED = 4
-"""Exchanges from which the times are estimated."""
+"""The number of recent exchanges from which timings are estimated."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quorum:
-    """Says when an exchange starts. least: islands that must have contributed; more than there are:
-    all. gamma: the part of the slack that late islands are given, in [0, 1]. record: a file to
-    which this island writes in which exchanges it took part after which step. replay: such a file,
-    which decides instead of the clock. "{island}" in a path stands for the island's name. Raises
-    MisuseError."""
+    """Settings that decide when an exchange starts. Invalid values raise MisuseError.
+
+    Attributes:
+        least: The number of islands that must have contributed, or all if there are fewer.
+        gamma: The fraction of the slack that late islands get as a grace period, in [0, 1].
+        record: A file in which this island logs when it took part in each exchange. "{island}" in
+            the path is replaced by the island's name.
+        replay: A file written by `record`, which then decides instead of the clock.
+    """
 
     least: int = 1
     gamma: float = 0.8
@@ -52,27 +56,30 @@ class Quorum:
 def grace_s(
     gamma: float, *, delay_steps: int, step_s: float, to_quorum_s: float, exchange_s: float
 ) -> float:
-    """gamma * (tau * step time - time to quorum - time of the exchange), or 0: so long an exchange
-    can wait for late islands and still arrive before those that contributed first need it."""
+    """Returns gamma * (tau * step time - time to quorum - exchange time), but at least 0.
+
+    An exchange can wait this long for late islands and still finish before the first contributors
+    need its result.
+    """
     return max(0.0, gamma * (delay_steps * step_s - to_quorum_s - exchange_s))
 
 
 def progress_weight(tokens: int, steps: int) -> float:
-    """tokens^2 / steps: how much an island has trained on, times how much in each step."""
+    """Returns tokens^2 / steps: the tokens trained on, times the tokens per step."""
     return tokens * tokens / steps if steps else 0.0
 
 
 @dataclass(slots=True)
 class _Heard:
-    """Collects the other islands' starts of one op in the newest view."""
+    """The other islands that have begun one op, in the newest view."""
 
     epoch: int = 0
     weights: dict[bytes, float] = field(default_factory=dict)
     opened_s: float = math.inf
-    """This island heard of the first contribution at this time."""
+    """The time at which the first contribution was reported."""
     quorum_s: float = math.inf
     are_all_here: bool = False
-    """All other islands have begun it, some perhaps without a contribution."""
+    """Whether all other islands have begun the op, with or without a contribution."""
 
 
 class Attendance:
@@ -82,8 +89,8 @@ class Attendance:
     """
 
     def __init__(self, rules: Quorum, *, delay_steps: int, steps_between: float, op: int) -> None:
-        """delay_steps: tau. steps_between: inner steps from one exchange to the next. op: the first
-        in which this island takes part."""
+        """Starts at op number `op`. `delay_steps` is tau, and `steps_between` is the number of
+        inner steps between exchanges."""
         self._rules = rules
         self._delay_steps = delay_steps
         self._steps_between = steps_between
@@ -95,13 +102,13 @@ class Attendance:
     def begun(
         self, op: int, peer: bytes, weight: float, *, epoch: int, members: int, now_s: float
     ) -> None:
-        """Another island has begun `op` with this weight, in the view `epoch` of `members`."""
+        """Records that `peer` has begun `op` in view `epoch`, which has `members` members."""
         if op < self.op:
             return
         heard = self._heard.setdefault(op, _Heard())
         if epoch < heard.epoch:
             return
-        if epoch > heard.epoch:  # the op runs again, without those who are gone
+        if epoch > heard.epoch:  # the op is retried without the lost members
             heard.epoch, heard.weights = epoch, {}
         heard.weights[peer] = weight
         if weight > 0:
@@ -112,15 +119,15 @@ class Attendance:
 
     @property
     def is_called(self) -> bool:
-        """Whether there is a quorum for the next op, or nobody else to wait for: contribute at the
-        end of the running step."""
+        """Whether to contribute after the current step, because the next op has a quorum or waits
+        only for this island."""
         heard = self._heard.get(self.op)
         return heard is not None and (heard.quorum_s < math.inf or heard.are_all_here)
 
     def late_s(self, *, own_step_s: float) -> float:
-        """Returns when to take part in the next op without a contribution; infinity: not yet known.
+        """Returns the time at which to enter the next op without contributing, or inf if unknown.
 
-        own_step_s: of this island, which stands for that of the others before they are known.
+        This island's step time `own_step_s` is used until that of the others is known.
         """
         heard = self._heard.get(self.op)
         if heard is None or heard.quorum_s == math.inf:
@@ -129,15 +136,14 @@ class Attendance:
         return heard.quorum_s + self._grace_s(self.step_s or own_step_s, to_quorum_s)
 
     def is_last_chance(self, now_s: float, *, own_step_s: float) -> bool:
-        """Whether this island, which is between two steps, will probably be late for the next op
-        if it makes another one first."""
+        """Returns whether one more step would probably make this island late for the next op."""
         is_known = self.step_s > 0
         return is_known and now_s + own_step_s > self.opens_s + self._grace_s(self.step_s, 0.0)
 
     @property
     def opens_s(self) -> float:
-        """The time at which others will probably begin the next op; 0: not known."""
-        # Not the shortest gap: at the end of a pass some ops follow each other at once.
+        """The time at which the others will probably begin the next op, or 0 if unknown."""
+        # Use the median, because at the end of a pass some ops follow each other immediately.
         return self._opened[-1] + statistics.median_high(self._gaps_s) if self.step_s else 0.0
 
     def _grace_s(self, step_s: float, to_quorum_s: float) -> float:
@@ -151,8 +157,8 @@ class Attendance:
 
     @property
     def step_s(self) -> float:
-        """An inner step of the islands that come first; 0: not known. The shortest of the last few:
-        a fault must not make anybody wait."""
+        """The step time of the fastest islands, or 0 if unknown. It is the minimum of recent
+        values, so that a fault does not lengthen the grace period."""
         return min(self._gaps_s, default=0.0) / self._steps_between
 
     @property
@@ -160,16 +166,16 @@ class Attendance:
         return [after - before for before, after in pairwise(self._opened)]
 
     def took_part(self, now_s: float) -> None:
-        """This island has begun the op, with or without a contribution."""
+        """Records that this island has begun the next op, with or without a contribution."""
         heard = self._heard.pop(self.op, _Heard())
         self._opened.append(min(heard.opened_s, now_s))
         self.op += 1
 
     def skip_to(self, op: int) -> None:
-        """This island has taken part in all ops before `op`."""
+        """Records that this island has taken part in all ops before `op`."""
         self.op = op
         self._heard = {number: heard for number, heard in self._heard.items() if number >= op}
 
     def over(self, seconds: float) -> None:
-        """An exchange has committed, so long after this island had begun it."""
+        """Records the time from launching an exchange to its commit."""
         self._took_s.append(seconds)

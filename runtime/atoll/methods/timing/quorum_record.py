@@ -1,7 +1,8 @@
-"""The record from which a run with a quorum is replayed to the bit.
+"""Writes and reads the log from which a run with a quorum can be replayed bit for bit.
 
 Each line is a JSON array, [moment, action, op]. Moment 2n - 1 is the n-th call of the schedule by
-the user's thread, moment 2n the time until the next. "{island}" in a path stands for its name.
+the user's thread, and moment 2n is the time until the next call. "{island}" in a path is replaced
+by the island's name.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ class Did(enum.StrEnum):
     CONTRIBUTE = "contribute"
     """The island staged its work for the op."""
     LAUNCH = "launch"
-    """It launched what it had staged."""
+    """The island launched the staged op."""
     LATE = "late"
-    """It launched the op without its work."""
+    """The island launched the op without its work."""
     ABSORB = "absorb"
-    """The shared state and the model took up the result."""
+    """The result was applied to the shared state and the model."""
     PASS = "pass"
-    """The shared state took it up; the model followed after the running step."""
+    """The result was applied to the shared state; the model followed after the current step."""
     BEGIN = "begin"
     """The island began its next data share."""
 
@@ -64,7 +65,7 @@ class Writer:
 
 
 def read(path: str, island: str) -> deque[Entry]:
-    """Returns the entries of a record. Raises MisuseError if the file is none."""
+    """Returns the entries of a record. Raises MisuseError if it is unreadable or malformed."""
     file = _path_of(path, island)
     try:
         found = map(json.loads, filter(str.strip, decoded(file.read_bytes()).splitlines()))

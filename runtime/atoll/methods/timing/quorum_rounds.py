@@ -1,11 +1,11 @@
-"""The schedule in which nobody's training waits for an exchange; `quorum` has its rules.
+"""The schedule in which training never waits for an exchange. `quorum` defines its rules.
 
-The user's thread stages contributions and absorbs results between two inner steps. The thread
-`atoll-quorum` stands in while the island is late, and keeps its shared state going.
+The user's thread stages contributions and absorbs results between inner steps. While the island is
+late, the thread `atoll-quorum` takes part in ops for it and keeps its shared state current.
 
-Either thread takes the lock and then compares what it sees with the island's other processes
-(`_look`). If one of them stands in, all do. So they make the same calls of the engine in the same
-order, whatever their clocks say.
+Either thread takes the lock and then agrees on a `Status` with the island's other processes. If an
+op is overdue in one process, it is overdue in all. They therefore make the same engine calls in the
+same order, regardless of their clocks.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _STEPS = 4
-"""The longest of so many inner steps says how long the next one may take."""
+"""The next step's duration is estimated as the longest of this many recent steps."""
 
 
 class Seen(enum.Flag):
@@ -67,18 +67,18 @@ class QuorumRounds(Schedule):
         fragments: schedule.Fragments | None = None,
         mixing: float | None = None,
     ) -> None:
-        """delay_steps: tau of the grace time; None: 2. mixing: as in `KeepWork`."""
+        """`delay_steps` is tau of the grace period (default 2). See `KeepWork` for `mixing`."""
         super().__init__(period, fragments=fragments, merge=KeepWork(mixing))
         self.delay_steps = min(2, period - 1) if delay_steps is None else delay_steps
         self._rules = Quorum(least=rules) if isinstance(rules, int) else rules
-        self._lock = threading.Lock()  # guards the engine and what follows
-        self._round_of_share = 0  # in which the island got the samples that it trains on
+        self._lock = threading.Lock()  # guards the engine and the fields below
+        self._round_of_share = 0  # the round in which the current data share was assigned
         self._steps = 0  # as of the user's last turn, which is the same in all processes
         self._steps_at_launch = 0
         self._is_behind = False
         self._moment = 0  # odd during the user's turns, even between them
         self._stepped_s = 0.0
-        self._changed = threading.Condition()  # guards what follows
+        self._changed = threading.Condition()  # guards the fields below
         self._steps_s: deque[float] = deque(maxlen=_STEPS)
         self._watcher: threading.Thread | None = None
 
@@ -100,7 +100,8 @@ class QuorumRounds(Schedule):
             op=shared.op_number,
         )
         shared.session.follow(shared.channel, self._heard)
-        # In a job that begins every island opens the data by itself, before the first exchange.
+        # In a new job, each island must open its data before the first exchange, so the watcher
+        # starts later, in `run`.
         if shared.has_data:
             self._watch()
 
@@ -139,15 +140,15 @@ class QuorumRounds(Schedule):
         return seen
 
     def _catch_up(self) -> None:
-        """Gives the model what was absorbed while the user's thread was inside a step."""
+        """Applies to the model the results that were absorbed during the last step."""
         if self._is_behind:
             self._is_behind = False
             self.merge.catch_up(self.rounds.shared)
             self.rounds.catch_up()
 
     def _act(self, seen: Seen, *, is_over: bool) -> bool:
-        """Does the next thing that is due; returns whether more may be. is_over: the island has
-        used up its samples of the round."""
+        """Performs the next action that is due, and returns whether another may follow. `is_over`
+        means that the island has used up its data share."""
         rounds = self.rounds
         if self._is_share_void():
             self._absorb_all()
@@ -164,7 +165,7 @@ class QuorumRounds(Schedule):
         elif len(rounds.under_way) >= min(UNDER_WAY, rounds.fragments):
             if not is_over:
                 return False
-            self._do(Did.ABSORB)  # the next samples are given out with the result
+            self._do(Did.ABSORB)  # the result assigns the next data share
         elif is_due or Seen.LAST_CHANCE in seen:
             ends_round = schedule.closes(rounds.launched, rounds.fragments)
             self._do(Did.CONTRIBUTE)
@@ -178,8 +179,8 @@ class QuorumRounds(Schedule):
         return True
 
     def _sit_out(self) -> None:
-        """Waits for the next round, since the island has no samples of this one. What it has
-        trained before still counts."""
+        """Advances to the next round because the island has no samples in this one. Its earlier
+        unsent work still counts."""
         rounds = self.rounds
         self._absorb_all()
         while rounds.round <= self._round_of_share:
@@ -190,8 +191,8 @@ class QuorumRounds(Schedule):
         self._do(Did.BEGIN)
 
     def _is_share_void(self) -> bool:
-        """Whether no exchange will carry a late island's samples: the op that was to close their
-        round has failed, or has closed the job's last round."""
+        """Returns whether no exchange will carry a late island's samples, because the op that
+        closes their round has failed or was the job's last."""
         rounds, last = self.rounds, self.rounds.session.progress.limits.rounds
         has_ended = last is not None and self._round_of_share < last <= self._next_round()
         return has_ended or rounds.round > rounds.running
@@ -213,7 +214,8 @@ class QuorumRounds(Schedule):
             self._do(Did.ABSORB)
 
     def _repeat(self, entries: deque[quorum_record.Entry], *, must_act: bool = False) -> None:
-        """Does what the record has for this moment. Raises MisuseError if it is of another run."""
+        """Replays the actions recorded up to this moment. Raises MisuseError if the record has
+        ended or belongs to a different run."""
         if must_act and not (entries and entries[0][0] <= self._moment):
             raise errors.MisuseError(f"{self._rules.replay} has ended, or records another run")
         while entries and entries[0][0] <= self._moment:
@@ -240,6 +242,7 @@ class QuorumRounds(Schedule):
     # --- either thread, with the lock -------------------------------------------------------------
 
     def _look(self, *, overdue: bool = False) -> Seen:
+        """Returns the union of the status flags of all processes of the island."""
         under_way = self.rounds.under_way
         seen = Seen.OVERDUE if overdue else Seen(0)
         if not (under_way and under_way[0].flight.done()):
@@ -252,19 +255,20 @@ class QuorumRounds(Schedule):
         return Seen(reduce(or_, self.rounds.shared.island.gather(Topic.LATE, seen.value)))
 
     def _stand_in(self) -> None:
-        """Gets an overdue op going without touching the model."""
+        """Takes one action towards launching an overdue op, without touching the model."""
         rounds = self.rounds
         if rounds.staged is not None:
             self._do(Did.LAUNCH)
         elif len(rounds.under_way) < rounds.fragments:
             self._do(Did.LATE)
-        else:  # the op's outer step begins where the last one of its fragment ends
+        else:  # the fragment's previous op must be absorbed first
             try:
                 self._do(Did.PASS)
             except (errors.DeadlineExceeded, errors.OpAborted) as error:
                 logger.warning("an exchange that this island was late for failed: %s", error)
 
     def _do(self, did: Did) -> None:
+        """Records an action and executes it."""
         if self._record is not None:
             is_oldest = did in (Did.ABSORB, Did.PASS)
             op = self.rounds.shared.index if is_oldest else self.rounds.launched
@@ -333,12 +337,12 @@ class QuorumRounds(Schedule):
                     self._look(overdue=True)
                     self._stand_in()
                 except errors.AtollError as error:
-                    # The user's thread meets the same error at its own next exchange.
+                    # The user's thread gets the same error at its next exchange.
                     logger.warning("this island takes part in no exchange any more: %s", error)
                     return
 
     def _overdue(self) -> int | None:
-        """Waits for an op for which this island is late; None: the island trains no more."""
+        """Waits until an op is overdue and returns it, or None once training has stopped."""
         with self._changed:
             while self._watcher is threading.current_thread():
                 left_s = self._attendance.late_s(own_step_s=self._own_step_s) - time.monotonic()

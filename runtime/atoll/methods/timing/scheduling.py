@@ -1,7 +1,8 @@
-"""The schedules of the round engine that go by the island's own steps; `quorum_rounds` has the one
-that goes by the other islands, too.
+"""The `Schedule` interface, and the schedules that depend only on the island's own steps.
 
-Thread: the user's, unless a method says otherwise.
+`Blocking.run` is a DiLoCo round. `quorum_rounds` has the schedule that reacts to other islands.
+
+Thread: the user's, unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -28,12 +29,17 @@ if TYPE_CHECKING:
 
 
 class Schedule(ABC):
-    """Decides when the engine stages, launches and absorbs ops, and begins rounds."""
+    """Decides when the engine stages, launches and absorbs ops, and begins rounds.
+
+    A subclass implements `run`, which is called after every inner step. For each op it calls
+    `stage`, `launch` and `absorb` on `self.rounds`, and `begin_round` once per round. All islands
+    must launch the same ops in the same order. Set `overlaps` if ops stay in flight between steps.
+    """
 
     overlaps = False
-    """Exchanges run while the model computes, and data shares are given out a round ahead."""
+    """Whether exchanges run during training. If so, data shares are assigned a round ahead."""
     counts_partial_rounds = False
-    """A joiner trains, and its work counts, before it has had a whole round."""
+    """Whether a joiner's work counts before it has trained a whole round."""
 
     def __init__(
         self,
@@ -51,7 +57,7 @@ class Schedule(ABC):
         self.merge = merge or Merge()
         self.split: Split | None = None if fragments is None else fragments.of
         self.identity: dict[str, Any] = {"sync_every": period}
-        """The settings that all islands must have in common."""
+        """The settings that must be equal on all islands."""
         if fragments is not None:
             self.identity |= {"fragments": fragments.count, "order": fragments.order}
         if every is not None:
@@ -64,22 +70,22 @@ class Schedule(ABC):
         self.rounds = rounds
 
     def joined(self) -> None:  # noqa: B027 - optional
-        """The island is a member, and has begun its first round."""
+        """Called once the island is a member and has begun its first round."""
 
     def round_began(self) -> None:
-        """The island has begun another data share."""
+        """Called when the island begins another data share."""
         self._began_s = time.monotonic()
 
     @abstractmethod
     def run(self, steps: int | None) -> None:
-        """Does what is due after so many inner steps of the round; None: all that is left."""
+        """Performs the actions due after `steps` inner steps of the round. None ends the round."""
 
     def finish(self) -> None:
-        """Absorbs the ops under way."""
+        """Absorbs the ops in flight."""
         self.rounds.absorb_all()
 
     def is_round_over(self, steps: int | None) -> bool:
-        """All processes of an island must ask this together, and get the same answer."""
+        """Returns whether the round has ended. All processes of an island must call it together."""
         if steps is None or steps >= self.rounds.due or not self.rounds.has_share:
             return True
         return self._every_s is not None and self.rounds.shared.island.any(
@@ -93,7 +99,7 @@ class Blocking(Schedule):
     def __init__(
         self, period: int, *, every: str | None = None, straggler_s: float | None = None
     ) -> None:
-        """A round that began `straggler_s` ago goes on without this island."""
+        """With `straggler_s`, a round proceeds without this island after that many seconds."""
         super().__init__(period, every=every)
         self._straggler_s = straggler_s
         self._proxy: StragglerProxy | None = None
@@ -130,8 +136,8 @@ class Blocking(Schedule):
             self._proxy.stop()
 
     def _stand_in(self, index: int) -> int | None:
-        """Takes part in an overdue op with weight 0, in any thread. Returns the next op to watch,
-        or None if the user's thread came first."""
+        """Takes part in an overdue op with weight 0, from any thread. Returns the next op to watch,
+        or None if the user's thread has already launched this one."""
         rounds, state = self.rounds, self.rounds.shared.state
         with self._lock:
             if rounds.launched != index:
@@ -149,7 +155,7 @@ class RoundLate(Schedule):
     overlaps = True
 
     def __init__(self, period: int, *, every: str | None = None, eager: Eager | None = None):
-        """eager: the outer step, if it applies the island's own Delta at once."""
+        """Pass the outer step as `eager` if it applies the island's own Delta immediately."""
         super().__init__(period, every=every)
         self.identity["overlap"] = "delayed" if eager is None else "eager"
         self._eager = eager
@@ -158,14 +164,14 @@ class RoundLate(Schedule):
         if not self.is_round_over(steps):
             return
         rounds, eager = self.rounds, self._eager
-        staged = rounds.staged or rounds.stage()  # it is still there if `absorb` has raised
+        staged = rounds.staged or rounds.stage()  # still staged if `absorb` raised last time
         has_result = bool(rounds.under_way)
         if has_result:
             rounds.absorb(final=eager is None)
         if eager is not None:
             eager.apply_early(rounds.shared, staged)
         if eager is not None or not has_result:
-            rounds.reset_model()  # or the staged work would be sent a second time
+            rounds.reset_model()  # otherwise the staged work would be sent twice
         rounds.launch()
         if eager is not None and staged.index == 0:
             rounds.absorb()  # there is no earlier mean to step along
@@ -173,7 +179,7 @@ class RoundLate(Schedule):
 
 
 class Overlapped(Schedule):
-    """Launches each fragment at a step of its own, and absorbs it `delay_steps` later."""
+    """Launches each fragment at its own offset, and absorbs it `delay_steps` later."""
 
     overlaps = True
 
@@ -195,7 +201,7 @@ class Overlapped(Schedule):
         schedule.check_schedule(rounds.fragments, period=self.period, delay_steps=self.delay_steps)
 
     def events_of(self, round_: int) -> tuple[Event, ...]:
-        """Returns what is due in a round, in order."""
+        """Returns the events of a round, in order."""
         offsets = schedule.offsets(self.rounds.fragments, self.period)
         return schedule.streaming(round_, offsets, period=self.period, delay_steps=self.delay_steps)
 
@@ -206,7 +212,7 @@ class Overlapped(Schedule):
     def run(self, steps: int | None) -> None:
         rounds, is_over = self.rounds, self.is_round_over(steps)
         while self._events and (is_over or self._events[0].at <= (steps or 0)):
-            # A joiner enters in the middle of a round, and `finish` absorbs ahead of time.
+            # Skip past ops: a joiner enters mid-round, and `finish` absorbs ahead of time.
             match self._events.popleft():
                 case Event(do=Do.STAGE, index=index) if index >= rounds.launched:
                     rounds.stage()

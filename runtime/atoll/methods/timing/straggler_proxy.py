@@ -1,10 +1,9 @@
-"""Takes part in a round for an island that is late (docs/methods.md, "Unequal islands").
+"""Takes part in blocking rounds on behalf of an island that is late (docs/methods.md).
 
-An island of several processes is late when all of them are: each votes once on every op, its proxy
-when the op is overdue, or its user's thread when it comes to the op.
+An island is late only if all its processes are. Each process votes once per op: the proxy votes
+"late" when the op is overdue, unless the user's thread reaches the op first.
 
-Thread: `atoll-straggler`, of its own; it sleeps until an op is overdue. `watch`, `has_let` and
-`stop` are the user's.
+Thread: `atoll-straggler` sleeps until an op is overdue. The user's thread calls the public methods.
 """
 
 from __future__ import annotations
@@ -26,13 +25,18 @@ logger = logging.getLogger(__name__)
 
 
 class StragglerProxy:
-    """Watches one op at a time: that which the user's thread is to launch next."""
+    """Watches the op that the user's thread is to launch next."""
 
     def __init__(
         self, take_part: Callable[[int], int | None], *, after_s: float, vote: IslandVote
     ) -> None:
-        """take_part: called with the op that is overdue; returns the next one to watch. after_s:
-        from the beginning of a round. Raises MisuseError."""
+        """Raises MisuseError unless `after_s` is positive.
+
+        Args:
+            take_part: Called with the overdue op. Returns the next op to watch, or None.
+            after_s: The time from the start of a round until its op is overdue.
+            vote: Reaches the island's other processes.
+        """
         if not after_s > 0:
             raise errors.MisuseError(f"straggler_s must be above 0, not {after_s}")
         self._take_part = take_part
@@ -41,11 +45,11 @@ class StragglerProxy:
         self._asking = threading.Lock()
         self._asked: tuple[int, Handle[None]] | None = None  # (op, the island's votes on it)
         self._changed = threading.Condition()
-        self._watched: tuple[int, float] | None = None  # (op, when it is overdue)
+        self._watched: tuple[int, float] | None = None  # (op, deadline)
         self._thread: threading.Thread | None = None
 
     def watch(self, op: int) -> None:
-        """A round has begun, whose op is `op`."""
+        """Starts the timer for the round that `op` closes."""
         with self._changed:
             self._watched = (op, time.monotonic() + self._after_s)
             self._changed.notify()
@@ -56,8 +60,8 @@ class StragglerProxy:
                 self._thread.start()
 
     def has_let(self, op: int) -> bool:
-        """The user's thread has come to `op`. Returns whether the island has decided to take part
-        in it as late: then this process must do so as well."""
+        """Votes that the user's thread has reached `op`. Returns True if the island has already
+        been voted late, in which case this process must take part as late too."""
         return not self._vote.is_alone and self._is_late(op, late=False)
 
     def stop(self) -> None:
@@ -78,7 +82,7 @@ class StragglerProxy:
             except errors.AtollError as error:
                 if self._stopped:
                     return
-                # The user's thread meets the same at its own next op, if it is still there.
+                # The user's thread gets the same error at its next op, if it is still running.
                 logger.warning("nobody stands in for this island any more: %s", error)
                 return
             with self._changed:
@@ -87,8 +91,7 @@ class StragglerProxy:
                     self._watched = None if following is None else (following, due)
 
     def _is_late(self, op: int, *, late: bool) -> bool:
-        """Whether all processes of the island are late for `op`. late: this one is, unless it has
-        voted before."""
+        """Votes `late` on `op` unless this process has voted, and returns whether all are late."""
         with self._asking:
             is_new = self._asked is None or self._asked[0] != op
             if is_new:
@@ -100,7 +103,7 @@ class StragglerProxy:
         return all(votes.wait().notes)
 
     def _overdue(self) -> int | None:
-        """Waits for an op to be overdue; None: there is nothing to do any more."""
+        """Waits until an op is overdue and returns it, or None after `stop`."""
         with self._changed:
             while not self._stopped:
                 if self._watched is None:

@@ -1,4 +1,4 @@
-"""Vectors on their way between an accelerator and the host."""
+"""Asynchronous copies of vectors between an accelerator and the host."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ if TYPE_CHECKING:
 
 
 class DeviceCopy:
-    """Copies one fragment between an accelerator and the host: pinned memory, a stream of its own.
+    """Copies one fragment between an accelerator and the host, on a dedicated stream.
 
-    The training stream only copies inside the accelerator. The copy over the bus runs beside it, so
-    neither the host nor the next training step waits for it. Thread: the user's, but for what
-    `to_host` returns, which is for any.
+    The training stream copies only to or from a staging buffer on the accelerator. The transfer
+    over the bus runs concurrently, so neither the host nor the next training step waits for it.
+
+    Thread: the user's. Any thread may call the function that `to_host` returns.
     """
 
     def __init__(self, numel: int, device: torch.device) -> None:
-        """numel: of the longest vector."""
+        """Allocates a staging buffer for vectors of up to `numel` elements."""
         import torch
 
         self._device = device
@@ -37,14 +38,14 @@ class DeviceCopy:
         flat: torch.Tensor,
         more: Sequence[torch.Tensor] | None = None,
     ) -> Callable[[], None]:
-        """Copies parameters (+ more), as they are now, into `flat` on the host (better pinned).
+        """Starts copying the current parameters, plus `addends`, into `flat` (ideally pinned).
 
-        Returns what waits for the copy.
+        Returns a function that waits for the copy.
         """
         import torch
 
         if self._last is not None:
-            self._last.synchronize()  # of a period ago: `_flat` is to be written again
+            self._last.synchronize()  # the previous copy must finish before `_flat` is reused
         self._on_device.synchronize()
         now = torch.cuda.current_stream(self._device)
         now.wait_stream(self._stream)
@@ -61,8 +62,11 @@ class DeviceCopy:
         return copied.synchronize
 
     def to_device(self, flat: torch.Tensor) -> torch.Tensor:
-        """`flat`, from the host, in the accelerator's memory, for the training stream: until the
-        next call. `flat` must not change before the next `to_host` or `wait`, which wait for it."""
+        """Copies a host vector to the accelerator, for the training stream to use.
+
+        The result is valid until the next call. `flat` must not change before the next `to_host` or
+        `wait`.
+        """
         import torch
 
         now = torch.cuda.current_stream(self._device)

@@ -1,7 +1,8 @@
-"""Vectors and their encodings where the vectors lie: on the host, or on an accelerator.
+"""Encodes, decodes and sums vectors on their own device, with the same bits on every device.
 
-The same bits in both places. Tensors: fp32 [numel], uint8 [encoded bytes]. Thread: any; on an
-accelerator behind what its present stream has to do.
+Vectors are fp32 [numel], and encodings are uint8.
+
+Thread: any. On an accelerator the work is queued on the current stream.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ CODECS = frozenset({"int8", "fp4", "two_bit"})
 
 
 def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0) -> None:
-    """out = the encoding of weight * x."""
+    """Encodes weight * x into `out`."""
     if x.is_cuda:
         from atoll.accelerator import codecs
 
@@ -29,7 +30,7 @@ def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.
 
 
 def decode(codec: str, encoded: torch.Tensor, out: torch.Tensor, *, adds: bool = False) -> None:
-    """out = what the bytes stand for; adds: out + that."""
+    """Decodes into `out`, or adds the decoded values to it if `accumulate` is set."""
     if out.is_cuda:
         from atoll.accelerator import codecs
 
@@ -42,7 +43,7 @@ def decode(codec: str, encoded: torch.Tensor, out: torch.Tensor, *, adds: bool =
 
 
 def add_weighted(total: torch.Tensor, own: torch.Tensor, weight: float, *, adds: bool) -> None:
-    """total = weight * own; adds: more by that."""
+    """Writes weight * own to `total`, or adds it if `accumulate` is set."""
     if total.is_cuda:
         from atoll.accelerator import vectors
 

@@ -1,4 +1,4 @@
-"""Whether all numbers of a tensor are finite, in one pass over it."""
+"""Checks in a single pass that all elements of a tensor are finite."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ def is_finite(tensor: torch.Tensor) -> bool:
         from atoll import _core
 
         return _core.is_finite(tensor, tensor.numel(), threads=free_threads())
-    # A sum is finite only if everything in it is. It may overflow by itself: then each number is
-    # looked at, which takes several passes and memory for them.
+    # A finite sum proves that all elements are finite. The sum may also overflow, so fall back to
+    # the elementwise check, which needs more passes and memory.
     return math.isfinite(float(tensor.sum())) or bool(torch.isfinite(tensor).all())

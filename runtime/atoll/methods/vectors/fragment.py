@@ -1,9 +1,8 @@
 """A part of a model as one flat fp32 vector, on the host or where the model is.
 
-Parameters may be bf16 or fp16, all of them or some; the vector is fp32. Such a parameter begins a
-round from the vector's number rounded to its dtype, and how far it came is measured from there.
-Measured from the vector's own number, every exchange would pull the vector to its rounding, and
-changes that are smaller than the rounding would never add up.
+The vector is fp32, but any parameter may be bf16 or fp16. Such a parameter starts a round from the
+vector's value rounded to its dtype, and Delta is measured from that rounded value. Otherwise every
+exchange would pull the vector towards its rounding, and small changes would never add up.
 
 Thread: the user's, unless stated otherwise. A fragment holds references to the parameters, never
 copies of them.
@@ -35,8 +34,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Held:
-    """One parameter of a fragment. `band` selects its rows (None: all local rows). `begin` is its
-    offset in the vector (None: it follows the previous parameter)."""
+    """One parameter of a fragment.
+
+    Attributes:
+        band: The rows that the fragment covers, or None for all local rows.
+        begin: The offset in the vector, or None to follow the previous parameter.
+    """
 
     name: str
     parameter: torch.nn.Parameter
@@ -97,7 +100,7 @@ class Fragment:
         return [shape for _, shape, _ in self._parts]
 
     def named(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Views of `flat` by the parameters' names, in their shapes."""
+        """Returns views of `flat` with the parameters' names and shapes."""
         return {name: flat[part].view(shape) for name, shape, part in self._parts}
 
     def rows_of(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -131,13 +134,15 @@ class Fragment:
         decay: float = 1.0,
         reversed_: bool = False,
     ) -> Callable[[], passes.Taken]:
-        """out = start - parameters, numel fp32 elements, as the parameters are now; and decay *
-        residual more. reversed_: out = parameters - start. All vectors lie in one place.
+        """Starts computing out = start - parameters + decay * residual.
 
-        start: `flat`, as the parameters took it over in `scatter` or `mix`, rounded to their dtype.
-        Returns a function that any thread must call before `out` is read, and that reports digests
-        and finiteness; `flat` must stay until then. From an accelerator the copy goes through a
-        stream of its own: nothing waits here.
+        `start` is `flat` rounded to each parameter's dtype, as `scatter` or `mix` left it. With
+        `reversed_` the difference is parameters - start. All vectors are fp32 [numel] on one
+        device. The parameters may change after this returns, and it never waits for an
+        accelerator's copy.
+
+        Returns:
+            A function that must be called, from any thread, before `out` is read or `flat` changes.
         """
         import torch
 
@@ -189,7 +194,7 @@ class Fragment:
             self._remainders, self._gathered = self._gathered[1], None
 
     def mix(self, flat: torch.Tensor, alpha: float) -> None:
-        """parameters = alpha * parameters + (1 - alpha) * flat.
+        """Sets parameters = alpha * parameters + (1 - alpha) * flat.
 
         The rounding error of a 16-bit parameter is kept, and the next Delta includes it.
         """
@@ -217,11 +222,11 @@ class Fragment:
             ]
 
     def whole(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
-        """The parameters by name, as `flat` has them; views."""
+        """Returns the whole parameters by name, as views of `flat`."""
         return self.named(flat)
 
     def show(self, flat: torch.Tensor) -> Callable[[], None]:
-        """Copies `flat` into the parameters; returns what undoes it."""
+        """Copies `flat` into the parameters. Returns a function that restores them."""
         import torch
 
         own = torch.empty(self.numel, dtype=torch.float32, device=flat.device)
@@ -244,8 +249,8 @@ class Fragment:
     def _places(
         self, values: Sequence[torch.Tensor], precisions: Sequence[torch.dtype] | None = None
     ) -> list[passes.Placement]:
-        """Returns where the parameters' values lie, and in which dtypes the model holds them (None:
-        in those of the values)."""
+        """Describes `values` to the kernels. `precisions` are the model's dtypes if they differ
+        from those of the values."""
         in_model = precisions or [one.dtype for one in values]
         return [
             passes.place(one, part.start, precision)
@@ -259,7 +264,7 @@ class Fragment:
 def _mixed(
     local: torch.Tensor, remainders: torch.Tensor | float, new: torch.Tensor, alpha: float
 ) -> torch.Tensor:
-    """local = alpha * (local + remainders) + (1 - alpha) * new; returns the rounding error."""
+    """Sets local = alpha * (local + remainders) + (1 - alpha) * new. Returns the rounding error."""
     exact = (local.float() + remainders).mul_(alpha).add_(new, alpha=1 - alpha)
     local.copy_(exact)
     return exact.sub_(local).to(local.dtype)

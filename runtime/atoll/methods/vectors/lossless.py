@@ -1,9 +1,9 @@
 """Packs a decoded vector into its codec's bytes again, and unpacks it to the same bits.
 
-The mean that an exchange gives to all members was decoded from a codec's bytes. So it fits into as
-many bytes once more. An encoder finds the scale of most blocks again, for others the next number
-above or below it; a block for which neither does it goes as it is, and so does a vector without a
-codec.
+`past_steps` uses this to store the mean of an exchange compactly. That mean was decoded from a
+codec, so it fits into the same number of bytes again. Re-encoding recovers the scale of most
+blocks, and is one ulp off for most others. Any remaining block is stored raw, as is a vector
+without a codec.
 
 Pure functions. Thread: any.
 """
@@ -19,19 +19,18 @@ if TYPE_CHECKING:
     import torch
 
 _BLOCK = 256
-"""Elements that share a scale (docs/codecs.md)."""
+"""The number of elements that share a scale (docs/codecs.md)."""
 
 _AT_ONCE = 1 << 20
 """Packing takes this many elements at a time, which keeps the temporaries small."""
 
 _HEAD = struct.Struct("<QQ")
 _SCALED = ("int8", "int4")
-"""Codecs whose blocks begin with the scale, fp32, that is a division's result."""
+"""The codecs whose blocks start with an fp32 scale that results from a division."""
 
 
 def packed(values: torch.Tensor, codec: str | None) -> torch.Tensor:
-    """Packs fp32 [numel] on the host into [bytes] uint8. codec: as the core calls it; None:
-    none."""
+    """Packs fp32 [numel] on the host into uint8. `codec` is the core's name for it, or None."""
     import torch
 
     numel = values.numel()
@@ -61,7 +60,7 @@ def _joined(numel: int, count: int, parts: list[torch.Tensor]) -> torch.Tensor:
 
 
 def unpacked(data: torch.Tensor, codec: str | None) -> torch.Tensor:
-    """The inverse of `packed`. Raises ValueError for bytes that are not its."""
+    """Reverses `packed`. Raises ValueError for malformed data."""
     import torch
 
     from atoll import _core
@@ -91,14 +90,14 @@ def unpacked(data: torch.Tensor, codec: str | None) -> torch.Tensor:
 def _rescaled(
     values: torch.Tensor, wire: torch.Tensor, wrong: torch.Tensor, codec: str
 ) -> torch.Tensor:
-    """Tries the scales above and below in these blocks; returns those that are still wrong."""
+    """Retries the `wrong` blocks with adjacent scales. Returns those that are still wrong."""
     import torch
 
     each = _wire_bytes(_BLOCK, codec)
-    wrong = wrong[wrong < values.numel() // _BLOCK]  # the last one may be short
+    wrong = wrong[wrong < values.numel() // _BLOCK]  # the last block may be short
     short = torch.arange(values.numel() // _BLOCK, -(-values.numel() // _BLOCK), device="cpu")
     rows = wire[: values.numel() // _BLOCK * each].view(-1, each)
-    for step in (1, -2):  # one above what was found, one below
+    for step in (1, -2):  # one ulp above the original scale, then one below
         if not len(wrong):
             break
         chosen = rows[wrong]
@@ -113,7 +112,7 @@ def _rescaled(
 
 
 def _differing(values: torch.Tensor, wire: torch.Tensor, codec: str) -> torch.Tensor:
-    """Numbers of the blocks that are not decoded to the same bits: int64."""
+    """Returns the int64 indices of the blocks that do not decode to the same bits."""
     import numpy as np
     import torch
 

@@ -21,10 +21,10 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _SLOTS = 2
-"""The outer state has a present slot, and a spare one for the next step."""
+"""The outer state has a current buffer, and a spare one for the next step."""
 
 _TRAINING_BYTES = 12
-"""A parameter's gradient and two moments of an inner optimizer, which come later."""
+"""Bytes per parameter for the gradient and two optimizer moments, which are allocated later."""
 
 
 def device_for(
@@ -35,11 +35,19 @@ def device_for(
     more_bytes: float,
     why_not: str = "",
 ) -> torch.device | None:
-    """Returns the accelerator, or None for the host. kinds: the vectors of a slot. more_bytes: what
-    else a parameter takes. why_not: names work that must be done on the host.
+    """Returns the accelerator for the outer state, or None for the host.
 
-    The host is chosen when it is not `wanted` otherwise, when the accelerator has no room for the
-    outer state beside training, and for `why_not`. Raises MisuseError when the model is elsewhere.
+    It falls back to the host if the state would not fit on the accelerator alongside training.
+
+    Args:
+        wanted: The user's `outer_device`.
+        layout: The model's fragments.
+        kinds: The vectors of the state.
+        extra_bytes: Additional bytes needed per parameter.
+        why_not: If not empty, the reason why the state must stay on the host.
+
+    Raises:
+        MisuseError: The model is not on the `wanted` accelerator.
     """
     import torch
 
@@ -53,7 +61,8 @@ def device_for(
     if why_not:
         logger.warning("the outer state stays on the host: %s", why_not)
         return None
-    vectors = len(kinds) * _SLOTS + ("momentum" not in kinds)  # Delta lies in a spare momentum.
+    # Delta reuses the spare momentum, if there is one.
+    vectors = len(kinds) * _SLOTS + ("momentum" not in kinds)
     needed = (4 * vectors + more_bytes + _TRAINING_BYTES) * layout.numel
     free, _ = torch.cuda.mem_get_info(device)
     free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
@@ -70,11 +79,13 @@ def device_for(
 
 
 class BesideTraining:
-    """Runs exchanges in a stream of their own, so that they and the training do not wait for each
-    other. It is always the same stream, because torch caches freed memory by stream."""
+    """A CUDA stream for exchanges, so that they and training do not wait for each other.
+
+    One stream serves all exchanges, because torch caches freed memory per stream.
+    """
 
     def __init__(self, device: torch.device | None) -> None:
-        """device: holds the outer state; None: the host does."""
+        """`device` holds the outer state. For None (the host), `wrap` has no effect."""
         import torch
 
         self._stream: torch.cuda.Stream | None = None
@@ -82,8 +93,11 @@ class BesideTraining:
             self._stream = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
 
     def wrap(self, work: Callable[[], T]) -> Callable[[], T]:
-        """Returns `work` for any thread to run. Its kernels follow those that the calling thread
-        has queued so far, which may still use the spare slot, and are done when it returns."""
+        """Wraps `work` so that any thread can run it on this stream.
+
+        Its kernels run after those that the caller has queued so far, which may still use the spare
+        buffer. They have finished when the wrapper returns.
+        """
         import torch
 
         if (stream := self._stream) is None:

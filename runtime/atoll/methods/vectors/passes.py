@@ -1,11 +1,10 @@
-"""The passes over memory of an outer round: in the core (csrc/atoll/kernels/outer.h), or on the
-accelerator on which the tensors lie (`atoll.accelerator`).
+"""The fused passes over memory that make up an outer round.
 
-Each reads and writes every number once, and takes the digests of what passes. All give the same
-bits on every machine, on host and accelerator, and for every number of threads. Tensors: fp32,
-[numel], all in one place.
+Each pass reads and writes every element once, and computes digests along the way. It runs in the
+core (csrc/atoll/kernels/outer.h) or on the tensors' accelerator (`atoll.accelerator`), with the
+same bits on every machine and for any thread count. Tensors are fp32 [numel], on one device.
 
-Thread: any. The interpreter lock is released meanwhile.
+Thread: any. The passes release the interpreter lock.
 """
 
 from __future__ import annotations
@@ -25,24 +24,27 @@ Digests = tuple[str, ...]
 """The digests of a tensor's chunks, as a manifest lists them."""
 
 Placement = tuple["torch.Tensor", int, int, str, str]
-"""A parameter: values, first element in the vector, elements, dtype there, dtype in the model."""
+"""A parameter as (values, offset in the vector, numel, dtype of the values, dtype in the model)."""
 
 _DIGEST_BYTES = 16
 _SHORT_BYTES = 240
-"""The core has no digest of shorter chunks."""
+"""The core cannot hash chunks of this size or smaller."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Taken:
-    """Says whether a Delta is finite, and has the digests of the theta that it was taken from."""
+    """Whether a Delta is finite, and the digests of the theta that it was computed from."""
 
     finite: bool = True
     theta: Digests = ()
 
 
 def free_threads() -> int:
-    """Returns the threads that a pass may use: as many as torch, which rests while the user's
-    thread is here; in a thread of atoll's own, beside training, those that torch leaves free."""
+    """Returns the number of threads that a pass may use.
+
+    On the user's thread, training is paused, so a pass gets all of torch's threads. On one of
+    atoll's threads it gets the cores that torch leaves free.
+    """
     import torch
 
     if not threading.current_thread().name.startswith("atoll-"):
@@ -52,7 +54,8 @@ def free_threads() -> int:
 
 
 def place(values: torch.Tensor, begin: int, precision: torch.dtype) -> Placement:
-    """A contiguous parameter on the host, or a copy of one that the model holds otherwise."""
+    """Describes a contiguous parameter, or a copy of one, whose dtype in the model is
+    `precision`."""
     there, in_model = (str(dtype).removeprefix("torch.") for dtype in (values.dtype, precision))
     return values, begin, values.numel(), there, in_model
 
@@ -66,8 +69,10 @@ def take_delta(
     decay: float = 1.0,
     reversed_: bool = False,
 ) -> Taken:
-    """out = theta - parameters, where theta counts as rounded to a parameter's dtype; and
-    decay * residual more. reversed_: out = parameters - theta."""
+    """Computes out = theta - parameters + decay * residual.
+
+    theta is first rounded to each parameter's dtype. `reversed_` negates the difference.
+    """
     if theta.is_cuda:
         return begin_delta(
             theta, parameters, out, residual=residual, decay=decay, reversed_=reversed_
@@ -97,8 +102,10 @@ def begin_delta(
     reversed_: bool = False,
     then: Callable[[], None] = lambda: None,
 ) -> Callable[[], Taken]:
-    """Queues `take_delta` in an accelerator's current stream. Any thread may call
-    what is returned; it returns when `out` is there. then: what else is to be done with `out`."""
+    """Runs `take_delta` followed by `then`, asynchronously on an accelerator's current stream.
+
+    Returns a function that any thread may call to wait for `out`.
+    """
     if not theta.is_cuda:
         taken = take_delta(
             theta, parameters, out, residual=residual, decay=decay, reversed_=reversed_
@@ -124,7 +131,7 @@ def begin_delta(
 
 
 def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
-    """parameters = theta, each in its dtype."""
+    """Copies theta into the parameters, rounding to each one's dtype."""
     if theta.is_cuda:
         from atoll.accelerator import vectors
 
@@ -137,8 +144,13 @@ def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stepped:
-    """finite: whether all of `total` was. digests: of the results, by their kind. momentum: of the
-    momentum before."""
+    """The by-products of an outer step.
+
+    Attributes:
+        finite: Whether the summed Delta was finite.
+        digests: The digests of the outputs, by kind.
+        momentum: The digests of the momentum before the step.
+    """
 
     finite: bool
     digests: Mapping[str, Digests]
@@ -156,9 +168,12 @@ def take_outer_step(
     mu: float = 0.0,
     inverse_weight: float = 1.0,
 ) -> Stepped:
-    """delta = total * inverse_weight; momentum_out = mu * momentum + delta; theta_out = theta -
-    eta * (delta + mu * momentum_out). Without momentum theta_out = theta - eta * delta. The results
-    may be written over `total`."""
+    """Takes a Nesterov step, or a plain one without `momentum`. An output may alias `total`.
+
+    delta        = total * inverse_weight
+    momentum_out = mu * momentum + delta
+    theta_out    = theta - eta * (delta + mu * momentum_out)
+    """
     if theta.is_cuda:
         return _step_on_accelerator(
             theta, momentum, total, theta_out, momentum_out, eta, mu, inverse_weight
@@ -222,8 +237,11 @@ def feed_back(
     codec: str,
     weight: float,
 ) -> None:
-    """x = residual + delta; message = what the codec makes of weight * x, by weight; left = x -
-    message. `message` may be `delta`. On an accelerator: `codecs.CODECS`."""
+    """Applies error feedback: x = residual + delta, message = C(weight * x) / weight, and left = x
+    - message.
+
+    `message` may alias `delta`. An accelerator supports only the codecs in `encoded.CODECS`.
+    """
     if delta.is_cuda:
         from atoll.accelerator import codecs
 
@@ -255,8 +273,8 @@ def take_pull_step(
     beta: float,
     gamma: float,
 ) -> Mapping[str, Digests]:
-    """`gossip.noloco_step` with the means of these. The results may be written over any of them;
-    returns their digests by kind."""
+    """Takes `gossip.noloco_step` on the means of `deltas` and `phis`, which the outputs may alias.
+    Returns the outputs' digests by kind."""
     from atoll import _core
 
     new_phi, new_momentum = _core.take_pull_step(
