@@ -385,7 +385,10 @@ class Meeting:
             try:
                 handle.wait(max(0.001, min(_LOOK_S, left)))
             except errors.DeadlineExceeded:
-                if handle.done() or left <= _LOOK_S or self.session.view.epoch != self.epoch:
+                if handle.done():  # It has failed, or has succeeded since the poll timed out.
+                    handle.wait()
+                    return
+                if left <= _LOOK_S or self.session.view.epoch != self.epoch:
                     raise
             else:
                 return

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,8 +13,16 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.errors import MisuseError
-from atoll.methods.gossip import check_stable, gamma_bound, groups, noloco_step, partners
+from atoll.errors import DeadlineExceeded, MisuseError
+from atoll.methods.gossip import (
+    Meeting,
+    Rooms,
+    check_stable,
+    gamma_bound,
+    groups,
+    noloco_step,
+    partners,
+)
 
 
 @given(st.integers(1, 65), st.integers(0, 2**63), st.integers(0, 9), st.integers(0, 10_000))
@@ -117,3 +127,16 @@ def test_settings_outside_are_refused_with_the_bound() -> None:
         check_stable(0.5, 0.0)
     with pytest.raises(MisuseError, match=r"alpha must be in \[0, 1\), not 1"):
         check_stable(1.0, 0.1)
+
+
+def test_a_transfer_that_completes_just_after_a_poll_counts() -> None:
+    session, vector = Mock(), torch.ones(3)
+    session.view.epoch = 1
+    handle = session.exchange.return_value
+    handle.target, handle.done.return_value = vector, True
+    handle.wait.side_effect = [DeadlineExceeded("the poll timed out"), None, None]
+    swap = Meeting(session=session, channel=1, epoch=1, nth=0, lease=None, rooms=Rooms())
+    swap.send_phi(b"partner", vector, place=0)
+    swap.send_delta(vector)
+    arrived, _ = swap.results(time.monotonic() + 60)
+    assert list(arrived) == [0]
