@@ -102,7 +102,12 @@ class Job:
         settings: dict[str, Any] | None = None,
         model: Callable[[], torch.nn.Module] = Model,
         survives: tuple[type[BaseException], ...] = (),
+        fixed_view: bool = False,
     ) -> None:
+        """With `fixed_view`, no founder trains before all have the state, or leaves before all
+        have finished. NoLoCo needs that to be reproducible, since it has no op that waits for all
+        and a view change cancels its transfers."""
+        self._barrier = threading.Barrier(founders if fixed_view else 1, timeout=PATIENCE_S)
         self._make, self._rounds, self._on_step = make, rounds, on_step
         self._batch_size, self._epochs, self._samples = batch_size, epochs, samples
         self._settings, self._model = settings or {}, model
@@ -198,6 +203,7 @@ class Job:
         island.session = session
         self._watch(island, session)
         outer = island.method = self._make(session, model, inner)
+        self._barrier.wait()
         data = Numbers(self._samples)
         for batch in session.batches(
             data, batch_size=self._batch_size, rounds=self._rounds, epochs=self._epochs
@@ -211,6 +217,7 @@ class Job:
                 outer.step()
             except self._survives as error:
                 island.survived.append(error)
+        self._barrier.wait()
         session.close()
 
     def _watch(self, island: Island, session: Session) -> None:

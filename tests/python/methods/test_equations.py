@@ -39,7 +39,7 @@ def train(kind: str, **options: Any) -> list[Island]:
     def make(session: Any, model: Any, inner: Any) -> Any:
         return getattr(atoll, kind)(session, model, inner, sync_every=STEPS, **options)
 
-    with Job(make, rounds=ROUNDS, founders=ISLANDS) as job:
+    with Job(make, rounds=ROUNDS, founders=ISLANDS, fixed_view=kind == "NoLoCo") as job:
         job.wait()
         first = job.islands[0]
         assert first.method is not None

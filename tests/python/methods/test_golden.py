@@ -94,6 +94,7 @@ def run(name: str) -> list[str]:
         rounds=7,
         founders=founders,
         on_step=on_step,
+        fixed_view=kind == "NoLoCo",
         settings={"probe": False},
         model=Model if kind != "SparseLoCo" else lambda: Model(80),
     )
