@@ -1,12 +1,13 @@
-// All-reduces between processes of this host, over TCP, TLS and shared memory: medians and CPU time.
+// Measures the median time and CPU cost of all-reduces between local processes over TCP, TLS and
+// shared memory.
 //
 //   link_bench [--members 2,4] [--bytes 1024,1048576,...] [--turns 3] [--plan auto|ring|direct]
 //              [--transports tcp,tls,shm] [--threads 1,8]
 //
-// Every measurement is made by fresh processes, one for each member; the transports take turns, so
-// that a drift of the machine's speed hits both. Times are rank 0's, of one op after the other. Gbit/s
-// is what each member sends, and receives at the same time: 2 (N-1)/N vectors in the median time.
-// --threads: of each member's engine, which takes as many connections a link, 2 at least.
+// Each measurement starts one new process per member. The transports are interleaved, so that drift
+// in the machine's speed affects all alike. Times are those of consecutive ops on rank 0. Gbit/s is
+// the rate at which each member both sends and receives: 2 (N-1)/N vectors per median time.
+// --threads sets the threads per engine, and thereby the connections per link (at least 2).
 #include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
@@ -26,7 +27,7 @@
 namespace atoll_core {
 namespace {
 
-constexpr Nanos kPatience = 120 * kSecond;
+constexpr Nanos kTimeout = 120 * kSecond;
 constexpr std::size_t kMaxTimes = 2'000;
 
 struct Setup {
@@ -38,7 +39,7 @@ struct Setup {
   TlsOptions tls;
 };
 
-// What a member tells the parent at the end.
+// The results that a member sends to the parent.
 struct Report {
   double cpu_s = 0;
   std::uint32_t count = 0;
@@ -52,7 +53,7 @@ struct Report {
   std::_Exit(1);
 }
 
-void put(int fd, const void* bytes, std::size_t count) {
+void write_all(int fd, const void* bytes, std::size_t count) {
   const char* at = static_cast<const char*>(bytes);
   while (count > 0) {
     const ssize_t written = ::write(fd, at, count);
@@ -62,7 +63,7 @@ void put(int fd, const void* bytes, std::size_t count) {
   }
 }
 
-void get(int fd, void* bytes, std::size_t count) {
+void read_all(int fd, void* bytes, std::size_t count) {
   char* at = static_cast<char*>(bytes);
   while (count > 0) {
     const ssize_t got = ::read(fd, at, count);
@@ -89,13 +90,13 @@ double cpu_s(rusage* usage) {
 void run_op(Engine& engine, const OpRequest& request) {
   auto op = engine.submit(request);
   if (!op) die(op.error().message);
-  const auto outcome = engine.wait(op.value(), kPatience);
+  const auto outcome = engine.wait(op.value(), kTimeout);
   if (!outcome || outcome->code != Code::ok) die("an op failed");
   engine.release(op.value());
   (void)engine.take_events();
 }
 
-void be_member(const Setup& setup, unsigned rank, int parent) {
+void run_member(const Setup& setup, unsigned rank, int parent) {
   EngineOptions options;
   options.self = id_of(rank);
   options.shared_memory = setup.transport == "shm";
@@ -106,9 +107,9 @@ void be_member(const Setup& setup, unsigned rank, int parent) {
   if (!created) die(created.error().message);
   Engine& engine = *created.value();
   const std::uint16_t port = engine.port();
-  put(parent, &port, sizeof port);
+  write_all(parent, &port, sizeof port);
   std::vector<std::uint16_t> ports(setup.members);
-  get(parent, ports.data(), ports.size() * sizeof ports[0]);
+  read_all(parent, ports.data(), ports.size() * sizeof ports[0]);
   View view{1, {}};
   for (unsigned other = 0; other < setup.members; ++other) {
     view.members.push_back(id_of(other));
@@ -131,7 +132,7 @@ void be_member(const Setup& setup, unsigned rank, int parent) {
   request.count = in.size();
   request.in = std::as_bytes(std::span(in));
   request.out = std::as_writable_bytes(std::span(out));
-  std::fill(out.begin(), out.end(), 0.0f);  // no page fault is measured
+  std::fill(out.begin(), out.end(), 0.0f);  // keep page faults out of the measurement
   const std::size_t rounds =
       setup.bytes >= (64u << 20) ? 4 : (setup.bytes >= (4u << 20) ? 20 : 300);
   for (std::size_t i = 0; i < 3; ++i) run_op(engine, request);
@@ -140,16 +141,16 @@ void be_member(const Setup& setup, unsigned rank, int parent) {
   rusage after{};
   const double cpu_before = cpu_s(&before);
   for (std::size_t i = 0; i < rounds; ++i) {
-    const Nanos began = monotonic_now();
+    const Nanos start = monotonic_now();
     run_op(engine, request);
-    report.times_s[report.count++] = static_cast<double>(monotonic_now() - began) * 1e-9;
+    report.times_s[report.count++] = static_cast<double>(monotonic_now() - start) * 1e-9;
   }
   report.cpu_s = cpu_s(&after) - cpu_before;
   report.voluntary = static_cast<std::uint32_t>(after.ru_nvcsw - before.ru_nvcsw);
   report.preempted = static_cast<std::uint32_t>(after.ru_nivcsw - before.ru_nivcsw);
   if (!out.empty() && out.back() != static_cast<float>(setup.members)) die("a wrong sum");
-  put(parent, &report, sizeof report);
-  get(parent, &ports[0], 1);  // nobody leaves before all have finished
+  write_all(parent, &report, sizeof report);
+  read_all(parent, &ports[0], 1);  // wait until all members have finished
 }
 
 struct Sample {
@@ -168,7 +169,7 @@ struct Sample {
       if (pid == 0) {
         for (const int fd : fds) ::close(fd);
         ::close(pair[0]);
-        be_member(setup, rank, pair[1]);
+        run_member(setup, rank, pair[1]);
         std::_Exit(0);
       }
       ::close(pair[1]);
@@ -176,17 +177,17 @@ struct Sample {
       pids.push_back(pid);
     }
     std::vector<std::uint16_t> ports(setup.members);
-    for (unsigned rank = 0; rank < setup.members; ++rank) get(fds[rank], &ports[rank], 2);
-    for (const int fd : fds) put(fd, ports.data(), 2 * ports.size());
+    for (unsigned rank = 0; rank < setup.members; ++rank) read_all(fds[rank], &ports[rank], 2);
+    for (const int fd : fds) write_all(fd, ports.data(), 2 * ports.size());
     static Report report;
     for (unsigned rank = 0; rank < setup.members; ++rank) {
-      get(fds[rank], &report, sizeof report);
+      read_all(fds[rank], &report, sizeof report);
       cpu_s += report.cpu_s;
       voluntary += report.voluntary;
       preempted += report.preempted;
       if (rank == 0) times_s.insert(times_s.end(), report.times_s, report.times_s + report.count);
     }
-    for (const int fd : fds) put(fd, "x", 1);
+    for (const int fd : fds) write_all(fd, "x", 1);
     for (const pid_t pid : pids) {
       int status = 0;
       ::waitpid(pid, &status, 0);
@@ -217,23 +218,32 @@ int run(int count, char** arguments) {
   for (int i = 1; i + 1 < count; i += 2) {
     const std::string name = arguments[i];
     const std::string value = arguments[i + 1];
-    if (name == "--members") members = value;
-    else if (name == "--bytes") bytes = value;
-    else if (name == "--transports") transports = value;
-    else if (name == "--threads") threads = value;
-    else if (name == "--plan") plan = value;
-    else if (name == "--turns") turns = static_cast<unsigned>(std::stoul(value));
-    else die("unknown option " + name + "; see the head of link_bench.cpp");
+    if (name == "--members")
+      members = value;
+    else if (name == "--bytes")
+      bytes = value;
+    else if (name == "--transports")
+      transports = value;
+    else if (name == "--threads")
+      threads = value;
+    else if (name == "--plan")
+      plan = value;
+    else if (name == "--turns")
+      turns = static_cast<unsigned>(std::stoul(value));
+    else
+      die("unknown option " + name + "; see the head of link_bench.cpp");
   }
   const testing::Identity job = testing::authority("job");
   const testing::Identity member("member", {.issuer = &job});
-  std::printf("members      bytes  transport  threads  median ms  Gbit/s  cpu ms/op  cpu ns/byte  sleeps/op  preempted/op\n");
+  std::printf(
+      "members      bytes  transport  threads  median ms  Gbit/s  cpu ms/op  cpu ns/byte  "
+      "sleeps/op  preempted/op\n");
   for (const std::string& member_count : split(members)) {
     for (const std::string& size : split(bytes)) {
-      std::vector<Setup> kinds;
+      std::vector<Setup> setups;
       for (const std::string& transport : split(transports)) {
         for (const std::string& count_of_threads : split(threads)) {
-          Setup& setup = kinds.emplace_back();
+          Setup& setup = setups.emplace_back();
           setup.members = static_cast<unsigned>(std::stoul(member_count));
           setup.bytes = std::stoul(size);
           setup.plan = plan == "ring" ? Plan::ring : (plan == "direct" ? Plan::direct : Plan::none);
@@ -242,17 +252,18 @@ int run(int count, char** arguments) {
           setup.tls = testing::tls_of(member, job);
         }
       }
-      std::vector<Sample> samples(kinds.size());
+      std::vector<Sample> samples(setups.size());
       for (unsigned turn = 0; turn < turns; ++turn) {
-        for (std::size_t i = 0; i < kinds.size(); ++i) {
-          samples[i].measure(kinds[i]);
+        for (std::size_t i = 0; i < setups.size(); ++i) {
+          samples[i].measure(setups[i]);
         }
       }
-      for (std::size_t i = 0; i < kinds.size(); ++i) {
+      for (std::size_t i = 0; i < setups.size(); ++i) {
         Sample& sample = samples[i];
         const double ops = static_cast<double>(sample.times_s.size());
-        const Setup& setup = kinds[i];
-        const double sent = 2.0 * (setup.members - 1) / setup.members * static_cast<double>(setup.bytes);
+        const Setup& setup = setups[i];
+        const double sent =
+            2.0 * (setup.members - 1) / setup.members * static_cast<double>(setup.bytes);
         std::printf("%7u %10zu  %9s %8u %10.3f %7.1f %10.3f %12.3f %10.1f %13.1f\n", setup.members,
                     setup.bytes, setup.transport.c_str(), setup.threads, sample.median_s() * 1e3,
                     sent * 8e-9 / sample.median_s(), sample.cpu_s / ops * 1e3,
@@ -268,4 +279,6 @@ int run(int count, char** arguments) {
 }  // namespace
 }  // namespace atoll_core
 
-int main(int count, char** arguments) { return atoll_core::run(count, arguments); }
+int main(int count, char** arguments) {
+  return atoll_core::run(count, arguments);
+}

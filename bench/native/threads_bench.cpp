@@ -1,15 +1,16 @@
-// Measures each part of a link's work with several threads, as an engine shares it (base/workers.h), and
-// beside it the machine's own memcpy and sockets: GB/s of all threads together, and the ratio to one.
+// Measures how each part of a link's work scales with threads (base/workers.h), with memcpy and
+// plain sockets as baselines. Prints the total GB/s and the speed-up over one thread.
 //
 //   threads_bench [--threads 1,2,4] [--turns 5] [--ms 100]
 //
-//   memcpy      512 KiB at a time, from and to memory that has left the caches
-//   aes-gcm     bare OpenSSL: records of 16 KiB, encrypted and decrypted again (AES-128-GCM)
-//   tcp, tls    a connection over loopback for each thread, by the links' own streams: 256 KiB written and read
-//   sum fp32    chunks of 512 KiB added, each cut among the threads
-//   int8, fp4   chunks of 1 MiB of fp32 encoded, then decoded and added, likewise
+//   memcpy      512 KiB at a time, between uncached memory
+//   aes-gcm     plain OpenSSL AES-128-GCM: encrypts and decrypts records of 16 KiB
+//   tcp, tls    writes and reads 256 KiB through one loopback Stream per thread
+//   sum fp32    adds chunks of 512 KiB, each split among the threads
+//   int8, fp4   encodes, decodes and adds fp32 chunks of 1 MiB, split likewise
 //
-// All cases take turns, so that a busy moment of the machine hits one sample of each; medians count.
+// The cases are interleaved and medians are reported, so a load spike spoils only one sample of
+// each.
 #include <arpa/inet.h>
 #include <netinet/in.h>
 #include <openssl/evp.h>
@@ -39,15 +40,15 @@ namespace {
 constexpr std::size_t kChunk = 512u << 10;
 constexpr std::size_t kMemory = 256u << 20;  // far larger than caches
 constexpr std::size_t kRecord = 16u << 10;
-constexpr std::size_t kPortion = 256u << 10;  // what a socket of loopback holds
+constexpr std::size_t kPortion = 256u << 10;  // fits a loopback socket's buffer
 
 [[noreturn]] void die(const std::string& what) {
   std::fprintf(stderr, "threads_bench: %s\n", what.c_str());
   std::_Exit(1);
 }
 
-// Memory that has been touched, so that no page fault is measured.
-std::span<std::byte> touched(std::size_t bytes) {
+// Allocates and touches memory, to keep page faults out of the measurement.
+std::span<std::byte> allocate_touched(std::size_t bytes) {
   void* at = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (at == MAP_FAILED) die("no memory");
   std::memset(at, 0, bytes);
@@ -55,18 +56,18 @@ std::span<std::byte> touched(std::size_t bytes) {
 }
 
 struct Memory {
-  std::span<std::byte> in = touched(kMemory);
-  std::span<std::byte> out = touched(kMemory);
+  std::span<std::byte> in = allocate_touched(kMemory);
+  std::span<std::byte> out = allocate_touched(kMemory);
 };
 
-// A connection over loopback with both ends here.
-struct Both {
+// Both ends of a loopback connection.
+struct LoopbackPair {
   std::unique_ptr<Stream> near;
   std::unique_ptr<Stream> far;
   std::vector<std::byte> from = std::vector<std::byte>(kPortion);
   std::vector<std::byte> to = std::vector<std::byte>(kPortion);
 
-  explicit Both(const TlsContext* tls) {
+  explicit LoopbackPair(const TlsContext* tls) {
     const Fd listener(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
     Fd dialled(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
     sockaddr_in address{};
@@ -83,8 +84,8 @@ struct Both {
     near = std::move(make_stream(tls, std::move(dialled), Side::dialling).value());
     far = std::move(make_stream(tls, std::move(accepted), Side::accepting).value());
     for (bool secure = false; !secure;) {
-      const int here = near->secure().error;
-      const int there = far->secure().error;
+      const int here = near->handshake().error;
+      const int there = far->handshake().error;
       secure = here == 0 && there == 0;
       if ((here != 0 && here != EAGAIN) || (there != 0 && there != EAGAIN)) die("no TLS");
     }
@@ -94,7 +95,7 @@ struct Both {
     std::size_t sent = 0;
     for (std::size_t got = 0; got < kPortion;) {
       if (sent < kPortion) sent += write_some(*near, std::span(from).subspan(sent)).bytes;
-      if (near->holds_output()) (void)near->flush();
+      if (near->has_buffered_output()) (void)near->flush();
       got += read_some(*far, std::span(to).subspan(got)).bytes;
     }
   }
@@ -123,17 +124,17 @@ struct Cipher {
   }
 };
 
-// Does a portion of its work, and returns how many bytes that was.
+// Does one portion of work and returns its size in bytes.
 using Case = std::function<std::size_t(Workers& workers)>;
-struct Named {
+struct NamedCase {
   std::string name;
   Case run;
 };
 
 template <typename Each>
-Case one_for_each_thread(unsigned most, std::function<Each()> make, std::size_t bytes) {
+Case one_for_each_thread(unsigned max_threads, std::function<Each()> make, std::size_t bytes) {
   auto all = std::make_shared<std::vector<Each>>();
-  for (unsigned i = 0; i < most; ++i) all->push_back(make());
+  for (unsigned i = 0; i < max_threads; ++i) all->push_back(make());
   constexpr std::size_t kPasses = 8;
   return [all, bytes](Workers& workers) {
     workers.run(workers.threads(), [&](std::uint32_t piece) {
@@ -143,7 +144,7 @@ Case one_for_each_thread(unsigned most, std::function<Each()> make, std::size_t 
   };
 }
 
-Case coded(Memory& memory, const char* name) {
+Case codec_case(Memory& memory, const char* name) {
   const CodecId id = *codec_named(name);
   constexpr std::size_t kCodedChunk = 2 * kChunk;
   auto encoded = std::make_shared<std::vector<std::byte>>(kCodedChunk);
@@ -166,9 +167,9 @@ Case coded(Memory& memory, const char* name) {
   };
 }
 
-std::vector<Named> cases(Memory& memory, const TlsContext& tls, unsigned most) {
+std::vector<NamedCase> cases(Memory& memory, const TlsContext& tls, unsigned max_threads) {
   const auto connection = [](const TlsContext* context) {
-    return std::function<Both()>([context] { return Both(context); });
+    return std::function<LoopbackPair()>([context] { return LoopbackPair(context); });
   };
   return {
       {"memcpy",
@@ -180,24 +181,26 @@ std::vector<Named> cases(Memory& memory, const TlsContext& tls, unsigned most) {
          at = (at + workers.threads() * kChunk) % kMemory;
          return workers.threads() * kChunk;
        }},
-      {"aes-gcm", one_for_each_thread<Cipher>(most, [] { return Cipher(); }, kRecord)},
-      {"tcp", one_for_each_thread<Both>(most, connection(nullptr), kPortion)},
-      {"tls", one_for_each_thread<Both>(most, connection(&tls), kPortion)},
+      {"aes-gcm", one_for_each_thread<Cipher>(
+                      max_threads, [] { return Cipher(); }, kRecord)},
+      {"tcp", one_for_each_thread<LoopbackPair>(max_threads, connection(nullptr), kPortion)},
+      {"tls", one_for_each_thread<LoopbackPair>(max_threads, connection(&tls), kPortion)},
       {"sum fp32",
        [&memory, at = std::size_t{0}](Workers& workers) mutable {
          at = (at + kChunk) % kMemory;
          in_parts(&workers, kChunk, 64, [&](std::size_t begin, std::size_t end) {
            const std::span<std::byte> out = memory.out.subspan(at + begin, end - begin);
-           combine(DType::f32, Reduction::sum, out, out, memory.in.subspan(at + begin, end - begin));
+           combine(DType::f32, Reduction::sum, out, out,
+                   memory.in.subspan(at + begin, end - begin));
          });
          return kChunk;
        }},
-      {"int8", coded(memory, "int8")},
-      {"fp4", coded(memory, "fp4")},
+      {"int8", codec_case(memory, "int8")},
+      {"fp4", codec_case(memory, "fp4")},
   };
 }
 
-std::vector<unsigned> numbers(const std::string& list) {
+std::vector<unsigned> parse_numbers(const std::string& list) {
   std::vector<unsigned> all;
   std::istringstream stream(list);
   for (std::string one; std::getline(stream, one, ',');) {
@@ -208,22 +211,28 @@ std::vector<unsigned> numbers(const std::string& list) {
 
 int run(int count, char** arguments) {
   std::vector<unsigned> threads;
-  for (unsigned one = 1; one <= std::thread::hardware_concurrency(); one *= 2) threads.push_back(one);
+  for (unsigned one = 1; one <= std::thread::hardware_concurrency(); one *= 2) {
+    threads.push_back(one);
+  }
   unsigned turns = 5;
   Nanos duration = 100 * kMillisecond;
   for (int i = 1; i + 1 < count; i += 2) {
     const std::string name = arguments[i];
-    if (name == "--threads") threads = numbers(arguments[i + 1]);
-    else if (name == "--turns") turns = numbers(arguments[i + 1]).at(0);
-    else if (name == "--ms") duration = numbers(arguments[i + 1]).at(0) * kMillisecond;
-    else die("unknown option " + name + "; see the head of threads_bench.cpp");
+    if (name == "--threads")
+      threads = parse_numbers(arguments[i + 1]);
+    else if (name == "--turns")
+      turns = parse_numbers(arguments[i + 1]).at(0);
+    else if (name == "--ms")
+      duration = parse_numbers(arguments[i + 1]).at(0) * kMillisecond;
+    else
+      die("unknown option " + name + "; see the head of threads_bench.cpp");
   }
-  const unsigned most = *std::max_element(threads.begin(), threads.end());
+  const unsigned max_threads = *std::max_element(threads.begin(), threads.end());
   const testing::Identity job = testing::authority("job");
   const testing::Identity member("member", {.issuer = &job});
   const auto tls = std::move(TlsContext::create(testing::tls_of(member, job)).value());
   Memory memory;
-  std::vector<Named> all = cases(memory, *tls, most);
+  std::vector<NamedCase> all = cases(memory, *tls, max_threads);
   std::vector<std::vector<std::vector<double>>> rates(
       all.size(), std::vector<std::vector<double>>(threads.size()));
   for (unsigned turn = 0; turn < turns; ++turn) {
@@ -231,14 +240,14 @@ int run(int count, char** arguments) {
       Workers workers(threads[t]);
       for (std::size_t i = 0; i < all.size(); ++i) {
         (void)all[i].run(workers);
-        const Nanos began = monotonic_now();
+        const Nanos start = monotonic_now();
         std::size_t bytes = 0;
-        Nanos now = began;
-        while (now - began < duration) {
+        Nanos now = start;
+        while (now - start < duration) {
           bytes += all[i].run(workers);
           now = monotonic_now();
         }
-        rates[i][t].push_back(static_cast<double>(bytes) / static_cast<double>(now - began));
+        rates[i][t].push_back(static_cast<double>(bytes) / static_cast<double>(now - start));
       }
     }
   }
@@ -262,4 +271,6 @@ int run(int count, char** arguments) {
 }  // namespace
 }  // namespace atoll_core
 
-int main(int count, char** arguments) { return atoll_core::run(count, arguments); }
+int main(int count, char** arguments) {
+  return atoll_core::run(count, arguments);
+}

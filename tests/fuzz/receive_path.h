@@ -1,11 +1,11 @@
-// Feeds any bytes through a connection's whole receive path, and checks what it promises its owner.
+// Feeds arbitrary bytes to a StreamConnection and checks its contract with its owner.
 #pragma once
 
 #include <algorithm>
 #include <cerrno>
 #include <cstddef>
-#include <cstring>
 #include <cstdint>
+#include <cstring>
 #include <memory>
 #include <span>
 #include <vector>
@@ -18,7 +18,7 @@
 
 namespace atoll_core::fuzz {
 
-// Gives out the input in slices of odd lengths, which come from the input itself, then EAGAIN.
+// Returns the input in slices whose lengths derive from the input itself, and then EAGAIN.
 class SlicedStream final : public Stream {
  public:
   SlicedStream(std::span<const std::byte> input, int fd) : input_(input), fd_(fd) {}
@@ -40,15 +40,15 @@ class SlicedStream final : public Stream {
   void finish_writing() override {}
   Fd release() override { return Fd(); }
   [[nodiscard]] std::string explain(int) const override { return "an error"; }
-  [[nodiscard]] bool spent() const { return input_.empty(); }
+  [[nodiscard]] bool exhausted() const { return input_.empty(); }
 
  private:
   std::span<const std::byte> input_;
   int fd_;
 };
 
-// Takes what arrives, and looks after what a connection promises.
-class Judge final : public ConnectionOwner {
+// An owner that aborts if the connection violates the ConnectionOwner contract.
+class CheckingOwner final : public ConnectionOwner {
  public:
   Destination place(const FrameHeader& header) override {
     check(header.length > 0 && header.length <= limits::kMaxPayload, "place(): an absurd length");
@@ -58,28 +58,28 @@ class Judge final : public ConnectionOwner {
     return {target_, header.sequence % 3};
   }
   Status deliver(Connection& connection, const FrameHeader& header,
-                 std::span<const std::byte> payload, bool thrown_away) override {
-    check(thrown_away ? payload.empty() : payload.size() == header.length,
+                 std::span<const std::byte> payload, bool discarded) override {
+    check(discarded ? payload.empty() : payload.size() == header.length,
           "deliver(): the payload is not as long as its header says");
     const Status parsed = header.type == FrameType::start
                               ? Status(Unit{})
-                              : log.acknowledged(header.sequence);  // whatever it is: no crash
+                              : log.acknowledged(header.sequence);  // must survive any count
     log.arrived(header.length);
     ++delivered;
     if (delivered % 5 == 0) connection.forget(header.sequence % 3);
     return header.epoch % 97 == 96 && !parsed.ok() ? parsed : Status(Unit{});
   }
-  void displaced(const FrameHeader&) override { ++displacements; }
+  void unplace(const FrameHeader&) override { ++displacements; }
   bool take(Connection&, OutFrame&) override { return false; }
-  void wrote(Connection&, OutFrame) override {}
-  void ready(Connection&, std::uint32_t) override {}
-  void received(std::size_t) override {}
-  void sent(std::size_t) override {}
-  void inside_payload(bool inside) override {
-    depth += inside ? 1 : -1;
-    check(depth == 0 || depth == 1, "inside_payload() does not come in pairs");
+  void on_frame_written(Connection&, OutFrame) override {}
+  void on_events(Connection&, std::uint32_t) override {}
+  void on_bytes_received(std::size_t) override {}
+  void on_bytes_sent(std::size_t) override {}
+  void set_receiving(bool receiving) override {
+    depth += receiving ? 1 : -1;
+    check(depth == 0 || depth == 1, "set_receiving() does not come in pairs");
   }
-  [[nodiscard]] bool over() const override { return false; }
+  [[nodiscard]] bool is_closed() const override { return false; }
 
   SlotLog log;
   std::size_t delivered = 0;
@@ -95,17 +95,17 @@ class Judge final : public ConnectionOwner {
 inline std::size_t receive_path(std::span<const std::byte> bytes, bool checksums) {
   static const auto poller = std::move(Poller::create().value());
   static const auto bell = std::move(Wakeup::create().value());
-  Judge judge;
-  auto made = std::make_unique<SlicedStream>(bytes, bell.fd());
-  const SlicedStream& stream = *made;
-  StreamConnection connection(std::move(made), checksums);
-  check(connection.start(*poller, judge).ok(), "the connection does not start");
-  while (!stream.spent()) {
+  CheckingOwner owner;
+  auto owned = std::make_unique<SlicedStream>(bytes, bell.fd());
+  const SlicedStream& stream = *owned;
+  StreamConnection connection(std::move(owned), checksums);
+  check(connection.start(*poller, owner).ok(), "the connection does not start");
+  while (!stream.exhausted()) {
     if (!connection.receive().ok()) break;
   }
-  connection.cut();
-  check(judge.depth == 0, "a payload was begun and neither ended nor displaced");
-  return judge.delivered;
+  connection.abort();
+  check(owner.depth == 0, "a payload was begun and neither ended nor displaced");
+  return owner.delivered;
 }
 
 }  // namespace atoll_core::fuzz

@@ -1,6 +1,6 @@
-// The fuzz targets: every parser of bytes that come from other machines. A target takes any bytes,
-// and aborts if the parser breaks a promise. libFuzzer drives them in main.cpp, and a seeded mutator
-// in the native tests.
+// Fuzz targets for every parser of bytes from other machines. A target takes arbitrary bytes and
+// aborts if the parser violates an invariant. main.cpp drives them with libFuzzer, and
+// tests/native/fuzz_test.cpp with a seeded mutator.
 #pragma once
 
 #include <algorithm>
@@ -26,7 +26,7 @@ inline bool starts_with(Input bytes, Input start) {
   return start.size() <= bytes.size() && std::equal(start.begin(), start.end(), bytes.begin());
 }
 
-// ---- frames --------------------------------------------------------------------------------------
+// ---- frames -------------------------------------------------------------------------------------
 
 inline Bytes sample_frames(Random& random) {
   Bytes bytes;
@@ -39,12 +39,19 @@ inline Bytes sample_frames(Random& random) {
     header.offset = random();
     std::size_t length = 0;
     switch (header.type) {
-      case FrameType::start: length = kDescriptionBytes + random() % 99; break;
+      case FrameType::start:
+        length = kDescriptionBytes + random() % 99;
+        break;
       case FrameType::state_request:
-      case FrameType::state_nack: length = 8; break;
+      case FrameType::state_nack:
+        length = 8;
+        break;
       case FrameType::data:
-      case FrameType::state_data: length = random() % 3'000; break;
-      default: break;
+      case FrameType::state_data:
+        length = random() % 3'000;
+        break;
+      default:
+        break;
     }
     header.length = static_cast<std::uint32_t>(length);
     const Bytes payload(length, static_cast<std::byte>(random()));
@@ -63,7 +70,7 @@ inline bool run_frames(Input bytes) {
   return receive_path(bytes, false) + receive_path(bytes, true) > 0;
 }
 
-// ---- the handshake -------------------------------------------------------------------------------
+// ---- the handshake ------------------------------------------------------------------------------
 
 inline Bytes sample_handshake(Random& random) {
   Hello hello;
@@ -90,7 +97,7 @@ inline bool run_handshake(Input bytes) {
   return greeting.ok();
 }
 
-// ---- descriptions of ops -------------------------------------------------------------------------
+// ---- descriptions of ops ------------------------------------------------------------------------
 
 inline Bytes sample_description(Random& random) {
   OpDescription description;
@@ -109,7 +116,7 @@ inline bool run_description(Input bytes) {
   return true;
 }
 
-// ---- packed payloads -----------------------------------------------------------------------------
+// ---- packed payloads ----------------------------------------------------------------------------
 
 inline Bytes sample_packed(Random& random) {
   Bytes payload(kLeastPacked + random() % 99);
@@ -134,7 +141,7 @@ inline bool run_packed(Input bytes) {
   return unpack(bytes, {payload.get(), size.value()}).ok();
 }
 
-// ---- measured links ------------------------------------------------------------------------------
+// ---- measured links -----------------------------------------------------------------------------
 
 inline Bytes sample_topology(Random& random) {
   const auto figure = [&](double unit) { return unit * static_cast<double>(1u << random() % 32); };

@@ -1,4 +1,4 @@
-// For tests and benchmarks: authorities and certificates, made on the spot.
+// Generates certificate authorities and certificates for tests and benchmarks.
 #pragma once
 
 #include <openssl/evp.h>
@@ -13,65 +13,67 @@
 
 namespace atoll_core::testing {
 
+// A key pair and its certificate.
 class Identity {
  public:
-  struct Wish {
-    const Identity* issuer = nullptr;  // null: signed by itself
+  struct Options {
+    const Identity* issuer = nullptr;  // null for a self-signed certificate
     bool authority = false;
-    long from_s = -3'600;  // from now on
+    long from_s = -3'600;  // validity, relative to now
     long until_s = 3'600;
     const char* usage = nullptr;  // extended key usage
-    const char* uri = nullptr;    // alternative names, as OpenSSL's configuration spells them
+    const char* uri = nullptr;    // subject alternative names, in OpenSSL's config syntax
   };
 
-  Identity(const std::string& name, const Wish& wish)
+  Identity(const std::string& name, const Options& options)
       : key_(EVP_EC_gen("P-256"), EVP_PKEY_free), certificate_(X509_new(), X509_free) {
     static long serial = 0;
-    X509* made = certificate_.get();
-    X509_set_version(made, 2);
-    ASN1_INTEGER_set(X509_get_serialNumber(made), ++serial);
-    X509_gmtime_adj(X509_getm_notBefore(made), wish.from_s);
-    X509_gmtime_adj(X509_getm_notAfter(made), wish.until_s);
-    X509_set_pubkey(made, key_.get());
-    X509_NAME_add_entry_by_txt(X509_get_subject_name(made), "CN", MBSTRING_ASC,
+    X509* cert = certificate_.get();
+    X509_set_version(cert, 2);
+    ASN1_INTEGER_set(X509_get_serialNumber(cert), ++serial);
+    X509_gmtime_adj(X509_getm_notBefore(cert), options.from_s);
+    X509_gmtime_adj(X509_getm_notAfter(cert), options.until_s);
+    X509_set_pubkey(cert, key_.get());
+    X509_NAME_add_entry_by_txt(X509_get_subject_name(cert), "CN", MBSTRING_ASC,
                                reinterpret_cast<const unsigned char*>(name.c_str()), -1, -1, 0);
-    const Identity& issuer = wish.issuer == nullptr ? *this : *wish.issuer;
-    X509_set_issuer_name(made, X509_get_subject_name(issuer.certificate_.get()));
-    extend(NID_basic_constraints, wish.authority ? "critical,CA:TRUE" : "critical,CA:FALSE");
-    if (wish.usage != nullptr) {
-      extend(NID_ext_key_usage, wish.usage);
+    const Identity& issuer = options.issuer == nullptr ? *this : *options.issuer;
+    X509_set_issuer_name(cert, X509_get_subject_name(issuer.certificate_.get()));
+    add_extension(NID_basic_constraints,
+                  options.authority ? "critical,CA:TRUE" : "critical,CA:FALSE");
+    if (options.usage != nullptr) {
+      add_extension(NID_ext_key_usage, options.usage);
     }
-    if (wish.uri != nullptr) {
-      extend(NID_subject_alt_name, wish.uri);
+    if (options.uri != nullptr) {
+      add_extension(NID_subject_alt_name, options.uri);
     }
-    check(X509_sign(made, issuer.key_.get(), EVP_sha256()) > 0, "a certificate cannot be signed");
+    check(X509_sign(cert, issuer.key_.get(), EVP_sha256()) > 0, "a certificate cannot be signed");
   }
 
   [[nodiscard]] X509* x509() const { return certificate_.get(); }
   [[nodiscard]] EVP_PKEY* private_key() const { return key_.get(); }
   [[nodiscard]] std::string certificate() const {
-    return text([&](BIO* bio) { return PEM_write_bio_X509(bio, certificate_.get()); });
+    return to_pem([&](BIO* bio) { return PEM_write_bio_X509(bio, certificate_.get()); });
   }
   [[nodiscard]] std::string key() const {
-    return text([&](BIO* bio) {
+    return to_pem([&](BIO* bio) {
       return PEM_write_bio_PrivateKey(bio, key_.get(), nullptr, nullptr, 0, nullptr, nullptr);
     });
   }
-  [[nodiscard]] std::string locked_key() const {
-    return text([&](BIO* bio) {
+  [[nodiscard]] std::string encrypted_key() const {
+    return to_pem([&](BIO* bio) {
       return PEM_write_bio_PrivateKey(bio, key_.get(), EVP_aes_128_cbc(), nullptr, 0, nullptr,
                                       const_cast<char*>("password"));
     });
   }
 
  private:
-  void extend(int kind, const char* value) {
-    X509_EXTENSION* made = X509V3_EXT_conf_nid(nullptr, nullptr, kind, value);
-    check(X509_add_ext(certificate_.get(), made, -1) == 1, "a certificate takes no extension");
-    X509_EXTENSION_free(made);
+  void add_extension(int kind, const char* value) {
+    X509_EXTENSION* extension = X509V3_EXT_conf_nid(nullptr, nullptr, kind, value);
+    check(X509_add_ext(certificate_.get(), extension, -1) == 1, "a certificate takes no extension");
+    X509_EXTENSION_free(extension);
   }
   template <typename Write>
-  static std::string text(Write write) {
+  static std::string to_pem(Write write) {
     BIO* bio = BIO_new(BIO_s_mem());
     check(write(bio) == 1, "a certificate cannot be written");
     char* at = nullptr;

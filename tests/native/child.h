@@ -1,6 +1,7 @@
-// For tests: this test program again, as a process of its own that can be killed or stopped.
+// Runs an engine in a child process, so that a test can kill or stop it.
 //
-// The child runs the disabled test Child.Run, which plays the role named in its environment.
+// The child is this test program. It runs Child.DISABLED_Run (engine_faults_test.cpp), which plays
+// the role given in its environment.
 #pragma once
 
 #include <signal.h>
@@ -18,19 +19,16 @@ namespace atoll_core::testing {
 
 class Child {
  public:
-  // `olders` are the islands that the child dials and, with itself, forms view 1 of.
-  Child(const std::string& role, unsigned number, const std::vector<Island*>& olders) {
+  // The child dials `peers`, and installs view 1 with them and itself as members.
+  Child(const std::string& role, unsigned number, const std::vector<Island*>& peers) {
     std::string dial;
-    for (Island* older : olders) {
-      older->engine->expect(id_of(number));
-      dial += std::to_string(older->id.bytes[0]) + ":" + std::to_string(older->engine->port()) +
-              " ";
+    for (Island* peer : peers) {
+      peer->engine->expect(id_of(number));
+      dial += std::to_string(peer->id.bytes[0]) + ":" + std::to_string(peer->engine->port()) + " ";
     }
-    std::vector<std::string> environment = {"CHILD_ROLE=" + role,
-                                            "CHILD_NUMBER=" + std::to_string(number),
-                                            "CHILD_DIALS=" + dial,
-                                            std::string("CHILD_SHARED_MEMORY=") +
-                                                (shared_memory_chosen() ? "1" : "0")};
+    std::vector<std::string> environment = {
+        "CHILD_ROLE=" + role, "CHILD_NUMBER=" + std::to_string(number), "CHILD_DIALS=" + dial,
+        std::string("CHILD_SHARED_MEMORY=") + (shared_memory_chosen() ? "1" : "0")};
     for (char** entry = environ; *entry != nullptr; ++entry) {
       if (std::string(*entry).rfind("GTEST_", 0) != 0) {
         environment.emplace_back(*entry);

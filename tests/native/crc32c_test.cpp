@@ -1,4 +1,4 @@
-// CRC-32C against known values, and the instruction against the tables; the checks of a frame.
+// Tests CRC-32C and the frame checksums built on it.
 #include <gtest/gtest.h>
 
 #include <random>
@@ -34,7 +34,7 @@ TEST(Crc32c, HasTheValuesOfRfc3720) {
   EXPECT_EQ(crc32c({}), 0u);
 }
 
-TEST(Crc32c, IsTheSameByAllWaysAndInPieces) {
+TEST(Crc32c, HardwarePortableAndIncrementalAgree) {
   const std::vector<std::byte> bytes = random_bytes(5'000, 1);
   for (std::size_t first = 0; first < 9; ++first) {
     for (const std::size_t count : {0u, 1u, 7u, 8u, 9u, 63u, 64u, 1'000u, 4'900u}) {
@@ -56,24 +56,24 @@ TEST(Checksum, EveryFlippedBitIsNoticed) {
   seal(sealed_header, payload);
   Sealed sealed;
   ASSERT_TRUE(unseal(sealed_header, sealed));
-  EXPECT_TRUE(sealed.holds(payload));
+  EXPECT_TRUE(sealed.matches(payload));
   EXPECT_EQ(sealed.header, encode_header(header));
-  seal(sealed_header, payload);  // again, as when it is sent again
-  ASSERT_TRUE(unseal(sealed_header, sealed) && sealed.holds(payload));
+  seal(sealed_header, payload);  // a resent frame is sealed twice
+  ASSERT_TRUE(unseal(sealed_header, sealed) && sealed.matches(payload));
   for (std::size_t bit = 0; bit < 8 * (kHeaderBytes + payload.size()); ++bit) {
     HeaderBytes bad_header = sealed_header;
     std::vector<std::byte> bad_payload = payload;
-    const auto turned = static_cast<std::byte>(1u << (bit % 8));
+    const auto flipped = static_cast<std::byte>(1u << (bit % 8));
     const bool in_header = bit / 8 < kHeaderBytes;
-    (in_header ? bad_header[bit / 8] : bad_payload[bit / 8 - kHeaderBytes]) ^= turned;
-    const bool header_holds = unseal(bad_header, sealed);
-    // Where a payload goes is known to be right before it is placed.
-    EXPECT_EQ(header_holds, !in_header || bit / 8 >= 44) << bit;
-    EXPECT_FALSE(header_holds && sealed.holds(bad_payload)) << bit;
+    (in_header ? bad_header[bit / 8] : bad_payload[bit / 8 - kHeaderBytes]) ^= flipped;
+    const bool header_ok = unseal(bad_header, sealed);
+    // The header check alone protects the fields that place the payload.
+    EXPECT_EQ(header_ok, !in_header || bit / 8 >= 44) << bit;
+    EXPECT_FALSE(header_ok && sealed.matches(bad_payload)) << bit;
   }
 }
 
-TEST(Checksum, GreetingsAlwaysCarryIt) {
+TEST(Checksum, ProtectsEveryByteOfAGreeting) {
   Hello hello;
   hello.flags = kHelloRepair;
   hello.received = 77;

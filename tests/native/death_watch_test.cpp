@@ -1,4 +1,4 @@
-// The death watch, between real processes and threads.
+// Tests DeathWatch with real processes and threads.
 #include "atoll/net/death_watch.h"
 
 #include <gtest/gtest.h>
@@ -13,12 +13,12 @@
 namespace atoll_core {
 namespace death_watch_test {
 
-// Words that children share with this process.
-struct Words {
-  Words()
+// Futexes in memory that is shared with child processes.
+struct SharedFutexes {
+  SharedFutexes()
       : all(static_cast<RobustFutex*>(
             ::mmap(nullptr, 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0))) {}
-  ~Words() { ::munmap(all, 4096); }
+  ~SharedFutexes() { ::munmap(all, 4096); }
   RobustFutex* all;
 };
 
@@ -41,7 +41,7 @@ class DeathWatchTest : public ::testing::Test {
     return dead.size();
   }
 
-  Words words;
+  SharedFutexes shared;
   std::mutex mutex;
   std::condition_variable changed;
   std::set<std::uint64_t> dead;
@@ -54,76 +54,76 @@ void await_held(const RobustFutex& word) {
   }
 }
 
-// Holds the first words, and waits to be killed.
-pid_t holder_of(Words& words, std::size_t count) {
+// Forks a child that holds the first `count` futexes until it is killed.
+pid_t fork_owner(SharedFutexes& shared, std::size_t count) {
   const pid_t child = ::fork();
   if (child == 0) {
     HeldFutexes futexes;
-    for (std::size_t i = 0; i < count; ++i) futexes.hold(words.all[i]);
+    for (std::size_t i = 0; i < count; ++i) futexes.hold(shared.all[i]);
     while (true) ::pause();
   }
-  await_held(words.all[count - 1]);
+  await_held(shared.all[count - 1]);
   return child;
 }
 
-TEST_F(DeathWatchTest, AKilledProcessIsDeadOnAllItsWords) {
-  const std::uint64_t early = watch->watch(words.all[2]);  // before anybody holds it
-  const pid_t child = holder_of(words, 3);
-  const std::uint64_t first = watch->watch(words.all[0]);
-  const std::uint64_t never = watch->watch(words.all[7]);  // nobody's
+TEST_F(DeathWatchTest, ReportsEveryFutexOfAKilledProcess) {
+  const std::uint64_t early = watch->watch(shared.all[2]);  // before it is held
+  const pid_t child = fork_owner(shared, 3);
+  const std::uint64_t first = watch->watch(shared.all[0]);
+  const std::uint64_t never = watch->watch(shared.all[7]);  // never held
   ASSERT_EQ(::kill(child, SIGKILL), 0);
   EXPECT_TRUE(dies(first));
   EXPECT_TRUE(dies(early));
   EXPECT_FALSE(dead.contains(never));
-  const std::uint64_t late = watch->watch(words.all[1]);  // it has been dead for a while
+  const std::uint64_t late = watch->watch(shared.all[1]);  // after the death
   EXPECT_TRUE(dies(late));
   ::waitpid(child, nullptr, 0);
 }
 
-TEST_F(DeathWatchTest, WhatIsReleasedOrForgottenIsNotMissed) {
+TEST_F(DeathWatchTest, IgnoresReleasedAndForgottenFutexes) {
   std::uint64_t released = 0;
   std::uint64_t held = 0;
-  std::thread holder([&] {
+  std::thread owner([&] {
     HeldFutexes futexes;
-    for (std::size_t i = 0; i < 3; ++i) futexes.hold(words.all[i]);
-    released = watch->watch(words.all[1]);
-    futexes.release(words.all[1]);
-    futexes.release(words.all[1]);  // no matter
-    EXPECT_EQ(words.all[1].word.load(), 0u);
-    EXPECT_NE(words.all[0].word.load(), 0u);
-    held = watch->watch(words.all[0]);
-    EXPECT_TRUE(watch->watch(words.all[2]) != 0);
+    for (std::size_t i = 0; i < 3; ++i) futexes.hold(shared.all[i]);
+    released = watch->watch(shared.all[1]);
+    futexes.release(shared.all[1]);
+    futexes.release(shared.all[1]);  // a second release is harmless
+    EXPECT_EQ(shared.all[1].word.load(), 0u);
+    EXPECT_NE(shared.all[0].word.load(), 0u);
+    held = watch->watch(shared.all[0]);
+    EXPECT_TRUE(watch->watch(shared.all[2]) != 0);
   });
-  holder.join();  // its futexes have all been released
-  EXPECT_EQ(words.all[0].word.load(), 0u);
-  const pid_t child = holder_of(words, 1);
+  owner.join();  // its futexes have all been released
+  EXPECT_EQ(shared.all[0].word.load(), 0u);
+  const pid_t child = fork_owner(shared, 1);
   watch->forget(held);
-  const std::uint64_t again = watch->watch(words.all[0]);
+  const std::uint64_t again = watch->watch(shared.all[0]);
   ASSERT_EQ(::kill(child, SIGKILL), 0);
   EXPECT_TRUE(dies(again));
   EXPECT_EQ(deaths(), 1u);
   ::waitpid(child, nullptr, 0);
 }
 
-TEST_F(DeathWatchTest, AThreadThatEndsWithoutAWordIsDeadToo) {
-  const std::uint64_t ticket = watch->watch(words.all[0]);
-  // It must outlive the thread, as the kernel walks it at the thread's end; and nobody else may
-  // destroy it, who would put back the list of a thread of its own.
-  static HeldFutexes* left = nullptr;
-  std::thread holder([&] {
-    left = new HeldFutexes;
-    left->hold(words.all[0]);
+TEST_F(DeathWatchTest, ReportsAThreadThatExitsWithoutReleasing) {
+  const std::uint64_t ticket = watch->watch(shared.all[0]);
+  // The list is leaked on purpose. The kernel walks it when the thread exits, and destroying it on
+  // another thread would replace that thread's robust list.
+  static HeldFutexes* leaked = nullptr;
+  std::thread owner([&] {
+    leaked = new HeldFutexes;
+    leaked->hold(shared.all[0]);
   });
-  holder.join();
+  owner.join();
   EXPECT_TRUE(dies(ticket));
-  EXPECT_NE(left, nullptr);  // it is kept to the end
+  EXPECT_NE(leaked, nullptr);  // keeps the leak reachable
 }
 
-TEST_F(DeathWatchTest, WithoutRoomThereIsNoTicket) {
+TEST_F(DeathWatchTest, ReturnsNoTicketWhenFull) {
   std::size_t watched = 0;
-  while (watched < 200 && watch->watch(words.all[watched]) != 0) ++watched;
+  while (watched < 200 && watch->watch(shared.all[watched]) != 0) ++watched;
   EXPECT_EQ(watched, 127u);
-  EXPECT_EQ(watch->watch(words.all[200]), 0u);
+  EXPECT_EQ(watch->watch(shared.all[200]), 0u);
   watch->forget(0);
 }
 

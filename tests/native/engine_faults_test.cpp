@@ -1,5 +1,7 @@
-// What happens to ops when peers die, stop or are attacked: real processes, real signals.
+// Tests ops while real peer processes are killed or stopped, or strangers send garbage.
+#include <fcntl.h>
 #include <gtest/gtest.h>
+#include <sys/stat.h>
 
 #include <algorithm>
 #include <atomic>
@@ -19,50 +21,58 @@
 namespace atoll_core::testing {
 namespace engine_faults_test {
 
-constexpr std::size_t kLarge = 4u << 20;      // elements: 16 MiB
+constexpr std::size_t kLarge = 4u << 20;  // elements: 16 MiB
 constexpr std::size_t kStateBytes = 64u << 20;
 
-std::string variable(const char* name) {
+std::string env_or_empty(const char* name) {
   const char* value = std::getenv(name);
   return value == nullptr ? "" : value;
 }
 
-// ---- the child's side ----------------------------------------------------------------------------
+// ---- the child's side ---------------------------------------------------------------------------
 
-// Takes part in all-reduces of ones on channel 0 until it is killed.
-void reduce_for_ever(Island& self) {
+// All-reduces vectors of ones on channel 0 until the process is killed.
+void reduce_forever(Island& self) {
   const std::vector<float> in(kLarge, 1);
   std::vector<float> out(kLarge);
   while (self.code(self.all_reduce(in, out, Plan::ring)) == Code::ok) {
   }
 }
 
-void donate_for_ever(Island& self) {
+void serve_state_forever(Island& self) {
   std::vector<std::byte> state(kStateBytes, std::byte{9});
   self.engine->publish({5, {std::span(state).first(100), state}, nullptr});
   self.await<LinkDown>();
 }
 
-// Has a child of its own that keeps all its sockets open for a while after it is killed.
-void leave_an_heir(Island& self) {
+// Forks a grandchild that keeps the sockets open for a while after this process is killed.
+void leak_sockets_and_reduce(Island& self) {
+  // A fork closes the engine's descriptors (net/fd.h), but not duplicates of them.
+  for (int fd = 3; fd < 64; ++fd) {
+    struct stat status{};
+    if (::fstat(fd, &status) == 0 && S_ISSOCK(status.st_mode)) ::fcntl(fd, F_DUPFD, 64);
+  }
   if (::fork() == 0) {
+    // The test runner waits for every process that holds its output open.
+    ::close(STDOUT_FILENO);
+    ::close(STDERR_FILENO);
     ::alarm(20);
     ::pause();
   }
-  reduce_for_ever(self);
+  reduce_forever(self);
 }
 
 TEST(Child, DISABLED_Run) {
-  if (variable("CHILD_ROLE").empty()) {
+  if (env_or_empty("CHILD_ROLE").empty()) {
     GTEST_SKIP() << "runs only as a child of other tests";
   }
-  const unsigned number = static_cast<unsigned>(std::stoul(variable("CHILD_NUMBER")));
+  const unsigned number = static_cast<unsigned>(std::stoul(env_or_empty("CHILD_NUMBER")));
   EngineOptions options = options_of(number);
   options.heartbeat = 50 * kMillisecond;
-  options.shared_memory = variable("CHILD_SHARED_MEMORY") == "1";
+  options.shared_memory = env_or_empty("CHILD_SHARED_MEMORY") == "1";
   Island self(options);
   View view{1, {}};
-  std::istringstream dials(variable("CHILD_DIALS"));
+  std::istringstream dials(env_or_empty("CHILD_DIALS"));
   unsigned older = 0;
   char colon = 0;
   unsigned port = 0;
@@ -73,52 +83,40 @@ TEST(Child, DISABLED_Run) {
   }
   view.members.push_back(self.id);
   self.install(view);
-  if (variable("CHILD_ROLE") == "reduce") {
-    reduce_for_ever(self);
-  } else if (variable("CHILD_ROLE") == "heir") {
-    leave_an_heir(self);
-  } else if (variable("CHILD_ROLE") == "donate") {
-    donate_for_ever(self);
+  if (env_or_empty("CHILD_ROLE") == "reduce") {
+    reduce_forever(self);
+  } else if (env_or_empty("CHILD_ROLE") == "leak") {
+    leak_sockets_and_reduce(self);
+  } else if (env_or_empty("CHILD_ROLE") == "serve") {
+    serve_state_forever(self);
   } else {
     self.await<LinkDown>();  // idle
   }
 }
 
-// ---- the tests' side -----------------------------------------------------------------------------
+// ---- the tests' side ----------------------------------------------------------------------------
 
-std::uint64_t received_from(Island& island, const PeerId& peer) {
-  for (const LinkStats& link : island.engine->stats().links) {
-    if (link.peer == peer) {
-      return link.received_bytes;
-    }
-  }
-  return 0;
-}
-
-// Returns when more than so many bytes have come from `peer`.
+// Waits until `bytes` bytes have been received from `peer`.
 void await_bytes(Island& island, const PeerId& peer, std::uint64_t bytes) {
-  const Nanos deadline = monotonic_now() + kPatience;
-  while (received_from(island, peer) < bytes) {
+  const Nanos deadline = monotonic_now() + kTimeout;
+  while (island.link_stats(peer).received_bytes < bytes) {
     ASSERT_LT(monotonic_now(), deadline) << "no such traffic in time";
     std::this_thread::yield();
   }
 }
 
-// Of one host either may be noticed first.
-bool is_killing(LinkEnd reason) {
+// Over shared memory, either the socket or the death watch may report a kill first.
+bool means_killed(LinkEnd reason) {
   return reason == LinkEnd::reset || (shared_memory_chosen() && reason == LinkEnd::died);
 }
 
 class EngineFaults : public OverEachTransport {};
-INSTANTIATE_TEST_SUITE_P(Over, EngineFaults, kEachTransport, transport_of);
+INSTANTIATE_TEST_SUITE_P(Over, EngineFaults, kEachTransport, transport_label);
 
 TEST_P(EngineFaults, SurvivorsOfAKilledMemberGetTheirOwnSum) {
   Island a(1);
   Island b(2);
-  b.engine->dial(a.id, "127.0.0.1", a.engine->port());
-  a.engine->expect(b.id);
-  a.await_up(b.id);
-  b.await_up(a.id);
+  b.connect_to(a);
   Child doomed("reduce", 3, {&a, &b});
   a.await_up(id_of(3));
   b.await_up(id_of(3));
@@ -133,7 +131,7 @@ TEST_P(EngineFaults, SurvivorsOfAKilledMemberGetTheirOwnSum) {
   for (const LinkStats& link : a.engine->stats().links) {
     ASSERT_EQ(link.transport, transport());
   }
-  // Some rounds with it, the last of which it does not live to see.
+  // Three rounds complete, and the child is killed during the fourth.
   Sequence rounds = 0;
   OpId op_a = 0;
   OpId op_b = 0;
@@ -145,20 +143,19 @@ TEST_P(EngineFaults, SurvivorsOfAKilledMemberGetTheirOwnSum) {
     ASSERT_TRUE(std::all_of(out_a.begin(), out_a.end(), [](float x) { return x == 111; }));
   }
   op_a = a.all_reduce(in_a, out_a, Plan::ring);
-  const std::uint64_t before = received_from(a, id_of(3));
+  const std::uint64_t before = a.link_stats(id_of(3)).received_bytes;
   op_b = b.all_reduce(in_b, out_b, Plan::ring);
   await_bytes(a, id_of(3), before + 1);
   doomed.kill();
-  EXPECT_TRUE(is_killing(a.await_down(id_of(3)).reason));
-  EXPECT_TRUE(is_killing(b.await_down(id_of(3)).reason));
+  EXPECT_TRUE(means_killed(a.await_down(id_of(3)).reason));
+  EXPECT_TRUE(means_killed(b.await_down(id_of(3)).reason));
 
-  // What the coordinator does: freeze, take the least done, go on without the lost one.
+  // Act as the coordinator: fence, restart at the lowest done count, and drop the lost member.
   a.engine->fence(1, Change::abort);
   b.engine->fence(1, Change::abort);
   const Fenced fenced_a = a.await<Fenced>();
   const Fenced fenced_b = b.await<Fenced>();
-  const Sequence start =
-      std::min(fenced_a.progress.at(0).done, fenced_b.progress.at(0).done);
+  const Sequence start = std::min(fenced_a.progress.at(0).done, fenced_b.progress.at(0).done);
   view = View{2, {a.id, b.id}};
   a.install(view, {{0, start}});
   b.install(view, {{0, start}});
@@ -189,7 +186,7 @@ TEST_P(EngineFaults, AStoppedProcessIsSilent) {
 
 TEST_P(EngineFaults, StrangersDoNotDisturbOps) {
   Atoll atoll(3);
-  std::atomic<bool> over = false;
+  std::atomic<bool> stop = false;
   std::thread strangers([&] {
     std::mt19937 random(5);
     std::uniform_int_distribution<int> byte(0, 255);
@@ -198,21 +195,21 @@ TEST_P(EngineFaults, StrangersDoNotDisturbOps) {
       idle.emplace_back(atoll[0].engine->port());
     }
     const GreetingBytes greeting = encode_greeting(FrameType::hello, hello_to(atoll[0], 77));
-    while (!over) {
+    while (!stop) {
       for (const std::size_t member : {0u, 1u, 2u}) {
         RawPeer noisy(atoll[member].engine->port());
         std::vector<std::byte> bytes(1'000);
         for (std::byte& one : bytes) {
           one = static_cast<std::byte>(byte(random));
         }
-        noisy.say(bytes);
+        noisy.send(bytes);
         RawPeer truncated(atoll[member].engine->port());
-        truncated.say(std::span(greeting).first(60));
+        truncated.send(std::span(greeting).first(60));
         FrameHeader header;
         header.type = FrameType::data;
         header.length = UINT32_MAX;
         RawPeer absurd(atoll[member].engine->port());
-        absurd.say(header);
+        absurd.send(header);
       }
     }
   });
@@ -228,7 +225,7 @@ TEST_P(EngineFaults, StrangersDoNotDisturbOps) {
       ASSERT_TRUE(std::all_of(out[i].begin(), out[i].end(), [](float x) { return x == 6; }));
     }
   }
-  over = true;
+  stop = true;
   strangers.join();
   const EngineStats first = atoll[0].engine->stats();
   EXPECT_GE(first.rejected_overload, 1u);
@@ -243,14 +240,14 @@ TEST_P(EngineFaults, StrangersDoNotDisturbOps) {
 }
 
 TEST_P(EngineFaults, AHolderThatIsKilledFailsTheFetchOnce) {
-  Island joiner(1);
-  Child holder("donate", 2, {&joiner});
+  Island joiner(with_short_grace(1));
+  Child holder("serve", 2, {&joiner});
   joiner.await_up(id_of(2));
   std::vector<std::byte> manifest(1'000);
-  // Its publication may be on its way still.
+  // The holder may not have published yet.
   Outcome outcome;
   do {
-    auto op = joiner.engine->fetch(id_of(2), UINT64_MAX, 0, 0, manifest, kPatience);
+    auto op = joiner.engine->fetch(id_of(2), UINT64_MAX, 0, 0, manifest, kTimeout);
     outcome = joiner.finish(op.value());
   } while (outcome.code == Code::wrong_op_number);
   ASSERT_EQ(outcome.code, Code::ok) << outcome.message;
@@ -262,14 +259,14 @@ TEST_P(EngineFaults, AHolderThatIsKilledFailsTheFetchOnce) {
   constexpr std::size_t kPart = 1u << 20;
   const auto fetch_up_to = [&](std::size_t end) {
     for (std::size_t at = ops.size() * kPart; at < end; at += kPart) {
-      ops.push_back(joiner.engine
-                        ->fetch(id_of(2), 5, 1, at, std::span(state).subspan(at, kPart), kPatience)
-                        .value());
+      ops.push_back(
+          joiner.engine->fetch(id_of(2), 5, 1, at, std::span(state).subspan(at, kPart), kTimeout)
+              .value());
     }
   };
   fetch_up_to(kStateBytes / 2);
   await_bytes(joiner, id_of(2), 2u << 20);
-  // However fast the first half went, nobody serves the second.
+  // Stop the holder, so that the second half is never served.
   holder.stop();
   fetch_up_to(kStateBytes);
   holder.kill();
@@ -280,27 +277,27 @@ TEST_P(EngineFaults, AHolderThatIsKilledFailsTheFetchOnce) {
     lost += code == Code::peer_lost ? 1 : 0;
     if (code == Code::ok) {
       const auto part = std::span(state).subspan(i * kPart, kPart);
-      EXPECT_TRUE(std::all_of(part.begin(), part.end(),
-                              [](std::byte one) { return one == std::byte{9}; }));
+      EXPECT_TRUE(
+          std::all_of(part.begin(), part.end(), [](std::byte one) { return one == std::byte{9}; }));
     }
   }
-  EXPECT_TRUE(is_killing(joiner.await_down(id_of(2)).reason));
+  EXPECT_TRUE(means_killed(joiner.await_down(id_of(2)).reason));
   EXPECT_GE(lost, 1u);
   for (const OpId op : ops) {
     joiner.await<OpEnded>([op](const OpEnded& event) { return event.op == op; });
   }
 }
 
-TEST(EngineDeaths, AreKnownBeforeTheSocketsEnd) {
+TEST(EngineDeaths, AreDetectedBeforeTheSocketsClose) {
   if (!DeathWatch::create([](std::uint64_t) {})) GTEST_SKIP() << "the kernel has no futex_waitv";
   const TransportChoice choice(true);
   Island a(1);
-  Child doomed("heir", 2, {&a});
+  Child doomed("leak", 2, {&a});
   a.await_up(id_of(2));
   a.install(View{1, {a.id, id_of(2)}});
   const std::vector<float> in(kLarge, 1);
   std::vector<float> out(kLarge);
-  ASSERT_EQ(a.code(a.all_reduce(in, out, Plan::ring)), Code::ok);  // its heir is there
+  ASSERT_EQ(a.code(a.all_reduce(in, out, Plan::ring)), Code::ok);  // the grandchild exists now
   doomed.kill();
   EXPECT_EQ(a.await_down(id_of(2)).reason, LinkEnd::died);
 }
@@ -311,15 +308,18 @@ std::size_t open_descriptors() {
 }
 
 TEST_P(EngineFaults, CreatingAndClosingLeaksNoDescriptor) {
-  { Atoll warm_up(2); }
+  {
+    Atoll warm_up(2);
+  }
   const std::size_t before = open_descriptors();
   for (int round = 0; round < 200; ++round) {
     if (round % 4 == 0) {
       Atoll atoll(2);
       RawPeer stranger(atoll[0].engine->port());
     } else {
+      const Fd refusing = bound_socket();
       Island alone(1);
-      alone.engine->dial(id_of(2), "127.0.0.1", 1);
+      alone.engine->dial(id_of(2), "127.0.0.1", local_port(refusing.get()));
       if (round % 4 == 1) {
         alone.engine->close();
       }

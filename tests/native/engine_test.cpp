@@ -1,4 +1,4 @@
-// Engines in one process, over real sockets on the loopback interface.
+// Tests ops, events and statistics with several real engines in one process.
 #include <gtest/gtest.h>
 
 #include <functional>
@@ -72,7 +72,7 @@ TEST_P(Members, AllReduceIsTheExactSum) {
   }
 }
 
-TEST_P(Members, BroadcastGivesEverybodyTheRootsValues) {
+TEST_P(Members, BroadcastDeliversTheRootsValues) {
   Atoll atoll(members());
   for (const std::size_t count : {0u, 1u, 3u, 1'000u, 1'000'000u}) {
     for (std::size_t root = 0; root < atoll.size(); ++root) {
@@ -96,7 +96,7 @@ TEST_P(Members, BroadcastGivesEverybodyTheRootsValues) {
   }
 }
 
-TEST_P(Members, ABarrierHoldsUntilTheLastHasCome) {
+TEST_P(Members, BarrierWaitsForTheLastMember) {
   Atoll atoll(members());
   std::vector<OpId> ops;
   for (std::size_t i = 1; i < atoll.size(); ++i) {
@@ -112,7 +112,7 @@ TEST_P(Members, ABarrierHoldsUntilTheLastHasCome) {
   }
 }
 
-TEST_P(Members, SeveralChannelsRunAtOnce) {
+TEST_P(Members, ChannelsRunConcurrently) {
   Atoll atoll(members());
   constexpr Channel kChannels = 5;
   constexpr std::size_t kCount = 50'000;
@@ -140,9 +140,9 @@ TEST_P(Members, SeveralChannelsRunAtOnce) {
 INSTANTIATE_TEST_SUITE_P(TwoToFive, Members,
                          ::testing::Combine(::testing::Values(2u, 3u, 4u, 5u), ::testing::Bool()));
 
-class Stripes : public ::testing::TestWithParam<unsigned> {};
+class Subflows : public ::testing::TestWithParam<unsigned> {};
 
-TEST_P(Stripes, CarryTheSameSum) {
+TEST_P(Subflows, CarryTheSameSum) {
   Atoll atoll(3, [](EngineOptions& options) { options.connections = GetParam(); });
   for (const std::size_t count : {1u, 1'000u, 3'000'000u}) {
     expect_all_reduce(atoll, count, Plan::ring);
@@ -150,12 +150,12 @@ TEST_P(Stripes, CarryTheSameSum) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(OneTwoFour, Stripes, ::testing::Values(1u, 2u, 4u));
+INSTANTIATE_TEST_SUITE_P(OneTwoFour, Subflows, ::testing::Values(1u, 2u, 4u));
 
 class EngineOps : public OverEachTransport {};
-INSTANTIATE_TEST_SUITE_P(Over, EngineOps, kEachTransport, transport_of);
+INSTANTIATE_TEST_SUITE_P(Over, EngineOps, kEachTransport, transport_label);
 class EngineHandles : public OverEachTransport {};
-INSTANTIATE_TEST_SUITE_P(Over, EngineHandles, kEachTransport, transport_of);
+INSTANTIATE_TEST_SUITE_P(Over, EngineHandles, kEachTransport, transport_label);
 
 OpRequest exchange_of(const PeerId& partner, Sequence tag, const std::vector<float>& in,
                       std::vector<float>& out) {
@@ -196,7 +196,7 @@ TEST_P(EngineOps, ExchangeWithALostPartnerFails) {
   EXPECT_EQ(atoll[0].code(op), Code::peer_lost);
 }
 
-TEST_P(EngineOps, MembersThatDisagreeAllHearOfIt) {
+TEST_P(EngineOps, AMismatchFailsTheOpEverywhere) {
   Atoll atoll(3);
   const std::vector<float> in(100, 1);
   std::vector<std::vector<float>> out(3, std::vector<float>(100));
@@ -233,13 +233,12 @@ TEST_P(EngineOps, AnAbortFailsTheOpEverywhere) {
   EXPECT_EQ(atoll[1].code(b), Code::aborted);
 }
 
-TEST_P(EngineOps, BadRequestsAreRefusedAtOnce) {
+TEST_P(EngineOps, SubmitRejectsBadRequests) {
   Island island(1);
   std::vector<float> values(10);
   OpRequest request;
   request.kind = OpKind::all_reduce;
   request.count = 10;
-  request.in = std::as_bytes(std::span(values));
   std::vector<float> longer(11);
   request.in = std::as_bytes(std::span(longer).first(10));
   request.out = std::as_writable_bytes(std::span(longer).last(10));
@@ -254,16 +253,11 @@ TEST_P(EngineOps, BadRequestsAreRefusedAtOnce) {
   EXPECT_EQ(island.engine->submit(request).error().code, Code::invalid);
 }
 
-TEST_P(EngineOps, AJoinerComesInByADrain) {
+TEST_P(EngineOps, ADrainAdmitsAJoiner) {
   Atoll atoll(2);
   expect_all_reduce(atoll, 1'000, Plan::none);
   Island joiner(3);
-  for (auto& island : atoll.islands) {
-    island->engine->expect(joiner.id);
-    joiner.engine->dial(island->id, "127.0.0.1", island->engine->port());
-    island->await_up(joiner.id);
-    joiner.await_up(island->id);
-  }
+  for (auto& island : atoll.islands) joiner.connect_to(*island);
   for (auto& island : atoll.islands) {
     island->engine->fence(1, Change::drain);
     EXPECT_EQ(island->await<Fenced>().progress.at(0), (Counters{1, 1, 1}));
@@ -288,9 +282,9 @@ TEST_P(EngineOps, AJoinerComesInByADrain) {
   }
 }
 
-// ---- handles, events, closing --------------------------------------------------------------------
+// ---- handles, events, closing -------------------------------------------------------------------
 
-TEST_P(EngineHandles, CloseEndsWhatIsInFlightExactlyOnce) {
+TEST_P(EngineHandles, CloseEndsPendingOpsExactlyOnce) {
   Atoll atoll(2);
   const std::vector<float> in(1'000'000, 1);
   std::vector<std::vector<float>> out(4, std::vector<float>(1'000'000));
@@ -309,7 +303,7 @@ TEST_P(EngineHandles, CloseEndsWhatIsInFlightExactlyOnce) {
   }
   EXPECT_TRUE(atoll[0].engine->take_events().empty());
   EXPECT_EQ(atoll[1].await_down(atoll[0].id).reason, LinkEnd::bye);
-  // Closed, it refuses, and still tells what was.
+  // A closed engine rejects requests but still reports statistics.
   EXPECT_EQ(atoll[0].engine->submit(OpRequest{}).error().code, Code::closed);
   EXPECT_EQ(atoll[0].engine->fetch(atoll[1].id, 0, 0, 0, state, kSecond).error().code,
             Code::closed);
@@ -325,7 +319,7 @@ TEST_P(EngineHandles, AnUnknownOrReleasedOpIsInvalid) {
   EXPECT_FALSE(island.engine->wait(op, kMillisecond).has_value());
   island.engine->release(op);
   EXPECT_EQ(island.code(op), Code::invalid);
-  island.engine->close();  // it ends nevertheless, and its buffers are said to be free
+  island.engine->close();  // the released op still reports that its buffers are free
   island.await<OpEnded>([op](const OpEnded& event) { return event.op == op; });
 }
 
@@ -352,7 +346,7 @@ TEST_P(EngineHandles, StatisticsCountBytesAndTime) {
   EXPECT_EQ(link.peer, atoll[1].id);
   EXPECT_EQ(link.transport, transport());
   EXPECT_EQ(link.connections, transport() == Transport::shm ? 1u : 2u);
-  // Half of the vector for the sum, half of it summed; headers and notices are little.
+  // Each member sends half its input and half the result, plus a little overhead.
   EXPECT_GE(link.sent_bytes, 4'000'000u);
   EXPECT_LE(link.sent_bytes, 4'010'000u);
   EXPECT_GE(link.received_bytes, 4'000'000u);

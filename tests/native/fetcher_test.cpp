@@ -1,4 +1,4 @@
-// The joiner's and the holder's machines, without sockets.
+// Tests the parts of state transfer without sockets: Fetcher, SendQueue and StateServer.
 #include <gtest/gtest.h>
 
 #include <memory>
@@ -6,8 +6,8 @@
 
 #include "atoll/base/endian.h"
 #include "atoll/base/limits.h"
-#include "atoll/engine/holder.h"
 #include "atoll/engine/fetcher.h"
+#include "atoll/engine/state_server.h"
 
 namespace atoll_core {
 namespace fetcher_test {
@@ -20,15 +20,15 @@ PeerId peer(std::uint8_t number) {
 
 struct Joiner {
   Fetcher fetcher;
-  std::vector<FetchAsk> asked;
+  std::vector<FetchSend> requests;
   std::vector<FetchEnd> ended;
   std::vector<std::byte> memory = std::vector<std::byte>(1'000);
 
   void pump() {
     FetchAction action;
     while (fetcher.next(action)) {
-      if (auto* ask = std::get_if<FetchAsk>(&action)) {
-        asked.push_back(*ask);
+      if (auto* send = std::get_if<FetchSend>(&action)) {
+        requests.push_back(*send);
       } else {
         ended.push_back(std::get<FetchEnd>(action));
       }
@@ -46,8 +46,8 @@ struct Joiner {
     fetcher.start(request);
     pump();
   }
-  // A frame of the holder's answer, as the reactor hands it over.
-  Status hear(FrameHeader header, bool deliver = true) {
+  // Passes a reply frame to the fetcher as the reactor does.
+  Status receive(FrameHeader header, bool deliver = true) {
     Destination destination;
     std::vector<std::byte> own(header.length);
     if (header.length > 0) {
@@ -81,13 +81,13 @@ FrameHeader data(OpId op, std::uint64_t offset, std::uint32_t length, bool last 
 TEST(Fetcher, FramesMayComeInAnyOrder) {
   Joiner joiner;
   joiner.start(1, 30);
-  ASSERT_EQ(joiner.asked.size(), 1u);
-  EXPECT_EQ(joiner.asked[0].length, 30u);
-  EXPECT_EQ(joiner.asked[0].header.offset, 100u);
-  EXPECT_TRUE(joiner.hear(data(1, 120, 10, true)).ok());
-  EXPECT_TRUE(joiner.hear(data(1, 100, 10)).ok());
+  ASSERT_EQ(joiner.requests.size(), 1u);
+  EXPECT_EQ(joiner.requests[0].length, 30u);
+  EXPECT_EQ(joiner.requests[0].header.offset, 100u);
+  EXPECT_TRUE(joiner.receive(data(1, 120, 10, true)).ok());
+  EXPECT_TRUE(joiner.receive(data(1, 100, 10)).ok());
   EXPECT_TRUE(joiner.ended.empty());
-  EXPECT_TRUE(joiner.hear(data(1, 110, 10)).ok());
+  EXPECT_TRUE(joiner.receive(data(1, 110, 10)).ok());
   ASSERT_EQ(joiner.ended.size(), 1u);
   EXPECT_EQ(joiner.ended[0].code, Code::ok);
   EXPECT_EQ(joiner.ended[0].op_number, 6u);
@@ -97,73 +97,78 @@ TEST(Fetcher, FramesMayComeInAnyOrder) {
 TEST(Fetcher, AShorterManifestEndsWithItsLastFrame) {
   Joiner joiner;
   joiner.start(1, 1'000, kNever, 0);
-  EXPECT_TRUE(joiner.hear(data(1, 100, 7, true, 44, 0)).ok());
+  EXPECT_TRUE(joiner.receive(data(1, 100, 7, true, 44, 0)).ok());
   ASSERT_EQ(joiner.ended.size(), 1u);
   EXPECT_EQ(joiner.ended[0].code, Code::ok);
   EXPECT_EQ(joiner.ended[0].length, 7u);
   EXPECT_EQ(joiner.ended[0].op_number, 44u);
 }
 
-TEST(Fetcher, FramesThatDoNotFitAreRefusedAndTouchNothing) {
-  const std::vector<FrameHeader> bad = {
-      data(1, 99, 10),        data(1, 121, 10),     data(1, 100, 31),       data(1, UINT64_MAX, 1),
-      data(1, 0, 10),         data(1, 100, 10, false, 7), data(1, 100, 10, false, 6, 2),
-      data(1, 131, 0, true),  data(1, 100, 10, false, kAnyOpNumber)};
+TEST(Fetcher, RejectsFramesOutsideTheRequest) {
+  const std::vector<FrameHeader> bad = {data(1, 99, 10),
+                                        data(1, 121, 10),
+                                        data(1, 100, 31),
+                                        data(1, UINT64_MAX, 1),
+                                        data(1, 0, 10),
+                                        data(1, 100, 10, false, 7),
+                                        data(1, 100, 10, false, 6, 2),
+                                        data(1, 131, 0, true),
+                                        data(1, 100, 10, false, kAnyOpNumber)};
   for (const FrameHeader& header : bad) {
     Joiner joiner;
     joiner.start(1, 30);
-    EXPECT_FALSE(joiner.hear(header).ok()) << header.offset << "+" << header.length;
+    EXPECT_FALSE(joiner.receive(header).ok()) << header.offset << "+" << header.length;
     EXPECT_TRUE(joiner.ended.empty());
   }
 }
 
-TEST(Fetcher, MoreBytesThanWereAskedForAreRefused) {
+TEST(Fetcher, RejectsMoreBytesThanRequested) {
   Joiner joiner;
   joiner.start(1, 30);
-  EXPECT_TRUE(joiner.hear(data(1, 100, 20)).ok());
-  EXPECT_FALSE(joiner.hear(data(1, 100, 20)).ok());  // again
+  EXPECT_TRUE(joiner.receive(data(1, 100, 20)).ok());
+  EXPECT_FALSE(joiner.receive(data(1, 100, 20)).ok());  // a duplicate
 }
 
-TEST(Fetcher, OneOpNumberIsServedToItsEnd) {
+TEST(Fetcher, RejectsAChangeOfOpNumberWithinAReply) {
   Joiner joiner;
   joiner.start(1, 30, kNever, 0);
-  EXPECT_TRUE(joiner.hear(data(1, 100, 10, false, 3, 0)).ok());
-  EXPECT_FALSE(joiner.hear(data(1, 110, 10, false, 4, 0)).ok());
+  EXPECT_TRUE(joiner.receive(data(1, 100, 10, false, 3, 0)).ok());
+  EXPECT_FALSE(joiner.receive(data(1, 110, 10, false, 4, 0)).ok());
 }
 
 TEST(Fetcher, LateAndUnknownFramesAreIgnored) {
   Joiner joiner;
-  EXPECT_TRUE(joiner.hear(data(77, 0, 10)).ok());
+  EXPECT_TRUE(joiner.receive(data(77, 0, 10)).ok());
   joiner.start(1, 10, 50);
   joiner.fetcher.tick(50);
   joiner.pump();
   ASSERT_EQ(joiner.ended.size(), 1u);
   EXPECT_EQ(joiner.ended[0].code, Code::deadline);
   EXPECT_TRUE(joiner.fetcher.place(peer(1), data(1, 100, 5)).span.empty());
-  EXPECT_TRUE(joiner.hear(data(1, 105, 5, true)).ok());
+  EXPECT_TRUE(joiner.receive(data(1, 105, 5, true)).ok());
   EXPECT_EQ(joiner.ended.size(), 1u);
 }
 
-// What ended here early is still outstanding there.
-TEST(Fetcher, AnEndedFetchKeepsItsPlaceUntilItsAnswerIsOver) {
+// The holder still counts a request that the joiner has ended early.
+TEST(Fetcher, AnEndedFetchStaysOutstandingUntilItsReplyCompletes) {
   Joiner joiner;
   for (OpId op = 1; op <= limits::kMaxStateRequestsPerPeer; ++op) {
     joiner.start(op, 10, op == 1 ? 50 : kNever);
   }
   joiner.start(1'000, 10);
   joiner.start(1'001, 10, 60);
-  EXPECT_EQ(joiner.asked.size(), limits::kMaxStateRequestsPerPeer);
+  EXPECT_EQ(joiner.requests.size(), limits::kMaxStateRequestsPerPeer);
   EXPECT_EQ(joiner.fetcher.tick(50), 60);
   joiner.pump();
   EXPECT_EQ(joiner.ended.size(), 1u);
-  EXPECT_EQ(joiner.asked.size(), limits::kMaxStateRequestsPerPeer);
-  // The rest of its answer arrives, though nothing is kept of it: the next may be asked for.
-  EXPECT_TRUE(joiner.hear(data(1, 100, 4), false).ok());
-  EXPECT_EQ(joiner.asked.size(), limits::kMaxStateRequestsPerPeer);
-  EXPECT_TRUE(joiner.hear(data(1, 104, 6, true), false).ok());
-  ASSERT_EQ(joiner.asked.size(), limits::kMaxStateRequestsPerPeer + 1);
-  EXPECT_EQ(joiner.asked.back().header.sequence, 1'000u);
-  // One that was never asked for just goes.
+  EXPECT_EQ(joiner.requests.size(), limits::kMaxStateRequestsPerPeer);
+  // The discarded reply completes, which lets the next request go out.
+  EXPECT_TRUE(joiner.receive(data(1, 100, 4), false).ok());
+  EXPECT_EQ(joiner.requests.size(), limits::kMaxStateRequestsPerPeer);
+  EXPECT_TRUE(joiner.receive(data(1, 104, 6, true), false).ok());
+  ASSERT_EQ(joiner.requests.size(), limits::kMaxStateRequestsPerPeer + 1);
+  EXPECT_EQ(joiner.requests.back().header.sequence, 1'000u);
+  // A request that was never sent is dropped immediately.
   EXPECT_EQ(joiner.fetcher.tick(60), kNever);
   joiner.pump();
   EXPECT_EQ(joiner.ended.size(), 2u);
@@ -194,7 +199,7 @@ TEST(Fetcher, EveryFetchEndsExactlyOnce) {
   EXPECT_EQ(joiner.ended[3].code, Code::closed);
 }
 
-// ---- the send queue ------------------------------------------------------------------------------
+// ---- the send queue -----------------------------------------------------------------------------
 
 OutFrame frame_of(FrameType type, OpId op, std::span<const std::byte> payload = {}) {
   FrameHeader header;
@@ -207,7 +212,9 @@ OutFrame frame_of(FrameType type, OpId op, std::span<const std::byte> payload = 
   return frame;
 }
 
-FrameHeader header_of(const OutFrame& frame) { return parse_header(frame.header).value(); }
+FrameHeader header_of(const OutFrame& frame) {
+  return parse_header(frame.header).value();
+}
 
 TEST(SendQueue, ControlGoesFirstAndStateIsNotStarved) {
   const std::vector<std::byte> bytes(3 * SendQueue::kStateChunkBytes - 1);
@@ -215,7 +222,7 @@ TEST(SendQueue, ControlGoesFirstAndStateIsNotStarved) {
   FrameHeader state;
   state.type = FrameType::state_data;
   state.offset = 5;
-  queue.push_donation(Donation{state, bytes, nullptr});
+  queue.push_state_reply(StateReply{state, bytes, nullptr});
   queue.data_waiting();
   std::uint32_t data = 2 * SendQueue::kDataPerState;
   queue.push_control(frame_of(FrameType::done, 0));
@@ -262,7 +269,7 @@ TEST(SendQueue, PurgeDropsOneOpsFrames) {
   EXPECT_FALSE(queue.take(frame, no_data));
 }
 
-// ---- the holder -----------------------------------------------------------------------------------
+// ---- the state server ---------------------------------------------------------------------------
 
 FrameHeader request(std::uint64_t op_number, std::uint32_t buffer, std::uint64_t offset) {
   FrameHeader header;
@@ -274,19 +281,19 @@ FrameHeader request(std::uint64_t op_number, std::uint32_t buffer, std::uint64_t
   return header;
 }
 
-TEST(Holder, AnswersWithBytesOrWithWhatItHolds) {
-  const auto served = [](Holder& holder, const FrameHeader& header, std::uint64_t length,
+TEST(StateServer, ServesValidRequestsAndNacksOthers) {
+  const auto served = [](StateServer& holder, const FrameHeader& header, std::uint64_t length,
                          std::size_t outstanding = 0) -> std::int64_t {
     const auto answer = holder.answer(header, length, outstanding);
-    const auto* donation = std::get_if<Donation>(&answer);
-    return donation == nullptr ? -1 : static_cast<std::int64_t>(donation->rest.size());
+    const auto* reply = std::get_if<StateReply>(&answer);
+    return reply == nullptr ? -1 : static_cast<std::int64_t>(reply->rest.size());
   };
-  Holder holder;
+  StateServer holder;
   EXPECT_EQ(served(holder, request(kAnyOpNumber, 0, 0), 1), -1);
   const std::vector<std::byte> manifest(10);
   const std::vector<std::byte> tensor(100);
-  holder.publish(std::make_shared<const Engine::Published>(
-      Engine::Published{4, {manifest, tensor}, nullptr}));
+  holder.publish(
+      std::make_shared<const Engine::Published>(Engine::Published{4, {manifest, tensor}, nullptr}));
   EXPECT_EQ(served(holder, request(kAnyOpNumber, 0, 0), 5), 5);
   EXPECT_EQ(served(holder, request(kAnyOpNumber, 0, 0), 500), 10);
   EXPECT_EQ(served(holder, request(4, 0, 4), 500), 6);

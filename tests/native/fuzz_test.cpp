@@ -16,10 +16,18 @@ void mutate(Bytes& bytes, Random& random) {
     const auto first = bytes.begin() + static_cast<std::ptrdiff_t>(at);
     const auto last = first + static_cast<std::ptrdiff_t>(count);
     switch (random() % 5) {
-      case 0: *first = static_cast<std::byte>(random()); break;
-      case 1: *first ^= static_cast<std::byte>(1u << (random() % 8)); break;
-      case 2: std::fill(first, last, std::byte{0xff}); break;
-      case 3: bytes.erase(first, last); break;
+      case 0:
+        *first = static_cast<std::byte>(random());
+        break;
+      case 1:
+        *first ^= static_cast<std::byte>(1u << (random() % 8));
+        break;
+      case 2:
+        std::fill(first, last, std::byte{0xff});
+        break;
+      case 3:
+        bytes.erase(first, last);
+        break;
       default: {
         const Bytes copy(first, last);
         const std::size_t to = random() % bytes.size();

@@ -1,4 +1,4 @@
-// How links come up, and whom the listener shuts out.
+// Tests how links are established, and which connections the acceptor rejects.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -13,7 +13,7 @@
 namespace atoll_core::testing {
 namespace handshake_test {
 
-EngineOptions quick(unsigned number) {
+EngineOptions with_short_timeouts(unsigned number) {
   EngineOptions options = options_of(number);
   options.handshake_timeout = 200 * kMillisecond;
   options.dial_timeout = 500 * kMillisecond;
@@ -22,15 +22,12 @@ EngineOptions quick(unsigned number) {
 
 class Connections : public ::testing::TestWithParam<unsigned> {};
 
-TEST_P(Connections, OfALinkComeUpTogether) {
+TEST_P(Connections, AreAllOpenWhenTheLinkComesUp) {
   EngineOptions options = options_of(2);
   options.connections = GetParam();
   Island old(1);
   Island young(options);
-  old.engine->expect(young.id);
-  young.engine->dial(old.id, "127.0.0.1", old.engine->port());
-  old.await_up(young.id);
-  young.await_up(old.id);
+  young.connect_to(old);
   for (Island* island : {&old, &young}) {
     const EngineStats stats = island->engine->stats();
     ASSERT_EQ(stats.links.size(), 1u);
@@ -42,14 +39,14 @@ TEST_P(Connections, OfALinkComeUpTogether) {
 INSTANTIATE_TEST_SUITE_P(OneTwoFourSixteen, Connections, ::testing::Values(1u, 2u, 4u, 16u));
 
 class Handshake : public OverEachTransport {};
-INSTANTIATE_TEST_SUITE_P(Over, Handshake, kEachTransport, transport_of);
+INSTANTIATE_TEST_SUITE_P(Over, Handshake, kEachTransport, transport_label);
 
 TEST_P(Handshake, AHelloIsHeldUntilThePeerIsExpected) {
   Island old(1);
   Island young(2);
   RawPeer early(old.engine->port());
-  early.greet(hello_to(old, 3));
-  young.engine->dial(old.id, "127.0.0.1", old.engine->port());
+  early.send_hello(hello_to(old, 3));
+  young.dial(old);
   old.engine->expect(id_of(3));
   EXPECT_TRUE(early.is_acknowledged());
   old.await_up(id_of(3));
@@ -59,7 +56,7 @@ TEST_P(Handshake, AHelloIsHeldUntilThePeerIsExpected) {
   EXPECT_EQ(old.engine->stats().rejected_bad_hello, 0u);
 }
 
-TEST_P(Handshake, ADialerKeepsTryingUntilSomebodyListens) {
+TEST_P(Handshake, ADialerRetriesUntilThePeerListens) {
   std::uint16_t port = 0;
   {
     Island before(1);
@@ -99,18 +96,18 @@ TEST_P(Handshake, AnUnreachablePeerIsReportedOnceWithAReason) {
     Island gone(1);
     port = gone.engine->port();
   }
-  Island young(quick(2));
+  Island young(with_short_timeouts(2));
   young.engine->dial(id_of(1), "127.0.0.1", port);
   const LinkDown down = young.await_down(id_of(1));
   EXPECT_EQ(down.reason, LinkEnd::unreachable);
-  EXPECT_NE(down.message.find("127.0.0.1:" + std::to_string(port)), std::string::npos);
-  EXPECT_NE(down.message.find("Connection refused"), std::string::npos) << down.message;
+  EXPECT_TRUE(mentions(down.message, "127.0.0.1:" + std::to_string(port)));
+  EXPECT_TRUE(mentions(down.message, "Connection refused"));
 
   young.engine->dial(id_of(1), "no-such-host.invalid", port);
   EXPECT_EQ(young.await_down(id_of(1)).reason, LinkEnd::unreachable);
 }
 
-TEST_P(Handshake, APortInUseIsSaidInOneSentence) {
+TEST_P(Handshake, APortInUseIsReportedClearly) {
   Island first(1);
   EngineOptions options = options_of(2);
   options.bind_port = first.engine->port();
@@ -125,64 +122,56 @@ TEST_P(Handshake, WhenBothDialThereIsOneLink) {
   for (int round = 0; round < 20; ++round) {
     Island a(1);
     Island b(2);
-    a.engine->dial(b.id, "127.0.0.1", b.engine->port());
-    b.engine->dial(a.id, "127.0.0.1", a.engine->port());
+    a.dial(b);
+    b.dial(a);
     a.await_up(b.id);
     b.await_up(a.id);
-    // A full turn through it: it is the same link on both sides, and it stays.
-    View view{1, {a.id, b.id}};
-    a.install(view);
-    b.install(view);
-    const OpId first = a.barrier();
-    const OpId second = b.barrier();
-    EXPECT_EQ(a.code(first), Code::ok);
-    EXPECT_EQ(b.code(second), Code::ok);
-    for (const Island* island : {&a, &b}) {
-      for (const Event& event : island->engine->take_events()) {
-        EXPECT_FALSE(std::holds_alternative<LinkDown>(event)) << std::get<LinkDown>(event).message;
-      }
-    }
+    // A barrier shows that both sides use the same link and keep it.
+    install_pair(a, b);
+    expect_barrier(a, b);
+    expect_no_link_down(a);
+    expect_no_link_down(b);
   }
 }
 
-// The first addresses lead nowhere, or to somebody else; one listener serves both families.
+// Each first address is dead or belongs to another peer. The listener serves IPv4 and IPv6.
 TEST(Handshake, TheFirstAddressThatWorksWins) {
   EngineOptions options = options_of(1);
   options.bind_host = "::";
-  auto made = Engine::create(options);
-  if (!made.ok()) {
-    GTEST_SKIP() << made.error().message;
+  auto created = Engine::create(options);
+  if (!created.ok()) {
+    GTEST_SKIP() << created.error().message;
   }
-  const std::uint16_t port = made.value()->port();
+  const std::uint16_t port = created.value()->port();
   Island other(9);
-  const std::vector<Endpoints> ways = {{{"127.0.0.1", 1}, {"127.0.0.1", port}},
-                                       {{"[::1]", 1}, {"[::1]", port}},
-                                       {{"127.0.0.1", other.engine->port()}, {"::1", port}},
-                                       {{"no-such-host.invalid", 1}, {"localhost", port}}};
+  const std::vector<Endpoints> endpoint_lists = {
+      {{"127.0.0.1", 1}, {"127.0.0.1", port}},
+      {{"[::1]", 1}, {"[::1]", port}},
+      {{"127.0.0.1", other.engine->port()}, {"::1", port}},
+      {{"no-such-host.invalid", 1}, {"localhost", port}}};
   unsigned number = 2;
-  for (const Endpoints& endpoints : ways) {
+  for (const Endpoints& endpoints : endpoint_lists) {
     Island young(++number);
-    made.value()->expect(young.id);
+    created.value()->expect(young.id);
     young.engine->dial(id_of(1), endpoints);
     young.await_up(id_of(1));
   }
 }
 
-// One side can reach nobody; that the other side can is enough, and no failure is told of.
-TEST(Handshake, ADialInVainDoesNotHoldUpTheOtherSides) {
+// It is enough that one side can reach the other, and no failure is reported.
+TEST(Handshake, AFailingDialDoesNotBlockThePeersDial) {
   Island lower(1);
+  const Fd refusing = bound_socket();
   Island higher(2);
-  lower.engine->dial(higher.id, "127.0.0.1", 1);
-  higher.engine->dial(lower.id, "127.0.0.1", lower.engine->port());
+  lower.engine->dial(higher.id, "127.0.0.1", local_port(refusing.get()));
+  higher.dial(lower);
   lower.await_up(higher.id);
   higher.await_up(lower.id);
-  for (const Event& event : lower.engine->take_events()) {
-    EXPECT_FALSE(std::holds_alternative<LinkDown>(event));
-  }
+  expect_no_link_down(lower);
 }
 
-// While a dial of one's own is under way (to a listener that never answers), the other side's HELLO
-// waits if this side has the lower id: the dial ends first, and only then is the link accepted.
+// The lower id dials a listener that never answers. The higher id's HELLO is held until that dial
+// has timed out.
 TEST_P(Handshake, TheLowerIdsDialComesFirst) {
   const Fd mute = std::move(listen_on("127.0.0.1", 0).value());
   EngineOptions options = options_of(1);
@@ -190,7 +179,7 @@ TEST_P(Handshake, TheLowerIdsDialComesFirst) {
   Island lower(options);
   lower.engine->dial(id_of(2), "127.0.0.1", local_port(mute.get()));
   RawPeer higher(lower.engine->port());
-  higher.greet(hello_to(lower, 2));
+  higher.send_hello(hello_to(lower, 2));
   EXPECT_EQ(lower.await_down(id_of(2)).reason, LinkEnd::unreachable);
   EXPECT_TRUE(higher.is_acknowledged());
   lower.await_up(id_of(2));
@@ -201,30 +190,30 @@ TEST_P(Handshake, TheHigherIdsDialGivesWay) {
   Island higher(3);
   higher.engine->dial(id_of(2), "127.0.0.1", local_port(mute.get()));
   RawPeer lower(higher.engine->port());
-  lower.greet(hello_to(higher, 2));
+  lower.send_hello(hello_to(higher, 2));
   EXPECT_TRUE(lower.is_acknowledged());
   higher.await_up(id_of(2));
 }
 
 TEST_P(Handshake, AnotherJobsSecretIsRefused) {
   Island old(1);
-  EngineOptions options = quick(2);
+  EngineOptions options = with_short_timeouts(2);
   options.secret[31] = 1;
   Island stranger(options);
   old.engine->expect(stranger.id);
-  stranger.engine->dial(old.id, "127.0.0.1", old.engine->port());
+  stranger.dial(old);
   EXPECT_EQ(stranger.await_down(old.id).reason, LinkEnd::unreachable);
   EXPECT_GE(old.engine->stats().rejected_bad_hello, 2u);
   EXPECT_FALSE(old.engine->stats().links.at(0).up);
 }
 
-TEST_P(Handshake, HellosThatDoNotFitAreRefusedAndCounted) {
+TEST_P(Handshake, InvalidHellosAreRefusedAndCounted) {
   Island island(1);
   island.engine->expect(id_of(2));
   std::uint64_t expected = 0;
   const auto refused = [&](const Hello& hello) {
     RawPeer raw(island.engine->port());
-    raw.greet(hello);
+    raw.send_hello(hello);
     EXPECT_TRUE(raw.is_closed());
     EXPECT_EQ(island.engine->stats().rejected_bad_hello, ++expected);
   };
@@ -243,7 +232,7 @@ TEST_P(Handshake, HellosThatDoNotFitAreRefusedAndCounted) {
   hello = hello_to(island, 2);
   hello.connection_index = 1;
   refused(hello);
-  hello = hello_to(island, 1);  // itself
+  hello = hello_to(island, 1);  // from the island's own id
   refused(hello);
 }
 
@@ -253,43 +242,43 @@ TEST_P(Handshake, TheConnectionsOfALinkMustAgree) {
   Hello hello = hello_to(island, 2);
   hello.connections = 2;
   RawPeer first(island.engine->port());
-  first.greet(hello);
-  RawPeer twin(island.engine->port());
-  twin.greet(hello);  // the same index again
-  EXPECT_TRUE(twin.is_closed());
+  first.send_hello(hello);
+  RawPeer duplicate(island.engine->port());
+  duplicate.send_hello(hello);  // the same index again
+  EXPECT_TRUE(duplicate.is_closed());
 
   Hello other = hello;
   other.connection_index = 1;
   other.connections = 3;
   RawPeer disagreeing(island.engine->port());
-  disagreeing.greet(other);
+  disagreeing.send_hello(other);
   EXPECT_TRUE(disagreeing.is_closed());
 
   other = hello;
   other.connection_index = 1;
-  other.nonce = draw_nonce();  // another attempt: it takes the place of the first
-  RawPeer anew(island.engine->port());
-  anew.greet(other);
+  other.nonce = random_nonce();  // a new attempt supersedes the first
+  RawPeer retry(island.engine->port());
+  retry.send_hello(other);
   EXPECT_TRUE(first.is_closed());
   EXPECT_EQ(island.engine->stats().rejected_bad_hello, 3u);
 
   other.connection_index = 0;
   RawPeer sibling(island.engine->port());
-  sibling.greet(other);
-  EXPECT_TRUE(anew.is_acknowledged());
+  sibling.send_hello(other);
+  EXPECT_TRUE(retry.is_acknowledged());
   EXPECT_TRUE(sibling.is_acknowledged());
   island.await_up(id_of(2));
 
   RawPeer late(island.engine->port());
-  late.greet(other);  // the link with this nonce is up
+  late.send_hello(other);  // the link with this nonce is up
   EXPECT_TRUE(late.is_closed());
   EXPECT_EQ(island.engine->stats().rejected_bad_hello, 4u);
 }
 
-TEST_P(Handshake, AnUnexpectedPeerIsRefusedWhenItsTimeIsOver) {
-  Island island(quick(1));
+TEST_P(Handshake, AnUnexpectedPeerIsRefusedAfterTheTimeout) {
+  Island island(with_short_timeouts(1));
   RawPeer raw(island.engine->port());
-  raw.greet(hello_to(island, 2));
+  raw.send_hello(hello_to(island, 2));
   EXPECT_TRUE(raw.is_closed());
   EXPECT_EQ(island.engine->stats().rejected_bad_hello, 1u);
 }
@@ -303,14 +292,14 @@ TEST_P(Handshake, GarbageIsRefusedAndCounted) {
     std::vector<std::byte> bytes(200);
     std::generate(bytes.begin(), bytes.end(), [&] { return static_cast<std::byte>(byte(random)); });
     RawPeer raw(island.engine->port());
-    raw.say(bytes);
+    raw.send(bytes);
     EXPECT_TRUE(raw.is_closed());
     ++expected;
   }
   const GreetingBytes greeting = encode_greeting(FrameType::hello, hello_to(island, 2));
   for (const std::size_t size : {0u, 1u, 47u, 48u, 151u}) {  // truncated
     RawPeer raw(island.engine->port());
-    raw.say(std::span(greeting).first(size));
+    raw.send(std::span(greeting).first(size));
     raw.shut_writing();
     EXPECT_TRUE(raw.is_closed());
     ++expected;
@@ -318,16 +307,16 @@ TEST_P(Handshake, GarbageIsRefusedAndCounted) {
   for (const FrameType type : {FrameType::hello_ack, FrameType::heartbeat, FrameType::bye}) {
     FrameHeader header;
     header.type = type;
-    header.length = type == FrameType::hello_ack ? 104 : 0;
+    header.length = type == FrameType::hello_ack ? kHelloBytes : 0;
     RawPeer raw(island.engine->port());
-    raw.say(header);
+    raw.send(header);
     EXPECT_TRUE(raw.is_closed());
     ++expected;
   }
   GreetingBytes absurd = greeting;
   absurd[15] = std::byte{0xff};  // a length of 4 GiB
   RawPeer raw(island.engine->port());
-  raw.say(absurd);
+  raw.send(absurd);
   EXPECT_TRUE(raw.is_closed());
   EXPECT_EQ(island.engine->stats().rejected_garbage, expected + 1);
 }

@@ -1,4 +1,5 @@
-// For tests: an engine with its events sorted, so that a test waits for what it needs and never sleeps.
+// The harness for tests with real engines. It buffers their events, so that a test can wait for the
+// one it needs instead of sleeping.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -18,7 +19,7 @@
 
 namespace atoll_core::testing {
 
-inline constexpr Nanos kPatience = 60 * kSecond;  // sanitizers on a busy machine are slow
+inline constexpr Nanos kTimeout = 60 * kSecond;  // sanitizers on a busy machine are slow
 
 inline PeerId id_of(unsigned number) {
   PeerId id;
@@ -27,7 +28,7 @@ inline PeerId id_of(unsigned number) {
   return id;
 }
 
-// Of each engine; tests that say nothing have what ATOLL_TEST_THREADS says, or 1.
+// Returns the default number of threads per engine: ATOLL_TEST_THREADS, or 1.
 inline unsigned threads_in_tests() {
   const char* threads = std::getenv("ATOLL_TEST_THREADS");
   return threads == nullptr ? 1 : static_cast<unsigned>(std::atoi(threads));
@@ -43,6 +44,7 @@ inline EngineOptions options_of(unsigned number) {
   return options;
 }
 
+// One engine and its pending events.
 class Island {
  public:
   explicit Island(unsigned number) : Island(options_of(number)) {}
@@ -55,11 +57,12 @@ class Island {
     engine = std::move(created.value());
   }
 
-  // Waits until an event for which `wanted` is true is among those that came; it is then taken out.
+  // Waits for an event of type E that satisfies `wanted`, and consumes it.
   template <typename E>
-  E await(std::function<bool(const E&)> wanted = [](const E&) { return true; },
-          Nanos patience = kPatience) {
-    const Nanos deadline = monotonic_now() + patience;
+  E await(
+      std::function<bool(const E&)> wanted = [](const E&) { return true; },
+      Nanos timeout = kTimeout) {
+    const Nanos deadline = monotonic_now() + timeout;
     while (true) {
       const auto at = std::find_if(seen_.begin(), seen_.end(), [&](const Event& event) {
         return std::holds_alternative<E>(event) && wanted(std::get<E>(event));
@@ -87,8 +90,25 @@ class Island {
   void await_up(const PeerId& peer) {
     await<LinkUp>([&](const LinkUp& event) { return event.peer == peer; });
   }
-  void install(const View& view, const Starts& starts = {}, Change kind = Change::abort) {
-    engine->install(view, starts, kind);
+  void dial(const Island& listener) {
+    engine->dial(listener.id, "127.0.0.1", listener.engine->port());
+  }
+  // Dials the listener and waits until the link is up on both sides.
+  void connect_to(Island& listener) {
+    listener.engine->expect(id);
+    dial(listener);
+    listener.await_up(id);
+    await_up(listener.id);
+  }
+  [[nodiscard]] LinkStats link_stats(const PeerId& peer) const {
+    for (const LinkStats& link : engine->stats().links) {
+      if (link.peer == peer) return link;
+    }
+    ADD_FAILURE() << "peer " << peer.shorthand() << " is unknown";
+    return {};
+  }
+  void install(const View& view, const Starts& first_ops = {}, Change kind = Change::abort) {
+    engine->install(view, first_ops, kind);
     await<Installed>([&](const Installed& event) { return event.epoch == view.epoch; });
   }
 
@@ -115,7 +135,7 @@ class Island {
     return submit(request);
   }
   Outcome finish(OpId op) {
-    auto outcome = engine->wait(op, kPatience);
+    auto outcome = engine->wait(op, kTimeout);
     EXPECT_TRUE(outcome.has_value()) << "op " << op << " did not end";
     engine->release(op);
     Outcome none;
@@ -131,7 +151,30 @@ class Island {
   std::vector<Event> seen_;
 };
 
-// Links all with one another, younger to older, and installs a view of all.
+inline void install_pair(Island& a, Island& b) {
+  const View view{1, {a.id, b.id}};
+  a.install(view);
+  b.install(view);
+}
+
+inline void expect_barrier(Island& a, Island& b) {
+  const OpId first = a.barrier();
+  const OpId second = b.barrier();
+  EXPECT_EQ(a.code(first), Code::ok);
+  EXPECT_EQ(b.code(second), Code::ok);
+}
+
+inline void expect_no_link_down(Island& island) {
+  for (const Event& event : island.engine->take_events()) {
+    EXPECT_FALSE(std::holds_alternative<LinkDown>(event)) << std::get<LinkDown>(event).message;
+  }
+}
+
+inline ::testing::AssertionResult mentions(const std::string& message, const std::string& text) {
+  return ::testing::AssertionResult(message.find(text) != std::string::npos) << message;
+}
+
+// A fully linked group of islands with view 1 installed. Younger islands dial older ones.
 class Atoll {
  public:
   explicit Atoll(unsigned size, const std::function<void(EngineOptions&)>& adjust = {}) {
@@ -146,7 +189,7 @@ class Atoll {
     for (unsigned young = 0; young < size; ++young) {
       for (unsigned old = 0; old < young; ++old) {
         islands[old]->engine->expect(islands[young]->id);
-        islands[young]->engine->dial(islands[old]->id, "127.0.0.1", islands[old]->engine->port());
+        islands[young]->dial(*islands[old]);
       }
     }
     for (unsigned a = 0; a < size; ++a) {

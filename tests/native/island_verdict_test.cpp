@@ -1,7 +1,7 @@
-// Islands of several processes decide as one: docs/membership.md. Real cores, frames in any order,
-// ops that some process aborts, islands that die, and one cut for all who are left.
+// Tests that all processes of an island agree on each op's outcome (docs/membership.md). Real cores
+// run with reordered frames, aborted ops and dying islands.
 //
-// ATOLL_SEEDS: how many seeds; each draws the islands, their processes, and everything that happens.
+// ATOLL_SEEDS sets the number of seeds. Each determines the islands' sizes and all events.
 
 #include <cstdlib>
 #include <set>
@@ -14,13 +14,14 @@ namespace island_verdict_test {
 struct Islands {
   std::size_t islands = 0;
   std::size_t shards = 0;
-  bool agree = true;  // false: the bug that each shard group decides for itself
+  bool agree = true;  // false injects a bug: each shard group decides alone
 
   [[nodiscard]] std::size_t processes() const { return islands * shards; }
   [[nodiscard]] std::size_t island_of(std::size_t process) const { return process / shards; }
 
-  // As this process sees it.
-  [[nodiscard]] View view(Epoch epoch, const std::set<std::size_t>& living, std::size_t process) const {
+  // Returns the view as `process` sees it.
+  [[nodiscard]] View view(Epoch epoch, const std::set<std::size_t>& living,
+                          std::size_t process) const {
     std::vector<std::size_t> group;
     for (const std::size_t island : living) group.push_back(island * shards + process % shards);
     View view = Loopback::view_of(epoch, group);
@@ -31,11 +32,11 @@ struct Islands {
   }
 };
 
-class Story {
+class Scenario {
  public:
   static constexpr std::size_t kOps = 6;
 
-  Story(std::uint64_t seed, bool agree) : random_(seed) {
+  Scenario(std::uint64_t seed, bool agree) : random_(seed) {
     islands_.islands = 2 + below(3);
     islands_.shards = 1 + below(islands_.islands == 2 ? 8 : 4);
     islands_.agree = agree;
@@ -48,13 +49,13 @@ class Story {
     ops_.resize(islands_.processes());
   }
 
-  // What went wrong; empty: nothing.
+  // Returns a description of the first violation, or "" if there is none.
   std::string run() {
     install({}, Change::abort);
     std::size_t crashes = below(3);
     for (int step = 0; step < 100'000; ++step) {
       const std::size_t process = below(islands_.processes());
-      if (!lives(process)) continue;
+      if (!is_alive(process)) continue;
       const std::uint64_t draw = below(100);
       if (draw < 20 && ops_[process].size() < kOps) {
         submit(process);
@@ -63,9 +64,10 @@ class Story {
         net_->collect();
       } else if (draw == 21 && crashes > 0 && living_.size() > 1) {
         --crashes;
-        lose(islands_.island_of(process));
-      } else if (!net_->step([this](const Frame& frame) { return arrives(frame); }) && over()) {
-        return judge();
+        kill_island(islands_.island_of(process));
+      } else if (!net_->step([this](const Frame& frame) { return arrives(frame); }) &&
+                 all_ops_ended()) {
+        return find_violation();
       }
     }
     return "some op never ends";
@@ -73,10 +75,10 @@ class Story {
 
  private:
   std::uint64_t below(std::uint64_t count) { return random_() % count; }
-  [[nodiscard]] bool lives(std::size_t process) const {
+  [[nodiscard]] bool is_alive(std::size_t process) const {
     return living_.contains(islands_.island_of(process));
   }
-  [[nodiscard]] bool arrives(const Frame& frame) const { return lives(frame.to); }
+  [[nodiscard]] bool arrives(const Frame& frame) const { return is_alive(frame.to); }
 
   void submit(std::size_t process) {
     const std::size_t number = ops_[process].size();
@@ -87,24 +89,24 @@ class Story {
     ops_[process].push_back(net_->submit(process, net_->all_reduce(*mine.back())));
   }
 
-  void install(const Starts& starts, Change kind) {
+  void install(const Starts& first_ops, Change kind) {
     ++epoch_;
     members_[epoch_] = living_;
     for (std::size_t process = 0; process < islands_.processes(); ++process) {
-      if (!lives(process)) continue;
-      net_->core(process).install(islands_.view(epoch_, living_, process), starts, kind, 0);
+      if (!is_alive(process)) continue;
+      net_->core(process).install(islands_.view(epoch_, living_, process), first_ops, kind, 0);
     }
     net_->collect();
   }
 
-  // An island dies with all its processes. The others are fenced, one after the other while frames go
-  // on, and begin again where the last of them is.
-  void lose(std::size_t island) {
+  // Kills an island. The survivors are fenced one by one while frames keep flowing, and restart at
+  // the lowest done count.
+  void kill_island(std::size_t island) {
     living_.erase(island);
-    Starts starts;
+    Starts first_ops;
     bool first = true;
     for (std::size_t process = 0; process < islands_.processes(); ++process) {
-      if (!lives(process)) continue;
+      if (!is_alive(process)) continue;
       for (std::uint64_t frames = below(6); frames > 0; --frames) {
         net_->step([this](const Frame& frame) { return arrives(frame); });
       }
@@ -113,15 +115,15 @@ class Story {
       const Progress progress = net_->fenced(process).back().progress;
       const auto at = progress.find(0);
       const Sequence done = at == progress.end() ? 0 : at->second.done;
-      starts[0] = first ? done : std::min(starts[0], done);
+      first_ops[0] = first ? done : std::min(first_ops[0], done);
       first = false;
     }
-    install(starts, Change::abort);
+    install(first_ops, Change::abort);
   }
 
-  [[nodiscard]] bool over() {
+  [[nodiscard]] bool all_ops_ended() {
     for (std::size_t process = 0; process < islands_.processes(); ++process) {
-      if (!lives(process)) continue;
+      if (!is_alive(process)) continue;
       if (ops_[process].size() < kOps) return false;
       for (const OpId op : ops_[process]) {
         if (!net_->completed(process, op)) return false;
@@ -130,14 +132,14 @@ class Story {
     return true;
   }
 
-  // No two processes decide differently on an op: an island that died may have left early, but what it
-  // held for committed is so everywhere.
-  std::string judge() {
+  // Checks that no two processes disagree about an op. A dead island may have missed ops, but any
+  // op that it committed must be committed everywhere.
+  std::string find_violation() {
     for (std::size_t number = 0; number < kOps; ++number) {
       std::optional<std::pair<Code, Epoch>> verdict;
       for (const bool living : {true, false}) {
         for (std::size_t process = 0; process < islands_.processes(); ++process) {
-          if (lives(process) != living || ops_[process].size() <= number) continue;
+          if (is_alive(process) != living || ops_[process].size() <= number) continue;
           const auto complete = net_->completed(process, ops_[process][number]);
           if (!complete || (!living && complete->code != Code::ok)) continue;
           const Epoch epoch = complete->code == Code::ok ? complete->epoch : 0;
@@ -148,7 +150,7 @@ class Story {
             return "op " + std::to_string(number) + ": process " + std::to_string(process) +
                    " decides otherwise";
           }
-          if (epoch != 0 && !right(process, number, epoch)) {
+          if (epoch != 0 && !has_correct_sum(process, number, epoch)) {
             return "op " + std::to_string(number) + " has a wrong sum at process " +
                    std::to_string(process);
           }
@@ -157,7 +159,7 @@ class Story {
     }
     return "";
   }
-  bool right(std::size_t process, std::size_t number, Epoch epoch) {
+  bool has_correct_sum(std::size_t process, std::size_t number, Epoch epoch) {
     float sum = 0;
     for (const std::size_t island : members_.at(epoch)) sum += static_cast<float>(1u << island);
     const std::vector<float>& out = buffers_[process][number]->out;
@@ -181,14 +183,14 @@ std::uint64_t seeds() {
 
 TEST(IslandVerdict, IsTheSameForAllProcesses) {
   for (std::uint64_t seed = 0; seed < seeds(); ++seed) {
-    const std::string wrong = Story(seed, true).run();
-    ASSERT_EQ(wrong, "") << "seed " << seed;
+    const std::string violation = Scenario(seed, true).run();
+    ASSERT_EQ(violation, "") << "seed " << seed;
   }
 }
 
 TEST(IslandVerdict, DiffersWhenEachShardGroupDecidesForItself) {
   for (std::uint64_t seed = 0; seed < 2'000; ++seed) {
-    if (!Story(seed, false).run().empty()) return;
+    if (!Scenario(seed, false).run().empty()) return;
   }
   FAIL() << "2000 seeds did not notice it";
 }

@@ -1,4 +1,4 @@
-// How links end: each reason, once, and what may follow.
+// Tests each reason for which a link ends, and reconnecting afterwards.
 #include <gtest/gtest.h>
 
 #include <vector>
@@ -9,29 +9,36 @@
 namespace atoll_core::testing {
 namespace link_test {
 
-class LinkEnds : public OverEachTransport {};
-INSTANTIATE_TEST_SUITE_P(Over, LinkEnds, kEachTransport, transport_of);
+std::pair<RawPeer, RawPeer> link_with_two_connections(Island& island) {
+  island.engine->expect(id_of(2));
+  Hello hello = hello_to(island, 2);
+  hello.connections = 2;
+  RawPeer first(island.engine->port());
+  RawPeer second(island.engine->port());
+  first.send_hello(hello);
+  hello.connection_index = 1;
+  second.send_hello(hello);
+  island.await_up(id_of(2));
+  return {std::move(first), std::move(second)};
+}
 
-TEST_P(LinkEnds, ByeIsHeardWhenThePeerClosesPolitely) {
+class LinkEnds : public OverEachTransport {};
+INSTANTIATE_TEST_SUITE_P(Over, LinkEnds, kEachTransport, transport_label);
+
+TEST_P(LinkEnds, ByeWhenThePeerClosesGracefully) {
   Island old(1);
   {
     Island young(2);
-    old.engine->expect(young.id);
-    young.engine->dial(old.id, "127.0.0.1", old.engine->port());
-    old.await_up(young.id);
-    young.await_up(old.id);
+    young.connect_to(old);
   }
   EXPECT_EQ(old.await_down(id_of(2)).reason, LinkEnd::bye);
 }
 
-TEST_P(LinkEnds, DropSaysByeAndForgets) {
+TEST_P(LinkEnds, DropSendsByeAndForgetsThePeer) {
   Island old(1);
   Island young(2);
-  for (int round = 0; round < 5; ++round) {  // a dropped peer may come again
-    old.engine->expect(young.id);
-    young.engine->dial(old.id, "127.0.0.1", old.engine->port());
-    old.await_up(young.id);
-    young.await_up(old.id);
+  for (int round = 0; round < 5; ++round) {  // a dropped peer may reconnect
+    young.connect_to(old);
     young.engine->drop(old.id);
     EXPECT_EQ(young.await_down(old.id).reason, LinkEnd::dropped);
     EXPECT_EQ(old.await_down(young.id).reason, LinkEnd::bye);
@@ -43,14 +50,15 @@ TEST_P(LinkEnds, DropSaysByeAndForgets) {
 }
 
 TEST_P(LinkEnds, DropCancelsADial) {
+  const Fd refusing = bound_socket();
   Island young(2);
-  young.engine->dial(id_of(1), "127.0.0.1", 1);
+  young.engine->dial(id_of(1), "127.0.0.1", local_port(refusing.get()));
   young.engine->drop(id_of(1));
   EXPECT_EQ(young.await_down(id_of(1)).reason, LinkEnd::dropped);
 }
 
 TEST_P(LinkEnds, ResetWhenAConnectionCloses) {
-  Island island(1);
+  Island island(with_short_grace(1));
   for (const bool politely : {true, false}) {
     RawPeer raw = linked_raw_peer(island, 2);
     politely ? raw.hang_up() : raw.reset();
@@ -62,54 +70,37 @@ TEST_P(LinkEnds, OneConnectionThatIsNotReplacedEndsTheLink) {
   EngineOptions options = options_of(1);
   options.silence = 600 * kMillisecond;
   Island island(options);
-  island.engine->expect(id_of(2));
-  Hello hello = hello_to(island, 2);
-  hello.connections = 2;
-  RawPeer first(island.engine->port());
-  RawPeer second(island.engine->port());
-  first.greet(hello);
-  hello.connection_index = 1;
-  second.greet(hello);
-  island.await_up(id_of(2));
-  (void)first.hear(kGreetingBytes);
+  auto [first, second] = link_with_two_connections(island);
+  (void)first.receive(kGreetingBytes);
   second.hang_up();
-  while (island.engine->stats().links.at(0).up) {  // the other one lives on
-    first.say(FrameHeader{});
-    (void)first.hear(1, 10 * kMillisecond);
+  while (island.engine->stats().links.at(0).up) {  // keep the other connection alive
+    first.send(FrameHeader{});
+    (void)first.receive(1, 10 * kMillisecond);
   }
   const LinkDown down = island.await_down(id_of(2));
   EXPECT_EQ(down.reason, LinkEnd::reset);
-  EXPECT_NE(down.message.find("no other connection took its place"), std::string::npos)
-      << down.message;
+  EXPECT_TRUE(mentions(down.message, "no other connection took its place"));
 }
 
-TEST_P(LinkEnds, ByeCountsOnlyOnceItWasSaidOnAllConnections) {
+TEST_P(LinkEnds, ByeMustArriveOnAllConnections) {
   Island island(1);
-  island.engine->expect(id_of(2));
-  Hello hello = hello_to(island, 2);
-  hello.connections = 2;
-  RawPeer first(island.engine->port());
-  RawPeer second(island.engine->port());
-  first.greet(hello);
-  hello.connection_index = 1;
-  second.greet(hello);
-  island.await_up(id_of(2));
+  auto [first, second] = link_with_two_connections(island);
   FrameHeader bye;
   bye.type = FrameType::bye;
-  first.say(bye);
+  first.send(bye);
   first.hang_up();
-  // What was sent before, on the other connection, still arrives: a request is answered.
+  // The other connection still delivers frames, so a request is answered.
   FrameHeader request;
   request.type = FrameType::state_request;
   request.length = 8;
   request.epoch = UINT64_MAX;
   std::byte length[8]{};
-  (void)second.hear(kGreetingBytes);
-  second.say(request, length);
-  const auto answer = parse_header(second.hear(kHeaderBytes));
+  (void)second.receive(kGreetingBytes);
+  second.send(request, length);
+  const auto answer = parse_header(second.receive(kHeaderBytes));
   ASSERT_TRUE(answer.ok());
   EXPECT_EQ(answer.value().type, FrameType::state_nack);
-  second.say(bye);
+  second.send(bye);
   EXPECT_EQ(island.await_down(id_of(2)).reason, LinkEnd::bye);
 }
 
@@ -130,18 +121,18 @@ TEST_P(LinkEnds, ProtocolWhenAPeerBreaksTheFormat) {
   header.length = 1;
   offend(header, 1);
   header.type = FrameType::hello;
-  header.length = 104;
-  offend(header, 104);
+  header.length = kHelloBytes;
+  offend(header, kHelloBytes);
   header.type = FrameType::start;
-  header.length = 48;  // its description is all zeros
-  header.epoch = offences.size() + 1;  // the view that is installed when its turn comes
+  header.length = 48;                  // its description is all zeros
+  header.epoch = offences.size() + 1;  // the view that the loop below installs for this case
   offend(header, 48);
   std::uint64_t expected = 0;
   for (const auto& offence : offences) {
     RawPeer raw = linked_raw_peer(island, 2);
     island.engine->install(View{++expected, {island.id, id_of(2)}}, {}, Change::abort);
     island.await<Installed>();
-    raw.say(offence);
+    raw.send(offence);
     const LinkDown down = island.await_down(id_of(2));
     EXPECT_EQ(down.reason, LinkEnd::protocol) << down.message;
     EXPECT_EQ(island.engine->stats().protocol_errors, expected);
@@ -149,17 +140,17 @@ TEST_P(LinkEnds, ProtocolWhenAPeerBreaksTheFormat) {
   }
 }
 
-TEST_P(LinkEnds, SilentWhenNothingIsHeard) {
+TEST_P(LinkEnds, SilentWhenNothingArrives) {
   EngineOptions options = options_of(1);
   options.heartbeat = 50 * kMillisecond;
   options.silence = 400 * kMillisecond;
   Island island(options);
   RawPeer raw = linked_raw_peer(island, 2);
-  // A heartbeat each turn keeps it up for longer than the silence allowed.
+  // Heartbeats keep the link up beyond the silence timeout.
   FrameHeader heartbeat;
   for (int i = 0; i < 20; ++i) {
-    raw.say(heartbeat);
-    EXPECT_EQ(raw.hear(kHeaderBytes).size(), kHeaderBytes);  // the island's own heartbeat
+    raw.send(heartbeat);
+    EXPECT_EQ(raw.receive(kHeaderBytes).size(), kHeaderBytes);  // the island's own heartbeat
   }
   EXPECT_TRUE(island.engine->stats().links.at(0).up);
   const Nanos before = monotonic_now();
@@ -169,27 +160,27 @@ TEST_P(LinkEnds, SilentWhenNothingIsHeard) {
 }
 
 TEST_P(LinkEnds, AFreshLinkMayFollow) {
-  Island island(1);
+  Island island(with_short_grace(1));
   for (int round = 0; round < 3; ++round) {
     RawPeer raw = linked_raw_peer(island, 2);
     raw.reset();
     EXPECT_EQ(island.await_down(id_of(2)).reason, LinkEnd::reset);
   }
   Island young(2);
-  young.engine->dial(island.id, "127.0.0.1", island.engine->port());
+  young.dial(island);
   young.await_up(island.id);
   island.await_up(young.id);
 }
 
-// A new attempt waits while the old link is up, and is taken as soon as that is lost.
+// A new HELLO is held while the old link is up, and accepted as soon as that is lost.
 TEST_P(LinkEnds, ANewAttemptTakesOverWhenTheOldLinkIsLost) {
   Island island(1);
   RawPeer old = linked_raw_peer(island, 2);
-  RawPeer anew(island.engine->port());
-  anew.greet(hello_to(island, 2));
+  RawPeer retry(island.engine->port());
+  retry.send_hello(hello_to(island, 2));
   old.reset();
   EXPECT_EQ(island.await_down(id_of(2)).reason, LinkEnd::reset);
-  EXPECT_TRUE(anew.is_acknowledged());
+  EXPECT_TRUE(retry.is_acknowledged());
   island.await_up(id_of(2));
 }
 

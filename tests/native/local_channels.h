@@ -1,4 +1,4 @@
-// For tests: both ends of a link through shared memory, as after a handshake.
+// Creates both ends of a shared-memory link without a handshake.
 #pragma once
 
 #include <fcntl.h>

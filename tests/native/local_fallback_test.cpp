@@ -1,7 +1,7 @@
-// Shared memory that cannot be had, for real, in processes of their own with tight limits: the link comes
-// up over the network, works, and each side that failed says so once.
-#include <gtest/gtest.h>
+// Makes shared memory fail through resource limits in child processes. The link must fall back to
+// TCP and work, and each side that failed must report it once.
 #include <fcntl.h>
+#include <gtest/gtest.h>
 #include <malloc.h>
 #include <signal.h>
 #include <sys/resource.h>
@@ -20,7 +20,7 @@ namespace local_fallback_test {
 
 constexpr std::uint64_t kMappedBytes = 4 * shm::kRingBytes;
 
-// 0 when it ends without a failed expectation.
+// Runs `body` in a child process. Returns 0 if all its expectations hold.
 int in_a_child(const std::function<void()>& body) {
   const pid_t child = ::fork();
   if (child == 0) {
@@ -33,11 +33,13 @@ int in_a_child(const std::function<void()>& body) {
   return status;
 }
 
-// Room that other threads' heaps take and give back would make a limit uncertain.
-void keep_one_heap() { ::mallopt(M_ARENA_MAX, 1); }
+// Per-thread malloc arenas would make the use of address space unpredictable.
+void keep_one_heap() {
+  ::mallopt(M_ARENA_MAX, 1);
+}
 
-void limit(int resource, std::uint64_t most) {
-  const rlimit both{most, most};
+void limit(int resource, std::uint64_t value) {
+  const rlimit both{value, value};
   ASSERT_EQ(::setrlimit(static_cast<__rlimit_resource>(resource), &both), 0);
 }
 // Files may not grow to the size of the rings.
@@ -45,8 +47,8 @@ void limit_files() {
   ::signal(SIGXFSZ, SIG_IGN);  // as Python does
   limit(RLIMIT_FSIZE, shm::kRingBytes / 2);
 }
-// There is room for all but another pair of rings.
-void limit_room() {
+// Leaves too little address space for another pair of rings.
+void limit_address_space() {
   std::uint64_t pages = 0;
   std::ifstream("/proc/self/statm") >> pages;
   ASSERT_GT(pages, 0u);
@@ -59,73 +61,57 @@ constexpr bool kSanitized =
     false;
 #endif
 
-Transport transport_to(Island& island, const PeerId& peer) {
-  for (const LinkStats& link : island.engine->stats().links) {
-    if (link.peer == peer) return link.transport;
-  }
-  return Transport::none;
-}
-
 // The link is TCP, and the only event about it gives this reason.
 void expect_fallback(Island& island, const PeerId& peer, const std::string& reason) {
-  EXPECT_EQ(transport_to(island, peer), Transport::tcp);
+  EXPECT_EQ(island.link_stats(peer).transport, Transport::tcp);
   const NotLocal event = island.await<NotLocal>();
   EXPECT_EQ(event.peer, peer);
-  EXPECT_NE(event.message.find("is reached over the network"), std::string::npos)
-      << event.message;
-  EXPECT_NE(event.message.find(reason), std::string::npos) << event.message;
+  EXPECT_TRUE(mentions(event.message, "is reached over the network"));
+  EXPECT_TRUE(mentions(event.message, reason));
   for (const Event& other : island.engine->take_events()) {
     EXPECT_FALSE(std::holds_alternative<NotLocal>(other));
   }
 }
 
-void expect_work(Island& old, Island& young) {
-  const View view{1, {old.id, young.id}};
-  old.install(view);
-  young.install(view);
-  const OpId first = old.barrier();
-  const OpId second = young.barrier();
-  EXPECT_EQ(old.code(first), Code::ok);
-  EXPECT_EQ(young.code(second), Code::ok);
-}
-
 class LocalFallback : public ::testing::Test {
  protected:
-  // Both in one process: the dialler, which makes the memory, fails.
-  static void dial_in_vain(void (*tighten)(), const std::string& reason) {
+  // Runs both engines in this process, so the dialer fails when it creates the memory.
+  static void expect_dialer_falls_back(void (*tighten)(), const std::string& reason) {
     keep_one_heap();
     Island old(1);
     Island young(2);
     tighten();
-    old.engine->expect(young.id);
-    young.engine->dial(old.id, "127.0.0.1", old.engine->port());
-    old.await_up(young.id);
-    young.await_up(old.id);
+    young.connect_to(old);
     expect_fallback(young, old.id, reason);
-    EXPECT_EQ(transport_to(old, young.id), Transport::tcp);
+    EXPECT_EQ(old.link_stats(young.id).transport, Transport::tcp);
     EXPECT_EQ(young.engine->stats().shared_memory_failures, 1u);
-    expect_work(old, young);
+    install_pair(old, young);
+    expect_barrier(old, young);
   }
 
  private:
   TransportChoice choice_{true};
 };
 
-TEST_F(LocalFallback, MemoryThatCannotBeReserved) {
+TEST_F(LocalFallback, UsesTcpIfMemoryCannotBeReserved) {
   EXPECT_EQ(in_a_child([] {
-    dial_in_vain(limit_files, "cannot reserve shared memory: File too large");
-  }), 0);
+              expect_dialer_falls_back(limit_files, "cannot reserve shared memory: File too large");
+            }),
+            0);
 }
 
-TEST_F(LocalFallback, MemoryThatCannotBeMapped) {
+TEST_F(LocalFallback, UsesTcpIfTheDialerCannotMap) {
   if (kSanitized) GTEST_SKIP() << "a sanitizer needs room without limit";
   EXPECT_EQ(in_a_child([] {
-    dial_in_vain(limit_room, "cannot find room for shared memory: Cannot allocate memory");
-  }), 0);
+              expect_dialer_falls_back(
+                  limit_address_space,
+                  "cannot find room for shared memory: Cannot allocate memory");
+            }),
+            0);
 }
 
-// The acceptor cannot map what the dialler has made: both say so.
-TEST_F(LocalFallback, MemoryThatTheOtherSideCannotMap) {
+// The acceptor cannot map the dialer's memory, and both sides report it.
+TEST_F(LocalFallback, UsesTcpIfTheAcceptorCannotMap) {
   if (kSanitized) GTEST_SKIP() << "a sanitizer needs room without limit";
   int ports[2];
   int done[2];
@@ -136,14 +122,14 @@ TEST_F(LocalFallback, MemoryThatTheOtherSideCannotMap) {
     ::close(done[1]);
     keep_one_heap();
     Island old(1);
-    limit_room();
+    limit_address_space();
     old.engine->expect(id_of(2));
     const std::uint16_t port = old.engine->port();
     EXPECT_EQ(::write(ports[1], &port, sizeof port), static_cast<ssize_t>(sizeof port));
     old.await_up(id_of(2));
     expect_fallback(old, id_of(2), "cannot find room for shared memory: Cannot allocate memory");
     char none = 0;
-    EXPECT_EQ(::read(done[0], &none, 1), 0);  // until the other one has looked
+    EXPECT_EQ(::read(done[0], &none, 1), 0);  // wait for the parent's checks
     std::fflush(nullptr);
     std::_Exit(::testing::Test::HasFailure() ? 1 : 0);
   }

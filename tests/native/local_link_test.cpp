@@ -1,7 +1,6 @@
-// Links between peers of one host: how they come about, when the network is used instead, and what
-// a hostile partner can do in shared memory.
-#include <gtest/gtest.h>
+// Tests shared-memory links: their handshake, the fallback to TCP, and misbehaving peers.
 #include <fcntl.h>
+#include <gtest/gtest.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/un.h>
@@ -28,21 +27,7 @@ namespace local_link_test {
 
 class LocalLinks : public ::testing::Test {
  protected:
-  static LinkStats link_of(Island& island, const PeerId& peer) {
-    for (const LinkStats& link : island.engine->stats().links) {
-      if (link.peer == peer) {
-        return link;
-      }
-    }
-    return {};
-  }
-  static void join(Island& young, Island& old) {
-    old.engine->expect(young.id);
-    young.engine->dial(old.id, "127.0.0.1", old.engine->port());
-    old.await_up(young.id);
-    young.await_up(old.id);
-  }
-  static EngineOptions quick(unsigned number) {
+  static EngineOptions with_short_timeouts(unsigned number) {
     EngineOptions options = options_of(number);
     options.handshake_timeout = 300 * kMillisecond;
     options.dial_timeout = 4 * kSecond;
@@ -53,12 +38,12 @@ class LocalLinks : public ::testing::Test {
   TransportChoice choice_{true};
 };
 
-TEST_F(LocalLinks, AreMadeByThemselves) {
+TEST_F(LocalLinks, AreChosenAutomatically) {
   Island old(1);
   Island young(2);
-  join(young, old);
-  EXPECT_EQ(link_of(old, young.id).transport, Transport::shm);
-  EXPECT_EQ(link_of(young, old.id).transport, Transport::shm);
+  young.connect_to(old);
+  EXPECT_EQ(old.link_stats(young.id).transport, Transport::shm);
+  EXPECT_EQ(young.link_stats(old.id).transport, Transport::shm);
   EXPECT_EQ(young.engine->stats().shared_memory_failures, 0u);
 }
 
@@ -69,25 +54,25 @@ TEST_F(LocalLinks, EitherSideMayRefuseThem) {
     (refusing == 1 ? first : second).shared_memory = false;
     Island old(first);
     Island young(second);
-    join(young, old);
-    EXPECT_EQ(link_of(old, young.id).transport, Transport::tcp);
-    EXPECT_EQ(link_of(young, old.id).transport, Transport::tcp);
+    young.connect_to(old);
+    EXPECT_EQ(old.link_stats(young.id).transport, Transport::tcp);
+    EXPECT_EQ(young.link_stats(old.id).transport, Transport::tcp);
   }
 }
 
 TEST_F(LocalLinks, AHelloIsHeldUntilThePeerIsExpected) {
   Island old(1);
   Island young(2);
-  young.engine->dial(old.id, "127.0.0.1", old.engine->port());
-  // The handshake of another connection comes after it, and is through before it.
+  young.dial(old);
+  // A later handshake completes while the first is held.
   RawPeer raw = linked_raw_peer(old, 3);
   old.engine->expect(young.id);
   old.await_up(young.id);
   young.await_up(old.id);
-  EXPECT_EQ(link_of(old, young.id).transport, Transport::shm);
+  EXPECT_EQ(old.link_stats(young.id).transport, Transport::shm);
 }
 
-// Somebody of the same user has taken the peer's name, and says nothing, or something wrong.
+// Another process of the same user owns the peer's socket name, and answers wrongly or not at all.
 class Squatters : public LocalLinks, public ::testing::WithParamInterface<int> {
  protected:
   static Hello answer_to(const Hello& hello) {
@@ -95,29 +80,36 @@ class Squatters : public LocalLinks, public ::testing::WithParamInterface<int> {
     ack.sender = hello.receiver;
     ack.receiver = hello.sender;
     switch (GetParam()) {
-      case 1: ack.secret[3] = 9; break;
-      case 2: ack.nonce[0] ^= 1; break;
-      case 3: ack.sender = id_of(7); break;
-      default: break;
+      case 1:
+        ack.secret[3] = 9;
+        break;
+      case 2:
+        ack.nonce[0] ^= 1;
+        break;
+      case 3:
+        ack.sender = id_of(7);
+        break;
+      default:
+        break;
     }
     return ack;
   }
 };
 
-TEST_P(Squatters, AreLeftForTheNetworkInTime) {
-  EngineOptions plain = quick(1);
+TEST_P(Squatters, CauseATimelyFallbackToTcp) {
+  EngineOptions plain = with_short_timeouts(1);
   plain.shared_memory = false;
   Island old(plain);
   const Fd squatter = std::move(listen_locally({old.id, old.engine->port()}).value());
-  Island young(quick(2));
+  Island young(with_short_timeouts(2));
   old.engine->expect(young.id);
-  young.engine->dial(old.id, "127.0.0.1", old.engine->port());
+  young.dial(old);
   pollfd ready{squatter.get(), POLLIN, 0};
-  ASSERT_EQ(::poll(&ready, 1, static_cast<int>(kPatience / kMillisecond)), 1);
+  ASSERT_EQ(::poll(&ready, 1, static_cast<int>(kTimeout / kMillisecond)), 1);
   Fd connection(::accept4(squatter.get(), nullptr, nullptr, SOCK_CLOEXEC));
   GreetingBytes bytes;
   ready.fd = connection.get();
-  ASSERT_EQ(::poll(&ready, 1, static_cast<int>(kPatience / kMillisecond)), 1);
+  ASSERT_EQ(::poll(&ready, 1, static_cast<int>(kTimeout / kMillisecond)), 1);
   const auto message = receive_message(connection.get(), bytes, 3);
   ASSERT_EQ(message.value().bytes, bytes.size());
   EXPECT_EQ(message.value().fds.size(), 3u);
@@ -131,49 +123,46 @@ TEST_P(Squatters, AreLeftForTheNetworkInTime) {
     ASSERT_TRUE(send_message(connection.get(), ack, {}).ok());
   }
   young.await_up(old.id);
-  EXPECT_EQ(link_of(young, old.id).transport, Transport::tcp);
+  EXPECT_EQ(young.link_stats(old.id).transport, Transport::tcp);
   EXPECT_EQ(young.engine->stats().shared_memory_failures, 1u);
 }
 
 INSTANTIATE_TEST_SUITE_P(SilentAndLying, Squatters, ::testing::Range(0, 6));
 
-TEST_F(LocalLinks, ANameThatIsTakenLeavesTheNetwork) {
+TEST_F(LocalLinks, FallBackToTcpIfTheSocketNameIsTaken) {
   EngineOptions options = options_of(1);
   Fd port = std::move(listen_on("127.0.0.1", 0).value());
   options.bind_port = local_port(port.get());
   Fd squatter = std::move(listen_locally({options.self, options.bind_port}).value());
   port.reset();
   Island old(options);
-  squatter.reset();  // nobody listens there any more
+  squatter.reset();  // nothing listens on the name now
   Island young(2);
-  join(young, old);
-  EXPECT_EQ(link_of(young, old.id).transport, Transport::tcp);
+  young.connect_to(old);
+  EXPECT_EQ(young.link_stats(old.id).transport, Transport::tcp);
 }
 
-// ---- strangers at the Unix socket
-// ----------------------------------------------------------------
+// ---- strangers at the Unix socket ---------------------------------------------------------------
 
 class Strangers : public LocalLinks {
  protected:
-  Strangers() : island(quick(1)) { island.engine->expect(id_of(2)); }
+  Strangers() : island(with_short_timeouts(1)) { island.engine->expect(id_of(2)); }
 
-  Fd connect() {
-    return std::move(connect_locally({island.id, island.engine->port()}).value());
-  }
+  Fd connect() { return std::move(connect_locally({island.id, island.engine->port()}).value()); }
   static std::array<int, 3> fds_of(const LocalChannel& channel) {
     return {channel.memory.fd(), channel.peer_bell.get(), channel.own_bell.get()};
   }
   static bool is_closed(const Fd& socket) {
     pollfd ready{socket.get(), POLLIN, 0};
     std::byte one;
-    return ::poll(&ready, 1, static_cast<int>(kPatience / kMillisecond)) == 1 &&
+    return ::poll(&ready, 1, static_cast<int>(kTimeout / kMillisecond)) == 1 &&
            ::recv(socket.get(), &one, 1, MSG_DONTWAIT) <= 0;
   }
   void expect_refused(const Hello& hello, std::span<const int> fds) {
     const Fd socket = connect();
     ASSERT_TRUE(send_message(socket.get(), encode_greeting(FrameType::hello, hello), fds).ok());
     EXPECT_TRUE(is_closed(socket));
-    EXPECT_FALSE(link_of(island, id_of(2)).up);
+    EXPECT_FALSE(island.link_stats(id_of(2)).up);
   }
   std::uint64_t rejected() {
     const EngineStats stats = island.engine->stats();
@@ -195,7 +184,7 @@ TEST_F(Strangers, AreRefusedAndCounted) {
   hello = hello_to(island, 2);
   hello.connections = 2;
   expect_refused(hello, fds);
-  hello = hello_to(island, 77);  // not expected: refused when its time is over
+  hello = hello_to(island, 77);  // unexpected, so refused after the timeout
   expect_refused(hello, fds);
   EXPECT_EQ(island.engine->stats().rejected_bad_hello, 4u);
   hello = hello_to(island, 2);
@@ -205,7 +194,7 @@ TEST_F(Strangers, AreRefusedAndCounted) {
   ASSERT_TRUE(send_message(noisy.get(), std::vector<std::byte>(40), {}).ok());
   EXPECT_TRUE(is_closed(noisy));
   EXPECT_EQ(island.engine->stats().rejected_garbage, 3u);
-  EXPECT_TRUE(is_closed(connect()));  // says nothing
+  EXPECT_TRUE(is_closed(connect()));  // sends nothing
   EXPECT_EQ(island.engine->stats().rejected_timeout, 1u);
 }
 
@@ -217,8 +206,8 @@ TEST_F(Strangers, AreBounded) {
       idle.push_back(std::move(socket.value()));
     }
   }
-  Island young(quick(2));  // the network is still there
-  young.engine->dial(island.id, "127.0.0.1", island.engine->port());
+  Island young(with_short_timeouts(2));  // TCP still works
+  young.dial(island);
   young.await_up(island.id);
   EXPECT_GE(island.engine->stats().rejected_overload, 1u);
 }
@@ -231,7 +220,7 @@ TEST_F(Strangers, OfAnotherUserAreRefused) {
   const GreetingBytes bytes = encode_greeting(FrameType::hello, hello_to(island, 2));
   const LocalName name{island.id, island.engine->port()};
   const pid_t child = ::fork();
-  if (child == 0) {  // 0: refused
+  if (child == 0) {  // exits with 0 if it is refused
     if (::setresuid(65534, 65534, 65534) != 0) std::_Exit(2);
     const auto socket = connect_locally(name);
     if (!socket) std::_Exit(3);
@@ -242,10 +231,10 @@ TEST_F(Strangers, OfAnotherUserAreRefused) {
   ASSERT_EQ(::waitpid(child, &status, 0), child);
   EXPECT_EQ(status, 0);
   EXPECT_EQ(rejected(), 1u);
-  EXPECT_FALSE(link_of(island, id_of(2)).up);
+  EXPECT_FALSE(island.link_stats(id_of(2)).up);
 }
 
-TEST_F(LocalLinks, NothingIsSaidToAnotherUsersSocket) {
+TEST_F(LocalLinks, SendNothingToAnotherUsersSocket) {
   if (::geteuid() != 0) {
     GTEST_SKIP() << "only root can become another user";
   }
@@ -255,7 +244,7 @@ TEST_F(LocalLinks, NothingIsSaidToAnotherUsersSocket) {
   int answer[2];
   ASSERT_EQ(::pipe2(answer, O_CLOEXEC), 0);
   const pid_t child = ::fork();
-  if (child == 0) {  // says 'l' when it listens; then how many bytes it was told
+  if (child == 0) {  // writes 'l' once it listens, and exits with 0 if it receives nothing
     if (::setresuid(65534, 65534, 65534) != 0) std::_Exit(2);
     const auto listener = listen_locally({id_of(1), old.engine->port()});
     if (!listener || ::write(answer[1], "l", 1) != 1) std::_Exit(3);
@@ -269,8 +258,8 @@ TEST_F(LocalLinks, NothingIsSaidToAnotherUsersSocket) {
   char listening = 0;
   ASSERT_EQ(::read(answer[0], &listening, 1), 1);
   Island young(2);
-  join(young, old);
-  EXPECT_EQ(link_of(young, old.id).transport, Transport::tcp);
+  young.connect_to(old);
+  EXPECT_EQ(young.link_stats(old.id).transport, Transport::tcp);
   int status = -1;
   ASSERT_EQ(::waitpid(child, &status, 0), child);
   EXPECT_EQ(status, 0);
@@ -278,12 +267,11 @@ TEST_F(LocalLinks, NothingIsSaidToAnotherUsersSocket) {
   ::close(answer[1]);
 }
 
-// ---- a partner that knows the secret, and breaks the rules
-// ---------------------------------------
+// ---- a peer that knows the secret but violates the protocol -------------------------------------
 
-class Partners : public Strangers {
+class FaultyPeer : public Strangers {
  protected:
-  // The other end of a link that is up, in this test's hands.
+  // Establishes a link whose dialling end the test controls.
   void link_up() {
     ends = local_channels();
     socket = connect();
@@ -291,13 +279,13 @@ class Partners : public Strangers {
     ASSERT_TRUE(send_message(socket.get(), bytes, fds_of(ends.first)).ok());
     island.await_up(id_of(2));
     view = ends.first.memory.ring(0);
-    ASSERT_EQ(link_of(island, id_of(2)).transport, Transport::shm);
+    ASSERT_EQ(island.link_stats(id_of(2)).transport, Transport::shm);
   }
   void ring() const {
     const std::uint64_t one = 1;
     ASSERT_EQ(::write(ends.first.peer_bell.get(), &one, sizeof one), 8);
   }
-  void say(std::span<const std::byte> bytes) {
+  void send(std::span<const std::byte> bytes) {
     RingWriter writer(view);
     std::memcpy(writer.space(bytes.size()).value().data(), bytes.data(), bytes.size());
     writer.commit((bytes.size() + 15) / 16 * 16);
@@ -319,14 +307,14 @@ class Partners : public Strangers {
   RingView view;
 };
 
-TEST_F(Partners, GarbageInTheRingEndsTheLink) {
+TEST_F(FaultyPeer, GarbageInTheRingEndsTheLink) {
   link_up();
-  say(std::vector<std::byte>(64, std::byte{0x7f}));
+  send(std::vector<std::byte>(64, std::byte{0x7f}));
   expect_end(LinkEnd::protocol);
   EXPECT_EQ(island.engine->stats().protocol_errors, 1u);
 }
 
-TEST_F(Partners, ImpossibleWritingIndicesEndTheLink) {
+TEST_F(FaultyPeer, ImpossibleWritingIndicesEndTheLink) {
   for (const std::uint64_t bad : {std::uint64_t{1} << 40, UINT64_MAX}) {
     link_up();
     view.indices->head = bad;
@@ -335,13 +323,13 @@ TEST_F(Partners, ImpossibleWritingIndicesEndTheLink) {
   }
 }
 
-TEST_F(Partners, ImpossibleReadingIndicesEndTheLink) {
+TEST_F(FaultyPeer, ImpossibleReadingIndicesEndTheLink) {
   const std::vector<std::byte> state(8u << 20);
   island.engine->publish({1, {state}, nullptr});
   for (const std::uint64_t bad : {std::uint64_t{1} << 40, UINT64_MAX}) {
     link_up();
     ends.first.memory.ring(1).indices->tail = bad;
-    // It looks at this index when its own count says that the ring is full.
+    // The engine reads this index only when its ring seems full, so request a lot of state.
     FrameHeader request;
     request.type = FrameType::state_request;
     request.length = 8;
@@ -350,18 +338,18 @@ TEST_F(Partners, ImpossibleReadingIndicesEndTheLink) {
     const HeaderBytes header = encode_header(request);
     std::copy(header.begin(), header.end(), bytes.begin());
     store_le<std::uint64_t>(bytes.data() + kHeaderBytes, state.size());
-    say(bytes);
+    send(bytes);
     expect_end(LinkEnd::protocol);
   }
 }
 
-TEST_F(Partners, TalkOnTheSocketEndsTheLink) {
+TEST_F(FaultyPeer, DataOnTheSocketEndsTheLink) {
   link_up();
   ASSERT_EQ(::send(socket.get(), "x", 1, 0), 1);
   expect_end(LinkEnd::protocol);
 }
 
-TEST_F(Partners, EndsAreHeardAfterWhatWasSaidBefore) {
+TEST_F(FaultyPeer, TheRingIsDrainedBeforeACloseIsReported) {
   link_up();
   FrameHeader bye;
   bye.type = FrameType::bye;
@@ -370,7 +358,7 @@ TEST_F(Partners, EndsAreHeardAfterWhatWasSaidBefore) {
   std::memcpy(writer.space(bytes.size()).value().data(), bytes.data(), bytes.size());
   writer.commit(bytes.size());
   (void)writer.publish();
-  socket.reset();  // without a bell
+  socket.reset();  // without ringing the doorbell
   EXPECT_EQ(island.await_down(id_of(2)).reason, LinkEnd::bye);
 
   link_up();
@@ -378,7 +366,7 @@ TEST_F(Partners, EndsAreHeardAfterWhatWasSaidBefore) {
   EXPECT_EQ(island.await_down(id_of(2)).reason, LinkEnd::reset);
 }
 
-TEST_F(Partners, SilenceEndsTheLink) {
+TEST_F(FaultyPeer, SilenceEndsTheLink) {
   EngineOptions options = options_of(5);
   options.heartbeat = 50 * kMillisecond;
   options.silence = 400 * kMillisecond;

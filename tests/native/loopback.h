@@ -1,6 +1,5 @@
-// Some cores and the frames between them, in one thread and without time: what the unit tests of
-// the collectives drive by hand. Frames are copied when their Send is taken, and arrive in order
-// or, with a seed, in any order.
+// An in-memory network of Cores that unit tests step by hand, without threads or time. Frames are
+// copied when they are sent. They arrive in order, or in random order after shuffle().
 #pragma once
 
 #include <gtest/gtest.h>
@@ -28,9 +27,7 @@ struct Buffers {
   std::vector<float> in;
   std::vector<float> out;
   [[nodiscard]] std::span<const std::byte> in_bytes() const { return std::as_bytes(std::span(in)); }
-  [[nodiscard]] std::span<std::byte> out_bytes() {
-    return std::as_writable_bytes(std::span(out));
-  }
+  [[nodiscard]] std::span<std::byte> out_bytes() { return std::as_writable_bytes(std::span(out)); }
 };
 
 struct Frame {
@@ -106,7 +103,7 @@ class Loopback {
     return request.id;
   }
 
-  // Takes all actions and all data; Sends become frames under way.
+  // Drains the actions and data of all cores, and puts their frames in flight.
   void collect() {
     Action action;
     for (std::size_t peer = 0; peer < size(); ++peer) {
@@ -118,7 +115,7 @@ class Loopback {
       }
     }
   }
-  // Delivers one frame, if there is one that `wanted` lets through.
+  // Delivers one frame that satisfies `wanted`. Returns false if there is none.
   template <typename Wanted>
   bool step(Wanted wanted) {
     std::vector<std::size_t> candidates;
@@ -142,15 +139,15 @@ class Loopback {
     while (step(wanted)) {
     }
   }
-  // Delivers one frame the way a reactor does: into place() if there is one.
+  // Delivers a frame as the reactor does, into the memory that place() returns, if any.
   void deliver(const Frame& frame) {
     Core& to = core(frame.to);
     OpId op = 0;
     const std::span<std::byte> place = to.place(peer_id(frame.from), frame.header, op);
-    // A reactor's own memory need not be aligned.
-    std::vector<std::byte> crooked(frame.payload.size() + 1);
-    std::copy(frame.payload.begin(), frame.payload.end(), crooked.begin() + 1);
-    std::span<const std::byte> payload = std::span(crooked).subspan(1);
+    // The reactor's own buffers need not be aligned.
+    std::vector<std::byte> unaligned(frame.payload.size() + 1);
+    std::copy(frame.payload.begin(), frame.payload.end(), unaligned.begin() + 1);
+    std::span<const std::byte> payload = std::span(unaligned).subspan(1);
     if (!place.empty()) {
       ASSERT_EQ(place.size(), frame.payload.size());
       std::copy(frame.payload.begin(), frame.payload.end(), place.begin());
@@ -163,9 +160,9 @@ class Loopback {
   }
 
   [[nodiscard]] std::optional<Complete> completed(std::size_t peer, OpId op) const {
-    const auto found = completed_[peer].find(op);
-    if (found == completed_[peer].end()) return std::nullopt;
-    return found->second;
+    const auto it = completed_[peer].find(op);
+    if (it == completed_[peer].end()) return std::nullopt;
+    return it->second;
   }
   [[nodiscard]] bool ended_with(std::size_t peer, OpId op, Code code) const {
     const std::optional<Complete> end = completed(peer, op);
@@ -192,7 +189,7 @@ class Loopback {
   }
 
   std::vector<Frame> under_way;
-  bool pulls = true;  // false: data stays in the cores
+  bool pulls = true;  // if false, data frames stay in the cores
 
  private:
   void handle(std::size_t peer, Action& action) {

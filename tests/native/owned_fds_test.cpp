@@ -1,4 +1,4 @@
-// What a forked child inherits of an engine: nothing that keeps a connection open.
+// Tests that a forked child closes exactly the descriptors that an Fd owns.
 #include <gtest/gtest.h>
 #include <poll.h>
 #include <sys/socket.h>
@@ -11,20 +11,20 @@
 namespace atoll_core {
 namespace owned_fds_test {
 
-TEST(OwnedFds, AChildThatLivesKeepsNoConnectionOpen) {
+TEST(OwnedFds, AreClosedInAForkedChild) {
   int ends[2];
   ASSERT_EQ(::socketpair(AF_UNIX, SOCK_STREAM, 0, ends), 0);
   Fd mine(ends[0]);
-  int told[2];
-  ASSERT_EQ(::pipe(told), 0);  // nobody's: the child keeps it
+  int pipe_fds[2];
+  ASSERT_EQ(::pipe(pipe_fds), 0);  // not owned by an Fd, so the child keeps it
   const pid_t child = ::fork();
   if (child == 0) {
     const char here = 1;
-    (void)!::write(told[1], &here, 1);
+    (void)!::write(pipe_fds[1], &here, 1);
     while (true) ::pause();
   }
   char byte = 0;
-  ASSERT_EQ(::read(told[0], &byte, 1), 1);
+  ASSERT_EQ(::read(pipe_fds[0], &byte, 1), 1);
   mine.reset();
   pollfd other{.fd = ends[1], .events = POLLIN, .revents = 0};
   const int ended = ::poll(&other, 1, 20'000);
@@ -33,31 +33,33 @@ TEST(OwnedFds, AChildThatLivesKeepsNoConnectionOpen) {
   ASSERT_EQ(ended, 1) << "the child holds the connection";
   EXPECT_EQ(::read(ends[1], &byte, 1), 0);
   ::close(ends[1]);
-  ::close(told[0]);
-  ::close(told[1]);
+  ::close(pipe_fds[0]);
+  ::close(pipe_fds[1]);
 }
 
-TEST(OwnedFds, WhatWasReleasedIsSomebodyElses) {
+TEST(OwnedFds, AReusedNumberStaysOpenInAForkedChild) {
   int first[2];
   ASSERT_EQ(::socketpair(AF_UNIX, SOCK_STREAM, 0, first), 0);
-  { const Fd gone(first[0]); }
-  int told[2];  // has the number that was released
-  ASSERT_EQ(::pipe(told), 0);
-  ASSERT_EQ(told[0], first[0]);
+  {
+    const Fd gone(first[0]);
+  }
+  int pipe_fds[2];  // reuses the released number
+  ASSERT_EQ(::pipe(pipe_fds), 0);
+  ASSERT_EQ(pipe_fds[0], first[0]);
   const pid_t child = ::fork();
   if (child == 0) {
     char byte = 0;
-    ::_exit(::read(told[0], &byte, 1) == 1 ? 0 : 1);
+    ::_exit(::read(pipe_fds[0], &byte, 1) == 1 ? 0 : 1);
   }
   const char word = 1;
-  ASSERT_EQ(::write(told[1], &word, 1), 1);
+  ASSERT_EQ(::write(pipe_fds[1], &word, 1), 1);
   int status = 0;
   ASSERT_EQ(::waitpid(child, &status, 0), child);
   EXPECT_TRUE(WIFEXITED(status));
   EXPECT_EQ(WEXITSTATUS(status), 0);
   ::close(first[1]);
-  ::close(told[0]);
-  ::close(told[1]);
+  ::close(pipe_fds[0]);
+  ::close(pipe_fds[1]);
 }
 
 }  // namespace owned_fds_test

@@ -1,4 +1,4 @@
-// Links that pack payloads: what arrives is what was sent, in fewer bytes.
+// Tests that packed payloads arrive unchanged and take fewer bytes.
 
 #include <gtest/gtest.h>
 
@@ -18,13 +18,17 @@ namespace packed_link_test {
 std::vector<float> weights(unsigned seed, std::size_t count) {
   std::mt19937 random(seed);
   std::normal_distribution<float> numbers(0, 0.02F);
-  std::vector<float> found(count);
-  for (float& one : found) one = numbers(random);
-  return found;
+  std::vector<float> result(count);
+  for (float& one : result) one = numbers(random);
+  return result;
 }
 
-void always(EngineOptions& options) { options.packing = Packing::always; }
-void never(EngineOptions& options) { options.packing = Packing::never; }
+void always(EngineOptions& options) {
+  options.packing = Packing::always;
+}
+void never(EngineOptions& options) {
+  options.packing = Packing::never;
+}
 
 std::uint64_t saved(const Island& island) {
   std::uint64_t bytes = 0;
@@ -56,13 +60,13 @@ std::vector<std::vector<float>> sums(Atoll& atoll, CodecId codec) {
   return out;
 }
 
-TEST(PackedLink, SumsAreTheSameBits) {
+TEST(PackedLink, SumsAreBitIdentical) {
   Atoll packing(3, always);
   Atoll plain(3, never);
   for (const CodecId codec : {CodecId::fp32, CodecId::int8, CodecId::fp4}) {
     const auto expected = sums(plain, codec);
     const std::uint64_t before = saved(packing[0]);
-    // The first ones may go out before the others have said that they unpack.
+    // The first frames may be sent before the peers have announced that they unpack.
     for (int round = 0; round < 1'000 && saved(packing[0]) == before; ++round) {
       ASSERT_EQ(sums(packing, codec), expected);
     }
@@ -71,22 +75,22 @@ TEST(PackedLink, SumsAreTheSameBits) {
   EXPECT_EQ(saved(plain[0]), 0U);
 }
 
-TEST(PackedLink, AStateComesInFewerBytes) {
+TEST(PackedLink, StateTransferIsPacked) {
   Atoll atoll(2, always);
   const auto state = std::make_shared<std::vector<float>>(weights(7, 2'000'003));
   const auto bytes = std::as_bytes(std::span(*state));
   atoll[0].engine->publish({3, {bytes, bytes}, state});
   std::vector<std::byte> out(bytes.size());
   for (int round = 0; round < 1'000 && saved(atoll[0]) < bytes.size() / 8; ++round) {
-    const auto op = atoll[1].engine->fetch(atoll[0].id, 3, 1, 0, out, kPatience);
+    const auto op = atoll[1].engine->fetch(atoll[0].id, 3, 1, 0, out, kTimeout);
     ASSERT_EQ(atoll[1].code(op.value()), Code::ok);
     ASSERT_TRUE(std::equal(out.begin(), out.end(), bytes.begin()));
   }
   EXPECT_GE(saved(atoll[0]), bytes.size() / 8);
 }
 
-// One of before payloads could be packed says nothing of it.
-TEST(PackedLink, WhoDoesNotUnpackGetsPayloadsAsTheyAre) {
+// A peer of an older release does not set kUnpacks in its heartbeats.
+TEST(PackedLink, AnOlderPeerGetsUnpackedPayloads) {
   EngineOptions options = options_of(1);
   always(options);
   Island holder(options);
@@ -94,21 +98,21 @@ TEST(PackedLink, WhoDoesNotUnpackGetsPayloadsAsTheyAre) {
   const auto bytes = std::as_bytes(std::span(*state));
   holder.engine->publish({3, {bytes, bytes}, state});
   const RawPeer peer = linked_raw_peer(holder, 2);
-  peer.say(FrameHeader{});  // its heartbeat
+  peer.send(FrameHeader{});  // its heartbeat
   std::array<std::byte, 8> wanted{};
   store_le(wanted.data(), std::uint64_t{bytes.size()});
-  peer.say(FrameHeader{.type = FrameType::state_request, .channel = 1, .length = 8, .epoch = 3},
-           wanted);
-  std::vector<std::byte> found;
-  while (found.size() < bytes.size()) {
-    const auto header = parse_header(peer.hear(kHeaderBytes));
+  peer.send(FrameHeader{.type = FrameType::state_request, .channel = 1, .length = 8, .epoch = 3},
+            wanted);
+  std::vector<std::byte> result;
+  while (result.size() < bytes.size()) {
+    const auto header = parse_header(peer.receive(kHeaderBytes));
     ASSERT_TRUE(header.ok());
-    const auto payload = peer.hear(header.value().length);
+    const auto payload = peer.receive(header.value().length);
     if (header.value().type != FrameType::state_data) continue;
     ASSERT_FALSE(is_packed(header.value()));
-    found.insert(found.end(), payload.begin(), payload.end());
+    result.insert(result.end(), payload.begin(), payload.end());
   }
-  EXPECT_TRUE(std::equal(found.begin(), found.end(), bytes.begin(), bytes.end()));
+  EXPECT_TRUE(std::equal(result.begin(), result.end(), bytes.begin(), bytes.end()));
 }
 
 }  // namespace packed_link_test

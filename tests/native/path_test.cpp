@@ -1,9 +1,10 @@
-// What a link's connections make of their path: how much waits in the kernel, how large chunks are.
+// Tests the settings that depend on the network path: unsent bytes, congestion control and chunk
+// size.
 #include "atoll/net/path.h"
 
 #include <gtest/gtest.h>
-#include <linux/tcp.h>
 #include <linux/inet_diag.h>
+#include <linux/tcp.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
 
@@ -14,19 +15,20 @@
 #include "atoll/base/limits.h"
 #include "atoll/collective/planning.h"
 #include "atoll/net/fd.h"
+#include "raw_peer.h"
 #include "topology_samples.h"
 
 namespace atoll_core {
 namespace path_test {
 
-TEST(Path, LittleWaitsUnsentBehindASlowConnection) {
+TEST(Path, TheUnsentLimitScalesWithTheRate) {
   EXPECT_EQ(unsent_bytes_for(0), 32 << 10);
-  EXPECT_EQ(unsent_bytes_for(0.5e6), 32 << 10);   // 65 ms of it
-  EXPECT_EQ(unsent_bytes_for(10e6), 200'000);     // 20 ms
+  EXPECT_EQ(unsent_bytes_for(0.5e6), 32 << 10);  // 65 ms
+  EXPECT_EQ(unsent_bytes_for(10e6), 200'000);    // 20 ms
   EXPECT_EQ(unsent_bytes_for(1e12), kUnsentBytes);
 }
 
-TEST(Path, ASocketHasTheCongestionControlThatItIsGiven) {
+TEST(Path, SetsTheRequestedCongestionControl) {
   const Fd fd(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
   ASSERT_TRUE(fd.valid());
   const std::string before = congestion_of(fd.get());
@@ -37,13 +39,13 @@ TEST(Path, ASocketHasTheCongestionControlThatItIsGiven) {
   EXPECT_EQ(congestion_of(fd.get()), before);
   choose_congestion(fd.get(), "none-such");
   EXPECT_EQ(congestion_of(fd.get()), before);
-  choose_congestion(fd.get(), "reno");  // which every kernel has
+  choose_congestion(fd.get(), "reno");  // every kernel has it
   EXPECT_EQ(congestion_of(fd.get()), "reno");
   EXPECT_TRUE(has_congestion("reno"));
   EXPECT_FALSE(has_congestion("none-such"));
 }
 
-// What BBR thinks its path carries.
+// Returns BBR's bandwidth estimate.
 std::uint64_t bbr_bytes_per_s(int fd) {
   tcp_cc_info info{};
   socklen_t length = sizeof info;
@@ -51,38 +53,32 @@ std::uint64_t bbr_bytes_per_s(int fd) {
   return std::uint64_t{info.bbr.bbr_bw_hi} << 32 | info.bbr.bbr_bw_lo;
 }
 
-TEST(Path, BbrBeginsAnewAndOthersGoOn) {
-  const Fd listener(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
-  const Fd sender(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
-  sockaddr_in address{};
-  address.sin_family = AF_INET;
-  address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
-  socklen_t length = sizeof address;
-  auto* at = reinterpret_cast<sockaddr*>(&address);
-  ASSERT_EQ(::bind(listener.get(), at, length), 0);
+TEST(Path, RestartAffectsOnlyBbr) {
+  const Fd listener = testing::bound_socket();
   ASSERT_EQ(::listen(listener.get(), 1), 0);
-  ASSERT_EQ(::getsockname(listener.get(), at, &length), 0);
-  ASSERT_EQ(::connect(sender.get(), at, length), 0);
+  const Fd sender = testing::connected_socket(local_port(listener.get()));
   const Fd receiver(::accept(listener.get(), nullptr, nullptr));
   ASSERT_TRUE(receiver.valid());
   choose_congestion(sender.get(), "reno");
-  renew_congestion(sender.get());
+  restart_bbr(sender.get());
   EXPECT_EQ(congestion_of(sender.get()), "reno");
   choose_congestion(sender.get(), "bbr");
   if (congestion_of(sender.get()) != "bbr") GTEST_SKIP() << "this system has no BBR";
   std::vector<char> bytes(64 << 10);
-  ASSERT_EQ(::send(sender.get(), bytes.data(), bytes.size(), 0), static_cast<ssize_t>(bytes.size()));
-  ASSERT_EQ(::recv(receiver.get(), bytes.data(), bytes.size(), MSG_WAITALL), static_cast<ssize_t>(bytes.size()));
-  // The answer carries the acknowledgement of what was read.
+  ASSERT_EQ(::send(sender.get(), bytes.data(), bytes.size(), 0),
+            static_cast<ssize_t>(bytes.size()));
+  ASSERT_EQ(::recv(receiver.get(), bytes.data(), bytes.size(), MSG_WAITALL),
+            static_cast<ssize_t>(bytes.size()));
+  // The reply carries the acknowledgement of the data.
   ASSERT_EQ(::send(receiver.get(), "x", 1, 0), 1);
   ASSERT_EQ(::recv(sender.get(), bytes.data(), 1, MSG_WAITALL), 1);
   EXPECT_GT(bbr_bytes_per_s(sender.get()), 0u);
-  renew_congestion(sender.get());
+  restart_bbr(sender.get());
   EXPECT_EQ(congestion_of(sender.get()), "bbr");
   EXPECT_EQ(bbr_bytes_per_s(sender.get()), 0u);
 }
 
-TEST(Path, WhatIsNoSocketTellsNothing) {
+TEST(Path, AnInvalidDescriptorYieldsDefaults) {
   EXPECT_EQ(round_trip_s(-1), 0);
   EXPECT_EQ(delivered_bytes_per_s(-1), 0);
   EXPECT_EQ(congestion_of(-1), "");
@@ -103,8 +99,8 @@ std::uint32_t chunk_in(double bytes_per_s, double rtt_s, CodecId codec = CodecId
   return choose(request, view, CoreOptions{}).chunk_bytes;
 }
 
-TEST(Path, ChunksTakeNoLongerThanTheWayItself) {
-  // 25 MB/s and 40 ms one way are 1 MB under way, on 16 connections to each of 3 members.
+TEST(Path, ChunkSizeFollowsTheBandwidthDelayProduct) {
+  // 25 MB/s for 40 ms is 1 MB in flight, spread over 16 connections to each of 3 members.
   EXPECT_EQ(chunk_in(25e6, 0.08), 16u << 10);
   EXPECT_EQ(chunk_in(250e6, 0.08), 128u << 10);
   EXPECT_EQ(chunk_in(25e6, 0.08, CodecId::int8), 64u << 10) << "as many bytes travel";

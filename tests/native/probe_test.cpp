@@ -1,4 +1,4 @@
-// Measuring links between real engines on loopback.
+// Tests Engine::probe() between real engines.
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -16,7 +16,7 @@ namespace probe_test {
 using testing::Atoll;
 using testing::id_of;
 using testing::Island;
-using testing::kPatience;
+using testing::kTimeout;
 
 OpId probe(Island& from, const PeerId& to, const Engine::ProbeOptions& options = {}) {
   auto op = from.engine->probe(to, options);
@@ -30,18 +30,18 @@ TEST(Probe, GivesARateAndARoundTripBothWays) {
   const OpId back = probe(atoll[1], atoll[0].id);
   for (const Outcome& outcome : {atoll[0].finish(there), atoll[1].finish(back)}) {
     EXPECT_EQ(outcome.code, Code::ok) << outcome.message;
-    EXPECT_GT(outcome.bytes_per_s, 1e6);  // a loopback that is slower than this is none
+    EXPECT_GT(outcome.bytes_per_s, 1e6);  // any loopback is faster
     EXPECT_GT(outcome.round_trip, 0);
-    EXPECT_LT(outcome.round_trip, kPatience);
+    EXPECT_LT(outcome.round_trip, kTimeout);
   }
 }
 
-TEST(Probe, AllLinksAtOnceAndOpsGoOn) {
+TEST(Probe, RunsOnAllLinksAlongsideOps) {
   Atoll atoll(3);
   std::vector<float> in(1 << 18, 1);
   std::vector<std::vector<float>> out(3, std::vector<float>(in.size()));
   Engine::ProbeOptions options;
-  options.timeout = kPatience;
+  options.timeout = kTimeout;
   for (int round = 0; round < 3; ++round) {
     std::vector<OpId> probes;
     std::vector<OpId> sums;
@@ -61,7 +61,7 @@ TEST(Probe, AllLinksAtOnceAndOpsGoOn) {
   for (const auto& result : out) EXPECT_EQ(result, std::vector<float>(in.size(), 3));
 }
 
-TEST(Probe, ItsEndIsAnEventAndItsOutcomeIsKept) {
+TEST(Probe, EmitsAnEventAndKeepsItsOutcome) {
   Atoll atoll(2);
   const OpId op = probe(atoll[0], atoll[1].id);
   atoll[0].await<OpEnded>([op](const OpEnded& event) { return event.op == op; });
@@ -71,12 +71,12 @@ TEST(Probe, ItsEndIsAnEventAndItsOutcomeIsKept) {
   atoll[0].engine->release(op);
 }
 
-TEST(Probe, WithoutALinkThereIsNothingToMeasure) {
+TEST(Probe, FailsWithoutALink) {
   Island alone(1);
   EXPECT_EQ(alone.code(probe(alone, id_of(9))), Code::peer_lost);
 }
 
-TEST(Probe, OneAtATimeOnALink) {
+TEST(Probe, RejectsASecondProbeOfTheSameLink) {
   Atoll atoll(2);
   const OpId first = probe(atoll[0], atoll[1].id);
   const OpId second = probe(atoll[0], atoll[1].id);
@@ -87,7 +87,7 @@ TEST(Probe, OneAtATimeOnALink) {
 TEST(Probe, ALostPeerEndsIt) {
   auto atoll = std::make_unique<Atoll>(2);
   Engine::ProbeOptions options;
-  options.timeout = kPatience;
+  options.timeout = kTimeout;
   const OpId op = probe((*atoll)[0], (*atoll)[1].id, options);
   (*atoll)[1].engine->close();
   const Code code = (*atoll)[0].code(op);

@@ -1,4 +1,4 @@
-// The probe's two machines, joined by a modelled link of a known rate and round trip.
+// Tests Prober and ProbeResponder over a simulated link of known rate and latency.
 #include "atoll/engine/prober.h"
 
 #include <gtest/gtest.h>
@@ -25,21 +25,21 @@ PeerId id_of(unsigned number) {
 struct Line {
   double bytes_per_s = 1e8;
   Nanos latency = 10 * kMillisecond;
-  Nanos jitter = 0;  // of single frames, so that they overtake one another
+  Nanos jitter = 0;  // per frame, which reorders them
 };
 
-// `asker` probes `answerer`; time jumps from event to event.
-class Sea {
+// A discrete-event simulation in which `prober` probes `responder`.
+class SimulatedLink {
  public:
-  explicit Sea(const Line& line) : line_(line) {}
+  explicit SimulatedLink(const Line& line) : line_(line) {}
 
   ProbeEnd probe(ProbeRequest request) {
-    request.peer = answerer_id;
-    EXPECT_TRUE(asker.start(request, now).ok());
+    request.peer = responder_id;
+    EXPECT_TRUE(prober.start(request, now).ok());
     while (!ended_) {
       drain();
       if (ended_) break;
-      const Nanos due = asker.tick(now);
+      const Nanos due = prober.tick(now);
       drain();
       if (ended_) break;
       if (arrivals_.empty() || due < arrivals_.begin()->first) {
@@ -60,21 +60,21 @@ class Sea {
     return end;
   }
 
-  PeerId asker_id = id_of(1);
-  PeerId answerer_id = id_of(2);
-  Prober asker;
-  ProbeAnswers answers;
+  PeerId prober_id = id_of(1);
+  PeerId responder_id = id_of(2);
+  Prober prober;
+  ProbeResponder responder;
   Nanos now = 1'000 * kSecond;
-  bool deaf = false;
-  double other_bytes_per_s = 0;  // of the link, taken by data
+  bool unresponsive = false;
+  double other_bytes_per_s = 0;  // other traffic on the link
   std::uint64_t filler = 0;
-  std::uint64_t most_under_way = 0;
-  Nanos burst_over = 0;  // when the last filler arrived
+  std::uint64_t max_in_flight = 0;
+  Nanos burst_ended_at = 0;  // when the last filler arrived
 
  private:
   void drain() {
     ProbeAction action;
-    while (asker.next(action) || answers.next(action)) {
+    while (prober.next(action) || responder.next(action)) {
       if (auto* end = std::get_if<ProbeEnd>(&action)) {
         ended_ = *end;
         continue;
@@ -82,34 +82,34 @@ class Sea {
       const ProbeSend& send = std::get<ProbeSend>(action);
       const double rate = line_.bytes_per_s - other_bytes_per_s;
       const auto size = static_cast<double>(kHeaderBytes + send.header.length);
-      Nanos& free = send.to == answerer_id ? free_there_ : free_back_;
+      Nanos& free = send.to == responder_id ? free_there_ : free_back_;
       free = std::max(free, now) + static_cast<Nanos>(size / rate * 1e9);
-      const Nanos shake =
+      const Nanos jitter =
           line_.jitter == 0
               ? 0
               : static_cast<Nanos>(random_() % static_cast<std::uint64_t>(line_.jitter));
       if (send.filler) {
         filler += send.header.length;
-        under_way_ += send.header.length;
-        most_under_way = std::max(most_under_way, under_way_);
+        in_flight_ += send.header.length;
+        max_in_flight = std::max(max_in_flight, in_flight_);
       }
-      arrivals_.emplace(free + line_.latency + shake, send);
+      arrivals_.emplace(free + line_.latency + jitter, send);
     }
   }
   void arrive(const ProbeSend& send) {
-    if (send.to == asker_id) {
-      EXPECT_TRUE(asker.deliver(answerer_id, send.header, send.reply, now).ok());
+    if (send.to == prober_id) {
+      EXPECT_TRUE(prober.deliver(responder_id, send.header, send.reply, now).ok());
       return;
     }
     if (send.filler) {
-      under_way_ -= send.header.length;
-      burst_over = now;
+      in_flight_ -= send.header.length;
+      burst_ended_at = now;
     }
     received_ += kHeaderBytes + send.header.length;
-    if (deaf) return;
+    if (unresponsive) return;
     const auto others =
         static_cast<std::uint64_t>(other_bytes_per_s * static_cast<double>(now) / 1e9);
-    EXPECT_TRUE(answers.deliver(asker_id, send.header, received_ + others, now).ok());
+    EXPECT_TRUE(responder.deliver(prober_id, send.header, received_ + others, now).ok());
   }
 
   Line line_;
@@ -118,7 +118,7 @@ class Sea {
   Nanos free_there_ = 0;
   Nanos free_back_ = 0;
   std::uint64_t received_ = 0;
-  std::uint64_t under_way_ = 0;
+  std::uint64_t in_flight_ = 0;
   std::optional<ProbeEnd> ended_;
 };
 
@@ -130,14 +130,14 @@ ProbeRequest request_of(OpId op, Nanos duration = 100 * kMillisecond) {
   return request;
 }
 
-TEST(Prober, MeasuresWhatTheLineIs) {
+TEST(Prober, MeasuresRateAndRoundTrip) {
   for (const double rate : {1e5, 1e6, 1e7, 1e8, 1e9}) {
     for (const Nanos latency : {50 * kMicrosecond, 5 * kMillisecond, 50 * kMillisecond}) {
-      Sea sea(Line{rate, latency});
-      const ProbeEnd end = sea.probe(request_of(7));
+      SimulatedLink link(Line{rate, latency});
+      const ProbeEnd end = link.probe(request_of(7));
       EXPECT_EQ(end.code, Code::ok);
       EXPECT_EQ(end.op, 7u);
-      // The way there and back, and the headers' own time.
+      // Twice the latency, plus the time to transmit the headers.
       EXPECT_GE(end.round_trip, 2 * latency);
       EXPECT_LE(end.round_trip, 2 * latency + static_cast<Nanos>(2.5e9 * 48 / rate) + 1'000);
       // A burst opens the window to 8 MiB a round trip, no further.
@@ -148,55 +148,55 @@ TEST(Prober, MeasuresWhatTheLineIs) {
   }
 }
 
-// More than half a second of filler must never be in the way of anything.
-TEST(Prober, IsNeverFarAheadOfASlowLine) {
+// No more than about half a second of filler may ever be queued.
+TEST(Prober, QueuesLittleOnASlowLine) {
   for (const double rate : {1.25e5, 1e6, 1e7}) {
-    Sea sea(Line{rate, 10 * kMillisecond});
-    const Nanos began = sea.now;
-    sea.probe(request_of(1));
-    EXPECT_LE(static_cast<double>(sea.most_under_way) / rate, 0.6) << rate;
-    EXPECT_LE(sea.burst_over - began, kSecond) << rate;
+    SimulatedLink link(Line{rate, 10 * kMillisecond});
+    const Nanos start = link.now;
+    link.probe(request_of(1));
+    EXPECT_LE(static_cast<double>(link.max_in_flight) / rate, 0.6) << rate;
+    EXPECT_LE(link.burst_ended_at - start, kSecond) << rate;
   }
 }
 
-TEST(Prober, StopsAtItsBytes) {
-  Sea sea(Line{1e9, kMillisecond});
+TEST(Prober, StopsAtMaxBytes) {
+  SimulatedLink link(Line{1e9, kMillisecond});
   ProbeRequest request = request_of(1);
   request.max_bytes = 300'000;
-  EXPECT_EQ(sea.probe(request).code, Code::ok);
-  EXPECT_EQ(sea.filler, 300'000u);
+  EXPECT_EQ(link.probe(request).code, Code::ok);
+  EXPECT_EQ(link.filler, 300'000u);
   request.op = 2;
   request.max_bytes = UINT64_MAX;
   request.duration = kNever;
-  sea.filler = 0;
-  EXPECT_EQ(sea.probe(request).code, Code::ok);
-  EXPECT_LE(sea.filler, limits::kMaxProbeBytes);
+  link.filler = 0;
+  EXPECT_EQ(link.probe(request).code, Code::ok);
+  EXPECT_LE(link.filler, limits::kMaxProbeBytes);
 }
 
-TEST(Prober, CountsWhatElseTheLinkCarries) {
-  Sea sea(Line{1e7, kMillisecond});
-  sea.other_bytes_per_s = 6e6;
-  EXPECT_NEAR(sea.probe(request_of(1)).bytes_per_s, 1e7, 1.5e6);
+TEST(Prober, IncludesOtherTrafficInTheRate) {
+  SimulatedLink link(Line{1e7, kMillisecond});
+  link.other_bytes_per_s = 6e6;
+  EXPECT_NEAR(link.probe(request_of(1)).bytes_per_s, 1e7, 1.5e6);
 }
 
 TEST(Prober, FramesMayOvertakeOneAnother) {
-  Sea sea(Line{1e8, 5 * kMillisecond, 8 * kMillisecond});
-  const ProbeEnd end = sea.probe(request_of(1));
+  SimulatedLink link(Line{1e8, 5 * kMillisecond, 8 * kMillisecond});
+  const ProbeEnd end = link.probe(request_of(1));
   EXPECT_EQ(end.code, Code::ok);
   EXPECT_GT(end.bytes_per_s, 0.6e8);
   EXPECT_LT(end.bytes_per_s, 1.4e8);
 }
 
-TEST(Prober, WhoDoesNotAnswerIsNotWaitedFor) {
-  Sea sea(Line{});
-  sea.deaf = true;
-  const Nanos began = sea.now;
-  const ProbeEnd end = sea.probe(request_of(1));
+TEST(Prober, TimesOutWithoutAReply) {
+  SimulatedLink link(Line{});
+  link.unresponsive = true;
+  const Nanos start = link.now;
+  const ProbeEnd end = link.probe(request_of(1));
   EXPECT_EQ(end.code, Code::deadline);
-  EXPECT_EQ(sea.now - began, 20 * kSecond);
+  EXPECT_EQ(link.now - start, 20 * kSecond);
 }
 
-TEST(Prober, EndsOnceWhateverEndsIt) {
+TEST(Prober, EndsExactlyOnce) {
   const auto ended = [](Prober& prober) {
     std::vector<Code> codes;
     ProbeAction action;
@@ -239,17 +239,17 @@ FrameHeader probe_header(ProbePhase phase, std::uint32_t length, std::uint64_t n
   return header;
 }
 
-int replies(ProbeAnswers& answers) {
+int replies(ProbeResponder& responder) {
   int count = 0;
   ProbeAction action;
-  while (answers.next(action)) ++count;
+  while (responder.next(action)) ++count;
   return count;
 }
 
-TEST(ProbeAnswers, RefusesWhatBreaksTheProtocol) {
+TEST(ProbeResponder, RejectsInvalidFrames) {
   const auto code = [](const FrameHeader& header) {
-    ProbeAnswers answers;
-    const Status status = answers.deliver(id_of(1), header, 0, 0);
+    ProbeResponder responder;
+    const Status status = responder.deliver(id_of(1), header, 0, 0);
     return status.ok() ? Code::ok : status.error().code;
   };
   EXPECT_EQ(code(probe_header(ProbePhase::ping, 0)), Code::ok);
@@ -263,34 +263,34 @@ TEST(ProbeAnswers, RefusesWhatBreaksTheProtocol) {
   EXPECT_EQ(code(far), Code::protocol);
 }
 
-TEST(ProbeAnswers, NobodyCanAskForMuch) {
-  ProbeAnswers answers;
+TEST(ProbeResponder, RateLimitsEachPeer) {
+  ProbeResponder responder;
   for (int i = 0; i < 10'000; ++i) {
-    ASSERT_TRUE(answers.deliver(id_of(1), probe_header(ProbePhase::ping, 0), 0, kSecond).ok());
+    ASSERT_TRUE(responder.deliver(id_of(1), probe_header(ProbePhase::ping, 0), 0, kSecond).ok());
   }
-  EXPECT_EQ(replies(answers), static_cast<int>(limits::kMaxProbesPerSecond));
-  // Another may ask all the same, and the first one again a second later.
-  ASSERT_TRUE(answers.deliver(id_of(2), probe_header(ProbePhase::ping, 0), 0, kSecond).ok());
-  EXPECT_EQ(replies(answers), 1);
-  ASSERT_TRUE(answers.deliver(id_of(1), probe_header(ProbePhase::ping, 0), 0, 2 * kSecond).ok());
-  EXPECT_EQ(replies(answers), 1);
+  EXPECT_EQ(replies(responder), static_cast<int>(limits::kMaxProbesPerSecond));
+  // The limit is per peer and per second.
+  ASSERT_TRUE(responder.deliver(id_of(2), probe_header(ProbePhase::ping, 0), 0, kSecond).ok());
+  EXPECT_EQ(replies(responder), 1);
+  ASSERT_TRUE(responder.deliver(id_of(1), probe_header(ProbePhase::ping, 0), 0, 2 * kSecond).ok());
+  EXPECT_EQ(replies(responder), 1);
 }
 
-TEST(ProbeAnswers, OneBurstIsBounded) {
-  ProbeAnswers answers;
+TEST(ProbeResponder, OneBurstIsBounded) {
+  ProbeResponder responder;
   std::uint64_t sent = 0;
   const FrameHeader frame = probe_header(ProbePhase::filler, limits::kMaxProbePayload);
-  while (answers.deliver(id_of(1), frame, sent, kSecond).ok()) {
+  while (responder.deliver(id_of(1), frame, sent, kSecond).ok()) {
     sent += frame.length;
     ASSERT_LE(sent, limits::kMaxProbeBytes);
   }
   EXPECT_EQ(sent, limits::kMaxProbeBytes);
-  EXPECT_EQ(replies(answers), static_cast<int>(sent / frame.length));
+  EXPECT_EQ(replies(responder), static_cast<int>(sent / frame.length));
   // Tiny frames get a reply for every 8 KiB, not each.
   for (int i = 0; i < 8 * 1024 * 4; ++i) {
-    ASSERT_TRUE(answers.deliver(id_of(2), probe_header(ProbePhase::filler, 1), 0, kSecond).ok());
+    ASSERT_TRUE(responder.deliver(id_of(2), probe_header(ProbePhase::filler, 1), 0, kSecond).ok());
   }
-  EXPECT_EQ(replies(answers), 4);
+  EXPECT_EQ(replies(responder), 4);
 }
 
 TEST(Prober, ImpossibleRepliesBreakTheProtocol) {
@@ -306,7 +306,7 @@ TEST(Prober, ImpossibleRepliesBreakTheProtocol) {
     header.sequence = 1;
     header.offset = 1;
     std::vector<std::byte> payload(kProbeReplyBytes);
-    EXPECT_TRUE(prober.deliver(id_of(2), header, payload, 1'000).ok());  // the ping's
+    EXPECT_TRUE(prober.deliver(id_of(2), header, payload, 1'000).ok());  // answers the ping
     header.phase = static_cast<std::uint16_t>(phase);
     header.sequence = op;
     store_le(payload.data(), bytes);
@@ -318,7 +318,8 @@ TEST(Prober, ImpossibleRepliesBreakTheProtocol) {
   EXPECT_EQ(code(ProbePhase::filler, UINT64_MAX, 0), Code::protocol);
   EXPECT_EQ(code(ProbePhase::last, 10, 10), Code::protocol);  // the last frame was not sent
   EXPECT_EQ(code(static_cast<ProbePhase>(9), 0, 0), Code::protocol);
-  EXPECT_EQ(code(static_cast<ProbePhase>(9), 0, 0, 99), Code::ok);  // late: of another probe
+  // A late reply to another probe is ignored.
+  EXPECT_EQ(code(static_cast<ProbePhase>(9), 0, 0, 99), Code::ok);
 }
 
 }  // namespace prober_test

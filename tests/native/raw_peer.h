@@ -1,4 +1,4 @@
-// For tests: a blocking TCP client that says exactly what a test wants, right or wrong.
+// A blocking TCP client with which tests send arbitrary bytes, valid or not, to an engine.
 #pragma once
 
 #include <arpa/inet.h>
@@ -18,53 +18,62 @@
 
 namespace atoll_core::testing {
 
+// Returns a blocking socket that is connected to a loopback port.
+inline Fd connected_socket(std::uint16_t port) {
+  Fd socket(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  const Address to = resolve("127.0.0.1", port, true).value().at(0);
+  EXPECT_EQ(::connect(socket.get(), reinterpret_cast<const sockaddr*>(&to.storage), to.length), 0)
+      << strerror(errno);
+  return socket;
+}
+
+// Reserves a loopback port without listening on it, so that connections to it are refused.
+inline Fd bound_socket() {
+  Fd socket(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  const Address any = resolve("127.0.0.1", 0, true).value().at(0);
+  EXPECT_EQ(::bind(socket.get(), reinterpret_cast<const sockaddr*>(&any.storage), any.length), 0);
+  return socket;
+}
+
 class RawPeer {
  public:
-  explicit RawPeer(std::uint16_t port) : fd_(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
-    sockaddr_in to{};
-    to.sin_family = AF_INET;
-    to.sin_port = htons(port);
-    to.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
-    EXPECT_EQ(::connect(fd_.get(), reinterpret_cast<sockaddr*>(&to), sizeof to), 0)
-        << strerror(errno);
-  }
+  explicit RawPeer(std::uint16_t port) : fd_(connected_socket(port)) {}
   explicit RawPeer(Fd connected) : fd_(std::move(connected)) {}
-  void say(std::span<const std::byte> bytes) const {
+  void send(std::span<const std::byte> bytes) const {
     ::send(fd_.get(), bytes.data(), bytes.size(), MSG_NOSIGNAL);
   }
-  void say(const FrameHeader& header, std::span<const std::byte> payload = {}) const {
-    say(encode_header(header));
-    say(payload);
+  void send(const FrameHeader& header, std::span<const std::byte> payload = {}) const {
+    send(encode_header(header));
+    send(payload);
   }
-  void greet(const Hello& hello) const { say(encode_greeting(FrameType::hello, hello)); }
-  // Reads so many bytes; fewer when the other side closes, or after `patience`.
-  [[nodiscard]] std::vector<std::byte> hear(std::size_t bytes,
-                                            Nanos patience = kPatience) const {
-    std::vector<std::byte> heard(bytes);
+  void send_hello(const Hello& hello) const { send(encode_greeting(FrameType::hello, hello)); }
+  // Reads `bytes` bytes, or fewer if the connection closes or the timeout expires.
+  [[nodiscard]] std::vector<std::byte> receive(std::size_t bytes, Nanos timeout = kTimeout) const {
+    std::vector<std::byte> data(bytes);
     std::size_t filled = 0;
-    const Nanos deadline = monotonic_now() + patience;
+    const Nanos deadline = monotonic_now() + timeout;
     while (filled < bytes && wait_readable(deadline)) {
-      const ssize_t got = ::recv(fd_.get(), heard.data() + filled, bytes - filled, 0);
+      const ssize_t got = ::recv(fd_.get(), data.data() + filled, bytes - filled, 0);
       if (got <= 0) {
         break;
       }
       filled += static_cast<std::size_t>(got);
     }
-    heard.resize(filled);
-    return heard;
+    data.resize(filled);
+    return data;
   }
-  // Whether the other side closes (politely or not) without another byte.
-  [[nodiscard]] bool is_closed(Nanos patience = kPatience) const {
-    return wait_readable(monotonic_now() + patience) && hear(1).empty();
+  // Returns whether the engine closes or resets the connection without sending another byte.
+  [[nodiscard]] bool is_closed(Nanos timeout = kTimeout) const {
+    return wait_readable(monotonic_now() + timeout) && receive(1).empty();
   }
   [[nodiscard]] bool is_acknowledged() const {
-    return parse_greeting(FrameType::hello_ack, hear(kGreetingBytes)).ok();
+    return parse_greeting(FrameType::hello_ack, receive(kGreetingBytes)).ok();
   }
   void shut_writing() const { ::shutdown(fd_.get(), SHUT_WR); }
   void hang_up() { fd_.reset(); }
   void reset() {
-    const linger at_once{1, 0};
-    ::setsockopt(fd_.get(), SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
+    const linger no_linger{1, 0};
+    ::setsockopt(fd_.get(), SOL_SOCKET, SO_LINGER, &no_linger, sizeof no_linger);
     fd_.reset();
   }
 
@@ -77,20 +86,27 @@ class RawPeer {
   Fd fd_;
 };
 
+// A raw peer does not redial, so waiting for its repair would only cost time.
+inline EngineOptions with_short_grace(unsigned number) {
+  EngineOptions options = options_of(number);
+  options.repair_grace = 50 * kMillisecond;
+  return options;
+}
+
 inline Hello hello_to(const Island& island, unsigned from) {
   Hello hello;
   hello.sender = id_of(from);
   hello.receiver = island.id;
-  hello.nonce = draw_nonce();
+  hello.nonce = random_nonce();
   hello.secret[0] = 7;
   return hello;
 }
 
-// A raw peer whose link (of one connection) is up.
+// Returns a raw peer that has established a single-connection link to the island.
 inline RawPeer linked_raw_peer(Island& island, unsigned number) {
   island.engine->expect(id_of(number));
   RawPeer raw(island.engine->port());
-  raw.greet(hello_to(island, number));
+  raw.send_hello(hello_to(island, number));
   EXPECT_TRUE(raw.is_acknowledged());
   island.await_up(id_of(number));
   return raw;

@@ -1,6 +1,6 @@
-// A ring alone: what wraps, what is full, what is corrupt, and that no bell is lost.
-#include <gtest/gtest.h>
+// Tests the shared-memory ring buffer: wrapping, back pressure, corrupt indices and wake-ups.
 #include <fcntl.h>
+#include <gtest/gtest.h>
 #include <poll.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -34,9 +34,9 @@ class Ring : public ::testing::Test {
     writer.commit(bytes);
   }
   void expect(std::size_t bytes, std::byte value) {
-    const auto there = reader.readable(bytes).value();
-    ASSERT_GE(there.size(), bytes);
-    EXPECT_TRUE(std::all_of(there.begin(), there.begin() + static_cast<std::ptrdiff_t>(bytes),
+    const auto readable = reader.readable(bytes).value();
+    ASSERT_GE(readable.size(), bytes);
+    EXPECT_TRUE(std::all_of(readable.begin(), readable.begin() + static_cast<std::ptrdiff_t>(bytes),
                             [value](std::byte one) { return one == value; }));
     reader.consume(bytes);
   }
@@ -63,7 +63,7 @@ TEST_F(Ring, BothMappingsAreTheSameMemory) {
   EXPECT_EQ(other.ring(0).capacity, kCapacity);
 }
 
-TEST_F(Ring, WhatIsCommittedIsSeenOnlyWhenPublished) {
+TEST_F(Ring, CommittedBytesAreInvisibleUntilPublished) {
   write(100, std::byte{1});
   EXPECT_EQ(reader.readable(1).value().size(), 0u);
   EXPECT_EQ(writer.unpublished(), 100u);
@@ -81,29 +81,29 @@ TEST_F(Ring, AFullRingTakesNothingUntilItIsReleased) {
   EXPECT_EQ(writer.space(1).value().size(), 1'000u);
 }
 
-TEST_F(Ring, ASleepingReaderIsRungOnceWhenWhatItWaitsForIsThere) {
-  EXPECT_TRUE(reader.sleep(1'000).value());
+TEST_F(Ring, WakesTheReaderOnceWhenEnoughHasArrived) {
+  EXPECT_TRUE(reader.request_wakeup(1'000).value());
   write(999, std::byte{1});
   EXPECT_FALSE(writer.publish());
   write(1, std::byte{1});
   EXPECT_TRUE(writer.publish());
   write(5'000, std::byte{1});
   EXPECT_FALSE(writer.publish());
-  EXPECT_FALSE(reader.sleep(1'000).value());  // they are there
+  EXPECT_FALSE(reader.request_wakeup(1'000).value());  // the bytes are already there
   write(5'000, std::byte{1});
-  EXPECT_FALSE(writer.publish());  // and it does not sleep
+  EXPECT_FALSE(writer.publish());  // so no wake-up was requested
 }
 
-TEST_F(Ring, ASleepingWriterIsRungOnceWhenThereIsSpace) {
+TEST_F(Ring, WakesTheWriterOnceWhenThereIsSpace) {
   write(kCapacity, std::byte{1});
   (void)writer.publish();
-  EXPECT_TRUE(writer.sleep(kCapacity / 2).value());
+  EXPECT_TRUE(writer.request_wakeup(kCapacity / 2).value());
   expect(kCapacity / 2 - 1, std::byte{1});
   EXPECT_FALSE(reader.release());
   expect(1, std::byte{1});
   EXPECT_TRUE(reader.release());
   EXPECT_FALSE(reader.release());
-  EXPECT_FALSE(writer.sleep(kCapacity / 2).value());
+  EXPECT_FALSE(writer.request_wakeup(kCapacity / 2).value());
 }
 
 TEST_F(Ring, ImpossibleIndicesAreProtocolErrors) {
@@ -117,17 +117,17 @@ TEST_F(Ring, ImpossibleIndicesAreProtocolErrors) {
     view.indices->head = bad;
     RingReader victim = reader;
     EXPECT_EQ(victim.readable(kCapacity).error().code, Code::protocol) << bad;
-    EXPECT_EQ(RingReader(victim).sleep(kCapacity / 2).error().code, Code::protocol) << bad;
+    EXPECT_EQ(RingReader(victim).request_wakeup(kCapacity / 2).error().code, Code::protocol) << bad;
   }
   for (const std::uint64_t bad : {std::uint64_t{399}, std::uint64_t{1'001}, UINT64_MAX}) {
     view.indices->tail = bad;
     RingWriter victim = writer;
     EXPECT_EQ(victim.space(kCapacity).error().code, Code::protocol) << bad;
-    EXPECT_EQ(RingWriter(victim).sleep(kCapacity).error().code, Code::protocol) << bad;
+    EXPECT_EQ(RingWriter(victim).request_wakeup(kCapacity).error().code, Code::protocol) << bad;
   }
 }
 
-TEST(ShmMemoryAdoption, RefusesWhatIsNotReservedSealedAndOfTheRightSize) {
+TEST(ShmMemoryAdoption, RequiresReservedSealedMemoryOfTheRightSize) {
   const auto memfd = [](off_t bytes, bool reserve, bool seal) {
     Fd fd(::memfd_create("test", MFD_CLOEXEC | MFD_ALLOW_SEALING));
     EXPECT_EQ(::ftruncate(fd.get(), bytes), 0);
@@ -151,18 +151,18 @@ TEST(ShmMemoryAdoption, RefusesWhatIsNotReservedSealedAndOfTheRightSize) {
   EXPECT_EQ(ShmMemory::adopt(Fd{}).error().code, Code::protocol);
 }
 
-// Two threads that sleep whenever they can, with pieces of all sizes: the bytes come in order, and
-// a lost bell would leave both asleep.
+// Two threads exchange pieces of random size and sleep whenever they can. A lost wake-up would
+// leave both asleep.
 class RingStress : public ::testing::TestWithParam<unsigned> {
  protected:
   static constexpr std::size_t kTotal = 24u << 20;
-  static constexpr Nanos kPatience = 60 * kSecond;
+  static constexpr Nanos kTimeout = 60 * kSecond;
 
-  // False when nobody rings in time.
+  // Waits for a wake-up. Returns false on timeout.
   static bool wait(const Wakeup& bell) {
     pollfd ready{bell.fd(), POLLIN, 0};
-    const bool rung = ::poll(&ready, 1, static_cast<int>(kPatience / kMillisecond)) > 0;
-    bell.silence();
+    const bool rung = ::poll(&ready, 1, static_cast<int>(kTimeout / kMillisecond)) > 0;
+    bell.clear();
     return rung;
   }
   static std::byte value_at(std::size_t index) {
@@ -182,9 +182,9 @@ class RingStress : public ::testing::TestWithParam<unsigned> {
       writer.commit(bytes);
       written += bytes;
       if (bytes < wanted || random() % 3 == 0 || written == kTotal) {
-        if (writer.publish()) peers.ring();
+        if (writer.publish()) peers.notify();
       }
-      if (bytes < wanted && writer.sleep(1 + random() % (kCapacity / 2)).value()) {
+      if (bytes < wanted && writer.request_wakeup(1 + random() % (kCapacity / 2)).value()) {
         ASSERT_TRUE(wait(own)) << "the writer was not woken";
       }
     }
@@ -196,24 +196,24 @@ class RingStress : public ::testing::TestWithParam<unsigned> {
     for (std::size_t read = 0; read < kTotal;) {
       const std::size_t wanted = std::min<std::size_t>(
           kTotal - read, 1 + random() % (random() % 4 == 0 ? kCapacity / 2 : 700));
-      const auto there = reader.readable(wanted).value();
-      const std::size_t bytes = std::min(there.size(), wanted);
+      const auto readable = reader.readable(wanted).value();
+      const std::size_t bytes = std::min(readable.size(), wanted);
       std::size_t wrong = 0;
-      for (std::size_t i = 0; i < bytes; ++i) wrong += there[i] != value_at(read + i) ? 1u : 0u;
+      for (std::size_t i = 0; i < bytes; ++i) wrong += readable[i] != value_at(read + i) ? 1u : 0u;
       ASSERT_EQ(wrong, 0u) << "at " << read;
       reader.consume(bytes);
       read += bytes;
       if (bytes < wanted || random() % 3 == 0) {
-        if (reader.release()) peers.ring();
+        if (reader.release()) peers.notify();
       }
-      if (bytes < wanted && reader.sleep(wanted - bytes).value()) {
+      if (bytes < wanted && reader.request_wakeup(wanted - bytes).value()) {
         ASSERT_TRUE(wait(own)) << "the reader was not woken";
       }
     }
   }
 };
 
-TEST_P(RingStress, NoBellIsLostAndBytesComeInOrder) {
+TEST_P(RingStress, LosesNoWakeupAndKeepsTheOrder) {
   const ShmMemory memory = std::move(ShmMemory::create(kCapacity).value());
   const Wakeup writers = std::move(Wakeup::create().value());
   const Wakeup readers = std::move(Wakeup::create().value());

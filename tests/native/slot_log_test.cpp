@@ -1,4 +1,4 @@
-// The book of one slot: what is kept, what is sent again, and that nothing is lost or comes twice.
+// Tests that SlotLog resends exactly the frames that a lost connection did not deliver.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -43,7 +43,7 @@ std::vector<OutFrame> frames_of(const std::vector<std::uint64_t>& numbers) {
 
 using Numbers = std::vector<std::uint64_t>;
 
-TEST(SlotLog, SendsAgainWhatTheOtherSideHasNotReceived) {
+TEST(SlotLog, ResendsUnreceivedFrames) {
   SlotLog log;
   for (std::uint64_t number = 1; number <= 5; ++number) {
     log.wrote(frame_of(number));
@@ -52,7 +52,7 @@ TEST(SlotLog, SendsAgainWhatTheOtherSideHasNotReceived) {
   log.lost(frames_of({6, 7}));
   ASSERT_TRUE(log.resume(3).ok());
   EXPECT_EQ(take_all(log), (Numbers{4, 5, 6, 7}));
-  // Counting goes on from 3.
+  // Counting resumes at 3.
   log.wrote(frame_of(4));
   EXPECT_FALSE(log.acknowledged(5).ok());
   EXPECT_TRUE(log.acknowledged(4).ok());
@@ -90,7 +90,7 @@ TEST(SlotLog, HeartbeatsAreNeitherCountedNorSentAgain) {
   EXPECT_EQ(take_all(log), (Numbers{2, 3}));
 }
 
-TEST(SlotLog, AForgottenOpLeavesAHoleThatIsCounted) {
+TEST(SlotLog, ForgottenFramesAreCountedButNotResent) {
   SlotLog log;
   auto alive = std::make_shared<int>(1);
   for (std::uint64_t number = 1; number <= 6; ++number) {
@@ -99,8 +99,8 @@ TEST(SlotLog, AForgottenOpLeavesAHoleThatIsCounted) {
     log.wrote(std::move(frame));
   }
   log.forget(8);
-  EXPECT_EQ(alive.use_count(), 4);  // its memory is let go of at once
-  ASSERT_TRUE(log.acknowledged(2).ok());  // the hole counts
+  EXPECT_EQ(alive.use_count(), 4);        // the op's memory is released immediately
+  ASSERT_TRUE(log.acknowledged(2).ok());  // placeholders count
   std::vector<OutFrame> unsent;
   unsent.push_back(frame_of(7, 9));
   log.lost(std::move(unsent));
@@ -110,7 +110,7 @@ TEST(SlotLog, AForgottenOpLeavesAHoleThatIsCounted) {
   EXPECT_EQ(alive.use_count(), 1);
 }
 
-TEST(SlotLog, CountsThatCannotBeAreRefused) {
+TEST(SlotLog, RejectsImpossibleCounts) {
   SlotLog log;
   EXPECT_FALSE(log.acknowledged(1).ok());
   for (std::uint64_t number = 1; number <= 3; ++number) {
@@ -125,8 +125,8 @@ TEST(SlotLog, CountsThatCannotBeAreRefused) {
   EXPECT_TRUE(log.resume(3).ok());
 }
 
-TEST(SlotLog, WhatIsKeptIsBounded) {
-  const std::vector<std::byte> payload(SlotLog::kMostBytes / 4);
+TEST(SlotLog, BoundsUnacknowledgedFrames) {
+  const std::vector<std::byte> payload(SlotLog::kMaxBytes / 4);
   SlotLog log;
   for (int i = 0; i < 4; ++i) {
     EXPECT_FALSE(log.full());
@@ -138,14 +138,14 @@ TEST(SlotLog, WhatIsKeptIsBounded) {
   ASSERT_TRUE(log.acknowledged(1).ok());
   EXPECT_FALSE(log.full());
   SlotLog many;
-  for (std::size_t i = 0; i < SlotLog::kMostFrames; ++i) {
+  for (std::size_t i = 0; i < SlotLog::kMaxFrames; ++i) {
     EXPECT_FALSE(many.full());
     many.wrote(frame_of(i));
   }
   EXPECT_TRUE(many.full());
 }
 
-TEST(SlotLog, AnAcknowledgementIsDueAfterSoManyBytes) {
+TEST(SlotLog, AnAckIsDueAtTheByteThreshold) {
   SlotLog log;
   log.arrived(SlotLog::kBytesPerAck - 1);
   EXPECT_FALSE(log.ack_due());
@@ -155,36 +155,49 @@ TEST(SlotLog, AnAcknowledgementIsDueAfterSoManyBytes) {
   EXPECT_FALSE(log.ack_due());
 }
 
-// Two ends and the connection between them: bytes are units, a frame takes one to five of them, and
-// the connection dies at any unit with whatever is under way.
+// Simulates both ends of a subflow. Writing a frame takes one to five steps, and the connection may
+// die at any step, losing everything in flight.
 class Simulation {
  public:
   explicit Simulation(std::uint64_t seed) : random_(seed) {}
 
   void run(std::uint64_t frames) {
     const std::uint64_t last = frames;
-    while (next_ <= last || under_way() > 0 || sender_.again()) {
+    while (next_ <= last || in_flight() > 0 || sender_.again()) {
       switch (random_() % 16) {
-        case 0: die(); break;
-        case 1: acknowledge(); break;
-        case 2: if (random_() % 4 == 0) forget(); break;
-        case 3: case 4: case 5: case 6: receive(); break;
-        default: send(last); break;
+        case 0:
+          die();
+          break;
+        case 1:
+          acknowledge();
+          break;
+        case 2:
+          if (random_() % 4 == 0) forget();
+          break;
+        case 3:
+        case 4:
+        case 5:
+        case 6:
+          receive();
+          break;
+        default:
+          send(last);
+          break;
       }
       if (next_ > last && queue_empty()) {
         receive();
       }
     }
   }
-  // Each frame once and in order; only those of forgotten ops may be missing.
-  void judge(std::uint64_t frames) const {
+  // Checks that each frame arrived once and in order. Only frames of forgotten ops may be missing.
+  void check_delivery(std::uint64_t frames) const {
     ASSERT_TRUE(std::is_sorted(delivered_.begin(), delivered_.end()));
     ASSERT_EQ(std::adjacent_find(delivered_.begin(), delivered_.end()), delivered_.end());
     for (std::uint64_t number = 1; number <= frames; ++number) {
-      const bool here = std::binary_search(delivered_.begin(), delivered_.end(), number);
+      const bool delivered = std::binary_search(delivered_.begin(), delivered_.end(), number);
       const bool excused =
           std::find(forgotten_.begin(), forgotten_.end(), number) != forgotten_.end();
-      ASSERT_TRUE(here || excused) << number;
+      ASSERT_TRUE(delivered || excused) << number;
     }
   }
 
@@ -193,7 +206,7 @@ class Simulation {
     std::uint64_t number;
     std::size_t units;
   };
-  [[nodiscard]] std::size_t under_way() const { return batch_.size() + flights_.size(); }
+  [[nodiscard]] std::size_t in_flight() const { return batch_.size() + flights_.size(); }
   [[nodiscard]] bool queue_empty() const { return batch_.empty() && !sender_.again(); }
 
   void send(std::uint64_t last) {
@@ -222,7 +235,7 @@ class Simulation {
     receiver_.arrived(1);
     flights_.pop_front();
   }
-  void acknowledge() {  // may come late, but in order
+  void acknowledge() {  // acks may be late, but stay in order
     if (acks_.size() < 3) acks_.push_back(receiver_.acknowledge());
     if (random_() % 2 == 0) {
       ASSERT_TRUE(sender_.acknowledged(acks_.front()).ok());
@@ -232,13 +245,13 @@ class Simulation {
   void forget() {
     const OpId op = 1 + random_() % 4;
     for (std::uint64_t number = 1; number < next_; ++number) {
-      const bool here = std::binary_search(delivered_.begin(), delivered_.end(), number);
+      const bool delivered = std::binary_search(delivered_.begin(), delivered_.end(), number);
       const bool known =
           std::find(forgotten_.begin(), forgotten_.end(), number) != forgotten_.end();
-      if (1 + number % 4 == op && !here && !known) forgotten_.push_back(number);
+      if (1 + number % 4 == op && !delivered && !known) forgotten_.push_back(number);
     }
     sender_.forget(op);
-    const bool half = written_ > 0;  // a connection finishes what it has begun, from a copy
+    const bool half = written_ > 0;  // a partly written frame is finished from a copy
     if (half) batch_.front().op = 0;
     std::erase_if(batch_, [op](const OutFrame& frame) { return frame.op == op; });
   }
@@ -262,12 +275,12 @@ class Simulation {
   std::vector<std::uint64_t> forgotten_;
 };
 
-TEST(SlotLog, NothingIsLostOrComesTwiceWhereverConnectionsDie) {
+TEST(SlotLog, DeliversExactlyOnceUnderRandomLosses) {
   for (std::uint64_t seed = 1; seed <= 300; ++seed) {
     SCOPED_TRACE(seed);
     Simulation simulation(seed);
     simulation.run(150);
-    simulation.judge(150);
+    simulation.check_delivery(150);
     if (HasFatalFailure()) return;
   }
 }

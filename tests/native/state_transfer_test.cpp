@@ -1,4 +1,4 @@
-// Shared state from holder to joiner, over real sockets.
+// Tests state transfer between real engines.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -12,9 +12,10 @@
 namespace atoll_core::testing {
 namespace state_transfer_test {
 
-// A manifest and one tensor whose bytes tell their place and their revision.
-struct Shared {
-  Shared(std::uint64_t its_op_number, std::size_t bytes) : op_number(its_op_number), tensor(bytes) {
+// A manifest and one tensor, whose bytes depend on their position and the op number.
+struct TestState {
+  TestState(std::uint64_t its_op_number, std::size_t bytes)
+      : op_number(its_op_number), tensor(bytes) {
     manifest.assign(700, static_cast<std::byte>(op_number));
     for (std::size_t i = 0; i < bytes; ++i) {
       tensor[i] = static_cast<std::byte>(i * 7 + i / 1'000 + op_number);
@@ -25,22 +26,17 @@ struct Shared {
   std::vector<std::byte> tensor;
 };
 
-std::weak_ptr<Shared> publish(Island& holder, std::uint64_t op_number, std::size_t bytes) {
-  auto shared = std::make_shared<Shared>(op_number, bytes);
+std::weak_ptr<TestState> publish(Island& holder, std::uint64_t op_number, std::size_t bytes) {
+  auto shared = std::make_shared<TestState>(op_number, bytes);
   holder.engine->publish({op_number, {shared->manifest, shared->tensor}, shared});
   return shared;
 }
 
 class StateTransfer : public OverEachTransport {
  protected:
-  StateTransfer() : holder(1), joiner(2) {
-    holder.engine->expect(joiner.id);
-    joiner.engine->dial(holder.id, "127.0.0.1", holder.engine->port());
-    holder.await_up(joiner.id);
-    joiner.await_up(holder.id);
-  }
+  StateTransfer() : holder(with_short_grace(1)), joiner(2) { joiner.connect_to(holder); }
   OpId fetch(std::uint64_t op_number, std::uint32_t buffer, std::uint64_t offset,
-             std::span<std::byte> out, Nanos timeout = kPatience) {
+             std::span<std::byte> out, Nanos timeout = kTimeout) {
     auto op = joiner.engine->fetch(holder.id, op_number, buffer, offset, out, timeout);
     EXPECT_TRUE(op.ok()) << op.error().message;
     return op.value();
@@ -49,11 +45,11 @@ class StateTransfer : public OverEachTransport {
                     std::span<std::byte> out) {
     return joiner.finish(fetch(op_number, buffer, offset, out));
   }
-  // A command that has been answered comes after all commands before it.
+  // Waits until the holder has processed all earlier commands.
   void settle() { (void)holder.engine->stats(); }
-  // Each turn is a round trip to the reactor: its own clock, not a guess.
-  void await_freed(const std::weak_ptr<Shared>& shared) {
-    const Nanos deadline = monotonic_now() + kPatience;
+  // Polls with round trips to the reactor instead of sleeping.
+  void await_freed(const std::weak_ptr<TestState>& shared) {
+    const Nanos deadline = monotonic_now() + kTimeout;
     while (!shared.expired() && monotonic_now() < deadline) {
       settle();
     }
@@ -64,9 +60,9 @@ class StateTransfer : public OverEachTransport {
   Island joiner;
 };
 
-INSTANTIATE_TEST_SUITE_P(Over, StateTransfer, kEachTransport, transport_of);
+INSTANTIATE_TEST_SUITE_P(Over, StateTransfer, kEachTransport, transport_label);
 
-TEST_P(StateTransfer, TheManifestComesAtAnyOpNumberAndSaysItsLength) {
+TEST_P(StateTransfer, TheManifestIsServedAtAnyOpNumberWithItsLength) {
   publish(holder, 17, 10);
   settle();
   std::vector<std::byte> out(4'096);
@@ -79,7 +75,7 @@ TEST_P(StateTransfer, TheManifestComesAtAnyOpNumberAndSaysItsLength) {
   EXPECT_EQ(out[700], std::byte{0});
 }
 
-TEST_P(StateTransfer, PartsOfATensorComeWhole) {
+TEST_P(StateTransfer, ATensorCanBeFetchedInParts) {
   constexpr std::size_t kBytes = 20'000'003;
   const auto shared = publish(holder, 3, kBytes);
   settle();
@@ -107,7 +103,7 @@ TEST_P(StateTransfer, AnEmptyPartIsFetched) {
   EXPECT_EQ(fetch_now(1, 1, 0, {}).code, Code::ok);
 }
 
-TEST_P(StateTransfer, WhatTheHolderDoesNotHoldIsRefusedWithAReason) {
+TEST_P(StateTransfer, UnavailableStateIsRefusedWithAReason) {
   std::vector<std::byte> out(100);
   Outcome outcome = fetch_now(UINT64_MAX, 0, 0, out);  // nothing published
   EXPECT_EQ(outcome.code, Code::wrong_op_number);
@@ -126,7 +122,7 @@ TEST_P(StateTransfer, WhatTheHolderDoesNotHoldIsRefusedWithAReason) {
   EXPECT_EQ(fetch_now(8, 1, 0, out).code, Code::wrong_op_number);
 }
 
-TEST_P(StateTransfer, WhatCanBeRefusedHereIs) {
+TEST_P(StateTransfer, InvalidRequestsFailLocally) {
   std::vector<std::byte> out(10);
   EXPECT_EQ(joiner.engine->fetch(holder.id, UINT64_MAX, 1, 0, out, kSecond).error().code,
             Code::invalid);
@@ -136,7 +132,7 @@ TEST_P(StateTransfer, WhatCanBeRefusedHereIs) {
   EXPECT_EQ(joiner.code(op.value()), Code::peer_lost);
 }
 
-TEST_P(StateTransfer, MoreRequestsThanTheHolderTakesWaitTheirTurn) {
+TEST_P(StateTransfer, RequestsBeyondTheLimitAreQueued) {
   const auto shared = publish(holder, 1, 1'000);
   settle();
   std::vector<std::byte> out(1'000);
@@ -150,15 +146,15 @@ TEST_P(StateTransfer, MoreRequestsThanTheHolderTakesWaitTheirTurn) {
   EXPECT_TRUE(out == shared.lock()->tensor);
 }
 
-// A joiner that is in the middle of a revision gets the rest of it, however long it takes and however
-// many come after it; one that nobody asks for any more is freed.
-TEST_P(StateTransfer, AOpNumberIsServedAsLongAsSomebodyIsInTheMiddleOfIt) {
+// A joiner can finish fetching a state, however many newer ones are published. A state that is no
+// longer requested is freed.
+TEST_P(StateTransfer, AnOldStateIsServedWhileItIsBeingFetched) {
   constexpr std::size_t kPart = 1'000;
   const auto first = publish(holder, 1, 10 * kPart);
   settle();
-  const Shared expected(1, 10 * kPart);
+  const TestState expected(1, 10 * kPart);
   std::vector<std::byte> out(10 * kPart);
-  std::weak_ptr<Shared> newest;
+  std::weak_ptr<TestState> newest;
   for (std::size_t part = 0; part < 10; ++part) {
     EXPECT_EQ(fetch_now(1, 1, part * kPart, std::span(out).subspan(part * kPart, kPart)).code,
               Code::ok);
@@ -187,7 +183,7 @@ TEST_P(StateTransfer, AHolderThatClosesLosesItsFetchesAndFreesItsBuffers) {
   EXPECT_TRUE(shared.expired());
 }
 
-// A holder that never answers: the joiner's deadline passes, and its buffer is free.
+// The holder never answers.
 TEST_P(StateTransfer, ADeadlineEndsAFetch) {
   RawPeer silent = linked_raw_peer(joiner, 9);
   std::vector<std::byte> out(1'000);
@@ -197,7 +193,7 @@ TEST_P(StateTransfer, ADeadlineEndsAFetch) {
   EXPECT_GE(outcome.elapsed, 50 * kMillisecond);
   joiner.await<OpEnded>();
 
-  op = joiner.engine->fetch(id_of(9), 1, 1, 0, out, kPatience);
+  op = joiner.engine->fetch(id_of(9), 1, 1, 0, out, kTimeout);
   joiner.engine->abort(op.value());
   EXPECT_EQ(joiner.code(op.value()), Code::aborted);
 }
@@ -220,23 +216,23 @@ std::vector<std::byte> little_endian(std::uint64_t value) {
   return bytes;
 }
 
-// A joiner that reads nothing and asks for ever: the holder bounds what it keeps for it.
+// The joiner keeps requesting without reading, and the holder must bound its queue.
 TEST_P(StateTransfer, AGreedyJoinerIsRefusedBeyondTheBound) {
   const auto shared = publish(holder, 1, 32u << 20);
   settle();
   RawPeer greedy = linked_raw_peer(holder, 9);
   constexpr std::uint64_t kRequests = limits::kMaxStateRequestsPerPeer + 40;
   for (std::uint64_t id = 1; id <= kRequests; ++id) {
-    greedy.say(request_for(1, 1, id), little_endian(32u << 20));
+    greedy.send(request_for(1, 1, id), little_endian(32u << 20));
   }
-  greedy.say(request_for(1, 1, 999), little_endian(limits::kMaxStateRequestBytes + 1));
-  // Refusals overtake the bytes.
+  greedy.send(request_for(1, 1, 999), little_endian(limits::kMaxStateRequestBytes + 1));
+  // NACKs overtake the data.
   std::size_t refused = 0;
   std::size_t bytes = 0;
   while (refused < 41 && bytes < (64u << 20)) {
-    const auto header = parse_header(greedy.hear(kHeaderBytes));
+    const auto header = parse_header(greedy.receive(kHeaderBytes));
     ASSERT_TRUE(header.ok()) << header.error().message;
-    (void)greedy.hear(header.value().length);
+    (void)greedy.receive(header.value().length);
     bytes += header.value().length;
     refused += header.value().type == FrameType::state_nack ? 1 : 0;
   }
@@ -247,29 +243,27 @@ TEST_P(StateTransfer, AGreedyJoinerIsRefusedBeyondTheBound) {
   await_freed(shared);
 }
 
-TEST_P(StateTransfer, StateThatWasNotAskedForEndsTheLink) {
+TEST_P(StateTransfer, UnrequestedStateEndsTheLink) {
   RawPeer liar = linked_raw_peer(joiner, 9);
   std::vector<std::byte> out(1'000, std::byte{1});
-  auto op = joiner.engine->fetch(id_of(9), 1, 1, 500, out, kPatience);
-  const auto asked = parse_header(liar.hear(kHeaderBytes));
+  auto op = joiner.engine->fetch(id_of(9), 1, 1, 500, out, kTimeout);
+  const auto asked = parse_header(liar.receive(kHeaderBytes));
   ASSERT_TRUE(asked.ok());
   FrameHeader header = request_for(1, 1, asked.value().sequence);
   header.type = FrameType::state_data;
   header.length = 600;
-  header.offset = 1'000;  // 600 bytes from there are beyond what was asked for
-  liar.say(header, std::vector<std::byte>(600));
+  header.offset = 1'000;  // 600 bytes from here exceed the requested range
+  liar.send(header, std::vector<std::byte>(600));
   EXPECT_EQ(joiner.await_down(id_of(9)).reason, LinkEnd::protocol);
   EXPECT_EQ(joiner.code(op.value()), Code::peer_lost);
-  EXPECT_TRUE(std::all_of(out.begin(), out.end(),
-                          [](std::byte one) { return one == std::byte{1}; }));
+  EXPECT_TRUE(
+      std::all_of(out.begin(), out.end(), [](std::byte one) { return one == std::byte{1}; }));
 }
 
 TEST_P(StateTransfer, OpsRunWhileStateIsFetched) {
   constexpr std::size_t kBytes = 32u << 20;
   const auto shared = publish(holder, 1, kBytes);
-  const View view{1, {holder.id, joiner.id}};
-  holder.install(view);
-  joiner.install(view);
+  install_pair(holder, joiner);
   std::vector<std::byte> state(kBytes);
   const OpId fetching = fetch(1, 1, 0, state);
   const std::vector<float> in(300'000, 1);

@@ -1,4 +1,4 @@
-// Links over mutual TLS: who comes in, who does not, and that the bits are the same.
+// Tests links over mutual TLS: which certificates are accepted, and that results are unchanged.
 #include <gtest/gtest.h>
 #include <openssl/ssl.h>
 #include <sys/socket.h>
@@ -17,39 +17,16 @@
 namespace atoll_core::testing {
 namespace tls_test {
 
-Fd connected_socket(std::uint16_t port) {
-  Fd socket(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
-  const Address to = resolve("127.0.0.1", port, true).value().at(0);
-  EXPECT_EQ(::connect(socket.get(), reinterpret_cast<const sockaddr*>(&to.storage), to.length), 0);
-  return socket;
-}
-
 class Tls : public ::testing::Test {
  protected:
-  EngineOptions with(unsigned number, const TlsOptions& tls) const {
+  EngineOptions options_with(unsigned number, const TlsOptions& tls) const {
     EngineOptions options = options_of(number);
     options.tls = tls;
     options.dial_timeout = 2 * kSecond;
     return options;
   }
-  EngineOptions good(unsigned number) const { return with(number, tls_of(member, job)); }
-
-  // A dialler with these options is refused by a good listener, which counts and tells of it.
-  void is_refused(const EngineOptions& dialling, const char* heard_by_dialler,
-                  const char* told_by_listener) const {
-    Island listener(good(1));
-    Island stranger(dialling);
-    listener.engine->expect(stranger.id);
-    stranger.engine->dial(listener.id, "127.0.0.1", listener.engine->port());
-    const LinkDown down = stranger.await_down(listener.id);
-    EXPECT_EQ(down.reason, LinkEnd::unreachable);
-    EXPECT_NE(down.message.find(heard_by_dialler), std::string::npos) << down.message;
-    const Refused told = listener.await<Refused>();
-    EXPECT_NE(told.message.find(told_by_listener), std::string::npos) << told.message;
-    const EngineStats stats = listener.engine->stats();
-    EXPECT_GE(stats.rejected_tls, 1u);
-    EXPECT_EQ(stats.rejected_bad_hello, 0u);
-    EXPECT_FALSE(stats.links.at(0).up);
+  EngineOptions valid_options(unsigned number) const {
+    return options_with(number, tls_of(member, job));
   }
 
   Identity job = authority("job");
@@ -57,23 +34,18 @@ class Tls : public ::testing::Test {
   Identity member{"member", {.issuer = &job}};
 };
 
-TEST_F(Tls, AllReducesAreTheSameBitsAsWithout) {
+TEST_F(Tls, AllReducesMatchPlainTcpBitForBit) {
   constexpr std::size_t kCount = 3'000'017;
   std::vector<std::vector<float>> sums;
   for (const auto& [secured, threads] : {std::pair{false, 1u}, {true, 1u}, {true, 4u}}) {
-    EngineOptions first_options = secured ? good(1) : options_of(1);
-    EngineOptions second_options = secured ? good(2) : options_of(2);
+    EngineOptions first_options = secured ? valid_options(1) : options_of(1);
+    EngineOptions second_options = secured ? valid_options(2) : options_of(2);
     first_options.threads = second_options.threads = threads;
     first_options.connections = second_options.connections = 3;
     Island a(first_options);
     Island b(second_options);
-    a.engine->expect(b.id);
-    b.engine->dial(a.id, "127.0.0.1", a.engine->port());
-    a.await_up(b.id);
-    b.await_up(a.id);
-    const View view{1, {a.id, b.id}};
-    a.install(view);
-    b.install(view);
+    b.connect_to(a);
+    install_pair(a, b);
     std::mt19937 random(3);
     std::vector<float> x(kCount);
     std::vector<float> y(kCount);
@@ -111,7 +83,7 @@ TEST_F(Tls, BothSidesRenewTheirKeysWhileDataFlows) {
   const std::unique_ptr<Stream> ends[] = {
       std::move(TlsStream::create(*context, Fd(sockets[0]), Side::dialling, 3).value()),
       std::move(TlsStream::create(*context, Fd(sockets[1]), Side::accepting, 3).value())};
-  for (int turn = 0; turn < 4; ++turn) (void)ends[turn % 2]->secure();
+  for (int turn = 0; turn < 4; ++turn) (void)ends[turn % 2]->handshake();
 
   std::vector<std::byte> data(301 * (16u << 10));  // 301 records need 100 more keys
   std::mt19937 random(1);
@@ -136,51 +108,67 @@ TEST_F(Tls, IntermediateAuthoritiesTravelWithTheCertificate) {
   const Identity far("far", {.issuer = &site});
   TlsOptions tls = tls_of(far, job);
   tls.certificate += site.certificate();
-  Island a(good(1));
-  Island b(with(2, tls));
-  a.engine->expect(b.id);
-  b.engine->dial(a.id, "127.0.0.1", a.engine->port());
-  a.await_up(b.id);
-  b.await_up(a.id);
+  Island a(valid_options(1));
+  Island b(options_with(2, tls));
+  b.connect_to(a);
 }
 
-TEST_F(Tls, AForeignCertificateIsRefusedByBoth) {
-  const Identity stranger("stranger", {.issuer = &other_job});
-  is_refused(with(2, tls_of(stranger, other_job)), "certificate verify failed", "alert");
-  // One that would believe the listener is not believed.
-  is_refused(with(2, tls_of(stranger, job)), "alert", "certificate verify failed");
-}
-
-TEST_F(Tls, AnExpiredCertificateIsRefused) {
-  const Identity late("late", {.issuer = &job, .from_s = -7'200, .until_s = -3'600});
-  is_refused(with(2, tls_of(late, job)), "alert certificate expired", "has expired");
+TEST_F(Tls, InvalidDialersAreRefusedAndBothSidesReportWhy) {
+  const Identity foreign("foreign", {.issuer = &other_job});
+  const Identity expired("expired", {.issuer = &job, .from_s = -7'200, .until_s = -3'600});
   const Identity early("early", {.issuer = &job, .from_s = 3'600, .until_s = 7'200});
-  is_refused(with(2, tls_of(early, job)), "alert", "not yet valid");
-}
-
-TEST_F(Tls, ACertificateForOtherUsesIsRefused) {
   const Identity server("server", {.issuer = &job, .usage = "serverAuth"});
-  is_refused(with(2, tls_of(server, job)), "alert", "unsuitable certificate purpose");
+  struct Case {
+    TlsOptions tls;
+    const char* dialer_error;
+    const char* listener_error;
+  };
+  const std::vector<Case> cases = {
+      {tls_of(foreign, other_job), "certificate verify failed", "alert"},
+      {tls_of(foreign, job), "alert", "certificate verify failed"},
+      {tls_of(expired, job), "alert certificate expired", "has expired"},
+      {tls_of(early, job), "alert", "not yet valid"},
+      {tls_of(server, job), "alert", "unsuitable certificate purpose"},
+      {TlsOptions{}, "", "TLS"},
+  };
+  // Each dial lasts until its timeout, so they all run concurrently.
+  std::vector<std::pair<Island, Island>> pairs;
+  for (const Case& one : cases) {
+    auto& [listener, dialer] = pairs.emplace_back(valid_options(1), options_with(2, one.tls));
+    listener.engine->expect(dialer.id);
+    dialer.dial(listener);
+  }
+  for (std::size_t i = 0; i < cases.size(); ++i) {
+    SCOPED_TRACE(cases[i].listener_error);
+    auto& [listener, dialer] = pairs[i];
+    const LinkDown down = dialer.await_down(listener.id);
+    EXPECT_EQ(down.reason, LinkEnd::unreachable);
+    EXPECT_TRUE(mentions(down.message, cases[i].dialer_error));
+    EXPECT_TRUE(mentions(listener.await<Refused>().message, cases[i].listener_error));
+    const EngineStats stats = listener.engine->stats();
+    EXPECT_GE(stats.rejected_tls, 1u);
+    EXPECT_EQ(stats.rejected_bad_hello, 0u);
+    EXPECT_FALSE(stats.links.at(0).up);
+  }
 }
 
 TEST_F(Tls, NoCertificateIsRefused) {
-  Island listener(good(1));
+  Island listener(valid_options(1));
   const std::unique_ptr<SSL_CTX, void (*)(SSL_CTX*)> context(SSL_CTX_new(TLS_client_method()),
                                                              SSL_CTX_free);
-  const std::unique_ptr<SSL, void (*)(SSL*)> nobody(SSL_new(context.get()), SSL_free);
+  const std::unique_ptr<SSL, void (*)(SSL*)> anonymous(SSL_new(context.get()), SSL_free);
   Fd socket = connected_socket(listener.engine->port());
-  SSL_set_fd(nobody.get(), socket.get());
-  (void)SSL_connect(nobody.get());  // TLS 1.3: the client is through before it is judged
+  SSL_set_fd(anonymous.get(), socket.get());
+  (void)SSL_connect(anonymous.get());  // in TLS 1.3 the client finishes before it is verified
   char byte = 0;
-  EXPECT_LE(SSL_read(nobody.get(), &byte, 1), 0);
+  EXPECT_LE(SSL_read(anonymous.get(), &byte, 1), 0);
   const Refused refused = listener.await<Refused>();
-  EXPECT_NE(refused.message.find("peer did not return a certificate"), std::string::npos)
-      << refused.message;
+  EXPECT_TRUE(mentions(refused.message, "peer did not return a certificate"));
   EXPECT_EQ(listener.engine->stats().rejected_tls, 1u);
 }
 
 TEST_F(Tls, OlderVersionsAreRefused) {
-  Island listener(good(1));
+  Island listener(valid_options(1));
   const std::unique_ptr<SSL_CTX, void (*)(SSL_CTX*)> context(SSL_CTX_new(TLS_client_method()),
                                                              SSL_CTX_free);
   SSL_CTX_set_max_proto_version(context.get(), TLS1_2_VERSION);
@@ -192,62 +180,56 @@ TEST_F(Tls, OlderVersionsAreRefused) {
   EXPECT_EQ(listener.engine->stats().rejected_tls, 1u);
 }
 
-TEST_F(Tls, APlainDiallerIsRefused) {
-  EngineOptions plain = options_of(2);
-  plain.dial_timeout = 2 * kSecond;
-  is_refused(plain, "", "TLS");
-}
-
-// Refusals are told of once in ten seconds: who says nothing must not take that one place.
-TEST_F(Tls, WhoHangsUpDoesNotHideWhyAnotherIsRefused) {
-  Island listener(good(1));
-  const unsigned char hello[] = {0x16, 0x03, 0x01, 0x02, 0x00, 0x01};  // a ClientHello's beginning
-  const auto hung_up = [&](std::uint64_t count) {
-    const Nanos deadline = monotonic_now() + kPatience;
+// Only one refusal is reported every ten seconds, so a plain disconnect must not use it up.
+TEST_F(Tls, ADisconnectDoesNotHideARefusal) {
+  Island listener(valid_options(1));
+  const unsigned char hello[] = {0x16, 0x03, 0x01, 0x02, 0x00, 0x01};  // start of a ClientHello
+  const auto await_rejections = [&](std::uint64_t count) {
+    const Nanos deadline = monotonic_now() + kTimeout;
     while (listener.engine->stats().rejected_tls < count && monotonic_now() < deadline) {
       std::this_thread::sleep_for(std::chrono::milliseconds(5));
     }
     EXPECT_EQ(listener.engine->stats().rejected_tls, count);
   };
   RawPeer polite(listener.engine->port());
-  polite.say(std::as_bytes(std::span(hello)));
+  polite.send(std::as_bytes(std::span(hello)));
   polite.hang_up();
-  hung_up(1);
+  await_rejections(1);
   RawPeer rude(listener.engine->port());
-  rude.say(std::as_bytes(std::span(hello)));
-  std::this_thread::sleep_for(std::chrono::milliseconds(50));  // the reset discards what is unread
+  rude.send(std::as_bytes(std::span(hello)));
+  std::this_thread::sleep_for(std::chrono::milliseconds(50));  // a reset discards unread data
   rude.reset();
-  hung_up(2);
-  Island stranger(with(2, tls_of(Identity("stranger", {.issuer = &other_job}), other_job)));
-  stranger.engine->dial(listener.id, "127.0.0.1", listener.engine->port());
-  const Refused told = listener.await<Refused>();
-  EXPECT_NE(told.message.find("alert"), std::string::npos) << told.message;
+  await_rejections(2);
+  Island stranger(options_with(2, tls_of(Identity("stranger", {.issuer = &other_job}), other_job)));
+  stranger.dial(listener);
+  const Refused refusal = listener.await<Refused>();
+  EXPECT_TRUE(mentions(refusal.message, "alert"));
 }
 
-TEST_F(Tls, APlainListenerSaysWhatIsWrong) {
+TEST_F(Tls, APlainListenerReportsATlsDialer) {
   Island listener(1);
-  Island dialler(good(2));
+  Island dialler(valid_options(2));
   listener.engine->expect(dialler.id);
-  dialler.engine->dial(listener.id, "127.0.0.1", listener.engine->port());
+  dialler.dial(listener);
   const LinkDown down = dialler.await_down(listener.id);
   EXPECT_EQ(down.reason, LinkEnd::unreachable);
   const Refused refused = listener.await<Refused>();
-  EXPECT_NE(refused.message.find("speaks TLS"), std::string::npos) << refused.message;
+  EXPECT_TRUE(mentions(refused.message, "speaks TLS"));
   EXPECT_GE(listener.engine->stats().rejected_tls, 1u);
 }
 
 TEST_F(Tls, AStallInTheHandshakeEndsInTimeOnBothSides) {
-  EngineOptions options = good(1);
+  EngineOptions options = valid_options(1);
   options.handshake_timeout = 300 * kMillisecond;
   Island listener(options);
   RawPeer mute(listener.engine->port());
   RawPeer slow(listener.engine->port());
-  const unsigned char hello[] = {0x16, 0x03, 0x01, 0x02, 0x00, 0x01};  // a ClientHello's beginning
-  slow.say(std::as_bytes(std::span(hello)));
+  const unsigned char hello[] = {0x16, 0x03, 0x01, 0x02, 0x00, 0x01};  // start of a ClientHello
+  slow.send(std::as_bytes(std::span(hello)));
   // Meanwhile others are served.
-  Island friendly(good(2));
+  Island friendly(valid_options(2));
   listener.engine->expect(friendly.id);
-  friendly.engine->dial(listener.id, "127.0.0.1", listener.engine->port());
+  friendly.dial(listener);
   listener.await_up(friendly.id);
   EXPECT_TRUE(mute.is_closed());
   EXPECT_TRUE(slow.is_closed());
@@ -258,18 +240,18 @@ TEST_F(Tls, AStallInTheHandshakeEndsInTimeOnBothSides) {
   EXPECT_EQ(friendly.await_down(id_of(9)).reason, LinkEnd::unreachable);
 }
 
-TEST_F(Tls, OptionsThatCannotWorkAreRefusedInOneSentence) {
+TEST_F(Tls, InvalidOptionsAreRejectedWithAReason) {
   const TlsOptions fine = tls_of(member, job);
   const auto refused = [&](const TlsOptions& tls, const char* what) {
-    const auto engine = Engine::create(with(1, tls));
+    const auto engine = Engine::create(options_with(1, tls));
     ASSERT_FALSE(engine.ok()) << what;
     EXPECT_EQ(engine.error().code, Code::invalid);
-    EXPECT_NE(engine.error().message.find(what), std::string::npos) << engine.error().message;
+    EXPECT_TRUE(mentions(engine.error().message, what));
   };
   refused({fine.certificate, "", fine.authorities}, "needs all of");
   refused({"no PEM", fine.key, fine.authorities}, "certificate cannot be used");
   refused({fine.certificate, "no PEM", fine.authorities}, "key cannot be read");
-  refused({fine.certificate, member.locked_key(), fine.authorities}, "not encrypted");
+  refused({fine.certificate, member.encrypted_key(), fine.authorities}, "not encrypted");
   refused({fine.certificate, job.key(), fine.authorities}, "does not belong");
   refused({fine.certificate, fine.key, "no PEM"}, "authorities' certificates cannot be read");
   const std::string half = fine.certificate.substr(0, fine.certificate.size() / 2);

@@ -1,8 +1,8 @@
-// For tests: the same test over TCP and over shared memory.
+// Runs the same test over TCP and over shared memory:
 //
 //   class LinkEnds : public OverEachTransport {};
 //   TEST_P(LinkEnds, ...) { Island a(1); ... }
-//   INSTANTIATE_TEST_SUITE_P(Over, LinkEnds, kEachTransport, transport_of);
+//   INSTANTIATE_TEST_SUITE_P(Over, LinkEnds, kEachTransport, transport_label);
 #pragma once
 
 #include <gtest/gtest.h>
@@ -13,7 +13,7 @@
 
 namespace atoll_core::testing {
 
-// What options_of() chooses. A test that says nothing has TCP.
+// The transport that options_of() selects. The default is TCP.
 inline bool& shared_memory_chosen() {
   static bool chosen = false;
   return chosen;
@@ -29,7 +29,9 @@ class TransportChoice {
 
 class OverEachTransport : public ::testing::TestWithParam<bool> {
  protected:
-  [[nodiscard]] static Transport transport() { return GetParam() ? Transport::shm : Transport::tcp; }
+  [[nodiscard]] static Transport transport() {
+    return GetParam() ? Transport::shm : Transport::tcp;
+  }
 
  private:
   TransportChoice choice_{GetParam()};
@@ -37,7 +39,7 @@ class OverEachTransport : public ::testing::TestWithParam<bool> {
 
 inline const auto kEachTransport = ::testing::Bool();
 
-inline std::string transport_of(const ::testing::TestParamInfo<bool>& info) {
+inline std::string transport_label(const ::testing::TestParamInfo<bool>& info) {
   return info.param ? "Shm" : "Tcp";
 }
 

@@ -1,4 +1,4 @@
-// Frames: round trips, the exact bytes, and every refusal.
+// Tests the wire format: round trips, exact bytes, and rejection of invalid input.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -83,13 +83,13 @@ TEST(Header, HasTheBytesOfTheSpecification) {
 
 TEST(Header, RoundTripsForEveryType) {
   const std::vector<std::pair<FrameType, std::uint32_t>> types = {
-      {FrameType::hello, 112},        {FrameType::hello_ack, 112},
-      {FrameType::heartbeat, 0},      {FrameType::start, 48},
-      {FrameType::data, 0},           {FrameType::data, limits::kMaxPayload},
-      {FrameType::done, 0},           {FrameType::state_request, 8},
-      {FrameType::state_data, 0},     {FrameType::state_data, limits::kMaxPayload},
-      {FrameType::state_nack, 8},     {FrameType::bye, 0},
-      {FrameType::probe, 1 << 16},     {FrameType::probe_reply, 16},
+      {FrameType::hello, 112},     {FrameType::hello_ack, 112},
+      {FrameType::heartbeat, 0},   {FrameType::start, 48},
+      {FrameType::data, 0},        {FrameType::data, limits::kMaxPayload},
+      {FrameType::done, 0},        {FrameType::state_request, 8},
+      {FrameType::state_data, 0},  {FrameType::state_data, limits::kMaxPayload},
+      {FrameType::state_nack, 8},  {FrameType::bye, 0},
+      {FrameType::probe, 1 << 16}, {FrameType::probe_reply, 16},
   };
   for (const auto& [type, length] : types) {
     FrameHeader header = some_header();
@@ -101,15 +101,15 @@ TEST(Header, RoundTripsForEveryType) {
   }
 }
 
-TEST(Header, RefusesWhatBreaksARule) {
+TEST(Header, RejectsInvalidFields) {
   const HeaderBytes good = encode_header(some_header());
   for (std::size_t size = 0; size < kHeaderBytes; ++size) {
     EXPECT_FALSE(parse_header(std::span(good).first(size)).ok());
   }
   // offset, wrong value
-  const std::vector<std::pair<std::size_t, int>> breaks = {
-      {0, 'B'}, {1, 'A'}, {2, 0}, {2, 2}, {3, 0}, {3, 13}, {3, 255},
-      {6, 1},   {7, 128}, {44, 1}, {47, 1}};
+  const std::vector<std::pair<std::size_t, int>> breaks = {{0, 'B'}, {1, 'A'}, {2, 0},   {2, 2},
+                                                           {3, 0},   {3, 13},  {3, 255}, {6, 1},
+                                                           {7, 128}, {44, 1},  {47, 1}};
   for (const auto& [offset, value] : breaks) {
     HeaderBytes bad = good;
     bad[offset] = static_cast<std::byte>(value);
@@ -120,14 +120,20 @@ TEST(Header, RefusesWhatBreaksARule) {
   }
 }
 
-TEST(Header, RefusesLengthsThatAreAbsurdForTheType) {
+TEST(Header, RejectsInvalidLengths) {
   const std::vector<std::pair<FrameType, std::uint32_t>> absurd = {
-      {FrameType::hello, 111},         {FrameType::hello, 0},
-      {FrameType::hello_ack, 113},     {FrameType::heartbeat, 1},
-      {FrameType::start, 47},          {FrameType::start, 49 + limits::kMaxMemoBytes},
-      {FrameType::done, 1},            {FrameType::bye, 8},
-      {FrameType::state_request, 7},   {FrameType::state_nack, 9},
-      {FrameType::data, UINT32_MAX},   {FrameType::data, limits::kMaxPayload + 1},
+      {FrameType::hello, 111},
+      {FrameType::hello, 0},
+      {FrameType::hello_ack, 113},
+      {FrameType::heartbeat, 1},
+      {FrameType::start, 47},
+      {FrameType::start, 49 + limits::kMaxMemoBytes},
+      {FrameType::done, 1},
+      {FrameType::bye, 8},
+      {FrameType::state_request, 7},
+      {FrameType::state_nack, 9},
+      {FrameType::data, UINT32_MAX},
+      {FrameType::data, limits::kMaxPayload + 1},
       {FrameType::state_data, limits::kMaxPayload + 1}};
   for (const auto& [type, length] : absurd) {
     FrameHeader header;
@@ -154,7 +160,7 @@ TEST(HelloFrame, RoundTripsForARepair) {
   EXPECT_EQ(parsed.value(), hello);
 }
 
-TEST(HelloFrame, RefusesWhatBreaksARule) {
+TEST(HelloFrame, RejectsInvalidFields) {
   const HelloBytes good = encode_hello(some_hello());
   EXPECT_FALSE(parse_hello(std::span(good).first(111)).ok());
   EXPECT_FALSE(parse_hello({}).ok());
@@ -172,7 +178,7 @@ TEST(HelloFrame, RefusesWhatBreaksARule) {
   }
   for (const std::size_t reserved : {13u, 15u, 96u, 103u, 104u, 108u, 111u}) {
     HelloBytes bad = good;
-    bad[reserved] = std::byte{1};  // from 96 on only a repair may have some
+    bad[reserved] = std::byte{1};  // bytes from 96 on must be zero unless it is a repair
     EXPECT_FALSE(parse_hello(bad).ok()) << reserved;
   }
   for (const std::uint32_t flags : {kHelloGone, 8u, 0x80000000u}) {
@@ -182,7 +188,7 @@ TEST(HelloFrame, RefusesWhatBreaksARule) {
   }
 }
 
-TEST(Greeting, IsAHelloOfTheTypeAskedFor) {
+TEST(Greeting, ParsesOnlyTheExpectedType) {
   const GreetingBytes bytes = encode_greeting(FrameType::hello, some_hello());
   ASSERT_TRUE(parse_greeting(FrameType::hello, bytes).ok());
   EXPECT_EQ(parse_greeting(FrameType::hello, bytes).value(), some_hello());
@@ -199,7 +205,7 @@ TEST(Greeting, SecretsAreComparedWhole) {
     b[i] = 1;
     EXPECT_FALSE(same_secret(a, b)) << i;
   }
-  EXPECT_NE(draw_nonce(), draw_nonce());
+  EXPECT_NE(random_nonce(), random_nonce());
 }
 
 TEST(Description, RoundTrips) {
@@ -213,7 +219,7 @@ TEST(Description, RoundTrips) {
   }
 }
 
-TEST(Description, RefusesWhatBreaksARule) {
+TEST(Description, RejectsInvalidFields) {
   const DescriptionBytes good = encode_description(some_description());
   EXPECT_FALSE(parse_description(std::span(good).first(47)).ok());
   const std::vector<std::pair<std::size_t, int>> breaks = {
@@ -245,16 +251,16 @@ TEST(Start, HasTheMemoBehindTheDescription) {
   const auto start = parse_start(bytes);
   ASSERT_TRUE(start.ok());
   EXPECT_EQ(start.value().description, some_description());
-  EXPECT_TRUE(std::equal(memo.begin(), memo.end(), start.value().memo.begin(),
-                         start.value().memo.end()));
+  EXPECT_TRUE(
+      std::equal(memo.begin(), memo.end(), start.value().memo.begin(), start.value().memo.end()));
   EXPECT_TRUE(parse_start(encode_start(some_description(), {})).value().memo.empty());
   EXPECT_FALSE(parse_start(std::span(bytes).first(kDescriptionBytes - 1)).ok());
-  const std::vector<std::byte> most(limits::kMaxMemoBytes + 1);
-  EXPECT_TRUE(parse_start(encode_start(some_description(), std::span(most).subspan(1))).ok());
-  EXPECT_FALSE(parse_start(encode_start(some_description(), most)).ok());
+  const std::vector<std::byte> too_long(limits::kMaxMemoBytes + 1);
+  EXPECT_TRUE(parse_start(encode_start(some_description(), std::span(too_long).subspan(1))).ok());
+  EXPECT_FALSE(parse_start(encode_start(some_description(), too_long)).ok());
 }
 
-// Random bytes never crash, and what is accepted says the same when it is encoded again.
+// Random bytes must not crash a parser, and an accepted header must encode to the same bytes.
 TEST(Frames, RandomBytesAreRefusedOrRoundTrip) {
   std::mt19937 random(20'231'108);
   std::uniform_int_distribution<int> byte(0, 255);

@@ -1,4 +1,4 @@
-// Several threads for one computation: every piece once, and the same bits whatever their number.
+// Tests that Workers runs every piece once, and that results do not depend on the thread count.
 #include <gtest/gtest.h>
 
 #include <atomic>
@@ -12,12 +12,12 @@
 namespace atoll_core::testing {
 namespace workers_test {
 
-TEST(Workers, DoEveryPieceOnceAndLeaveItToTheOwner) {
+TEST(Workers, RunEveryPieceExactlyOnce) {
   for (const unsigned threads : {1u, 2u, 5u}) {
     Workers workers(threads);
     EXPECT_EQ(workers.threads(), threads);
     std::vector<int> done(37, 0);
-    // Neither atomic nor locked: a piece is its thread's, and all are the owner's afterwards.
+    // `done` needs no synchronization: each piece has one thread, and run() joins them.
     for (int round = 1; round <= 2'000; ++round) {
       workers.run(1 + static_cast<std::uint32_t>(round) % 37,
                   [&](std::uint32_t piece) { ++done[piece]; });
@@ -32,10 +32,10 @@ TEST(Workers, DoEveryPieceOnceAndLeaveItToTheOwner) {
   }
 }
 
-TEST(Workers, HelpAgainAfterTheySlept) {
+TEST(Workers, WakeUpForNewWork) {
   Workers workers(2);
   for (int round = 0; round < 20; ++round) {
-    // The second piece waits for the first: one thread alone would never end.
+    // The pieces wait for each other, so a single thread would hang.
     std::atomic<bool> first{false};
     std::atomic<bool> second{false};
     workers.run(2, [&](std::uint32_t piece) {
@@ -46,10 +46,11 @@ TEST(Workers, HelpAgainAfterTheySlept) {
   }
 }
 
-TEST(Workers, PartsCoverALengthAndBeginAtTheGranule) {
+TEST(Workers, PartsAreAlignedAndCoverTheRange) {
   Workers workers(3);
-  for (const std::size_t length : {std::size_t{0}, std::size_t{5}, 2 * Workers::kWorthSharing,
-                                   3 * Workers::kWorthSharing + 77, 64 * Workers::kWorthSharing}) {
+  for (const std::size_t length :
+       {std::size_t{0}, std::size_t{5}, 2 * Workers::kMinParallelBytes,
+        3 * Workers::kMinParallelBytes + 77, 64 * Workers::kMinParallelBytes}) {
     std::vector<std::uint8_t> covered(length, 0);
     std::atomic<int> parts{0};
     in_parts(&workers, length, 1024, [&](std::size_t begin, std::size_t end) {
@@ -58,12 +59,13 @@ TEST(Workers, PartsCoverALengthAndBeginAtTheGranule) {
       for (std::size_t at = begin; at < end; ++at) ++covered[at];
     });
     EXPECT_EQ(std::count(covered.begin(), covered.end(), 1), static_cast<long>(length));
-    EXPECT_EQ(parts > 1, length >= 2 * Workers::kWorthSharing);
+    EXPECT_EQ(parts > 1, length >= 2 * Workers::kMinParallelBytes);
   }
 }
 
-// What an operand does with a large vector, by the number of threads.
-std::vector<std::byte> worked(CodecId codec, DType dtype, double weight, Workers* workers) {
+// Runs a large vector through the methods of Operand, and returns all results.
+std::vector<std::byte> operand_results(CodecId codec, DType dtype, double weight,
+                                       Workers* workers) {
   constexpr std::size_t kBytes = 1'000'000;
   std::vector<std::byte> in(kBytes);
   std::vector<std::byte> sum(kBytes);
@@ -71,7 +73,8 @@ std::vector<std::byte> worked(CodecId codec, DType dtype, double weight, Workers
   for (std::size_t i = 0; i < kBytes / 4; ++i) {
     const float value = static_cast<float>(random()) / 1e7f - 200.0f;
     const auto integer = static_cast<std::uint32_t>(random());
-    std::memcpy(in.data() + 4 * i, dtype == DType::f32 ? static_cast<const void*>(&value) : &integer, 4);
+    std::memcpy(in.data() + 4 * i,
+                dtype == DType::f32 ? static_cast<const void*>(&value) : &integer, 4);
   }
   Weights weights;
   weights.begin(1, 0, weight);
@@ -90,7 +93,7 @@ std::vector<std::byte> worked(CodecId codec, DType dtype, double weight, Workers
   operand.add(sum, payload.bytes);
   operand.add_own(sum, 0);
   all.insert(all.end(), sum.begin(), sum.end());
-  operand.put_own_and(sum, 0, payload.bytes);
+  operand.put_own_plus(sum, 0, payload.bytes);
   operand.finish(sum, weights);
   if (operand.coded()) (void)operand.seal(sum, 0);
   all.insert(all.end(), sum.begin(), sum.end());
@@ -98,19 +101,21 @@ std::vector<std::byte> worked(CodecId codec, DType dtype, double weight, Workers
   return all;
 }
 
-TEST(Workers, ChangeNoBitOfSumsAndCodecs) {
+TEST(Workers, DoNotChangeSumsOrEncodings) {
   Workers two(2);
   Workers seven(7);
   for (std::size_t codec = 0; codec < kCodecs; ++codec) {
     for (const double weight : {1.0, 0.3}) {
       const auto id = static_cast<CodecId>(codec);
-      const std::vector<std::byte> alone = worked(id, DType::f32, weight, nullptr);
-      EXPECT_EQ(alone, worked(id, DType::f32, weight, &two)) << codec_name(id);
-      EXPECT_EQ(alone, worked(id, DType::f32, weight, &seven)) << codec_name(id);
+      const std::vector<std::byte> alone = operand_results(id, DType::f32, weight, nullptr);
+      EXPECT_EQ(alone, operand_results(id, DType::f32, weight, &two)) << codec_name(id);
+      EXPECT_EQ(alone, operand_results(id, DType::f32, weight, &seven)) << codec_name(id);
     }
   }
-  EXPECT_EQ(worked(CodecId::fp32, DType::i32, 1, nullptr), worked(CodecId::fp32, DType::i32, 1, &seven));
-  EXPECT_EQ(worked(CodecId::fp32, DType::bf16, 1, nullptr), worked(CodecId::fp32, DType::bf16, 1, &seven));
+  EXPECT_EQ(operand_results(CodecId::fp32, DType::i32, 1, nullptr),
+            operand_results(CodecId::fp32, DType::i32, 1, &seven));
+  EXPECT_EQ(operand_results(CodecId::fp32, DType::bf16, 1, nullptr),
+            operand_results(CodecId::fp32, DType::bf16, 1, &seven));
 }
 
 }  // namespace workers_test

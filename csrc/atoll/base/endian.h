@@ -1,5 +1,5 @@
-// Little-endian integers at a place in a byte buffer, whatever the machine's own order. The caller
-// has checked the bounds. Pure functions, any thread.
+// Loads and stores little-endian integers, regardless of the host's byte order. The caller checks
+// the bounds. Thread-safe.
 #pragma once
 
 #include <cstddef>

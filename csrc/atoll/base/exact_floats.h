@@ -1,4 +1,4 @@
-// The floating-point environment in which results are defined. Any thread.
+// Pins the floating-point environment, so that all peers compute the same bits.
 #pragma once
 
 #if defined(__x86_64__)
@@ -9,19 +9,15 @@
 
 namespace atoll_core {
 
-// Rounding to nearest even and denormals as IEEE has them, whatever the calling thread has set
-// (torch.set_flush_denormal does), for as long as this lives.
+// A scope guard that selects round-to-nearest-even and IEEE denormals on the calling thread. It
+// overrides settings such as torch.set_flush_denormal, and restores them on destruction.
 class ExactFloats {
  public:
   ExactFloats(const ExactFloats&) = delete;
   ExactFloats& operator=(const ExactFloats&) = delete;
 #if defined(__x86_64__)
-  ExactFloats() : saved_(_mm_getcsr()) {
-    _mm_setcsr(kDefault);
-  }
-  ~ExactFloats() {
-    _mm_setcsr(saved_);
-  }
+  ExactFloats() : saved_(_mm_getcsr()) { _mm_setcsr(kDefault); }
+  ~ExactFloats() { _mm_setcsr(saved_); }
 
  private:
   static constexpr unsigned kDefault = 0x1f80;  // all exceptions masked
@@ -31,9 +27,7 @@ class ExactFloats {
     asm volatile("mrs %0, fpcr" : "=r"(saved_));
     asm volatile("msr fpcr, %0" : : "r"(std::uint64_t{0}));
   }
-  ~ExactFloats() {
-    asm volatile("msr fpcr, %0" : : "r"(saved_));
-  }
+  ~ExactFloats() { asm volatile("msr fpcr, %0" : : "r"(saved_)); }
 
  private:
   std::uint64_t saved_ = 0;

@@ -19,13 +19,17 @@ std::string hex_of(const PeerId& id, std::size_t bytes) {
 
 }  // namespace
 
-std::string PeerId::hex() const { return hex_of(*this, bytes.size()); }
-std::string PeerId::shorthand() const { return hex_of(*this, 4); }
+std::string PeerId::hex() const {
+  return hex_of(*this, bytes.size());
+}
+std::string PeerId::shorthand() const {
+  return hex_of(*this, 4);
+}
 
 }  // namespace atoll_core
 
-// Ids are random, but they are drawn by peers: mix both halves, so that ids that share eight
-// bytes do not share a bucket.
+// Ids should be random, but remote peers choose them. Mixing both halves keeps ids that share eight
+// bytes out of the same bucket.
 std::size_t std::hash<atoll_core::PeerId>::operator()(const atoll_core::PeerId& id) const noexcept {
   std::uint64_t low = 0;
   std::uint64_t high = 0;

@@ -1,4 +1,4 @@
-// Identities: values, comparable and hashable. Any thread.
+// Identifier types of the data plane. All are comparable, hashable values.
 #pragma once
 
 #include <array>
@@ -7,11 +7,11 @@
 #include <cstdint>
 #include <string>
 
-// All of the core is in the namespace `atoll_core`: the C library declares a function ::atoll (ASCII
-// to long long), so `atoll` cannot be one.
+// The namespace cannot be called `atoll`, because the C library declares a function ::atoll (ASCII
+// to long long).
 namespace atoll_core {
 
-// One incarnation of one training process. Random, never reused.
+// Identifies one run of one training process. Ids are random and never reused.
 struct PeerId {
   std::array<std::uint8_t, 16> bytes{};
   auto operator<=>(const PeerId&) const = default;
@@ -23,7 +23,7 @@ using Epoch = std::uint64_t;
 using Channel = std::uint32_t;
 using Sequence = std::uint64_t;
 using Rank = std::uint32_t;
-// Names one submitted op inside one engine; never reused. 0 is none.
+// Identifies a submitted op within one engine. Ids are never reused; 0 means no op.
 using OpId = std::uint64_t;
 
 }  // namespace atoll_core

@@ -1,4 +1,4 @@
-// Every bound of the data plane, in one place. docs/wire.md has the ones that users meet.
+// All limits of the data plane. docs/wire.md lists those that affect users.
 #pragma once
 
 #include <cstddef>
@@ -20,25 +20,25 @@ inline constexpr std::size_t kMaxPendingHandshakes = 64;
 // A TLS connection renews its sending key after this many records (at most 16 GiB). AES-GCM allows
 // 2^24.5 (RFC 8446, section 5.5), and OpenSSL does not count them.
 inline constexpr std::uint64_t kTlsRecordsPerKey = 1u << 20;
-// Addresses under which one peer is tried.
+// The maximum number of addresses tried for one peer.
 inline constexpr std::size_t kMaxRoutes = 16;
 inline constexpr Nanos kHandshakeTimeout = 5 * kSecond;
 // Refused connections are reported at most once in this interval, because they may be frequent.
-inline constexpr Nanos kRefusedEvery = 10 * kSecond;
+inline constexpr Nanos kRefusalReportInterval = 10 * kSecond;
 // Limits of a relay: pairs of connections in total and between two peers; calls that wait for the
 // other peer; bytes read from one end and not yet sent to the other.
-inline constexpr std::size_t kMaxCarried = 128;
-inline constexpr std::size_t kMaxCarriedPerPair = 2 * kMaxConnectionsPerLink;
-inline constexpr std::size_t kMaxCallsWaiting = 64;
-inline constexpr std::size_t kCarriedBytes = 256u << 10;
-// Calls of relays that an engine answers at a time.
-inline constexpr std::size_t kMaxAnswers = 64;
-// Shared state asked of one holder, and the longest part of a buffer that one request may name.
+inline constexpr std::size_t kMaxTunnels = 128;
+inline constexpr std::size_t kMaxTunnelsPerPair = 2 * kMaxConnectionsPerLink;
+inline constexpr std::size_t kMaxPendingRelayCalls = 64;
+inline constexpr std::size_t kTunnelBufferBytes = 256u << 10;
+// The maximum number of relay calls that an engine answers concurrently.
+inline constexpr std::size_t kMaxRelayAnswers = 64;
+// State transfer: outstanding requests per state holder, and the size of one request.
 inline constexpr std::size_t kMaxStateRequestsPerPeer = 64;
 inline constexpr std::uint64_t kMaxStateRequestBytes = std::uint64_t{1} << 30;
-// Gathers of an island that this process has not come to, or that wait for others.
+// Unfinished island gathers, including those that only other processes have started.
 inline constexpr std::size_t kMaxGathers = 4'096;
-// Measuring a link: one burst of filler, and how often a peer may ask to be answered.
+// Link probes: the size and duration of one burst, and the rate limit per peer.
 inline constexpr std::size_t kMaxProbePayload = 64u << 10;
 inline constexpr std::uint64_t kMaxProbeBytes = 64u << 20;
 inline constexpr Nanos kMaxProbeDuration = 500 * kMillisecond;

@@ -21,9 +21,7 @@ class SignalsBlocked {
     sigfillset(&all);
     pthread_sigmask(SIG_BLOCK, &all, &saved_);
   }
-  ~SignalsBlocked() {
-    pthread_sigmask(SIG_SETMASK, &saved_, nullptr);
-  }
+  ~SignalsBlocked() { pthread_sigmask(SIG_SETMASK, &saved_, nullptr); }
   SignalsBlocked(const SignalsBlocked&) = delete;
   SignalsBlocked& operator=(const SignalsBlocked&) = delete;
 
@@ -33,8 +31,7 @@ class SignalsBlocked {
 
 }  // namespace
 
-void in_pieces(std::size_t pieces, unsigned threads,
-               const std::function<void(std::size_t)>& work) {
+void in_pieces(std::size_t pieces, unsigned threads, const std::function<void(std::size_t)>& work) {
   std::atomic<std::size_t> next{0};
   const auto run = [&] {
     for (std::size_t piece = next++; piece < pieces; piece = next++) work(piece);
@@ -46,7 +43,7 @@ void in_pieces(std::size_t pieces, unsigned threads,
     const SignalsBlocked blocked;
     try {
       while (helpers.size() + 1 < wanted) helpers.emplace_back(run);
-    } catch (const std::system_error&) {  // no more threads: those that are there do it
+    } catch (const std::system_error&) {  // out of threads: continue with fewer
     }
   }
   run();

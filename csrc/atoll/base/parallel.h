@@ -1,5 +1,5 @@
-// One computation on several threads. Which thread does which piece is chance: no result may depend
-// on it.
+// A parallel for loop on short-lived threads. Pieces are assigned to threads in no fixed order, so
+// results must not depend on the assignment.
 #pragma once
 
 #include <cstddef>
@@ -7,9 +7,9 @@
 
 namespace atoll_core {
 
-// Calls work(piece) once for each piece in [0, pieces), on this thread and on up to `threads` - 1
-// more, which live no longer than the call: a few of them cost less than 0.1 ms. Goes on with fewer
-// when the system has no more to give. `work` throws nothing.
+// Calls work(piece) once for each piece in [0, pieces), on this thread and up to `threads` - 1
+// others that are joined before it returns. Starting a few threads costs less than 0.1 ms. Uses
+// fewer threads if the system runs out. `work` must not throw.
 void in_pieces(std::size_t pieces, unsigned threads, const std::function<void(std::size_t)>& work);
 
 }  // namespace atoll_core

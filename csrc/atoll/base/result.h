@@ -1,4 +1,5 @@
-// Operational failures are values. Programmer errors abort through ATOLL's check(). Any thread.
+// Error handling. Operational failures are returned as a Result; programmer errors abort in
+// check().
 #pragma once
 
 #include <cstdint>
@@ -17,10 +18,10 @@ enum class Code : std::uint8_t {
   peer_lost,        // exchange or fetch: the partner is gone
   not_member,       // the op was submitted but this peer is in no view
   invalid,          // bad argument
-  protocol,         // the other side broke the wire format
+  protocol,         // the peer violated the wire format
   io,               // a system call failed
-  wrong_op_number,   // fetch: the holder does not hold that revision
-  view_changed,     // the op was made for another view than the one that is installed
+  wrong_op_number,  // fetch: the holder's state has a different op number
+  view_changed,     // the op was prepared for a view other than the installed one
 };
 
 [[nodiscard]] const char* code_name(Code code);
@@ -28,14 +29,15 @@ enum class Code : std::uint8_t {
 struct Error {
   Code code = Code::ok;
   int sys_errno = 0;
-  std::string message;  // one sentence: what was being done, to whom, what happened
+  std::string message;  // one sentence that names the operation, the peer and the cause
 };
 
+// Either a value or an Error.
 template <typename T>
 class [[nodiscard]] Result {
  public:
-  Result(T value) : state_(std::move(value)) {}         // NOLINT: implicit on purpose
-  Result(Error error) : state_(std::move(error)) {}     // NOLINT
+  Result(T value) : state_(std::move(value)) {}      // NOLINT: implicit on purpose
+  Result(Error error) : state_(std::move(error)) {}  // NOLINT
   [[nodiscard]] bool ok() const { return std::holds_alternative<T>(state_); }
   explicit operator bool() const { return ok(); }
   [[nodiscard]] T& value() { return std::get<T>(state_); }
@@ -49,7 +51,7 @@ class [[nodiscard]] Result {
 struct Unit {};
 using Status = Result<Unit>;
 
-// Aborts with the sentence when `condition` is false: a bug in this program, not in its input.
-void check(bool condition, const char* sentence);
+// Prints `message` and aborts if `condition` is false. Use it for bugs, never for bad input.
+void check(bool condition, const char* message);
 
 }  // namespace atoll_core

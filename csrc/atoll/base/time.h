@@ -1,4 +1,4 @@
-// Time is an argument: state machines get `now`, reactors read the clock.
+// Monotonic time. State machines take `now` as an argument; their callers read the clock.
 #pragma once
 
 #include <cstdint>
@@ -13,5 +13,10 @@ inline constexpr Nanos kSecond = 1'000'000'000;
 inline constexpr Nanos kNever = INT64_MAX;
 
 [[nodiscard]] Nanos monotonic_now();
+
+// Returns now + timeout, saturating at kNever.
+[[nodiscard]] constexpr Nanos deadline_after(Nanos now, Nanos timeout) {
+  return timeout >= kNever - now ? kNever : now + timeout;
+}
 
 }  // namespace atoll_core

@@ -15,13 +15,17 @@ namespace atoll_core {
 
 namespace {
 
-constexpr std::uint32_t kMostPieces = 0xffff;
+constexpr std::uint32_t kMaxPieces = 0xffff;
 constexpr std::uint64_t kOnePiece = 1u << 16;
 
-constexpr std::uint32_t pieces_of(std::uint64_t state) { return state & kMostPieces; }
-constexpr std::uint32_t next_of(std::uint64_t state) { return (state >> 16) & kMostPieces; }
+constexpr std::uint32_t pieces_of(std::uint64_t state) {
+  return state & kMaxPieces;
+}
+constexpr std::uint32_t next_of(std::uint64_t state) {
+  return (state >> 16) & kMaxPieces;
+}
 
-void pause() {
+void cpu_relax() {
 #if defined(__x86_64__)
   __builtin_ia32_pause();
 #elif defined(__aarch64__)
@@ -29,14 +33,14 @@ void pause() {
 #endif
 }
 
-void sleep_on(const std::atomic<std::uint32_t>& word, std::uint32_t value) {
+void futex_wait(const std::atomic<std::uint32_t>& word, std::uint32_t value) {
   ::syscall(SYS_futex, reinterpret_cast<const std::uint32_t*>(&word), FUTEX_WAIT_PRIVATE, value,
             nullptr, nullptr, 0);
 }
 
-void wake(const std::atomic<std::uint32_t>& word, std::uint32_t most) {
-  ::syscall(SYS_futex, reinterpret_cast<const std::uint32_t*>(&word), FUTEX_WAKE_PRIVATE, most,
-            nullptr, nullptr, 0);
+void futex_wake(const std::atomic<std::uint32_t>& word, std::uint32_t max_threads) {
+  ::syscall(SYS_futex, reinterpret_cast<const std::uint32_t*>(&word), FUTEX_WAKE_PRIVATE,
+            max_threads, nullptr, nullptr, 0);
 }
 
 }  // namespace
@@ -44,51 +48,51 @@ void wake(const std::atomic<std::uint32_t>& word, std::uint32_t most) {
 Workers::Workers(unsigned threads) {
   // New threads inherit the signal mask. Only the program's own threads should receive signals.
   sigset_t all;
-  sigset_t before;
+  sigset_t saved;
   sigfillset(&all);
-  ::pthread_sigmask(SIG_SETMASK, &all, &before);
+  ::pthread_sigmask(SIG_SETMASK, &all, &saved);
   try {
-    while (this->threads() < threads && this->threads() < kMost) {
-      threads_.emplace_back([this] { serve(); });
+    while (this->threads() < threads && this->threads() < kMaxThreads) {
+      threads_.emplace_back([this] { worker_loop(); });
     }
-  } catch (const std::system_error&) {  // no more threads: those that are there do it
+  } catch (const std::system_error&) {  // out of threads: continue with fewer
   }
-  ::pthread_sigmask(SIG_SETMASK, &before, nullptr);
+  ::pthread_sigmask(SIG_SETMASK, &saved, nullptr);
 }
 
 Workers::~Workers() {
   stopping_.store(true);
-  bell_.fetch_add(1);
-  wake(bell_, kMost);
+  wakeups_.fetch_add(1);
+  futex_wake(wakeups_, kMaxThreads);
   for (std::thread& thread : threads_) thread.join();
 }
 
-void Workers::share(std::uint32_t pieces, Call call, void* context) {
-  check(pieces <= kMostPieces, "Workers: too many pieces");
-  // All pieces of the last computation are done, so nobody looks at these any more.
+void Workers::run_parallel(std::uint32_t pieces, Call call, void* context) {
+  check(pieces <= kMaxPieces, "Workers: too many pieces");
+  // The previous job has finished, so no worker uses these fields now.
   done_.store(0, std::memory_order_relaxed);
   call_.store(call, std::memory_order_relaxed);
   context_.store(context, std::memory_order_relaxed);
-  const std::uint64_t number = (state_.load(std::memory_order_relaxed) >> 32) + 1;
-  state_.store(number << 32 | pieces, std::memory_order_release);
-  // Either this thread sees the sleeping worker, or the worker sees that the bell has moved.
-  bell_.fetch_add(1);
-  if (asleep_.load() != 0) wake(bell_, pieces - 1);
-  help();
+  const std::uint64_t job = (state_.load(std::memory_order_relaxed) >> 32) + 1;
+  state_.store(job << 32 | pieces, std::memory_order_release);
+  // Either this thread sees the sleeping worker, or the worker sees the new value of `wakeups_`.
+  wakeups_.fetch_add(1);
+  if (sleepers_.load() != 0) futex_wake(wakeups_, pieces - 1);
+  run_pieces();
   // A piece takes some hundred microseconds at most. If its thread was preempted, yielding frees a
   // core for it.
   for (std::uint32_t rounds = 0; done_.load(std::memory_order_acquire) != pieces; ++rounds) {
     if (rounds < 4096) {
-      pause();
+      cpu_relax();
     } else {
       ::sched_yield();
     }
   }
 }
 
-// Does pieces until none is left. False: there was none.
-bool Workers::help() {
-  bool helped = false;
+// Runs pieces until none is left. Returns whether it ran any.
+bool Workers::run_pieces() {
+  bool ran_any = false;
   std::uint64_t state = state_.load(std::memory_order_acquire);
   while (next_of(state) < pieces_of(state)) {
     const Call call = call_.load(std::memory_order_relaxed);
@@ -99,28 +103,30 @@ bool Workers::help() {
     }
     call(context, next_of(state));
     done_.fetch_add(1, std::memory_order_release);
-    helped = true;
+    ran_any = true;
     state = state_.load(std::memory_order_acquire);
   }
-  return helped;
+  return ran_any;
 }
 
-void Workers::serve() {
+void Workers::worker_loop() {
   ::pthread_setname_np(::pthread_self(), "atoll-worker");
-  Nanos until = 0;
+  Nanos spin_until = 0;
   while (!stopping_.load(std::memory_order_relaxed)) {
-    const std::uint32_t heard = bell_.load();
-    if (help()) {
-      until = monotonic_now() + kPatience;
+    const std::uint32_t seen_wakeups = wakeups_.load();
+    if (run_pieces()) {
+      spin_until = monotonic_now() + kSpinTime;
       continue;
     }
-    if (monotonic_now() < until) {
-      for (int i = 0; i < 64 && bell_.load(std::memory_order_relaxed) == heard; ++i) pause();
+    if (monotonic_now() < spin_until) {
+      for (int i = 0; i < 64 && wakeups_.load(std::memory_order_relaxed) == seen_wakeups; ++i) {
+        cpu_relax();
+      }
       continue;
     }
-    asleep_.fetch_add(1);
-    if (!stopping_.load()) sleep_on(bell_, heard);
-    asleep_.fetch_sub(1);
+    sleepers_.fetch_add(1);
+    if (!stopping_.load()) futex_wait(wakeups_, seen_wakeups);
+    sleepers_.fetch_sub(1);
   }
 }
 

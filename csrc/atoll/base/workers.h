@@ -1,12 +1,12 @@
-// A few threads that help one other thread, again and again, with computations of some microseconds.
+// A fork-join thread pool for frequent jobs that take microseconds. It takes no locks.
 //
-// Thread: run() is called by one thread at a time, the owner. It does pieces itself, and returns when all
-//   are done: whatever they touch is the owner's alone before the call and after it. Workers own nothing.
-// Which thread does which piece is chance: no result may depend on it.
+// Only one thread at a time, the owner, may call run(). It runs pieces too, and returns when all
+// are done. Workers touch the owner's data only during that call. Pieces are assigned to threads in
+// no fixed order, so results must not depend on the assignment.
 //
-// A worker that has just helped looks for more for kPatience, since pieces of one transfer follow one another;
-// then it sleeps. A piece that no worker has come to in time is done by the owner, so a worker that wakes
-// late costs nothing but its help. No lock is taken.
+// The jobs of a transfer come in quick succession, so a worker spins for kSpinTime after a job
+// before it sleeps. The owner runs any piece that no worker has claimed, and so never waits for a
+// worker to wake up.
 #pragma once
 
 #include <algorithm>
@@ -23,12 +23,12 @@ namespace atoll_core {
 
 class Workers {
  public:
-  static constexpr Nanos kPatience = 50 * kMicrosecond;
+  static constexpr Nanos kSpinTime = 50 * kMicrosecond;
   // Copying, adding or encrypting fewer bytes is faster than handing them to another thread.
-  static constexpr std::size_t kWorthSharing = 64u << 10;
-  static constexpr unsigned kMost = 64;
+  static constexpr std::size_t kMinParallelBytes = 64u << 10;
+  static constexpr unsigned kMaxThreads = 64;
 
-  // `threads` in all, the owner's included: 1 starts none. Fewer when the system has no more.
+  // `threads` includes the owner, so 1 starts no thread. Starts fewer if the system runs out.
   explicit Workers(unsigned threads);
   ~Workers();
   Workers(const Workers&) = delete;
@@ -36,44 +36,46 @@ class Workers {
 
   [[nodiscard]] unsigned threads() const { return static_cast<unsigned>(threads_.size()) + 1; }
 
-  // Calls work(piece) once for each piece in [0, pieces), which throws nothing.
+  // Calls work(piece) once for each piece in [0, pieces). `work` must not throw.
   template <typename Work>
   void run(std::uint32_t pieces, Work&& work) {
     if (pieces < 2 || threads_.empty()) {
       for (std::uint32_t piece = 0; piece < pieces; ++piece) work(piece);
       return;
     }
-    using Its = std::remove_reference_t<Work>;
-    share(
-        pieces, [](void* its, std::uint32_t piece) { (*static_cast<Its*>(its))(piece); },
+    using Callable = std::remove_reference_t<Work>;
+    run_parallel(
+        pieces,
+        [](void* callable, std::uint32_t piece) { (*static_cast<Callable*>(callable))(piece); },
         const_cast<void*>(static_cast<const void*>(&work)));
   }
 
  private:
   using Call = void (*)(void*, std::uint32_t);
 
-  void share(std::uint32_t pieces, Call call, void* context);
-  bool help();
-  void serve();
+  void run_parallel(std::uint32_t pieces, Call call, void* context);
+  bool run_pieces();
+  void worker_loop();
 
-  // Holds the computation's number, its next piece and its number of pieces. A worker takes a piece
-  // by moving `next` on, which fails when this is another computation by now.
+  // Packs the job number (32 bits), the next piece (16) and the piece count (16). A worker claims a
+  // piece with a compare-and-swap, which fails if a new job has started in the meantime.
   std::atomic<std::uint64_t> state_{0};
   std::atomic<Call> call_{nullptr};
   std::atomic<void*> context_{nullptr};
-  std::atomic<std::uint32_t> done_{0};  // pieces
-  std::atomic<std::uint32_t> bell_{0};  // a futex: moves on when there is something to do
-  std::atomic<std::uint32_t> asleep_{0};
+  std::atomic<std::uint32_t> done_{0};     // number of finished pieces
+  std::atomic<std::uint32_t> wakeups_{0};  // a futex, incremented when there is new work
+  std::atomic<std::uint32_t> sleepers_{0};
   std::atomic<bool> stopping_{false};
   std::vector<std::thread> threads_;
 };
 
-// Calls work(begin, end) for parts of [0, length) that begin at multiples of `granule`: one part without
-// workers, or when it is too little to share. For elementwise work, whose result no cut changes.
+// Splits [0, length) at multiples of `granule` and calls work(begin, end) for each part. Makes a
+// single part if `workers` is null or the range is small. The work must be elementwise, so that the
+// split does not affect the result.
 template <typename Work>
 void in_parts(Workers* workers, std::size_t length, std::size_t granule, Work&& work) {
-  const std::size_t most = workers == nullptr ? 1 : workers->threads();
-  const std::size_t parts = std::min(most, length / Workers::kWorthSharing);
+  const std::size_t max_threads = workers == nullptr ? 1 : workers->threads();
+  const std::size_t parts = std::min(max_threads, length / Workers::kMinParallelBytes);
   if (parts < 2) {
     work(std::size_t{0}, length);
     return;

@@ -17,17 +17,19 @@ namespace atoll_core {
 
 namespace {
 
-Error invalid(const char* what) { return Error{Code::invalid, 0, what}; }
+Error invalid(const char* what) {
+  return Error{Code::invalid, 0, what};
+}
 
 Status validate(const EngineOptions& options) {
   if (options.connections > limits::kMaxConnectionsPerLink) {
     return invalid("a link has 1 to 16 connections, or 0: as its measurement says");
   }
-  if (options.threads == 0 || options.threads > Workers::kMost) {
+  if (options.threads == 0 || options.threads > Workers::kMaxThreads) {
     return invalid("an engine has 1 to 64 threads");
   }
-  if (options.heartbeat <= 0 || options.silence <= options.heartbeat ||
-      options.repair_grace <= 0 || options.keepalive < 0 || options.dial_timeout <= 0 || options.handshake_timeout <= 0) {
+  if (options.heartbeat <= 0 || options.silence <= options.heartbeat || options.repair_grace <= 0 ||
+      options.keepalive < 0 || options.dial_timeout <= 0 || options.handshake_timeout <= 0) {
     return invalid("times must be positive, and silence longer than heartbeat");
   }
   return Unit{};
@@ -37,11 +39,18 @@ Status validate(const EngineOptions& options) {
 
 class Engine::Impl {
  public:
-  Impl(const PeerId& its_self, std::uint16_t its_port, Wakeup commands_bell, Wakeup events_bell)
+  Impl(const PeerId& its_self, std::uint16_t its_port, Wakeup command_wakeup, Wakeup event_wakeup)
       : self(its_self),
         port(its_port),
-        mailbox(std::make_shared<Mailbox>(std::move(commands_bell))),
-        events(std::move(events_bell)) {}
+        mailbox(std::make_shared<Mailbox>(std::move(command_wakeup))),
+        events(std::move(event_wakeup)) {}
+
+  // Posts the command that starts an opened op. Withdraws the op if the engine is closed.
+  Result<OpId> post_op(OpId op, Command command) {
+    if (mailbox->post(std::move(command))) return op;
+    ops.withdraw(op);
+    return Error{Code::closed, 0, "the engine is closed"};
+  }
 
   void close() {
     const std::lock_guard lock(close_mutex);
@@ -56,13 +65,15 @@ class Engine::Impl {
   const std::shared_ptr<Mailbox> mailbox;
   OpTable ops;
   EventQueue events;
-  std::unique_ptr<Reactor> reactor;  // runs on `thread`; others may touch it when that has ended
+  std::unique_ptr<Reactor> reactor;  // runs on `thread`; other threads may use it after the join
   std::thread thread;
   std::mutex close_mutex;
 };
 
 Engine::Engine(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
-Engine::~Engine() { close(); }
+Engine::~Engine() {
+  close();
+}
 
 Result<std::unique_ptr<Engine>> Engine::create(const EngineOptions& options) {
   if (Status status = validate(options); !status.ok()) {
@@ -70,11 +81,11 @@ Result<std::unique_ptr<Engine>> Engine::create(const EngineOptions& options) {
   }
   std::unique_ptr<TlsContext> tls;
   if (options.tls.wanted()) {
-    auto made = TlsContext::create(options.tls);
-    if (!made) {
-      return made.error();
+    auto context = TlsContext::create(options.tls);
+    if (!context) {
+      return context.error();
     }
-    tls = std::move(made.value());
+    tls = std::move(context.value());
   }
   auto listener = listen_on(options.bind_host, options.bind_port);
   if (!listener) {
@@ -98,7 +109,9 @@ Result<std::unique_ptr<Engine>> Engine::create(const EngineOptions& options) {
   return std::unique_ptr<Engine>(new Engine(std::move(impl)));
 }
 
-std::uint16_t Engine::port() const { return impl_->port; }
+std::uint16_t Engine::port() const {
+  return impl_->port;
+}
 
 void Engine::expect(const PeerId& peer, const Endpoints& endpoints, const Names& names) {
   if (peer != impl_->self) {
@@ -115,9 +128,9 @@ void Engine::dial(const PeerId& peer, const Endpoints& endpoints, const Names& n
 void Engine::dial(const PeerId& peer, const Endpoints& endpoints, const PeerId& relay,
                   const Ticket& ticket, const Names& names) {
   if (peer != impl_->self && relay != impl_->self && relay != peer) {
-    auto detour = std::make_shared<const Detour>(
-        Detour{relay, ask_relay(impl_->self, peer, ticket)});
-    impl_->mailbox->post(DialCommand{peer, endpoints, std::move(detour), names});
+    auto relay_hop = std::make_shared<const RelayHop>(
+        RelayHop{relay, encode_relay_ask(impl_->self, peer, ticket)});
+    impl_->mailbox->post(DialCommand{peer, endpoints, std::move(relay_hop), names});
   }
 }
 
@@ -131,14 +144,16 @@ void Engine::uncarry(const PeerId& one, const PeerId& other) {
   impl_->mailbox->post(CarryCommand{one, other, std::nullopt});
 }
 
-void Engine::drop(const PeerId& peer) { impl_->mailbox->post(DropCommand{peer}); }
+void Engine::drop(const PeerId& peer) {
+  impl_->mailbox->post(DropCommand{peer});
+}
 
 void Engine::fence(std::uint64_t attempt, Change kind) {
   impl_->mailbox->post(FenceCommand{attempt, kind});
 }
 
-void Engine::install(const View& view, const Starts& starts, Change kind) {
-  impl_->mailbox->post(InstallCommand{view, starts, kind});
+void Engine::install(const View& view, const Starts& first_ops, Change kind) {
+  impl_->mailbox->post(InstallCommand{view, first_ops, kind});
 }
 
 Result<OpId> Engine::submit(OpRequest request) {
@@ -153,34 +168,42 @@ Result<OpId> Engine::submit(OpRequest request) {
   if (request.pieces) {
     request.pieces->on_put([mailbox = impl_->mailbox, op] { mailbox->post(AnsweredCommand{op}); });
   }
-  if (!impl_->mailbox->post(SubmitCommand{std::move(request)})) {
-    impl_->ops.withdraw(op);
-    return Error{Code::closed, 0, "the engine is closed"};
-  }
-  return op;
+  return impl_->post_op(op, SubmitCommand{std::move(request)});
 }
 
 void Engine::watch(OpId op) {
   if (impl_->ops.watch(op)) {
-    impl_->events.nudge();
+    impl_->events.wake_reader();
   }
 }
 
-void Engine::abort(OpId op) { impl_->mailbox->post(AbortCommand{op}); }
+void Engine::abort(OpId op) {
+  impl_->mailbox->post(AbortCommand{op});
+}
 
-void Engine::listen(Channel channel) { impl_->mailbox->post(ListenCommand{channel}); }
+void Engine::listen(Channel channel) {
+  impl_->mailbox->post(ListenCommand{channel});
+}
 
-void Engine::follow(Channel channel) { impl_->mailbox->post(FollowCommand{channel}); }
+void Engine::follow(Channel channel) {
+  impl_->mailbox->post(FollowCommand{channel});
+}
 
-std::optional<Outcome> Engine::wait(OpId op, Nanos timeout) { return impl_->ops.wait(op, timeout); }
+std::optional<Outcome> Engine::wait(OpId op, Nanos timeout) {
+  return impl_->ops.wait(op, timeout);
+}
 
-void Engine::release(OpId op) { impl_->ops.release(op); }
+void Engine::release(OpId op) {
+  impl_->ops.release(op);
+}
 
 void Engine::publish(Published state) {
   impl_->mailbox->post(PublishCommand{std::make_shared<const Published>(std::move(state))});
 }
 
-void Engine::unpublish() { impl_->mailbox->post(PublishCommand{nullptr}); }
+void Engine::unpublish() {
+  impl_->mailbox->post(PublishCommand{nullptr});
+}
 
 Result<OpId> Engine::fetch(const PeerId& holder, std::uint64_t op_number, std::uint32_t buffer,
                            std::uint64_t offset, std::span<std::byte> out, Nanos timeout) {
@@ -193,24 +216,16 @@ Result<OpId> Engine::fetch(const PeerId& holder, std::uint64_t op_number, std::u
   const Nanos now = monotonic_now();
   const OpId op = impl_->ops.open(now);
   FetchRequest request{op, holder, op_number, buffer, offset, out, kNever};
-  request.deadline = timeout >= kNever - now ? kNever : now + timeout;
-  if (!impl_->mailbox->post(FetchCommand{request})) {
-    impl_->ops.withdraw(op);
-    return Error{Code::closed, 0, "the engine is closed"};
-  }
-  return op;
+  request.deadline = deadline_after(now, timeout);
+  return impl_->post_op(op, FetchCommand{request});
 }
 
 Result<OpId> Engine::gather_in_island(Channel channel, Sequence tag, std::uint64_t value,
                                       Nanos timeout) {
   const Nanos now = monotonic_now();
   const OpId op = impl_->ops.open(now);
-  const Nanos deadline = timeout >= kNever - now ? kNever : now + timeout;
-  if (!impl_->mailbox->post(GatherCommand{{op, channel, tag, value, deadline}})) {
-    impl_->ops.withdraw(op);
-    return Error{Code::closed, 0, "the engine is closed"};
-  }
-  return op;
+  const Nanos deadline = deadline_after(now, timeout);
+  return impl_->post_op(op, GatherCommand{{op, channel, tag, value, deadline}});
 }
 
 Result<OpId> Engine::probe(const PeerId& peer, const ProbeOptions& options) {
@@ -220,16 +235,16 @@ Result<OpId> Engine::probe(const PeerId& peer, const ProbeOptions& options) {
   request.peer = peer;
   request.duration = options.duration;
   request.max_bytes = options.max_bytes;
-  request.deadline = options.timeout >= kNever - now ? kNever : now + options.timeout;
-  if (!impl_->mailbox->post(ProbeCommand{request})) {
-    impl_->ops.withdraw(request.op);
-    return Error{Code::closed, 0, "the engine is closed"};
-  }
-  return request.op;
+  request.deadline = deadline_after(now, options.timeout);
+  return impl_->post_op(request.op, ProbeCommand{request});
 }
 
-int Engine::event_fd() const { return impl_->events.fd(); }
-std::vector<Event> Engine::take_events() { return impl_->events.take(); }
+int Engine::event_fd() const {
+  return impl_->events.fd();
+}
+std::vector<Event> Engine::take_events() {
+  return impl_->events.take();
+}
 
 EngineStats Engine::stats() const {
   auto answer = std::make_shared<std::promise<EngineStats>>();
@@ -237,10 +252,12 @@ EngineStats Engine::stats() const {
   if (impl_->mailbox->post(StatsCommand{std::move(answer)})) {
     return future.get();
   }
-  impl_->close();  // the reactor may still be on its way out
+  impl_->close();  // the reactor may still be shutting down
   return impl_->reactor->stats();
 }
 
-void Engine::close() { impl_->close(); }
+void Engine::close() {
+  impl_->close();
+}
 
 }  // namespace atoll_core

@@ -1,4 +1,4 @@
-// A queue of events with a descriptor that is readable while the queue is not empty. Thread-safe.
+// Carries events from the reactor to the engine's user, who polls fd() for them. Thread-safe.
 #pragma once
 
 #include <mutex>
@@ -17,45 +17,46 @@ class EventQueue {
   void push(Event event) {
     const std::lock_guard lock(mutex_);
     events_.push_back(std::move(event));
-    ring();
+    notify();
   }
-  // Queues an event without waking the reader. The bell rings with the next event, or when many
-  // have come.
+
+  // Queues an event without waking the reader, unless kMaxQuietEvents events have piled up.
   void push_quietly(Event event) {
     const std::lock_guard lock(mutex_);
     events_.push_back(std::move(event));
-    if (events_.size() >= kMostQuiet) {
-      ring();
+    if (events_.size() >= kMaxQuietEvents) {
+      notify();
     }
   }
+
   // Wakes the reader for events that were pushed quietly.
-  void nudge() {
+  void wake_reader() {
     const std::lock_guard lock(mutex_);
     if (!events_.empty()) {
-      ring();
+      notify();
     }
   }
   std::vector<Event> take() {
     const std::lock_guard lock(mutex_);
-    if (std::exchange(rung_, false)) {
-      wakeup_.silence();
+    if (std::exchange(notified_, false)) {
+      wakeup_.clear();
     }
     return std::exchange(events_, {});
   }
   [[nodiscard]] int fd() const { return wakeup_.fd(); }
 
  private:
-  static constexpr std::size_t kMostQuiet = 64;
-  void ring() {
-    if (!std::exchange(rung_, true)) {
-      wakeup_.ring();
+  static constexpr std::size_t kMaxQuietEvents = 64;
+  void notify() {
+    if (!std::exchange(notified_, true)) {
+      wakeup_.notify();
     }
   }
 
   Wakeup wakeup_;
   std::mutex mutex_;
   std::vector<Event> events_;
-  bool rung_ = false;
+  bool notified_ = false;
 };
 
 }  // namespace atoll_core

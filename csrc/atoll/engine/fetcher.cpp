@@ -11,45 +11,46 @@ namespace atoll_core {
 
 void Fetcher::start(const FetchRequest& request) {
   fetches_[request.op].request = request;
-  holders_[request.holder].waiting.push_back(request.op);
-  ask_more(request.holder);
+  queues_[request.holder].waiting.push_back(request.op);
+  send_requests(request.holder);
 }
 
-void Fetcher::ask_more(const PeerId& peer) {
-  StateServer& holder = holders_[peer];
-  while (!holder.waiting.empty() && holder.outstanding < limits::kMaxStateRequestsPerPeer) {
-    Fetch& fetch = fetches_.at(holder.waiting.front());
-    holder.waiting.pop_front();
-    fetch.asked = true;
-    ++holder.outstanding;
-    FetchAsk ask;
-    ask.to = peer;
-    ask.header.type = FrameType::state_request;
-    ask.header.channel = fetch.request.buffer;
-    ask.header.length = 8;
-    ask.header.epoch = fetch.request.op_number;
-    ask.header.sequence = fetch.request.op;
-    ask.header.offset = fetch.request.offset;
-    ask.length = fetch.request.out.size();
-    actions_.emplace_back(ask);
+// Sends waiting requests until the holder's limit is reached.
+void Fetcher::send_requests(const PeerId& peer) {
+  RequestQueue& queue = queues_[peer];
+  while (!queue.waiting.empty() && queue.outstanding < limits::kMaxStateRequestsPerPeer) {
+    Fetch& fetch = fetches_.at(queue.waiting.front());
+    queue.waiting.pop_front();
+    fetch.sent = true;
+    ++queue.outstanding;
+    FetchSend send;
+    send.to = peer;
+    send.header.type = FrameType::state_request;
+    send.header.channel = fetch.request.buffer;
+    send.header.length = 8;
+    send.header.epoch = fetch.request.op_number;
+    send.header.sequence = fetch.request.op;
+    send.header.offset = fetch.request.offset;
+    send.length = fetch.request.out.size();
+    actions_.emplace_back(send);
   }
-  if (holder.waiting.empty() && holder.outstanding == 0) {
-    holders_.erase(peer);
+  if (queue.waiting.empty() && queue.outstanding == 0) {
+    queues_.erase(peer);
   }
 }
 
-// Removes a fetch whose answer is over, or will never come.
-void Fetcher::forget(OpId op) {
-  const auto at = fetches_.find(op);
-  const PeerId peer = at->second.request.holder;
-  StateServer& holder = holders_[peer];
-  if (at->second.asked) {
-    --holder.outstanding;
+// Removes a fetch whose reply is complete or will never come.
+void Fetcher::remove(OpId op) {
+  const auto it = fetches_.find(op);
+  const PeerId peer = it->second.request.holder;
+  RequestQueue& queue = queues_[peer];
+  if (it->second.sent) {
+    --queue.outstanding;
   } else {
-    std::erase(holder.waiting, op);
+    std::erase(queue.waiting, op);
   }
-  fetches_.erase(at);
-  ask_more(peer);
+  fetches_.erase(it);
+  send_requests(peer);
 }
 
 void Fetcher::end(Fetch& fetch, Code code, std::string message) {
@@ -67,13 +68,13 @@ void Fetcher::end(Fetch& fetch, Code code, std::string message) {
 }
 
 void Fetcher::abort(OpId op) {
-  const auto at = fetches_.find(op);
-  if (at == fetches_.end()) {
+  const auto it = fetches_.find(op);
+  if (it == fetches_.end()) {
     return;
   }
-  end(at->second, Code::aborted, "the fetch was aborted");
-  if (answer_is_over(at->second)) {
-    forget(op);
+  end(it->second, Code::aborted, "the fetch was aborted");
+  if (is_reply_complete(it->second)) {
+    remove(op);
   }
 }
 
@@ -82,62 +83,62 @@ void Fetcher::close() {
     end(fetch, Code::closed, "the engine is closed");
   }
   fetches_.clear();
-  holders_.clear();
+  queues_.clear();
 }
 
 Fetcher::Fetch* Fetcher::find(const PeerId& from, const FrameHeader& header) {
-  const auto at = fetches_.find(header.sequence);
-  const bool known =
-      at != fetches_.end() && at->second.request.holder == from && at->second.asked;
-  return known ? &at->second : nullptr;
+  const auto it = fetches_.find(header.sequence);
+  const bool known = it != fetches_.end() && it->second.request.holder == from && it->second.sent;
+  return known ? &it->second : nullptr;
 }
 
-bool Fetcher::fits(const Fetch& fetch, const FrameHeader& header) {
+// Returns whether a frame belongs to the requested state and lies within the requested range.
+bool Fetcher::matches_request(const Fetch& fetch, const FrameHeader& header) {
   const FetchRequest& request = fetch.request;
-  const std::uint64_t wanted =
-      fetch.op_number.value_or(request.op_number);  // the first frame settles what "any" is
+  // For a request of kAnyOpNumber, the first frame fixes the op number.
+  const std::uint64_t wanted = fetch.op_number.value_or(request.op_number);
   const std::uint64_t size = request.out.size();
-  return header.channel == request.buffer &&
-         (wanted == kAnyOpNumber || header.epoch == wanted) && header.epoch != kAnyOpNumber &&
-         header.offset >= request.offset && header.offset - request.offset <= size &&
+  return header.channel == request.buffer && (wanted == kAnyOpNumber || header.epoch == wanted) &&
+         header.epoch != kAnyOpNumber && header.offset >= request.offset &&
+         header.offset - request.offset <= size &&
          header.length <= size - (header.offset - request.offset) &&
          header.length <= size - std::min(size, fetch.announced);
 }
 
-// Whether no frame of an answer is still to come.
-bool Fetcher::answer_is_over(const Fetch& fetch) {
-  return !fetch.asked || (fetch.total && fetch.announced >= *fetch.total);
+// Returns whether no more reply frames are expected.
+bool Fetcher::is_reply_complete(const Fetch& fetch) {
+  return !fetch.sent || (fetch.total && fetch.announced >= *fetch.total);
 }
 
-// Accounts for a frame as soon as its header is here: frames of a fetch that has ended are thrown
-// away and never delivered.
-void Fetcher::announce(Fetch& fetch, const FrameHeader& header) {
+// Counts a frame when its header arrives. Waiting for delivery would not work, because frames of an
+// ended fetch are discarded.
+void Fetcher::count_header(Fetch& fetch, const FrameHeader& header) {
   fetch.announced += header.length;
   fetch.op_number = header.epoch;
   if (header.phase == SendQueue::kLastPhase) {
     fetch.total = header.offset - fetch.request.offset + header.length;
   }
-  if (fetch.ended && answer_is_over(fetch)) {
-    forget(fetch.request.op);
+  if (fetch.ended && is_reply_complete(fetch)) {
+    remove(fetch.request.op);
   }
 }
 
 Destination Fetcher::place(const PeerId& from, const FrameHeader& header) {
   Fetch* fetch = header.type == FrameType::state_data ? find(from, header) : nullptr;
-  if (fetch == nullptr || !fits(*fetch, header)) {
+  if (fetch == nullptr || !matches_request(*fetch, header)) {
     return {};
   }
   const bool wanted = !fetch->ended;
-  const std::size_t at = static_cast<std::size_t>(header.offset - fetch->request.offset);
+  const std::size_t offset = static_cast<std::size_t>(header.offset - fetch->request.offset);
   const std::span<std::byte> out = fetch->request.out;
-  announce(*fetch, header);
+  count_header(*fetch, header);
   if (!wanted) {
     return {};
   }
-  return {out.subspan(at, header.length), header.sequence};
+  return {out.subspan(offset, header.length), header.sequence};
 }
 
-void Fetcher::displaced(const PeerId& from, const FrameHeader& header) {
+void Fetcher::unplace(const PeerId& from, const FrameHeader& header) {
   if (Fetch* fetch = find(from, header)) {
     fetch->announced -= std::min<std::uint64_t>(header.length, fetch->announced);
   }
@@ -147,18 +148,18 @@ Status Fetcher::deliver(const PeerId& from, const FrameHeader& header,
                         std::span<const std::byte> payload) {
   Fetch* fetch = find(from, header);
   if (fetch == nullptr) {
-    return Unit{};  // late: the fetch is over
+    return Unit{};  // a late frame of a finished fetch
   }
   if (header.type == FrameType::state_nack) {
     deliver_nack(*fetch, load_le<std::uint64_t>(payload.data()));
     return Unit{};
   }
-  if (header.length == 0) {  // was not placed
-    if (!fits(*fetch, header)) {
+  if (header.length == 0) {  // place() is not called for empty frames
+    if (!matches_request(*fetch, header)) {
       return Error{Code::protocol, 0, "a holder sent state that was not asked for"};
     }
     const bool ended = fetch->ended;
-    announce(*fetch, header);
+    count_header(*fetch, header);
     if (ended) {
       return Unit{};
     }
@@ -174,41 +175,41 @@ Status Fetcher::deliver(const PeerId& from, const FrameHeader& header,
   if (fetch->total && fetch->received >= *fetch->total) {
     const bool whole = *fetch->total == fetch->request.out.size() || fetch->request.buffer == 0;
     end(*fetch, whole ? Code::ok : Code::invalid, whole ? "" : "the holder's buffer is shorter");
-    forget(header.sequence);
+    remove(header.sequence);
   }
   return Unit{};
 }
 
-void Fetcher::deliver_nack(Fetch& fetch, std::uint64_t held) {
+void Fetcher::deliver_nack(Fetch& fetch, std::uint64_t held_op_number) {
   const OpId op = fetch.request.op;
-  fetch.op_number = held;
-  if (held == kAnyOpNumber) {
+  fetch.op_number = held_op_number;
+  if (held_op_number == kAnyOpNumber) {
     end(fetch, Code::wrong_op_number, "the holder holds no shared state");
-  } else if (fetch.request.op_number != kAnyOpNumber && fetch.request.op_number != held) {
+  } else if (fetch.request.op_number != kAnyOpNumber && fetch.request.op_number != held_op_number) {
     end(fetch, Code::wrong_op_number,
-        "op_number " + std::to_string(fetch.request.op_number) + " was asked for, the holder holds " +
-            std::to_string(held));
+        "op_number " + std::to_string(fetch.request.op_number) +
+            " was asked for, the holder holds " + std::to_string(held_op_number));
   } else {
     end(fetch, Code::invalid, "the holder has no such buffer, or it is shorter");
   }
-  forget(op);
+  remove(op);
 }
 
 void Fetcher::link_down(const PeerId& peer) {
-  holders_.erase(peer);
-  for (auto at = fetches_.begin(); at != fetches_.end();) {
-    if (at->second.request.holder == peer) {
-      end(at->second, Code::peer_lost, "the link to holder " + peer.shorthand() + " is down");
-      at = fetches_.erase(at);
+  queues_.erase(peer);
+  for (auto it = fetches_.begin(); it != fetches_.end();) {
+    if (it->second.request.holder == peer) {
+      end(it->second, Code::peer_lost, "the link to holder " + peer.shorthand() + " is down");
+      it = fetches_.erase(it);
     } else {
-      ++at;
+      ++it;
     }
   }
 }
 
 Nanos Fetcher::tick(Nanos now) {
   Nanos next = kNever;
-  std::vector<OpId> over;
+  std::vector<OpId> completed;
   for (auto& [op, fetch] : fetches_) {
     if (fetch.ended) {
       continue;
@@ -218,12 +219,12 @@ Nanos Fetcher::tick(Nanos now) {
       continue;
     }
     end(fetch, Code::deadline, "the fetch's deadline passed");
-    if (answer_is_over(fetch)) {
-      over.push_back(op);
+    if (is_reply_complete(fetch)) {
+      completed.push_back(op);
     }
   }
-  for (const OpId op : over) {
-    forget(op);
+  for (const OpId op : completed) {
+    remove(op);
   }
   return next;
 }

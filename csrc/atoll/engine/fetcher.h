@@ -1,10 +1,12 @@
-// The joiner's side of state transfer as a pure state machine: requests out, bytes in.
+// The client side of state transfer: requests byte ranges from state holders and tracks the
+// replies. state_server.h is the other side.
 //
-// Thread: none of its own; the reactor's. I/O: none; actions come out of next().
-// Ownership: a request's `out` is its own until its FetchEnd; on that the reactor must first stop
-//   receiving into it.
-// A request that ended early keeps its place among those outstanding at the holder until the holder's
-// answer is over, because the holder counts it that long, too.
+// Fetcher is a pure state machine on the reactor thread; next() yields its actions. It owns a
+// request's `out` buffer until it emits FetchEnd. The reactor must then stop receiving into the
+// buffer before it reports the outcome.
+//
+// A request that ends early still counts as outstanding until the holder's reply is complete,
+// because the holder counts it that long too.
 #pragma once
 
 #include <cstdint>
@@ -35,7 +37,7 @@ struct FetchRequest {
   std::span<std::byte> out;
   Nanos deadline = kNever;
 };
-struct FetchAsk {  // send a STATE_REQUEST
+struct FetchSend {  // send a STATE_REQUEST
   PeerId to;
   FrameHeader header;
   std::uint64_t length = 0;
@@ -47,7 +49,7 @@ struct FetchEnd {
   std::uint64_t op_number = 0;
   std::uint64_t length = 0;
 };
-using FetchAction = std::variant<FetchAsk, FetchEnd>;
+using FetchAction = std::variant<FetchSend, FetchEnd>;
 
 class Fetcher {
  public:
@@ -56,13 +58,13 @@ class Fetcher {
   void abort(OpId op);
   void close();
 
-  // STATE_DATA and STATE_NACK of `from`: where a payload goes, and that a whole frame has arrived.
-  // A frame for which place() was asked will come again.
-  void displaced(const PeerId& from, const FrameHeader& header);
+  // These handle STATE_DATA and STATE_NACK frames. place() returns where to receive a payload,
+  // unplace() undoes that for a frame that will be resent, and deliver() takes a complete frame.
+  void unplace(const PeerId& from, const FrameHeader& header);
   Destination place(const PeerId& from, const FrameHeader& header);
-  Status deliver(const PeerId& from, const FrameHeader& header,
-                 std::span<const std::byte> payload);
+  Status deliver(const PeerId& from, const FrameHeader& header, std::span<const std::byte> payload);
   void link_down(const PeerId& peer);
+
   // Expires overdue requests. Returns when to call again at the latest.
   Nanos tick(Nanos now);
 
@@ -71,29 +73,29 @@ class Fetcher {
  private:
   struct Fetch {
     FetchRequest request;
-    bool asked = false;
-    bool ended = false;                        // its outcome is out; the holder's answer is not over
-    std::uint64_t announced = 0;               // bytes of the frames whose headers have come
-    std::uint64_t received = 0;                // bytes of whole frames
-    std::optional<std::uint64_t> total;        // known since the last frame's header
-    std::optional<std::uint64_t> op_number;     // that the holder serves
+    bool sent = false;
+    bool ended = false;                      // FetchEnd was emitted, but more frames may arrive
+    std::uint64_t announced = 0;             // payload bytes whose headers have arrived
+    std::uint64_t received = 0;              // payload bytes of complete frames
+    std::optional<std::uint64_t> total;      // known once the last header has arrived
+    std::optional<std::uint64_t> op_number;  // of the state being served
   };
-  struct StateServer {
+  struct RequestQueue {
     std::size_t outstanding = 0;
     std::deque<OpId> waiting;
   };
 
   Fetch* find(const PeerId& from, const FrameHeader& header);
-  [[nodiscard]] static bool fits(const Fetch& fetch, const FrameHeader& header);
-  [[nodiscard]] static bool answer_is_over(const Fetch& fetch);
-  void announce(Fetch& fetch, const FrameHeader& header);
+  [[nodiscard]] static bool matches_request(const Fetch& fetch, const FrameHeader& header);
+  [[nodiscard]] static bool is_reply_complete(const Fetch& fetch);
+  void count_header(Fetch& fetch, const FrameHeader& header);
   void end(Fetch& fetch, Code code, std::string message);
-  void forget(OpId op);
-  void ask_more(const PeerId& holder);
-  void deliver_nack(Fetch& fetch, std::uint64_t held);
+  void remove(OpId op);
+  void send_requests(const PeerId& holder);
+  void deliver_nack(Fetch& fetch, std::uint64_t held_op_number);
 
   std::map<OpId, Fetch> fetches_;
-  std::map<PeerId, StateServer> holders_;
+  std::map<PeerId, RequestQueue> queues_;
   std::deque<FetchAction> actions_;
 };
 

@@ -1,4 +1,4 @@
-// A core's Send as a frame for a link. Any thread.
+// Converts a Send action of the Core into a frame that a link can queue.
 #pragma once
 
 #include <utility>

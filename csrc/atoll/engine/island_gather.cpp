@@ -8,8 +8,8 @@
 namespace atoll_core {
 
 Status IslandGather::start(const GatherRequest& request) {
-  const auto at = gathers_.try_emplace(Key{request.channel, request.tag}).first;
-  Gather& gather = at->second;
+  const auto it = gathers_.try_emplace(Key{request.channel, request.tag}).first;
+  Gather& gather = it->second;
   if (gather.op != 0) return Error{Code::invalid, 0, "a gather with this tag is under way"};
   gather.op = request.op;
   gather.deadline = request.deadline;
@@ -22,7 +22,7 @@ Status IslandGather::start(const GatherRequest& request) {
   for (const PeerId& peer : island_) {
     if (peer != self_) actions_.emplace_back(GatherSend{peer, header});
   }
-  settle(at);
+  complete_if_ready(it);
   return Unit{};
 }
 
@@ -32,14 +32,14 @@ Status IslandGather::deliver(const PeerId& from, const FrameHeader& header) {
     return Error{Code::protocol, 0,
                  "peer " + from.shorthand() + " is too many gathers of its island ahead"};
   }
-  const auto at = gathers_.try_emplace(key).first;
-  at->second.values.emplace(from, header.offset);
-  settle(at);
+  const auto it = gathers_.try_emplace(key).first;
+  it->second.values.emplace(from, header.offset);
+  complete_if_ready(it);
   return Unit{};
 }
 
-void IslandGather::settle(std::map<Key, Gather>::iterator at) {
-  const Gather& gather = at->second;
+void IslandGather::complete_if_ready(std::map<Key, Gather>::iterator it) {
+  const Gather& gather = it->second;
   if (gather.op == 0) return;
   GatherEnd result{gather.op, Code::ok, {}};
   for (const PeerId& peer : island_) {
@@ -48,7 +48,7 @@ void IslandGather::settle(std::map<Key, Gather>::iterator at) {
     result.values.push_back(value->second);
   }
   if (island_.empty()) result.values.push_back(gather.values.at(self_));
-  gathers_.erase(at);
+  gathers_.erase(it);
   actions_.emplace_back(std::move(result));
 }
 
@@ -70,17 +70,17 @@ void IslandGather::close() {
 }
 
 Nanos IslandGather::tick(Nanos now) {
-  std::vector<OpId> late;
+  std::vector<OpId> expired;
   Nanos next = kNever;
   for (const auto& [key, gather] : gathers_) {
     if (gather.op == 0) continue;
     if (gather.deadline <= now) {
-      late.push_back(gather.op);
+      expired.push_back(gather.op);
     } else {
       next = std::min(next, gather.deadline);
     }
   }
-  for (const OpId op : late) end(op, Code::deadline);
+  for (const OpId op : expired) end(op, Code::deadline);
   return next;
 }
 

@@ -1,11 +1,10 @@
-// The processes of one island tell each other 64 bits each, and all get all of them: so an island
-// decides as one where each process would go by its own clock or memory.
+// An all-gather of one 64-bit value among the processes of an island. It lets them take the same
+// decision when each would otherwise rely on its own clock or memory.
 //
-// Thread: none of its own; the reactor's. I/O: none; actions come out of next().
-// It knows nothing of views and fences: a value that was sent is never taken back, so either all
-// processes of the island get all values, or one of them dies, and the island with it. Gathers are
-// matched by channel and tag. Ends with `deadline` only for a process that another one has left
-// alone; it should not go on then.
+// IslandGather is a pure state machine on the reactor thread; next() yields its actions. Gathers
+// are matched by channel and tag, and ignore views and fences. A sent value is never retracted, so
+// either all processes get all values, or one dies and takes the island with it. A gather times out
+// only if another process never joins it, and the caller should then stop.
 #pragma once
 
 #include <compare>
@@ -36,7 +35,7 @@ struct GatherSend {
 struct GatherEnd {
   OpId op = 0;
   Code code = Code::ok;
-  std::vector<std::uint64_t> values;  // by shard
+  std::vector<std::uint64_t> values;  // in shard order
 };
 using GatherAction = std::variant<GatherSend, GatherEnd>;
 
@@ -44,16 +43,18 @@ class IslandGather {
  public:
   explicit IslandGather(PeerId self) : self_(self) {}
 
-  // The processes of this island by shard. Empty: this one is alone, or in no view yet.
+  // Sets the island's processes in shard order. Empty if this one is alone or in no view yet.
   void set_island(std::vector<PeerId> island) { island_ = std::move(island); }
-  // Refuses (invalid) a tag that is under way on the channel.
+
+  // Starts a gather. Fails with `invalid` if the tag is in use on the channel.
   Status start(const GatherRequest& request);
   [[nodiscard]] bool owns(OpId op) const;
   void abort(OpId op) { end(op, Code::aborted); }
   void close();
 
-  // An ISLAND_VALUE of `from`. Refuses (protocol) what comes too far ahead.
+  // Handles an ISLAND_VALUE frame. Fails with `protocol` if the sender is too far ahead.
   Status deliver(const PeerId& from, const FrameHeader& header);
+
   // Expires overdue gathers. Returns when to call again at the latest.
   Nanos tick(Nanos now);
 
@@ -66,12 +67,12 @@ class IslandGather {
     auto operator<=>(const Key&) const = default;
   };
   struct Gather {
-    OpId op = 0;  // 0: this process has not come to it
+    OpId op = 0;  // 0 until this process starts the gather
     Nanos deadline = kNever;
     std::map<PeerId, std::uint64_t> values;
   };
 
-  void settle(std::map<Key, Gather>::iterator at);
+  void complete_if_ready(std::map<Key, Gather>::iterator it);
   void end(OpId op, Code code);
 
   PeerId self_;

@@ -1,4 +1,5 @@
-// Commands on their way to the reactor: a queue under a mutex, and a bell. Thread-safe.
+// The commands that other threads send to the reactor, and the thread-safe queue that carries them.
+// Most commands mirror an Engine method.
 #pragma once
 
 #include <cstdint>
@@ -26,6 +27,8 @@ struct SubmitCommand {
 struct AbortCommand {
   OpId op = 0;
 };
+
+// The caller has handed back a piece of an op (OpRequest::pieces).
 struct AnsweredCommand {
   OpId op = 0;
 };
@@ -43,13 +46,13 @@ struct ExpectCommand {
 struct DialCommand {
   PeerId peer;
   Endpoints endpoints;
-  std::shared_ptr<const Detour> detour;  // null: straight
+  std::shared_ptr<const RelayHop> relay_hop;  // null for a direct link
   Names names;
 };
 struct CarryCommand {
   PeerId one;
   PeerId other;
-  std::optional<Ticket> ticket;  // nothing: no more
+  std::optional<Ticket> ticket;  // nullopt stops relaying
 };
 struct DropCommand {
   PeerId peer;
@@ -60,11 +63,11 @@ struct FenceCommand {
 };
 struct InstallCommand {
   View view;
-  Starts starts;
+  Starts first_ops;
   Change kind = Change::drain;
 };
 struct PublishCommand {
-  std::shared_ptr<const Engine::Published> state;  // null: nothing is published any more
+  std::shared_ptr<const Engine::Published> state;  // null unpublishes
 };
 struct FetchCommand {
   FetchRequest request;
@@ -75,10 +78,14 @@ struct ProbeCommand {
 struct GatherCommand {
   GatherRequest request;
 };
+
+// A DNS lookup has finished.
 struct ResolvedCommand {
   std::uint64_t ticket = 0;
   Result<std::vector<Address>> addresses;
 };
+
+// A peer on this host has died.
 struct DiedCommand {
   std::uint64_t ticket = 0;  // issued by the death watch
 };
@@ -87,17 +94,17 @@ struct StatsCommand {
 };
 struct CloseCommand {};
 
-using Command = std::variant<SubmitCommand, AbortCommand, AnsweredCommand, ListenCommand,
-                             FollowCommand, ExpectCommand, DialCommand, CarryCommand, DropCommand,
-                             FenceCommand, InstallCommand, PublishCommand, FetchCommand,
-                             ProbeCommand, GatherCommand, ResolvedCommand, DiedCommand,
-                             StatsCommand, CloseCommand>;
+using Command =
+    std::variant<SubmitCommand, AbortCommand, AnsweredCommand, ListenCommand, FollowCommand,
+                 ExpectCommand, DialCommand, CarryCommand, DropCommand, FenceCommand,
+                 InstallCommand, PublishCommand, FetchCommand, ProbeCommand, GatherCommand,
+                 ResolvedCommand, DiedCommand, StatsCommand, CloseCommand>;
 
 class Mailbox {
  public:
   explicit Mailbox(Wakeup wakeup) : wakeup_(std::move(wakeup)) {}
 
-  // False when the reactor takes no more commands; the command is then gone.
+  // Queues a command. If the mailbox is closed, drops it and returns false.
   bool post(Command command) {
     bool first = false;
     {
@@ -108,17 +115,18 @@ class Mailbox {
       first = commands_.empty();
       commands_.push_back(std::move(command));
     }
-    if (first) {  // the reactor takes all at once: one wake-up is enough
-      wakeup_.ring();
+    if (first) {  // the reactor takes the whole queue, so one wake-up is enough
+      wakeup_.notify();
     }
     return true;
   }
   void take(std::vector<Command>& commands) {
     const std::lock_guard lock(mutex_);
-    wakeup_.silence();
+    wakeup_.clear();
     commands.swap(commands_);
   }
-  // Refuses commands from now on; returns those that were not taken.
+
+  // Rejects further commands and returns those still queued.
   std::vector<Command> close() {
     const std::lock_guard lock(mutex_);
     closed_ = true;

@@ -7,14 +7,14 @@ namespace atoll_core {
 
 namespace {
 
-// Longer waits are cut into such pieces, since a clock's end must not overflow.
-constexpr Nanos kLongestWait = 3'600 * kSecond;
+// Longer waits are split, so that the deadline cannot overflow the clock.
+constexpr Nanos kMaxWait = 3'600 * kSecond;
 
 }  // namespace
 
 OpId OpTable::open(Nanos now, bool watched) {
   const std::lock_guard lock(mutex_);
-  const OpId op = ++last_;
+  const OpId op = ++last_id_;
   Entry& entry = entries_[op];
   entry.submitted = now;
   entry.watched = watched;
@@ -26,16 +26,16 @@ bool OpTable::finish(OpId op, Outcome outcome) {
   bool watched = false;
   {
     const std::lock_guard lock(mutex_);
-    const auto at = entries_.find(op);
-    check(at != entries_.end() && !at->second.outcome, "OpTable::finish: the op is not open");
-    watched = at->second.watched;
-    outcome.elapsed = monotonic_now() - at->second.submitted;
-    if (at->second.released) {
-      entries_.erase(at);
+    const auto it = entries_.find(op);
+    check(it != entries_.end() && !it->second.outcome, "OpTable::finish: the op is not open");
+    watched = it->second.watched;
+    outcome.elapsed = monotonic_now() - it->second.submitted;
+    if (it->second.released) {
+      entries_.erase(it);
     } else {
-      at->second.outcome = std::move(outcome);
+      it->second.outcome = std::move(outcome);
     }
-    notify = waiting_ > 0;
+    notify = waiters_ > 0;
   }
   if (notify) {
     finished_.notify_all();
@@ -45,48 +45,48 @@ bool OpTable::finish(OpId op, Outcome outcome) {
 
 bool OpTable::watch(OpId op) {
   const std::lock_guard lock(mutex_);
-  const auto at = entries_.find(op);
-  if (at == entries_.end()) {
+  const auto it = entries_.find(op);
+  if (it == entries_.end()) {
     return true;
   }
-  at->second.watched = true;
-  return at->second.outcome.has_value();
+  it->second.watched = true;
+  return it->second.outcome.has_value();
 }
 
 std::optional<Outcome> OpTable::wait(OpId op, Nanos timeout) {
-  const Nanos began = monotonic_now();
-  const Nanos deadline = timeout >= kNever - began ? kNever : began + timeout;
+  const Nanos started_at = monotonic_now();
+  const Nanos deadline = deadline_after(started_at, timeout);
   std::unique_lock lock(mutex_);
   while (true) {
-    const auto at = entries_.find(op);
-    if (at == entries_.end() || at->second.released) {
+    const auto it = entries_.find(op);
+    if (it == entries_.end() || it->second.released) {
       return Outcome{.code = Code::invalid,
                      .message = "op " + std::to_string(op) + " is not known or was released"};
     }
-    if (at->second.outcome) {
-      return at->second.outcome;
+    if (it->second.outcome) {
+      return it->second.outcome;
     }
     const Nanos now = timeout <= 0 ? deadline : monotonic_now();
     if (now >= deadline) {
       return std::nullopt;
     }
-    ++waiting_;
-    const Nanos left = deadline == kNever ? kLongestWait : std::min(deadline - now, kLongestWait);
+    ++waiters_;
+    const Nanos left = deadline == kNever ? kMaxWait : std::min(deadline - now, kMaxWait);
     finished_.wait_for(lock, std::chrono::nanoseconds(left));
-    --waiting_;
+    --waiters_;
   }
 }
 
 void OpTable::release(OpId op) {
   const std::lock_guard lock(mutex_);
-  const auto at = entries_.find(op);
-  if (at == entries_.end()) {
+  const auto it = entries_.find(op);
+  if (it == entries_.end()) {
     return;
   }
-  if (at->second.outcome) {
-    entries_.erase(at);
+  if (it->second.outcome) {
+    entries_.erase(it);
   } else {
-    at->second.released = true;
+    it->second.released = true;
   }
 }
 

@@ -1,4 +1,4 @@
-// The outcomes of submitted ops and fetches, for those who wait for them. Thread-safe.
+// Stores the outcomes of ops and fetches, and lets callers wait for them. Thread-safe.
 //
 // An op is opened once, finished once and released once; its entry lasts until it is both finished
 // and released.
@@ -18,15 +18,18 @@ namespace atoll_core {
 class OpTable {
  public:
   OpId open(Nanos now, bool watched = true);
-  // Sets outcome.elapsed, too. The op must be open and unfinished. Returns whether somebody waits
-  // for its event.
+
+  // Stores the outcome of an open op and sets its `elapsed`. Returns whether the op is watched.
   bool finish(OpId op, Outcome outcome);
-  // Notes that somebody waits for the op's event. Returns whether the op is over already.
+
+  // Records that a caller waits for the op's event. Returns whether the op has already finished.
   bool watch(OpId op);
-  // nullopt: not over within the timeout. An op that is not known has the outcome `invalid`.
+
+  // Returns the outcome, or nullopt on timeout. An unknown op has the outcome `invalid`.
   std::optional<Outcome> wait(OpId op, Nanos timeout);
   void release(OpId op);
-  // Takes back an open() whose op never reached the reactor.
+
+  // Undoes open() for an op that never reached the reactor.
   void withdraw(OpId op);
 
  private:
@@ -39,8 +42,8 @@ class OpTable {
   std::mutex mutex_;
   std::condition_variable finished_;
   std::unordered_map<OpId, Entry> entries_;
-  OpId last_ = 0;
-  unsigned waiting_ = 0;
+  OpId last_id_ = 0;
+  unsigned waiters_ = 0;
 };
 
 }  // namespace atoll_core

@@ -11,40 +11,40 @@ namespace atoll_core {
 namespace {
 
 // The initial window: a quarter of a second at 1 Mbit/s.
-constexpr std::uint64_t kFirstWindow = 32u << 10;
-// Each acknowledged byte adds this many to the window. So it grows fourfold with each round trip,
-// and what is in a slow line's queue at the end is at most three times the burst.
+constexpr std::uint64_t kInitialWindow = 32u << 10;
+// Each acknowledged byte adds this many to the window. The window thus quadruples per round trip,
+// and a slow path's queue ends up holding at most three times the burst.
 constexpr std::uint64_t kGrowth = 3;
-// A burst lasts for this many round trips at least, unless that takes too long: 32 KiB * 4^4 = 8
-// MiB in the fifth of them. Over a long path there are many connections; their windows begin to
-// open when each has more to send than it may, in the third, and double with each.
+// A burst lasts at least this many round trips, up to kMaxBurst; the fifth carries 32 KiB * 4^4
+// = 8 MiB. A long path needs more because it has many connections: their TCP windows start to grow
+// only in the third round trip, once each is saturated, and then double with each.
 constexpr Nanos kRoundTrips = 5;
-constexpr Nanos kRoundTripsOfLong = 8;
+constexpr Nanos kRoundTripsOnLongPath = 8;
 constexpr Nanos kLongRoundTrip = 40 * kMillisecond;
-constexpr Nanos kLongestBurst = kSecond;
+constexpr Nanos kMaxBurst = kSecond;
 constexpr std::size_t kSmallFrame = 8u << 10;
 
 // Returns incompressible bytes.
 std::span<const std::byte> filler() {
   static const std::vector<std::byte> bytes = [] {
-    std::vector<std::byte> made(limits::kMaxProbePayload);
+    std::vector<std::byte> noise(limits::kMaxProbePayload);
     std::uint64_t state = 1;
-    for (std::byte& one : made) {
+    for (std::byte& byte : noise) {
       state = state * 6364136223846793005u + 1442695040888963407u;
-      one = static_cast<std::byte>(state >> 56);
+      byte = static_cast<std::byte>(state >> 56);
     }
-    return made;
+    return noise;
   }();
   return bytes;
 }
 
-Error broken(const char* what) {
+Error protocol_error(const char* what) {
   return Error{Code::protocol, 0, what};
 }
 
 }  // namespace
 
-// ---- the asking side ----------------------------------------------------------------------------
+// ---- Prober -------------------------------------------------------------------------------------
 
 Status Prober::start(const ProbeRequest& request, Nanos now) {
   if (probes_.contains(request.peer)) {
@@ -66,9 +66,9 @@ bool Prober::owns(OpId op) const {
 }
 
 void Prober::abort(OpId op) {
-  for (auto at = probes_.begin(); at != probes_.end(); ++at) {
-    if (at->second.request.op == op) {
-      finish(at, Code::aborted, "the probe was aborted");
+  for (auto it = probes_.begin(); it != probes_.end(); ++it) {
+    if (it->second.request.op == op) {
+      finish(it, Code::aborted, "the probe was aborted");
       return;
     }
   }
@@ -79,14 +79,14 @@ void Prober::close() {
 }
 
 void Prober::link_down(const PeerId& peer) {
-  const auto at = probes_.find(peer);
-  if (at != probes_.end()) {
-    finish(at, Code::peer_lost, "the link to peer " + peer.shorthand() + " is down");
+  const auto it = probes_.find(peer);
+  if (it != probes_.end()) {
+    finish(it, Code::peer_lost, "the link to peer " + peer.shorthand() + " is down");
   }
 }
 
-void Prober::finish(Probes::iterator at, Code code, std::string message, double bytes_per_s) {
-  const Probe& probe = at->second;
+void Prober::finish(Probes::iterator it, Code code, std::string message, double bytes_per_s) {
+  const Probe& probe = it->second;
   ProbeEnd end;
   end.op = probe.request.op;
   end.peer = probe.request.peer;
@@ -95,7 +95,7 @@ void Prober::finish(Probes::iterator at, Code code, std::string message, double 
   end.bytes_per_s = bytes_per_s;
   end.round_trip = probe.round_trip == kNever ? 0 : probe.round_trip;
   actions_.emplace_back(std::move(end));
-  probes_.erase(at);
+  probes_.erase(it);
 }
 
 void Prober::send(const Probe& probe, ProbePhase phase, std::size_t bytes) {
@@ -105,38 +105,38 @@ void Prober::send(const Probe& probe, ProbePhase phase, std::size_t bytes) {
   send.header.phase = static_cast<std::uint16_t>(phase);
   send.header.length = static_cast<std::uint32_t>(bytes);
   send.header.sequence = probe.request.op;
-  send.header.offset = phase == ProbePhase::ping ? probe.pinged : probe.sent;
+  send.header.offset = phase == ProbePhase::ping ? probe.pings_sent : probe.sent;
   send.filler = phase != ProbePhase::ping;
   send.payload = filler().first(bytes);
   actions_.emplace_back(std::move(send));
 }
 
 void Prober::ping(Probe& probe, Nanos now) {
-  ++probe.pinged;
-  probe.asked = now;
+  ++probe.pings_sent;
+  probe.ping_sent_at = now;
   send(probe, ProbePhase::ping, 0);
 }
 
 // Returns a duration that lets the window open. A shorter burst on a long path would measure only
 // slow start.
-Nanos Prober::burst(const Probe& probe) {
-  const Nanos trips = probe.round_trip >= kLongRoundTrip ? kRoundTripsOfLong : kRoundTrips;
-  const Nanos opened = std::min(probe.round_trip, kLongestBurst / trips) * trips;
-  return std::max(probe.request.duration, opened);
+Nanos Prober::burst_duration(const Probe& probe) {
+  const Nanos trips = probe.round_trip >= kLongRoundTrip ? kRoundTripsOnLongPath : kRoundTrips;
+  const Nanos ramp_up = std::min(probe.round_trip, kMaxBurst / trips) * trips;
+  return std::max(probe.request.duration, ramp_up);
 }
 
 // Sends as much filler as the window allows, and the last frame when time or bytes are used up.
-void Prober::fill(Probe& probe, Nanos now) {
+void Prober::send_filler(Probe& probe, Nanos now) {
   if (probe.last_sent) return;
-  const bool over = now - probe.burst_began >= burst(probe);
-  while (!over && probe.sent < probe.request.max_bytes) {
-    const std::uint64_t most = kFirstWindow + kGrowth * probe.arrived;
-    const std::uint64_t under_way = probe.sent - probe.arrived;
+  const bool expired = now - probe.burst_started_at >= burst_duration(probe);
+  while (!expired && probe.sent < probe.request.max_bytes) {
+    const std::uint64_t window = kInitialWindow + kGrowth * probe.acked;
+    const std::uint64_t in_flight = probe.sent - probe.acked;
     const std::size_t frame =
-        most > 16 * limits::kMaxProbePayload ? limits::kMaxProbePayload : kSmallFrame;
+        window > 16 * limits::kMaxProbePayload ? limits::kMaxProbePayload : kSmallFrame;
     const std::uint64_t bytes =
         std::min<std::uint64_t>(frame, probe.request.max_bytes - probe.sent);
-    if (under_way + bytes > most) return;
+    if (in_flight + bytes > window) return;
     probe.sent += bytes;
     send(probe, ProbePhase::filler, static_cast<std::size_t>(bytes));
   }
@@ -146,59 +146,62 @@ void Prober::fill(Probe& probe, Nanos now) {
 
 Status Prober::deliver(const PeerId& from, const FrameHeader& header,
                        std::span<const std::byte> payload, Nanos now) {
-  const auto at = probes_.find(from);
-  if (at == probes_.end() || at->second.request.op != header.sequence) return Unit{};  // late
-  Probe& probe = at->second;
+  const auto it = probes_.find(from);
+  if (it == probes_.end() || it->second.request.op != header.sequence) return Unit{};  // late
+  Probe& probe = it->second;
   const auto bytes = load_le<std::uint64_t>(payload.data());
   const auto nanos = load_le<std::uint64_t>(payload.data() + 8);
   switch (static_cast<ProbePhase>(header.phase)) {
     case ProbePhase::ping:
-      if (header.offset != probe.pinged || probe.burst_began != kNever) return Unit{};
-      probe.round_trip = std::min(probe.round_trip, std::max<Nanos>(1, now - probe.asked));
-      if (probe.pinged < probe.request.pings) {
+      if (header.offset != probe.pings_sent || probe.burst_started_at != kNever) return Unit{};
+      probe.round_trip = std::min(probe.round_trip, std::max<Nanos>(1, now - probe.ping_sent_at));
+      if (probe.pings_sent < probe.request.pings) {
         ping(probe, now);
       } else {
-        probe.burst_began = now;
-        fill(probe, now);
+        probe.burst_started_at = now;
+        send_filler(probe, now);
       }
       return Unit{};
     case ProbePhase::filler:
-      if (bytes > probe.sent) return broken("a peer says that more filler came than was sent");
-      probe.arrived = std::max(probe.arrived, bytes);
-      fill(probe, now);
+      if (bytes > probe.sent) {
+        return protocol_error("a peer says that more filler came than was sent");
+      }
+      probe.acked = std::max(probe.acked, bytes);
+      send_filler(probe, now);
       return Unit{};
     case ProbePhase::last:
       if (!probe.last_sent || nanos > static_cast<std::uint64_t>(kNever) ||
           bytes > limits::kMaxVectorBytes) {
-        return broken("a peer says an impossible end of a probe");
+        return protocol_error("a peer says an impossible end of a probe");
       }
       if (nanos == 0 || bytes == 0) {
         // There were too few frames to see a rate: divide all bytes by the elapsed time less one
         // round trip.
-        const Nanos took = std::max<Nanos>(1, now - probe.burst_began - probe.round_trip);
-        finish(at, Code::ok, "", static_cast<double>(probe.sent) * 1e9 / static_cast<double>(took));
+        const Nanos elapsed = std::max<Nanos>(1, now - probe.burst_started_at - probe.round_trip);
+        finish(it, Code::ok, "",
+               static_cast<double>(probe.sent) * 1e9 / static_cast<double>(elapsed));
       } else {
-        finish(at, Code::ok, "", static_cast<double>(bytes) * 1e9 / static_cast<double>(nanos));
+        finish(it, Code::ok, "", static_cast<double>(bytes) * 1e9 / static_cast<double>(nanos));
       }
       return Unit{};
   }
-  return broken("a reply to a probe has an unknown phase");
+  return protocol_error("a reply to a probe has an unknown phase");
 }
 
 Nanos Prober::tick(Nanos now) {
   Nanos next = kNever;
-  for (auto at = probes_.begin(); at != probes_.end();) {
-    Probe& probe = at->second;
+  for (auto it = probes_.begin(); it != probes_.end();) {
+    Probe& probe = it->second;
     if (now >= probe.request.deadline) {
-      finish(at++, Code::deadline, "peer did not answer the probe in time");
+      finish(it++, Code::deadline, "peer did not answer the probe in time");
       continue;
     }
     next = std::min(next, probe.request.deadline);
-    if (probe.burst_began != kNever && !probe.last_sent) {
-      fill(probe, now);
-      if (!probe.last_sent) next = std::min(next, probe.burst_began + burst(probe));
+    if (probe.burst_started_at != kNever && !probe.last_sent) {
+      send_filler(probe, now);
+      if (!probe.last_sent) next = std::min(next, probe.burst_started_at + burst_duration(probe));
     }
-    ++at;
+    ++it;
   }
   return next;
 }
@@ -210,47 +213,47 @@ bool Prober::next(ProbeAction& action) {
   return true;
 }
 
-// ---- the answering side -------------------------------------------------------------------------
+// ---- ProbeResponder -----------------------------------------------------------------------------
 
-bool ProbeAnswers::may_ask(Peer& peer, Nanos now) {
-  if (peer.asked == 0 || now - peer.window_began >= kSecond) {
-    peer.window_began = now;
-    peer.asked = 0;
+bool ProbeResponder::within_rate_limit(Peer& peer, Nanos now) {
+  if (peer.requests == 0 || now - peer.window_started_at >= kSecond) {
+    peer.window_started_at = now;
+    peer.requests = 0;
   }
-  return ++peer.asked <= limits::kMaxProbesPerSecond;
+  return ++peer.requests <= limits::kMaxProbesPerSecond;
 }
 
-// Keeps at most as many marks as there is room for, evenly spread: when it is full, every other one
-// goes and half as many are made from then on.
-void ProbeAnswers::mark(Peer& peer, Mark mark) {
-  if (peer.frames++ % peer.every != 0) return;
-  if (peer.marked == peer.marks.size()) {
-    for (std::size_t i = 0; i < peer.marks.size() / 2; ++i) peer.marks[i] = peer.marks[2 * i];
-    peer.marked = peer.marks.size() / 2;
-    peer.every *= 2;
+// Keeps a fixed number of evenly spaced samples. When the array is full, drops every other sample
+// and halves the sampling rate.
+void ProbeResponder::add_sample(Peer& peer, Sample sample) {
+  if (peer.frames++ % peer.stride != 0) return;
+  if (peer.sample_count == peer.samples.size()) {
+    for (std::size_t i = 0; i < peer.samples.size() / 2; ++i) peer.samples[i] = peer.samples[2 * i];
+    peer.sample_count = peer.samples.size() / 2;
+    peer.stride *= 2;
   }
-  peer.marks[peer.marked++] = mark;
+  peer.samples[peer.sample_count++] = sample;
 }
 
 // Finds the consecutive half of the frames that arrived fastest. This leaves out TCP's slow start
 // and retransmissions at the end. Returns nothing if there are too few frames.
-ProbeAnswers::Stretch ProbeAnswers::best_half(const Peer& peer, Mark last) {
-  Stretch best;
-  if (peer.marked < 4) return best;
-  const std::size_t half = peer.marked / 2;
-  for (std::size_t i = 0; i + half <= peer.marked; ++i) {
-    const Mark& begin = peer.marks[i];
-    const Mark& end = i + half == peer.marked ? last : peer.marks[i + half];
-    const Stretch stretch{end.link_bytes - begin.link_bytes, end.at - begin.at};
-    const bool faster = static_cast<double>(stretch.bytes) * static_cast<double>(best.nanos) >
-                        static_cast<double>(best.bytes) * static_cast<double>(stretch.nanos);
-    if (stretch.nanos > 0 && (best.nanos == 0 || faster)) best = stretch;
+ProbeResponder::Interval ProbeResponder::fastest_half(const Peer& peer, Sample last) {
+  Interval best;
+  if (peer.sample_count < 4) return best;
+  const std::size_t half = peer.sample_count / 2;
+  for (std::size_t i = 0; i + half <= peer.sample_count; ++i) {
+    const Sample& begin = peer.samples[i];
+    const Sample& end = i + half == peer.sample_count ? last : peer.samples[i + half];
+    const Interval interval{end.link_bytes - begin.link_bytes, end.at - begin.at};
+    const bool faster = static_cast<double>(interval.bytes) * static_cast<double>(best.nanos) >
+                        static_cast<double>(best.bytes) * static_cast<double>(interval.nanos);
+    if (interval.nanos > 0 && (best.nanos == 0 || faster)) best = interval;
   }
   return best;
 }
 
-void ProbeAnswers::reply(const PeerId& to, const FrameHeader& header, ProbePhase phase,
-                         std::uint64_t bytes, Nanos nanos) {
+void ProbeResponder::reply(const PeerId& to, const FrameHeader& header, ProbePhase phase,
+                           std::uint64_t bytes, Nanos nanos) {
   ProbeSend send;
   send.to = to;
   send.header.type = FrameType::probe_reply;
@@ -263,57 +266,58 @@ void ProbeAnswers::reply(const PeerId& to, const FrameHeader& header, ProbePhase
   actions_.emplace_back(std::move(send));
 }
 
-Status ProbeAnswers::deliver(const PeerId& from, const FrameHeader& header,
-                             std::uint64_t link_bytes, Nanos now) {
+Status ProbeResponder::deliver(const PeerId& from, const FrameHeader& header,
+                               std::uint64_t link_bytes, Nanos now) {
   if (header.phase > static_cast<std::uint16_t>(ProbePhase::last) || header.sequence == 0) {
-    return broken("a probe has an unknown phase or no number");
+    return protocol_error("a probe has an unknown phase or no number");
   }
   const auto phase = static_cast<ProbePhase>(header.phase);
   if ((header.length == 0) != (phase != ProbePhase::filler)) {
-    return broken("a probe's payload does not fit its phase");
+    return protocol_error("a probe's payload does not fit its phase");
   }
   Peer& peer = peers_[from];
   if (phase == ProbePhase::ping) {
-    if (may_ask(peer, now)) reply(from, header, phase, 0, 0);
+    if (within_rate_limit(peer, now)) reply(from, header, phase, 0, 0);
     return Unit{};
   }
   if (peer.probe != header.sequence) {
-    if (!may_ask(peer, now)) return Unit{};
-    const Nanos began = peer.window_began;
-    const std::uint32_t asked = peer.asked;
+    if (!within_rate_limit(peer, now)) return Unit{};
+    const Nanos started_at = peer.window_started_at;
+    const std::uint32_t requests = peer.requests;
     peer = Peer{};
-    peer.window_began = began;
-    peer.asked = asked;
+    peer.window_started_at = started_at;
+    peer.requests = requests;
     peer.probe = header.sequence;
   }
   if (phase == ProbePhase::filler) {
     if (header.length > limits::kMaxProbeBytes - peer.received) {
-      return broken("a probe has more filler than one may have");
+      return protocol_error("a probe has more filler than one may have");
     }
     peer.received += header.length;
-    mark(peer, Mark{now, link_bytes});
+    add_sample(peer, Sample{now, link_bytes});
     // Small frames are not answered one by one, so that a peer cannot make this side send as much
     // as it does.
-    if (peer.received - peer.told >= kSmallFrame) {
-      peer.told = peer.received;
+    if (peer.received - peer.acked >= kSmallFrame) {
+      peer.acked = peer.received;
       reply(from, header, phase, peer.received, 0);
     }
   } else {
     if (header.offset > limits::kMaxProbeBytes) {
-      return broken("a probe has more filler than one may have");
+      return protocol_error("a probe has more filler than one may have");
     }
     peer.total = header.offset;
   }
+
   // The last frame may have overtaken some filler on another connection.
   if (peer.total && peer.received >= *peer.total) {
-    const Stretch best = best_half(peer, Mark{now, link_bytes});
+    const Interval best = fastest_half(peer, Sample{now, link_bytes});
     reply(from, header, ProbePhase::last, best.bytes, best.nanos);
     peer.probe = 0;
   }
   return Unit{};
 }
 
-bool ProbeAnswers::next(ProbeAction& action) {
+bool ProbeResponder::next(ProbeAction& action) {
   if (actions_.empty()) return false;
   action = std::move(actions_.front());
   actions_.pop_front();

@@ -1,17 +1,18 @@
-// Measures a link: its round trip, and the rate from here to there. Both sides as pure state
-// machines; docs/collectives.md ("Probe") has the story, docs/wire.md the frames.
+// Measures a link's round trip and outgoing rate. docs/collectives.md ("Probe") gives the
+// background, and docs/wire.md the frames.
 //
-// Thread: none of their own; the reactor's. I/O: none; actions come out of next().
+// Prober and ProbeResponder are pure state machines on the reactor thread; next() yields their
+// actions.
 //
-// The asking side sends a few empty PROBE frames, one after the other, and takes the shortest round
-// trip. Then it sends filler for a bounded time and of bounded length. Never more of it is under
-// way than a window that begins small and grows by three times what has arrived: a slow line is
-// never left with seconds of filler in its queues. The other side measures what it received, filler
-// and all else on the link, over that half of the burst in which most came, and says so at the end.
+// The prober sends a few pings in sequence and keeps the shortest round trip. It then sends a burst
+// of filler, bounded in time and size. Filler in flight is limited by a window that starts small
+// and grows by three times the acknowledged bytes, so a slow path never queues seconds of it. The
+// responder measures all traffic on the link during the fastest half of the burst, and reports it
+// at the end.
 //
-// Bounds: one probe of a link at a time on the asking side. On the answering side a record of fixed
-// size for each peer; a peer that asks more often than kMaxProbesPerSecond is not answered, and one
-// that sends more filler than kMaxProbeBytes breaks the protocol.
+// The prober runs one probe per link at a time. The responder keeps a fixed-size record per peer,
+// ignores requests beyond kMaxProbesPerSecond, and treats more than kMaxProbeBytes of filler as a
+// protocol error.
 #pragma once
 
 #include <array>
@@ -45,7 +46,7 @@ struct ProbeRequest {
 struct ProbeSend {
   PeerId to;
   FrameHeader header;
-  bool filler = false;                 // in the lowest lane
+  bool filler = false;                 // send at the lowest priority
   std::span<const std::byte> payload;  // static memory; a reply's 16 bytes are in `reply`
   std::array<std::byte, kProbeReplyBytes> reply{};
 };
@@ -61,16 +62,17 @@ using ProbeAction = std::variant<ProbeSend, ProbeEnd>;
 
 class Prober {
  public:
-  // Refuses (invalid) a second probe of the same link.
+  // Starts a probe. Fails with `invalid` if the link is already being probed.
   Status start(const ProbeRequest& request, Nanos now);
   [[nodiscard]] bool owns(OpId op) const;
   void abort(OpId op);
   void close();
 
-  // A PROBE_REPLY of `from`. Late ones mean nothing; impossible ones are errors.
+  // Handles a PROBE_REPLY frame. Ignores late replies and rejects impossible ones.
   Status deliver(const PeerId& from, const FrameHeader& header, std::span<const std::byte> payload,
                  Nanos now);
   void link_down(const PeerId& peer);
+
   // Expires overdue probes and ends bursts. Returns when to call again at the latest.
   Nanos tick(Nanos now);
 
@@ -79,60 +81,60 @@ class Prober {
  private:
   struct Probe {
     ProbeRequest request;
-    std::uint32_t pinged = 0;
-    Nanos asked = 0;  // when the last ping was sent
+    std::uint32_t pings_sent = 0;
+    Nanos ping_sent_at = 0;
     Nanos round_trip = kNever;
-    Nanos burst_began = kNever;
+    Nanos burst_started_at = kNever;
     std::uint64_t sent = 0;
-    std::uint64_t arrived = 0;
+    std::uint64_t acked = 0;
     bool last_sent = false;
   };
   using Probes = std::map<PeerId, Probe>;
 
-  static Nanos burst(const Probe& probe);
+  static Nanos burst_duration(const Probe& probe);
   void ping(Probe& probe, Nanos now);
-  void fill(Probe& probe, Nanos now);
+  void send_filler(Probe& probe, Nanos now);
   void send(const Probe& probe, ProbePhase phase, std::size_t bytes);
-  void finish(Probes::iterator at, Code code, std::string message, double bytes_per_s = 0);
+  void finish(Probes::iterator it, Code code, std::string message, double bytes_per_s = 0);
 
   Probes probes_;
   std::deque<ProbeAction> actions_;
 };
 
-class ProbeAnswers {
+class ProbeResponder {
  public:
-  // A PROBE of `from`; `link_bytes`: all that was received on its link so far.
+  // Handles a PROBE frame. `link_bytes` is the total received on the link so far.
   Status deliver(const PeerId& from, const FrameHeader& header, std::uint64_t link_bytes,
                  Nanos now);
   void link_down(const PeerId& peer) { peers_.erase(peer); }
   bool next(ProbeAction& action);
 
  private:
-  struct Mark {
+  struct Sample {
     Nanos at = 0;
     std::uint64_t link_bytes = 0;
   };
   struct Peer {
-    Nanos window_began = 0;              // start of the rate limit's window
-    std::uint32_t asked = 0;             // probes and pings in that window
-    std::uint64_t probe = 0;             // the burst that is being received; 0: none
-    std::uint64_t received = 0;          // filler
-    std::uint64_t told = 0;              // filler that it was told of
-    std::optional<std::uint64_t> total;  // filler in all, known from the last frame
-    std::array<Mark, 32> marks{};
-    std::size_t marked = 0;
-    std::size_t every = 1;  // frames between marks
+    Nanos window_started_at = 0;         // start of the rate limit's window
+    std::uint32_t requests = 0;          // probes and pings in that window
+    std::uint64_t probe = 0;             // id of the burst being received, or 0
+    std::uint64_t received = 0;          // filler bytes received
+    std::uint64_t acked = 0;             // filler bytes acknowledged
+    std::optional<std::uint64_t> total;  // filler bytes sent, known from the last frame
+    std::array<Sample, 32> samples{};
+    std::size_t sample_count = 0;
+    std::size_t stride = 1;  // frames between samples
     std::size_t frames = 0;
   };
 
-  struct Stretch {
+  struct Interval {
     std::uint64_t bytes = 0;
     Nanos nanos = 0;
   };
 
-  static Stretch best_half(const Peer& peer, Mark last);
-  bool may_ask(Peer& peer, Nanos now);
-  static void mark(Peer& peer, Mark mark);
+  static Interval fastest_half(const Peer& peer, Sample last);
+  bool within_rate_limit(Peer& peer, Nanos now);
+  static void add_sample(Peer& peer, Sample sample);
   void reply(const PeerId& to, const FrameHeader& header, ProbePhase phase, std::uint64_t bytes,
              Nanos nanos);
 

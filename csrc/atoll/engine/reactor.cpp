@@ -1,4 +1,4 @@
-// The loop, its commands and the actions of the machines. reactor_links.cpp makes and ends links.
+// The event loop, command handlers and state machine actions. reactor_links.cpp manages the links.
 #include "atoll/engine/reactor.h"
 
 #include <sys/epoll.h>
@@ -14,22 +14,40 @@ namespace atoll_core {
 
 namespace {
 
-// How long close() waits for what is queued to leave and for the peers to close.
-constexpr Nanos kClosePatience = 250 * kMillisecond;
+// How long close() waits for queued frames to be sent and for peers to disconnect.
+constexpr Nanos kCloseTimeout = 250 * kMillisecond;
 
-std::string explain(Code code) {
+std::string outcome_message(Code code) {
   switch (code) {
-    case Code::ok: return "";
-    case Code::mismatch: return "the members disagree about this op (kind, size, dtype or plan)";
-    case Code::deadline: return "the op's deadline passed on this or another member";
-    case Code::aborted: return "the op was aborted on this or another member";
-    case Code::closed: return "the engine is closed";
-    case Code::peer_lost: return "the link to the partner is down";
-    case Code::not_member: return "this peer is in no view";
-    case Code::invalid: return "the op was refused";
-    case Code::view_changed: return "the view is another one than the op was made for";
-    default: return code_name(code);
+    case Code::ok:
+      return "";
+    case Code::mismatch:
+      return "the members disagree about this op (kind, size, dtype or plan)";
+    case Code::deadline:
+      return "the op's deadline passed on this or another member";
+    case Code::aborted:
+      return "the op was aborted on this or another member";
+    case Code::closed:
+      return "the engine is closed";
+    case Code::peer_lost:
+      return "the link to the partner is down";
+    case Code::not_member:
+      return "this peer is in no view";
+    case Code::invalid:
+      return "the op was refused";
+    case Code::view_changed:
+      return "the view is another one than the op was made for";
+    default:
+      return code_name(code);
   }
+}
+
+Outcome closed_outcome() {
+  return {.code = Code::closed, .message = outcome_message(Code::closed)};
+}
+
+Outcome failed_outcome(const Error& error) {
+  return {.code = error.code, .message = error.message};
 }
 
 }  // namespace
@@ -47,7 +65,7 @@ Reactor::Reactor(const EngineOptions& options, std::unique_ptr<TlsContext> tls,
       core_(options.self, options.core, workers_.get()),
       gather_(options.self) {
   if (workers_) {
-    poller_->share_with(*workers_);
+    poller_->set_workers(*workers_);
   }
   Dialer::Options dialing;
   dialing.self = options.self;
@@ -59,12 +77,12 @@ Reactor::Reactor(const EngineOptions& options, std::unique_ptr<TlsContext> tls,
   DialerOwner& owner = *this;
   dialer_ = std::make_unique<Dialer>(*poller_, dialing, owner);
   Relay::Options relaying;
-  relaying.patience = options.handshake_timeout;
+  relaying.timeout = options.handshake_timeout;
   relaying.silence = options.silence;
   relaying.keepalive = options.keepalive;
   relaying.congestion = options.congestion;
-  RelayOwner& its_owner = *this;
-  relay_ = std::make_unique<Relay>(*poller_, relaying, its_owner);
+  RelayOwner& relay_owner = *this;
+  relay_ = std::make_unique<Relay>(*poller_, relaying, relay_owner);
 }
 
 Reactor::~Reactor() = default;
@@ -89,13 +107,13 @@ Result<std::unique_ptr<Reactor>> Reactor::create(const EngineOptions& options,
   }
   reactor->acceptor_ = std::move(acceptor.value());
   if (options.shared_memory) {
-    reactor->meet_locally(port);
+    reactor->enable_shared_memory(port);
   }
   auto commands = reactor->poller_->add(reactor->mailbox_->fd(), EPOLLIN, *reactor);
   if (!commands) {
     return commands.error();
   }
-  reactor->commands_ = std::move(commands.value());
+  reactor->mailbox_registration_ = std::move(commands.value());
   return reactor;
 }
 
@@ -104,7 +122,7 @@ Result<std::unique_ptr<Reactor>> Reactor::create(const EngineOptions& options,
 void Reactor::run() {
   if (local_dialer_) {
     held_futexes_ = std::make_unique<HeldFutexes>();
-    deaths_ = DeathWatch::create(
+    death_watch_ = DeathWatch::create(
         [mailbox = mailbox_](std::uint64_t ticket) { mailbox->post(DiedCommand{ticket}); });
   }
   while (!closing_) {
@@ -113,9 +131,10 @@ void Reactor::run() {
     const Nanos timeout = next == kNever ? kNever : std::max<Nanos>(0, next - monotonic_now());
     poller_->wait(timeout, [this] { settle(); });
   }
-  finish();
+  shut_down();
 }
 
+// Runs the timers that are due, and returns the time of the next one.
 Nanos Reactor::tick(Nanos now) {
   if (now >= core_due_) {
     core_due_ = core_.tick(now);
@@ -154,12 +173,12 @@ Nanos Reactor::tick_links(Nanos now) {
       next = std::min(next, peer.link->tick(now));
     }
   }
-  for (std::size_t i = leaving_.size(); i-- > 0;) {
-    if (leaving_[i].link->depart() || now >= leaving_[i].deadline) {
-      graveyard_.push_back(std::move(leaving_[i].link));
-      leaving_.erase(leaving_.begin() + static_cast<std::ptrdiff_t>(i));
+  for (std::size_t i = closing_links_.size(); i-- > 0;) {
+    if (closing_links_[i].link->continue_close() || now >= closing_links_[i].deadline) {
+      ended_links_.push_back(std::move(closing_links_[i].link));
+      closing_links_.erase(closing_links_.begin() + static_cast<std::ptrdiff_t>(i));
     } else {
-      next = std::min({next, leaving_[i].deadline, now + 10 * kMillisecond});
+      next = std::min({next, closing_links_[i].deadline, now + 10 * kMillisecond});
     }
   }
   return next;
@@ -167,21 +186,21 @@ Nanos Reactor::tick_links(Nanos now) {
 
 // Runs after each event: performs the machines' actions, flushes links and frees ended objects.
 void Reactor::settle() {
-  mend();
+  process_repairs();
   if (std::exchange(reconsider_, false)) {
     acceptor_->reconsider();
     if (local_acceptor_) {
       local_acceptor_->reconsider();
     }
   }
-  pump();
+  run_actions();
   while (!to_flush_.empty()) {
     Link* link = to_flush_.back();
     to_flush_.pop_back();
     link->flush();
-    pump();
+    run_actions();
   }
-  graveyard_.clear();
+  ended_links_.clear();
   dialer_->sweep();
   acceptor_->sweep();
   relay_->sweep();
@@ -194,16 +213,17 @@ void Reactor::settle() {
 }
 
 void Reactor::on_ready(std::uint32_t) {
-  mailbox_->take(taken_);
-  for (Command& command : taken_) {
+  mailbox_->take(command_batch_);
+  for (Command& command : command_batch_) {
     std::visit([this](auto& one) { handle(one); }, command);
-    pump();
+    run_actions();
   }
-  taken_.clear();
+  command_batch_.clear();
 }
 
-void Reactor::finish() {
-  commands_.reset();
+// Fails all unfinished ops, and closes the links gracefully within kCloseTimeout.
+void Reactor::shut_down() {
+  mailbox_registration_.reset();
   refuse_commands();
   core_.close();
   fetcher_.close();
@@ -213,25 +233,25 @@ void Reactor::finish() {
   settle();
   for (auto& [id, peer] : peers_) {
     cancel_dial(id);
-    let_go(peer);
+    stop_death_watch(peer);
     if (peer.link) {
-      peer.past += peer.link->tally(monotonic_now());
-      leave(std::move(peer.link), kClosePatience);
+      peer.past += peer.link->counters(monotonic_now());
+      close_link(std::move(peer.link), kCloseTimeout);
     }
   }
   state_server_.publish(nullptr);
-  const Nanos give_up = monotonic_now() + kClosePatience;
+  const Nanos deadline = monotonic_now() + kCloseTimeout;
   Nanos now = monotonic_now();
   tick_links(now);
-  while (!leaving_.empty() && now < give_up) {
-    poller_->wait(std::min<Nanos>(give_up - now, 10 * kMillisecond), [] {});
+  while (!closing_links_.empty() && now < deadline) {
+    poller_->wait(std::min<Nanos>(deadline - now, 10 * kMillisecond), [] {});
     now = monotonic_now();
     tick_links(now);
   }
-  leaving_.clear();
-  graveyard_.clear();
+  closing_links_.clear();
+  ended_links_.clear();
   to_flush_.clear();
-  deaths_.reset();
+  death_watch_.reset();
   held_futexes_.reset();
 }
 
@@ -239,15 +259,15 @@ void Reactor::refuse_commands() {
   std::vector<Command> rest = mailbox_->close();
   for (Command& command : rest) {
     if (auto* submit = std::get_if<SubmitCommand>(&command)) {
-      end_op(submit->request.id, Outcome{.code = Code::closed, .message = explain(Code::closed)});
+      end_op(submit->request.id, closed_outcome());
     } else if (auto* probe = std::get_if<ProbeCommand>(&command)) {
-      end_op(probe->request.op, Outcome{.code = Code::closed, .message = explain(Code::closed)});
+      end_op(probe->request.op, closed_outcome());
     } else if (auto* gather = std::get_if<GatherCommand>(&command)) {
-      end_op(gather->request.op, Outcome{.code = Code::closed, .message = explain(Code::closed)});
+      end_op(gather->request.op, closed_outcome());
     } else if (auto* fetch = std::get_if<FetchCommand>(&command)) {
-      end_op(fetch->request.op, Outcome{.code = Code::closed, .message = explain(Code::closed)});
-    } else if (auto* asked = std::get_if<StatsCommand>(&command)) {
-      asked->answer->set_value(stats());
+      end_op(fetch->request.op, closed_outcome());
+    } else if (auto* query = std::get_if<StatsCommand>(&command)) {
+      query->answer->set_value(stats());
     }
   }
 }
@@ -257,13 +277,12 @@ void Reactor::refuse_commands() {
 void Reactor::handle(SubmitCommand& command) {
   const OpRequest& request = command.request;
   if (closing_) {
-    end_op(request.id, Outcome{.code = Code::closed, .message = explain(Code::closed)});
+    end_op(request.id, closed_outcome());
     return;
   }
   const Status status = core_.submit(request, monotonic_now());
   if (!status.ok()) {
-    end_op(request.id,
-           Outcome{.code = status.error().code, .message = status.error().message});
+    end_op(request.id, failed_outcome(status.error()));
     return;
   }
   core_due_ = std::min(core_due_, request.deadline);
@@ -285,26 +304,32 @@ void Reactor::handle(AnsweredCommand& command) {
   core_.answered(command.op, monotonic_now());
 }
 
-void Reactor::handle(ListenCommand& command) { core_.listen(command.channel); }
-void Reactor::handle(FollowCommand& command) { core_.follow(command.channel); }
+void Reactor::handle(ListenCommand& command) {
+  core_.listen(command.channel);
+}
+void Reactor::handle(FollowCommand& command) {
+  core_.follow(command.channel);
+}
 
 void Reactor::handle(FenceCommand& command) {
   core_.fence(command.attempt, command.kind, monotonic_now());
 }
 
 void Reactor::handle(InstallCommand& command) {
-  if (!command.view.island.empty()) {  // one that leaves still has its island
+  if (!command.view.island.empty()) {  // a leaving process keeps its island
     gather_.set_island(command.view.island);
   }
-  core_.install(command.view, command.starts, command.kind, monotonic_now());
+  core_.install(command.view, command.first_ops, command.kind, monotonic_now());
 }
 
-void Reactor::handle(PublishCommand& command) { state_server_.publish(std::move(command.state)); }
+void Reactor::handle(PublishCommand& command) {
+  state_server_.publish(std::move(command.state));
+}
 
 void Reactor::handle(FetchCommand& command) {
   const FetchRequest& request = command.request;
   if (closing_) {
-    end_op(request.op, Outcome{.code = Code::closed, .message = explain(Code::closed)});
+    end_op(request.op, closed_outcome());
     return;
   }
   if (link_to(request.holder) == nullptr) {
@@ -320,22 +345,25 @@ void Reactor::handle(FetchCommand& command) {
 void Reactor::handle(GatherCommand& command) {
   const GatherRequest& request = command.request;
   const Status status =
-      closing_ ? Error{Code::closed, 0, explain(Code::closed)} : gather_.start(request);
+      closing_ ? Error{Code::closed, 0, outcome_message(Code::closed)} : gather_.start(request);
   if (!status.ok()) {
-    end_op(request.op,
-           Outcome{.code = status.error().code, .message = status.error().message});
+    end_op(request.op, failed_outcome(status.error()));
     return;
   }
   gather_due_ = std::min(gather_due_, request.deadline);
 }
 
-void Reactor::handle(StatsCommand& command) { command.answer->set_value(stats()); }
+void Reactor::handle(StatsCommand& command) {
+  command.answer->set_value(stats());
+}
 
-void Reactor::handle(CloseCommand&) { closing_ = true; }
+void Reactor::handle(CloseCommand&) {
+  closing_ = true;
+}
 
 // ---- actions ------------------------------------------------------------------------------------
 
-void Reactor::pump() {
+void Reactor::run_actions() {
   Action action;
   while (core_.next(action)) {
     std::visit([this](auto& one) { act(one); }, action);
@@ -349,29 +377,32 @@ void Reactor::pump() {
     std::visit([this](auto& one) { act(one); }, gathering);
   }
   ProbeAction probing;
-  while (prober_.next(probing) || probe_answers_.next(probing)) {
+  while (prober_.next(probing) || probe_responder_.next(probing)) {
     std::visit([this](auto& one) { act(one); }, probing);
   }
 }
 
 void Reactor::act(Send& send) {
+  // Without a link, the loss is already reported, and the next view settles this op.
   if (Link* link = link_to(send.to)) {
     link->send_control(frame_of(send));
-  }  // else the loss is known to whoever decides; this op is settled by the next view
+  }
 }
 
 void Reactor::act(GatherSend& send) {
+  // Without a link, the island is lost, which is already reported.
   if (Link* link = link_to(send.to)) {
     OutFrame frame;
     frame.header = encode_header(send.header);
     link->send_control(std::move(frame));
-  }  // else the island is lost, and whoever decides knows
+  }
 }
 
 void Reactor::act(GatherEnd& end) {
   Summary summary;
   summary.notes = std::move(end.values);
-  end_op(end.op, Outcome{.code = end.code, .message = explain(end.code), .summary = summary});
+  end_op(end.op,
+         Outcome{.code = end.code, .message = outcome_message(end.code), .summary = summary});
 }
 
 void Reactor::act(DataReady& ready) {
@@ -392,7 +423,9 @@ bool Reactor::pull(Link& link, OutFrame& frame) {
   return true;
 }
 
-void Reactor::act(Release& release) { forget_buffers(release.op); }
+void Reactor::act(Release& release) {
+  forget_buffers(release.op);
+}
 
 void Reactor::forget_buffers(OpId op) {
   for (auto& [id, peer] : peers_) {
@@ -400,7 +433,7 @@ void Reactor::forget_buffers(OpId op) {
       peer.link->forget(op);
     }
   }
-  for (const Leaving& one : leaving_) {
+  for (const ClosingLink& one : closing_links_) {
     one.link->forget(op);
   }
 }
@@ -409,26 +442,32 @@ void Reactor::end_op(OpId op, Outcome outcome) {
   // The event is queued first, so that a caller that starts watching a finished op finds it.
   events_.push_quietly(OpEnded{op});
   if (ops_.finish(op, std::move(outcome))) {
-    events_.nudge();
+    events_.wake_reader();
   }
 }
 
 void Reactor::act(Complete& complete) {
   end_op(complete.op, Outcome{.code = complete.code,
-                              .message = explain(complete.code),
+                              .message = outcome_message(complete.code),
                               .epoch = complete.epoch,
                               .sequence = complete.sequence,
                               .summary = complete.summary});
 }
 
-void Reactor::act(Fenced& fenced) { events_.push(std::move(fenced)); }
+void Reactor::act(Fenced& fenced) {
+  events_.push(std::move(fenced));
+}
 void Reactor::act(Installed& installed) {
-  share_lines();
+  assign_link_rates();
   events_.push(installed);
 }
 
-void Reactor::act(Offered& offered) { events_.push(offered); }
-void Reactor::act(Begun& begun) { events_.push(begun); }
+void Reactor::act(Offered& offered) {
+  events_.push(offered);
+}
+void Reactor::act(Begun& begun) {
+  events_.push(begun);
+}
 
 void Reactor::act(Blame& blame) {
   if (Link* link = link_to(blame.peer)) {
@@ -436,15 +475,15 @@ void Reactor::act(Blame& blame) {
   }
 }
 
-void Reactor::act(FetchAsk& ask) {
-  Link* link = link_to(ask.to);
+void Reactor::act(FetchSend& send) {
+  Link* link = link_to(send.to);
   if (link == nullptr) {
     return;  // link_down() has ended the fetch
   }
   OutFrame frame;
-  frame.header = encode_header(ask.header);
+  frame.header = encode_header(send.header);
   frame.owned.resize(8);
-  store_le(frame.owned.data(), ask.length);
+  store_le(frame.owned.data(), send.length);
   frame.payload = frame.owned;
   link->send_control(std::move(frame));
 }
@@ -470,19 +509,19 @@ void Reactor::handle(ProbeCommand& command) {
     status = prober_.start(request, monotonic_now());
   }
   if (!status.ok()) {
-    end_op(request.op, Outcome{.code = status.error().code, .message = status.error().message});
+    end_op(request.op, failed_outcome(status.error()));
     return;
   }
   prober_due_ = 0;
 }
 
-Status Reactor::answer_probe(Link& link, const FrameHeader& header) {
+Status Reactor::on_probe(Link& link, const FrameHeader& header) {
   const Nanos now = monotonic_now();
-  return probe_answers_.deliver(link.peer(), header, link.tally(now).received_bytes, now);
+  return probe_responder_.deliver(link.peer(), header, link.counters(now).received_bytes, now);
 }
 
-Status Reactor::end_probe(Link& link, const FrameHeader& header,
-                          std::span<const std::byte> payload) {
+Status Reactor::on_probe_reply(Link& link, const FrameHeader& header,
+                               std::span<const std::byte> payload) {
   prober_due_ = 0;  // a burst may have begun, whose end is the next deadline
   return prober_.deliver(link.peer(), header, payload, monotonic_now());
 }
@@ -502,7 +541,7 @@ void Reactor::act(ProbeSend& send) {
   }
   check(frame.payload.size() == send.header.length, "Reactor: a header lies about its payload");
   if (send.filler) {
-    link->unleash(true);
+    link->suspend_pacing(true);
     link->send_filler(std::move(frame));
   } else {
     link->send_control(std::move(frame));
@@ -511,7 +550,7 @@ void Reactor::act(ProbeSend& send) {
 
 void Reactor::act(ProbeEnd& end) {
   if (Link* link = link_to(end.peer)) {
-    link->unleash(false);
+    link->suspend_pacing(false);
   }
   end_op(end.op, Outcome{.code = end.code,
                          .message = std::move(end.message),
@@ -523,39 +562,41 @@ void Reactor::act(ProbeEnd& end) {
 
 // In the direct plan member i sends j's part of the vector to j, and then its own. Each link gets
 // the rate at which all links finish together.
-void Reactor::share_lines() {
+void Reactor::assign_link_rates() {
   const View& view = core_.view();
   const std::optional<Rank> mine = view.rank_of(options_.self);
   const Topology* topology = view.topology.get();
   const bool known = topology != nullptr && mine && topology->members == view.size() &&
                      topology->derived.direct_s_per_byte > 0;
-  bool news = false;
+  bool changed = false;
   for (auto& [id, peer] : peers_) {
     if (!peer.link) continue;
     const std::optional<Rank> other = known ? view.rank_of(id) : std::nullopt;
     if (!other) {
-      news = peer.link->expect(0) || news;
+      changed = peer.link->set_expected_rate(0) || changed;
       continue;
     }
     const std::vector<std::uint32_t>& weights = topology->derived.part_weights;
     const double part = static_cast<double>(weights[*mine] + weights[*other]) / kPartScale;
-    news = peer.link->expect(part / topology->derived.direct_s_per_byte) || news;
+    changed = peer.link->set_expected_rate(part / topology->derived.direct_s_per_byte) || changed;
   }
-  if (news) line_.reset();
+  if (changed) line_pacer_.reset();
 }
 
 Nanos Reactor::pace_links(Nanos now) {
   const Nanos observed = observe_paths(now);
   Nanos next = observed;
   for (auto& [id, peer] : peers_) {
-    if (peer.link) next = std::min(next, peer.link->keep_pace(now));
+    if (peer.link) next = std::min(next, peer.link->tick_pacing(now));
   }
   return next;
 }
 
-// Returns when to look again: kNever while nothing is sent.
+// Feeds the pacers. Returns the time of the next observation, or kNever while no link is sending.
 Nanos Reactor::observe_paths(Nanos now) {
-  if (observed_at_ != kNever && now - observed_at_ < kPaceEvery) return observed_at_ + kPaceEvery;
+  if (observed_at_ != kNever && now - observed_at_ < kPacingInterval) {
+    return observed_at_ + kPacingInterval;
+  }
   observed_at_ = now;
   bool sending = false;
   paced_.clear();
@@ -564,9 +605,9 @@ Nanos Reactor::observe_paths(Nanos now) {
     sending = peer.link->observe_path(now) || sending;
     paced_.push_back(&peer.link->pacer());
   }
-  line_.follow(paced_, now);
+  line_pacer_.update(paced_, now);
   paced_.clear();
-  return sending ? now + kPaceEvery : kNever;
+  return sending ? now + kPacingInterval : kNever;
 }
 
 }  // namespace atoll_core

@@ -1,9 +1,11 @@
-// The reactor thread connects the sockets with the pure state machines.
+// The engine's event loop. It feeds commands, frames and time to the pure state machines (Core,
+// Fetcher, Prober, IslandGather) and performs the actions that they return.
 //
-// Thread: create() and stats() after run() has returned may be called elsewhere; all else runs on
-//   the thread that calls run().
-// Ownership: owns poller, links, handshakes, core and fetcher, and the workers that help it (base/workers.h). Objects that end while one of their
-//   calls may be on the stack are kept until settle().
+// Threading: everything runs on the thread that calls run(). Other threads may call create(), and
+// stats() once run() has returned.
+//
+// Ownership: the reactor owns the poller, links, handshakes, state machines and workers. An object
+// that ends while one of its methods may be on the stack is kept until settle().
 #pragma once
 
 #include <algorithm>
@@ -15,7 +17,6 @@
 
 #include "atoll/base/workers.h"
 #include "atoll/collective/core.h"
-#include "atoll/engine/state_server.h"
 #include "atoll/engine/engine.h"
 #include "atoll/engine/event_queue.h"
 #include "atoll/engine/fetcher.h"
@@ -23,6 +24,7 @@
 #include "atoll/engine/mailbox.h"
 #include "atoll/engine/op_table.h"
 #include "atoll/engine/prober.h"
+#include "atoll/engine/state_server.h"
 #include "atoll/net/acceptor.h"
 #include "atoll/net/death_watch.h"
 #include "atoll/net/dialer.h"
@@ -35,7 +37,7 @@
 
 namespace atoll_core {
 
-class Reactor final : Ready,
+class Reactor final : PollHandler,
                       LinkOwner,
                       AcceptorOwner,
                       DialerOwner,
@@ -51,26 +53,26 @@ class Reactor final : Ready,
   Reactor(const Reactor&) = delete;
   Reactor& operator=(const Reactor&) = delete;
 
-  void run();  // until a CloseCommand
+  void run();  // returns after a CloseCommand
   [[nodiscard]] EngineStats stats() const;
 
  private:
   struct Peer {
     std::unique_ptr<Link> link;  // null when down
-    Nonce nonce{};               // identifies the present link
+    Nonce nonce{};               // identifies the current link
     Transport transport = Transport::none;
-    bool checksums = false;      // on the frames of the present link
-    std::vector<Route> route;    // by which this side has dialled it; empty: the peer has
-    std::optional<PeerId> relay;   // through which the present link goes
-    std::optional<PeerId> called;  // the relay whose call for it was answered last
-    Endpoints endpoints;         // where the peer listens, if known
-    Names names;                 // one of which its certificate must carry; empty: any may
-    LinkTally past;              // totals of ended links
-    std::uint64_t past_retransmitted = 0;  // likewise
-    RobustFutex* held_futex = nullptr;     // shared memory: this side's word, held
-    std::uint64_t watch = 0;     // and the ticket for the peer's
+    bool checksums = false;       // whether the current link uses checksums
+    std::vector<Route> route;     // the route that this side dialled; empty if the peer dialled
+    std::optional<PeerId> relay;  // set if the current link is relayed
+    std::optional<PeerId> calling_relay;   // the relay that last called on this peer's behalf
+    Endpoints endpoints;                   // where the peer listens, if known
+    Names names;                           // allowed certificate names; empty allows any
+    LinkCounters past;                     // totals of ended links
+    std::uint64_t past_retransmitted = 0;  // total of ended links
+    RobustFutex* held_futex = nullptr;     // shared memory: the futex that this side holds
+    std::uint64_t watch = 0;               // shared memory: the watch on the peer's futex
   };
-  struct Leaving {
+  struct ClosingLink {
     std::unique_ptr<Link> link;
     Nanos deadline = 0;
   };
@@ -80,11 +82,11 @@ class Reactor final : Ready,
           EventQueue& events);
 
   // The loop.
-  void on_ready(std::uint32_t events) override;  // commands
+  void on_ready(std::uint32_t events) override;  // the mailbox has commands
   Nanos tick(Nanos now);
   Nanos tick_links(Nanos now);
   void settle();
-  void finish();
+  void shut_down();
   void refuse_commands();
 
   // Commands.
@@ -108,8 +110,8 @@ class Reactor final : Ready,
   void handle(StatsCommand& command);
   void handle(CloseCommand& command);
 
-  // Actions of the machines.
-  void pump();
+  // Actions of the state machines.
+  void run_actions();
   void act(Send& send);
   void act(DataReady& ready);
   void act(Release& release);
@@ -119,7 +121,7 @@ class Reactor final : Ready,
   void act(Blame& blame);
   void act(Offered& offered);
   void act(Begun& begun);
-  void act(FetchAsk& ask);
+  void act(FetchSend& send);
   void act(FetchEnd& end);
   void act(ProbeSend& send);
   void act(ProbeEnd& end);
@@ -132,100 +134,105 @@ class Reactor final : Ready,
   Link* link_to(const PeerId& peer);
   [[nodiscard]] std::uint32_t connections_to(const PeerId& peer, const DiallingSide& side);
   [[nodiscard]] std::uint32_t share_of_connections() const;
-  [[nodiscard]] DiallingSide as_dialler(bool relayed);
-  [[nodiscard]] bool by_bbr();
+  [[nodiscard]] DiallingSide dialling_side(bool relayed);
+  [[nodiscard]] bool uses_bbr();
   void establish(const PeerId& peer, const Hello& ack, Streams streams, std::vector<Route> route);
   void establish(const PeerId& peer, const Nonce& nonce, Transport transport,
                  std::vector<std::unique_ptr<Connection>> connections);
-  std::unique_ptr<Connection> connection_over(std::unique_ptr<Stream> stream, bool checksums) const;
-  void mend();
-  void share_lines();
+  std::unique_ptr<Connection> make_connection(std::unique_ptr<Stream> stream, bool checksums) const;
+  void notify_link_down(const PeerId& peer, Nanos now);
+  void process_repairs();
+  void assign_link_rates();
   Nanos pace_links(Nanos now);
   Nanos observe_paths(Nanos now);
-  void retire_link(Peer& peer);
-  void leave(std::unique_ptr<Link> link, Nanos patience);
-  Status serve(Link& link, const FrameHeader& header, std::span<const std::byte> payload);
-  Status answer_probe(Link& link, const FrameHeader& header);
-  Status end_probe(Link& link, const FrameHeader& header, std::span<const std::byte> payload);
+  void close_link(std::unique_ptr<Link> link, Nanos timeout);
+  Status on_state_request(Link& link, const FrameHeader& header,
+                          std::span<const std::byte> payload);
+  Status on_probe(Link& link, const FrameHeader& header);
+  Status on_probe_reply(Link& link, const FrameHeader& header, std::span<const std::byte> payload);
   Destination place(Link& link, const FrameHeader& header) override;
   Status deliver(Link& link, const FrameHeader& header,
                  std::span<const std::byte> payload) override;
-  void displaced(Link& link, const FrameHeader& header) override;
-  Repair lost(Link& link, std::uint32_t slot) override;
-  void ended(Link& link, LinkEnd reason, const std::string& message) override;
+  void unplace(Link& link, const FrameHeader& header) override;
+  Repair on_connection_lost(Link& link, std::uint32_t subflow) override;
+  void on_link_ended(Link& link, LinkEnd reason, const std::string& message) override;
   bool pull(Link& link, OutFrame& frame) override;
-  void keeps_pace(Link&, Nanos until) override { pace_due_ = std::min(pace_due_, until); }
-  PackingPace& packing_pace() override { return packing_pace_; }
-  void wants_flush(Link& link) override { to_flush_.push_back(&link); }
+  void schedule_pacing(Link&, Nanos until) override { pace_due_ = std::min(pace_due_, until); }
+  PackingPolicy& packing_policy() override { return packing_policy_; }
+  void schedule_flush(Link& link) override { to_flush_.push_back(&link); }
 
   // Handshakes.
-  Welcome welcome(const PeerId& peer, const Nonce& nonce) override;
-  [[nodiscard]] bool may_be(const PeerId& peer, const std::string& holder) const override;
-  void refused(const std::string& message) override;
-  void impostor(const std::string& message) override;
-  void accepted(const PeerId& peer, const Hello& ack, Streams streams) override;
-  Answer repair(const Hello& hello, Hello& ack) override;
-  void repaired(const Hello& hello, std::unique_ptr<Stream> stream) override;
+  Admission admit_link(const PeerId& peer, const Nonce& nonce) override;
+  [[nodiscard]] bool is_name_allowed(const PeerId& peer,
+                                     const std::string& certificate_name) const override;
+  void on_refused(const std::string& message) override;
+  void on_name_mismatch(const std::string& message) override;
+  void on_accepted(const PeerId& peer, const Hello& ack, Streams streams) override;
+  RepairDecision admit_repair(const Hello& hello, Hello& ack) override;
+  void on_repaired(const Hello& hello, std::unique_ptr<Stream> stream) override;
   void look_up(std::uint64_t ticket, const std::string& host, std::uint16_t port) override;
-  void dialled(const PeerId& peer, const Hello& ack, Streams streams, const Route& route) override;
-  void unreachable(const PeerId& peer, const std::string& message) override;
-  bool describe(const PeerId& peer, std::uint32_t slot, Hello& hello) override;
-  void redialled(const PeerId& peer, const Hello& ack, std::unique_ptr<Stream> stream) override;
-  void irreparable(const PeerId& peer, std::uint32_t slot, const std::string& message) override;
-  void contact_lost() override { reconsider_ = true; }
+  void on_dialled(const PeerId& peer, const Hello& ack, Streams streams,
+                  const Route& route) override;
+  void on_unreachable(const PeerId& peer, const std::string& message) override;
+  bool fill_repair_hello(const PeerId& peer, std::uint32_t subflow, Hello& hello) override;
+  void on_redialled(const PeerId& peer, const Hello& ack, std::unique_ptr<Stream> stream) override;
+  void on_repair_failed(const PeerId& peer, std::uint32_t subflow,
+                        const std::string& message) override;
+  void on_hello_abandoned() override { reconsider_ = true; }
 
   // Relays.
-  void relay(FrameType what, const Hello& hello, Fd socket) override;
-  bool call(const PeerId& target, const PeerId& asker, const Nonce& nonce) override;
-  void heard_call(const PeerId& relay, std::span<const std::byte> payload);
-  void answered(Fd socket) override;
+  void on_relay_greeting(FrameType type, const Hello& hello, Fd socket) override;
+  bool send_relay_call(const PeerId& target, const PeerId& asker, const Nonce& nonce) override;
+  void on_relay_call(const PeerId& relay, std::span<const std::byte> payload);
+  void on_relay_answered(Fd socket) override;
 
-  // Peers of this host.
-  void meet_locally(std::uint16_t port);
-  void dial(const PeerId& peer, const Endpoints& endpoints, std::shared_ptr<const Detour> detour);
-  [[nodiscard]] bool in_contact(const PeerId& peer) const;
+  // Peers on this host.
+  void enable_shared_memory(std::uint16_t port);
+  void dial(const PeerId& peer, const Endpoints& endpoints,
+            std::shared_ptr<const RelayHop> relay_hop);
+  [[nodiscard]] bool hello_sent(const PeerId& peer) const;
   bool cancel_dial(const PeerId& peer);
-  void accepted(const PeerId& peer, const Nonce& nonce, LocalChannel channel) override;
-  void dialled(const PeerId& peer, const Nonce& nonce, LocalChannel channel) override;
-  void not_local(const DialTarget& target, const std::string& why) override;
-  void not_shared(const PeerId& peer, const std::string& why) override;
+  void on_accepted(const PeerId& peer, const Nonce& nonce, LocalChannel channel) override;
+  void on_dialled(const PeerId& peer, const Nonce& nonce, LocalChannel channel) override;
+  void on_local_dial_failed(const DialTarget& target, const std::string& reason) override;
+  void on_shared_memory_failed(const PeerId& peer, const std::string& reason) override;
   void establish(const PeerId& peer, const Nonce& nonce, LocalChannel channel);
-  void let_go(Peer& peer);  // releases the futex before the link's memory is unmapped
+  void stop_death_watch(Peer& peer);  // releases the futex before the link's memory is unmapped
 
   EngineOptions options_;
-  std::unique_ptr<TlsContext> tls_;  // null: plain TCP
-  std::unique_ptr<Workers> workers_;  // null: this thread does everything
+  std::unique_ptr<TlsContext> tls_;   // null for plain TCP
+  std::unique_ptr<Workers> workers_;  // null if single-threaded
   std::unique_ptr<Poller> poller_;
   std::shared_ptr<Mailbox> mailbox_;
   OpTable& ops_;
   EventQueue& events_;
-  Registration commands_;
-  std::vector<Command> taken_;
+  Registration mailbox_registration_;
+  std::vector<Command> command_batch_;
   Core core_;
   Fetcher fetcher_;
   StateServer state_server_;
   Prober prober_;
-  ProbeAnswers probe_answers_;
+  ProbeResponder probe_responder_;
   IslandGather gather_;
-  std::map<PeerId, Peer> peers_;  // those expected or dialled, until dropped
-  std::vector<Leaving> leaving_;
-  std::vector<std::unique_ptr<Link>> graveyard_;
+  std::map<PeerId, Peer> peers_;  // expected or dialled, and not yet dropped
+  std::vector<ClosingLink> closing_links_;
+  std::vector<std::unique_ptr<Link>> ended_links_;
   std::vector<Link*> to_flush_;
-  struct Gap {
+  struct LostSubflow {
     PeerId peer;
-    std::uint32_t slot = 0;
-    std::string verdict;
+    std::uint32_t subflow = 0;
+    std::string message;
   };
-  std::vector<Gap> to_redial_;
-  std::vector<Gap> hopeless_;
+  std::vector<LostSubflow> to_redial_;
+  std::vector<LostSubflow> failed_repairs_;
   std::unique_ptr<Dialer> dialer_;
   std::unique_ptr<Acceptor> acceptor_;
   std::unique_ptr<Relay> relay_;
-  std::unique_ptr<LocalDialer> local_dialer_;      // null: the network only
-  std::unique_ptr<LocalAcceptor> local_acceptor_;  // null, too, when its name is taken
-  std::unique_ptr<HeldFutexes> held_futexes_;      // made and unmade by run()'s thread
-  std::unique_ptr<DeathWatch> deaths_;             // null: not here
-  bool reconsider_ = false;  // the set of welcome peers has changed
+  std::unique_ptr<LocalDialer> local_dialer_;      // null if shared memory is disabled
+  std::unique_ptr<LocalAcceptor> local_acceptor_;  // also null if its socket name is taken
+  std::unique_ptr<HeldFutexes> held_futexes_;      // created and destroyed by run()
+  std::unique_ptr<DeathWatch> death_watch_;        // null if unavailable
+  bool reconsider_ = false;                        // held HELLOs may have become acceptable
   bool closing_ = false;
   Nanos core_due_ = kNever;
   Nanos fetcher_due_ = kNever;
@@ -234,16 +241,16 @@ class Reactor final : Ready,
   Nanos links_due_ = kNever;
   Nanos pace_due_ = kNever;
   Nanos observed_at_ = kNever;
-  LinePacer line_;              // paces all links on long paths
-  PackingPace packing_pace_{options_.packing};
-  std::vector<Pacer*> paced_;  // while observe_paths() runs
-  std::optional<bool> by_bbr_;  // whether links on long paths send by BBR
+  LinePacer line_pacer_;  // paces all links on long paths
+  PackingPolicy packing_policy_{options_.packing};
+  std::vector<Pacer*> paced_;     // scratch space of observe_paths()
+  std::optional<bool> uses_bbr_;  // cached result of uses_bbr()
   std::uint64_t protocol_errors_ = 0;
-  std::uint64_t impostors_ = 0;  // whom this side has dialled
+  std::uint64_t name_mismatches_ = 0;  // dialled peers that showed a wrong certificate name
   std::uint64_t donated_bytes_ = 0;
-  // When such an event was sent last; kNever: never.
-  Nanos refused_told_ = kNever;
-  Nanos not_local_told_ = kNever;
+  // When the last Refused and NotLocal events were emitted, or kNever.
+  Nanos refusal_reported_at_ = kNever;
+  Nanos fallback_reported_at_ = kNever;
 };
 
 }  // namespace atoll_core

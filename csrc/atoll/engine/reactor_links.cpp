@@ -1,4 +1,4 @@
-// How the reactor makes, repairs and ends links.
+// The part of Reactor that establishes, repairs and ends links.
 #include <netinet/in.h>
 #include <sys/socket.h>
 
@@ -20,10 +20,10 @@ namespace atoll_core {
 
 namespace {
 
-// How long a link that this side has ended may take to send what is queued.
-constexpr Nanos kLeavePatience = kSecond;
+// How long a link that this side closes may take to send its queued frames.
+constexpr Nanos kLinkCloseTimeout = kSecond;
 
-bool sends_by_bbr(const std::string& congestion) {
+bool resolves_to_bbr(const std::string& congestion) {
   if (congestion == kAutomatic) return has_congestion("bbr");
   if (!congestion.empty()) return congestion == "bbr";
   const Fd fd(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
@@ -33,8 +33,8 @@ bool sends_by_bbr(const std::string& congestion) {
 }  // namespace
 
 Link* Reactor::link_to(const PeerId& peer) {
-  const auto at = peers_.find(peer);
-  return at == peers_.end() ? nullptr : at->second.link.get();
+  const auto it = peers_.find(peer);
+  return it == peers_.end() ? nullptr : it->second.link.get();
 }
 
 // Returns the number of connections for a new link; 0 lets its round trip decide.
@@ -58,17 +58,17 @@ std::uint32_t Reactor::connections_to(const PeerId& peer, const DiallingSide& si
 // Returns one link's share of the connections that an engine may have.
 std::uint32_t Reactor::share_of_connections() const {
   const std::size_t share = kConnectionsOfAll / std::max<std::size_t>(1, peers_.size());
-  return static_cast<std::uint32_t>(std::clamp<std::size_t>(
-      share, limits::kUsualConnections, limits::kMaxConnectionsPerLink));
+  return static_cast<std::uint32_t>(
+      std::clamp<std::size_t>(share, limits::kUsualConnections, limits::kMaxConnectionsPerLink));
 }
 
-bool Reactor::by_bbr() {
-  if (!by_bbr_) by_bbr_ = sends_by_bbr(options_.congestion);
-  return *by_bbr_;
+bool Reactor::uses_bbr() {
+  if (!uses_bbr_) uses_bbr_ = resolves_to_bbr(options_.congestion);
+  return *uses_bbr_;
 }
 
-DiallingSide Reactor::as_dialler(bool relayed) {
-  return {share_of_connections(), options_.threads, relayed && by_bbr()};
+DiallingSide Reactor::dialling_side(bool relayed) {
+  return {share_of_connections(), options_.threads, relayed && uses_bbr()};
 }
 
 // ---- commands -----------------------------------------------------------------------------------
@@ -86,34 +86,31 @@ void Reactor::handle(ExpectCommand& command) {
 
 void Reactor::handle(DialCommand& command) {
   Peer& peer = peers_[command.peer];
-  if (!command.detour) {
+  if (!command.relay_hop) {
     peer.endpoints = command.endpoints;
   }
   if (!command.names.empty()) {
     peer.names = std::move(command.names);
   }
   if (!peer.link) {
-    dial(command.peer, command.endpoints, std::move(command.detour));
+    dial(command.peer, command.endpoints, std::move(command.relay_hop));
   }
 }
 
 void Reactor::handle(DropCommand& command) {
-  const auto at = peers_.find(command.peer);
-  if (at == peers_.end()) {
+  const auto it = peers_.find(command.peer);
+  if (it == peers_.end()) {
     return;
   }
   const bool dialling = cancel_dial(command.peer);
-  relay_->cut_off(command.peer);
-  let_go(at->second);
-  std::unique_ptr<Link> link = std::move(at->second.link);
+  relay_->disconnect(command.peer);
+  stop_death_watch(it->second);
+  std::unique_ptr<Link> link = std::move(it->second.link);
   const bool up = link != nullptr;
-  peers_.erase(at);
+  peers_.erase(it);
   if (up) {
-    core_.link_down(command.peer, monotonic_now());
-    fetcher_.link_down(command.peer);
-    prober_.link_down(command.peer);
-    probe_answers_.link_down(command.peer);
-    leave(std::move(link), kLeavePatience);
+    notify_link_down(command.peer, monotonic_now());
+    close_link(std::move(link), kLinkCloseTimeout);
   }
   if (up || dialling) {
     events_.push(LinkDown{command.peer, LinkEnd::dropped, "this peer dropped the link"});
@@ -126,62 +123,66 @@ void Reactor::handle(ResolvedCommand& command) {
 
 // ---- handshakes ---------------------------------------------------------------------------------
 
-AcceptorOwner::Welcome Reactor::welcome(const PeerId& peer, const Nonce& nonce) {
-  const auto at = peers_.find(peer);
-  if (at == peers_.end()) {
-    return Welcome::later;
+AcceptorOwner::Admission Reactor::admit_link(const PeerId& peer, const Nonce& nonce) {
+  const auto it = peers_.find(peer);
+  if (it == peers_.end()) {
+    return Admission::later;
   }
-  Link* link = at->second.link.get();
-  if (link != nullptr && (at->second.nonce == nonce || link->connections() > 0)) {
-    // A new link while the old one is up: the old one's loss will be noticed, or it is a mistake.
-    return at->second.nonce == nonce ? Welcome::known : Welcome::later;
+  Link* link = it->second.link.get();
+  if (link != nullptr && (it->second.nonce == nonce || link->connections() > 0)) {
+    // Hold a new link while the old one is up: either the old one fails soon, or the HELLO is
+    // stale.
+    return it->second.nonce == nonce ? Admission::duplicate : Admission::later;
   }
   if (link != nullptr) {  // a peer that dials a new link will not repair the old one
     link->fail(LinkEnd::reset, "the peer has lost the link, and begins anew");
   }
-  // When both dial each other, the link that the lower id dials is the one, if it gets that far.
-  const bool mine_first = in_contact(peer) && options_.self < peer;
-  return mine_first ? Welcome::later : Welcome::yes;
+
+  // If both sides dial, the lower id's link wins, provided that its HELLO has been sent.
+  const bool own_dial_wins = hello_sent(peer) && options_.self < peer;
+  return own_dial_wins ? Admission::later : Admission::yes;
 }
 
-bool Reactor::may_be(const PeerId& peer, const std::string& holder) const {
-  const auto at = peers_.find(peer);
-  if (!tls_ || at == peers_.end() || at->second.names.empty()) {
+bool Reactor::is_name_allowed(const PeerId& peer, const std::string& certificate_name) const {
+  const auto it = peers_.find(peer);
+  if (!tls_ || it == peers_.end() || it->second.names.empty()) {
     return true;
   }
-  const Names& names = at->second.names;
-  return std::find(names.begin(), names.end(), holder) != names.end();
+  const Names& names = it->second.names;
+  return std::find(names.begin(), names.end(), certificate_name) != names.end();
 }
 
-void Reactor::impostor(const std::string& message) {
-  ++impostors_;
-  refused(message);
+void Reactor::on_name_mismatch(const std::string& message) {
+  ++name_mismatches_;
+  on_refused(message);
 }
 
-void Reactor::refused(const std::string& message) {
+void Reactor::on_refused(const std::string& message) {
   const Nanos now = monotonic_now();
-  if (refused_told_ == kNever || now - refused_told_ >= limits::kRefusedEvery) {
-    refused_told_ = now;
+  if (refusal_reported_at_ == kNever ||
+      now - refusal_reported_at_ >= limits::kRefusalReportInterval) {
+    refusal_reported_at_ = now;
     events_.push(Refused{message});
   }
 }
 
-void Reactor::accepted(const PeerId& peer, const Hello& ack, Streams streams) {
+void Reactor::on_accepted(const PeerId& peer, const Hello& ack, Streams streams) {
   cancel_dial(peer);
   establish(peer, ack, std::move(streams), {});
   Peer& one = peers_.at(peer);
-  one.relay = std::exchange(one.called, std::nullopt);
+  one.relay = std::exchange(one.calling_relay, std::nullopt);
 }
 
-void Reactor::dialled(const PeerId& peer, const Hello& ack, Streams streams, const Route& route) {
+void Reactor::on_dialled(const PeerId& peer, const Hello& ack, Streams streams,
+                         const Route& route) {
   establish(peer, ack, std::move(streams), {route});
-  if (route.detour) {
-    peers_.at(peer).relay = route.detour->relay;
+  if (route.relay_hop) {
+    peers_.at(peer).relay = route.relay_hop->relay;
   }
   reconsider_ = true;
 }
 
-void Reactor::unreachable(const PeerId& peer, const std::string& message) {
+void Reactor::on_unreachable(const PeerId& peer, const std::string& message) {
   events_.push(LinkDown{peer, LinkEnd::unreachable, message});
   reconsider_ = true;
 }
@@ -195,9 +196,9 @@ void Reactor::look_up(std::uint64_t ticket, const std::string& host, std::uint16
 
 // ---- links --------------------------------------------------------------------------------------
 
-std::unique_ptr<Connection> Reactor::connection_over(std::unique_ptr<Stream> stream,
+std::unique_ptr<Connection> Reactor::make_connection(std::unique_ptr<Stream> stream,
                                                      bool checksums) const {
-  tune(stream->fd(), options_.silence, options_.keepalive, options_.congestion);
+  tune_socket(stream->fd(), options_.silence, options_.keepalive, options_.congestion);
   return std::make_unique<StreamConnection>(std::move(stream), checksums);
 }
 
@@ -206,7 +207,7 @@ void Reactor::establish(const PeerId& id, const Hello& ack, Streams streams,
   const bool checksums = (ack.flags & kHelloChecksums) != 0;
   std::vector<std::unique_ptr<Connection>> connections;
   for (auto& stream : streams) {
-    connections.push_back(connection_over(std::move(stream), checksums));
+    connections.push_back(make_connection(std::move(stream), checksums));
   }
   establish(id, ack.nonce, tls_ ? Transport::tls : Transport::tcp, std::move(connections));
   peers_.at(id).route = std::move(route);
@@ -224,7 +225,7 @@ void Reactor::establish(const PeerId& id, const Nonce& nonce, Transport transpor
     return;
   }
   peer.link = std::move(link.value());
-  if (options_.connections == 0 && by_bbr()) peer.link->spare_connections();
+  if (options_.connections == 0 && uses_bbr()) peer.link->limit_connections_in_use();
   peer.nonce = nonce;
   peer.transport = transport;
   peer.route.clear();
@@ -233,28 +234,32 @@ void Reactor::establish(const PeerId& id, const Nonce& nonce, Transport transpor
   events_.push(LinkUp{id});
 }
 
-void Reactor::leave(std::unique_ptr<Link> link, Nanos patience) {
-  link->leave();
-  link->depart();
-  leaving_.push_back(Leaving{std::move(link), monotonic_now() + patience});
+void Reactor::close_link(std::unique_ptr<Link> link, Nanos timeout) {
+  link->begin_close();
+  link->continue_close();
+  closing_links_.push_back(ClosingLink{std::move(link), monotonic_now() + timeout});
   links_due_ = 0;
 }
 
-void Reactor::ended(Link& link, LinkEnd reason, const std::string& message) {
+void Reactor::notify_link_down(const PeerId& peer, Nanos now) {
+  core_.link_down(peer, now);
+  fetcher_.link_down(peer);
+  prober_.link_down(peer);
+  probe_responder_.link_down(peer);
+}
+
+void Reactor::on_link_ended(Link& link, LinkEnd reason, const std::string& message) {
   const PeerId id = link.peer();
   Peer& peer = peers_.at(id);
-  check(peer.link.get() == &link, "Reactor::ended: an unknown link ended");
+  check(peer.link.get() == &link, "Reactor::on_link_ended: an unknown link ended");
   const Nanos now = monotonic_now();
-  peer.past += link.tally(now);
-  peer.past_retransmitted += link.figures().retransmitted;
-  let_go(peer);
+  peer.past += link.counters(now);
+  peer.past_retransmitted += link.tcp_stats().retransmitted;
+  stop_death_watch(peer);
   dialer_->cancel(id);
-  graveyard_.push_back(std::move(peer.link));
+  ended_links_.push_back(std::move(peer.link));
   protocol_errors_ += reason == LinkEnd::protocol ? 1 : 0;
-  core_.link_down(id, now);
-  fetcher_.link_down(id);
-  prober_.link_down(id);
-  probe_answers_.link_down(id);
+  notify_link_down(id, now);
   events_.push(LinkDown{id, reason, "link to peer " + id.shorthand() + ": " + message});
   reconsider_ = true;
 }
@@ -272,28 +277,43 @@ Destination Reactor::place(Link& link, const FrameHeader& header) {
 Status Reactor::deliver(Link& link, const FrameHeader& header, std::span<const std::byte> payload) {
   Status status = Unit{};
   switch (header.type) {
-    case FrameType::state_request: status = serve(link, header, payload); break;
-    case FrameType::relay_call: heard_call(link.peer(), payload); break;
-    case FrameType::probe: status = answer_probe(link, header); break;
-    case FrameType::probe_reply: status = end_probe(link, header, payload); break;
-    case FrameType::island_value: status = gather_.deliver(link.peer(), header); break;
+    case FrameType::state_request:
+      status = on_state_request(link, header, payload);
+      break;
+    case FrameType::relay_call:
+      on_relay_call(link.peer(), payload);
+      break;
+    case FrameType::probe:
+      status = on_probe(link, header);
+      break;
+    case FrameType::probe_reply:
+      status = on_probe_reply(link, header, payload);
+      break;
+    case FrameType::island_value:
+      status = gather_.deliver(link.peer(), header);
+      break;
     case FrameType::state_data:
-    case FrameType::state_nack: status = fetcher_.deliver(link.peer(), header, payload); break;
-    default: status = core_.deliver(link.peer(), header, payload, monotonic_now()); break;
+    case FrameType::state_nack:
+      status = fetcher_.deliver(link.peer(), header, payload);
+      break;
+    default:
+      status = core_.deliver(link.peer(), header, payload, monotonic_now());
+      break;
   }
-  pump();
+  run_actions();
   if (!status.ok()) {
     return Error{Code::protocol, 0, status.error().message};
   }
   return status;
 }
 
-Status Reactor::serve(Link& link, const FrameHeader& header, std::span<const std::byte> payload) {
+Status Reactor::on_state_request(Link& link, const FrameHeader& header,
+                                 std::span<const std::byte> payload) {
   const auto length = load_le<std::uint64_t>(payload.data());
-  auto answer = state_server_.answer(header, length, link.donations());
-  if (auto* donation = std::get_if<Donation>(&answer)) {
-    donated_bytes_ += donation->rest.size();
-    link.donate(std::move(*donation));
+  auto answer = state_server_.answer(header, length, link.state_replies());
+  if (auto* reply = std::get_if<StateReply>(&answer)) {
+    donated_bytes_ += reply->rest.size();
+    link.send_state(std::move(*reply));
   } else {
     link.send_control(std::move(std::get<OutFrame>(answer)));
   }
@@ -304,29 +324,30 @@ EngineStats Reactor::stats() const {
   EngineStats stats;
   const Nanos now = monotonic_now();
   for (const auto& [id, peer] : peers_) {
-    LinkTally tally = peer.past;
-    TcpFigures figures;
+    LinkCounters counters = peer.past;
+    TcpStats tcp;
     if (peer.link) {
-      tally += peer.link->tally(now);
-      figures = peer.link->figures();
+      counters += peer.link->counters(now);
+      tcp = peer.link->tcp_stats();
     }
-    stats.links.push_back(LinkStats{.peer = id,
-                                    .up = peer.link != nullptr,
-                                    .relay = peer.link ? peer.relay : std::nullopt,
-                                    .transport = peer.link ? peer.transport : Transport::none,
-                                    .connections = peer.link ? peer.link->connections() : 0,
-                                    .expected_bytes_per_s = peer.link ? peer.link->expected_bytes_per_s() : 0,
-                                    .delivered_bytes_per_s = peer.link ? peer.link->delivered_bytes_per_s() : 0,
-                                    .pace_bytes_per_s = peer.link ? peer.link->pace_bytes_per_s() : 0,
-                                    .repairs = tally.repairs,
-                                    .damaged_frames = tally.damaged,
-                                    .saved_bytes = tally.saved_bytes,
-                                    .sent_bytes = tally.sent_bytes,
-                                    .received_bytes = tally.received_bytes,
-                                    .sending = tally.sending,
-                                    .receiving = tally.receiving,
-                                    .round_trip = figures.round_trip,
-                                    .retransmitted = peer.past_retransmitted + figures.retransmitted});
+    stats.links.push_back(
+        LinkStats{.peer = id,
+                  .up = peer.link != nullptr,
+                  .relay = peer.link ? peer.relay : std::nullopt,
+                  .transport = peer.link ? peer.transport : Transport::none,
+                  .connections = peer.link ? peer.link->connections() : 0,
+                  .expected_bytes_per_s = peer.link ? peer.link->expected_bytes_per_s() : 0,
+                  .delivered_bytes_per_s = peer.link ? peer.link->delivered_bytes_per_s() : 0,
+                  .pace_bytes_per_s = peer.link ? peer.link->pace_bytes_per_s() : 0,
+                  .repairs = counters.repairs,
+                  .damaged_frames = counters.damaged,
+                  .saved_bytes = counters.saved_bytes,
+                  .sent_bytes = counters.sent_bytes,
+                  .received_bytes = counters.received_bytes,
+                  .sending = counters.sending,
+                  .receiving = counters.receiving,
+                  .round_trip = tcp.round_trip,
+                  .retransmitted = peer.past_retransmitted + tcp.retransmitted});
   }
   stats.core = core_.tally();
   Rejections rejections = acceptor_->rejections();
@@ -339,24 +360,24 @@ EngineStats Reactor::stats() const {
   stats.rejected_timeout = rejections.timeout;
   stats.rejected_overload = rejections.overload;
   stats.rejected_tls = rejections.tls;
-  stats.rejected_name = rejections.name + impostors_;
+  stats.rejected_name = rejections.name + name_mismatches_;
   stats.protocol_errors = protocol_errors_;
   stats.donated_bytes = donated_bytes_;
   stats.withheld = state_server_.withheld();
-  stats.relay = relay_->tally();
+  stats.relay = relay_->stats();
   return stats;
 }
 
 // ---- peers on this host: shared memory first, then the network ----------------------------------
 
 // Sets up shared-memory links. Failures are ignored, because the network serves as well.
-void Reactor::meet_locally(std::uint16_t port) {
+void Reactor::enable_shared_memory(std::uint16_t port) {
   LocalDialer::Options dialing;
   dialing.self = options_.self;
   dialing.secret = options_.secret;
-  // A peer that holds our HELLO until we are welcome may take long, but enough must be left of the
-  // dial's time to try the network.
-  dialing.patience = std::min(options_.handshake_timeout, options_.dial_timeout / 4);
+  // The peer may hold our HELLO until it expects us. Leave enough of the dial timeout to try the
+  // network.
+  dialing.timeout = std::min(options_.handshake_timeout, options_.dial_timeout / 4);
   LocalDialerOwner& owner = *this;
   local_dialer_ = std::make_unique<LocalDialer>(*poller_, dialing, owner);
   auto listener = listen_locally({options_.self, port});
@@ -364,20 +385,20 @@ void Reactor::meet_locally(std::uint16_t port) {
     return;
   }
   const Acceptor::Options accepting{options_.self, options_.secret, options_.handshake_timeout};
-  auto acceptor =
-      LocalAcceptor::create(*poller_, std::move(listener.value()), accepting, *this);
+  auto acceptor = LocalAcceptor::create(*poller_, std::move(listener.value()), accepting, *this);
   if (acceptor) {
     local_acceptor_ = std::move(acceptor.value());
   }
 }
 
 void Reactor::dial(const PeerId& peer, const Endpoints& endpoints,
-                   std::shared_ptr<const Detour> detour) {
+                   std::shared_ptr<const RelayHop> relay_hop) {
   const Nanos now = monotonic_now();
   cancel_dial(peer);
-  if (detour) {
-    const DiallingSide side = as_dialler(true);
-    dialer_->dial(peer, endpoints, connections_to(peer, side), side, now, now, std::move(detour));
+  if (relay_hop) {
+    const DiallingSide side = dialling_side(true);
+    dialer_->dial(peer, endpoints, connections_to(peer, side), side, now, now,
+                  std::move(relay_hop));
     reconsider_ = true;
     return;
   }
@@ -385,31 +406,32 @@ void Reactor::dial(const PeerId& peer, const Endpoints& endpoints,
   if (local_dialer_) {
     local_dialer_->dial(target, now);
   } else {
-    not_local(target, "");
+    on_local_dial_failed(target, "");
   }
 }
 
-void Reactor::not_local(const DialTarget& target, const std::string& why) {
-  if (!why.empty()) {
-    not_shared(target.peer, why);
+void Reactor::on_local_dial_failed(const DialTarget& target, const std::string& reason) {
+  if (!reason.empty()) {
+    on_shared_memory_failed(target.peer, reason);
   }
-  const DiallingSide side = as_dialler(false);
+  const DiallingSide side = dialling_side(false);
   dialer_->dial(target.peer, target.endpoints, connections_to(target.peer, side), side,
-                target.began, monotonic_now());
+                target.started_at, monotonic_now());
   reconsider_ = true;
 }
 
-void Reactor::not_shared(const PeerId& peer, const std::string& why) {
+void Reactor::on_shared_memory_failed(const PeerId& peer, const std::string& reason) {
   const Nanos now = monotonic_now();
-  if (not_local_told_ == kNever || now - not_local_told_ >= limits::kRefusedEvery) {
-    not_local_told_ = now;
+  if (fallback_reported_at_ == kNever ||
+      now - fallback_reported_at_ >= limits::kRefusalReportInterval) {
+    fallback_reported_at_ = now;
     events_.push(NotLocal{peer, "peer " + peer.shorthand() + " of this host is reached over the " +
-                                    "network, not through shared memory: " + why});
+                                    "network, not through shared memory: " + reason});
   }
 }
 
-bool Reactor::in_contact(const PeerId& peer) const {
-  return dialer_->in_contact(peer) || (local_dialer_ && local_dialer_->dialling(peer));
+bool Reactor::hello_sent(const PeerId& peer) const {
+  return dialer_->hello_sent(peer) || (local_dialer_ && local_dialer_->is_dialling(peer));
 }
 
 bool Reactor::cancel_dial(const PeerId& peer) {
@@ -417,12 +439,12 @@ bool Reactor::cancel_dial(const PeerId& peer) {
   return dialer_->cancel(peer) || locally;
 }
 
-void Reactor::accepted(const PeerId& peer, const Nonce& nonce, LocalChannel channel) {
+void Reactor::on_accepted(const PeerId& peer, const Nonce& nonce, LocalChannel channel) {
   cancel_dial(peer);
   establish(peer, nonce, std::move(channel));
 }
 
-void Reactor::dialled(const PeerId& peer, const Nonce& nonce, LocalChannel channel) {
+void Reactor::on_dialled(const PeerId& peer, const Nonce& nonce, LocalChannel channel) {
   establish(peer, nonce, std::move(channel));
   reconsider_ = true;
 }
@@ -437,16 +459,16 @@ void Reactor::establish(const PeerId& id, const Nonce& nonce, LocalChannel chann
   if (peer.link && held_futexes_) {
     held_futexes_->hold(mine);
     peer.held_futex = &mine;
-    peer.watch = deaths_ ? deaths_->watch(other) : 0;
+    peer.watch = death_watch_ ? death_watch_->watch(other) : 0;
   }
 }
 
-void Reactor::let_go(Peer& peer) {
+void Reactor::stop_death_watch(Peer& peer) {
   if (RobustFutex* word = std::exchange(peer.held_futex, nullptr)) {
     held_futexes_->release(*word);
   }
   if (const std::uint64_t ticket = std::exchange(peer.watch, 0); ticket != 0) {
-    deaths_->forget(ticket);
+    death_watch_->forget(ticket);
   }
 }
 
@@ -460,96 +482,100 @@ void Reactor::handle(DiedCommand& command) {
 }
 
 // ---- lost connections ---------------------------------------------------------------------------
-// The side that has dialled a link dials again for each connection that is lost. The other side waits
-// for it; only when all connections are lost and it knows where the peer listens does it dial as
-// well, because a refused connection is the quickest proof that a process has died.
+//
+// The side that dialled a link redials each lost connection, and the other side waits. That side
+// dials too only if all connections are lost and it knows the peer's endpoints, because a refused
+// connection is the quickest proof that a process has died.
 
-Repair Reactor::lost(Link& link, std::uint32_t slot) {
+Repair Reactor::on_connection_lost(Link& link, std::uint32_t subflow) {
   const PeerId& id = link.peer();
   const Peer& peer = peers_.at(id);
   links_due_ = 0;
-  reconsider_ = true;  // with its last connection gone, another link may take the place of this one
+  reconsider_ = true;  // a link without connections may be replaced by a new one
   if (!peer.route.empty()) {
-    to_redial_.push_back({id, slot, {}});
+    to_redial_.push_back({id, subflow, {}});
     return Repair::by_us;
   }
-  // Through a relay the peer can only be waited for, and its own addresses cannot be reached.
+
+  // A relayed peer's own addresses are unreachable, so this side can only wait.
   if (link.connections() > 0 || peer.endpoints.empty() || peer.relay) {
     return Repair::by_peer;
   }
-  for (std::uint32_t i = 0; i < link.slots(); ++i) {
+  for (std::uint32_t i = 0; i < link.subflows(); ++i) {
     to_redial_.push_back({id, i, {}});
   }
   return Repair::by_us;
 }
 
-void Reactor::displaced(Link& link, const FrameHeader& header) {
+void Reactor::unplace(Link& link, const FrameHeader& header) {
   if (header.type == FrameType::state_data) {
-    fetcher_.displaced(link.peer(), header);
+    fetcher_.unplace(link.peer(), header);
   }
 }
 
-// Starts the repairs that were noted while other calls were on the stack.
-void Reactor::mend() {
-  for (const Gap& gap : std::exchange(to_redial_, {})) {
-    const auto at = peers_.find(gap.peer);
-    if (at == peers_.end() || !at->second.link || !at->second.link->is_empty(gap.slot)) {
+// Starts or abandons the repairs that callbacks have deferred.
+void Reactor::process_repairs() {
+  for (const LostSubflow& lost : std::exchange(to_redial_, {})) {
+    const auto it = peers_.find(lost.peer);
+    if (it == peers_.end() || !it->second.link || !it->second.link->is_disconnected(lost.subflow)) {
       continue;
     }
-    dialer_->redial(gap.peer, gap.slot, at->second.nonce, at->second.route, at->second.endpoints,
-                    monotonic_now());
+    dialer_->redial(lost.peer, lost.subflow, it->second.nonce, it->second.route,
+                    it->second.endpoints, monotonic_now());
   }
-  for (const Gap& gap : std::exchange(hopeless_, {})) {
-    dialer_->cancel_repair(gap.peer, gap.slot);
-    if (Link* link = link_to(gap.peer)) {
-      link->give_up(gap.slot, gap.verdict);
+  for (const LostSubflow& lost : std::exchange(failed_repairs_, {})) {
+    dialer_->cancel_repair(lost.peer, lost.subflow);
+    if (Link* link = link_to(lost.peer)) {
+      link->abandon_repair(lost.subflow, lost.message);
     }
   }
 }
 
-void Reactor::irreparable(const PeerId& peer, std::uint32_t slot, const std::string& message) {
-  hopeless_.push_back({peer, slot, message});
+void Reactor::on_repair_failed(const PeerId& peer, std::uint32_t subflow,
+                               const std::string& message) {
+  failed_repairs_.push_back({peer, subflow, message});
 }
 
-bool Reactor::describe(const PeerId& peer, std::uint32_t slot, Hello& hello) {
+bool Reactor::fill_repair_hello(const PeerId& peer, std::uint32_t subflow, Hello& hello) {
   Link* link = link_to(peer);
-  if (link == nullptr || !link->is_empty(slot)) {
+  if (link == nullptr || !link->is_disconnected(subflow)) {
     return false;
   }
-  link->describe(slot, hello);
+  link->fill_repair_hello(subflow, hello);
   return true;
 }
 
-void Reactor::redialled(const PeerId& peer, const Hello& ack, std::unique_ptr<Stream> stream) {
+void Reactor::on_redialled(const PeerId& peer, const Hello& ack, std::unique_ptr<Stream> stream) {
   if (Link* link = link_to(peer)) {
-    link->resume(*poller_, connection_over(std::move(stream), peers_.at(peer).checksums), ack);
+    link->resume(*poller_, make_connection(std::move(stream), peers_.at(peer).checksums), ack);
     links_due_ = 0;
   }
   reconsider_ = true;
 }
 
-AcceptorOwner::Answer Reactor::repair(const Hello& hello, Hello& ack) {
-  const auto at = peers_.find(hello.sender);
-  if (at == peers_.end() || !at->second.link || at->second.nonce != hello.nonce ||
-      at->second.link->slots() != hello.connections) {
-    return Answer::gone;
+AcceptorOwner::RepairDecision Reactor::admit_repair(const Hello& hello, Hello& ack) {
+  const auto it = peers_.find(hello.sender);
+  if (it == peers_.end() || !it->second.link || it->second.nonce != hello.nonce ||
+      it->second.link->subflows() != hello.connections) {
+    return RepairDecision::gone;
   }
-  const std::uint32_t slot = hello.connection_index;
-  if (!at->second.route.empty() && dialer_->in_contact(hello.sender, slot)) {
-    return Answer::later;  // when both dial, the side that has dialled the link goes first
+  const std::uint32_t subflow = hello.connection_index;
+  if (!it->second.route.empty() && dialer_->hello_sent(hello.sender, subflow)) {
+    return RepairDecision::later;  // if both redial, the link's original dialer wins
   }
-  if (!at->second.link->make_way(hello, ack)) {
-    return Answer::stale;
+  if (!it->second.link->accept_repair(hello, ack)) {
+    return RepairDecision::stale;
   }
-  dialer_->cancel_repair(hello.sender, slot);
-  return Answer::yes;
+  dialer_->cancel_repair(hello.sender, subflow);
+  return RepairDecision::yes;
 }
 
-void Reactor::repaired(const Hello& hello, std::unique_ptr<Stream> stream) {
+void Reactor::on_repaired(const Hello& hello, std::unique_ptr<Stream> stream) {
   if (Link* link = link_to(hello.sender)) {
-    link->resume(*poller_, connection_over(std::move(stream), peers_.at(hello.sender).checksums), hello);
+    link->resume(*poller_, make_connection(std::move(stream), peers_.at(hello.sender).checksums),
+                 hello);
     links_due_ = 0;
-    peers_.at(hello.sender).called.reset();
+    peers_.at(hello.sender).calling_relay.reset();
   }
 }
 
@@ -563,17 +589,15 @@ void Reactor::handle(CarryCommand& command) {
   }
 }
 
-// ---- this engine is the relay -------------------------------------------------------------------
-
-void Reactor::relay(FrameType what, const Hello& hello, Fd socket) {
-  if (what == FrameType::relay_ask) {
+void Reactor::on_relay_greeting(FrameType type, const Hello& hello, Fd socket) {
+  if (type == FrameType::relay_ask) {
     relay_->ask(hello, std::move(socket));
   } else {
     relay_->answer(hello, std::move(socket));
   }
 }
 
-bool Reactor::call(const PeerId& target, const PeerId& asker, const Nonce& nonce) {
+bool Reactor::send_relay_call(const PeerId& target, const PeerId& asker, const Nonce& nonce) {
   Link* link = link_to(target);
   if (link == nullptr) {
     return false;
@@ -593,25 +617,27 @@ bool Reactor::call(const PeerId& target, const PeerId& asker, const Nonce& nonce
   return true;
 }
 
-// ---- another one is -----------------------------------------------------------------------------
-
-// The caller may not be expected yet: the acceptor holds its HELLO until it is, as it does for all.
-void Reactor::heard_call(const PeerId& relay, std::span<const std::byte> payload) {
+// Answers a RELAY_CALL by dialling the relay. If the caller is not expected yet, the acceptor holds
+// its HELLO as usual.
+void Reactor::on_relay_call(const PeerId& relay, std::span<const std::byte> payload) {
   PeerId asker;
   Nonce nonce{};
   for (std::size_t i = 0; i < nonce.size(); ++i) {
     asker.bytes[i] = std::to_integer<std::uint8_t>(payload[i]);
     nonce[i] = std::to_integer<std::uint8_t>(payload[asker.bytes.size() + i]);
   }
-  const Peer& through = peers_.at(relay);
-  if (const auto at = peers_.find(asker); at != peers_.end()) {
-    at->second.called = relay;
+  const Peer& relay_peer = peers_.at(relay);
+  if (const auto it = peers_.find(asker); it != peers_.end()) {
+    it->second.calling_relay = relay;
   }
-  auto detour =
-      std::make_shared<const Detour>(Detour{relay, answer_relay(options_.self, asker, nonce)});
-  dialer_->answer(asker, std::move(detour), through.route, through.endpoints, monotonic_now());
+  auto relay_hop = std::make_shared<const RelayHop>(
+      RelayHop{relay, encode_relay_answer(options_.self, asker, nonce)});
+  dialer_->answer(asker, std::move(relay_hop), relay_peer.route, relay_peer.endpoints,
+                  monotonic_now());
 }
 
-void Reactor::answered(Fd socket) { acceptor_->take(std::move(socket), monotonic_now()); }
+void Reactor::on_relay_answered(Fd socket) {
+  acceptor_->take(std::move(socket), monotonic_now());
+}
 
 }  // namespace atoll_core

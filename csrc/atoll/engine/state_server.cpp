@@ -11,10 +11,10 @@ namespace atoll_core {
 
 namespace {
 
-// The part of a buffer that a request names, if there is one.
-std::optional<std::span<const std::byte>> part_of(const Engine::Published& state,
-                                                  const FrameHeader& request,
-                                                  std::uint64_t length) {
+// Returns the requested bytes, or nullopt if `state` cannot serve the request.
+std::optional<std::span<const std::byte>> requested_range(const Engine::Published& state,
+                                                          const FrameHeader& request,
+                                                          std::uint64_t length) {
   const bool any = request.epoch == kAnyOpNumber && request.channel == 0;
   if ((!any && request.epoch != state.op_number) || request.channel >= state.buffers.size() ||
       length > limits::kMaxStateRequestBytes) {
@@ -28,6 +28,7 @@ std::optional<std::span<const std::byte>> part_of(const Engine::Published& state
   if (length <= rest.size()) {
     return rest.first(static_cast<std::size_t>(length));
   }
+
   // A joiner cannot know the manifest's size in advance, so it may ask for too much.
   return request.channel == 0 ? std::optional(rest) : std::nullopt;
 }
@@ -36,43 +37,44 @@ std::optional<std::span<const std::byte>> part_of(const Engine::Published& state
 
 void StateServer::publish(std::shared_ptr<const Engine::Published> state) {
   if (!state) {
-    now_ = before_ = Served{};
+    current_ = previous_ = Served{};
     return;
   }
-  if (now_.state && now_.state->op_number == state->op_number) {
-    now_.state = std::move(state);
+  if (current_.state && current_.state->op_number == state->op_number) {
+    current_.state = std::move(state);
     return;
   }
   if (!state->keeps_former) {
-    before_ = Served{};
-  } else if (!before_.asked) {
-    before_ = now_.asked ? std::move(now_) : Served{};
+    previous_ = Served{};
+  } else if (!previous_.requested) {
+    previous_ = current_.requested ? std::move(current_) : Served{};
   }
-  before_.asked = false;
-  now_ = Served{std::move(state), false};
+  previous_.requested = false;
+  current_ = Served{std::move(state), false};
 }
 
-std::variant<Donation, OutFrame> StateServer::answer(const FrameHeader& request, std::uint64_t length,
-                                               std::size_t outstanding) {
+std::variant<StateReply, OutFrame> StateServer::answer(const FrameHeader& request,
+                                                       std::uint64_t length,
+                                                       std::size_t outstanding) {
   FrameHeader header;
   header.channel = request.channel;
   header.sequence = request.sequence;
   header.offset = request.offset;
-  header.epoch = now_.state ? now_.state->op_number : kAnyOpNumber;
+  header.epoch = current_.state ? current_.state->op_number : kAnyOpNumber;
   if (outstanding < limits::kMaxStateRequestsPerPeer) {
-    for (Served* const served : {&now_, &before_}) {
+    for (Served* const served : {&current_, &previous_}) {
       if (!served->state) continue;
-      if (const auto part = part_of(*served->state, request, length)) {
-        served->asked = true;
+      if (const auto part = requested_range(*served->state, request, length)) {
+        served->requested = true;
         header.type = FrameType::state_data;
         header.epoch = served->state->op_number;
-        return Donation{header, *part, served->state};
+        return StateReply{header, *part, served->state};
       }
     }
   }
-  if (now_.state && request.epoch == now_.state->op_number &&
-      request.channel < now_.state->buffers.size() &&
-      now_.state->buffers[request.channel].empty()) {
+  if (current_.state && request.epoch == current_.state->op_number &&
+      request.channel < current_.state->buffers.size() &&
+      current_.state->buffers[request.channel].empty()) {
     ++withheld_;
   }
   header.type = FrameType::state_nack;

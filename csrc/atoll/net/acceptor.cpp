@@ -15,19 +15,19 @@ namespace atoll_core {
 
 namespace {
 
-// The first bytes of any TLS handshake.
-bool begins_tls(std::span<const std::byte> bytes) {
+// Returns whether the bytes start like a TLS handshake.
+bool looks_like_tls(std::span<const std::byte> bytes) {
   return bytes[0] == std::byte{0x16} && bytes[1] == std::byte{0x03};
 }
 
-bool for_relay(FrameType type) {
+bool is_relay_greeting(FrameType type) {
   return type == FrameType::relay_ask || type == FrameType::relay_answer;
 }
 
 }  // namespace
 
-// A connection before its handshake is through.
-struct Acceptor::Pending final : Ready {
+// An accepted connection whose handshake is in progress.
+struct Acceptor::Pending final : PollHandler {
   Pending(Acceptor& its_acceptor, std::unique_ptr<Stream> its_stream, Nanos its_deadline)
       : acceptor(its_acceptor), stream(std::move(its_stream)), deadline(its_deadline) {}
   void on_ready(std::uint32_t) override { acceptor.read_from(*this); }
@@ -38,12 +38,12 @@ struct Acceptor::Pending final : Ready {
   Registration registration;
   Nanos deadline;
   bool sniffed = false;
-  bool plain = false;  // no TLS on it, whatever else there is
+  bool plain = false;  // addressed to the relay, so it never uses TLS here
   bool secured = false;
   GreetingBytes bytes{};
   std::size_t filled = 0;
-  std::string holder;          // the name in its certificate
-  std::optional<Hello> hello;  // it is in order, and waits for its siblings or to be welcome
+  std::string certificate_name;
+  std::optional<Hello> hello;  // set while a valid HELLO waits for its answer
 };
 
 Acceptor::Acceptor(Poller& poller, Fd listener, const Options& options, AcceptorOwner& owner)
@@ -63,11 +63,17 @@ Result<std::unique_ptr<Acceptor>> Acceptor::create(Poller& poller, Fd listener,
   return acceptor;
 }
 
-void Acceptor::sweep() { listener_.sweep(); }
+void Acceptor::sweep() {
+  listener_.sweep();
+}
 
-Nanos Acceptor::tick(Nanos now) { return listener_.tick(now); }
+Nanos Acceptor::tick(Nanos now) {
+  return listener_.tick(now);
+}
 
-void Acceptor::take(Fd socket, Nanos now) { listener_.take(std::move(socket), now); }
+void Acceptor::take(Fd socket, Nanos now) {
+  listener_.take(std::move(socket), now);
+}
 
 void Acceptor::admit(Fd socket, Nanos now) {
   auto stream = make_stream(options_.tls, std::move(socket), Side::accepting);
@@ -75,8 +81,8 @@ void Acceptor::admit(Fd socket, Nanos now) {
     ++rejections_.overload;
     return;
   }
-  auto pending = std::make_unique<Pending>(*this, std::move(stream.value()),
-                                           now + options_.handshake_timeout);
+  auto pending =
+      std::make_unique<Pending>(*this, std::move(stream.value()), now + options_.handshake_timeout);
   const int fd = pending->stream->fd();
   listener_.add(std::move(pending), fd, EPOLLIN);
 }
@@ -103,41 +109,43 @@ bool Acceptor::sniff(Pending& pending) {
   return true;
 }
 
-// True when the stream can carry bytes. False: not yet, or it is refused.
-bool Acceptor::secure(Pending& pending) {
-  const IoResult done = pending.stream->secure();
+// Advances the TLS handshake. Returns false if it is unfinished or the connection was refused.
+bool Acceptor::handshake(Pending& pending) {
+  const IoResult done = pending.stream->handshake();
   if (done.error == EAGAIN) {
-    pending.registration.watch(pending.stream->holds_output() ? EPOLLIN | EPOLLOUT : EPOLLIN);
+    pending.registration.watch(pending.stream->has_buffered_output() ? EPOLLIN | EPOLLOUT
+                                                                     : EPOLLIN);
     return false;
   }
   if (done.error != 0) {
     // A plain disconnect is not reported. A dialer closes all connections of a link when one fails,
     // and their reports would hide the one with the cause.
     if (done.error == EPROTO) {
-      owner_.refused("a connection from " + remote_text(pending.stream->fd()) +
-                     " was refused: " + pending.stream->explain(done.error));
+      owner_.on_refused("a connection from " + remote_text(pending.stream->fd()) +
+                        " was refused: " + pending.stream->explain(done.error));
     }
     listener_.refuse(pending, rejections_.tls);
     return false;
   }
   pending.secured = true;
-  pending.holder = pending.stream->holder();
+  pending.certificate_name = pending.stream->certificate_name();
   pending.registration.watch(EPOLLIN);
   return true;
 }
 
+// Advances one connection through TLS and its greeting.
 void Acceptor::read_from(Pending& pending) {
   if (pending.hello) {
-    listener_.remove(pending);  // only its end is watched: it gave up waiting, which is no offence
+    listener_.remove(pending);  // the dialer stopped waiting, which is not a rejection
     return;
   }
   if (options_.tls != nullptr && !pending.sniffed && !sniff(pending)) {
     return;
   }
-  if (!pending.secured && !secure(pending)) {
+  if (!pending.secured && !handshake(pending)) {
     return;
   }
-  const bool bare = options_.tls == nullptr || pending.plain;
+  const bool cleartext = options_.tls == nullptr || pending.plain;
   while (pending.filled < kGreetingBytes) {
     const IoResult got =
         read_some(*pending.stream, std::span(pending.bytes).subspan(pending.filled));
@@ -150,32 +158,32 @@ void Acceptor::read_from(Pending& pending) {
     }
     pending.filled += got.bytes;
   }
-  if (pending.filled >= kHeaderBytes) {  // do not wait for the rest of what is wrong already
-    if (options_.tls == nullptr && begins_tls(pending.bytes)) {
-      owner_.refused("a connection from " + remote_text(pending.stream->fd()) +
-                     " was refused: it speaks TLS, and this engine has no certificate");
+  if (pending.filled >= kHeaderBytes) {  // reject a bad header without waiting for the payload
+    if (options_.tls == nullptr && looks_like_tls(pending.bytes)) {
+      owner_.on_refused("a connection from " + remote_text(pending.stream->fd()) +
+                        " was refused: it speaks TLS, and this engine has no certificate");
       listener_.refuse(pending, rejections_.tls);
       return;
     }
     const auto header = parse_greeting_header(pending.bytes);
-    const bool is_for_relay = header.ok() && bare && for_relay(header.value().type);
+    const bool is_for_relay = header.ok() && cleartext && is_relay_greeting(header.value().type);
     if (!header || (header.value().type != FrameType::hello && !is_for_relay) ||
         (pending.plain && !is_for_relay)) {
       listener_.refuse(pending, rejections_.garbage);
       return;
     }
     if (is_for_relay && pending.filled == kGreetingBytes) {
-      relay(pending, header.value().type);
+      hand_to_relay(pending, header.value().type);
       return;
     }
   }
   if (pending.filled == kGreetingBytes) {
-    judge(pending);
+    handle_hello(pending);
   }
 }
 
-void Acceptor::relay(Pending& pending, FrameType what) {
-  const auto hello = parse_greeting(what, pending.bytes);
+void Acceptor::hand_to_relay(Pending& pending, FrameType type) {
+  const auto hello = parse_greeting(type, pending.bytes);
   if (!hello || hello.value().sender == options_.self || hello.value().receiver == options_.self ||
       hello.value().sender == hello.value().receiver) {
     listener_.refuse(pending, rejections_.bad_hello);
@@ -184,10 +192,10 @@ void Acceptor::relay(Pending& pending, FrameType what) {
   pending.registration.reset();
   Fd socket = pending.stream->release();
   listener_.remove(pending);
-  owner_.relay(what, hello.value(), std::move(socket));
+  owner_.on_relay_greeting(type, hello.value(), std::move(socket));
 }
 
-void Acceptor::judge(Pending& pending) {
+void Acceptor::handle_hello(Pending& pending) {
   const auto hello = parse_greeting(FrameType::hello, pending.bytes);
   if (!hello || !same_secret(hello.value().secret, options_.secret) ||
       hello.value().sender == options_.self || (hello.value().flags & kHelloGone) != 0) {
@@ -197,50 +205,52 @@ void Acceptor::judge(Pending& pending) {
   if ((hello.value().flags & kHelloRepair) != 0) {
     pending.hello = hello.value();
     pending.registration.watch(EPOLLRDHUP);
-    repair(pending);
+    handle_repair(pending);
     return;
   }
-  if (!greets(hello.value(), options_.self, options_.secret)) {
+  if (!is_valid_hello(hello.value(), options_.self, options_.secret)) {
     listener_.refuse(pending, rejections_.bad_hello);
     return;
   }
   pending.hello = hello.value();
-  if (!fits(pending)) {
+  if (!reconcile_with_waiting(pending)) {
     listener_.refuse(pending, rejections_.bad_hello);
     return;
   }
+
   // The dialer sends nothing more before the ack, so only a disconnect is watched for.
   pending.registration.watch(EPOLLRDHUP);
-  assemble(pending);
+  try_accept(pending);
 }
 
-// Checks that the certificate may speak for the peer, and refuses the connection otherwise.
-bool Acceptor::believe(Pending& pending) {
+// Checks that the certificate belongs to the HELLO's sender, and refuses the connection otherwise.
+bool Acceptor::check_certificate_name(Pending& pending) {
   const PeerId& peer = pending.hello->sender;
-  if (owner_.may_be(peer, pending.holder)) {
+  if (owner_.is_name_allowed(peer, pending.certificate_name)) {
     return true;
   }
-  owner_.refused("a connection from " + remote_text(pending.stream->fd()) +
-                 " was refused: it speaks for peer " + peer.shorthand() +
-                 ", which the certificate of " + quoted_holder(pending.holder) + " may not do");
+  owner_.on_refused("a connection from " + remote_text(pending.stream->fd()) +
+                    " was refused: it speaks for peer " + peer.shorthand() +
+                    ", which the certificate of " +
+                    quote_certificate_name(pending.certificate_name) + " may not do");
   listener_.refuse(pending, rejections_.name);
   return false;
 }
 
-// Whether a HELLO agrees with those of the same peer that wait. Another nonce begins a new attempt,
-// and ends the one before it; but nobody ends what came with another certificate.
-bool Acceptor::fits(const Pending& latest) {
+// Returns whether a HELLO is consistent with the waiting HELLOs of the same peer. A new nonce
+// starts a new attempt and closes the previous one, but only if both use the same certificate name.
+bool Acceptor::reconcile_with_waiting(const Pending& latest) {
   const Hello& hello = *latest.hello;
   for (std::size_t i = listener_.all().size(); i-- > 0;) {
     Pending& other = *listener_.all()[i];
     if (&other == &latest || !other.hello || other.hello->sender != hello.sender ||
-        other.holder != latest.holder || (other.hello->flags & kHelloRepair) != 0) {
+        other.certificate_name != latest.certificate_name ||
+        (other.hello->flags & kHelloRepair) != 0) {
       continue;
     }
     if (other.hello->nonce != hello.nonce) {
       listener_.refuse(other, rejections_.bad_hello);
-    } else if (other.hello->connections != hello.connections ||
-               other.hello->flags != hello.flags ||
+    } else if (other.hello->connections != hello.connections || other.hello->flags != hello.flags ||
                other.hello->connection_index == hello.connection_index) {
       return false;
     }
@@ -248,23 +258,24 @@ bool Acceptor::fits(const Pending& latest) {
   return true;
 }
 
-// Accepts the link of which `latest` is a part, if it is complete and welcome.
-void Acceptor::assemble(Pending& latest) {
-  if (!believe(latest)) {
+// Accepts the link that `latest` belongs to, once it is complete and the owner admits it.
+void Acceptor::try_accept(Pending& latest) {
+  if (!check_certificate_name(latest)) {
     return;
   }
   const Hello hello = *latest.hello;
   std::vector<Pending*> parts(hello.connections, nullptr);
   std::size_t present = 0;
-  for (const auto& one : listener_.all()) {
-    if (one->hello && one->hello->sender == hello.sender && one->hello->nonce == hello.nonce &&
-        one->holder == latest.holder && (one->hello->flags & kHelloRepair) == 0) {
-      parts[one->hello->connection_index] = one.get();
+  for (const auto& other : listener_.all()) {
+    if (other->hello && other->hello->sender == hello.sender &&
+        other->hello->nonce == hello.nonce && other->certificate_name == latest.certificate_name &&
+        (other->hello->flags & kHelloRepair) == 0) {
+      parts[other->hello->connection_index] = other.get();
       ++present;
     }
   }
-  const auto welcome = owner_.welcome(hello.sender, hello.nonce);
-  if (welcome == AcceptorOwner::Welcome::known) {
+  const auto admission = owner_.admit_link(hello.sender, hello.nonce);
+  if (admission == AcceptorOwner::Admission::duplicate) {
     for (Pending* part : parts) {
       if (part != nullptr) {
         listener_.refuse(*part, rejections_.bad_hello);
@@ -272,7 +283,7 @@ void Acceptor::assemble(Pending& latest) {
     }
     return;
   }
-  if (present < hello.connections || welcome == AcceptorOwner::Welcome::later) {
+  if (present < hello.connections || admission == AcceptorOwner::Admission::later) {
     return;
   }
   Streams streams;
@@ -280,53 +291,59 @@ void Acceptor::assemble(Pending& latest) {
   ack.flags |= options_.hello_flags;  // either side may ask for checksums
   for (Pending* part : parts) {
     ack.connection_index = part->hello->connection_index;
-    answer(*part, ack);
+    send_ack(*part, ack);
     part->registration.reset();
     streams.push_back(std::move(part->stream));
     listener_.remove(*part);
   }
-  owner_.accepted(hello.sender, ack, std::move(streams));
+  owner_.on_accepted(hello.sender, ack, std::move(streams));
 }
 
-void Acceptor::answer(Pending& pending, Hello ack) {
+void Acceptor::send_ack(Pending& pending, Hello ack) {
   ack.sender = options_.self;
   ack.receiver = pending.hello->sender;
   const GreetingBytes bytes = encode_greeting(FrameType::hello_ack, ack);
-  // A new socket takes these few bytes at once unless it is broken; its link then loses it.
+  // A new socket accepts so small a write whole, unless it is broken. The link then sees the loss.
   if (write_some(*pending.stream, bytes).bytes != bytes.size()) {
     ::shutdown(pending.stream->fd(), SHUT_RDWR);
   }
 }
 
-void Acceptor::repair(Pending& pending) {
-  if (!believe(pending)) {
+// Answers a HELLO that replaces a lost connection, or keeps holding it.
+void Acceptor::handle_repair(Pending& pending) {
+  if (!check_certificate_name(pending)) {
     return;
   }
   const Hello hello = *pending.hello;
   Hello ack = hello;
   // A HELLO for another receiver was meant for a process that had this port before.
-  const bool mine = hello.receiver == options_.self;
-  const auto verdict = mine ? owner_.repair(hello, ack) : AcceptorOwner::Answer::gone;
-  switch (verdict) {
-    case AcceptorOwner::Answer::later: return;
-    case AcceptorOwner::Answer::stale: listener_.remove(pending); return;
-    case AcceptorOwner::Answer::gone:
-      ack.flags |= kHelloGone;
-      answer(pending, ack);
+  const bool for_us = hello.receiver == options_.self;
+  const auto decision =
+      for_us ? owner_.admit_repair(hello, ack) : AcceptorOwner::RepairDecision::gone;
+  switch (decision) {
+    case AcceptorOwner::RepairDecision::later:
+      return;
+    case AcceptorOwner::RepairDecision::stale:
       listener_.remove(pending);
       return;
-    case AcceptorOwner::Answer::yes: break;
+    case AcceptorOwner::RepairDecision::gone:
+      ack.flags |= kHelloGone;
+      send_ack(pending, ack);
+      listener_.remove(pending);
+      return;
+    case AcceptorOwner::RepairDecision::yes:
+      break;
   }
-  answer(pending, ack);
+  send_ack(pending, ack);
   pending.registration.reset();
   std::unique_ptr<Stream> stream = std::move(pending.stream);
   listener_.remove(pending);
-  owner_.repaired(hello, std::move(stream));
+  owner_.on_repaired(hello, std::move(stream));
 }
 
 void Acceptor::reconsider() {
-  listener_.each_waiting([this](Pending& pending) {
-    (pending.hello->flags & kHelloRepair) != 0 ? repair(pending) : assemble(pending);
+  listener_.for_each_waiting([this](Pending& pending) {
+    (pending.hello->flags & kHelloRepair) != 0 ? handle_repair(pending) : try_accept(pending);
   });
 }
 

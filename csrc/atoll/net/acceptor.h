@@ -1,10 +1,10 @@
-// The listening side of handshakes: strangers are counted and shut out, the connections of a link
-// are brought together. The reactor thread only.
+// The server side of the link handshake. Acceptor groups incoming connections into links, and
+// rejects and counts invalid ones. dialer.h is the other side. Reactor thread only.
 //
-// A HELLO that is in order but comes from a peer that is not (yet) welcome is held until it is, for
-// as long as a handshake may take: a joiner may dial a member a moment before that member has been
-// told of it. HELLO_ACK goes out on all connections of a link together, when the last has arrived;
-// a dialer that has its acknowledgements therefore knows that the link is up here.
+// A joiner may dial a member just before the member learns of it, so a valid HELLO from an
+// unexpected peer is held for up to the handshake timeout. HELLO_ACKs are sent only when all
+// connections of the link have arrived. A dialer that has its acks therefore knows that the link is
+// up on this side.
 #pragma once
 
 #include <memory>
@@ -25,26 +25,32 @@
 
 namespace atoll_core {
 
+// The callbacks through which an Acceptor consults its owner and hands over connections.
 class AcceptorOwner {
  public:
-  enum class Welcome : std::uint8_t { yes, later, known };  // known: this very link is up already
-  virtual Welcome welcome(const PeerId& peer, const Nonce& nonce) = 0;
-  // Whether a certificate with this name may be the peer's. Any name is allowed for an unknown
-  // peer.
-  [[nodiscard]] virtual bool may_be(const PeerId& peer, const std::string& holder) const = 0;
-  // Reports a refusal whose cause an operator can fix.
-  virtual void refused(const std::string& message) = 0;
-  // `ack` is what connection 0 was answered.
-  virtual void accepted(const PeerId& peer, const Hello& ack, Streams streams) = 0;
+  // Decides whether to accept a new link. `duplicate` means that the same link is already up.
+  enum class Admission : std::uint8_t { yes, later, duplicate };
+  virtual Admission admit_link(const PeerId& peer, const Nonce& nonce) = 0;
 
-  // A connection that shall take the place of a lost one. yes: `ack` is complete, repaired() follows.
-  // stale: another attempt was newer. gone: the link is over here.
-  enum class Answer : std::uint8_t { yes, later, stale, gone };
-  virtual Answer repair(const Hello& hello, Hello& ack) = 0;
-  virtual void repaired(const Hello& hello, std::unique_ptr<Stream> stream) = 0;
+  // Returns whether the peer may use this certificate name. Allows any name for an unknown peer.
+  [[nodiscard]] virtual bool is_name_allowed(const PeerId& peer,
+                                             const std::string& certificate_name) const = 0;
+
+  // Reports a refusal whose cause an operator can fix.
+  virtual void on_refused(const std::string& message) = 0;
+
+  // Hands over the streams of a new link. `ack` is the HELLO_ACK that was sent.
+  virtual void on_accepted(const PeerId& peer, const Hello& ack, Streams streams) = 0;
+
+  // Decides whether to accept a connection that replaces a lost one. With `yes`, `ack` is filled in
+  // and on_repaired() follows. `stale` means that a newer attempt has won, and `gone` that the link
+  // has ended on this side.
+  enum class RepairDecision : std::uint8_t { yes, later, stale, gone };
+  virtual RepairDecision admit_repair(const Hello& hello, Hello& ack) = 0;
+  virtual void on_repaired(const Hello& hello, std::unique_ptr<Stream> stream) = 0;
 
   // Hands over a socket that began with RELAY_ASK or RELAY_ANSWER instead of HELLO.
-  virtual void relay(FrameType what, const Hello& hello, Fd socket) = 0;
+  virtual void on_relay_greeting(FrameType type, const Hello& hello, Fd socket) = 0;
 
  protected:
   ~AcceptorOwner() = default;
@@ -56,7 +62,7 @@ class Acceptor {
     PeerId self;
     Secret secret{};
     Nanos handshake_timeout = limits::kHandshakeTimeout;
-    const TlsContext* tls = nullptr;  // outlives the acceptor; null: no TLS
+    const TlsContext* tls = nullptr;  // must outlive the acceptor; null disables TLS
     std::uint32_t hello_flags = 0;    // set in every HELLO_ACK for a new link
   };
   static Result<std::unique_ptr<Acceptor>> create(Poller& poller, Fd listener,
@@ -67,29 +73,31 @@ class Acceptor {
 
   // Treats a connection made through a relay like an accepted one.
   void take(Fd socket, Nanos now);
-  // Asks again who is welcome: call it when that may have changed.
+
+  // Re-evaluates the held HELLOs. Call it when the owner's decisions may have changed.
   void reconsider();
+
   // Expires overdue handshakes. Returns when to call again at the latest.
   Nanos tick(Nanos now);
-  // Frees what has ended; not to be called from within a call of this class.
+
+  // Frees closed connections. Must not be called from a callback of this class.
   void sweep();
   [[nodiscard]] const Rejections& rejections() const { return rejections_; }
-  [[nodiscard]] bool idle() const { return listener_.all().empty(); }
 
  private:
   struct Pending;
   Acceptor(Poller& poller, Fd listener, const Options& options, AcceptorOwner& owner);
   void admit(Fd socket, Nanos now);
   void read_from(Pending& pending);
-  bool secure(Pending& pending);
+  bool handshake(Pending& pending);
   bool sniff(Pending& pending);
-  void relay(Pending& pending, FrameType what);
-  void judge(Pending& pending);
-  bool believe(Pending& pending);
-  void assemble(Pending& latest);
-  void repair(Pending& pending);
-  void answer(Pending& pending, Hello ack);
-  bool fits(const Pending& latest);
+  void hand_to_relay(Pending& pending, FrameType type);
+  void handle_hello(Pending& pending);
+  bool check_certificate_name(Pending& pending);
+  void try_accept(Pending& latest);
+  void handle_repair(Pending& pending);
+  void send_ack(Pending& pending, Hello ack);
+  bool reconcile_with_waiting(const Pending& latest);
 
   Options options_;
   AcceptorOwner& owner_;

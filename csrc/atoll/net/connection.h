@@ -1,8 +1,6 @@
-// One connection of a link that is up: frames in, frames out, by whatever means. The reactor thread
-// only.
-//
-// Owned by its Link, which is told of everything (ConnectionOwner) and knows no more of it than this.
-// StreamConnection is the one over a byte stream.
+// The interface between a Link and the connections that it owns. A Connection sends and receives
+// frames over some transport: StreamConnection over TCP or TLS, and ShmConnection over shared
+// memory. Reactor thread only.
 #pragma once
 
 #include <cstddef>
@@ -16,37 +14,45 @@
 #include "atoll/net/path.h"
 #include "atoll/net/poller.h"
 #include "atoll/net/send_queue.h"
-#include "atoll/net/tcp_figures.h"
+#include "atoll/net/tcp_stats.h"
 #include "atoll/wire/frame.h"
 
 namespace atoll_core {
 
 class Connection;
 
-// Where a payload is to be received. Empty span: into memory of the connection's own.
+// Where to receive a payload. With an empty span, the connection uses its own memory.
 struct Destination {
   std::span<std::byte> span;
-  OpId op = 0;  // owns the memory
+  OpId op = 0;  // the op that owns the memory
 };
 
-// The interface through which a connection calls its link. Any call may end the link: look at
-// over() afterwards.
+// The callbacks from a connection to its link. Any of them may end the link, so check is_closed()
+// afterwards.
 class ConnectionOwner {
  public:
+  // Returns where to receive the payload that follows this header.
   virtual Destination place(const FrameHeader& header) = 0;
-  // A frame has arrived whole. `thrown_away`: its op was forgotten meanwhile, there is no payload.
+
+  // Delivers a complete frame. If `discarded`, its op was forgotten and there is no payload.
   virtual Status deliver(Connection& connection, const FrameHeader& header,
-                         std::span<const std::byte> payload, bool thrown_away) = 0;
-  // A payload for which place() was asked will not arrive here: the connection is given up.
-  virtual void displaced(const FrameHeader& header) = 0;
+                         std::span<const std::byte> payload, bool discarded) = 0;
+
+  // Undoes place() for a payload that will not arrive because the connection is being aborted.
+  virtual void unplace(const FrameHeader& header) = 0;
+
+  // Takes the next frame to send. Returns false if there is none.
   virtual bool take(Connection& connection, OutFrame& frame) = 0;
-  // A frame that was taken or appended is written whole. Only from replaceable connections.
-  virtual void wrote(Connection& connection, OutFrame frame) = 0;
-  virtual void ready(Connection& connection, std::uint32_t events) = 0;
-  virtual void received(std::size_t bytes) = 0;
-  virtual void sent(std::size_t bytes) = 0;
-  virtual void inside_payload(bool inside) = 0;
-  [[nodiscard]] virtual bool over() const = 0;
+
+  // Hands back a frame that has been written completely. Only replaceable connections call it.
+  virtual void on_frame_written(Connection& connection, OutFrame frame) = 0;
+  virtual void on_events(Connection& connection, std::uint32_t events) = 0;
+
+  // Statistics. set_receiving() brackets the time spent on a payload that arrives in parts.
+  virtual void on_bytes_received(std::size_t bytes) = 0;
+  virtual void on_bytes_sent(std::size_t bytes) = 0;
+  virtual void set_receiving(bool receiving) = 0;
+  [[nodiscard]] virtual bool is_closed() const = 0;
 
  protected:
   ~ConnectionOwner() = default;
@@ -56,52 +62,64 @@ class Connection {
  public:
   virtual ~Connection() = default;
 
-  // Begins to work for `owner`, which outlives it and is told by ready() when there is something to
-  // do. Called once, before anything else. Error: io.
+  // Registers with the poller. Call it once, before any other method. `owner` must outlive the
+  // connection. Fails with `io`.
   virtual Status start(Poller& poller, ConnectionOwner& owner) = 0;
-  // Reads what is there, up to a bound, and delivers whole frames. Error: io (closed or failed) or
-  // protocol.
-  virtual Status receive() = 0;
-  // Writes until the other side takes no more, there is nothing left, or a bound is reached.
-  virtual Status flush() = 0;
-  // From now on this op's buffers are not touched: what is half written is copied, what is half
-  // received is thrown away.
-  virtual void forget(OpId op) = 0;
-  // Puts a frame behind those that this connection has already taken.
-  virtual void append(OutFrame frame) = 0;
-  // Whether it holds frames that are not wholly written.
-  [[nodiscard]] virtual bool writing() const = 0;
-  // Whether it waits for the other side to take more: ready() will tell.
-  [[nodiscard]] virtual bool blocked() const = 0;
-  // Whether receive() may find something that ready() will not tell of: only after start().
-  [[nodiscard]] virtual bool unread() const { return false; }
 
-  // These three shut a connection down. drain() throws away what arrives, and is true at the end of
-  // file; finish_writing() says that nothing follows. A retired connection does nothing and hears
-  // nothing any more.
+  // Reads a bounded amount of input and delivers complete frames. Fails with `io` if the connection
+  // is closed or broken, or with `protocol`.
+  virtual Status receive() = 0;
+
+  // Writes until the transport is full, no frames are left, or this turn's budget is spent.
+  virtual Status flush() = 0;
+
+  // Stops using the op's buffers. Copies a partly written frame and discards a partly received one.
+  virtual void forget(OpId op) = 0;
+
+  // Queues a frame after those that this connection has already taken.
+  virtual void append(OutFrame frame) = 0;
+
+  // Returns whether any taken frames are not completely written yet.
+  [[nodiscard]] virtual bool writing() const = 0;
+
+  // Returns whether writing must wait for the next on_events().
+  [[nodiscard]] virtual bool blocked() const = 0;
+
+  // Returns whether input is buffered that the poller will not report. This happens only after
+  // start().
+  [[nodiscard]] virtual bool has_unread_input() const { return false; }
+
+  // Graceful shutdown. drain() discards input and returns true at end of file. finish_writing()
+  // closes the sending direction. retire() stops all I/O and events.
   virtual bool drain() = 0;
   virtual void finish_writing() = 0;
   virtual void retire() = 0;
   [[nodiscard]] virtual bool retired() const = 0;
-  // Whether another one may take its place when it is lost. Only then does it tell of what it wrote.
+
+  // Returns whether a new connection can replace this one if it is lost.
   [[nodiscard]] virtual bool replaceable() const { return false; }
-  // Whether the other end is on this host.
-  [[nodiscard]] virtual bool stays_on_host() const { return true; }
-  // Gives the connection up: retires it, and the other side finds it closed.
-  virtual void cut() { retire(); }
+
+  // Returns whether the other end is on this host.
+  [[nodiscard]] virtual bool is_same_host() const { return true; }
+
+  // Retires the connection and closes it towards the peer.
+  virtual void abort() { retire(); }
+
   // Returns the kernel's TCP statistics; zeros for other transports.
-  [[nodiscard]] virtual TcpFigures figures() const { return {}; }
-  // After cut(): the frames that it had taken and not written whole, in order.
+  [[nodiscard]] virtual TcpStats tcp_stats() const { return {}; }
+
+  // After abort(), returns the frames that were taken but not completely written, in order.
   virtual std::vector<OutFrame> reclaim() { return {}; }
 
   // Returns the kernel's counters for the path; zeros if the path is short or local.
   [[nodiscard]] virtual PathCounts path() const { return {}; }
-  // The kernel's congestion control begins anew (renew_congestion()).
-  virtual void renew() {}
 
-  std::uint32_t slot = 0;  // in its link
-  Nanos last_sent = 0;     // for the link's heartbeats
-  Nanos last_heard = 0;
+  // Restarts the kernel's congestion control; see path.h.
+  virtual void restart_congestion_control() {}
+
+  std::uint32_t subflow = 0;  // its index in the link
+  Nanos last_sent = 0;        // for the link's heartbeats
+  Nanos last_received = 0;
 };
 
 }  // namespace atoll_core

@@ -1,9 +1,9 @@
-// Decides how many of a link's connections carry frames on a long path with BBR. Pure; the reactor
-// thread.
+// Decides how many of a link's connections carry frames on a long path with BBR. Does no I/O;
+// reactor thread only.
 //
-// More connections than the path needs make its queues overflow. But each one has at most a socket
-// buffer under way, so a fast path needs many. The number therefore follows what the path delivers in a
-// round trip. It never falls, because a pause looks like a slow path.
+// Too many connections overflow the path's queues. But each has at most one socket buffer in
+// flight, so a fast path needs many. The count therefore follows the observed bandwidth-delay
+// product. It never falls, because a pause looks like a slow path.
 #pragma once
 
 #include <algorithm>
@@ -18,25 +18,26 @@ namespace atoll_core {
 
 class ConnectionsInUse {
  public:
-  // Linux's default buffers allow some 3 MB. Connections that are limited by them thus triple.
-  static constexpr double kBytesOfOne = 1 << 20;
+  // Linux's default buffers allow about 3 MB in flight, so the count triples while buffers are the
+  // bottleneck.
+  static constexpr double kBytesPerConnection = 1 << 20;
 
   [[nodiscard]] std::uint32_t count() const { return count_; }
   [[nodiscard]] bool due(Nanos now) const { return now >= due_; }
 
-  // Takes the counters of all connections together.
+  // Updates the count from the summed counters of the link's connections.
   void observe(const PathCounts& counts, Nanos now) {
     // The counters of a replaced connection restart at zero.
     if (seen_at_ < now && counts.acked_bytes > acked_bytes_) {
       const double bytes_per_s = static_cast<double>(counts.acked_bytes - acked_bytes_) * 1e9 /
                                  static_cast<double>(now - seen_at_);
-      count_ = std::max(
-          count_, connections_from_delay(bytes_per_s, counts.least_round_trip_s, kBytesOfOne));
+      count_ = std::max(count_, connections_from_delay(bytes_per_s, counts.min_round_trip_s,
+                                                       kBytesPerConnection));
     }
     acked_bytes_ = counts.acked_bytes;
     seen_at_ = now;
     // Acknowledgements come in bursts, so an interval spans two round trips.
-    due_ = now + std::max(100 * kMillisecond, static_cast<Nanos>(2e9 * counts.least_round_trip_s));
+    due_ = now + std::max(100 * kMillisecond, static_cast<Nanos>(2e9 * counts.min_round_trip_s));
   }
 
  private:

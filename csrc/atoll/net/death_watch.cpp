@@ -17,7 +17,7 @@ namespace atoll_core {
 
 namespace {
 
-// futex_waitv(2), Linux 5.16: not in every C library's headers.
+// futex_waitv(2) came with Linux 5.16, and some C libraries do not declare it.
 #ifndef SYS_futex_waitv
 #define SYS_futex_waitv 449
 #endif
@@ -29,7 +29,7 @@ struct Waiter {
 };
 constexpr std::uint32_t kWord32 = 2;
 constexpr std::uint32_t kPrivate = 128;
-constexpr std::size_t kMostWaiters = 128;
+constexpr std::size_t kMaxWaiters = 128;
 
 Waiter waiter_for(const std::atomic<std::uint32_t>& word, std::uint32_t value,
                   std::uint32_t scope) {
@@ -45,8 +45,8 @@ void wake(const std::atomic<std::uint32_t>& word, int operation) {
             nullptr, 0);
 }
 
-bool known_to_kernel() {
-  // A wait whose word has another value already ends at once.
+bool has_futex_waitv() {
+  // The expected value does not match, so a supported call fails immediately with EAGAIN.
   const std::atomic<std::uint32_t> word{1};
   const Waiter waiter = waiter_for(word, 0, kPrivate);
   return wait_for(&waiter, 1) < 0 && errno == EAGAIN;
@@ -54,65 +54,68 @@ bool known_to_kernel() {
 
 }  // namespace
 
-// ---- one's own ----------------------------------------------------------------------------------
+// ---- HeldFutexes --------------------------------------------------------------------------------
 
 HeldFutexes::~HeldFutexes() {
   while (!held_.empty()) {
     release(*held_.back());
   }
-  if (before_ != nullptr) {
-    ::syscall(SYS_set_robust_list, before_, sizeof *before_);
+  if (saved_head_ != nullptr) {
+    ::syscall(SYS_set_robust_list, saved_head_, sizeof *saved_head_);
   }
 }
 
-void HeldFutexes::hold(RobustFutex& word) {
-  if (before_ == nullptr) {
+void HeldFutexes::hold(RobustFutex& futex) {
+  if (saved_head_ == nullptr) {
     std::size_t length = 0;
     head_.futex_offset = offsetof(RobustFutex, word);
     head_.list.next = &head_.list;
-    if (::syscall(SYS_get_robust_list, 0, &before_, &length) != 0 ||
+    if (::syscall(SYS_get_robust_list, 0, &saved_head_, &length) != 0 ||
         ::syscall(SYS_set_robust_list, &head_, sizeof head_) != 0) {
-      before_ = nullptr;
+      saved_head_ = nullptr;
       return;
     }
   }
+
   // The waiters bit is set from the start, so that the kernel always wakes the watcher.
-  word.word.store(static_cast<std::uint32_t>(::gettid()) | FUTEX_WAITERS);
-  held_.push_back(&word);
-  link_up();
-  wake(word.word, FUTEX_WAKE);
+  futex.word.store(static_cast<std::uint32_t>(::gettid()) | FUTEX_WAITERS);
+  held_.push_back(&futex);
+  rebuild_list();
+  wake(futex.word, FUTEX_WAKE);
 }
 
-void HeldFutexes::release(RobustFutex& word) {
-  const auto at = std::find(held_.begin(), held_.end(), &word);
-  if (at == held_.end()) {
+void HeldFutexes::release(RobustFutex& futex) {
+  const auto it = std::find(held_.begin(), held_.end(), &futex);
+  if (it == held_.end()) {
     return;
   }
-  held_.erase(at);
-  link_up();
-  word.word.store(0);
-  wake(word.word, FUTEX_WAKE);
+  held_.erase(it);
+  rebuild_list();
+  futex.word.store(0);
+  wake(futex.word, FUTEX_WAKE);
 }
 
-void HeldFutexes::link_up() {
+void HeldFutexes::rebuild_list() {
   robust_list* next = &head_.list;
-  for (RobustFutex* one : held_) {
-    one->node.next = next;
-    next = &one->node;
+  for (RobustFutex* entry : held_) {
+    entry->node.next = next;
+    next = &entry->node;
   }
-  std::atomic_signal_fence(std::memory_order_seq_cst);  // whole before the kernel may walk it
+
+  // Complete the list before the kernel can see it.
+  std::atomic_signal_fence(std::memory_order_seq_cst);
   head_.list.next = next;
 }
 
-// ---- the others' --------------------------------------------------------------------------------
+// ---- DeathWatch ---------------------------------------------------------------------------------
 
 std::unique_ptr<DeathWatch> DeathWatch::create(Died died) {
-  if (!known_to_kernel()) {
+  if (!has_futex_waitv()) {
     return nullptr;
   }
   try {
     return std::unique_ptr<DeathWatch>(new DeathWatch(std::move(died)));
-  } catch (const std::system_error&) {  // no thread to be had: sockets tell of deaths, too
+  } catch (const std::system_error&) {  // out of threads: sockets still detect deaths
     return nullptr;
   }
 }
@@ -126,40 +129,40 @@ DeathWatch::~DeathWatch() {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
   }
-  changed();
+  notify_changed();
   thread_.join();
 }
 
-std::uint64_t DeathWatch::watch(const RobustFutex& word) {
+std::uint64_t DeathWatch::watch(const RobustFutex& futex) {
   std::uint64_t ticket = 0;
   {
     const std::lock_guard lock(mutex_);
-    if (watched_.size() + 1 >= kMostWaiters) {
+    if (watched_.size() + 1 >= kMaxWaiters) {
       return 0;
     }
-    ticket = ++tickets_;
-    watched_.push_back({ticket, &word});
+    ticket = ++last_ticket_;
+    watched_.push_back({ticket, &futex});
   }
-  changed();
+  notify_changed();
   return ticket;
 }
 
 void DeathWatch::forget(std::uint64_t ticket) {
   {
     const std::lock_guard lock(mutex_);
-    std::erase_if(watched_, [ticket](const Watched& one) { return one.ticket == ticket; });
+    std::erase_if(watched_, [ticket](const Watched& entry) { return entry.ticket == ticket; });
   }
-  changed();
+  notify_changed();
 }
 
-void DeathWatch::changed() {
+void DeathWatch::notify_changed() {
   changes_.fetch_add(1);
   wake(changes_, FUTEX_WAKE_PRIVATE);
 }
 
 void DeathWatch::run() {
   ::pthread_setname_np(::pthread_self(), "atoll-deaths");
-  std::array<Waiter, kMostWaiters> waiters;
+  std::array<Waiter, kMaxWaiters> waiters;
   std::vector<std::uint64_t> dead;
   while (true) {
     std::size_t count = 1;
@@ -169,13 +172,13 @@ void DeathWatch::run() {
       if (stopping_) {
         return;
       }
-      std::erase_if(watched_, [&](const Watched& one) {
-        const std::uint32_t value = one.word->word.load();
+      std::erase_if(watched_, [&](const Watched& entry) {
+        const std::uint32_t value = entry.futex->word.load();
         if ((value & FUTEX_OWNER_DIED) != 0) {
-          dead.push_back(one.ticket);
+          dead.push_back(entry.ticket);
           return true;
         }
-        waiters[count++] = waiter_for(one.word->word, value, 0);
+        waiters[count++] = waiter_for(entry.futex->word, value, 0);
         return false;
       });
     }
@@ -183,11 +186,11 @@ void DeathWatch::run() {
       died_(ticket);
     }
     dead.clear();
-    // The memory of a word that was forgotten since may be gone: the kernel then says EFAULT, or
-    // finds another value there, and the next turn does without it.
+    // A futex that was forgotten in the meantime may be unmapped. The call then fails with EFAULT
+    // or sees another value, and the next iteration leaves the futex out.
     if (wait_for(waiters.data(), count) < 0 && errno != EAGAIN && errno != EINTR &&
         errno != EFAULT) {
-      return;  // the sockets tell
+      return;  // sockets still detect deaths
     }
   }
 }

@@ -1,13 +1,12 @@
-// Death watch: how a process learns at once that another one of this host has died.
+// Detects immediately that another process on this host has died.
 //
-// A dying process gives back its memory before it closes its sockets, which takes a tenth of a
-// second and more for each gigabyte, and until then its peers take it for slow. Robust futexes come
-// first: the kernel walks the list of those that a dying thread holds before it touches its memory,
-// and wakes their waiters. So each side of a channel through shared memory holds a word there with
-// its reactor thread, and waits for the other's.
+// A dying process frees its memory before it closes its sockets. That takes 0.1 s or more per
+// gigabyte, during which it merely looks slow. But the kernel wakes the waiters of a dying thread's
+// robust futexes before it frees any memory. So each side of a shared-memory link holds one such
+// futex on its reactor thread, and waits on the other side's.
 //
-// It only ever makes a loss known sooner. Where the kernel cannot do it (before 5.16, some sandboxes),
-// or somebody else dies in the same moment, the end of the socket tells as before.
+// This is only an optimization. If the kernel lacks support (before Linux 5.16, some sandboxes) or
+// another process dies at the same moment, the closing socket still reveals the loss.
 #pragma once
 
 #include <linux/futex.h>
@@ -23,18 +22,18 @@
 
 namespace atoll_core {
 
-// A futex in shared memory. `node` links the kernel's robust list, and is valid only in the
-// holder's address space.
+// A futex in shared memory. `node` links the kernel's robust list, and is valid only in the owner's
+// address space.
 struct RobustFutex {
   robust_list node;
-  std::atomic<std::uint32_t> word;  // 0: not held; else as futex(2) says of robust futexes
+  std::atomic<std::uint32_t> word;  // 0 if not held, otherwise as described in futex(2)
   std::uint32_t reserved;
 };
 static_assert(sizeof(RobustFutex) == 16 && offsetof(RobustFutex, word) == 8,
               "the layout is shared");
 
-// The words that the calling thread holds until they are released or it ends, in whatever way.
-// That thread alone. Its C library's own robust mutexes must not be in use meanwhile.
+// The robust futexes that one thread holds until it releases them or exits. Only that thread may
+// use this object, and it must not use the C library's robust mutexes meanwhile.
 class HeldFutexes {
  public:
   HeldFutexes() = default;
@@ -42,47 +41,52 @@ class HeldFutexes {
   HeldFutexes(const HeldFutexes&) = delete;
   HeldFutexes& operator=(const HeldFutexes&) = delete;
 
-  void hold(RobustFutex& word);
-  void release(RobustFutex& word);  // before its memory goes; a word that is not held is left alone
+  void hold(RobustFutex& futex);
+
+  // Call this before the futex is unmapped. Does nothing if it is not held.
+  void release(RobustFutex& futex);
 
  private:
-  void link_up();
+  void rebuild_list();
 
-  std::vector<RobustFutex*> held_;  // the truth: the nodes can be written by others
+  std::vector<RobustFutex*> held_;  // authoritative, since other processes can write the nodes
   robust_list_head head_{};
-  robust_list_head* before_ = nullptr;  // the C library's own
+  robust_list_head* saved_head_ = nullptr;  // the C library's list, restored on destruction
 };
 
-// A thread that waits for others' words. Thread-safe, but for creation and destruction.
+// A thread that waits on other processes' futexes. Thread-safe, except for construction and
+// destruction.
 class DeathWatch {
  public:
   // Called on the watch's own thread, at most once for each ticket; it must be quick.
   using Died = std::function<void(std::uint64_t ticket)>;
 
-  // Null when the kernel has no such wait, or no thread is to be had.
+  // Returns null if the kernel lacks futex_waitv or the thread cannot be started.
   static std::unique_ptr<DeathWatch> create(Died died);
   ~DeathWatch();
   DeathWatch(const DeathWatch&) = delete;
   DeathWatch& operator=(const DeathWatch&) = delete;
 
-  // Returns a ticket; 0: no room for more, the word is not watched.
-  std::uint64_t watch(const RobustFutex& word);
-  void forget(std::uint64_t ticket);  // before the word's memory goes; 0 and unknown ones: nothing
+  // Starts watching and returns a ticket, or 0 if too many futexes are watched already.
+  std::uint64_t watch(const RobustFutex& futex);
+
+  // Call this before the futex is unmapped. Ignores 0 and unknown tickets.
+  void forget(std::uint64_t ticket);
 
  private:
   struct Watched {
     std::uint64_t ticket = 0;
-    const RobustFutex* word = nullptr;
+    const RobustFutex* futex = nullptr;
   };
 
   explicit DeathWatch(Died died);
   void run();
-  void changed();
+  void notify_changed();
 
   Died died_;
   std::mutex mutex_;
   std::vector<Watched> watched_;
-  std::uint64_t tickets_ = 0;
+  std::uint64_t last_ticket_ = 0;
   bool stopping_ = false;
   std::atomic<std::uint32_t> changes_{0};
   std::thread thread_;

@@ -20,25 +20,22 @@ namespace atoll_core {
 
 namespace {
 
-// A joiner often dials a moment before the other side listens or knows of it: the first pauses are
-// short. The longest bounds both the traffic and the delay after the other side has come back.
-constexpr Nanos kFirstPause = 20 * kMillisecond;
-constexpr Nanos kLongestPause = 500 * kMillisecond;
+// A joiner often dials just before the peer listens or expects it, so the backoff starts short. The
+// maximum bounds both the retry traffic and the delay once the peer is back.
+constexpr Nanos kMinBackoff = 20 * kMillisecond;
+constexpr Nanos kMaxBackoff = 500 * kMillisecond;
 // An address that does not answer delays the next one by this time.
 constexpr Nanos kStagger = 250 * kMillisecond;
 
 }  // namespace
 
 // One connection of an attempt.
-struct Dialer::Line final : Ready {
-  enum class Stage : std::uint8_t { connecting, securing, greeted, through };
-  Line(Dialer& its_dialer, Attempt& its_attempt, std::uint32_t its_index,
-       std::unique_ptr<Stream> its_stream)
-      : dialer(its_dialer),
-        attempt(its_attempt),
-        index(its_index),
-        stream(std::move(its_stream)) {}
-  void on_ready(std::uint32_t) override { dialer.progress(*this); }
+struct Dialer::Handshake final : PollHandler {
+  enum class Stage : std::uint8_t { connecting, tls, hello_sent, done };
+  Handshake(Dialer& its_dialer, Attempt& its_attempt, std::uint32_t its_index,
+            std::unique_ptr<Stream> its_stream)
+      : dialer(its_dialer), attempt(its_attempt), index(its_index), stream(std::move(its_stream)) {}
+  void on_ready(std::uint32_t) override { dialer.on_socket_ready(*this); }
 
   Dialer& dialer;
   Attempt& attempt;
@@ -51,313 +48,319 @@ struct Dialer::Line final : Ready {
   Hello ack;
 };
 
-// All connections to one address.
+// One try at one address, with all its connections.
 struct Dialer::Attempt {
-  Attempt(Call& its_call, const Route& its_route, Nanos its_deadline)
-      : call(its_call), route(its_route), deadline(its_deadline) {}
+  Attempt(Task& its_task, const Route& its_route, Nanos its_deadline)
+      : task(its_task), route(its_route), deadline(its_deadline) {}
 
-  // Whether the other side has the HELLO of every line, or will have it.
-  [[nodiscard]] bool in_contact() const {
-    return std::all_of(lines.begin(), lines.end(),
-                       [](const auto& line) { return line->stage >= Line::Stage::greeted; });
+  // Returns whether every connection has sent its HELLO.
+  [[nodiscard]] bool hello_sent() const {
+    return std::all_of(handshakes.begin(), handshakes.end(), [](const auto& handshake) {
+      return handshake->stage >= Handshake::Stage::hello_sent;
+    });
   }
   [[nodiscard]] bool connected() const {
-    return std::all_of(lines.begin(), lines.end(),
-                       [](const auto& line) { return line->stage > Line::Stage::connecting; });
+    return std::all_of(handshakes.begin(), handshakes.end(), [](const auto& handshake) {
+      return handshake->stage > Handshake::Stage::connecting;
+    });
   }
 
-  Call& call;
+  Task& task;
   Route route;
   Nanos deadline;
   Nonce nonce{};
-  std::uint32_t number = 0;       // the attempt number in a repair's HELLO
-  std::uint32_t connections = 1;  // 0 until the first connection is made
-  std::optional<std::uint32_t> agreed;  // flags of the first acknowledgement
-  std::vector<std::unique_ptr<Line>> lines;
+  std::uint32_t number = 0;                   // the attempt number in a repair's HELLO
+  std::uint32_t connections = 1;              // 0 until the first connection is made
+  std::optional<std::uint32_t> agreed_flags;  // flags of the first acknowledgement
+  std::vector<std::unique_ptr<Handshake>> handshakes;
 };
 
-// All attempts to reach one peer, or to fill one slot of its link.
-struct Dialer::Call {
+// All attempts to establish one link, repair one subflow, or answer one relay call.
+struct Dialer::Task {
   static constexpr std::int64_t kLink = -1;
 
-  struct Name {  // an endpoint whose host is none in numbers
+  struct Name {  // an endpoint that needs a DNS lookup
     Endpoint endpoint;
-    std::uint64_t ticket = 0;  // names the look-up under way; 0: none
-    bool known = false;
+    std::uint64_t ticket = 0;  // identifies the running lookup, or 0
+    bool resolved = false;
   };
 
   Key key;
-  std::string where;  // the endpoints, for messages
-  std::shared_ptr<const Detour> detour;  // null: straight to the peer
-  std::uint32_t connections = 1;  // that an attempt opens; 0: the first one's round trip decides
-  DiallingSide side;              // then
-  Nonce nonce{};      // identifies the link under repair
-  Nanos began = 0;
+  std::string endpoints_text;                 // the endpoints, for messages
+  std::shared_ptr<const RelayHop> relay_hop;  // null for a direct link
+  std::uint32_t connections = 1;  // per attempt; 0 derives it from the first one's round trip
+  DiallingSide side;              // used if `connections` is 0
+  Nonce nonce{};                  // identifies the link under repair
+  Nanos started_at = 0;
   Nanos deadline = kNever;
-  Nanos pause = 0;
-  Nanos next_round = kNever;  // kNever: one is under way
-  Nanos next_start = 0;       // in a round: when to try the next route
+  Nanos backoff = 0;
+  Nanos next_pass_at = kNever;  // kNever during a pass
+  Nanos next_attempt_at = 0;    // when to try the next route of this pass
   std::uint64_t tries = 0;
   std::vector<Name> names;
   std::vector<Route> routes;
   std::size_t next_route = 0;
   std::vector<std::unique_ptr<Attempt>> attempts;
-  bool over = false;         // irreparable, and waits to be cancelled
-  bool all_refused = true;  // in this round: nobody listens there any more
+  bool failed = false;      // the repair is impossible, and waits to be cancelled
+  bool all_refused = true;  // every address in this pass gave ECONNREFUSED
   std::string last_error = "no answer";
 
-  [[nodiscard]] bool repair() const { return key.second > kLink; }
-  // Whether this call only answers a relay's call, with one connection.
-  [[nodiscard]] bool answers() const { return key.second < kLink; }
-  [[nodiscard]] std::uint32_t slot() const { return static_cast<std::uint32_t>(key.second); }
+  [[nodiscard]] bool is_repair() const { return key.second > kLink; }
+  // Returns whether this task only answers a relay's call, with one connection.
+  [[nodiscard]] bool is_relay_answer() const { return key.second < kLink; }
+  [[nodiscard]] std::uint32_t subflow() const { return static_cast<std::uint32_t>(key.second); }
   [[nodiscard]] bool looking_up() const {
     return std::any_of(names.begin(), names.end(),
                        [](const Name& name) { return name.ticket != 0; });
   }
 };
 
-// ---- calls and their rounds ---------------------------------------------------------------------
+// ---- starting and cancelling tasks --------------------------------------------------------------
 
 Dialer::Dialer(Poller& poller, const Options& options, DialerOwner& owner)
     : poller_(poller), options_(options), owner_(owner) {}
 
 Dialer::~Dialer() = default;
 
-void Dialer::sweep() { dead_.clear(); }
+void Dialer::sweep() {
+  closed_.clear();
+}
 
-Dialer::Call& Dialer::begin(const Key& key, const Endpoints& endpoints,
-                            std::shared_ptr<const Detour> detour) {
-  auto& call = *calls_.emplace(key, std::make_unique<Call>()).first->second;
-  call.key = key;
-  call.pause = kFirstPause;
-  call.detour = std::move(detour);
+Dialer::Task& Dialer::add_task(const Key& key, const Endpoints& endpoints,
+                               std::shared_ptr<const RelayHop> relay_hop) {
+  auto& task = *tasks_.emplace(key, std::make_unique<Task>()).first->second;
+  task.key = key;
+  task.backoff = kMinBackoff;
+  task.relay_hop = std::move(relay_hop);
   for (const Endpoint& endpoint : endpoints) {
-    if (call.routes.size() + call.names.size() >= limits::kMaxRoutes) {
+    if (task.routes.size() + task.names.size() >= limits::kMaxRoutes) {
       break;
     }
     const std::string text = endpoint_text(endpoint.host, endpoint.port);
-    call.where += (call.where.empty() ? "" : ", ") + text;
+    task.endpoints_text += (task.endpoints_text.empty() ? "" : ", ") + text;
     auto numeric = resolve(endpoint.host, endpoint.port, true);
     if (!numeric || numeric.value().empty()) {
-      call.names.push_back({endpoint});
+      task.names.push_back({endpoint});
       continue;
     }
     for (const Address& address : numeric.value()) {
-      call.routes.push_back({address, text, call.detour});
+      task.routes.push_back({address, text, task.relay_hop});
     }
   }
-  if (call.detour) {
-    call.where += " (relay " + call.detour->relay.shorthand() + ")";
+  if (task.relay_hop) {
+    task.endpoints_text += " (relay " + task.relay_hop->relay.shorthand() + ")";
   }
-  return call;
+  return task;
 }
 
 void Dialer::dial(const PeerId& peer, const Endpoints& endpoints, std::uint32_t connections,
-                  const DiallingSide& side, Nanos began, Nanos now,
-                  std::shared_ptr<const Detour> detour) {
+                  const DiallingSide& side, Nanos started_at, Nanos now,
+                  std::shared_ptr<const RelayHop> relay_hop) {
   cancel(peer);
-  Call& call = begin({peer, Call::kLink}, endpoints, std::move(detour));
-  call.connections = connections;
-  call.side = side;
-  call.began = began;
-  call.deadline = began + options_.dial_timeout;
-  begin_round(call, now);
+  Task& task = add_task({peer, Task::kLink}, endpoints, std::move(relay_hop));
+  task.connections = connections;
+  task.side = side;
+  task.started_at = started_at;
+  task.deadline = started_at + options_.dial_timeout;
+  begin_pass(task, now);
 }
 
-void Dialer::redial(const PeerId& peer, std::uint32_t slot, const Nonce& nonce,
+void Dialer::redial(const PeerId& peer, std::uint32_t subflow, const Nonce& nonce,
                     std::vector<Route> routes, const Endpoints& endpoints, Nanos now) {
-  cancel_repair(peer, slot);
-  Call& call = begin({peer, slot}, routes.empty() ? endpoints : Endpoints{});
-  call.began = now;
-  call.nonce = nonce;
+  cancel_repair(peer, subflow);
+  Task& task = add_task({peer, subflow}, routes.empty() ? endpoints : Endpoints{});
+  task.started_at = now;
+  task.nonce = nonce;
   if (!routes.empty()) {
-    call.routes = std::move(routes);
-    call.where = call.routes.front().text;
-    if (const auto& detour = call.routes.front().detour) {
-      call.where += " (relay " + detour->relay.shorthand() + ")";
+    task.routes = std::move(routes);
+    task.endpoints_text = task.routes.front().text;
+    if (const auto& relay_hop = task.routes.front().relay_hop) {
+      task.endpoints_text += " (relay " + relay_hop->relay.shorthand() + ")";
     }
   }
-  begin_round(call, now);
+  begin_pass(task, now);
 }
 
-void Dialer::answer(const PeerId& asker, std::shared_ptr<const Detour> detour,
+void Dialer::answer(const PeerId& asker, std::shared_ptr<const RelayHop> relay_hop,
                     std::vector<Route> routes, const Endpoints& endpoints, Nanos now) {
-  const auto answers = std::count_if(calls_.begin(), calls_.end(),
-                                     [](const auto& one) { return one.second->answers(); });
-  if (static_cast<std::size_t>(answers) >= limits::kMaxAnswers) {
+  const auto answers = std::count_if(tasks_.begin(), tasks_.end(),
+                                     [](const auto& one) { return one.second->is_relay_answer(); });
+  if (static_cast<std::size_t>(answers) >= limits::kMaxRelayAnswers) {
     return;
   }
-  const Key key{asker, Call::kLink - ++last_answer_};
-  Call& call = begin(key, routes.empty() ? endpoints : Endpoints{}, detour);
+  const Key key{asker, Task::kLink - ++last_answer_};
+  Task& task = add_task(key, routes.empty() ? endpoints : Endpoints{}, relay_hop);
   for (Route& route : routes) {
-    route.detour = detour;
-    call.routes.push_back(std::move(route));
+    route.relay_hop = relay_hop;
+    task.routes.push_back(std::move(route));
   }
-  call.began = now;
-  call.deadline = now + options_.handshake_timeout;
-  begin_round(call, now);
+  task.started_at = now;
+  task.deadline = now + options_.handshake_timeout;
+  begin_pass(task, now);
 }
 
-void Dialer::erase(std::map<Key, std::unique_ptr<Call>>::iterator at) {
-  for (auto& attempt : at->second->attempts) {
-    hang_up(*attempt);
+void Dialer::erase(std::map<Key, std::unique_ptr<Task>>::iterator it) {
+  for (auto& attempt : it->second->attempts) {
+    close_attempt(*attempt);
   }
-  calls_.erase(at);
+  tasks_.erase(it);
 }
 
 bool Dialer::cancel(const PeerId& peer) {
   bool was_dialled = false;
-  auto at = calls_.lower_bound({peer, Call::kLink});
-  while (at != calls_.end() && at->first.first == peer) {
-    was_dialled = was_dialled || !at->second->repair();
-    erase(at++);
+  auto it = tasks_.lower_bound({peer, Task::kLink});
+  while (it != tasks_.end() && it->first.first == peer) {
+    was_dialled = was_dialled || !it->second->is_repair();
+    erase(it++);
   }
   return was_dialled;
 }
 
-void Dialer::cancel_repair(const PeerId& peer, std::uint32_t slot) {
-  const auto at = calls_.find({peer, slot});
-  if (at != calls_.end()) {
-    erase(at);
+void Dialer::cancel_repair(const PeerId& peer, std::uint32_t subflow) {
+  const auto it = tasks_.find({peer, subflow});
+  if (it != tasks_.end()) {
+    erase(it);
   }
 }
 
-bool Dialer::has_contact(const Key& key) const {
-  const auto at = calls_.find(key);
-  return at != calls_.end() &&
-         std::any_of(at->second->attempts.begin(), at->second->attempts.end(),
-                     [](const auto& attempt) { return attempt->in_contact(); });
+bool Dialer::task_sent_hello(const Key& key) const {
+  const auto it = tasks_.find(key);
+  return it != tasks_.end() &&
+         std::any_of(it->second->attempts.begin(), it->second->attempts.end(),
+                     [](const auto& attempt) { return attempt->hello_sent(); });
 }
 
-bool Dialer::in_contact(const PeerId& peer) const { return has_contact({peer, Call::kLink}); }
-
-bool Dialer::in_contact(const PeerId& peer, std::uint32_t slot) const {
-  return has_contact({peer, slot});
+bool Dialer::hello_sent(const PeerId& peer) const {
+  return task_sent_hello({peer, Task::kLink});
 }
 
-// ---- a round through all addresses --------------------------------------------------------------
+bool Dialer::hello_sent(const PeerId& peer, std::uint32_t subflow) const {
+  return task_sent_hello({peer, subflow});
+}
 
-void Dialer::begin_round(Call& call, Nanos now) {
-  call.next_round = kNever;
-  call.next_start = now;
-  call.next_route = 0;
-  call.all_refused = true;
-  for (Call::Name& name : call.names) {
-    if (!name.known && name.ticket == 0) {
+// ---- one pass over all addresses ----------------------------------------------------------------
+
+void Dialer::begin_pass(Task& task, Nanos now) {
+  task.next_pass_at = kNever;
+  task.next_attempt_at = now;
+  task.next_route = 0;
+  task.all_refused = true;
+  for (Task::Name& name : task.names) {
+    if (!name.resolved && name.ticket == 0) {
       name.ticket = ++last_ticket_;
       owner_.look_up(name.ticket, name.endpoint.host, name.endpoint.port);
     }
   }
-  advance(call, now);
+  advance(task, now);
 }
 
-// Starts the attempts that are due, and ends the round when there is nothing left to try in it.
-void Dialer::advance(Call& call, Nanos now) {
-  while (!call.over && call.next_route < call.routes.size() && now >= call.next_start) {
+// Starts the attempts that are due, and ends the pass when no address is left.
+void Dialer::advance(Task& task, Nanos now) {
+  while (!task.failed && task.next_route < task.routes.size() && now >= task.next_attempt_at) {
     // An address that has accepted the connection gets the time to finish its handshake.
-    if (std::any_of(call.attempts.begin(), call.attempts.end(),
+    if (std::any_of(task.attempts.begin(), task.attempts.end(),
                     [](const auto& one) { return one->connected(); })) {
-      call.next_start = now + kStagger;
+      task.next_attempt_at = now + kStagger;
       return;
     }
-    const Route route = call.routes[call.next_route++];
-    if (attempt(call, route, now)) {
-      call.next_start = now + kStagger;
+    const Route route = task.routes[task.next_route++];
+    if (start_attempt(task, route, now)) {
+      task.next_attempt_at = now + kStagger;
     }
   }
-  if (call.next_route == call.routes.size() && call.attempts.empty() && !call.looking_up()) {
-    end_round(call, now);
+  if (task.next_route == task.routes.size() && task.attempts.empty() && !task.looking_up()) {
+    end_pass(task, now);
   }
 }
 
-void Dialer::end_round(Call& call, Nanos now) {
-  if (call.repair() && call.all_refused && call.tries > 0) {
-    owner_.irreparable(call.key.first, call.slot(),
-                       "dialling " + call.where + " again: " + call.last_error);
-    call.over = true;
+void Dialer::end_pass(Task& task, Nanos now) {
+  if (task.is_repair() && task.all_refused && task.tries > 0) {
+    owner_.on_repair_failed(task.key.first, task.subflow(),
+                            "dialling " + task.endpoints_text + " again: " + task.last_error);
+    task.failed = true;
     return;
   }
-  call.next_round = now + call.pause;
-  call.pause = std::min(2 * call.pause, kLongestPause);
+  task.next_pass_at = now + task.backoff;
+  task.backoff = std::min(2 * task.backoff, kMaxBackoff);
 }
 
 void Dialer::resolved(std::uint64_t ticket, Result<std::vector<Address>> addresses, Nanos now) {
-  for (auto& [key, call] : calls_) {
-    const auto name = std::find_if(call->names.begin(), call->names.end(),
+  for (auto& [key, task] : tasks_) {
+    const auto name = std::find_if(task->names.begin(), task->names.end(),
                                    [ticket](const auto& one) { return one.ticket == ticket; });
-    if (name == call->names.end()) {
+    if (name == task->names.end()) {
       continue;
     }
     name->ticket = 0;
     if (!addresses || addresses.value().empty()) {
-      call->last_error = addresses ? "host " + name->endpoint.host + " has no address"
-                                   : addresses.error().message;
-      call->all_refused = false;
+      task->last_error =
+          addresses ? "host " + name->endpoint.host + " has no address" : addresses.error().message;
+      task->all_refused = false;
     } else {
-      name->known = true;
+      name->resolved = true;
       const std::string text = endpoint_text(name->endpoint.host, name->endpoint.port);
       for (const Address& address : addresses.value()) {
-        if (call->routes.size() < limits::kMaxRoutes) {
-          call->routes.push_back({address, text, call->detour});
+        if (task->routes.size() < limits::kMaxRoutes) {
+          task->routes.push_back({address, text, task->relay_hop});
         }
       }
     }
-    if (call->next_round == kNever && !call->over) {
-      advance(*call, now);
+    if (task->next_pass_at == kNever && !task->failed) {
+      advance(*task, now);
     }
     return;
   }
 }
 
-// ---- time ---------------------------------------------------------------------------------------
+// ---- timeouts -----------------------------------------------------------------------------------
 
-void Dialer::give_up(Call& call, Nanos now) {
-  const std::string message =
-      "peer " + call.key.first.shorthand() + " at " + call.where + " could not be reached: " +
-      call.last_error + " (" + std::to_string(call.tries) + " tries in " +
-      std::to_string((now - call.began) / kMillisecond) + " ms)";
-  const PeerId peer = call.key.first;
-  const bool answers = call.answers();
-  erase(calls_.find(call.key));
+void Dialer::give_up(Task& task, Nanos now) {
+  const std::string message = "peer " + task.key.first.shorthand() + " at " + task.endpoints_text +
+                              " could not be reached: " + task.last_error + " (" +
+                              std::to_string(task.tries) + " tries in " +
+                              std::to_string((now - task.started_at) / kMillisecond) + " ms)";
+  const PeerId peer = task.key.first;
+  const bool answers = task.is_relay_answer();
+  erase(tasks_.find(task.key));
   if (!answers) {
-    owner_.unreachable(peer, message);
+    owner_.on_unreachable(peer, message);
   }
 }
 
 Nanos Dialer::tick(Nanos now) {
   Nanos next = kNever;
   std::vector<Key> keys;  // giving up changes the map
-  for (const auto& [key, call] : calls_) {
+  for (const auto& [key, task] : tasks_) {
     keys.push_back(key);
   }
   for (const Key& key : keys) {
-    const auto at = calls_.find(key);
-    if (at == calls_.end() || at->second->over) {
+    const auto it = tasks_.find(key);
+    if (it == tasks_.end() || it->second->failed) {
       continue;
     }
-    Call& call = *at->second;
-    if (now >= call.deadline) {
-      give_up(call, now);
+    Task& task = *it->second;
+    if (now >= task.deadline) {
+      give_up(task, now);
       continue;
     }
-    for (std::size_t i = call.attempts.size(); i-- > 0;) {
-      if (i < call.attempts.size() && now >= call.attempts[i]->deadline) {
-        fail(*call.attempts[i], "no answer", 0, now);
+    for (std::size_t i = task.attempts.size(); i-- > 0;) {
+      if (i < task.attempts.size() && now >= task.attempts[i]->deadline) {
+        fail(*task.attempts[i], "no answer", 0, now);
       }
     }
-    if (now >= call.next_round) {
-      begin_round(call, now);
-    } else if (call.next_route < call.routes.size() && now >= call.next_start) {
-      advance(call, now);
+    if (now >= task.next_pass_at) {
+      begin_pass(task, now);
+    } else if (task.next_route < task.routes.size() && now >= task.next_attempt_at) {
+      advance(task, now);
     }
-    if (call.over) {
+    if (task.failed) {
       continue;
     }
-    next = std::min({next, call.deadline, call.next_round});
-    if (call.next_round == kNever && call.next_route < call.routes.size()) {
-      next = std::min(next, call.next_start);
+    next = std::min({next, task.deadline, task.next_pass_at});
+    if (task.next_pass_at == kNever && task.next_route < task.routes.size()) {
+      next = std::min(next, task.next_attempt_at);
     }
-    for (const auto& attempt : call.attempts) {
+    for (const auto& attempt : task.attempts) {
       next = std::min(next, attempt->deadline);
     }
   }
@@ -366,279 +369,292 @@ Nanos Dialer::tick(Nanos now) {
 
 // ---- one attempt: connect, TLS, HELLO, HELLO_ACK ------------------------------------------------
 
-// False when it has failed at once.
-bool Dialer::attempt(Call& call, const Route& route, Nanos now) {
-  ++call.tries;
-  auto& made = *call.attempts.emplace_back(std::make_unique<Attempt>(
-      call, route, std::min(call.deadline, now + options_.handshake_timeout)));
-  made.nonce = call.repair() ? call.nonce : draw_nonce();
-  made.connections = call.connections;
-  const std::uint32_t first = call.repair() ? call.slot() : 0;
-  for (std::uint32_t i = first; i < first + std::max(1u, call.connections); ++i) {
-    if (!open_line(made, i)) {
-      // Without the rest of fail(): the caller goes on with the next route.
-      hang_up(made);
-      call.attempts.pop_back();
+// Opens the connections to one address. Returns false if that fails immediately.
+bool Dialer::start_attempt(Task& task, const Route& route, Nanos now) {
+  ++task.tries;
+  auto& attempt = *task.attempts.emplace_back(std::make_unique<Attempt>(
+      task, route, std::min(task.deadline, now + options_.handshake_timeout)));
+  attempt.nonce = task.is_repair() ? task.nonce : random_nonce();
+  attempt.connections = task.connections;
+  const std::uint32_t first = task.is_repair() ? task.subflow() : 0;
+  for (std::uint32_t i = first; i < first + std::max(1u, task.connections); ++i) {
+    if (!open_connection(attempt, i)) {
+      // fail() is not needed, because the caller moves on to the next route.
+      close_attempt(attempt);
+      task.attempts.pop_back();
       return false;
     }
   }
   return true;
 }
 
-bool Dialer::open_line(Attempt& attempt, std::uint32_t index) {
+bool Dialer::open_connection(Attempt& attempt, std::uint32_t index) {
   auto socket = start_connect(attempt.route.address);
   // An answer to a relay's call has no TLS here: the acceptor does that handshake with the caller.
-  const TlsContext* tls = attempt.call.answers() ? nullptr : options_.tls;
+  const TlsContext* tls = attempt.task.is_relay_answer() ? nullptr : options_.tls;
   auto stream = socket ? make_stream(tls, std::move(socket.value()), Side::dialling)
                        : Result<std::unique_ptr<Stream>>(socket.error());
-  Call& call = attempt.call;
+  Task& task = attempt.task;
   if (!stream) {
-    call.last_error = stream.error().message;
-    call.all_refused = call.all_refused && stream.error().sys_errno == ECONNREFUSED;
+    task.last_error = stream.error().message;
+    task.all_refused = task.all_refused && stream.error().sys_errno == ECONNREFUSED;
     return false;
   }
-  auto line = std::make_unique<Line>(*this, attempt, index, std::move(stream.value()));
-  auto registration = poller_.add(line->stream->fd(), EPOLLOUT, *line);
+  auto handshake = std::make_unique<Handshake>(*this, attempt, index, std::move(stream.value()));
+  auto registration = poller_.add(handshake->stream->fd(), EPOLLOUT, *handshake);
   if (!registration) {
-    call.last_error = registration.error().message;
-    call.all_refused = false;
+    task.last_error = registration.error().message;
+    task.all_refused = false;
     return false;
   }
-  line->registration = std::move(registration.value());
-  attempt.lines.push_back(std::move(line));
+  handshake->registration = std::move(registration.value());
+  attempt.handshakes.push_back(std::move(handshake));
   return true;
 }
 
-// The first line has met the other side: opens the others that this path should have.
-void Dialer::widen(Attempt& attempt, const Line& first) {
+// Opens as many further connections as the first one's round trip calls for.
+void Dialer::open_remaining(Attempt& attempt, const Handshake& first) {
   const std::uint32_t wanted =
-      connections_of_new_link(round_trip_s(first.stream->fd()), attempt.call.side);
+      connections_of_new_link(round_trip_s(first.stream->fd()), attempt.task.side);
   attempt.connections = 1;
-  while (attempt.connections < wanted && open_line(attempt, attempt.connections)) {
+  while (attempt.connections < wanted && open_connection(attempt, attempt.connections)) {
     ++attempt.connections;
   }
 }
 
-// Something happened on one line: may end the attempt, or the whole call.
-void Dialer::progress(Line& line) {
-  Attempt& attempt = line.attempt;
-  std::string why;
+// Advances one connection's handshake. May end its attempt or the whole task.
+void Dialer::on_socket_ready(Handshake& handshake) {
+  Attempt& attempt = handshake.attempt;
+  std::string reason;
   int error = 0;
-  bool good = true;
-  switch (line.stage) {
-    case Line::Stage::connecting:
-    case Line::Stage::securing: good = secure(line, why, error); break;
-    case Line::Stage::greeted: good = hear(line, why); break;
-    case Line::Stage::through:  // only its end is watched
-      good = false;
-      why = "the peer closed the connection during the handshake";
+  bool ok = true;
+  switch (handshake.stage) {
+    case Handshake::Stage::connecting:
+    case Handshake::Stage::tls:
+      ok = connect_and_secure(handshake, reason, error);
+      break;
+    case Handshake::Stage::hello_sent:
+      ok = read_ack(handshake, reason);
+      break;
+    case Handshake::Stage::done:  // only a disconnect is watched for
+      ok = false;
+      reason = "the peer closed the connection during the handshake";
       break;
   }
-  if (!good) {
-    fail(attempt, why, error, monotonic_now());
+  if (!ok) {
+    fail(attempt, reason, error, monotonic_now());
     return;
   }
-  if (attempt.call.answers()) {
-    hand_over(line);
+  if (attempt.task.is_relay_answer()) {
+    finish_relay_answer(handshake);
     return;
   }
-  if (line.stage == Line::Stage::through && (line.ack.flags & kHelloGone) != 0) {
-    Call& call = attempt.call;
-    call.over = true;
-    for (auto& one : call.attempts) {
-      hang_up(*one);
+  if (handshake.stage == Handshake::Stage::done && (handshake.ack.flags & kHelloGone) != 0) {
+    Task& task = attempt.task;
+    task.failed = true;
+    for (auto& one : task.attempts) {
+      close_attempt(*one);
     }
-    call.attempts.clear();
-    owner_.irreparable(call.key.first, call.slot(), "the peer has ended this link");
+    task.attempts.clear();
+    owner_.on_repair_failed(task.key.first, task.subflow(), "the peer has ended this link");
     return;
   }
-  if (std::all_of(attempt.lines.begin(), attempt.lines.end(),
-                  [](const auto& one) { return one->stage == Line::Stage::through; })) {
+  if (std::all_of(attempt.handshakes.begin(), attempt.handshakes.end(),
+                  [](const auto& one) { return one->stage == Handshake::Stage::done; })) {
     succeed(attempt);
   }
 }
 
-bool Dialer::secure(Line& line, std::string& why, int& error) {
-  if (line.stage == Line::Stage::connecting) {
-    error = socket_error(line.stream->fd());
+// Completes the connect, the relay preamble and TLS, and then sends the HELLO. Returns false and
+// sets `reason` on failure, as send_hello() and read_ack() do.
+bool Dialer::connect_and_secure(Handshake& handshake, std::string& reason, int& error) {
+  if (handshake.stage == Handshake::Stage::connecting) {
+    error = socket_error(handshake.stream->fd());
     if (error != 0) {
-      why = strerror(error);
+      reason = strerror(error);
       return false;
     }
-    line.stage = Line::Stage::securing;
-    if (const auto& detour = line.attempt.route.detour) {
-      const auto& words = detour->preamble;
-      const ssize_t sent =
-          ::send(line.stream->fd(), words.data(), words.size(), MSG_NOSIGNAL | MSG_DONTWAIT);
-      if (sent != static_cast<ssize_t>(words.size())) {  // a fresh socket takes so few at once
-        why = sent < 0 ? strerror(errno) : "a fresh socket took only part of a greeting";
+    handshake.stage = Handshake::Stage::tls;
+    if (const auto& relay_hop = handshake.attempt.route.relay_hop) {
+      const auto& preamble = relay_hop->preamble;
+      const ssize_t sent = ::send(handshake.stream->fd(), preamble.data(), preamble.size(),
+                                  MSG_NOSIGNAL | MSG_DONTWAIT);
+      if (sent != static_cast<ssize_t>(preamble.size())) {  // a new socket accepts it whole
+        reason = sent < 0 ? strerror(errno) : "a fresh socket took only part of a greeting";
         return false;
       }
-      if (line.attempt.call.answers()) {
+      if (handshake.attempt.task.is_relay_answer()) {
         return true;
       }
     }
-    if (line.attempt.connections == 0) {
-      widen(line.attempt, line);
+    if (handshake.attempt.connections == 0) {
+      open_remaining(handshake.attempt, handshake);
     }
   }
-  const IoResult done = line.stream->secure();
+  const IoResult done = handshake.stream->handshake();
   if (done.error == EAGAIN) {
-    line.registration.watch(line.stream->holds_output() ? EPOLLIN | EPOLLOUT : EPOLLIN);
+    handshake.registration.watch(handshake.stream->has_buffered_output() ? EPOLLIN | EPOLLOUT
+                                                                         : EPOLLIN);
     return true;
   }
   if (done.error != 0) {
-    why = line.stream->explain(done.error);
+    reason = handshake.stream->explain(done.error);
     return false;
   }
-  const PeerId& peer = line.attempt.call.key.first;
-  const std::string holder = line.stream->holder();
-  if (!owner_.may_be(peer, holder)) {  // before the secret is said
-    why = "who answers at " + line.attempt.route.text + " shows the certificate of " +
-          quoted_holder(holder) + ", which may not speak for peer " + peer.shorthand();
-    owner_.impostor(why);
+  const PeerId& peer = handshake.attempt.task.key.first;
+  const std::string certificate_name = handshake.stream->certificate_name();
+  // Check the name before the HELLO reveals the job's secret.
+  if (!owner_.is_name_allowed(peer, certificate_name)) {
+    reason = "who answers at " + handshake.attempt.route.text + " shows the certificate of " +
+             quote_certificate_name(certificate_name) + ", which may not speak for peer " +
+             peer.shorthand();
+    owner_.on_name_mismatch(reason);
     return false;
   }
-  return greet(line, why);
+  return send_hello(handshake, reason);
 }
 
-void Dialer::hand_over(Line& line) {
-  line.registration.reset();
-  Fd socket = line.stream->release();
-  erase(calls_.find(line.attempt.call.key));
-  owner_.answered(std::move(socket));
+void Dialer::finish_relay_answer(Handshake& handshake) {
+  handshake.registration.reset();
+  Fd socket = handshake.stream->release();
+  erase(tasks_.find(handshake.attempt.task.key));
+  owner_.on_relay_answered(std::move(socket));
 }
 
-bool Dialer::greet(Line& line, std::string& why) {
-  const Call& call = line.attempt.call;
+bool Dialer::send_hello(Handshake& handshake, std::string& reason) {
+  const Task& task = handshake.attempt.task;
   Hello hello;
-  hello.connection_index = line.index;
-  hello.connections = line.attempt.connections;  // describe() sets it for a repair
-  hello.flags = call.repair() ? 0 : options_.hello_flags;
+  hello.connection_index = handshake.index;
+  hello.connections = handshake.attempt.connections;  // overwritten for a repair
+  hello.flags = task.is_repair() ? 0 : options_.hello_flags;
   hello.sender = options_.self;
-  hello.receiver = call.key.first;
-  hello.nonce = line.attempt.nonce;
+  hello.receiver = task.key.first;
+  hello.nonce = handshake.attempt.nonce;
   hello.secret = options_.secret;
-  if (call.repair()) {
-    // Only one HELLO may be under way, because the answer to another would outdate its count of
+  if (task.is_repair()) {
+    // Only one HELLO may be in flight, because the answer to another would outdate its count of
     // received frames.
-    supersede(line.attempt);
-    if (!owner_.describe(call.key.first, call.slot(), hello)) {
-      why = "the link is over";
+    close_rivals(handshake.attempt);
+    if (!owner_.fill_repair_hello(task.key.first, task.subflow(), hello)) {
+      reason = "the link is over";
       return false;
     }
   }
-  line.attempt.number = hello.attempt;
-  line.ack.connections = hello.connections;  // as it must come back
+  handshake.attempt.number = hello.attempt;
+  handshake.ack.connections = hello.connections;  // the ack must echo it
   const GreetingBytes bytes = encode_greeting(FrameType::hello, hello);
-  const IoResult sent = write_some(*line.stream, bytes);
-  if (sent.bytes != bytes.size()) {  // a fresh socket takes so few bytes at once
-    why = sent.error != 0 ? line.stream->explain(sent.error)
-                          : "a fresh socket took only part of a greeting";
+  const IoResult sent = write_some(*handshake.stream, bytes);
+  if (sent.bytes != bytes.size()) {  // a new socket accepts so small a write whole
+    reason = sent.error != 0 ? handshake.stream->explain(sent.error)
+                             : "a fresh socket took only part of a greeting";
     return false;
   }
-  line.stage = Line::Stage::greeted;
-  line.registration.watch(line.stream->holds_output() ? EPOLLIN | EPOLLOUT : EPOLLIN);
+  handshake.stage = Handshake::Stage::hello_sent;
+  handshake.registration.watch(handshake.stream->has_buffered_output() ? EPOLLIN | EPOLLOUT
+                                                                       : EPOLLIN);
   return true;
 }
 
-bool Dialer::hear(Line& line, std::string& why) {
-  if (line.stream->holds_output()) {
-    (void)line.stream->flush();  // its failure is seen by reading, too
-    line.registration.watch(line.stream->holds_output() ? EPOLLIN | EPOLLOUT : EPOLLIN);
+bool Dialer::read_ack(Handshake& handshake, std::string& reason) {
+  if (handshake.stream->has_buffered_output()) {
+    (void)handshake.stream->flush();  // the read below reports any failure
+    handshake.registration.watch(handshake.stream->has_buffered_output() ? EPOLLIN | EPOLLOUT
+                                                                         : EPOLLIN);
   }
-  const IoResult got = read_some(*line.stream, std::span(line.bytes).subspan(line.filled));
+  const IoResult got =
+      read_some(*handshake.stream, std::span(handshake.bytes).subspan(handshake.filled));
   if (got.error == EAGAIN) {
     return true;
   }
   if (got.bytes == 0) {
-    why = got.error != 0 ? line.stream->explain(got.error) : "the peer refused the handshake";
+    reason =
+        got.error != 0 ? handshake.stream->explain(got.error) : "the peer refused the handshake";
     return false;
   }
-  line.filled += got.bytes;
-  if (line.filled < kGreetingBytes) {
+  handshake.filled += got.bytes;
+  if (handshake.filled < kGreetingBytes) {
     return true;
   }
-  const auto ack = parse_greeting(FrameType::hello_ack, line.bytes);
+  const auto ack = parse_greeting(FrameType::hello_ack, handshake.bytes);
   if (!ack) {
-    why = "what answers there is no peer: " + ack.error().message;
+    reason = "what answers there is no peer: " + ack.error().message;
     return false;
   }
-  const Call& call = line.attempt.call;
+  const Task& task = handshake.attempt.task;
   const Hello& hello = ack.value();
   const bool repair = (hello.flags & kHelloRepair) != 0;
   // The answer "gone" need not come from the peer: another process may have its port.
   const bool gone = repair && (hello.flags & kHelloGone) != 0;
-  if ((hello.sender != call.key.first && !gone) || hello.receiver != options_.self ||
-      hello.nonce != line.attempt.nonce || hello.connection_index != line.index ||
-      hello.connections != line.ack.connections || repair != call.repair() ||
-      hello.attempt < line.attempt.number || !same_secret(hello.secret, options_.secret)) {
-    why = "another peer, or a peer of another job, answers there";
+  if ((hello.sender != task.key.first && !gone) || hello.receiver != options_.self ||
+      hello.nonce != handshake.attempt.nonce || hello.connection_index != handshake.index ||
+      hello.connections != handshake.ack.connections || repair != task.is_repair() ||
+      hello.attempt < handshake.attempt.number || !same_secret(hello.secret, options_.secret)) {
+    reason = "another peer, or a peer of another job, answers there";
     return false;
   }
-  std::optional<std::uint32_t>& agreed = line.attempt.agreed;
+  std::optional<std::uint32_t>& agreed_flags = handshake.attempt.agreed_flags;
   if (!repair && ((hello.flags & options_.hello_flags) != options_.hello_flags ||
-                  agreed.value_or(hello.flags) != hello.flags)) {
-    why = "the peer does not agree to what was asked for";
+                  agreed_flags.value_or(hello.flags) != hello.flags)) {
+    reason = "the peer does not agree to what was asked for";
     return false;
   }
-  agreed = hello.flags;
-  line.ack = hello;
-  line.stage = Line::Stage::through;
-  line.registration.watch(EPOLLRDHUP);  // its frames are for the link to read
+  agreed_flags = hello.flags;
+  handshake.ack = hello;
+  handshake.stage = Handshake::Stage::done;
+  handshake.registration.watch(EPOLLRDHUP);  // further input belongs to the link
   return true;
 }
 
 void Dialer::succeed(Attempt& attempt) {
   Streams streams;
-  for (const auto& line : attempt.lines) {
-    line->registration.reset();
-    streams.push_back(std::move(line->stream));
+  for (const auto& handshake : attempt.handshakes) {
+    handshake->registration.reset();
+    streams.push_back(std::move(handshake->stream));
   }
-  const Key key = attempt.call.key;
-  const bool repair = attempt.call.repair();
-  const Hello ack = attempt.lines.front()->ack;
+  const Key key = attempt.task.key;
+  const bool repair = attempt.task.is_repair();
+  const Hello ack = attempt.handshakes.front()->ack;
   const Route route = attempt.route;
-  erase(calls_.find(key));
+  erase(tasks_.find(key));
   if (repair) {
-    owner_.redialled(key.first, ack, std::move(streams.front()));
+    owner_.on_redialled(key.first, ack, std::move(streams.front()));
   } else {
-    owner_.dialled(key.first, ack, std::move(streams), route);
+    owner_.on_dialled(key.first, ack, std::move(streams), route);
   }
 }
 
-// Ends the other attempts of its call that have said HELLO.
-void Dialer::supersede(const Attempt& latest) {
-  Call& call = latest.call;
-  for (std::size_t i = call.attempts.size(); i-- > 0;) {
-    if (call.attempts[i].get() != &latest && call.attempts[i]->in_contact()) {
-      hang_up(*call.attempts[i]);
-      call.attempts.erase(call.attempts.begin() + static_cast<std::ptrdiff_t>(i));
+// Closes the task's other attempts that have sent a HELLO.
+void Dialer::close_rivals(const Attempt& latest) {
+  Task& task = latest.task;
+  for (std::size_t i = task.attempts.size(); i-- > 0;) {
+    if (task.attempts[i].get() != &latest && task.attempts[i]->hello_sent()) {
+      close_attempt(*task.attempts[i]);
+      task.attempts.erase(task.attempts.begin() + static_cast<std::ptrdiff_t>(i));
     }
   }
 }
 
-void Dialer::hang_up(Attempt& attempt) {
-  const bool contact = !attempt.lines.empty() && attempt.in_contact();
-  for (auto& line : attempt.lines) {
-    line->registration.reset();
-    line->stream.reset();
-    dead_.push_back(std::move(line));
+void Dialer::close_attempt(Attempt& attempt) {
+  const bool had_sent_hello = !attempt.handshakes.empty() && attempt.hello_sent();
+  for (auto& handshake : attempt.handshakes) {
+    handshake->registration.reset();
+    handshake->stream.reset();
+    closed_.push_back(std::move(handshake));
   }
-  attempt.lines.clear();
-  if (contact) {
-    owner_.contact_lost();
+  attempt.handshakes.clear();
+  if (had_sent_hello) {
+    owner_.on_hello_abandoned();
   }
 }
 
-void Dialer::fail(Attempt& attempt, const std::string& why, int error, Nanos now) {
-  Call& call = attempt.call;
-  call.last_error = why;
-  call.all_refused = call.all_refused && error == ECONNREFUSED;
-  call.next_start = now;
-  hang_up(attempt);
-  std::erase_if(call.attempts, [&](const auto& one) { return one.get() == &attempt; });
-  advance(call, now);
+void Dialer::fail(Attempt& attempt, const std::string& reason, int error, Nanos now) {
+  Task& task = attempt.task;
+  task.last_error = reason;
+  task.all_refused = task.all_refused && error == ECONNREFUSED;
+  task.next_attempt_at = now;
+  close_attempt(attempt);
+  std::erase_if(task.attempts, [&](const auto& one) { return one.get() == &attempt; });
+  advance(task, now);
 }
 
 }  // namespace atoll_core

@@ -1,8 +1,8 @@
-// A file descriptor with one owner. Any thread, one at a time.
+// An RAII wrapper of a file descriptor. Not thread-safe.
 //
-// A process that is forked from this one closes all of them at once (owned_fds.cpp): it has no use
-// for them, and a socket ends only with its last descriptor. Kept in a child, a DataLoader's worker
-// say, a connection would outlive the process that it belongs to, and its peers would not be told.
+// A forked child closes all of these descriptors immediately (owned_fds.cpp). A socket stays open
+// until its last descriptor is closed, so a child such as a DataLoader worker would otherwise hide
+// its parent's death from the peers.
 #pragma once
 
 #include <unistd.h>
@@ -11,16 +11,17 @@
 
 namespace atoll_core {
 
-// Notes that a descriptor is owned, or is not any more. From any thread; lock-free.
-void note_owned(int fd);
-void note_released(int fd);
+// Add a descriptor to, or remove it from, the set that forked children close. Thread-safe and
+// lock-free.
+void track_fd(int fd);
+void untrack_fd(int fd);
 
 class Fd {
  public:
   Fd() = default;
   explicit Fd(int fd) : fd_(fd) {
     if (fd_ >= 0) {
-      note_owned(fd_);
+      track_fd(fd_);
     }
   }
   ~Fd() { reset(); }
@@ -39,8 +40,8 @@ class Fd {
   [[nodiscard]] bool valid() const { return fd_ >= 0; }
   void reset() {
     if (fd_ >= 0) {
-      note_released(fd_);               // first, or the number may be somebody else's already
-      ::close(std::exchange(fd_, -1));  // Linux frees the number even on EINTR: never retried
+      untrack_fd(fd_);                  // before the close, after which the number may be reused
+      ::close(std::exchange(fd_, -1));  // no retry: Linux frees the number even on EINTR
     }
   }
 

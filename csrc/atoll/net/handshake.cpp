@@ -29,7 +29,8 @@ Result<Hello> parse_greeting(FrameType type, std::span<const std::byte> bytes) {
     return Error{Code::protocol, 0, "the first frame of a connection is no greeting"};
   }
   Sealed sealed;
-  if (!unseal(bytes.first<kHeaderBytes>(), sealed) || !sealed.holds(bytes.subspan(kHeaderBytes))) {
+  if (!unseal(bytes.first<kHeaderBytes>(), sealed) ||
+      !sealed.matches(bytes.subspan(kHeaderBytes))) {
     return Error{Code::protocol, 0, "a greeting's checksum is wrong"};
   }
   return parse_hello(bytes.subspan(kHeaderBytes));
@@ -40,19 +41,19 @@ Result<FrameHeader> parse_greeting_header(std::span<const std::byte> bytes) {
     return parse_header(bytes);
   }
   Sealed sealed;
-  const bool whole = unseal(bytes.first<kHeaderBytes>(), sealed);
+  const bool intact = unseal(bytes.first<kHeaderBytes>(), sealed);
   auto header = parse_header(sealed.header);
-  if (header && !whole) {
+  if (header && !intact) {
     return Error{Code::protocol, 0, "the header of a greeting has a wrong checksum"};
   }
   return header;
 }
 
-bool greets(const Hello& hello, const PeerId& self, const Secret& secret) {
+bool is_valid_hello(const Hello& hello, const PeerId& self, const Secret& secret) {
   return same_secret(hello.secret, secret) && hello.receiver == self && hello.sender != self;
 }
 
-bool answers(const Hello& ack, const Hello& hello) {
+bool is_valid_ack(const Hello& ack, const Hello& hello) {
   return ack.sender == hello.receiver && ack.receiver == hello.sender && ack.nonce == hello.nonce &&
          ack.connection_index == hello.connection_index && ack.connections == hello.connections &&
          same_secret(ack.secret, hello.secret);
@@ -62,13 +63,13 @@ bool same_secret(const Secret& a, const Secret& b) {
   unsigned difference = 0;
   for (std::size_t i = 0; i < a.size(); ++i) {
     // Volatile keeps the compiler from leaving the loop early.
-    const volatile unsigned one = static_cast<unsigned>(a[i]) ^ static_cast<unsigned>(b[i]);
-    difference |= one;
+    const volatile unsigned bits = static_cast<unsigned>(a[i]) ^ static_cast<unsigned>(b[i]);
+    difference |= bits;
   }
   return difference == 0;
 }
 
-Nonce draw_nonce() {
+Nonce random_nonce() {
   Nonce nonce{};
   const ssize_t got = ::getrandom(nonce.data(), nonce.size(), 0);
   check(got == static_cast<ssize_t>(nonce.size()), "draw_nonce: getrandom failed");

@@ -1,4 +1,4 @@
-// The handshake's bytes and its judgement (docs/wire.md), without sockets. Any thread.
+// Encodes, parses and validates handshake messages (docs/wire.md). Does no I/O; thread-safe.
 #pragma once
 
 #include <array>
@@ -17,22 +17,26 @@ namespace atoll_core {
 using Secret = std::array<std::uint8_t, 32>;
 using Nonce = std::array<std::uint8_t, 16>;
 
-// A HELLO or HELLO_ACK with its frame header.
+// A greeting is a HELLO or HELLO_ACK together with its frame header.
 inline constexpr std::size_t kGreetingBytes = kHeaderBytes + kHelloBytes;
 using GreetingBytes = std::array<std::byte, kGreetingBytes>;
 
 [[nodiscard]] GreetingBytes encode_greeting(FrameType type, const Hello& hello);
+
 // Parses only the header, which may arrive before the rest.
 Result<FrameHeader> parse_greeting_header(std::span<const std::byte> bytes);
-// Refuses anything but a well-formed greeting of this type.
+
+// Parses a complete greeting. Fails unless it is well formed and of this type.
 Result<Hello> parse_greeting(FrameType type, std::span<const std::byte> bytes);
 
-// Whether a HELLO is one to `self` from another peer that knows the secret.
-[[nodiscard]] bool greets(const Hello& hello, const PeerId& self, const Secret& secret);
-// Whether a HELLO_ACK is the answer to this HELLO, from the peer that was meant.
-[[nodiscard]] bool answers(const Hello& ack, const Hello& hello);
-// Compares in constant time, so that a stranger cannot guess a secret byte by byte.
+// Returns whether a HELLO is addressed to `self` by another peer that knows the secret.
+[[nodiscard]] bool is_valid_hello(const Hello& hello, const PeerId& self, const Secret& secret);
+
+// Returns whether a HELLO_ACK answers this HELLO and comes from its intended receiver.
+[[nodiscard]] bool is_valid_ack(const Hello& ack, const Hello& hello);
+
+// Compares in constant time, so that an attacker cannot guess the secret byte by byte.
 [[nodiscard]] bool same_secret(const Secret& a, const Secret& b);
-[[nodiscard]] Nonce draw_nonce();
+[[nodiscard]] Nonce random_nonce();
 
 }  // namespace atoll_core

@@ -13,10 +13,10 @@ namespace atoll_core {
 
 namespace {
 
-// This many damaged frames in a row are no accident of the network, and end the link.
-constexpr std::uint32_t kMostDamaged = 16;
+// This many damaged frames in a row cannot be random corruption, and end the link.
+constexpr std::uint32_t kMaxDamagedInARow = 16;
 
-OutFrame bare_frame(FrameType type) {
+OutFrame empty_frame(FrameType type) {
   FrameHeader header;
   header.type = type;
   OutFrame frame;
@@ -24,32 +24,38 @@ OutFrame bare_frame(FrameType type) {
   return frame;
 }
 
-bool packs_over(const Connection& connection, Packing mode) {
+bool may_pack(const Connection& connection, Packing mode) {
   if (!connection.replaceable() || mode == Packing::never) return false;
-  return mode == Packing::always || !connection.stays_on_host();
+  return mode == Packing::always || !connection.is_same_host();
 }
 
-// A path may let handshakes through and nothing after them (one that drops large packets, one that
-// is up for moments). This many new connections count as a sign of life, until something comes on
-// one.
-constexpr std::uint32_t kMostUnproven = 2;
+// Some paths pass handshakes but nothing else, because they drop large packets or keep flapping. So
+// only this many consecutive repairs reset the silence timer before data must arrive.
+constexpr std::uint32_t kMaxRepairsWithoutData = 2;
 
 }  // namespace
 
 const char* link_end_name(LinkEnd reason) {
   switch (reason) {
-    case LinkEnd::unreachable: return "unreachable";
-    case LinkEnd::reset: return "reset";
-    case LinkEnd::silent: return "silent";
-    case LinkEnd::protocol: return "protocol";
-    case LinkEnd::bye: return "bye";
-    case LinkEnd::dropped: return "dropped";
-    case LinkEnd::died: return "died";
+    case LinkEnd::unreachable:
+      return "unreachable";
+    case LinkEnd::reset:
+      return "reset";
+    case LinkEnd::silent:
+      return "silent";
+    case LinkEnd::protocol:
+      return "protocol";
+    case LinkEnd::bye:
+      return "bye";
+    case LinkEnd::dropped:
+      return "dropped";
+    case LinkEnd::died:
+      return "died";
   }
   return "unknown";
 }
 
-LinkTally& LinkTally::operator+=(const LinkTally& other) {
+LinkCounters& LinkCounters::operator+=(const LinkCounters& other) {
   sent_bytes += other.sent_bytes;
   received_bytes += other.received_bytes;
   sending += other.sending;
@@ -68,55 +74,57 @@ Result<std::unique_ptr<Link>> Link::create(Poller& poller, const PeerId& peer,
                                            LinkTiming timing, LinkOwner& owner) {
   std::unique_ptr<Link> link(new Link(peer, timing, owner));
   for (auto& connection : connections) {
-    connection->slot = link->slots();
+    connection->subflow = link->subflows();
     if (Status status = connection->start(poller, *link); !status.ok()) {
       return status.error();
     }
-    connection->last_sent = connection->last_heard = link->last_received_;
-    link->packs_ = packs_over(*connection, owner.packing_pace().mode());
-    link->slots_.emplace_back().connection = std::move(connection);
+    connection->last_sent = connection->last_received = link->last_received_;
+    link->may_pack_ = may_pack(*connection, owner.packing_policy().mode());
+    link->subflows_.emplace_back().connection = std::move(connection);
   }
-  // A heartbeat at once: it says that this side unpacks.
-  if (link->packs_) link->slots_[0].connection->last_sent -= timing.heartbeat;
+
+  // Make the first heartbeat due now. It announces that this side can unpack payloads.
+  if (link->may_pack_) link->subflows_[0].connection->last_sent -= timing.heartbeat;
   return link;
 }
 
 std::uint32_t Link::connections() const {
   return static_cast<std::uint32_t>(
-      std::count_if(slots_.begin(), slots_.end(), [](const Slot& slot) { return slot.connection != nullptr; }));
+      std::count_if(subflows_.begin(), subflows_.end(),
+                    [](const Subflow& subflow) { return subflow.connection != nullptr; }));
 }
 
-bool Link::is_empty(std::uint32_t slot) const {
-  return slot < slots_.size() && slots_[slot].connection == nullptr;
+bool Link::is_disconnected(std::uint32_t subflow) const {
+  return subflow < subflows_.size() && subflows_[subflow].connection == nullptr;
 }
 
-LinkTally Link::tally(Nanos now) const {
-  LinkTally tally = tally_;
-  tally.sending += sending_since_ == kNever ? 0 : now - sending_since_;
-  tally.receiving += receiving_since_ == kNever ? 0 : now - receiving_since_;
-  return tally;
+LinkCounters Link::counters(Nanos now) const {
+  LinkCounters counters = counters_;
+  counters.sending += sending_since_ == kNever ? 0 : now - sending_since_;
+  counters.receiving += receiving_since_ == kNever ? 0 : now - receiving_since_;
+  return counters;
 }
 
-TcpFigures Link::figures() const {
-  TcpFigures all{.retransmitted = past_retransmitted_};
-  for (const Slot& slot : slots_) {
-    if (!slot.connection) {
+TcpStats Link::tcp_stats() const {
+  TcpStats total{.retransmitted = past_retransmitted_};
+  for (const Subflow& subflow : subflows_) {
+    if (!subflow.connection) {
       continue;
     }
-    const TcpFigures one = slot.connection->figures();
-    all.retransmitted += one.retransmitted;
-    if (one.round_trip > 0 && (all.round_trip == 0 || one.round_trip < all.round_trip)) {
-      all.round_trip = one.round_trip;
+    const TcpStats one = subflow.connection->tcp_stats();
+    total.retransmitted += one.retransmitted;
+    if (one.round_trip > 0 && (total.round_trip == 0 || one.round_trip < total.round_trip)) {
+      total.round_trip = one.round_trip;
     }
   }
-  return all;
+  return total;
 }
 
 // ---- receiving ----------------------------------------------------------------------------------
 
-void Link::ready(Connection& connection, std::uint32_t events) {
-  if (stage_ == Stage::leaving) {
-    depart();
+void Link::on_events(Connection& connection, std::uint32_t events) {
+  if (stage_ == Stage::closing) {
+    continue_close();
   }
   if (stage_ != Stage::up) {
     return;
@@ -126,55 +134,58 @@ void Link::ready(Connection& connection, std::uint32_t events) {
   }
   if ((events & EPOLLOUT) != 0 && stage_ == Stage::up && !connection.retired()) {
     write_to(connection);
-    note_sending(monotonic_now());
+    stop_sending_if_idle(monotonic_now());
   }
 }
 
 void Link::receive_from(Connection& connection) {
-  const std::uint64_t before = tally_.received_bytes;
+  const std::uint64_t before = counters_.received_bytes;
   Status status = connection.receive();
-  if (tally_.received_bytes != before) {
-    last_received_ = connection.last_heard = monotonic_now();
-    unproven_ = 0;
+  if (counters_.received_bytes != before) {
+    last_received_ = connection.last_received = monotonic_now();
+    repairs_without_data_ = 0;
   }
   if (status.ok() || stage_ != Stage::up || connection.retired()) {
     return;
   }
   const Error& error = status.error();
   const bool damaged = error.code == Code::io && error.sys_errno == EBADMSG;
-  tally_.damaged += damaged ? 1 : 0;
-  if (damaged && ++slots_[connection.slot].damaged >= kMostDamaged) {
+  counters_.damaged += damaged ? 1 : 0;
+  if (damaged && ++subflows_[connection.subflow].damaged >= kMaxDamagedInARow) {
     fail(LinkEnd::protocol, "frame after frame arrived damaged");
   } else if (error.code == Code::protocol) {
     fail(LinkEnd::protocol, error.message);
-  } else if (byes_ > 0) {
+  } else if (byes_received_ > 0) {
     fail(LinkEnd::bye, "the peer said bye");
   } else if (error.sys_errno == ETIMEDOUT) {
-    lose(connection.slot, LinkEnd::silent, "the peer acknowledged nothing: " + error.message);
+    lose_connection(connection.subflow, LinkEnd::silent,
+                    "the peer acknowledged nothing: " + error.message);
   } else {
-    lose(connection.slot, LinkEnd::reset, error.message);
+    lose_connection(connection.subflow, LinkEnd::reset, error.message);
   }
 }
 
 Status Link::deliver(Connection& connection, const FrameHeader& header,
-                     std::span<const std::byte> payload, bool thrown_away) {
-  Slot& slot = slots_[connection.slot];
+                     std::span<const std::byte> payload, bool discarded) {
+  Subflow& subflow = subflows_[connection.subflow];
   if (header.type == FrameType::heartbeat) {
     peer_unpacks_ = (header.phase & kUnpacks) != 0;
-    return connection.replaceable() ? heard_count(slot, header.sequence) : Status(Unit{});
+    return connection.replaceable() ? on_ack(subflow, header.sequence) : Status(Unit{});
   }
   if (connection.replaceable()) {
-    slot.damaged = 0;
-    slot.log.arrived(kHeaderBytes + header.length);
-    if (slot.log.ack_due()) {
-      want_flush();
+    subflow.damaged = 0;
+    subflow.log.arrived(kHeaderBytes + header.length);
+    if (subflow.log.ack_due()) {
+      request_flush();
     }
   }
-  if (thrown_away) {
+  if (discarded) {
     return Unit{};
   }
   switch (header.type) {
-    case FrameType::bye: heard_bye(connection); return Unit{};
+    case FrameType::bye:
+      on_bye(connection);
+      return Unit{};
     case FrameType::hello:
     case FrameType::hello_ack:
     case FrameType::relay_ask:
@@ -186,106 +197,108 @@ Status Link::deliver(Connection& connection, const FrameHeader& header,
   }
 }
 
-Status Link::heard_count(Slot& slot, std::uint64_t received) {
-  const bool was_full = slot.log.full();
-  Status status = slot.log.acknowledged(received);
-  if (was_full && !slot.log.full()) {
-    want_flush();
+Status Link::on_ack(Subflow& subflow, std::uint64_t received) {
+  const bool was_full = subflow.log.full();
+  Status status = subflow.log.acknowledged(received);
+  if (was_full && !subflow.log.full()) {
+    request_flush();
   }
   return status;
 }
 
-// A BYE is the last frame of its connection; others may still carry what was sent before it. A slot
-// that is empty has nothing to carry any more: a leaving peer repairs nothing.
-void Link::heard_bye(Connection& connection) {
+// A BYE is the last frame on its connection, but other connections may still carry earlier frames.
+// Disconnected subflows are not waited for, because a closing peer repairs nothing.
+void Link::on_bye(Connection& connection) {
   connection.retire();
-  ++byes_;
-  if (std::all_of(slots_.begin(), slots_.end(), [](const Slot& slot) {
-        return !slot.connection || slot.connection->retired();
+  ++byes_received_;
+  if (std::all_of(subflows_.begin(), subflows_.end(), [](const Subflow& subflow) {
+        return !subflow.connection || subflow.connection->retired();
       })) {
     fail(LinkEnd::bye, "the peer said bye");
   }
 }
 
-void Link::received(std::size_t bytes) { tally_.received_bytes += bytes; }
+void Link::on_bytes_received(std::size_t bytes) {
+  counters_.received_bytes += bytes;
+}
 
-void Link::sent(std::size_t bytes) {
-  tally_.sent_bytes += bytes;
-  if (packs_) owner_.packing_pace().sent(bytes);
+void Link::on_bytes_sent(std::size_t bytes) {
+  counters_.sent_bytes += bytes;
+  if (may_pack_) owner_.packing_policy().sent(bytes);
   if (!in_use_) return;
   if (const Nanos now = monotonic_now(); in_use_->due(now)) {
     const std::uint32_t before = in_use_->count();
     in_use_->observe(path(), now);
-    if (in_use_->count() > before && !over()) want_flush();
+    if (in_use_->count() > before && !is_closed()) request_flush();
   }
 }
 
-void Link::inside_payload(bool inside) {
-  if (inside && payloads_++ == 0) {
+void Link::set_receiving(bool receiving) {
+  if (receiving && payloads_++ == 0) {
     receiving_since_ = monotonic_now();
-  } else if (!inside && --payloads_ == 0 && receiving_since_ != kNever) {
-    tally_.receiving += monotonic_now() - receiving_since_;
+  } else if (!receiving && --payloads_ == 0 && receiving_since_ != kNever) {
+    counters_.receiving += monotonic_now() - receiving_since_;
     receiving_since_ = kNever;
   }
 }
 
-// ---- time and the end ---------------------------------------------------------------------------
+// ---- timers and shutdown ------------------------------------------------------------------------
 
 Nanos Link::tick(Nanos now) {
-  spent_.clear();
+  lost_connections_.clear();
   if (stage_ != Stage::up) {
     return kNever;
   }
   if (connections() > 0 && now - last_received_ >= timing_.silence) {
-    fail(LinkEnd::silent, "nothing was heard for " +
-                             std::to_string((now - last_received_) / kMillisecond) + " ms");
+    fail(LinkEnd::silent,
+         "nothing was heard for " + std::to_string((now - last_received_) / kMillisecond) + " ms");
     return kNever;
   }
   Nanos next = kNever;
-  for (Slot& slot : slots_) {
-    if (!slot.connection) {
-      const Nanos due = repair_deadline(slot);
+  for (Subflow& subflow : subflows_) {
+    if (!subflow.connection) {
+      const Nanos due = repair_deadline(subflow);
       if (now >= due) {
-        fail(slot.reason, slot.why + "; no other connection took its place within " +
-                              std::to_string((now - slot.lost_at) / kMillisecond) + " ms");
+        fail(subflow.reason, subflow.message + "; no other connection took its place within " +
+                                 std::to_string((now - subflow.lost_at) / kMillisecond) + " ms");
       }
       next = std::min(next, due);
-    } else if (!slot.connection->retired()) {
-      beat(slot, now, next);
+    } else if (!subflow.connection->retired()) {
+      tick_subflow(subflow, now, next);
     }
     if (stage_ != Stage::up) {
       return kNever;
     }
   }
-  return spent_.empty() ? next : now;
+  return lost_connections_.empty() ? next : now;
 }
 
-// Heartbeats, and the silence of one connection among others. False when the connection is lost.
-bool Link::beat(Slot& slot, Nanos now, Nanos& next) {
-  Connection& connection = *slot.connection;
-  if (connection.unread()) {
+// Sends a heartbeat if one is due, and drops the connection if it has gone silent. Lowers `next` to
+// the subflow's next deadline.
+void Link::tick_subflow(Subflow& subflow, Nanos now, Nanos& next) {
+  Connection& connection = *subflow.connection;
+  if (connection.has_unread_input()) {
     receive_from(connection);
     if (stage_ != Stage::up || connection.retired()) {
-      return false;
+      return;
     }
   }
-  if (now - connection.last_heard >= timing_.silence) {
-    lose(connection.slot, LinkEnd::silent, "one connection was silent");
-    return false;
+  if (now - connection.last_received >= timing_.silence) {
+    lose_connection(connection.subflow, LinkEnd::silent, "one connection was silent");
+    return;
   }
   Nanos due = connection.last_sent + timing_.heartbeat;
   if (now >= due) {
     due = now + timing_.heartbeat;
     if (!connection.writing()) {
-      connection.append(heartbeat(slot));
+      connection.append(make_heartbeat(subflow));
       write_to(connection);
       if (stage_ != Stage::up || connection.retired()) {
-        return false;
+        return;
       }
     }
   }
-  next = std::min({next, due, connection.last_heard + timing_.silence});
-  return true;
+  next = std::min({next, due, connection.last_received + timing_.silence});
 }
 
 void Link::fail(LinkEnd reason, const std::string& message) {
@@ -295,26 +308,25 @@ void Link::fail(LinkEnd reason, const std::string& message) {
   stage_ = Stage::ended;
   const Nanos now = monotonic_now();
   stop_sending(now);
-  const LinkTally total = tally(now);
-  tally_ = total;
+  counters_ = counters(now);
   receiving_since_ = kNever;
-  owner_.ended(*this, reason, message);
+  owner_.on_link_ended(*this, reason, message);
 }
 
-void Link::leave() {
-  check(stage_ == Stage::up, "Link::leave: it has ended");
-  stage_ = Stage::leaving;
+void Link::begin_close() {
+  check(stage_ == Stage::up, "Link::begin_close: it has ended");
+  stage_ = Stage::closing;
   stop_sending(monotonic_now());
   receiving_since_ = kNever;
-  queue_.drop_donations();
+  queue_.drop_state_replies();
   queue_.drop_filler();
 }
 
-bool Link::depart() {
-  spent_.clear();
+bool Link::continue_close() {
+  lost_connections_.clear();
   bool writing = false;
-  for (const Slot& slot : slots_) {
-    Connection* connection = slot.connection.get();
+  for (const Subflow& subflow : subflows_) {
+    Connection* connection = subflow.connection.get();
     if (connection == nullptr || connection->retired()) {
       continue;
     }
@@ -324,216 +336,226 @@ bool Link::depart() {
       writing = writing || connection->writing();
     }
   }
-  bool gone = true;
-  for (const Slot& slot : slots_) {
-    Connection* connection = slot.connection.get();
+  bool closed = true;
+  for (const Subflow& subflow : subflows_) {
+    Connection* connection = subflow.connection.get();
     if (connection == nullptr || connection->retired()) {
       continue;
     }
-    gone = false;
+    closed = false;
     // BYE is sent last, because one connection's frames may arrive after another's BYE.
-    if (!writing && !farewell_) {
-      connection->append(bare_frame(FrameType::bye));
+    if (!writing && !bye_sent_) {
+      connection->append(empty_frame(FrameType::bye));
       if (!connection->flush().ok()) {
         connection->retire();
       }
     }
-    if (farewell_ && !connection->retired() && !connection->writing()) {
+    if (bye_sent_ && !connection->retired() && !connection->writing()) {
       connection->finish_writing();
     }
   }
-  farewell_ = farewell_ || !writing;
-  return gone;
+  bye_sent_ = bye_sent_ || !writing;
+  return closed;
 }
 
 // ---- sending ------------------------------------------------------------------------------------
 
 void Link::send_control(OutFrame frame) {
   queue_.push_control(std::move(frame));
-  queued();
+  on_queued();
 }
 
 void Link::data_waiting() {
   queue_.data_waiting();
-  queued();
+  on_queued();
 }
 
-void Link::donate(Donation donation) {
-  queue_.push_donation(std::move(donation));
-  queued();
+void Link::send_state(StateReply reply) {
+  queue_.push_state_reply(std::move(reply));
+  on_queued();
 }
 
 void Link::send_filler(OutFrame frame) {
   queue_.push_filler(std::move(frame));
-  queued();
+  on_queued();
 }
 
-void Link::queued() {
+void Link::on_queued() {
   if (sending_since_ == kNever && stage_ == Stage::up) {
     sending_since_ = monotonic_now();
-    if (packs_) owner_.packing_pace().begin_sending(sending_since_);
+    if (may_pack_) owner_.packing_policy().begin_sending(sending_since_);
   }
-  want_flush();
+  request_flush();
 }
 
-void Link::want_flush() {
-  if (!flush_wanted_) {
-    flush_wanted_ = true;
-    owner_.wants_flush(*this);
+void Link::request_flush() {
+  if (!flush_requested_) {
+    flush_requested_ = true;
+    owner_.schedule_flush(*this);
   }
 }
 
+// Picks the next frame for a connection: a due ack, then retransmissions, then the queue.
 bool Link::take(Connection& connection, OutFrame& frame) {
-  Slot& slot = slots_[connection.slot];
-  if (slot.log.ack_due()) {
-    frame = heartbeat(slot);
+  Subflow& subflow = subflows_[connection.subflow];
+  if (subflow.log.ack_due()) {
+    frame = make_heartbeat(subflow);
     return true;
   }
-  const auto pull = [this](OutFrame& data) { return pull_in_time(data); };
-  if (slot.log.take_again(frame)) return true;
-  if (slot.log.full() || !is_in_use(connection.slot) || !queue_.take(frame, pull)) return false;
+  const auto pull = [this](OutFrame& data) { return pull_paced(data); };
+  if (subflow.log.take_again(frame)) return true;
+  if (subflow.log.full() || !is_in_use(connection.subflow) || !queue_.take(frame, pull)) {
+    return false;
+  }
   if (frame.header[3] == static_cast<std::byte>(FrameType::state_data)) pack_payload(frame);
   return true;
 }
 
-void Link::spare_connections() {
-  if (path().least_round_trip_s > 0) in_use_.emplace();
+void Link::limit_connections_in_use() {
+  if (path().min_round_trip_s > 0) in_use_.emplace();
 }
 
-// The first connections that live are in use, so a spare one stands in for one that is lost.
-bool Link::is_in_use(std::uint32_t slot) const {
-  const auto lives = [](const Slot& one) { return one.connection && !one.connection->retired(); };
-  return !in_use_ || std::count_if(slots_.begin(), slots_.begin() + slot, lives) < in_use_->count();
+// The first live connections are the ones in use, so a spare takes over when one is lost.
+bool Link::is_in_use(std::uint32_t subflow) const {
+  const auto is_live = [](const Subflow& one) {
+    return one.connection && !one.connection->retired();
+  };
+  return !in_use_ ||
+         std::count_if(subflows_.begin(), subflows_.begin() + subflow, is_live) < in_use_->count();
 }
 
-void Link::wrote(Connection& connection, OutFrame frame) {
-  slots_[connection.slot].log.wrote(std::move(frame));
+void Link::on_frame_written(Connection& connection, OutFrame frame) {
+  subflows_[connection.subflow].log.wrote(std::move(frame));
 }
 
-// A heartbeat also acknowledges the frames received on its slot.
-OutFrame Link::heartbeat(Slot& slot) {
+// A heartbeat also acknowledges the frames received on its subflow.
+OutFrame Link::make_heartbeat(Subflow& subflow) {
   FrameHeader header;
-  header.sequence = slot.log.acknowledge();
+  header.sequence = subflow.log.acknowledge();
   header.phase = kUnpacks;
   OutFrame frame;
   frame.header = encode_header(header);
   return frame;
 }
 
-// Ends the interval of sending when nothing is left.
-void Link::note_sending(Nanos now) {
+// Stops the sending timer if nothing is left to send.
+void Link::stop_sending_if_idle(Nanos now) {
   const bool busy =
-      held_until_ != kNever || !queue_.empty() || std::any_of(slots_.begin(), slots_.end(), [](const Slot& slot) {
-        return slot.log.again() || (slot.connection && slot.connection->writing());
+      held_until_ != kNever || !queue_.empty() ||
+      std::any_of(subflows_.begin(), subflows_.end(), [](const Subflow& subflow) {
+        return subflow.log.again() || (subflow.connection && subflow.connection->writing());
       });
   if (!busy) stop_sending(now);
 }
 
 void Link::stop_sending(Nanos now) {
   if (sending_since_ == kNever) return;
-  tally_.sending += now - sending_since_;
+  counters_.sending += now - sending_since_;
   sending_since_ = kNever;
-  if (packs_) owner_.packing_pace().end_sending(now);
+  if (may_pack_) owner_.packing_policy().end_sending(now);
 }
 
 void Link::write_to(Connection& connection) {
-  const std::uint64_t before = tally_.sent_bytes;
+  const std::uint64_t before = counters_.sent_bytes;
   Status status = connection.flush();
-  if (tally_.sent_bytes != before) {
+  if (counters_.sent_bytes != before) {
     connection.last_sent = monotonic_now();
   }
   if (!status.ok() && stage_ == Stage::up) {
-    // The peer may have said why before it closed: read that first.
+    // The peer may have sent a reason before it closed, so read that first.
     receive_from(connection);
     if (stage_ != Stage::up || connection.retired()) {
       return;
     }
-    const std::string why = "sending failed: " + status.error().message;
+    const std::string message = "sending failed: " + status.error().message;
     if (status.error().code == Code::protocol) {
-      fail(LinkEnd::protocol, why);
+      fail(LinkEnd::protocol, message);
     } else {
-      lose(connection.slot, LinkEnd::reset, why);
+      lose_connection(connection.subflow, LinkEnd::reset, message);
     }
   }
 }
 
 void Link::flush() {
-  flush_wanted_ = false;
+  flush_requested_ = false;
   if (stage_ != Stage::up) {
     return;
   }
-  // Each connection in turn begins, so that connections which are never full share the work.
-  const std::size_t count = slots_.size();
+
+  // Rotate the first connection, so that the load is shared even if none ever fills up.
+  const std::size_t count = subflows_.size();
   for (std::size_t i = 0; i < count && stage_ == Stage::up; ++i) {
-    Slot& slot = slots_[(turn_ + i) % count];
-    const bool work = !queue_.empty() || slot.log.again() || slot.log.ack_due();
-    if (work && slot.connection && !slot.connection->blocked() && !slot.connection->retired()) {
-      write_to(*slot.connection);
+    Subflow& subflow = subflows_[(first_subflow_ + i) % count];
+    const bool has_work = !queue_.empty() || subflow.log.again() || subflow.log.ack_due();
+    if (has_work && subflow.connection && !subflow.connection->blocked() &&
+        !subflow.connection->retired()) {
+      write_to(*subflow.connection);
     }
   }
-  turn_ = (turn_ + 1) % (in_use_ ? std::min<std::size_t>(count, in_use_->count()) : count);
-  note_sending(monotonic_now());
+  first_subflow_ =
+      (first_subflow_ + 1) % (in_use_ ? std::min<std::size_t>(count, in_use_->count()) : count);
+  stop_sending_if_idle(monotonic_now());
 }
 
 void Link::forget(OpId op) {
   queue_.purge(op);
-  for (Slot& slot : slots_) {
-    slot.log.forget(op);
-    if (slot.connection) {
-      slot.connection->forget(op);
+  for (Subflow& subflow : subflows_) {
+    subflow.log.forget(op);
+    if (subflow.connection) {
+      subflow.connection->forget(op);
     }
   }
 }
 
-// ---- pacing: it limits data; other frames are small or have limits of their own -----------------
+// ---- pacing (of data only; other frames are small or limited elsewhere) -------------------------
 
-bool Link::expect(double bytes_per_s) {
-  const bool news = pacer_.expect(path().least_round_trip_s > 0 ? bytes_per_s : 0);
-  let_go();
-  return news;
+bool Link::set_expected_rate(double bytes_per_s) {
+  const bool changed = pacer_.set_expected_rate(path().min_round_trip_s > 0 ? bytes_per_s : 0);
+  resume_held_data();
+  return changed;
 }
 
-void Link::unleash(bool free) {
-  if (free == free_) return;
-  free_ = free;
-  let_go();
+void Link::suspend_pacing(bool suspended) {
+  if (suspended == pacing_suspended_) return;
+  pacing_suspended_ = suspended;
+  resume_held_data();
 }
 
 // Retries the data that pacing has held back.
-void Link::let_go() {
+void Link::resume_held_data() {
   if (held_until_ == kNever) return;
   held_until_ = kNever;
   data_waiting();
 }
 
-bool Link::pull_in_time(OutFrame& frame) {
+bool Link::pull_paced(OutFrame& frame) {
   const double pace = pace_bytes_per_s();
   if (pace == 0) return pull(frame);
   const Nanos now = monotonic_now();
-  if (!budget_.open(pace, now)) {
-    held_until_ = budget_.opens_at(pace);
-    owner_.keeps_pace(*this, held_until_);
+  if (!bucket_.allows(pace, now)) {
+    held_until_ = bucket_.next_allowed_at(pace);
+    owner_.schedule_pacing(*this, held_until_);
     return false;
   }
   if (!pull(frame)) return false;
-  budget_.spend(frame.size());
+  bucket_.spend(frame.size());
   return true;
 }
 
-Nanos Link::keep_pace(Nanos now) {
+Nanos Link::tick_pacing(Nanos now) {
   if (stage_ != Stage::up || pacer_.bytes_per_s() == 0) return kNever;
-  if (now >= held_until_) let_go();
+  if (now >= held_until_) resume_held_data();
   return held_until_;
 }
 
 bool Link::observe_path(Nanos now) {
   if (stage_ != Stage::up || pacer_.bytes_per_s() == 0) return false;
-  pacer_.observe(path(), free_ ? kNever : sending_since_, now);
+  pacer_.observe(path(), pacing_suspended_ ? kNever : sending_since_, now);
   if (sending_since_ == kNever) return false;
-  if (renewed_at_ == kNever || now - renewed_at_ >= kRenewEvery) {
-    renewed_at_ = now;
-    for (Slot& slot : slots_) {
-      if (slot.connection) slot.connection->renew();
+  if (bbr_restarted_at_ == kNever || now - bbr_restarted_at_ >= kBbrRestartInterval) {
+    bbr_restarted_at_ = now;
+    for (Subflow& subflow : subflows_) {
+      if (subflow.connection) subflow.connection->restart_congestion_control();
     }
   }
   return true;
@@ -542,22 +564,22 @@ bool Link::observe_path(Nanos now) {
 // Sums the counters of the connections in use. The path's round trip is the shortest that any has
 // seen.
 PathCounts Link::path() const {
-  PathCounts all;
+  PathCounts total;
   std::uint32_t counted = 0;
-  for (const Slot& slot : slots_) {
-    if (!slot.connection || !is_in_use(slot.connection->slot)) continue;
-    const PathCounts one = slot.connection->path();
-    if (one.least_round_trip_s == 0) continue;
-    all.sent_bytes += one.sent_bytes;
-    all.resent_bytes += one.resent_bytes;
-    all.acked_bytes += one.acked_bytes;
-    all.round_trip_s += one.round_trip_s;
-    if (counted++ == 0 || one.least_round_trip_s < all.least_round_trip_s) {
-      all.least_round_trip_s = one.least_round_trip_s;
+  for (const Subflow& subflow : subflows_) {
+    if (!subflow.connection || !is_in_use(subflow.connection->subflow)) continue;
+    const PathCounts one = subflow.connection->path();
+    if (one.min_round_trip_s == 0) continue;
+    total.sent_bytes += one.sent_bytes;
+    total.resent_bytes += one.resent_bytes;
+    total.acked_bytes += one.acked_bytes;
+    total.round_trip_s += one.round_trip_s;
+    if (counted++ == 0 || one.min_round_trip_s < total.min_round_trip_s) {
+      total.min_round_trip_s = one.min_round_trip_s;
     }
   }
-  if (counted > 0) all.round_trip_s /= counted;
-  return all;
+  if (counted > 0) total.round_trip_s /= counted;
+  return total;
 }
 
 // ---- packing payloads ---------------------------------------------------------------------------
@@ -568,35 +590,36 @@ bool Link::pull(OutFrame& frame) {
   return true;
 }
 
+// Replaces the payload by its packed form if the policy finds it worthwhile.
 void Link::pack_payload(OutFrame& frame) {
-  if (!packs_ || !peer_unpacks_ || frame.payload.size() < kLeastPacked) return;
-  PackingPace& pace = owner_.packing_pace();
-  const Nanos begun = monotonic_now();
-  const double least = pace.least_saving(begun);
-  if (least >= 1) return;
+  if (!may_pack_ || !peer_unpacks_ || frame.payload.size() < kLeastPacked) return;
+  PackingPolicy& policy = owner_.packing_policy();
+  const Nanos started_at = monotonic_now();
+  const double min_saving = policy.min_saving(started_at);
+  if (min_saving >= 1) return;
   const std::size_t bytes = frame.payload.size();
-  Packed packed = pack(frame.payload, least);
+  Packed packed = pack(frame.payload, min_saving);
   if (packed.bytes.empty()) return;
-  pace.took(bytes, monotonic_now() - begun);
+  policy.record_cost(bytes, monotonic_now() - started_at);
   auto header = parse_header(frame.header);
   check(header.ok(), "Link: a frame of its own does not parse");
   header.value().phase |= kPacked;
   header.value().length = static_cast<std::uint32_t>(packed.bytes.size());
   frame.header = encode_header(header.value());
-  tally_.saved_bytes += bytes - packed.bytes.size();
+  counters_.saved_bytes += bytes - packed.bytes.size();
   frame.payload = packed.bytes;
   frame.keep = std::move(packed.memory);
   frame.owned = {};
 }
 
-// A packed payload is received into memory of the connection: it has another length than what it is
-// placed as.
+// A packed payload is shorter than its destination, so the connection receives it into its own
+// memory.
 Destination Link::place(const FrameHeader& header) {
   return is_packed(header) ? Destination{} : owner_.place(*this, header);
 }
 
-void Link::displaced(const FrameHeader& header) {
-  if (!is_packed(header)) owner_.displaced(*this, header);
+void Link::unplace(const FrameHeader& header) {
+  if (!is_packed(header)) owner_.unplace(*this, header);
 }
 
 Status Link::deliver_packed(FrameHeader header, std::span<const std::byte> packed) {
@@ -605,7 +628,7 @@ Status Link::deliver_packed(FrameHeader header, std::span<const std::byte> packe
   header.phase &= static_cast<std::uint16_t>(~kPacked);
   header.length = static_cast<std::uint32_t>(size.value());
   const Destination destination = owner_.place(*this, header);
-  if (over()) return Unit{};
+  if (is_closed()) return Unit{};
   std::span<std::byte> payload = destination.span;
   if (payload.empty()) {
     unpacked_.resize(size.value());
@@ -617,111 +640,113 @@ Status Link::deliver_packed(FrameHeader header, std::span<const std::byte> packe
 
 // ---- replacing lost connections -----------------------------------------------------------------
 
-// Takes the connection out. What was sent on it is kept until the other side has said what it has.
-void Link::empty(Slot& slot, LinkEnd reason, const std::string& why) {
-  past_retransmitted_ += slot.connection->figures().retransmitted;
-  slot.connection->cut();
-  slot.log.lost(slot.connection->reclaim());
-  spent_.push_back(std::move(slot.connection));
-  slot.lost_at = monotonic_now();
-  slot.reason = reason;
-  slot.why = why;
+// Removes the connection. Its frames are kept until the peer reports how many it received.
+void Link::disconnect(Subflow& subflow, LinkEnd reason, const std::string& message) {
+  past_retransmitted_ += subflow.connection->tcp_stats().retransmitted;
+  subflow.connection->abort();
+  subflow.log.lost(subflow.connection->reclaim());
+  lost_connections_.push_back(std::move(subflow.connection));
+  subflow.lost_at = monotonic_now();
+  subflow.reason = reason;
+  subflow.message = message;
   if (connections() == 0) {
-    all_lost_at_ = slot.lost_at;
+    all_lost_at_ = subflow.lost_at;
   }
 }
 
-void Link::lose(std::uint32_t index, LinkEnd reason, const std::string& why) {
-  Slot& slot = slots_[index];
-  if (!slot.connection->replaceable()) {
-    fail(reason, why);
+// Starts the repair of a subflow, or ends the link if it cannot be repaired.
+void Link::lose_connection(std::uint32_t index, LinkEnd reason, const std::string& message) {
+  Subflow& subflow = subflows_[index];
+  if (!subflow.connection->replaceable()) {
+    fail(reason, message);
     return;
   }
-  empty(slot, reason, why);
-  repair_ = owner_.lost(*this, index);
+  disconnect(subflow, reason, message);
+  repair_ = owner_.on_connection_lost(*this, index);
   if (repair_ == Repair::none) {
-    fail(reason, why);
+    fail(reason, message);
   } else if (in_use_) {
-    want_flush();
+    request_flush();
   }
 }
 
-// The peer knows best whether it can dial, so it gets the full time while something still lives.
-Nanos Link::repair_deadline(const Slot& slot) const {
+// While any connection is alive, the peer gets the full silence timeout to redial.
+Nanos Link::repair_deadline(const Subflow& subflow) const {
   const bool only_peer = repair_ == Repair::by_peer && connections() == 0;
-  return only_peer ? std::min(all_lost_at_ + timing_.grace, slot.lost_at + timing_.silence)
-                   : slot.lost_at + timing_.silence;
+  return only_peer ? std::min(all_lost_at_ + timing_.grace, subflow.lost_at + timing_.silence)
+                   : subflow.lost_at + timing_.silence;
 }
 
-void Link::describe(std::uint32_t index, Hello& hello) {
-  Slot& slot = slots_.at(index);
+void Link::fill_repair_hello(std::uint32_t index, Hello& hello) {
+  Subflow& subflow = subflows_.at(index);
   hello.flags |= kHelloRepair;
   hello.connection_index = index;
-  hello.connections = slots();
-  hello.received = slot.log.received();
-  hello.attempt = slot.attempts.next();
+  hello.connections = subflows();
+  hello.received = subflow.log.received();
+  hello.attempt = subflow.attempts.next();
 }
 
-bool Link::make_way(const Hello& hello, Hello& ack) {
+bool Link::accept_repair(const Hello& hello, Hello& ack) {
   const std::uint32_t index = hello.connection_index;
-  if (stage_ != Stage::up || index >= slots_.size() ||
-      !slots_[index].attempts.admits(hello.attempt)) {
+  if (stage_ != Stage::up || index >= subflows_.size() ||
+      !subflows_[index].attempts.admits(hello.attempt)) {
     return false;
   }
-  Slot& slot = slots_[index];
-  if (slot.connection && (slot.connection->retired() || !slot.connection->replaceable())) {
-    return false;  // it has said BYE, or never was on this way
+  Subflow& subflow = subflows_[index];
+  if (subflow.connection && (subflow.connection->retired() || !subflow.connection->replaceable())) {
+    return false;  // it has received BYE, or uses shared memory
   }
-  ack.attempt = slot.attempts.admit(hello.attempt);
-  if (slot.connection) {
-    empty(slot, LinkEnd::reset, "the peer gave the connection up");
+  ack.attempt = subflow.attempts.admit(hello.attempt);
+  if (subflow.connection) {
+    disconnect(subflow, LinkEnd::reset, "the peer gave the connection up");
     if (connections() == 0) {
       repair_ = Repair::by_peer;
     }
   }
-  ack.received = slot.log.received();
+  ack.received = subflow.log.received();
   return true;
 }
 
 void Link::resume(Poller& poller, std::unique_ptr<Connection> connection, const Hello& peer) {
   const std::uint32_t index = peer.connection_index;
-  if (stage_ != Stage::up || !is_empty(index)) {
+  if (stage_ != Stage::up || !is_disconnected(index)) {
     return;
   }
-  Slot& slot = slots_[index];
-  slot.attempts.established(peer.attempt);
-  if (Status status = slot.log.resume(peer.received); !status.ok()) {
+  Subflow& subflow = subflows_[index];
+  subflow.attempts.established(peer.attempt);
+  if (Status status = subflow.log.resume(peer.received); !status.ok()) {
     fail(LinkEnd::protocol, status.error().message);
     return;
   }
-  connection->slot = index;
+  connection->subflow = index;
   if (Status status = connection->start(poller, *this); !status.ok()) {
     fail(LinkEnd::reset, status.error().message);
     return;
   }
-  connection->last_sent = connection->last_heard = monotonic_now();
-  if (unproven_ < kMostUnproven) {
-    ++unproven_;
-    last_received_ = connection->last_heard;
+  connection->last_sent = connection->last_received = monotonic_now();
+  if (repairs_without_data_ < kMaxRepairsWithoutData) {
+    ++repairs_without_data_;
+    last_received_ = connection->last_received;
   }
-  slot.connection = std::move(connection);
+  subflow.connection = std::move(connection);
   all_lost_at_ = kNever;
-  ++tally_.repairs;
-  queued();
+  ++counters_.repairs;
+  on_queued();
 }
 
-void Link::give_up(std::uint32_t index, const std::string& message) {
-  if (stage_ != Stage::up || !is_empty(index)) {
+void Link::abandon_repair(std::uint32_t index, const std::string& message) {
+  if (stage_ != Stage::up || !is_disconnected(index)) {
     return;
   }
-  // The peer may have said why, where it still could.
-  for (std::size_t i = 0; i < slots_.size() && stage_ == Stage::up; ++i) {
-    if (slots_[i].connection && !slots_[i].connection->retired()) {
-      receive_from(*slots_[i].connection);
+
+  // The peer may have sent a reason on one of the remaining connections.
+  for (std::size_t i = 0; i < subflows_.size() && stage_ == Stage::up; ++i) {
+    if (subflows_[i].connection && !subflows_[i].connection->retired()) {
+      receive_from(*subflows_[i].connection);
     }
   }
   if (stage_ == Stage::up) {
-    fail(slots_[index].reason, slots_[index].why + "; " + message);
+    fail(subflows_[index].reason, subflows_[index].message + "; " + message);
   }
 }
 

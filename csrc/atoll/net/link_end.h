@@ -1,4 +1,4 @@
-// Why a link ended, or never came up. A value. Any thread.
+// The reasons why a link ends or fails to come up.
 #pragma once
 
 #include <cstdint>
@@ -6,13 +6,13 @@
 namespace atoll_core {
 
 enum class LinkEnd : std::uint8_t {
-  unreachable = 1,  // dialled in vain
+  unreachable = 1,  // dialling timed out
   reset = 2,        // a connection closed or failed
-  silent = 3,       // nothing was heard for `silence`
-  protocol = 4,     // the peer broke the wire format
+  silent = 3,       // nothing was received for `silence`
+  protocol = 4,     // the peer violated the wire format
   bye = 5,          // the peer ended it on purpose
   dropped = 6,      // this side ended it on purpose
-  died = 7,         // the kernel says that the peer's process, on this host, is no more
+  died = 7,         // the kernel reported the death of a peer on this host
 };
 
 [[nodiscard]] const char* link_end_name(LinkEnd reason);

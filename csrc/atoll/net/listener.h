@@ -1,5 +1,5 @@
-// A listening socket and its connections whose handshakes are under way. It bounds their number and
-// their time; the handshake itself is the business of its acceptor. The reactor thread only.
+// A listening socket and the connections whose handshakes are in progress. Listener bounds their
+// number and lifetime; Acceptor and LocalAcceptor run the handshakes. Reactor thread only.
 #pragma once
 
 #include <sys/epoll.h>
@@ -18,13 +18,13 @@
 
 namespace atoll_core {
 
-struct Rejections {  // monotone counters of connections
+struct Rejections {  // Cumulative counts of rejected connections, by cause.
   std::uint64_t bad_hello = 0;
   std::uint64_t garbage = 0;
   std::uint64_t timeout = 0;
   std::uint64_t overload = 0;
-  std::uint64_t tls = 0;   // no certificate or a foreign one, no TLS, or TLS where there is none
-  std::uint64_t name = 0;  // the certificate is not that of the peer for which it speaks
+  std::uint64_t tls = 0;   // a missing or untrusted certificate, or only one side uses TLS
+  std::uint64_t name = 0;  // the certificate does not belong to the claimed peer
 
   Rejections& operator+=(const Rejections& other) {
     bad_hello += other.bad_hello;
@@ -37,10 +37,10 @@ struct Rejections {  // monotone counters of connections
   }
 };
 
-// Pending is a Ready with close(), a `registration`, a `deadline`, and an optional `hello` that is
-// set while a valid HELLO waits for its answer.
+// Pending must be a PollHandler with close(), a `registration`, a `deadline`, and an optional
+// `hello` that is set while a valid HELLO waits for its answer.
 template <typename Pending>
-class Listener final : public Ready {
+class Listener final : public PollHandler {
  public:
   // Gets each new connection, and either calls add() or drops it.
   using Admit = std::function<void(Fd socket, Nanos now)>;
@@ -79,13 +79,13 @@ class Listener final : public Ready {
 
   // Closes the connection. The object lives until sweep(), because its call may be on the stack.
   void remove(const Pending& pending) {
-    const auto at = std::find_if(pending_.begin(), pending_.end(),
+    const auto it = std::find_if(pending_.begin(), pending_.end(),
                                  [&](const auto& one) { return one.get() == &pending; });
-    check(at != pending_.end(), "Listener::remove: the connection is not pending");
-    (*at)->registration.reset();
-    (*at)->close();
-    removed_.push_back(std::move(*at));
-    pending_.erase(at);
+    check(it != pending_.end(), "Listener::remove: the connection is not pending");
+    (*it)->registration.reset();
+    (*it)->close();
+    removed_.push_back(std::move(*it));
+    pending_.erase(it);
   }
 
   void refuse(const Pending& pending, std::uint64_t& counter) {
@@ -95,7 +95,7 @@ class Listener final : public Ready {
 
   // Calls visit(pending) for every HELLO that waits. A visit may remove any connections.
   template <typename Visit>
-  void each_waiting(Visit visit) {
+  void for_each_waiting(Visit visit) {
     for (std::size_t i = 0; i < pending_.size();) {
       const std::size_t before = pending_.size();
       if (pending_[i]->hello) visit(*pending_[i]);
@@ -143,6 +143,7 @@ class Listener final : public Ready {
       } else if (errno == EAGAIN) {
         return;
       }
+
       // Other errors (ECONNABORTED, EINTR) concern only one connection.
     }
   }

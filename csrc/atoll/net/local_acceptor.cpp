@@ -12,11 +12,11 @@ namespace atoll_core {
 
 namespace {
 
-constexpr std::size_t kDescriptors = 3;  // memory, own bell, peer's bell
+constexpr std::size_t kDescriptors = 3;  // memory, own doorbell, peer's doorbell
 
 }  // namespace
 
-struct LocalAcceptor::Pending final : Ready {
+struct LocalAcceptor::Pending final : PollHandler {
   Pending(LocalAcceptor& its_acceptor, Fd its_socket, Nanos its_deadline)
       : acceptor(its_acceptor), socket(std::move(its_socket)), deadline(its_deadline) {}
   void on_ready(std::uint32_t) override { acceptor.read_from(*this); }
@@ -26,7 +26,7 @@ struct LocalAcceptor::Pending final : Ready {
   Fd socket;
   Registration registration;
   Nanos deadline;
-  std::optional<Hello> hello;  // it is in order, and waits to be welcome
+  std::optional<Hello> hello;  // set while a valid HELLO waits for its answer
   std::vector<Fd> fds;
 };
 
@@ -50,24 +50,28 @@ Result<std::unique_ptr<LocalAcceptor>> LocalAcceptor::create(Poller& poller, Fd 
   return acceptor;
 }
 
-void LocalAcceptor::sweep() { listener_.sweep(); }
+void LocalAcceptor::sweep() {
+  listener_.sweep();
+}
 
-Nanos LocalAcceptor::tick(Nanos now) { return listener_.tick(now); }
+Nanos LocalAcceptor::tick(Nanos now) {
+  return listener_.tick(now);
+}
 
 void LocalAcceptor::admit(Fd socket, Nanos now) {
   if (!same_user(socket.get())) {
     ++rejections_.bad_hello;
     return;
   }
-  auto pending = std::make_unique<Pending>(*this, std::move(socket),
-                                           now + options_.handshake_timeout);
+  auto pending =
+      std::make_unique<Pending>(*this, std::move(socket), now + options_.handshake_timeout);
   const int fd = pending->socket.get();
   listener_.add(std::move(pending), fd, EPOLLIN | EPOLLRDHUP);
 }
 
 void LocalAcceptor::read_from(Pending& pending) {
   if (pending.hello) {
-    listener_.remove(pending);  // only its end is watched: it gave up waiting, which is no offence
+    listener_.remove(pending);  // the dialer stopped waiting, which is not a rejection
     return;
   }
   GreetingBytes bytes;
@@ -81,7 +85,7 @@ void LocalAcceptor::read_from(Pending& pending) {
     return;
   }
   const auto hello = parse_greeting(FrameType::hello, bytes);
-  if (!hello || !greets(hello.value(), options_.self, options_.secret) ||
+  if (!hello || !is_valid_hello(hello.value(), options_.self, options_.secret) ||
       hello.value().connections != 1) {
     listener_.refuse(pending, rejections_.bad_hello);
     return;
@@ -89,32 +93,32 @@ void LocalAcceptor::read_from(Pending& pending) {
   pending.hello = hello.value();
   pending.fds = std::move(message.value().fds);
   pending.registration.watch(EPOLLRDHUP);
-  // A new attempt of the same peer ends the one before it.
+  // A new attempt supersedes the same peer's previous one.
   for (std::size_t i = listener_.all().size(); i-- > 0;) {
     Pending& other = *listener_.all()[i];
     if (&other != &pending && other.hello && other.hello->sender == pending.hello->sender) {
       listener_.refuse(other, rejections_.bad_hello);
     }
   }
-  assemble(pending);
+  try_accept(pending);
 }
 
-// Accepts the link, if it is welcome.
-void LocalAcceptor::assemble(Pending& pending) {
+// Accepts the link if the owner admits it.
+void LocalAcceptor::try_accept(Pending& pending) {
   const Hello hello = *pending.hello;
-  const auto welcome = owner_.welcome(hello.sender, hello.nonce);
-  if (welcome == AcceptorOwner::Welcome::later) {
+  const auto admission = owner_.admit_link(hello.sender, hello.nonce);
+  if (admission == AcceptorOwner::Admission::later) {
     return;
   }
-  if (welcome == AcceptorOwner::Welcome::known) {
+  if (admission == AcceptorOwner::Admission::duplicate) {
     listener_.refuse(pending, rejections_.bad_hello);
     return;
   }
   auto memory = ShmMemory::adopt(std::move(pending.fds[0]));
-  if (!memory) {  // the dialler falls back to the network
+  if (!memory) {  // the dialer falls back to the network
     listener_.refuse(pending, memory.error().code == Code::protocol ? rejections_.garbage
                                                                     : rejections_.overload);
-    owner_.not_shared(hello.sender, memory.error().message);
+    owner_.on_shared_memory_failed(hello.sender, memory.error().message);
     return;
   }
   Hello ack = hello;
@@ -122,7 +126,7 @@ void LocalAcceptor::assemble(Pending& pending) {
   ack.receiver = hello.sender;
   const GreetingBytes bytes = encode_greeting(FrameType::hello_ack, ack);
   if (!send_message(pending.socket.get(), bytes, {}).ok()) {
-    listener_.remove(pending);  // gone already
+    listener_.remove(pending);  // the dialer has disconnected
     return;
   }
   LocalChannel channel;
@@ -133,11 +137,11 @@ void LocalAcceptor::assemble(Pending& pending) {
   pending.registration.reset();
   channel.socket = std::move(pending.socket);
   listener_.remove(pending);
-  owner_.accepted(hello.sender, hello.nonce, std::move(channel));
+  owner_.on_accepted(hello.sender, hello.nonce, std::move(channel));
 }
 
 void LocalAcceptor::reconsider() {
-  listener_.each_waiting([this](Pending& pending) { assemble(pending); });
+  listener_.for_each_waiting([this](Pending& pending) { try_accept(pending); });
 }
 
 }  // namespace atoll_core

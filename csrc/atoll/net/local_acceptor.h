@@ -1,8 +1,8 @@
-// The listening side of handshakes between peers of one host. The reactor thread only.
+// The server side of the handshake for shared-memory links. Reactor thread only.
 //
-// As the acceptor does for the network: strangers are bounded, counted and shut out, and a HELLO
-// that is in order but comes from a peer that is not (yet) welcome is held until it is, for as long
-// as a handshake may take. Processes of other users are not listened to at all.
+// Like Acceptor, it bounds pending connections, rejects and counts invalid ones, and holds a valid
+// HELLO from an unexpected peer for up to the handshake timeout. Connections from other users are
+// closed without being read.
 #pragma once
 
 #include <memory>
@@ -16,10 +16,11 @@ namespace atoll_core {
 
 class LocalAcceptorOwner {
  public:
-  virtual AcceptorOwner::Welcome welcome(const PeerId& peer, const Nonce& nonce) = 0;
-  virtual void accepted(const PeerId& peer, const Nonce& nonce, LocalChannel channel) = 0;
-  // The peer's memory cannot be used here: it will come over the network.
-  virtual void not_shared(const PeerId& peer, const std::string& why) = 0;
+  virtual AcceptorOwner::Admission admit_link(const PeerId& peer, const Nonce& nonce) = 0;
+  virtual void on_accepted(const PeerId& peer, const Nonce& nonce, LocalChannel channel) = 0;
+
+  // Reports that the peer's memory cannot be mapped. The peer will dial over the network.
+  virtual void on_shared_memory_failed(const PeerId& peer, const std::string& reason) = 0;
 
  protected:
   ~LocalAcceptorOwner() = default;
@@ -34,11 +35,13 @@ class LocalAcceptor {
   LocalAcceptor(const LocalAcceptor&) = delete;
   LocalAcceptor& operator=(const LocalAcceptor&) = delete;
 
-  // Asks again who is welcome: call it when that may have changed.
+  // Re-evaluates the held HELLOs. Call it when the owner's decisions may have changed.
   void reconsider();
+
   // Expires overdue handshakes. Returns when to call again at the latest.
   Nanos tick(Nanos now);
-  // Frees what has ended; not to be called from within a call of this class.
+
+  // Frees closed connections. Must not be called from a callback of this class.
   void sweep();
   [[nodiscard]] const Rejections& rejections() const { return rejections_; }
 
@@ -48,7 +51,7 @@ class LocalAcceptor {
                 LocalAcceptorOwner& owner);
   void admit(Fd socket, Nanos now);
   void read_from(Pending& pending);
-  void assemble(Pending& pending);
+  void try_accept(Pending& pending);
 
   Acceptor::Options options_;
   LocalAcceptorOwner& owner_;

@@ -1,4 +1,4 @@
-// The resources that two peers of one host share after their handshake. A value with one owner.
+// The resources of a shared-memory link, which its handshake passes to a ShmConnection.
 #pragma once
 
 #include "atoll/net/fd.h"
@@ -7,10 +7,10 @@
 namespace atoll_core {
 
 struct LocalChannel {
-  Fd socket;         // a Unix socket: says nothing any more, but its end tells that the peer is gone
-  ShmMemory memory;  // created by the dialler
-  Fd own_bell;       // eventfd: the peer rings it
-  Fd peer_bell;      // eventfd: this side rings it
+  Fd socket;         // a Unix socket, kept only to detect that the peer is gone
+  ShmMemory memory;  // created by the dialer
+  Fd own_bell;       // the eventfd that wakes this side
+  Fd peer_bell;      // the eventfd that wakes the peer
   bool dialled = false;
 };
 

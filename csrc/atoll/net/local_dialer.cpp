@@ -14,17 +14,17 @@
 
 namespace atoll_core {
 
-struct LocalDialer::Call final : Ready {
-  Call(LocalDialer& its_dialer, DialTarget its_target, Nanos its_deadline)
+struct LocalDialer::Handshake final : PollHandler {
+  Handshake(LocalDialer& its_dialer, DialTarget its_target, Nanos its_deadline)
       : dialer(its_dialer), target(std::move(its_target)), deadline(its_deadline) {}
-  void on_ready(std::uint32_t) override { dialer.hear(*this); }
+  void on_ready(std::uint32_t) override { dialer.read_ack(*this); }
 
   LocalDialer& dialer;
   DialTarget target;
   Nanos deadline;
   Hello hello;
   LocalChannel channel;
-  Registration registration;  // ends before the socket is closed: declared behind it
+  Registration registration;  // declared last, so that it ends before the socket closes
 };
 
 LocalDialer::LocalDialer(Poller& poller, const Options& options, LocalDialerOwner& owner)
@@ -32,11 +32,13 @@ LocalDialer::LocalDialer(Poller& poller, const Options& options, LocalDialerOwne
 
 LocalDialer::~LocalDialer() = default;
 
-void LocalDialer::sweep() { dead_.clear(); }
+void LocalDialer::sweep() {
+  closed_.clear();
+}
 
 void LocalDialer::dial(const DialTarget& target, Nanos now) {
   cancel(target.peer);
-  auto call = std::make_unique<Call>(*this, target, now + options_.patience);
+  auto handshake = std::make_unique<Handshake>(*this, target, now + options_.timeout);
   Result<Fd> socket = Error{Code::io, ENOENT, "no endpoint is known"};
   for (const Endpoint& endpoint : target.endpoints) {
     socket = connect_locally({target.peer, endpoint.port});
@@ -45,20 +47,20 @@ void LocalDialer::dial(const DialTarget& target, Nanos now) {
     }
   }
   if (!socket) {
-    owner_.not_local(target, "");
+    owner_.on_local_dial_failed(target, "");
     return;
   }
-  call->channel.socket = std::move(socket.value());
-  if (Status status = greet(*call); !status.ok()) {
+  handshake->channel.socket = std::move(socket.value());
+  if (Status status = send_hello(*handshake); !status.ok()) {
     ++failures_;
-    owner_.not_local(target, status.error().message);
+    owner_.on_local_dial_failed(target, status.error().message);
     return;
   }
-  calls_.emplace(target.peer, std::move(call));
+  handshakes_.emplace(target.peer, std::move(handshake));
 }
 
-Status LocalDialer::greet(Call& call) {
-  LocalChannel& channel = call.channel;
+Status LocalDialer::send_hello(Handshake& handshake) {
+  LocalChannel& channel = handshake.channel;
   if (!same_user(channel.socket.get())) {
     return Error{Code::io, EACCES, "the Unix socket of the peer belongs to another user"};
   }
@@ -74,75 +76,77 @@ Status LocalDialer::greet(Call& call) {
     return Error{Code::io, reason, std::string("cannot create an eventfd: ") + strerror(reason)};
   }
   channel.dialled = true;
-  auto registration = poller_.add(channel.socket.get(), EPOLLIN | EPOLLRDHUP, call);
+  auto registration = poller_.add(channel.socket.get(), EPOLLIN | EPOLLRDHUP, handshake);
   if (!registration) {
     return registration.error();
   }
-  call.registration = std::move(registration.value());
-  call.hello.sender = options_.self;
-  call.hello.receiver = call.target.peer;
-  call.hello.nonce = draw_nonce();
-  call.hello.secret = options_.secret;
-  // As the acceptor sees them: the memory, the bell to hear, the bell to ring.
+  handshake.registration = std::move(registration.value());
+  handshake.hello.sender = options_.self;
+  handshake.hello.receiver = handshake.target.peer;
+  handshake.hello.nonce = random_nonce();
+  handshake.hello.secret = options_.secret;
+  // From the acceptor's point of view: the memory, its own doorbell, its peer's doorbell.
   const std::array<int, 3> fds = {channel.memory.fd(), channel.peer_bell.get(),
                                   channel.own_bell.get()};
-  return send_message(channel.socket.get(), encode_greeting(FrameType::hello, call.hello), fds);
+  return send_message(channel.socket.get(), encode_greeting(FrameType::hello, handshake.hello),
+                      fds);
 }
 
-void LocalDialer::hear(Call& call) {
+void LocalDialer::read_ack(Handshake& handshake) {
   GreetingBytes bytes;
-  const auto message = receive_message(call.channel.socket.get(), bytes, 0);
+  const auto message = receive_message(handshake.channel.socket.get(), bytes, 0);
   if (message && message.value().bytes == 0) {
     return;
   }
   const bool whole = message && message.value().bytes == bytes.size();
   const auto ack = whole ? parse_greeting(FrameType::hello_ack, bytes)
                          : Result<Hello>(Error{Code::protocol, 0, "no greeting"});
-  if (!ack || !answers(ack.value(), call.hello)) {
+  if (!ack || !is_valid_ack(ack.value(), handshake.hello)) {
     const bool closed = !message;
-    fail(call.target.peer, closed ? "the peer did not take it" : "what answers is no peer of this job");
+    fail(handshake.target.peer,
+         closed ? "the peer did not take it" : "what answers is no peer of this job");
     return;
   }
-  call.registration.reset();
-  LocalChannel channel = std::move(call.channel);
+  handshake.registration.reset();
+  LocalChannel channel = std::move(handshake.channel);
   channel.memory.close_fd();
-  const Hello hello = call.hello;
+  const Hello hello = handshake.hello;
   cancel(hello.receiver);
-  owner_.dialled(hello.receiver, hello.nonce, std::move(channel));
+  owner_.on_dialled(hello.receiver, hello.nonce, std::move(channel));
 }
 
 bool LocalDialer::cancel(const PeerId& peer) {
-  const auto at = calls_.find(peer);
-  if (at == calls_.end()) {
+  const auto it = handshakes_.find(peer);
+  if (it == handshakes_.end()) {
     return false;
   }
-  at->second->registration.reset();
-  at->second->channel = LocalChannel{};
-  dead_.push_back(std::move(at->second));
-  calls_.erase(at);
+  it->second->registration.reset();
+  it->second->channel = LocalChannel{};
+  closed_.push_back(std::move(it->second));
+  handshakes_.erase(it);
   return true;
 }
 
-void LocalDialer::fail(const PeerId& peer, const std::string& why) {
+void LocalDialer::fail(const PeerId& peer, const std::string& reason) {
   ++failures_;
-  const DialTarget target = calls_.at(peer)->target;
+  const DialTarget target = handshakes_.at(peer)->target;
   cancel(peer);
-  owner_.not_local(target, why);
+  owner_.on_local_dial_failed(target, reason);
 }
 
 Nanos LocalDialer::tick(Nanos now) {
-  std::vector<PeerId> late;  // failing changes the map
+  std::vector<PeerId> expired;  // failing changes the map
   Nanos next = kNever;
-  for (const auto& [peer, call] : calls_) {
-    if (now >= call->deadline) {
-      late.push_back(peer);
+  for (const auto& [peer, handshake] : handshakes_) {
+    if (now >= handshake->deadline) {
+      expired.push_back(peer);
     } else {
-      next = std::min(next, call->deadline);
+      next = std::min(next, handshake->deadline);
     }
   }
-  for (const PeerId& peer : late) {
-    if (calls_.contains(peer)) {
-      fail(peer, "no answer within " + std::to_string(options_.patience / kMillisecond) + " ms");
+  for (const PeerId& peer : expired) {
+    if (handshakes_.contains(peer)) {
+      fail(peer, "no answer within " + std::to_string(options_.timeout / kMillisecond) + " ms");
     }
   }
   return next;

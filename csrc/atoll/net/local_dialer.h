@@ -1,9 +1,9 @@
-// The dialling side of handshakes between peers of one host. The reactor thread only.
+// The client side of the handshake for shared-memory links. Reactor thread only.
 //
-// A call tries the peer's Unix socket once. It ends with dialled(), or with not_local(), after
-// which the owner dials over the network; at once when nobody listens here, else within a part of
-// the time that a dial may take. Nothing secret is said before the kernel has named the user at the
-// other end.
+// A dial tries the peer's Unix socket once. It ends with on_dialled(), or with
+// on_local_dial_failed(), after which the owner dials over the network. It fails immediately if
+// nothing listens on the socket, and otherwise within Options::timeout. The secret is sent only
+// after the kernel has confirmed that the listener runs as the same user.
 #pragma once
 
 #include <map>
@@ -23,14 +23,16 @@ namespace atoll_core {
 struct DialTarget {
   PeerId peer;
   Endpoints endpoints;
-  Nanos began = 0;
+  Nanos started_at = 0;
 };
 
 class LocalDialerOwner {
  public:
-  virtual void dialled(const PeerId& peer, const Nonce& nonce, LocalChannel channel) = 0;
-  // `why`: one sentence; empty when nobody is there, which is nobody's fault.
-  virtual void not_local(const DialTarget& target, const std::string& why) = 0;
+  virtual void on_dialled(const PeerId& peer, const Nonce& nonce, LocalChannel channel) = 0;
+
+  // Reports that the network must be used. `reason` is empty if the peer is simply not on this
+  // host.
+  virtual void on_local_dial_failed(const DialTarget& target, const std::string& reason) = 0;
 
  protected:
   ~LocalDialerOwner() = default;
@@ -41,37 +43,41 @@ class LocalDialer {
   struct Options {
     PeerId self;
     Secret secret{};
-    Nanos patience = 0;  // how long an answer may take
+    Nanos timeout = 0;  // how long to wait for the HELLO_ACK
   };
   LocalDialer(Poller& poller, const Options& options, LocalDialerOwner& owner);
   ~LocalDialer();
   LocalDialer(const LocalDialer&) = delete;
   LocalDialer& operator=(const LocalDialer&) = delete;
 
-  // May call not_local() before it returns.
+  // May call on_local_dial_failed() before it returns.
   void dial(const DialTarget& target, Nanos now);
-  // Stops dialling, without calling the owner. False when the peer is not being dialled.
+
+  // Stops dialling without calling the owner. Returns whether the peer was being dialled.
   bool cancel(const PeerId& peer);
-  [[nodiscard]] bool dialling(const PeerId& peer) const { return calls_.contains(peer); }
-  // Expires overdue calls. Returns when to call again at the latest.
+  [[nodiscard]] bool is_dialling(const PeerId& peer) const { return handshakes_.contains(peer); }
+
+  // Expires overdue dials. Returns when to call again at the latest.
   Nanos tick(Nanos now);
-  // Frees what has ended; not to be called from within a call of this class.
+
+  // Frees finished dials. Must not be called from a callback of this class.
   void sweep();
-  // Counts calls that reached a listener and then failed.
+
+  // Counts dials that reached a listener and then failed.
   [[nodiscard]] std::uint64_t failures() const { return failures_; }
 
  private:
-  struct Call;
-  Status greet(Call& call);
-  void hear(Call& call);
-  void fail(const PeerId& peer, const std::string& why);
+  struct Handshake;
+  Status send_hello(Handshake& handshake);
+  void read_ack(Handshake& handshake);
+  void fail(const PeerId& peer, const std::string& reason);
 
   Poller& poller_;
   Options options_;
   LocalDialerOwner& owner_;
   std::uint64_t failures_ = 0;
-  std::map<PeerId, std::unique_ptr<Call>> calls_;
-  std::vector<std::unique_ptr<Call>> dead_;
+  std::map<PeerId, std::unique_ptr<Handshake>> handshakes_;
+  std::vector<std::unique_ptr<Handshake>> closed_;
 };
 
 }  // namespace atoll_core

@@ -32,7 +32,7 @@ LocalAddress address_of(const LocalName& name) {
   return address;
 }
 
-Error failed(const char* what) {
+Error errno_error(const char* what) {
   const int reason = errno;
   return Error{Code::io, reason, std::string(what) + ": " + strerror(reason)};
 }
@@ -40,7 +40,7 @@ Error failed(const char* what) {
 Result<Fd> make_socket() {
   Fd fd(::socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
   if (!fd.valid()) {
-    return failed("cannot create a Unix socket");
+    return errno_error("cannot create a Unix socket");
   }
   return fd;
 }
@@ -56,7 +56,7 @@ Result<Fd> listen_locally(const LocalName& name) {
   const auto* at = reinterpret_cast<const sockaddr*>(&address.storage);
   if (::bind(fd.value().get(), at, address.length) != 0 ||
       ::listen(fd.value().get(), kLocalBacklog) != 0) {
-    return failed("cannot listen on a Unix socket");
+    return errno_error("cannot listen on a Unix socket");
   }
   return fd;
 }
@@ -69,7 +69,7 @@ Result<Fd> connect_locally(const LocalName& name) {
   const LocalAddress address = address_of(name);
   const auto* to = reinterpret_cast<const sockaddr*>(&address.storage);
   if (::connect(fd.value().get(), to, address.length) != 0) {
-    return failed("cannot connect to a Unix socket");
+    return errno_error("cannot connect to a Unix socket");
   }
   return fd;
 }
@@ -99,14 +99,14 @@ Status send_message(int socket, std::span<const std::byte> bytes, std::span<cons
   }
   const ssize_t sent = ::sendmsg(socket, &message, MSG_NOSIGNAL | MSG_DONTWAIT);
   if (sent != static_cast<ssize_t>(bytes.size())) {
-    return failed("cannot send on a Unix socket");
+    return errno_error("cannot send on a Unix socket");
   }
   return Unit{};
 }
 
-Result<Message> receive_message(int socket, std::span<std::byte> room, std::size_t most) {
-  check(most <= kMaxDescriptors, "receive_message: too many descriptors");
-  iovec part{room.data(), room.size()};
+Result<Message> receive_message(int socket, std::span<std::byte> buffer, std::size_t max_fds) {
+  check(max_fds <= kMaxDescriptors, "receive_message: too many descriptors");
+  iovec part{buffer.data(), buffer.size()};
   alignas(cmsghdr) std::byte control[CMSG_SPACE(kMaxDescriptors * sizeof(int))] = {};
   msghdr header{};
   header.msg_iov = &part;
@@ -118,7 +118,7 @@ Result<Message> receive_message(int socket, std::span<std::byte> room, std::size
     return Message{};
   }
   if (got < 0) {
-    return failed("cannot receive on a Unix socket");
+    return errno_error("cannot receive on a Unix socket");
   }
   Message message;
   for (cmsghdr* at = CMSG_FIRSTHDR(&header); at != nullptr; at = CMSG_NXTHDR(&header, at)) {
@@ -129,7 +129,7 @@ Result<Message> receive_message(int socket, std::span<std::byte> room, std::size
     for (std::size_t i = 0; i < count; ++i) {
       int fd = -1;
       std::memcpy(&fd, CMSG_DATA(at) + i * sizeof(int), sizeof fd);
-      message.fds.emplace_back(fd);  // owned first, so that those beyond `most` are closed
+      message.fds.emplace_back(fd);  // own them all, so that any excess ones get closed
     }
   }
   if (got == 0) {
@@ -137,9 +137,9 @@ Result<Message> receive_message(int socket, std::span<std::byte> room, std::size
   }
   message.bytes = static_cast<std::size_t>(got);
   if ((header.msg_flags & MSG_TRUNC) != 0) {
-    message.bytes = room.size() + 1;
+    message.bytes = buffer.size() + 1;
   }
-  message.fds.resize(std::min(message.fds.size(), most));
+  message.fds.resize(std::min(message.fds.size(), max_fds));
   return message;
 }
 

@@ -1,8 +1,8 @@
-// Unix sockets by which peers of one host meet, and the file descriptors that travel through them.
-// Functions without state; any thread.
+// Unix sockets over which peers on one host shake hands and pass file descriptors. Thread-safe.
 //
-// The sockets have abstract names: they belong to a network namespace, vanish with their process,
-// and keep the bounds of messages (SOCK_SEQPACKET), so that a greeting arrives whole or not at all.
+// The sockets have abstract names, which belong to a network namespace and vanish with their
+// process. They preserve message boundaries (SOCK_SEQPACKET), so a greeting arrives whole or not at
+// all.
 #pragma once
 
 #include <cstddef>
@@ -16,28 +16,31 @@
 
 namespace atoll_core {
 
-// The name under which the peer that listens on this TCP port listens here, too. The port is part
-// of it, so that a dialled address is what counts: through a tunnel or a proxy one gets the
-// network.
+// The name of a peer's Unix socket. It includes the peer's TCP port, so that dialling another port,
+// such as a tunnel or proxy, uses the network.
 struct LocalName {
   PeerId peer;
   std::uint16_t port = 0;
 };
 
 Result<Fd> listen_locally(const LocalName& name);
-// Returns at once: connected, or an error (nobody listens there; too many wait).
+
+// Connects without blocking. Fails if nothing listens or the backlog is full.
 Result<Fd> connect_locally(const LocalName& name);
-// Whether the process at the other end runs as this process's user. For a listening peer, the user
-// that called listen() counts.
+
+// Returns whether the other end runs as the same user as this process. For a listening peer, the
+// user that called listen() counts.
 [[nodiscard]] bool same_user(int socket);
 
-// One message with file descriptors, which stay the caller's.
+// Sends one message with file descriptors. The caller keeps ownership of them.
 Status send_message(int socket, std::span<const std::byte> bytes, std::span<const int> fds);
 struct Message {
-  std::size_t bytes = 0;  // 0: nothing there yet; of a longer message: more than there is room for
+  std::size_t bytes = 0;  // 0 if nothing has arrived; exceeds the buffer's size if truncated
   std::vector<Fd> fds;
 };
-// At most `most` descriptors are taken. Error: io (closed or failed).
-Result<Message> receive_message(int socket, std::span<std::byte> room, std::size_t most);
+
+// Receives one message and up to `max_fds` descriptors. Fails with `io` if the socket is closed or
+// broken.
+Result<Message> receive_message(int socket, std::span<std::byte> buffer, std::size_t max_fds);
 
 }  // namespace atoll_core

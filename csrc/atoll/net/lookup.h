@@ -1,4 +1,4 @@
-// Host names, resolved off the reactor's thread. Any thread.
+// Asynchronous DNS lookup, which keeps the reactor from blocking. Thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -13,8 +13,9 @@ namespace atoll_core {
 
 using LookUpDone = std::function<void(Result<std::vector<Address>>)>;
 
-// Resolves on a thread of its own, and calls `done` on that thread. The thread is detached, because
-// getaddrinfo may take many seconds and cannot be interrupted: `done` must own all that it touches.
+// Resolves the host on a new thread and calls `done` there. The thread is detached, because
+// getaddrinfo may take many seconds and cannot be interrupted, so `done` must own everything it
+// uses.
 void look_up_detached(std::string host, std::uint16_t port, LookUpDone done);
 
 }  // namespace atoll_core

@@ -1,5 +1,5 @@
-// The process's table of owned descriptors. It is global because what it describes is: the kernel
-// has one table of descriptors a process, and fork copies it whole.
+// The set of descriptors that a forked child closes (see fd.h). It is global because the kernel's
+// descriptor table is per process, and fork copies all of it.
 #include <pthread.h>
 
 #include <array>
@@ -17,8 +17,7 @@ constexpr std::size_t kTracked = std::size_t{1} << 16;  // higher numbers stay o
 
 std::array<std::atomic<std::uint64_t>, kTracked / kWordBits> owned;
 
-// In the child, before fork returns there: only this thread exists, and only what is safe in a
-// signal handler is allowed.
+// Runs in the child before fork returns. It is the only thread, and must be async-signal-safe.
 void close_all() {
   for (std::size_t word = 0; word < owned.size(); ++word) {
     const std::uint64_t bits = owned[word].exchange(0, std::memory_order_relaxed);
@@ -30,7 +29,7 @@ void close_all() {
   }
 }
 
-// False when memory was short: children then keep what they inherit.
+// Registration fails only when out of memory. Children then keep the inherited descriptors.
 const bool registered = pthread_atfork(nullptr, nullptr, close_all) == 0;
 
 void set(int fd, bool value) {
@@ -48,7 +47,11 @@ void set(int fd, bool value) {
 
 }  // namespace
 
-void note_owned(int fd) { set(fd, true); }
-void note_released(int fd) { set(fd, false); }
+void track_fd(int fd) {
+  set(fd, true);
+}
+void untrack_fd(int fd) {
+  set(fd, false);
+}
 
 }  // namespace atoll_core

@@ -17,7 +17,7 @@ namespace {
 
 // On a long path the kernel holds this much time's worth of unsent data, within these bounds.
 constexpr double kUnsentS = 0.02;
-constexpr int kLeastUnsentBytes = 32 << 10;
+constexpr int kMinUnsentBytes = 32 << 10;
 
 // Fields that the kernel does not report stay zero.
 tcp_info info_of(int fd) {
@@ -34,7 +34,9 @@ bool set_congestion(int fd, const std::string& name) {
 
 }  // namespace
 
-double round_trip_s(int fd) { return info_of(fd).tcpi_rtt * 1e-6; }
+double round_trip_s(int fd) {
+  return info_of(fd).tcpi_rtt * 1e-6;
+}
 
 double delivered_bytes_per_s(int fd) {
   return static_cast<double>(info_of(fd).tcpi_delivery_rate);
@@ -47,7 +49,7 @@ PathCounts path_counts(int fd) {
   counts.resent_bytes = info.tcpi_bytes_retrans;
   counts.acked_bytes = info.tcpi_bytes_acked + std::uint64_t{info.tcpi_sacked} * info.tcpi_snd_mss;
   counts.round_trip_s = info.tcpi_rtt * 1e-6;
-  counts.least_round_trip_s = std::min(info.tcpi_min_rtt, info.tcpi_rtt) * 1e-6;
+  counts.min_round_trip_s = std::min(info.tcpi_min_rtt, info.tcpi_rtt) * 1e-6;
   return counts;
 }
 
@@ -68,7 +70,7 @@ bool has_congestion(const std::string& name) {
   return fd.valid() && set_congestion(fd.get(), name);
 }
 
-void renew_congestion(int fd) {
+void restart_bbr(int fd) {
   constexpr const char* kBbr = "bbr";
   // Switching to reno, which is always allowed, and back resets BBR. Setting the same name again
   // would not.
@@ -77,7 +79,7 @@ void renew_congestion(int fd) {
 
 int unsent_bytes_for(double bytes_per_s) {
   const double wanted = bytes_per_s * kUnsentS;
-  if (!(wanted > kLeastUnsentBytes)) return kLeastUnsentBytes;
+  if (!(wanted > kMinUnsentBytes)) return kMinUnsentBytes;
   return static_cast<int>(std::min<double>(wanted, kUnsentBytes));
 }
 

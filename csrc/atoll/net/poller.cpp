@@ -25,6 +25,7 @@ int to_milliseconds(Nanos timeout) {
   if (timeout <= 0) {
     return 0;
   }
+
   // Rounded up, or the loop would spin through the last millisecond before a deadline.
   return static_cast<int>(std::min<Nanos>((timeout - 1) / kMillisecond + 1, INT_MAX));
 }
@@ -35,7 +36,9 @@ struct Poller::Batch {
   std::array<epoll_event, kBatch> events;
 };
 
-void Poller::BatchDeleter::operator()(Batch* batch) const { delete batch; }
+void Poller::BatchDeleter::operator()(Batch* batch) const {
+  delete batch;
+}
 
 Registration& Registration::operator=(Registration&& other) noexcept {
   if (this != &other) {
@@ -66,7 +69,7 @@ void Registration::reset() {
   }
   Poller::Entry& entry = poller_->entries_[entry_];
   ::epoll_ctl(poller_->epoll_.get(), EPOLL_CTL_DEL, entry.fd, nullptr);
-  entry.target = nullptr;
+  entry.handler = nullptr;
   entry.fd = -1;
   ++entry.generation;
   poller_->free_.push_back(entry_);
@@ -84,7 +87,7 @@ Result<std::unique_ptr<Poller>> Poller::create() {
   return std::unique_ptr<Poller>(new Poller(std::move(epoll)));
 }
 
-Result<Registration> Poller::add(int fd, std::uint32_t events, Ready& target) {
+Result<Registration> Poller::add(int fd, std::uint32_t events, PollHandler& handler) {
   std::uint32_t index = 0;
   if (free_.empty()) {
     index = static_cast<std::uint32_t>(entries_.size());
@@ -104,7 +107,7 @@ Result<Registration> Poller::add(int fd, std::uint32_t events, Ready& target) {
   }
   entry.fd = fd;
   entry.events = events;
-  entry.target = &target;
+  entry.handler = &handler;
   return Registration(this, index);
 }
 
@@ -115,39 +118,39 @@ int Poller::collect(Nanos timeout) {
   return std::max(count, 0);
 }
 
-// Null when its registration has ended.
-Ready* Poller::target_of(int index, std::uint32_t& events) const {
+// Returns the handler of a collected event, or null if its registration has ended.
+PollHandler* Poller::handler_of(int index, std::uint32_t& events) const {
   const epoll_event& event = batch_->events[static_cast<std::size_t>(index)];
-  const auto slot_index = static_cast<std::uint32_t>(event.data.u64);
+  const auto entry_index = static_cast<std::uint32_t>(event.data.u64);
   const auto generation = static_cast<std::uint32_t>(event.data.u64 >> 32);
-  const Entry& entry = entries_[slot_index];
+  const Entry& entry = entries_[entry_index];
   events = event.events;
-  return entry.generation == generation ? entry.target : nullptr;
+  return entry.generation == generation ? entry.handler : nullptr;
 }
 
-void Poller::work_together(int count) {
+void Poller::run_parallel_work(int count) {
   std::uint32_t events = 0;
   for (int i = 0; i < count; ++i) {
-    Ready* target = target_of(i, events);
-    if (target != nullptr && target->prepare(events)) {
-      working_.push_back(target);
+    PollHandler* handler = handler_of(i, events);
+    if (handler != nullptr && handler->prepare(events)) {
+      working_.push_back(handler);
     }
   }
   workers_->run(static_cast<std::uint32_t>(working_.size()),
                 [this](std::uint32_t piece) { working_[piece]->work(); });
-  for (Ready* target : working_) {
-    target->conclude();
+  for (PollHandler* handler : working_) {
+    handler->conclude();
   }
   working_.clear();
 }
 
 bool Poller::dispatch(int index) {
   std::uint32_t events = 0;
-  Ready* target = target_of(index, events);
-  if (target == nullptr) {
+  PollHandler* handler = handler_of(index, events);
+  if (handler == nullptr) {
     return false;
   }
-  target->on_ready(events);
+  handler->on_ready(events);
   return true;
 }
 

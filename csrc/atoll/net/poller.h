@@ -1,8 +1,8 @@
-// Level-triggered epoll that never delivers a stale event. The reactor thread only.
+// A level-triggered epoll wrapper that never delivers a stale event. Reactor thread only.
 //
-// Each registration has an entry and a generation; both travel in the epoll event. An event whose
-// registration has ended in the meantime (even when its entry or its file descriptor is in use
-// again) finds another generation and is dropped.
+// Each epoll event carries the index and generation of its registration. If the registration has
+// ended since, the generation no longer matches and the event is dropped, even if the index or the
+// file descriptor has been reused.
 #pragma once
 
 #include <cstdint>
@@ -19,25 +19,25 @@ namespace atoll_core {
 
 // Receives the events of a file descriptor. It may end registrations, its own too, while it is
 // called, but must stay alive until on_ready() has returned.
-class Ready {
+class PollHandler {
  public:
   virtual void on_ready(std::uint32_t events) = 0;
 
-  // With workers (Poller::share_with), the poller first calls prepare() on all ready objects. On
-  // those that return true it calls work(), concurrently and on any thread, and then conclude().
-  // on_ready() follows as usual. Neither prepare() nor conclude() may end a registration, and
-  // work() touches nothing but its own object and what that alone refers to.
+  // If the poller has workers, it first calls prepare() on all ready handlers. For those that
+  // return true it calls work(), concurrently and on any thread, and then conclude(). on_ready()
+  // follows as usual. Neither prepare() nor conclude() may end a registration, and work() may touch
+  // only data that belongs exclusively to its handler.
   virtual bool prepare(std::uint32_t /*events*/) { return false; }
   virtual void work() {}
   virtual void conclude() {}
 
  protected:
-  ~Ready() = default;
+  ~PollHandler() = default;
 };
 
 class Poller;
 
-// Ends when destroyed: destroy it before the file descriptor is closed, and before the poller.
+// Keeps a file descriptor registered. Destroy it before the descriptor and the poller.
 class Registration {
  public:
   Registration() = default;
@@ -48,9 +48,8 @@ class Registration {
   Registration(const Registration&) = delete;
   Registration& operator=(const Registration&) = delete;
 
-  void watch(std::uint32_t events);  // EPOLL* flags; a system call only when they change
+  void watch(std::uint32_t events);  // sets the EPOLL* flags; free if they are unchanged
   void reset();
-  [[nodiscard]] bool active() const { return poller_ != nullptr; }
 
  private:
   friend class Poller;
@@ -65,19 +64,19 @@ class Poller {
   Poller(const Poller&) = delete;
   Poller& operator=(const Poller&) = delete;
 
-  Result<Registration> add(int fd, std::uint32_t events, Ready& target);
+  Result<Registration> add(int fd, std::uint32_t events, PollHandler& handler);
 
   // Lets the workers handle descriptors that are ready together. They must outlive the poller.
-  void share_with(Workers& workers) { workers_ = &workers; }
-  [[nodiscard]] bool shares() const { return workers_ != nullptr; }
+  void set_workers(Workers& workers) { workers_ = &workers; }
+  [[nodiscard]] bool has_workers() const { return workers_ != nullptr; }
 
-  // Waits until something is ready or `timeout` (kNever: for ever) has passed, and calls on_ready()
-  // of each; after each of them, after_each().
+  // Waits for events for up to `timeout`, which may be kNever. Calls on_ready() and then
+  // after_each() for every event.
   template <typename F>
   void wait(Nanos timeout, F&& after_each) {
     const int count = collect(timeout);
     if (workers_ != nullptr) {
-      work_together(count);
+      run_parallel_work(count);
     }
     for (int i = 0; i < count; ++i) {
       if (dispatch(i)) {
@@ -92,12 +91,12 @@ class Poller {
     int fd = -1;
     std::uint32_t generation = 0;
     std::uint32_t events = 0;
-    Ready* target = nullptr;
+    PollHandler* handler = nullptr;
   };
   explicit Poller(Fd epoll);
   int collect(Nanos timeout);
-  [[nodiscard]] Ready* target_of(int index, std::uint32_t& events) const;
-  void work_together(int count);
+  [[nodiscard]] PollHandler* handler_of(int index, std::uint32_t& events) const;
+  void run_parallel_work(int count);
   bool dispatch(int index);
 
   Fd epoll_;
@@ -109,7 +108,7 @@ class Poller {
   };
   std::unique_ptr<Batch, BatchDeleter> batch_;
   Workers* workers_ = nullptr;
-  std::vector<Ready*> working_;
+  std::vector<PollHandler*> working_;
 };
 
 }  // namespace atoll_core

@@ -20,16 +20,17 @@ constexpr int kTurns = 4;
 }  // namespace
 
 // A caller that waits for its target to answer.
-struct Relay::Waiting final : Ready {
-  Waiting(Relay& its_relay, const PeerId& its_asker, const PeerId& its_target, Fd its_socket,
-          Nanos its_deadline)
+struct Relay::PendingCall final : PollHandler {
+  PendingCall(Relay& its_relay, const PeerId& its_asker, const PeerId& its_target, Fd its_socket,
+              Nanos its_deadline)
       : relay(its_relay),
         asker(its_asker),
         target(its_target),
-        nonce(draw_nonce()),
+        nonce(random_nonce()),
         socket(std::move(its_socket)),
         deadline(its_deadline) {}
-  void on_ready(std::uint32_t) override { relay.hang_up(*this); }  // only its end is watched
+  // only a disconnect is watched for
+  void on_ready(std::uint32_t) override { relay.close_call(*this); }
 
   Relay& relay;
   PeerId asker;
@@ -40,35 +41,36 @@ struct Relay::Waiting final : Ready {
   Nanos deadline;
 };
 
-// One of the two connections, and what was read from it.
-struct Relay::End final : Ready {
+// One of a tunnel's two connections, and the bytes read from it.
+struct Relay::End final : PollHandler {
   void on_ready(std::uint32_t events) override;
 
-  Carried* carried = nullptr;
+  Tunnel* tunnel = nullptr;
   Fd socket;
   Registration registration;
-  std::vector<std::byte> bytes;  // [begin, filled) is for the other end
+  std::vector<std::byte> bytes;  // [begin, filled) is still to be forwarded
   std::size_t begin = 0;
   std::size_t filled = 0;
-  bool finished = false;  // it says nothing more
-  bool told = false;      // and the other end knows
+  bool at_eof = false;
+  bool eof_forwarded = false;
 };
 
-struct Relay::Carried {
-  Carried(Relay& its_relay, const PeerId& its_asker, const PeerId& its_target)
+// A pair of connections between which bytes are forwarded.
+struct Relay::Tunnel {
+  Tunnel(Relay& its_relay, const PeerId& its_asker, const PeerId& its_target)
       : relay(its_relay), asker(its_asker), target(its_target) {}
   Relay& relay;
   PeerId asker;
   PeerId target;
   std::array<End, 2> ends;
-  bool over = false;
+  bool closed = false;
 };
 
 void Relay::End::on_ready(std::uint32_t events) {
   if ((events & EPOLLERR) != 0) {
-    carried->relay.end(*carried);
+    tunnel->relay.close_tunnel(*tunnel);
   } else {
-    carried->relay.move(*carried);
+    tunnel->relay.pump(*tunnel);
   }
 }
 
@@ -85,142 +87,144 @@ void Relay::allow(const PeerId& one, const PeerId& other, const Ticket& ticket) 
   allowed_[pair_of(one, other)] = ticket;
 }
 
-void Relay::forbid(const PeerId& one, const PeerId& other) { allowed_.erase(pair_of(one, other)); }
+void Relay::forbid(const PeerId& one, const PeerId& other) {
+  allowed_.erase(pair_of(one, other));
+}
 
-void Relay::cut_off(const PeerId& peer) {
+void Relay::disconnect(const PeerId& peer) {
   std::erase_if(allowed_, [&](const auto& entry) {
     return entry.first.first == peer || entry.first.second == peer;
   });
-  for (std::size_t i = waiting_.size(); i-- > 0;) {
-    if (waiting_[i]->asker == peer || waiting_[i]->target == peer) {
-      hang_up(*waiting_[i]);
+  for (std::size_t i = calls_.size(); i-- > 0;) {
+    if (calls_[i]->asker == peer || calls_[i]->target == peer) {
+      close_call(*calls_[i]);
     }
   }
-  for (std::size_t i = carried_.size(); i-- > 0;) {
-    if (carried_[i]->asker == peer || carried_[i]->target == peer) {
-      end(*carried_[i]);
+  for (std::size_t i = tunnels_.size(); i-- > 0;) {
+    if (tunnels_[i]->asker == peer || tunnels_[i]->target == peer) {
+      close_tunnel(*tunnels_[i]);
     }
   }
 }
 
 void Relay::close() {
   allowed_.clear();
-  while (!waiting_.empty()) {
-    hang_up(*waiting_.back());
+  while (!calls_.empty()) {
+    close_call(*calls_.back());
   }
-  while (!carried_.empty()) {
-    end(*carried_.back());
+  while (!tunnels_.empty()) {
+    close_tunnel(*tunnels_.back());
   }
 }
 
-// ---- two peers find each other ------------------------------------------------------------------
+// ---- setting up tunnels -------------------------------------------------------------------------
 
 void Relay::ask(const Hello& hello, Fd socket) {
   const Pair pair = pair_of(hello.sender, hello.receiver);
   const auto allowed = allowed_.find(pair);
-  const auto of_pair = static_cast<std::size_t>(
-      std::count_if(carried_.begin(), carried_.end(), [&](const auto& one) {
-        return pair_of(one->asker, one->target) == pair;
-      }));
+  const auto pair_tunnels = static_cast<std::size_t>(
+      std::count_if(tunnels_.begin(), tunnels_.end(),
+                    [&](const auto& one) { return pair_of(one->asker, one->target) == pair; }));
   if (allowed == allowed_.end() || !same_secret(allowed->second, hello.secret) ||
-      waiting_.size() >= limits::kMaxCallsWaiting || of_pair >= limits::kMaxCarriedPerPair ||
-      carried_.size() + waiting_.size() >= limits::kMaxCarried) {
-    ++tally_.refused;
+      calls_.size() >= limits::kMaxPendingRelayCalls ||
+      pair_tunnels >= limits::kMaxTunnelsPerPair ||
+      tunnels_.size() + calls_.size() >= limits::kMaxTunnels) {
+    ++stats_.refused;
     return;
   }
-  auto waiting = std::make_unique<Waiting>(*this, hello.sender, hello.receiver, std::move(socket),
-                                           monotonic_now() + options_.patience);
-  auto registration = poller_.add(waiting->socket.get(), EPOLLRDHUP, *waiting);
-  if (!registration || !owner_.call(hello.receiver, hello.sender, waiting->nonce)) {
-    ++tally_.refused;
+  auto call = std::make_unique<PendingCall>(*this, hello.sender, hello.receiver, std::move(socket),
+                                            monotonic_now() + options_.timeout);
+  auto registration = poller_.add(call->socket.get(), EPOLLRDHUP, *call);
+  if (!registration || !owner_.send_relay_call(hello.receiver, hello.sender, call->nonce)) {
+    ++stats_.refused;
     return;
   }
-  waiting->registration = std::move(registration.value());
-  waiting_.push_back(std::move(waiting));
+  call->registration = std::move(registration.value());
+  calls_.push_back(std::move(call));
 }
 
 void Relay::answer(const Hello& hello, Fd socket) {
-  const auto at = std::find_if(waiting_.begin(), waiting_.end(), [&](const auto& one) {
+  const auto it = std::find_if(calls_.begin(), calls_.end(), [&](const auto& one) {
     return one->target == hello.sender && one->asker == hello.receiver && one->nonce == hello.nonce;
   });
-  if (at == waiting_.end()) {
-    ++tally_.refused;
+  if (it == calls_.end()) {
+    ++stats_.refused;
     return;
   }
-  carry(**at, std::move(socket));
+  open_tunnel(**it, std::move(socket));
 }
 
-void Relay::carry(Waiting& waiting, Fd answered) {
-  auto carried = std::make_unique<Carried>(*this, waiting.asker, waiting.target);
-  waiting.registration.reset();
-  carried->ends[0].socket = std::move(waiting.socket);
-  carried->ends[1].socket = std::move(answered);
-  hang_up(waiting);
-  for (End& one : carried->ends) {
-    one.carried = carried.get();
-    one.bytes.resize(limits::kCarriedBytes);
-    tune(one.socket.get(), options_.silence, options_.keepalive, options_.congestion);
+void Relay::open_tunnel(PendingCall& call, Fd answered) {
+  auto tunnel = std::make_unique<Tunnel>(*this, call.asker, call.target);
+  call.registration.reset();
+  tunnel->ends[0].socket = std::move(call.socket);
+  tunnel->ends[1].socket = std::move(answered);
+  close_call(call);
+  for (End& one : tunnel->ends) {
+    one.tunnel = tunnel.get();
+    one.bytes.resize(limits::kTunnelBufferBytes);
+    tune_socket(one.socket.get(), options_.silence, options_.keepalive, options_.congestion);
     auto registration = poller_.add(one.socket.get(), EPOLLIN, one);
     if (!registration) {
-      ++tally_.refused;
+      ++stats_.refused;
       return;
     }
     one.registration = std::move(registration.value());
   }
-  ++tally_.total;
-  carried_.push_back(std::move(carried));
+  ++stats_.total;
+  tunnels_.push_back(std::move(tunnel));
 }
 
-void Relay::hang_up(Waiting& waiting) {
-  const auto at = std::find_if(waiting_.begin(), waiting_.end(),
-                               [&](const auto& one) { return one.get() == &waiting; });
-  check(at != waiting_.end(), "Relay::hang_up: it does not wait");
-  waiting.registration.reset();
-  waiting.socket.reset();
-  hung_up_.push_back(std::move(*at));
-  waiting_.erase(at);
+void Relay::close_call(PendingCall& call) {
+  const auto it = std::find_if(calls_.begin(), calls_.end(),
+                               [&](const auto& one) { return one.get() == &call; });
+  check(it != calls_.end(), "Relay::close_call: it does not wait");
+  call.registration.reset();
+  call.socket.reset();
+  closed_calls_.push_back(std::move(*it));
+  calls_.erase(it);
 }
 
 Nanos Relay::tick(Nanos now) {
   Nanos next = kNever;
-  for (std::size_t i = waiting_.size(); i-- > 0;) {
-    if (now >= waiting_[i]->deadline) {
-      ++tally_.refused;
-      hang_up(*waiting_[i]);
+  for (std::size_t i = calls_.size(); i-- > 0;) {
+    if (now >= calls_[i]->deadline) {
+      ++stats_.refused;
+      close_call(*calls_[i]);
     } else {
-      next = std::min(next, waiting_[i]->deadline);
+      next = std::min(next, calls_[i]->deadline);
     }
   }
   return next;
 }
 
-// ---- bytes --------------------------------------------------------------------------------------
+// ---- forwarding ---------------------------------------------------------------------------------
 
-void Relay::move(Carried& carried) {
-  auto& [one, other] = carried.ends;
-  if (carried.over) {
+void Relay::pump(Tunnel& tunnel) {
+  auto& [one, other] = tunnel.ends;
+  if (tunnel.closed) {
     return;
   }
-  if (!pass(one, other) || !pass(other, one) || (one.told && other.told)) {
-    end(carried);
+  if (!forward(one, other) || !forward(other, one) || (one.eof_forwarded && other.eof_forwarded)) {
+    close_tunnel(tunnel);
     return;
   }
   for (End* end : {&one, &other}) {
-    const End& across = end == &one ? other : one;
-    const bool reads = !end->finished && end->begin == end->filled;
-    const bool writes = across.begin < across.filled;
-    if (end->finished && across.told) {
-      end->registration.reset();  // or its hang-up would be told again and again
+    const End& opposite = end == &one ? other : one;
+    const bool reads = !end->at_eof && end->begin == end->filled;
+    const bool writes = opposite.begin < opposite.filled;
+    if (end->at_eof && opposite.eof_forwarded) {
+      end->registration.reset();  // otherwise epoll would keep reporting the hang-up
     } else {
       end->registration.watch((reads ? EPOLLIN : 0u) | (writes ? EPOLLOUT : 0u));
     }
   }
 }
 
-// False: the connection is lost.
-bool Relay::pass(End& from, End& to) {
+// Forwards bytes in one direction. Returns false if either connection is lost.
+bool Relay::forward(End& from, End& to) {
   for (int turn = 0; turn < kTurns; ++turn) {
-    if (from.begin == from.filled && !from.finished) {
+    if (from.begin == from.filled && !from.at_eof) {
       const ssize_t got =
           ::recv(from.socket.get(), from.bytes.data(), from.bytes.size(), MSG_DONTWAIT);
       if (got < 0 && errno != EAGAIN && errno != EINTR) {
@@ -229,7 +233,7 @@ bool Relay::pass(End& from, End& to) {
       if (got < 0) {
         return true;
       }
-      from.finished = got == 0;
+      from.at_eof = got == 0;
       from.begin = 0;
       from.filled = static_cast<std::size_t>(got);
     }
@@ -243,44 +247,44 @@ bool Relay::pass(End& from, End& to) {
         return true;
       }
       from.begin += static_cast<std::size_t>(sent);
-      tally_.bytes += static_cast<std::uint64_t>(sent);
+      stats_.bytes += static_cast<std::uint64_t>(sent);
     }
-    if (from.finished && !from.told && from.begin == from.filled) {
-      from.told = true;
+    if (from.at_eof && !from.eof_forwarded && from.begin == from.filled) {
+      from.eof_forwarded = true;
       ::shutdown(to.socket.get(), SHUT_WR);
     }
-    if (from.finished) {
+    if (from.at_eof) {
       return true;
     }
   }
   return true;
 }
 
-void Relay::end(Carried& carried) {
-  if (carried.over) {
+void Relay::close_tunnel(Tunnel& tunnel) {
+  if (tunnel.closed) {
     return;
   }
-  carried.over = true;
-  for (End& one : carried.ends) {
+  tunnel.closed = true;
+  for (End& one : tunnel.ends) {
     one.registration.reset();
     one.socket.reset();
   }
-  const auto at = std::find_if(carried_.begin(), carried_.end(),
-                               [&](const auto& one) { return one.get() == &carried; });
-  ended_.push_back(std::move(*at));
-  carried_.erase(at);
+  const auto it = std::find_if(tunnels_.begin(), tunnels_.end(),
+                               [&](const auto& one) { return one.get() == &tunnel; });
+  closed_tunnels_.push_back(std::move(*it));
+  tunnels_.erase(it);
 }
 
 void Relay::sweep() {
-  hung_up_.clear();
-  ended_.clear();
+  closed_calls_.clear();
+  closed_tunnels_.clear();
 }
 
-RelayTally Relay::tally() const {
-  RelayTally tally = tally_;
-  tally.pairs = allowed_.size();
-  tally.connections = carried_.size();
-  return tally;
+RelayStats Relay::stats() const {
+  RelayStats stats = stats_;
+  stats.pairs = allowed_.size();
+  stats.connections = tunnels_.size();
+  return stats;
 }
 
 }  // namespace atoll_core

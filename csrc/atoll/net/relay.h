@@ -1,15 +1,15 @@
-// The relay: brings together two peers that cannot reach each other but can both reach this one. It
-// carries bytes from one connection to the other and back and understands none of them: the two ends
-// do their handshake, and their TLS, through it. The reactor thread only.
+// Connects two peers that cannot reach each other but can both reach this one. The relay forwards
+// opaque bytes; the two ends run their handshake and TLS through it. Reactor thread only.
 //
 //   asker  -- RELAY_ASK(target, ticket) -->  relay
-//                                            relay  -- RELAY_CALL(asker, nonce), on its link -->  target
-//                                            relay  <-- RELAY_ANSWER(asker, nonce) --  target, which dials
-//   asker  <==============  bytes  =======>  relay  <==========  bytes  ==========>  target
+//                                            relay  -- RELAY_CALL(asker, nonce) ---->  target
+//                                            relay  <-- RELAY_ANSWER(asker, nonce) --  target
+//   asker  <============ bytes ===========>  relay  <============ bytes ============>  target
 //
-// Only pairs that it was told of are carried (allow()). What is under way is bounded for each pair of
-// connections (limits::kCarriedBytes each way): a slow end slows the other one down. When one
-// connection is lost, the other is closed.
+// RELAY_CALL uses the existing link, and the target dials a new connection for RELAY_ANSWER. Only
+// pairs passed to allow() are served. Each tunnel buffers at most limits::kTunnelBufferBytes in
+// each direction, so a slow reader slows the writer down. When one connection is lost, the other is
+// closed.
 #pragma once
 
 #include <cstdint>
@@ -22,34 +22,34 @@
 #include "atoll/base/ids.h"
 #include "atoll/base/limits.h"
 #include "atoll/base/time.h"
-#include "atoll/net/detour.h"
 #include "atoll/net/fd.h"
 #include "atoll/net/poller.h"
+#include "atoll/net/relay_hop.h"
 
 namespace atoll_core {
 
 class RelayOwner {
  public:
-  // Tells `target`, on the link with it, who calls. False: there is no link.
-  virtual bool call(const PeerId& target, const PeerId& asker, const Nonce& nonce) = 0;
+  // Sends a RELAY_CALL on the link to `target`. Returns false if there is no link.
+  virtual bool send_relay_call(const PeerId& target, const PeerId& asker, const Nonce& nonce) = 0;
 
  protected:
   ~RelayOwner() = default;
 };
 
-struct RelayTally {
-  std::uint64_t pairs = 0;        // that may be brought together
-  std::uint64_t connections = 0;  // pairs of connections, now
-  std::uint64_t total = 0;        // ever
-  std::uint64_t bytes = 0;        // both ways
-  std::uint64_t refused = 0;      // asked for or answered in vain
+struct RelayStats {
+  std::uint64_t pairs = 0;        // pairs of peers that are allowed
+  std::uint64_t connections = 0;  // open tunnels
+  std::uint64_t total = 0;        // tunnels ever opened
+  std::uint64_t bytes = 0;        // forwarded, in both directions
+  std::uint64_t refused = 0;      // requests and answers that were rejected or timed out
 };
 
 class Relay {
  public:
   struct Options {
-    Nanos patience = limits::kHandshakeTimeout;  // for who is called
-    // Socket options; see tune().
+    Nanos timeout = limits::kHandshakeTimeout;  // for the target to answer
+    // Socket options; see tune_socket().
     Nanos silence = 5 * kSecond;
     Nanos keepalive = 15 * kSecond;
     std::string congestion;
@@ -60,44 +60,47 @@ class Relay {
   Relay& operator=(const Relay&) = delete;
 
   void allow(const PeerId& one, const PeerId& other, const Ticket& ticket);
+
   // Refuses new connections between the two. Open ones stay.
   void forbid(const PeerId& one, const PeerId& other);
+
   // Closes all connections and calls that involve this peer.
-  void cut_off(const PeerId& peer);
+  void disconnect(const PeerId& peer);
 
-  void close();  // ends all
+  void close();  // closes all tunnels and calls
 
-  // A connection on which RELAY_ASK, or RELAY_ANSWER, was said.
+  // These take over a connection that began with RELAY_ASK or RELAY_ANSWER.
   void ask(const Hello& hello, Fd socket);
   void answer(const Hello& hello, Fd socket);
 
   // Expires calls that have waited too long. Returns when to call again at the latest.
   Nanos tick(Nanos now);
-  // Frees what has ended; not to be called from within a call of this class.
+
+  // Frees closed connections. Must not be called from a callback of this class.
   void sweep();
-  [[nodiscard]] RelayTally tally() const;
+  [[nodiscard]] RelayStats stats() const;
 
  private:
-  struct Waiting;
+  struct PendingCall;
   struct End;
-  struct Carried;
+  struct Tunnel;
   using Pair = std::pair<PeerId, PeerId>;  // the lower id first
   static Pair pair_of(const PeerId& one, const PeerId& other);
-  void carry(Waiting& waiting, Fd answered);
-  void move(Carried& carried);
-  bool pass(End& from, End& to);
-  void end(Carried& carried);
-  void hang_up(Waiting& waiting);
+  void open_tunnel(PendingCall& call, Fd answered);
+  void pump(Tunnel& tunnel);
+  bool forward(End& from, End& to);
+  void close_tunnel(Tunnel& tunnel);
+  void close_call(PendingCall& call);
 
   Poller& poller_;
   Options options_;
   RelayOwner& owner_;
   std::map<Pair, Ticket> allowed_;
-  std::vector<std::unique_ptr<Waiting>> waiting_;
-  std::vector<std::unique_ptr<Carried>> carried_;
-  std::vector<std::unique_ptr<Waiting>> hung_up_;
-  std::vector<std::unique_ptr<Carried>> ended_;
-  RelayTally tally_;
+  std::vector<std::unique_ptr<PendingCall>> calls_;
+  std::vector<std::unique_ptr<Tunnel>> tunnels_;
+  std::vector<std::unique_ptr<PendingCall>> closed_calls_;
+  std::vector<std::unique_ptr<Tunnel>> closed_tunnels_;
+  RelayStats stats_;
 };
 
 }  // namespace atoll_core

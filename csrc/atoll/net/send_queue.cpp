@@ -5,21 +5,21 @@
 
 namespace atoll_core {
 
-void SendQueue::cut(OutFrame& frame) {
-  Donation donation = std::move(donations_.front());
-  donations_.pop_front();
-  const std::size_t bytes = std::min(donation.rest.size(), kStateChunkBytes);
-  const bool last = bytes == donation.rest.size();
-  donation.header.length = static_cast<std::uint32_t>(bytes);
-  donation.header.phase = last ? kLastPhase : 0;
+void SendQueue::take_state_frame(OutFrame& frame) {
+  StateReply reply = std::move(state_replies_.front());
+  state_replies_.pop_front();
+  const std::size_t bytes = std::min(reply.rest.size(), kStateChunkBytes);
+  const bool last = bytes == reply.rest.size();
+  reply.header.length = static_cast<std::uint32_t>(bytes);
+  reply.header.phase = last ? kLastPhase : 0;
   frame = OutFrame{};
-  frame.header = encode_header(donation.header);
-  frame.payload = donation.rest.first(bytes);
-  frame.keep = donation.keep;
+  frame.header = encode_header(reply.header);
+  frame.payload = reply.rest.first(bytes);
+  frame.keep = reply.keep;
   if (!last) {
-    donation.header.offset += bytes;
-    donation.rest = donation.rest.subspan(bytes);
-    donations_.push_back(std::move(donation));  // at the back: all requests advance alike
+    reply.header.offset += bytes;
+    reply.rest = reply.rest.subspan(bytes);
+    state_replies_.push_back(std::move(reply));  // round robin among requests
   }
 }
 

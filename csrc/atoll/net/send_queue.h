@@ -1,10 +1,13 @@
-// The frames that one link still has to send, in four lanes. The reactor thread only.
+// The outgoing frames of one link. Reactor thread only.
 //
-// Control frames go first. Shared state, which a joiner asks for, goes last, but one of its frames
-// goes out after every kDataPerState of data, so that it is not starved. Neither data nor state is
-// queued as frames: data is pulled from its owner, and a donation is cut into frames, one by one as
-// they are taken, so that what a link holds is bounded. Filler, which measures the link, goes only
-// when there is nothing else; its sender bounds it.
+// There are four priorities, from highest to lowest:
+// 1. Control frames.
+// 2. Op data, which is pulled from its owner one frame at a time.
+// 3. Shared state for joiners, which is split into frames on demand. To avoid starvation, one state
+//    frame is sent after every kDataPerState data frames.
+// 4. Filler for link probes, which its sender bounds.
+//
+// Data and state are never queued as frames, which bounds the link's memory.
 #pragma once
 
 #include <cstddef>
@@ -19,8 +22,8 @@
 
 namespace atoll_core {
 
-// One frame on its way out. Its payload lies in an op's buffer (named by `op`), in `owned`, or in
-// memory that `keep` holds.
+// An outgoing frame. Its payload points into the buffer of `op`, into `owned`, or into memory that
+// `keep` keeps alive.
 struct OutFrame {
   HeaderBytes header{};
   std::span<const std::byte> payload;
@@ -31,9 +34,9 @@ struct OutFrame {
   [[nodiscard]] std::size_t size() const { return header.size() + payload.size(); }
 };
 
-// A part of a published buffer on its way to a joiner.
-struct Donation {
-  FrameHeader header;  // as of the next frame: offset moves on
+// The unsent remainder of the reply to a STATE_REQUEST.
+struct StateReply {
+  FrameHeader header;  // for the next frame
   std::span<const std::byte> rest;
   std::shared_ptr<const void> keep;
 };
@@ -42,24 +45,23 @@ class SendQueue {
  public:
   static constexpr std::uint32_t kDataPerState = 8;
   static constexpr std::size_t kStateChunkBytes = 256u << 10;
-  // `phase` of the last STATE_DATA frame of an answer, by which its length is known.
+  // The `phase` that marks the last STATE_DATA frame of a reply, and so reveals its length.
   static constexpr std::uint16_t kLastPhase = 1;
 
   void push_control(OutFrame frame) { control_.push_back(std::move(frame)); }
   void data_waiting() { data_waiting_ = true; }
-  void push_donation(Donation donation) { donations_.push_back(std::move(donation)); }
+  void push_state_reply(StateReply reply) { state_replies_.push_back(std::move(reply)); }
 
   void push_filler(OutFrame frame) { filler_.push_back(std::move(frame)); }
 
-  void drop_donations() { donations_.clear(); }
+  void drop_state_replies() { state_replies_.clear(); }
   void drop_filler() { filler_.clear(); }
 
   [[nodiscard]] bool empty() const {
-    return control_.empty() && !data_waiting_ && donations_.empty() && filler_.empty();
+    return control_.empty() && !data_waiting_ && state_replies_.empty() && filler_.empty();
   }
-  [[nodiscard]] std::size_t donations() const { return donations_.size(); }
-  // Takes the frame that is next; false when there is none. pull(frame) gives the next data frame,
-  // or false when there is none.
+  [[nodiscard]] std::size_t state_replies() const { return state_replies_.size(); }
+  // Takes the next frame, or returns false if there is none. pull(frame) does the same for op data.
   template <typename Pull>
   bool take(OutFrame& frame, Pull pull) {
     if (!control_.empty()) {
@@ -67,7 +69,7 @@ class SendQueue {
       control_.pop_front();
       return true;
     }
-    const bool state_is_due = data_since_state_ >= kDataPerState && !donations_.empty();
+    const bool state_is_due = data_since_state_ >= kDataPerState && !state_replies_.empty();
     if (data_waiting_ && !state_is_due) {
       if (pull(frame)) {
         ++data_since_state_;
@@ -75,23 +77,24 @@ class SendQueue {
       }
       data_waiting_ = false;
     }
-    if (donations_.empty()) {
+    if (state_replies_.empty()) {
       if (filler_.empty()) return false;
       frame = std::move(filler_.front());
       filler_.pop_front();
       return true;
     }
-    cut(frame);
+    take_state_frame(frame);
     data_since_state_ = 0;
     return true;
   }
-  // Drops the frames whose payload lies in this op's buffer.
+
+  // Drops the frames that point into this op's buffer.
   void purge(OpId op);
 
  private:
-  void cut(OutFrame& frame);
+  void take_state_frame(OutFrame& frame);
   std::deque<OutFrame> control_;
-  std::deque<Donation> donations_;
+  std::deque<StateReply> state_replies_;
   std::deque<OutFrame> filler_;
   bool data_waiting_ = false;
   std::uint32_t data_since_state_ = 0;

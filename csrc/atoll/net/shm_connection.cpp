@@ -15,14 +15,14 @@ namespace atoll_core {
 
 namespace {
 
-// Payloads up to this size say what is to be done (descriptions, requests): they are copied before
-// anybody judges them, because the peer could still change what lies in the ring.
-constexpr std::size_t kJudgedBytes = 256;
+// Payloads up to this size may be control messages (descriptions, requests). They are copied before
+// validation, because the peer can still modify the ring.
+constexpr std::size_t kMaxControlBytes = 256;
 
 void ring(const Fd& bell) {
   const std::uint64_t one = 1;
-  // EAGAIN: nobody has heard 2^64 - 2 rings, but it is readable. Other failures are the peer's end,
-  // which the socket tells.
+  // Errors are ignored. EAGAIN means that the counter is full and thus readable. Any other error
+  // means that the peer is gone, which the socket reports.
   [[maybe_unused]] const ssize_t written = ::write(bell.get(), &one, sizeof one);
 }
 
@@ -39,7 +39,7 @@ ShmConnection::ShmConnection(LocalChannel channel)
 
 Status ShmConnection::start(Poller& poller, ConnectionOwner& owner) {
   owner_ = &owner;
-  // Edge-triggered: each ring is heard once, and the eventfd need not be read.
+  // Edge-triggered, so that each signal is reported once and the eventfd need not be read.
   auto bell = poller.add(channel_.own_bell.get(), EPOLLIN | EPOLLET, bell_watch_);
   if (!bell) {
     return bell.error();
@@ -50,29 +50,35 @@ Status ShmConnection::start(Poller& poller, ConnectionOwner& owner) {
     return socket.error();
   }
   socket_registration_ = std::move(socket.value());
-  come_back();  // data written before the start rings no bell
+  reschedule();  // data written before the start rang no doorbell
   return Unit{};
 }
 
-// ---- bells and the end --------------------------------------------------------------------------
+// ---- wake-ups and shutdown ----------------------------------------------------------------------
 
-void ShmConnection::ring_peer() const { ring(channel_.peer_bell); }
-void ShmConnection::come_back() const { ring(channel_.own_bell); }
+void ShmConnection::wake_peer() const {
+  ring(channel_.peer_bell);
+}
+
+// Rings this side's own doorbell, so that the poller calls again.
+void ShmConnection::reschedule() const {
+  ring(channel_.own_bell);
+}
 
 void ShmConnection::on_bell() {
-  owner_->ready(*this, EPOLLIN | (blocked_ ? EPOLLOUT : 0u));
+  owner_->on_events(*this, EPOLLIN | (blocked_ ? EPOLLOUT : 0u));
 }
 
 void ShmConnection::on_socket() {
-  std::byte something{};
-  const ssize_t got = ::recv(channel_.socket.get(), &something, 1, MSG_DONTWAIT);
+  std::byte byte{};
+  const ssize_t got = ::recv(channel_.socket.get(), &byte, 1, MSG_DONTWAIT);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
     return;
   }
-  babbled_ = got > 0;
-  closed_ = true;
+  unexpected_input_ = got > 0;
+  peer_closed_ = true;
   socket_registration_.reset();
-  owner_->ready(*this, EPOLLIN);
+  owner_->on_events(*this, EPOLLIN);
 }
 
 void ShmConnection::finish_writing() {
@@ -91,22 +97,22 @@ void ShmConnection::retire() {
 bool ShmConnection::drain() {
   in_payload_ = false;
   for (std::size_t total = 0; total < shm::kReceiveBudget;) {
-    const auto there = reader_.readable(1);
-    if (!there) {
+    const auto readable = reader_.readable(1);
+    if (!readable) {
       return true;
     }
-    const std::size_t bytes = there.value().size();
+    const std::size_t bytes = readable.value().size();
     reader_.consume(bytes);
     release();
     total += bytes;
     if (bytes == 0) {
-      const auto asleep = reader_.sleep(1);
+      const auto asleep = reader_.request_wakeup(1);
       if (!asleep || asleep.value()) {
-        return !asleep || closed_;
+        return !asleep || peer_closed_;
       }
     }
   }
-  come_back();
+  reschedule();
   return false;
 }
 
@@ -120,16 +126,16 @@ Status ShmConnection::receive() {
     if (!missing) {
       return missing.error();
     }
-    if (owner_->over() || retired_) {
+    if (owner_->is_closed() || retired_) {
       return Unit{};
     }
     const std::size_t taken = reader_.unreleased() - before;
-    owner_->received(taken);
+    owner_->on_bytes_received(taken);
     if (reader_.unreleased() >= shm::kReleaseBytes || missing.value() > 0) {
       release();
     }
     if (missing.value() > 0) {
-      const auto asleep = reader_.sleep(missing.value());
+      const auto asleep = reader_.request_wakeup(missing.value());
       if (!asleep) {
         return asleep.error();
       }
@@ -139,15 +145,15 @@ Status ShmConnection::receive() {
     }
     if (taken >= left) {
       release();
-      come_back();  // the others' turn
+      reschedule();  // yield to other connections
       return Unit{};
     }
     left -= taken;
   }
-  if (babbled_) {
+  if (unexpected_input_) {
     return Error{Code::protocol, 0, "the peer spoke on the socket of a shared-memory link"};
   }
-  if (closed_) {
+  if (peer_closed_) {
     return Error{Code::io, 0, "the peer closed the connection"};
   }
   return Unit{};
@@ -155,27 +161,27 @@ Status ShmConnection::receive() {
 
 void ShmConnection::release() {
   if (reader_.release()) {
-    ring_peer();
+    wake_peer();
   }
 }
 
-void ShmConnection::inside(bool now_inside) {
-  if (inside_ != now_inside) {
-    inside_ = now_inside;
-    owner_->inside_payload(now_inside);
+void ShmConnection::set_receiving(bool receiving) {
+  if (receiving_ != receiving) {
+    receiving_ = receiving;
+    owner_->set_receiving(receiving);
   }
 }
 
 Result<std::size_t> ShmConnection::read_header() {
-  const auto there = reader_.readable(kHeaderBytes);
-  if (!there) {
-    return there.error();
+  const auto readable = reader_.readable(kHeaderBytes);
+  if (!readable) {
+    return readable.error();
   }
-  if (there.value().size() < kHeaderBytes) {
+  if (readable.value().size() < kHeaderBytes) {
     return kHeaderBytes;
   }
   HeaderBytes bytes;
-  std::memcpy(bytes.data(), there.value().data(), bytes.size());
+  std::memcpy(bytes.data(), readable.value().data(), bytes.size());
   const auto header = parse_header(bytes);
   if (!header) {
     return header.error();
@@ -189,15 +195,15 @@ Result<std::size_t> ShmConnection::read_header() {
     return std::size_t{0};
   }
   destination_ = owner_->place(header_);
-  if (owner_->over()) {
+  if (owner_->is_closed()) {
     return std::size_t{0};
   }
-  padded_ = (header_.length + shm::kAlignment - 1) / shm::kAlignment * shm::kAlignment;
+  padded_ = padded(header_.length);
   taken_ = 0;
   in_payload_ = true;
-  into_ = Into::destination;
+  sink_ = Sink::destination;
   if (destination_.span.empty() && padded_ <= reader_.capacity() / 2) {
-    into_ = Into::ring;
+    sink_ = Sink::ring;
   } else if (destination_.span.empty()) {
     if (scratch_bytes_ < header_.length) {
       scratch_ = std::make_unique_for_overwrite<std::byte[]>(header_.length);
@@ -205,28 +211,28 @@ Result<std::size_t> ShmConnection::read_header() {
     }
     destination_ = {{scratch_.get(), header_.length}, 0};
   }
-  check(into_ == Into::ring || destination_.span.size() == header_.length,
+  check(sink_ == Sink::ring || destination_.span.size() == header_.length,
         "ShmConnection: place() named a span of another length than the payload's");
   return std::size_t{0};
 }
 
 Result<std::size_t> ShmConnection::read_payload() {
-  if (into_ == Into::ring) {
+  if (sink_ == Sink::ring) {
     return read_in_place();
   }
   const std::size_t rest = padded_ - taken_;
-  const auto there = reader_.readable(std::min(rest, shm::kSliceBytes));
-  if (!there) {
-    return there.error();
+  const auto readable = reader_.readable(std::min(rest, shm::kSliceBytes));
+  if (!readable) {
+    return readable.error();
   }
-  const std::size_t bytes =
-      std::min({rest, shm::kSliceBytes, there.value().size() / shm::kAlignment * shm::kAlignment});
+  const std::size_t bytes = std::min(
+      {rest, shm::kSliceBytes, readable.value().size() / shm::kAlignment * shm::kAlignment});
   if (bytes == 0) {
-    inside(true);
+    set_receiving(true);
     return std::min({rest, shm::kWakeBytes, reader_.capacity() / 2});
   }
-  if (into_ == Into::destination) {
-    std::memcpy(destination_.span.data() + taken_, there.value().data(),
+  if (sink_ == Sink::destination) {
+    std::memcpy(destination_.span.data() + taken_, readable.value().data(),
                 std::min(bytes, header_.length - taken_));
   }
   reader_.consume(bytes);
@@ -237,22 +243,22 @@ Result<std::size_t> ShmConnection::read_payload() {
       return status.error();
     }
   } else {
-    inside(true);
+    set_receiving(true);
   }
   return std::size_t{0};
 }
 
 Result<std::size_t> ShmConnection::read_in_place() {
-  const auto there = reader_.readable(padded_);
-  if (!there) {
-    return there.error();
+  const auto readable = reader_.readable(padded_);
+  if (!readable) {
+    return readable.error();
   }
-  if (there.value().size() < padded_) {
-    inside(true);
+  if (readable.value().size() < padded_) {
+    set_receiving(true);
     return padded_;
   }
-  std::span<const std::byte> payload = there.value().first(header_.length);
-  alignas(shm::kAlignment) std::array<std::byte, kJudgedBytes> copy;
+  std::span<const std::byte> payload = readable.value().first(header_.length);
+  alignas(shm::kAlignment) std::array<std::byte, kMaxControlBytes> copy;
   if (payload.size() <= copy.size()) {
     std::memcpy(copy.data(), payload.data(), payload.size());
     payload = std::span(copy).first(payload.size());
@@ -266,9 +272,9 @@ Result<std::size_t> ShmConnection::read_in_place() {
 
 Status ShmConnection::end_payload(std::span<const std::byte> payload) {
   in_payload_ = false;
-  inside(false);
+  set_receiving(false);
   destination_ = {};
-  return owner_->deliver(*this, header_, payload, into_ == Into::nowhere);
+  return owner_->deliver(*this, header_, payload, sink_ == Sink::discard);
 }
 
 // ---- sending ------------------------------------------------------------------------------------
@@ -306,7 +312,7 @@ std::size_t ShmConnection::write_some(std::span<std::byte> space) {
 
 void ShmConnection::publish() {
   if (writer_.publish()) {
-    ring_peer();
+    wake_peer();
   }
 }
 
@@ -323,9 +329,9 @@ Status ShmConnection::flush() {
     if (!space) {
       return space.error();
     }
-    if (space.value().size() < std::min(rest, shm::kLeastWrite)) {
+    if (space.value().size() < std::min(rest, shm::kMinWriteBytes)) {
       publish();
-      const auto asleep = writer_.sleep(writer_.capacity() / 2);
+      const auto asleep = writer_.request_wakeup(writer_.capacity() / 2);
       if (!asleep) {
         return asleep.error();
       }
@@ -337,7 +343,7 @@ Status ShmConnection::flush() {
     }
     const std::size_t bytes = write_some(space.value());
     writer_.commit(bytes);
-    owner_->sent(bytes);
+    owner_->on_bytes_sent(bytes);
     written_ += bytes;
     total += bytes;
     if (bytes == rest) {
@@ -349,15 +355,15 @@ Status ShmConnection::flush() {
     if (total >= shm::kSendBudget) {
       publish();
       blocked_ = true;
-      come_back();  // the others' turn
+      reschedule();  // yield to other connections
       return Unit{};
     }
   }
 }
 
 void ShmConnection::forget(OpId op) {
-  if (in_payload_ && into_ == Into::destination && destination_.op == op) {
-    into_ = Into::nowhere;
+  if (in_payload_ && sink_ == Sink::destination && destination_.op == op) {
+    sink_ = Sink::discard;
     destination_ = {};
   }
   if (frame_ && frame_->op == op) {

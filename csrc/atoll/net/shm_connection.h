@@ -1,15 +1,12 @@
-// A connection through memory that both peers share: frames are written into a ring and read out of
-// it. The reactor thread only.
+// A Connection over two shared-memory ring buffers, one for each direction. Reactor thread only.
 //
-// In the ring every frame begins at a multiple of 16 bytes, so that the numbers of a payload can be
-// used where they lie. A payload with a destination is copied there as it arrives. One without is
-// handed on as a span into the ring, when all of it is there; if it is too long for that (more than
-// half of the ring), it is gathered in memory of the connection's own.
+// Frames are aligned to 16 bytes, so that numeric payloads can be read in place. A payload with a
+// destination is copied there as it arrives. Any other is delivered as a span into the ring once it
+// is complete, or through a scratch buffer if it exceeds half the ring.
 //
-// Bells: a side that finds nothing to do leaves a wish in the ring and sleeps in epoll on its
-// eventfd.
-// Failure: the end of the Unix socket is the peer's end, noticed after the ring has been read to
-// its end; what a ring cannot hold is a protocol error.
+// An idle side stores a wake-up position in the ring and sleeps in epoll on its doorbell, an
+// eventfd. When the Unix socket closes, the peer is gone; this is reported after the ring has been
+// drained. Invalid ring contents are a protocol error.
 #pragma once
 
 #include <cstddef>
@@ -43,8 +40,8 @@ class ShmConnection final : public Connection {
   [[nodiscard]] bool retired() const override { return retired_; }
 
  private:
-  enum class Into : std::uint8_t { destination, ring, nowhere };
-  struct Watch final : Ready {
+  enum class Sink : std::uint8_t { destination, ring, discard };
+  struct Watch final : PollHandler {
     Watch(ShmConnection& its_connection, void (ShmConnection::*its_call)())
         : connection(its_connection), call(its_call) {}
     void on_ready(std::uint32_t) override { (connection.*call)(); }
@@ -54,15 +51,16 @@ class ShmConnection final : public Connection {
 
   void on_bell();
   void on_socket();
-  void ring_peer() const;
-  void come_back() const;
+  void wake_peer() const;
+  void reschedule() const;
 
-  // Each takes what is there, and returns how many bytes must be there to go on; 0: it went on.
+  // These consume available input. They return 0 after progress, or else the number of readable
+  // bytes to wait for.
   Result<std::size_t> read_header();
   Result<std::size_t> read_payload();
   Result<std::size_t> read_in_place();
   Status end_payload(std::span<const std::byte> payload);
-  void inside(bool now_inside);
+  void set_receiving(bool receiving);
   void release();
 
   bool next_frame();
@@ -77,23 +75,23 @@ class ShmConnection final : public Connection {
   Watch socket_watch_{*this, &ShmConnection::on_socket};
   Registration bell_registration_;
   Registration socket_registration_;
-  bool closed_ = false;   // by the peer
-  bool babbled_ = false;  // the peer said something on the socket
+  bool peer_closed_ = false;
+  bool unexpected_input_ = false;  // the peer wrote to the socket, which is forbidden
   bool retired_ = false;
   bool finished_writing_ = false;
 
   // Receiving: the payload in progress.
   bool in_payload_ = false;
-  bool inside_ = false;  // and the owner was told so
-  Into into_ = Into::nowhere;
+  bool receiving_ = false;  // the value last passed to set_receiving()
+  Sink sink_ = Sink::discard;
   FrameHeader header_;
   Destination destination_;
-  std::size_t padded_ = 0;  // bytes of it in the ring
-  std::size_t taken_ = 0;   // bytes of these that were consumed
+  std::size_t padded_ = 0;  // its size in the ring
+  std::size_t taken_ = 0;   // bytes consumed so far
   std::unique_ptr<std::byte[]> scratch_;
   std::size_t scratch_bytes_ = 0;
 
-  // Sending: the frame in progress, of which `written_` bytes of the ring are filled.
+  // Sending: the frame in progress, of which `written_` bytes are in the ring.
   std::optional<OutFrame> frame_;
   std::size_t written_ = 0;
   std::deque<OutFrame> appended_;

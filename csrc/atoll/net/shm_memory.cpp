@@ -22,19 +22,25 @@ constexpr std::size_t kFutexOffset = 2 * sizeof(RingIndices);  // two words, two
 constexpr std::size_t kFutexStride = 128;
 constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL;
 
-#ifndef MFD_NOEXEC_SEAL  // Linux 6.3; kernels may be set to insist on it
+#ifndef MFD_NOEXEC_SEAL  // Linux 6.3; kernels can be configured to require it
 #define MFD_NOEXEC_SEAL 0x0008U
 #endif
 
-constexpr std::size_t file_bytes(std::size_t capacity) { return kIndexBytes + 2 * capacity; }
-constexpr std::size_t mapped_bytes(std::size_t capacity) { return kIndexBytes + 4 * capacity; }
+constexpr std::size_t file_bytes(std::size_t capacity) {
+  return kIndexBytes + 2 * capacity;
+}
+constexpr std::size_t mapped_bytes(std::size_t capacity) {
+  return kIndexBytes + 4 * capacity;
+}
 
 Error shm_error(const char* what) {
   const int reason = errno;
   return Error{Code::io, reason, std::string(what) + ": " + strerror(reason)};
 }
 
-Error unfit(const char* what) { return Error{Code::protocol, 0, what}; }
+Error invalid_memory(const char* what) {
+  return Error{Code::protocol, 0, what};
+}
 
 }  // namespace
 
@@ -51,7 +57,7 @@ Result<ShmMemory> ShmMemory::create(std::size_t capacity) {
     return shm_error("cannot create shared memory");
   }
   memory.capacity_ = capacity;
-  // Reserved now: a page that is missing later would be a SIGBUS.
+  // Reserve all pages now, because a later allocation failure would raise SIGBUS.
   const auto bytes = static_cast<off_t>(file_bytes(capacity));
   if (::fallocate(memory.memfd_.get(), 0, 0, bytes) != 0) {
     return shm_error("cannot reserve shared memory");
@@ -68,19 +74,19 @@ Result<ShmMemory> ShmMemory::create(std::size_t capacity) {
 Result<ShmMemory> ShmMemory::adopt(Fd memfd) {
   const int seals = ::fcntl(memfd.get(), F_GET_SEALS);
   if (seals < 0 || (seals & (F_SEAL_SHRINK | F_SEAL_GROW)) != (F_SEAL_SHRINK | F_SEAL_GROW)) {
-    return unfit("what was passed is no sealed memory");
+    return invalid_memory("what was passed is no sealed memory");
   }
-  struct stat status {};
+  struct stat status{};
   if (::fstat(memfd.get(), &status) != 0) {
     return shm_error("cannot look at shared memory");
   }
   const auto bytes = static_cast<std::uint64_t>(status.st_size);
   if (bytes < file_bytes(kMinCapacity) || bytes > file_bytes(kMaxCapacity) ||
       !std::has_single_bit((bytes - kIndexBytes) / 2) || (bytes - kIndexBytes) % 2 != 0) {
-    return unfit("the shared memory has another size than two rings");
+    return invalid_memory("the shared memory has another size than two rings");
   }
   if (static_cast<std::uint64_t>(status.st_blocks) * 512 < bytes) {
-    return unfit("the shared memory is not reserved in full");
+    return invalid_memory("the shared memory is not reserved in full");
   }
   ShmMemory memory;
   memory.memfd_ = std::move(memfd);
@@ -91,6 +97,7 @@ Result<ShmMemory> ShmMemory::adopt(Fd memfd) {
   return memory;
 }
 
+// Reserves one address range, and maps the indices and two copies of each ring into it.
 Status ShmMemory::map() {
   void* space = ::mmap(nullptr, mapped_bytes(capacity_), PROT_NONE,
                        MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -98,17 +105,17 @@ Status ShmMemory::map() {
     return shm_error("cannot find room for shared memory");
   }
   base_ = static_cast<std::byte*>(space);
-  const auto place = [this](std::size_t at, std::size_t offset, std::size_t bytes) {
-    // Populated at once: the first turn around a ring must not fault page by page.
+  const auto map_range = [this](std::size_t at, std::size_t offset, std::size_t bytes) {
+    // Populate the mapping, so that the first pass through a ring causes no page faults.
     return ::mmap(base_ + at, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED | MAP_POPULATE,
                   memfd_.get(), static_cast<off_t>(offset)) != MAP_FAILED;
   };
-  bool good = place(0, 0, kIndexBytes);
+  bool ok = map_range(0, 0, kIndexBytes);
   for (std::size_t copy = 0; copy < 4; ++copy) {
-    good = good && place(kIndexBytes + copy * capacity_, kIndexBytes + copy / 2 * capacity_,
-                         capacity_);
+    ok = ok &&
+         map_range(kIndexBytes + copy * capacity_, kIndexBytes + copy / 2 * capacity_, capacity_);
   }
-  if (!good) {
+  if (!ok) {
     const Error error = shm_error("cannot map shared memory");
     unmap();
     return error;
@@ -133,7 +140,9 @@ void ShmMemory::unmap() {
   }
 }
 
-ShmMemory::~ShmMemory() { unmap(); }
+ShmMemory::~ShmMemory() {
+  unmap();
+}
 
 ShmMemory::ShmMemory(ShmMemory&& other) noexcept
     : memfd_(std::move(other.memfd_)),

@@ -1,11 +1,11 @@
-// The memory that two peers of one host share: two byte rings, one each way, in one memfd.
+// The memory of a shared-memory link: one memfd with a ring buffer for each direction. shm_ring.h
+// reads and writes the rings. Not thread-safe.
 //
-// Any thread, one at a time; the rings' two sides are others' business (shm_ring.h).
-// Ownership: maps the memory until destroyed; the memfd itself is needed only until the other side
-//   has mapped it, too.
-// Failure: `io` when the system has no memory or no descriptor to give, `protocol` when what
-//   another process passed is not what create() makes. Once mapped, an access cannot fail: the
-//   memory is reserved in full and sealed against shrinking.
+// The mapping lasts until destruction. The memfd is needed only until the peer has mapped it too.
+//
+// Setup fails with `io` if memory or descriptors run out, and with `protocol` if a received memfd
+// does not look like one from create(). Accesses cannot fail afterwards, because the memory is
+// fully reserved and sealed against shrinking.
 #pragma once
 
 #include <array>
@@ -19,19 +19,21 @@
 
 namespace atoll_core {
 
-// The indices of one ring, as they lie in shared memory. Each is alone on its pair of cache lines.
+// The shared indices of one ring. Each has its own pair of cache lines, to avoid false sharing.
 struct RingIndices {
   static constexpr std::uint64_t kAwake = 0;
-  alignas(128) std::atomic<std::uint64_t> head;  // bytes ever written; stored by the writer alone
-  alignas(128) std::atomic<std::uint64_t> tail;  // bytes ever read; stored by the reader alone
+  alignas(128) std::atomic<std::uint64_t> head;  // total bytes written; set by the writer
+  alignas(128) std::atomic<std::uint64_t> tail;  // total bytes read; set by the reader
+
   // kAwake, or the head (tail) at which the sleeping reader (writer) asks to be woken.
   alignas(128) std::atomic<std::uint64_t> reader_waits_for;
   alignas(128) std::atomic<std::uint64_t> writer_waits_for;
 };
-static_assert(std::atomic<std::uint64_t>::is_always_lock_free, "atomics must work between processes");
+static_assert(std::atomic<std::uint64_t>::is_always_lock_free,
+              "atomics must work between processes");
 static_assert(sizeof(RingIndices) == 512, "the layout is shared between builds");
 
-// One ring of a mapping: data[0, 2 * capacity) is the data area twice, back to back.
+// One mapped ring. The data area is mapped twice, back to back, so that no access wraps around.
 struct RingView {
   RingIndices* indices = nullptr;
   std::byte* data = nullptr;
@@ -40,7 +42,7 @@ struct RingView {
 
 class ShmMemory {
  public:
-  // A power of two of this range; the same in both directions.
+  // The capacity is a power of two in this range, and the same in both directions.
   static constexpr std::size_t kMinCapacity = 64u << 10;
   static constexpr std::size_t kMaxCapacity = 64u << 20;
 
@@ -56,9 +58,11 @@ class ShmMemory {
   [[nodiscard]] bool valid() const { return base_ != nullptr; }
   [[nodiscard]] int fd() const { return memfd_.get(); }
   void close_fd() { memfd_.reset(); }
+
   // Ring 0 is written by the creator, ring 1 by the other side.
   [[nodiscard]] RingView ring(std::size_t index) const;
-  // Word 0 is held by the creator, word 1 by the other side. Valid as long as the mapping.
+
+  // The creator holds futex 0, and the other side futex 1. Valid as long as the mapping.
   [[nodiscard]] RobustFutex& robust_futex(std::size_t index) const;
 
  private:

@@ -6,24 +6,24 @@ namespace {
 
 constexpr std::uint64_t kAwake = RingIndices::kAwake;
 
-// Whether the sleeper must be woken now that `index` is out. The side that clears the wish rings
-// the bell.
-bool wakes(std::atomic<std::uint64_t>& wish, std::uint64_t index) {
-  std::uint64_t wanted = wish.load(std::memory_order_seq_cst);
+// Returns whether publishing `index` must wake the other side, and if so clears its request.
+bool claim_wakeup(std::atomic<std::uint64_t>& wake_at, std::uint64_t index) {
+  std::uint64_t wanted = wake_at.load(std::memory_order_seq_cst);
   return wanted != kAwake && index >= wanted &&
-         wish.exchange(kAwake, std::memory_order_seq_cst) != kAwake;
+         wake_at.exchange(kAwake, std::memory_order_seq_cst) != kAwake;
 }
 
-Error corrupt(const char* what) { return Error{Code::protocol, 0, what}; }
+Error corrupt(const char* what) {
+  return Error{Code::protocol, 0, what};
+}
 
 }  // namespace
 
 // ---- the writer ---------------------------------------------------------------------------------
 
-Status RingWriter::look() {
+Status RingWriter::reload_index() {
   const std::uint64_t tail = ring_.indices->tail.load(std::memory_order_seq_cst);
-  // Comparing differences avoids overflow. The tail may only grow, and not beyond what is
-  // published.
+  // Comparing differences avoids overflow. The tail may only grow, and not past the published head.
   if (tail - tail_ > published_ - tail_) {
     return corrupt("the peer's reading index in shared memory is impossible");
   }
@@ -33,7 +33,7 @@ Status RingWriter::look() {
 
 Result<std::span<std::byte>> RingWriter::space(std::size_t wanted) {
   if (ring_.capacity - (written_ - tail_) < wanted) {
-    if (Status status = look(); !status.ok()) {
+    if (Status status = reload_index(); !status.ok()) {
       return status.error();
     }
   }
@@ -52,20 +52,22 @@ bool RingWriter::publish() {
   }
   published_ = written_;
   ring_.indices->head.store(written_, std::memory_order_seq_cst);
-  return wakes(ring_.indices->reader_waits_for, written_);
+  return claim_wakeup(ring_.indices->reader_waits_for, written_);
 }
 
-Result<bool> RingWriter::sleep(std::size_t bytes) {
-  check(bytes > 0 && bytes <= ring_.capacity, "RingWriter::sleep: there is never so much space");
+Result<bool> RingWriter::request_wakeup(std::size_t bytes) {
+  check(bytes > 0 && bytes <= ring_.capacity,
+        "RingWriter::request_wakeup: there is never so much space");
   const std::uint64_t used = ring_.capacity - bytes;
-  const std::uint64_t wish = written_ > used ? written_ - used : 0;  // tail at which it is free
-  if (wish > tail_) {
-    ring_.indices->writer_waits_for.store(wish, std::memory_order_seq_cst);
-    if (Status status = look(); !status.ok()) {
+  // The tail position at which `bytes` are free.
+  const std::uint64_t wake_at = written_ > used ? written_ - used : 0;
+  if (wake_at > tail_) {
+    ring_.indices->writer_waits_for.store(wake_at, std::memory_order_seq_cst);
+    if (Status status = reload_index(); !status.ok()) {
       return status.error();
     }
   }
-  if (tail_ >= wish) {
+  if (tail_ >= wake_at) {
     ring_.indices->writer_waits_for.store(kAwake, std::memory_order_relaxed);
     return false;
   }
@@ -74,7 +76,7 @@ Result<bool> RingWriter::sleep(std::size_t bytes) {
 
 // ---- the reader ---------------------------------------------------------------------------------
 
-Status RingReader::look() {
+Status RingReader::reload_index() {
   const std::uint64_t head = ring_.indices->head.load(std::memory_order_seq_cst);
   if (head - head_ > ring_.capacity - (head_ - released_)) {
     return corrupt("the peer's writing index in shared memory is impossible");
@@ -85,7 +87,7 @@ Status RingReader::look() {
 
 Result<std::span<const std::byte>> RingReader::readable(std::size_t wanted) {
   if (head_ - read_ < wanted) {
-    if (Status status = look(); !status.ok()) {
+    if (Status status = reload_index(); !status.ok()) {
       return status.error();
     }
   }
@@ -104,18 +106,18 @@ bool RingReader::release() {
   }
   released_ = read_;
   ring_.indices->tail.store(read_, std::memory_order_seq_cst);
-  return wakes(ring_.indices->writer_waits_for, read_);
+  return claim_wakeup(ring_.indices->writer_waits_for, read_);
 }
 
-Result<bool> RingReader::sleep(std::size_t bytes) {
+Result<bool> RingReader::request_wakeup(std::size_t bytes) {
   check(bytes > 0 && bytes <= ring_.capacity / 2 && read_ == released_,
-        "RingReader::sleep: it would never be woken");
-  const std::uint64_t wish = read_ + bytes;
-  ring_.indices->reader_waits_for.store(wish, std::memory_order_seq_cst);
-  if (Status status = look(); !status.ok()) {
+        "RingReader::request_wakeup: it would never be woken");
+  const std::uint64_t wake_at = read_ + bytes;
+  ring_.indices->reader_waits_for.store(wake_at, std::memory_order_seq_cst);
+  if (Status status = reload_index(); !status.ok()) {
     return status.error();
   }
-  if (head_ >= wish) {
+  if (head_ >= wake_at) {
     ring_.indices->reader_waits_for.store(kAwake, std::memory_order_relaxed);
     return false;
   }

@@ -1,16 +1,16 @@
-// A byte ring between two processes: one writes, one reads, neither waits here.
+// A non-blocking single-producer, single-consumer byte ring between two processes.
 //
-// Each side belongs to one thread of its process. Writing and reading are plain memory accesses;
-// publish() and release() tell the other side of them. A side that has nothing to do says from when
-// on it wants to be woken (sleep()) and goes away; the other side's publish() or release() that
-// reaches this point returns true: it must then ring the sleeper's bell, once. Store the wish, look
-// again - store the index, look for a wish: all four are sequentially consistent, so no bell is
-// lost.
+// Each side belongs to one thread. Writes and reads are plain memory accesses, which publish() and
+// release() make visible. An idle side calls request_wakeup() to store the position at which it
+// wants to be woken. The publish() or release() that reaches this position returns true, and its
+// caller must then ring the sleeper's doorbell. The sleeper stores its position and reloads the
+// index; the other side stores the index and loads the position. All four accesses are sequentially
+// consistent, so no wake-up is lost.
 //
-// Failure: indices that come from the other side are checked against the capacity and against what
-// it said before; one that is impossible is a `protocol` error. A wish is only compared: a wrong
-// one costs its owner a bell. What the ring holds may change while it is read, if the other side is
-// hostile: copy what is to be judged.
+// The peer is not trusted. Its indices are checked against the capacity and their previous values,
+// and an impossible one is a `protocol` error. Wake-up positions are only compared, so a wrong one
+// harms only the side that stored it. A hostile peer can change data while it is read, so copy data
+// before validating it.
 #pragma once
 
 #include <cstddef>
@@ -28,18 +28,20 @@ class RingWriter {
 
   // Returns the contiguous free space; at least `wanted` bytes if that much is free.
   Result<std::span<std::byte>> space(std::size_t wanted);
-  // Appends the first bytes of space(). Not seen by the reader before publish().
+
+  // Appends the first `bytes` of space(). The reader sees them after publish().
   void commit(std::size_t bytes);
   [[nodiscard]] std::size_t unpublished() const {
     return static_cast<std::size_t>(written_ - published_);
   }
   [[nodiscard]] bool publish();
+
   // Asks to be woken when `bytes` are free. Returns false if they already are.
-  Result<bool> sleep(std::size_t bytes);
+  Result<bool> request_wakeup(std::size_t bytes);
   [[nodiscard]] std::size_t capacity() const { return ring_.capacity; }
 
  private:
-  Status look();
+  Status reload_index();
 
   RingView ring_;
   std::uint64_t written_ = 0;
@@ -53,19 +55,21 @@ class RingReader {
 
   // Returns the contiguous readable bytes; at least `wanted` if that many have arrived.
   Result<std::span<const std::byte>> readable(std::size_t wanted);
+
   // Takes the first bytes of readable(). They stay intact until release().
   void consume(std::size_t bytes);
   [[nodiscard]] std::size_t unreleased() const {
     return static_cast<std::size_t>(read_ - released_);
   }
   [[nodiscard]] bool release();
+
   // Asks to be woken when `bytes` can be read. Returns false if they already can. Release first,
   // and ask for no more than half the capacity, or both sides may sleep.
-  Result<bool> sleep(std::size_t bytes);
+  Result<bool> request_wakeup(std::size_t bytes);
   [[nodiscard]] std::size_t capacity() const { return ring_.capacity; }
 
  private:
-  Status look();
+  Status reload_index();
 
   RingView ring_;
   std::uint64_t read_ = 0;

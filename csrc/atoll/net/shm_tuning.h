@@ -1,22 +1,22 @@
-// The sizes on which the speed of shared-memory links depends. docs/measurements.md says how they
-// were found. None of them is part of the format: two peers may have different ones.
+// Tuning constants of shared-memory links; docs/measurements.md explains how they were chosen.
+// Except for kAlignment, they are not part of the format and may differ between peers.
 #pragma once
 
 #include <cstddef>
 
 namespace atoll_core::shm {
 
-// The size of the ring in each direction. Half as much costs twice the wake-ups, twice as much
-// saves none that matter and is too much for a processor's caches when a host has several links.
+// The size of the ring in each direction. Halving it doubles the wake-ups. Doubling it saves few,
+// and overflows the CPU caches when a host has several links.
 inline constexpr std::size_t kRingBytes = 2u << 20;
-// Frames begin, and payloads therefore lie, at multiples of this: numbers of any type can be read.
+// The alignment of frames and payloads, which suffices for any element type.
 inline constexpr std::size_t kAlignment = 16;
 // Bytes copied in one step.
 inline constexpr std::size_t kSliceBytes = 64u << 10;
 // A writer with more data than this waits until this much space is free.
-inline constexpr std::size_t kLeastWrite = 4u << 10;
-// The writer publishes after this many bytes, about one chunk, or when nothing follows. A reader
-// that was told of less would only find that the rest is missing.
+inline constexpr std::size_t kMinWriteBytes = 4u << 10;
+// The writer publishes after this many bytes, about one chunk, or when nothing follows. Publishing
+// sooner would wake the reader for an incomplete payload.
 inline constexpr std::size_t kPublishBytes = 256u << 10;
 // The reader releases space after this many bytes, or when nothing follows.
 inline constexpr std::size_t kReleaseBytes = 128u << 10;

@@ -1,15 +1,14 @@
-// Remembers the frames of one slot of a link, so that its connection can be replaced without a
-// frame being lost or delivered twice. Pure; the reactor thread.
+// The retransmission log of one subflow of a link. It allows the subflow's connection to be
+// replaced without losing or duplicating a frame. Does no I/O; reactor thread only.
 //
-// A link has k slots, each with one connection at a time. Both ends count, per slot, the frames that
-// went over it whole, in order; heartbeats do not count, they carry the receiver's count back. What
-// is not yet acknowledged is kept: by reference, never as a copy of an op's buffers. When a
-// connection has died and another takes its place, each end says how many frames it has received;
-// the other drops those, and sends the rest again.
+// Both ends count the complete frames on the subflow. Heartbeats are not counted; they carry the
+// receiver's count back as an acknowledgement. The sender keeps unacknowledged frames by reference,
+// without copying op buffers. On a new connection, each end reports its count, and the other
+// resends the frames after it.
 //
-// An op whose buffers are about to vanish is forgotten here, too. Its frames are not sent again: the
-// op is over on all members or will run anew in another epoch, so nobody misses them. Counts stay
-// equal, because counting goes on from what the receiver said, over the frames that are sent then.
+// Frames of a forgotten op are not resent: that op has finished on all members or will rerun in a
+// later epoch. The counts stay in step, because the sender resumes counting from the receiver's
+// number.
 #pragma once
 
 #include <cstddef>
@@ -29,48 +28,54 @@ class SlotLog {
   static constexpr std::uint64_t kBytesPerAck = 2u << 20;
   // No new frame is taken while this much is unacknowledged. It far exceeds the kernel's buffers,
   // so it stops only a peer that does not acknowledge.
-  static constexpr std::size_t kMostBytes = 64u << 20;
-  static constexpr std::size_t kMostFrames = 65'536;
+  static constexpr std::size_t kMaxBytes = 64u << 20;
+  static constexpr std::size_t kMaxFrames = 65'536;
 
-  // ---- sending ----
-  // Takes the frame that must be sent again next; false when there is none.
+  // Takes the next frame to resend. Returns false if there is none.
   bool take_again(OutFrame& frame);
-  [[nodiscard]] bool again() const { return !again_.empty(); }
-  // No new frame may be taken.
+  [[nodiscard]] bool again() const { return !resend_.empty(); }
+
+  // Returns whether new frames must wait for an acknowledgement.
   [[nodiscard]] bool full() const {
-    return kept_bytes_ >= kMostBytes || kept_.size() >= kMostFrames;
+    return unacked_bytes_ >= kMaxBytes || unacked_.size() >= kMaxFrames;
   }
-  // A frame has been written whole, in the order of the calls. Heartbeats are ignored.
+
+  // Records a completely written frame. Call it in wire order. Ignores heartbeats.
   void wrote(OutFrame frame);
-  // Drops the frames that the peer has received. Error: protocol, if the count is impossible.
+
+  // Drops the frames that the peer has received. Fails with `protocol` if the count is impossible.
   Status acknowledged(std::uint64_t received);
-  // Lets go of the op's frames and its buffers.
+
+  // Drops all references to the op's buffers.
   void forget(OpId op);
-  // The connection is gone. `unsent`: what it had taken and not written whole, in order.
+
+  // Requeues, in order, the frames that a lost connection had taken but not completely written.
   void lost(std::vector<OutFrame> unsent);
-  // Another connection is here, and the peer says how many frames it has received: those after them
-  // are to be sent again. Error: protocol, if the count is impossible.
+
+  // Requeues all frames after the first `received` for a new connection. Fails with `protocol` if
+  // the count is impossible.
   Status resume(std::uint64_t received);
 
-  // ---- receiving ----
+  // Records a complete incoming frame.
   void arrived(std::size_t bytes);
   [[nodiscard]] std::uint64_t received() const { return received_; }
-  [[nodiscard]] bool ack_due() const { return unacknowledged_bytes_ >= kBytesPerAck; }
-  // The count to send now.
+  [[nodiscard]] bool ack_due() const { return received_since_ack_ >= kBytesPerAck; }
+
+  // Returns the count to send to the peer, and clears ack_due().
   std::uint64_t acknowledge() {
-    unacknowledged_bytes_ = 0;
+    received_since_ack_ = 0;
     return received_;
   }
 
  private:
   void drop_first(std::uint64_t count);
 
-  std::uint64_t dropped_ = 0;    // frames before kept_.front(): the peer has them
-  std::deque<OutFrame> kept_;    // written whole, not acknowledged; forgotten ones are empty shells
-  std::size_t kept_bytes_ = 0;
-  std::deque<OutFrame> again_;   // to be sent again, before anything new
+  std::uint64_t acked_ = 0;       // frames acknowledged before unacked_.front()
+  std::deque<OutFrame> unacked_;  // includes placeholders for forgotten frames
+  std::size_t unacked_bytes_ = 0;
+  std::deque<OutFrame> resend_;  // sent before any new frame
   std::uint64_t received_ = 0;
-  std::uint64_t unacknowledged_bytes_ = 0;
+  std::uint64_t received_since_ack_ = 0;
 };
 
 }  // namespace atoll_core

@@ -1,8 +1,8 @@
 #include "atoll/net/socket.h"
 
+#include <linux/tcp.h>
 #include <netdb.h>
 #include <netinet/in.h>
-#include <linux/tcp.h>
 
 #include <algorithm>
 #include <cerrno>
@@ -21,23 +21,24 @@ struct FreeAddresses {
   void operator()(addrinfo* list) const { ::freeaddrinfo(list); }
 };
 
-// Enough for a burst of joiners; those beyond retry.
+// Enough for a burst of joiners; any others retry.
 constexpr int kBacklog = 256;
-// Inside a host the delay is nothing, and a queue between sender and receiver only leaves the
-// cache: the kernel's own choice, megabytes, costs half as much again (docs/measurements.md).
+// Within a host there is no latency to cover, and a large buffer only causes cache misses. The
+// kernel's default of several megabytes costs 50% more (docs/measurements.md).
 constexpr int kBufferOnHost = 256 << 10;
 
 template <typename Sockaddr>
 Sockaddr as(const Address& address) {
-  Sockaddr one;
-  std::memcpy(&one, &address.storage, sizeof one);
-  return one;
+  Sockaddr result;
+  std::memcpy(&result, &address.storage, sizeof result);
+  return result;
 }
 
 bool same_host(const Address& a, const Address& b) {
   if (a.storage.ss_family != b.storage.ss_family) return false;
   if (a.storage.ss_family == AF_INET6) {
-    return std::memcmp(as<sockaddr_in6>(a).sin6_addr.s6_addr, as<sockaddr_in6>(b).sin6_addr.s6_addr, 16) == 0;
+    return std::memcmp(as<sockaddr_in6>(a).sin6_addr.s6_addr, as<sockaddr_in6>(b).sin6_addr.s6_addr,
+                       16) == 0;
   }
   return as<sockaddr_in>(a).sin_addr.s_addr == as<sockaddr_in>(b).sin_addr.s_addr;
 }
@@ -55,12 +56,12 @@ Result<std::vector<Address>> resolve(const std::string& host, std::uint16_t port
   hints.ai_family = AF_UNSPEC;
   hints.ai_socktype = SOCK_STREAM;
   hints.ai_flags = AI_NUMERICSERV | (numeric_only ? AI_NUMERICHOST : 0);
-  addrinfo* found = nullptr;
+  addrinfo* list = nullptr;
   const bool bracketed = host.size() > 2 && host.front() == '[' && host.back() == ']';
   const std::string name = bracketed ? host.substr(1, host.size() - 2) : host;
-  const int failed = ::getaddrinfo(name.c_str(), std::to_string(port).c_str(), &hints, &found);
+  const int failed = ::getaddrinfo(name.c_str(), std::to_string(port).c_str(), &hints, &list);
   const int reason = failed == EAI_SYSTEM ? errno : 0;
-  std::unique_ptr<addrinfo, FreeAddresses> owner(found);
+  std::unique_ptr<addrinfo, FreeAddresses> owner(list);
   std::vector<Address> addresses;
   if (failed == EAI_NONAME && numeric_only) {
     return addresses;
@@ -68,7 +69,7 @@ Result<std::vector<Address>> resolve(const std::string& host, std::uint16_t port
   if (failed != 0) {
     return Error{Code::io, reason, "cannot resolve host " + host + ": " + ::gai_strerror(failed)};
   }
-  for (const addrinfo* at = found; at != nullptr; at = at->ai_next) {
+  for (const addrinfo* at = list; at != nullptr; at = at->ai_next) {
     Address address;
     if (at->ai_addrlen <= sizeof address.storage) {
       std::memcpy(&address.storage, at->ai_addr, at->ai_addrlen);
@@ -92,8 +93,7 @@ Result<Fd> listen_on(const std::string& host, std::uint16_t port) {
     if (fd.valid() && address.storage.ss_family == AF_INET6) {  // "::" serves IPv4, too
       ::setsockopt(fd.get(), IPPROTO_IPV6, IPV6_V6ONLY, &off, sizeof off);
     }
-    if (fd.valid() &&
-        ::setsockopt(fd.get(), SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) == 0 &&
+    if (fd.valid() && ::setsockopt(fd.get(), SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) == 0 &&
         ::bind(fd.get(), reinterpret_cast<const sockaddr*>(&address.storage), address.length) ==
             0 &&
         ::listen(fd.get(), kBacklog) == 0) {
@@ -155,8 +155,7 @@ std::string remote_text(int fd) {
   return endpoint_text(host, static_cast<std::uint16_t>(std::strtoul(port, nullptr, 10)));
 }
 
-// Whether both ends have the same address, and so are on this host.
-bool stays_on_host(int fd) {
+bool is_same_host(int fd) {
   Address own;
   Address other;
   own.length = other.length = sizeof own.storage;
@@ -168,33 +167,32 @@ bool stays_on_host(int fd) {
 }
 
 // Best effort: none of these is needed for correctness, and some sandboxes lack one or another.
-void tune(int fd, Nanos silence, Nanos keepalive, const std::string& congestion) {
+void tune_socket(int fd, Nanos silence, Nanos keepalive, const std::string& congestion) {
   const int on = 1;
   ::setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-  const auto milliseconds = static_cast<unsigned>(
-      std::clamp<Nanos>(silence / kMillisecond, 1, 24 * 3'600 * 1'000));
+  const auto milliseconds =
+      static_cast<unsigned>(std::clamp<Nanos>(silence / kMillisecond, 1, 24 * 3'600 * 1'000));
   ::setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &milliseconds, sizeof milliseconds);
   if (keepalive > 0) {
-    const auto seconds =
-        static_cast<int>(std::clamp<Nanos>(keepalive / kSecond, 1, 24 * 3'600));
+    const auto seconds = static_cast<int>(std::clamp<Nanos>(keepalive / kSecond, 1, 24 * 3'600));
     ::setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
     ::setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &seconds, sizeof seconds);
     ::setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &seconds, sizeof seconds);
   }
   ::setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &kUnsentBytes, sizeof kUnsentBytes);
   choose_congestion(fd, congestion);
-  if (stays_on_host(fd)) {
+  if (is_same_host(fd)) {
     ::setsockopt(fd, SOL_SOCKET, SO_SNDBUF, &kBufferOnHost, sizeof kBufferOnHost);
   }
 }
 
 double send_window() {
-  constexpr double kUsual = 4 << 20;
+  constexpr double kLinuxDefault = 4 << 20;
   std::ifstream file("/proc/sys/net/ipv4/tcp_wmem");
-  double least = 0;
-  double first = 0;
-  double most = 0;
-  return file >> least >> first >> most && most > 0 ? most : kUsual;
+  double minimum = 0;
+  double initial = 0;
+  double maximum = 0;
+  return file >> minimum >> initial >> maximum && maximum > 0 ? maximum : kLinuxDefault;
 }
 
 }  // namespace atoll_core

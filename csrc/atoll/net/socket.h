@@ -1,5 +1,5 @@
-// TCP sockets: non-blocking, close-on-exec. Any thread; nothing here blocks, except resolve() and
-// listen_on() with a host name.
+// Creates and configures non-blocking, close-on-exec TCP sockets. Thread-safe. Only resolve() and
+// listen_on() block, and only when given a host name.
 #pragma once
 
 #include <sys/socket.h>
@@ -20,7 +20,7 @@ struct Address {
   socklen_t length = 0;
 };
 
-// Where a peer may be reached: a name, or an address in numbers (IPv6 with or without brackets).
+// Where a peer listens. The host is a name or a numeric address (IPv6 with or without brackets).
 struct Endpoint {
   std::string host;
   std::uint16_t port = 0;
@@ -28,38 +28,44 @@ struct Endpoint {
 };
 using Endpoints = std::vector<Endpoint>;
 
-// A route through a relay (net/detour.h).
-struct Detour;
+// Defined in relay_hop.h.
+struct RelayHop;
 
-// One address of an endpoint, and the endpoint in words. With a detour it is an address of the relay.
+// One resolved address, and its endpoint as text. With a `relay_hop`, it is the relay's address.
 struct Route {
   Address address;
   std::string text;
-  std::shared_ptr<const Detour> detour;
+  std::shared_ptr<const RelayHop> relay_hop;
 };
 
-// "127.0.0.1:9000", "[::1]:9000"
+// Formats an endpoint as "127.0.0.1:9000" or "[::1]:9000".
 [[nodiscard]] std::string endpoint_text(const std::string& host, std::uint16_t port);
 
-// Addresses of a host, IPv4 and IPv6. numeric_only: never asks a name server; empty for a name.
+// Returns a host's IPv4 and IPv6 addresses. With `numeric_only`, does not use DNS and returns none
+// for a name.
 Result<std::vector<Address>> resolve(const std::string& host, std::uint16_t port,
                                      bool numeric_only);
 
 Result<Fd> listen_on(const std::string& host, std::uint16_t port);
 [[nodiscard]] std::uint16_t local_port(int fd);
-// Begins to connect; the socket becomes writable when it is through or has failed.
+
+// Starts connecting. The socket becomes writable on success or failure.
 Result<Fd> start_connect(const Address& address);
-// 0, or the errno with which a connect has ended.
+
+// Returns the errno of a finished connect, or 0 on success.
 [[nodiscard]] int socket_error(int fd);
-// Address and port of the other side, for messages.
+
+// Returns the remote address and port, for messages.
 [[nodiscard]] std::string remote_text(int fd);
-// Whether both ends of the socket are on this host.
-[[nodiscard]] bool stays_on_host(int fd);
-// Sets the options of a link's socket: no delay, and a timeout of `silence` for unacknowledged data.
-// `keepalive`: idle time before the kernel probes; 0: never. `congestion`: choose_congestion().
-void tune(int fd, Nanos silence, Nanos keepalive, const std::string& congestion);
-// Bytes that one connection of this machine may have under way: the most that the kernel lets a
-// socket's send buffer grow to.
+
+// Returns whether both ends have the same address, and so are on this host.
+[[nodiscard]] bool is_same_host(int fd);
+
+// Sets the options of a link's socket: TCP_NODELAY, a timeout of `silence` for unacknowledged data,
+// the keep-alive interval (0 disables it) and the congestion control (see choose_congestion()).
+void tune_socket(int fd, Nanos silence, Nanos keepalive, const std::string& congestion);
+
+// Returns the kernel's maximum send buffer size, which bounds the bytes in flight per connection.
 double send_window();
 
 }  // namespace atoll_core

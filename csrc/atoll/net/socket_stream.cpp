@@ -34,8 +34,12 @@ IoResult SocketStream::write(std::span<const iovec> parts) {
   }
 }
 
-void SocketStream::finish_writing() { ::shutdown(socket_.get(), SHUT_WR); }
+void SocketStream::finish_writing() {
+  ::shutdown(socket_.get(), SHUT_WR);
+}
 
-std::string SocketStream::explain(int error) const { return strerror(error); }
+std::string SocketStream::explain(int error) const {
+  return strerror(error);
+}
 
 }  // namespace atoll_core

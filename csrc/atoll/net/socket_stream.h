@@ -1,4 +1,4 @@
-// A stream that is a plain TCP socket. The reactor thread only.
+// A Stream over a plain TCP socket. Reactor thread only.
 #pragma once
 
 #include <utility>

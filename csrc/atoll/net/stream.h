@@ -1,8 +1,8 @@
-// The bytes under a connection: an ordered stream in both directions that never blocks. The reactor
+// A non-blocking, bidirectional byte stream, implemented by SocketStream and TlsStream. Reactor
 // thread only.
 //
-// A stream owns its socket. Its user watches fd() and calls read() and write() when that is ready;
-// one virtual call stands for at least one system call's worth of work.
+// A stream owns its socket. The user polls fd() and calls read() or write() when it is ready. Each
+// virtual call does at least a system call's worth of work, so its overhead is negligible.
 #pragma once
 
 #include <sys/uio.h>
@@ -18,7 +18,7 @@
 
 namespace atoll_core {
 
-// The result of one read or write. EAGAIN: nothing for now, wait until fd() is ready.
+// The result of one read or write. After EAGAIN, wait until fd() is ready.
 struct IoResult {
   std::size_t bytes = 0;
   int error = 0;  // an errno, with 0 bytes; never EINTR
@@ -28,29 +28,36 @@ class Stream {
  public:
   virtual ~Stream() = default;
   [[nodiscard]] virtual int fd() const = 0;
-  // Runs the TLS handshake, if there is one. Call it until it returns no error, whenever fd() is
-  // readable, or writable while holds_output(). EPROTO: one side has refused, and explain() says
-  // why; any other error: the connection broke.
-  virtual IoResult secure() { return {}; }
-  // Reads into the parts, one after the other. 0 bytes without an error: the end of the stream.
+
+  // Advances the TLS handshake, if any. Until it succeeds, call it whenever fd() is readable, or
+  // writable while has_buffered_output(). EPROTO means that one side refused, and explain() gives
+  // the reason. Other errors but EAGAIN mean that the connection broke.
+  virtual IoResult handshake() { return {}; }
+
+  // Reads like readv(2). Zero bytes without an error mean end of stream.
   virtual IoResult read(std::span<const iovec> parts) = 0;
-  // Writes from the parts, one after the other, as much as it can take now.
+
+  // Writes like writev(2), possibly only in part.
   virtual IoResult write(std::span<const iovec> parts) = 0;
-  // A stream may have taken more from the socket than read() has returned, of which the poller knows
-  // nothing: read_held() is a read() that leaves the socket alone. And write() may have taken what
-  // the socket would not: flush() goes on with it.
-  [[nodiscard]] virtual bool holds_input() const { return false; }
-  virtual IoResult read_held(std::span<const iovec>) { return {0, EAGAIN}; }
-  [[nodiscard]] virtual bool holds_output() const { return false; }
+
+  // A stream may buffer data in both directions. The poller does not report buffered input;
+  // read_buffered() returns it without touching the socket. flush() sends buffered output.
+  [[nodiscard]] virtual bool has_buffered_input() const { return false; }
+  virtual IoResult read_buffered(std::span<const iovec>) { return {0, EAGAIN}; }
+  [[nodiscard]] virtual bool has_buffered_output() const { return false; }
   virtual IoResult flush() { return {}; }
-  // Says the end of the stream to the other side; reading goes on.
+
+  // Closes the sending direction. Reading still works.
   virtual void finish_writing() = 0;
+
   // Gives up the socket; the stream must not be used afterwards.
   virtual Fd release() = 0;
-  // The name in the other side's certificate, once secure() is through: its one URI. Empty: it shows
-  // no certificate, or one that names nobody or several.
-  [[nodiscard]] virtual std::string holder() const { return {}; }
-  // An error of this stream in words.
+
+  // Returns the URI in the peer's certificate after the handshake. Returns "" if there is no
+  // certificate, or it does not have exactly one URI.
+  [[nodiscard]] virtual std::string certificate_name() const { return {}; }
+
+  // Returns the message for an error of this stream.
   [[nodiscard]] virtual std::string explain(int error) const = 0;
 };
 

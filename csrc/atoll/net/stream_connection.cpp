@@ -20,10 +20,12 @@ namespace {
 
 // Bytes read in one turn, before other sockets get theirs.
 constexpr std::size_t kReceiveBudget = 2u << 20;
-// A payload is handed on in place only where numbers of any type may be read.
+// A payload is delivered in place only if it is aligned for any element type.
 constexpr std::uintptr_t kAlignment = 16;
 
-Error damaged() { return Error{Code::io, EBADMSG, "a frame arrived damaged"}; }
+Error checksum_error() {
+  return Error{Code::io, EBADMSG, "a frame arrived damaged"};
+}
 
 bool aligned(const std::byte* at) {
   return reinterpret_cast<std::uintptr_t>(at) % kAlignment == 0;
@@ -33,7 +35,7 @@ bool aligned(const std::byte* at) {
 constexpr std::size_t kBatchFrames = 32;
 constexpr std::size_t kBatchBytes = 512u << 10;
 // On a long path the portion size is recomputed after this many portions.
-constexpr std::size_t kPortions = 16;
+constexpr std::size_t kPortionsPerUpdate = 16;
 // Bytes written in one turn, before other sockets get theirs.
 constexpr std::size_t kSendBudget = 2u << 20;
 
@@ -42,24 +44,26 @@ constexpr std::size_t kSendBudget = 2u << 20;
 StreamConnection::StreamConnection(std::unique_ptr<Stream> stream, bool checksums)
     : stream_(std::move(stream)),
       checksums_(checksums),
-      buffer_(new std::byte[kBufferBytes + kHeldBytes]) {}
+      buffer_(new std::byte[kBufferBytes + kReadAheadBytes]) {}
 
 Status StreamConnection::start(Poller& poller, ConnectionOwner& owner) {
   owner_ = &owner;
-  shares_ = poller.shares();
-  blocked_ = stream_->holds_output();
+  has_workers_ = poller.has_workers();
+  blocked_ = stream_->has_buffered_output();
   auto registration = poller.add(stream_->fd(), blocked_ ? EPOLLIN | EPOLLOUT : EPOLLIN, *this);
   if (!registration) {
     return registration.error();
   }
   registration_ = std::move(registration.value());
   if (round_trip_s(stream_->fd()) >= kLongRoundTripS) {
-    adapt();
+    update_portion();
   }
   return Unit{};
 }
 
-bool StreamConnection::stays_on_host() const { return atoll_core::stays_on_host(stream_->fd()); }
+bool StreamConnection::is_same_host() const {
+  return atoll_core::is_same_host(stream_->fd());
+}
 
 std::span<std::byte> StreamConnection::scratch(std::size_t bytes) {
   if (scratch_bytes_ < bytes) {
@@ -70,48 +74,47 @@ std::span<std::byte> StreamConnection::scratch(std::size_t bytes) {
 }
 
 // Reads the rest of the current payload and whatever follows it.
-IoResult StreamConnection::read_on(bool from_socket) {
+IoResult StreamConnection::read_more(bool from_socket) {
   std::array<iovec, 2> parts;
   std::size_t count = 0;
-  direct_ = 0;
+  direct_bytes_ = 0;
   if (in_payload_ && !discard_) {
-    direct_ = header_.length - filled_;
-    parts[count++] = iovec{destination_.span.data() + filled_, direct_};
+    direct_bytes_ = header_.length - filled_;
+    parts[count++] = iovec{destination_.span.data() + filled_, direct_bytes_};
   }
-  room_ = kBufferBytes - end_;
-  parts[count++] = iovec{buffer_.get() + end_, room_};
+  buffer_space_ = kBufferBytes - end_;
+  parts[count++] = iovec{buffer_.get() + end_, buffer_space_};
   const auto into = std::span(parts).first(count);
-  return from_socket ? stream_->read(into) : stream_->read_held(into);
+  return from_socket ? stream_->read(into) : stream_->read_buffered(into);
 }
 
 Status StreamConnection::receive() {
   std::size_t total = 0;
-  while (read_ahead_ || total < kReceiveBudget || stream_->holds_input()) {
+  while (read_ahead_ || total < kReceiveBudget || stream_->has_buffered_input()) {
     // Beyond the budget, only bytes buffered in the stream are read: the poller does not report
     // those.
-    const IoResult got = read_ahead_ ? *read_ahead_ : read_on(total < kReceiveBudget);
+    const IoResult got = read_ahead_ ? *read_ahead_ : read_more(total < kReceiveBudget);
     read_ahead_.reset();
     if (got.error != 0) {
-      return got.error == EAGAIN
-                 ? Status(Unit{})
-                 : Status(Error{Code::io, got.error, stream_->explain(got.error)});
+      return got.error == EAGAIN ? Status(Unit{})
+                                 : Status(Error{Code::io, got.error, stream_->explain(got.error)});
     }
     if (got.bytes == 0) {
       return Error{Code::io, 0, "the peer closed the connection"};
     }
     const std::size_t bytes = got.bytes;
-    owner_->received(bytes);
+    owner_->on_bytes_received(bytes);
     total += bytes;
-    filled_ += std::min(bytes, direct_);
-    end_ += bytes - std::min(bytes, direct_);
-    if (Status status = parse(); !status.ok() || owner_->over() || retired_) {
+    filled_ += std::min(bytes, direct_bytes_);
+    end_ += bytes - std::min(bytes, direct_bytes_);
+    if (Status status = parse(); !status.ok() || owner_->is_closed() || retired_) {
       return status;
     }
-    if (bytes < direct_ + room_) {
-      return Unit{};  // the socket is empty, or epoll says so again
+    if (bytes < direct_bytes_ + buffer_space_) {
+      return Unit{};  // the socket is drained; if not, epoll reports it again
     }
-    if (shares_ && awaits_much()) {
-      total = kReceiveBudget;  // work() reads on, beside other connections
+    if (has_workers_ && is_large_read()) {
+      total = kReceiveBudget;  // leave the rest to work(), which runs in parallel
     }
   }
   return Unit{};
@@ -121,7 +124,7 @@ Status StreamConnection::parse() {
   bool waiting = false;
   while (!waiting) {
     if (in_payload_) {
-      if (Status status = absorb(); !status.ok()) {
+      if (Status status = fill_payload(); !status.ok()) {
         return status;
       }
       waiting = in_payload_;
@@ -130,19 +133,20 @@ Status StreamConnection::parse() {
     } else if (Status status = begin_frame(); !status.ok()) {
       return status;
     }
-    if (owner_->over() || retired_) {
+    if (owner_->is_closed() || retired_) {
       return Unit{};
     }
   }
-  // What is left is less than a header: make room behind it.
+
+  // Less than a header is left. Move it to the front of the buffer.
   std::memmove(buffer_.get(), buffer_.get() + begin_, end_ - begin_);
   end_ -= begin_;
   begin_ = 0;
   return Unit{};
 }
 
-// Takes what the buffer holds of the payload in progress, and delivers the frame when it is whole.
-Status StreamConnection::absorb() {
+// Moves buffered bytes into the current payload, and delivers the frame once it is complete.
+Status StreamConnection::fill_payload() {
   const std::size_t bytes = std::min(header_.length - filled_, end_ - begin_);
   if (bytes > 0 && !discard_) {
     std::memcpy(destination_.span.data() + filled_, buffer_.get() + begin_, bytes);
@@ -152,11 +156,11 @@ Status StreamConnection::absorb() {
   if (filled_ < header_.length) {
     return Unit{};
   }
-  if (checksums_ && !discard_ && !sealed_.holds(destination_.span)) {
-    return damaged();  // still in a payload: cut() says that it was displaced
+  if (checksums_ && !discard_ && !sealed_.matches(destination_.span)) {
+    return checksum_error();  // in_payload_ stays set, so abort() will call unplace()
   }
   in_payload_ = false;
-  owner_->inside_payload(false);
+  owner_->set_receiving(false);
   const std::span<const std::byte> payload = destination_.span;
   destination_ = {};
   return owner_->deliver(*this, header_, payload, discard_);
@@ -169,11 +173,12 @@ Result<FrameHeader> StreamConnection::next_header() {
     return parse_header(bytes);
   }
   if (!unseal(bytes, sealed_)) {
-    return damaged();
+    return checksum_error();
   }
   return parse_header(sealed_.header);
 }
 
+// Parses a header, and either delivers its frame from the buffer or starts receiving the payload.
 Status StreamConnection::begin_frame() {
   const auto header = next_header();
   if (!header) {
@@ -181,23 +186,23 @@ Status StreamConnection::begin_frame() {
   }
   begin_ += kHeaderBytes;
   header_ = header.value();
-  if (header_.length == 0 && checksums_ && !sealed_.holds({})) {
-    return damaged();
+  if (header_.length == 0 && checksums_ && !sealed_.matches({})) {
+    return checksum_error();
   }
   if (header_.length == 0) {
     return owner_->deliver(*this, header_, {}, false);
   }
   destination_ = owner_->place(header_);
-  if (owner_->over()) {
+  if (owner_->is_closed()) {
     return Unit{};
   }
   const std::byte* at = buffer_.get() + begin_;
   if (destination_.span.empty()) {
     if (end_ - begin_ >= header_.length && aligned(at)) {
       begin_ += header_.length;
-      if (checksums_ && !sealed_.holds({at, header_.length})) {
-        owner_->displaced(header_);
-        return damaged();
+      if (checksums_ && !sealed_.matches({at, header_.length})) {
+        owner_->unplace(header_);
+        return checksum_error();
       }
       return owner_->deliver(*this, header_, {at, header_.length}, false);
     }
@@ -208,7 +213,7 @@ Status StreamConnection::begin_frame() {
   in_payload_ = true;
   discard_ = false;
   filled_ = 0;
-  owner_->inside_payload(true);
+  owner_->set_receiving(true);
   return Unit{};
 }
 
@@ -241,9 +246,9 @@ void StreamConnection::refill() {
   head_ = 0;
   written_ = 0;
   std::size_t bytes = 0;
-  const std::size_t most = portion_ != 0 ? std::min(portion_, kBatchBytes) : kBatchBytes;
+  const std::size_t max_bytes = portion_ != 0 ? std::min(portion_, kBatchBytes) : kBatchBytes;
   OutFrame frame;
-  while (batch_.size() < kBatchFrames && bytes < most && owner_->take(*this, frame)) {
+  while (batch_.size() < kBatchFrames && bytes < max_bytes && owner_->take(*this, frame)) {
     bytes += frame.size();
     append(std::move(frame));
   }
@@ -253,7 +258,7 @@ void StreamConnection::advance(std::size_t bytes) {
   written_ += bytes;
   while (head_ < batch_.size() && written_ >= batch_[head_].size()) {
     written_ -= batch_[head_].size();
-    owner_->wrote(*this, std::exchange(batch_[head_], OutFrame{}));
+    owner_->on_frame_written(*this, std::exchange(batch_[head_], OutFrame{}));
     ++head_;
   }
   if (head_ == batch_.size()) {
@@ -262,7 +267,7 @@ void StreamConnection::advance(std::size_t bytes) {
   }
 }
 
-void StreamConnection::adapt() {
+void StreamConnection::update_portion() {
   portion_ = static_cast<std::size_t>(limit_unsent(stream_->fd()));
   sent_since_ = 0;
 }
@@ -271,8 +276,8 @@ PathCounts StreamConnection::path() const {
   return portion_ != 0 ? path_counts(stream_->fd()) : PathCounts{};
 }
 
-void StreamConnection::renew() {
-  if (portion_ != 0) renew_congestion(stream_->fd());
+void StreamConnection::restart_congestion_control() {
+  if (portion_ != 0) restart_bbr(stream_->fd());
 }
 
 void StreamConnection::want_write(bool want) {
@@ -290,15 +295,15 @@ std::size_t StreamConnection::unwritten() const {
 }
 
 void StreamConnection::count_sent(std::size_t bytes) {
-  owner_->sent(bytes);
+  owner_->on_bytes_sent(bytes);
   sent_since_ += bytes;
-  if (portion_ != 0 && sent_since_ >= kPortions * portion_) {
-    adapt();
+  if (portion_ != 0 && sent_since_ >= kPortionsPerUpdate * portion_) {
+    update_portion();
   }
 }
 
 // Writes as much of the batch as the stream accepts.
-IoResult StreamConnection::write_on() {
+IoResult StreamConnection::write_batch() {
   std::array<iovec, 2 * (kBatchFrames + 2)> parts;
   std::size_t count = 0;
   std::size_t skip = written_;
@@ -329,8 +334,8 @@ Status StreamConnection::flush() {
     if (batch_.empty()) {
       refill();
     }
-    if (shares_ && owes_much()) {
-      want_write(true);  // work() does it, beside other connections'
+    if (has_workers_ && is_large_write()) {
+      want_write(true);  // leave it to work(), which runs in parallel
       return Unit{};
     }
     if (batch_.empty()) {
@@ -338,11 +343,11 @@ Status StreamConnection::flush() {
       if (rest.error != 0 && rest.error != EAGAIN) {
         return Error{Code::io, rest.error, stream_->explain(rest.error)};
       }
-      want_write(stream_->holds_output());
+      want_write(stream_->has_buffered_output());
       return Unit{};
     }
     const std::size_t wanted = unwritten();
-    const IoResult sent = write_on();
+    const IoResult sent = write_batch();
     if (sent.error == EAGAIN) {
       want_write(true);
       return Unit{};
@@ -355,51 +360,53 @@ Status StreamConnection::flush() {
     advance(bytes);
     total += bytes;
     if (bytes < wanted || total >= kSendBudget) {
-      want_write(true);  // full, or others' turn: level-triggered, so it is heard of again
+      want_write(true);  // the socket is full or the budget is spent; epoll will call again
       return Unit{};
     }
   }
 }
 
-// ---- shared work --------------------------------------------------------------------------------
+// ---- I/O on worker threads ----------------------------------------------------------------------
 
-// Whether reading is worth a worker: the current frame is large, or the last one was.
-bool StreamConnection::awaits_much() const { return header_.length >= Workers::kWorthSharing; }
+// Returns whether a read is worth a worker, judging by the size of the current or last frame.
+bool StreamConnection::is_large_read() const {
+  return header_.length >= Workers::kMinParallelBytes;
+}
 
-// Whether writing is. A stream holds output only after a large write.
-bool StreamConnection::owes_much() const {
-  return unwritten() >= Workers::kWorthSharing || stream_->holds_output();
+// Returns whether a write is worth a worker. A stream buffers output only after a large write.
+bool StreamConnection::is_large_write() const {
+  return unwritten() >= Workers::kMinParallelBytes || stream_->has_buffered_output();
 }
 
 bool StreamConnection::prepare(std::uint32_t events) {
   const bool writable = (events & EPOLLOUT) != 0;
-  if (writable && batch_.empty() && !owner_->over()) {
+  if (writable && batch_.empty() && !owner_->is_closed()) {
     refill();
   }
-  writes_ = writable && owes_much();
-  reads_ = (events & EPOLLIN) != 0 && !read_ahead_ && awaits_much();
-  return reads_ || writes_;
+  should_write_ = writable && is_large_write();
+  should_read_ = (events & EPOLLIN) != 0 && !read_ahead_ && is_large_read();
+  return should_read_ || should_write_;
 }
 
 void StreamConnection::work() {
-  if (writes_) {
-    wrote_ = write_on();
+  if (should_write_) {
+    write_result_ = write_batch();
   }
-  if (reads_) {
-    read_ahead_ = read_on(true);
-    if (read_ahead_->bytes == direct_ + room_ && stream_->holds_input()) {
-      const iovec behind{buffer_.get() + kBufferBytes, kHeldBytes};
-      read_ahead_->bytes += stream_->read_held({&behind, 1}).bytes;
+  if (should_read_) {
+    read_ahead_ = read_more(true);
+    if (read_ahead_->bytes == direct_bytes_ + buffer_space_ && stream_->has_buffered_input()) {
+      const iovec extra{buffer_.get() + kBufferBytes, kReadAheadBytes};
+      read_ahead_->bytes += stream_->read_buffered({&extra, 1}).bytes;
     }
   }
 }
 
 void StreamConnection::conclude() {
-  if (writes_ && wrote_.error == 0) {
-    written_ahead_ += wrote_.bytes;
-    advance(wrote_.bytes);
-  } else if (writes_ && wrote_.error != EAGAIN) {
-    write_error_ = wrote_.error;
+  if (should_write_ && write_result_.error == 0) {
+    written_ahead_ += write_result_.bytes;
+    advance(write_result_.bytes);
+  } else if (should_write_ && write_result_.error != EAGAIN) {
+    write_error_ = write_result_.error;
   }
 }
 
@@ -418,9 +425,9 @@ void StreamConnection::forget(OpId op) {
     frame.op = 0;
   }
   const auto first = batch_.begin() + static_cast<std::ptrdiff_t>(head_);
-  batch_.erase(std::remove_if(first, batch_.end(),
-                              [op](const OutFrame& frame) { return frame.op == op; }),
-               batch_.end());
+  batch_.erase(
+      std::remove_if(first, batch_.end(), [op](const OutFrame& frame) { return frame.op == op; }),
+      batch_.end());
   if (head_ == batch_.size()) {
     batch_.clear();
     head_ = 0;
@@ -440,13 +447,13 @@ void StreamConnection::retire() {
   registration_.reset();
 }
 
-// The stream itself stays until this object goes, because its calls may be on the stack.
-void StreamConnection::cut() {
+// The stream is kept until destruction, because one of its methods may be on the stack.
+void StreamConnection::abort() {
   retire();
   ::shutdown(stream_->fd(), SHUT_RDWR);
   if (std::exchange(in_payload_, false)) {
-    owner_->inside_payload(false);
-    owner_->displaced(header_);
+    owner_->set_receiving(false);
+    owner_->unplace(header_);
   }
 }
 

@@ -1,12 +1,10 @@
-// A connection over a byte stream: a socket, with or without TLS. The reactor thread only.
+// A Connection over a TCP or TLS stream. Reactor thread only.
 //
-// Payloads go from the stream into the memory that place() names and from the sender's buffer into
-// the stream, without a copy in between; only what arrives together with a header passes through a
-// small buffer.
+// Payloads are written straight from the sender's buffer, and read straight into the memory that
+// place() returns. Only bytes that arrive together with a header are copied through a small buffer.
 //
-// Where the poller shares its work, large reads and writes are left to work(), which may run on another thread
-// while those of other connections do: the system calls, TLS, and nothing of the protocol. What came of a read
-// is looked at by the next receive().
+// If the poller has workers, large reads and writes are deferred to work(), which runs in parallel
+// with other connections. It does only system calls and TLS; the next receive() parses the input.
 #pragma once
 
 #include <array>
@@ -23,14 +21,14 @@
 
 namespace atoll_core {
 
-class StreamConnection final : public Connection, public Ready {
+class StreamConnection final : public Connection, public PollHandler {
  public:
-  // With `checksums` every frame carries them, and one that is damaged is an error: io, EBADMSG.
+  // With `checksums`, every frame carries a CRC, and a mismatch is an `io` error with EBADMSG.
   explicit StreamConnection(std::unique_ptr<Stream> stream, bool checksums = false);
   StreamConnection(const StreamConnection&) = delete;
   StreamConnection& operator=(const StreamConnection&) = delete;
 
-  void on_ready(std::uint32_t events) override { owner_->ready(*this, events); }
+  void on_ready(std::uint32_t events) override { owner_->on_events(*this, events); }
   bool prepare(std::uint32_t events) override;
   void work() override;
   void conclude() override;
@@ -41,46 +39,46 @@ class StreamConnection final : public Connection, public Ready {
   void forget(OpId op) override;
   void append(OutFrame frame) override;
   [[nodiscard]] bool writing() const override {
-    return !batch_.empty() || stream_->holds_output();
+    return !batch_.empty() || stream_->has_buffered_output();
   }
   [[nodiscard]] bool blocked() const override { return blocked_; }
-  [[nodiscard]] bool unread() const override {
-    return read_ahead_.has_value() || stream_->holds_input();
+  [[nodiscard]] bool has_unread_input() const override {
+    return read_ahead_.has_value() || stream_->has_buffered_input();
   }
   bool drain() override;
   void finish_writing() override;
   void retire() override;
   [[nodiscard]] bool retired() const override { return retired_; }
   [[nodiscard]] bool replaceable() const override { return true; }
-  [[nodiscard]] bool stays_on_host() const override;
-  void cut() override;
-  [[nodiscard]] TcpFigures figures() const override { return tcp_figures(stream_->fd()); }
+  [[nodiscard]] bool is_same_host() const override;
+  void abort() override;
+  [[nodiscard]] TcpStats tcp_stats() const override { return read_tcp_stats(stream_->fd()); }
   std::vector<OutFrame> reclaim() override;
   [[nodiscard]] PathCounts path() const override;
-  void renew() override;
+  void restart_congestion_control() override;
 
  private:
-  [[nodiscard]] bool awaits_much() const;
-  [[nodiscard]] bool owes_much() const;
-  IoResult read_on(bool from_socket);
-  IoResult write_on();
+  [[nodiscard]] bool is_large_read() const;
+  [[nodiscard]] bool is_large_write() const;
+  IoResult read_more(bool from_socket);
+  IoResult write_batch();
   [[nodiscard]] std::size_t unwritten() const;
   void count_sent(std::size_t bytes);
   Status parse();
   Status begin_frame();
-  Status absorb();
+  Status fill_payload();
   std::span<std::byte> scratch(std::size_t bytes);
   Result<FrameHeader> next_header();
   void refill();
   void advance(std::size_t bytes);
   void want_write(bool want);
-  void adapt();
+  void update_portion();
 
   // Holds a dozen small frames, and little of a large payload is copied through it.
   static constexpr std::size_t kBufferBytes = 16u << 10;
-  // A worker decrypts what TLS has read ahead into this room behind the buffer, or the reactor would
-  // have to, one connection after the other.
-  static constexpr std::size_t kHeldBytes = 32u << 10;
+  // Extra space after the buffer, into which a worker decrypts the TLS read-ahead. Otherwise the
+  // reactor would have to do that serially for all connections.
+  static constexpr std::size_t kReadAheadBytes = 32u << 10;
 
   ConnectionOwner* owner_ = nullptr;
   std::unique_ptr<Stream> stream_;
@@ -99,29 +97,29 @@ class StreamConnection final : public Connection, public Ready {
   Sealed sealed_;
   Destination destination_;
   std::size_t filled_ = 0;
-  std::size_t direct_ = 0;  // bytes of the current read that go to destination_,
-  std::size_t room_ = 0;    // and so much behind it to buffer_
+  std::size_t direct_bytes_ = 0;  // bytes of the current read aimed at destination_
+  std::size_t buffer_space_ = 0;  // bytes of the current read aimed at buffer_
   std::unique_ptr<std::byte[]> scratch_;
   std::size_t scratch_bytes_ = 0;
 
-  // Sending. The first frame of batch_ from head_ on has `written_` bytes out.
+  // Sending. `written_` bytes of batch_[head_] have been written.
   std::vector<OutFrame> batch_;
   std::size_t head_ = 0;
   std::size_t written_ = 0;
   bool blocked_ = false;
-  // On a long path frames are taken, and bytes given to the kernel, in small portions, so that little
-  // waits behind a connection that is slow. 0: the path is short.
+  // On a long path, frames are taken and written in portions of this size, so that little data gets
+  // stuck behind a slow connection. 0 on a short path.
   std::size_t portion_ = 0;
-  std::size_t sent_since_ = 0;  // since the portion was last looked at
+  std::size_t sent_since_ = 0;  // since portion_ was last updated
 
-  // Work that is shared.
-  bool shares_ = false;
-  bool reads_ = false;  // the task of work()
-  bool writes_ = false;
-  std::optional<IoResult> read_ahead_;  // not looked at yet
-  IoResult wrote_;
-  std::size_t written_ahead_ = 0;  // not counted yet
-  int write_error_ = 0;            // not told yet
+  // I/O on worker threads.
+  bool has_workers_ = false;
+  bool should_read_ = false;  // set by prepare() for work()
+  bool should_write_ = false;
+  std::optional<IoResult> read_ahead_;  // not yet parsed
+  IoResult write_result_;
+  std::size_t written_ahead_ = 0;  // not yet counted
+  int write_error_ = 0;            // not yet reported
 };
 
 }  // namespace atoll_core

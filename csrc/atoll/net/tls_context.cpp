@@ -16,16 +16,18 @@ namespace atoll_core {
 namespace {
 
 template <auto Free>
-struct Freed {
+struct Deleter {
   template <typename T>
   void operator()(T* object) const {
     Free(object);
   }
 };
-void free_bio(BIO* bio) { BIO_free(bio); }
-using Bio = std::unique_ptr<BIO, Freed<free_bio>>;
-using Certificate = std::unique_ptr<X509, Freed<X509_free>>;
-using Key = std::unique_ptr<EVP_PKEY, Freed<EVP_PKEY_free>>;
+void free_bio(BIO* bio) {
+  BIO_free(bio);
+}
+using Bio = std::unique_ptr<BIO, Deleter<free_bio>>;
+using Certificate = std::unique_ptr<X509, Deleter<X509_free>>;
+using Key = std::unique_ptr<EVP_PKEY, Deleter<EVP_PKEY_free>>;
 
 // Longer certificate chains are refused before they are buffered.
 constexpr long kMaxChainBytes = 64 << 10;
@@ -34,7 +36,7 @@ constexpr const char* kCiphers =
     "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256";
 constexpr int kMaxChainDepth = 8;
 
-Error refuse(const std::string& what) {
+Error tls_error(const std::string& what) {
   const char* reason = ERR_reason_error_string(ERR_peek_last_error());
   ERR_clear_error();
   return Error{Code::invalid, 0,
@@ -45,13 +47,16 @@ Bio text_bio(const std::string& text) {
   return Bio(BIO_new_mem_buf(text.data(), static_cast<int>(text.size())));
 }
 
-// Never asks a terminal: an encrypted key is refused.
-int no_password(char*, int, int, void*) { return 0; }
+// Stops OpenSSL from prompting for a password, so that an encrypted key fails to load.
+int no_password(char*, int, int, void*) {
+  return 0;
+}
 
-// Whether reading stopped because there is no further certificate, and not because one is broken.
-bool at_the_end() {
+// Returns whether reading stopped at the end of the text, rather than at a malformed certificate.
+bool at_end_of_pem() {
   const unsigned long error = ERR_peek_last_error();
-  const bool end = ERR_GET_LIB(error) == ERR_LIB_PEM && ERR_GET_REASON(error) == PEM_R_NO_START_LINE;
+  const bool end =
+      ERR_GET_LIB(error) == ERR_LIB_PEM && ERR_GET_REASON(error) == PEM_R_NO_START_LINE;
   if (end) {
     ERR_clear_error();
   }
@@ -62,7 +67,7 @@ Status use_certificate(SSL_CTX* context, const std::string& pem) {
   const Bio bio = text_bio(pem);
   const Certificate own(PEM_read_bio_X509(bio.get(), nullptr, no_password, nullptr));
   if (own == nullptr || SSL_CTX_use_certificate(context, own.get()) != 1) {
-    return refuse("the certificate cannot be used; it must be PEM");
+    return tls_error("the certificate cannot be used; it must be PEM");
   }
   while (true) {
     Certificate next(PEM_read_bio_X509(bio.get(), nullptr, no_password, nullptr));
@@ -70,22 +75,22 @@ Status use_certificate(SSL_CTX* context, const std::string& pem) {
       break;
     }
     if (SSL_CTX_add0_chain_cert(context, next.get()) != 1) {
-      return refuse("a certificate of the chain cannot be used");
+      return tls_error("a certificate of the chain cannot be used");
     }
     (void)next.release();
   }
-  return at_the_end() ? Status(Unit{})
-                      : Status(refuse("a certificate of the chain cannot be read"));
+  return at_end_of_pem() ? Status(Unit{})
+                         : Status(tls_error("a certificate of the chain cannot be read"));
 }
 
 Status use_key(SSL_CTX* context, const std::string& pem) {
   const Bio bio = text_bio(pem);
   const Key key(PEM_read_bio_PrivateKey(bio.get(), nullptr, no_password, nullptr));
   if (key == nullptr) {
-    return refuse("the private key cannot be read; it must be PEM and not encrypted");
+    return tls_error("the private key cannot be read; it must be PEM and not encrypted");
   }
   if (SSL_CTX_use_PrivateKey(context, key.get()) != 1 || SSL_CTX_check_private_key(context) != 1) {
-    return refuse("the private key does not belong to the certificate");
+    return tls_error("the private key does not belong to the certificate");
   }
   return Unit{};
 }
@@ -93,54 +98,57 @@ Status use_key(SSL_CTX* context, const std::string& pem) {
 Status use_authorities(SSL_CTX* context, const std::string& pem) {
   const Bio bio = text_bio(pem);
   X509_STORE* store = SSL_CTX_get_cert_store(context);
-  int found = 0;
+  int count = 0;
   while (true) {
-    const Certificate one(PEM_read_bio_X509(bio.get(), nullptr, no_password, nullptr));
-    if (one == nullptr) {
+    const Certificate authority(PEM_read_bio_X509(bio.get(), nullptr, no_password, nullptr));
+    if (authority == nullptr) {
       break;
     }
-    if (X509_STORE_add_cert(store, one.get()) != 1) {
-      return refuse("an authority's certificate cannot be used");
+    if (X509_STORE_add_cert(store, authority.get()) != 1) {
+      return tls_error("an authority's certificate cannot be used");
     }
-    ++found;
+    ++count;
   }
-  if (!at_the_end() || found == 0) {
-    return refuse("the authorities' certificates cannot be read; they must be PEM");
+  if (!at_end_of_pem() || count == 0) {
+    return tls_error("the authorities' certificates cannot be read; they must be PEM");
   }
   return Unit{};
 }
 
 }  // namespace
 
-TlsContext::~TlsContext() { SSL_CTX_free(context_); }
+TlsContext::~TlsContext() {
+  SSL_CTX_free(context_);
+}
 
 Result<std::unique_ptr<TlsContext>> TlsContext::create(const TlsOptions& options) {
   if (options.certificate.empty() || options.key.empty() || options.authorities.empty()) {
     return Error{Code::invalid, 0,
                  "TLS needs all of certificate, private key and authorities, or none of them"};
   }
-  constexpr std::size_t kMostText = 4u << 20;
-  if (options.certificate.size() > kMostText || options.key.size() > kMostText ||
-      options.authorities.size() > kMostText) {
+  constexpr std::size_t kMaxPemBytes = 4u << 20;
+  if (options.certificate.size() > kMaxPemBytes || options.key.size() > kMaxPemBytes ||
+      options.authorities.size() > kMaxPemBytes) {
     return Error{Code::invalid, 0, "TLS: certificates and keys have at most 4 MiB of PEM text"};
   }
   ERR_clear_error();
   SSL_CTX* context = SSL_CTX_new(TLS_method());
   if (context == nullptr) {
-    return refuse("OpenSSL has no memory");
+    return tls_error("OpenSSL has no memory");
   }
-  std::unique_ptr<TlsContext> made(new TlsContext(context));
+  std::unique_ptr<TlsContext> result(new TlsContext(context));
   if (SSL_CTX_set_min_proto_version(context, TLS1_3_VERSION) != 1 ||
       SSL_CTX_set_max_proto_version(context, TLS1_3_VERSION) != 1) {
-    return refuse("this OpenSSL does not speak TLS 1.3");
+    return tls_error("this OpenSSL does not speak TLS 1.3");
   }
   if (SSL_CTX_set_ciphersuites(context, kCiphers) != 1) {
-    return refuse("this OpenSSL lacks the ciphers of TLS 1.3");
+    return tls_error("this OpenSSL lacks the ciphers of TLS 1.3");
   }
   SSL_CTX_set_verify(context, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, nullptr);
   SSL_CTX_set_verify_depth(context, kMaxChainDepth);
   SSL_CTX_set_max_cert_list(context, kMaxChainBytes);
-  // No resumption: every connection shows its certificate. Then nothing follows the handshake.
+  // Disable resumption, so that every connection shows its certificate and no tickets follow the
+  // handshake.
   SSL_CTX_set_session_cache_mode(context, SSL_SESS_CACHE_OFF);
   SSL_CTX_set_options(context, SSL_OP_NO_TICKET);
   SSL_CTX_set_num_tickets(context, 0);
@@ -152,15 +160,15 @@ Result<std::unique_ptr<TlsContext>> TlsContext::create(const TlsOptions& options
       return status.error();
     }
   }
-  return made;
+  return result;
 }
 
-std::string quoted_holder(const std::string& holder) {
-  if (holder.empty()) {
+std::string quote_certificate_name(const std::string& certificate_name) {
+  if (certificate_name.empty()) {
     return "nobody";
   }
-  constexpr std::size_t kMost = 200;
-  std::string text = holder.substr(0, kMost);
+  constexpr std::size_t kMaxLength = 200;
+  std::string text = certificate_name.substr(0, kMaxLength);
   std::replace_if(text.begin(), text.end(), [](char c) { return c < ' ' || c > '~'; }, '?');
   return "'" + text + "'";
 }

@@ -1,10 +1,11 @@
 // This peer's TLS identity and trusted authorities. Every handshake reads them.
 //
-// TLS 1.3 only, and both sides show a certificate. A certificate is good when it chains up to one of
-// the authorities, is within its dates, and allows what it is used for (no extended key usage, or
-// both serverAuth and clientAuth). Whether the name in it is the one that the peer must have is for the
-// handshake to ask (Stream::holder): names are known by peer, not by connection.
-// Any thread creates it; the reactor thread uses it.
+// Connections use mutual TLS 1.3. A certificate is valid if it chains up to a trusted authority, is
+// within its validity period, and has either no extended key usage or both serverAuth and
+// clientAuth. Allowed names depend on the peer, so the link handshake checks them
+// (Stream::certificate_name()).
+//
+// Any thread may create a context; the reactor thread uses it.
 #pragma once
 
 #include <memory>
@@ -18,11 +19,11 @@ struct ssl_ctx_st;  // OpenSSL's SSL_CTX
 
 namespace atoll_core {
 
-// PEM text. All empty: no TLS. Otherwise all three are needed.
+// PEM text. Set all three fields, or none to disable TLS.
 struct TlsOptions {
-  std::string certificate;  // this peer's own, followed by intermediate ones if there are any
+  std::string certificate;  // this peer's certificate, followed by any intermediates
   std::string key;          // its private key, not encrypted
-  std::string authorities;  // one or more; certificates of others must chain up to one of them
+  std::string authorities;  // one or more trusted CA certificates
 
   [[nodiscard]] bool wanted() const {
     return !certificate.empty() || !key.empty() || !authorities.empty();
@@ -31,7 +32,7 @@ struct TlsOptions {
 
 class TlsContext {
  public:
-  // Error: invalid; the message names the faulty certificate, key or authority.
+  // Fails with `invalid` and a message that names the faulty certificate, key or authority.
   static Result<std::unique_ptr<TlsContext>> create(const TlsOptions& options);
   ~TlsContext();
   TlsContext(const TlsContext&) = delete;
@@ -46,10 +47,10 @@ class TlsContext {
 
 enum class Side : std::uint8_t { dialling, accepting };
 
-// The name in a certificate, for messages.
-[[nodiscard]] std::string quoted_holder(const std::string& holder);
+// Quotes and sanitizes a certificate name for use in messages.
+[[nodiscard]] std::string quote_certificate_name(const std::string& certificate_name);
 
-// A stream over this socket: plain when `tls` is null. A TLS stream keeps no reference to `tls`.
+// Wraps the socket in a TLS stream, or a plain one if `tls` is null. Keeps no reference to `tls`.
 Result<std::unique_ptr<Stream>> make_stream(const TlsContext* tls, Fd socket, Side side);
 
 }  // namespace atoll_core

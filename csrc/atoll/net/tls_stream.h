@@ -1,8 +1,8 @@
-// A stream that is TLS over a TCP socket. The reactor thread only.
+// A Stream that runs TLS over a TCP socket. Reactor thread only.
 //
-// OpenSSL never touches the socket: it reads from and writes to two buffers, which this class fills
-// and empties, so that "try again" has one meaning only, and a turn needs few system calls. Both
-// buffers are bounded (limits below); what OpenSSL keeps besides is one record.
+// OpenSSL never touches the socket. It works on two bounded buffers that this class fills and
+// drains, which makes EAGAIN unambiguous and saves system calls. OpenSSL itself buffers one more
+// record.
 #pragma once
 
 #include <memory>
@@ -23,7 +23,7 @@ namespace atoll_core {
 
 class TlsStream final : public Stream {
  public:
-  // Ciphertext that is read in one go; ciphertext beyond which write() takes no more.
+  // The most ciphertext read per system call, and the buffered ciphertext at which write() stops.
   static constexpr std::size_t kInputBytes = 64u << 10;
   static constexpr std::size_t kOutputBytes = 256u << 10;
 
@@ -35,16 +35,16 @@ class TlsStream final : public Stream {
   TlsStream& operator=(const TlsStream&) = delete;
 
   [[nodiscard]] int fd() const override { return socket_.get(); }
-  IoResult secure() override;
+  IoResult handshake() override;
   IoResult read(std::span<const iovec> parts) override { return read_parts(parts, true); }
   IoResult write(std::span<const iovec> parts) override;
-  [[nodiscard]] bool holds_input() const override;
-  IoResult read_held(std::span<const iovec> parts) override { return read_parts(parts, false); }
-  [[nodiscard]] bool holds_output() const override { return sent_ < output_.size(); }
+  [[nodiscard]] bool has_buffered_input() const override;
+  IoResult read_buffered(std::span<const iovec> parts) override { return read_parts(parts, false); }
+  [[nodiscard]] bool has_buffered_output() const override { return sent_ < output_.size(); }
   IoResult flush() override;
   void finish_writing() override;
   Fd release() override { return std::move(socket_); }
-  [[nodiscard]] std::string holder() const override;
+  [[nodiscard]] std::string certificate_name() const override;
   [[nodiscard]] std::string explain(int error) const override;
 
  private:
@@ -53,20 +53,20 @@ class TlsStream final : public Stream {
   IoResult read_parts(std::span<const iovec> parts, bool from_socket);
   IoResult refill(std::size_t wanted);
   int encrypt(const void* bytes, std::size_t count);
-  int broken(int outcome);
+  int translate_error(int outcome);
 
   ssl_st* ssl_;
   Fd socket_;
   std::uint64_t records_per_key_;
-  std::uint64_t records_ = 0;  // sent under the present key
-  std::vector<std::byte> input_;  // [taken_, filled_) is not yet with OpenSSL
+  std::uint64_t records_ = 0;     // sent under the current key
+  std::vector<std::byte> input_;  // OpenSSL has yet to read [taken_, filled_)
   std::size_t taken_ = 0;
   std::size_t filled_ = 0;
-  std::vector<std::byte> output_;  // from sent_ on is not yet in the socket
+  std::vector<std::byte> output_;  // bytes from sent_ on are unsent
   std::size_t sent_ = 0;
-  std::vector<std::byte> record_;  // small parts on their way into one record
+  std::vector<std::byte> record_;  // coalesces small parts into one record
   bool finished_ = false;
-  std::string what_broke_;
+  std::string error_message_;
 };
 
 }  // namespace atoll_core

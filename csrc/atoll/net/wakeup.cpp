@@ -17,17 +17,17 @@ Result<Wakeup> Wakeup::create() {
   return Wakeup(std::move(fd));
 }
 
-void Wakeup::ring() const {
+void Wakeup::notify() const {
   const std::uint64_t one = 1;
-  // EAGAIN means that the counter is full: it is readable, which is all that is wanted.
+  // EAGAIN means that the counter is full, so the descriptor is already readable.
   const ssize_t written = ::write(fd_.get(), &one, sizeof one);
-  check(written == sizeof one || errno == EAGAIN, "Wakeup::ring: the eventfd is broken");
+  check(written == sizeof one || errno == EAGAIN, "Wakeup::notify: the eventfd is broken");
 }
 
-void Wakeup::silence() const {
+void Wakeup::clear() const {
   std::uint64_t count = 0;
   const ssize_t got = ::read(fd_.get(), &count, sizeof count);
-  check(got == sizeof count || errno == EAGAIN, "Wakeup::silence: the eventfd is broken");
+  check(got == sizeof count || errno == EAGAIN, "Wakeup::clear: the eventfd is broken");
 }
 
 }  // namespace atoll_core

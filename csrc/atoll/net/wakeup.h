@@ -1,4 +1,4 @@
-// An eventfd as a bell: ring() from any thread makes it readable, silence() makes it unreadable.
+// An eventfd that wakes a polling thread. notify() makes it readable until clear(). Thread-safe.
 #pragma once
 
 #include "atoll/base/result.h"
@@ -9,8 +9,8 @@ namespace atoll_core {
 class Wakeup {
  public:
   static Result<Wakeup> create();
-  void ring() const;
-  void silence() const;
+  void notify() const;
+  void clear() const;
   [[nodiscard]] int fd() const { return fd_.get(); }
 
  private:

@@ -1,7 +1,6 @@
-// The checks of a frame (docs/wire.md): 16 bits for the header alone, in the field `flags`, because a
-// payload is received where its header says before all of it can be checked; and 32 bits for header
-// and payload, in the last word. Greetings always carry them, other frames when it was agreed. Pure
-// functions. Any thread.
+// Frame checksums (docs/wire.md). A 32-bit checksum covers header and payload. The header also has
+// its own 16-bit checksum, because it decides where the payload is written before the payload can
+// be verified. Handshakes always carry checksums; other frames do if either side asks. Thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -18,9 +17,11 @@ void seal(HeaderBytes& header, std::span<const std::byte> payload);
 struct Sealed {
   HeaderBytes header{};
   std::uint32_t expected = 0;
-  std::uint32_t so_far = 0;  // the CRC without the payload
-  [[nodiscard]] bool holds(std::span<const std::byte> payload) const;
+  std::uint32_t header_crc = 0;  // the CRC of the header alone
+  [[nodiscard]] bool matches(std::span<const std::byte> payload) const;
 };
+
+// Strips the checksums from a header into `sealed`. Returns whether the header's own one matches.
 [[nodiscard]] bool unseal(std::span<const std::byte, kHeaderBytes> bytes, Sealed& sealed);
 
 }  // namespace atoll_core

@@ -1,5 +1,4 @@
-// CRC-32C (Castagnoli), by the processor's own instruction where it has one; the same bits everywhere.
-// Any thread.
+// CRC-32C (Castagnoli), hardware-accelerated where available. Thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -9,9 +8,10 @@
 namespace atoll_core {
 
 // Returns the CRC of `bytes`, continuing from the CRC of the preceding bytes (0 at the start).
-[[nodiscard]] std::uint32_t crc32c(std::span<const std::byte> bytes, std::uint32_t before = 0);
+[[nodiscard]] std::uint32_t crc32c(std::span<const std::byte> bytes, std::uint32_t previous = 0);
+
 // Computes the same without special instructions; tests compare the two.
 [[nodiscard]] std::uint32_t crc32c_portable(std::span<const std::byte> bytes,
-                                            std::uint32_t before = 0);
+                                            std::uint32_t previous = 0);
 
 }  // namespace atoll_core

@@ -12,7 +12,9 @@ namespace atoll_core {
 
 namespace {
 
-Error reject(std::string what) { return Error{Code::protocol, 0, std::move(what)}; }
+Error reject(std::string what) {
+  return Error{Code::protocol, 0, std::move(what)};
+}
 
 constexpr std::size_t kReservedAt = 22;  // two bytes
 constexpr std::size_t kNoteAt = 24;
@@ -23,12 +25,18 @@ constexpr std::size_t kDigestAt = 40;
 
 const char* plan_name(Plan plan) {
   switch (plan) {
-    case Plan::none: return "auto";
-    case Plan::ring: return "ring";
-    case Plan::direct: return "direct";
-    case Plan::doubling: return "doubling";
-    case Plan::mesh: return "mesh";
-    case Plan::grouped: return "grouped";
+    case Plan::none:
+      return "auto";
+    case Plan::ring:
+      return "ring";
+    case Plan::direct:
+      return "direct";
+    case Plan::doubling:
+      return "doubling";
+    case Plan::mesh:
+      return "mesh";
+    case Plan::grouped:
+      return "grouped";
   }
   return "unknown";
 }
@@ -36,13 +44,17 @@ const char* plan_name(Plan plan) {
 std::size_t dtype_bytes(DType dtype) {
   switch (dtype) {
     case DType::f64:
-    case DType::i64: return 8;
+    case DType::i64:
+      return 8;
     case DType::f32:
-    case DType::i32: return 4;
+    case DType::i32:
+      return 4;
     case DType::f16:
-    case DType::bf16: return 2;
+    case DType::bf16:
+      return 2;
     case DType::i8:
-    case DType::u8: return 1;
+    case DType::u8:
+      return 1;
   }
   check(false, "dtype_bytes: an unknown dtype passed validation");
   return 0;

@@ -1,5 +1,5 @@
-// The description of an op, and the START payload by which members make sure that they mean the
-// same one (docs/wire.md). Pure values and functions. Any thread.
+// The op description in a START frame, with which members verify that they run the same op
+// (docs/wire.md). Thread-safe.
 #pragma once
 
 #include <array>
@@ -23,12 +23,12 @@ enum class OpKind : std::uint8_t {
   all_gather = 6,
   all_to_all = 7,
   send = 8,
-  recv = 9,  // on the wire both sides of a transfer say `send`
+  recv = 9,  // on the wire, both sides of a transfer use `send`
 };
 inline constexpr std::uint8_t kLastOpKind = 9;
 
 enum class Plan : std::uint8_t {
-  none = 0,      // the core chooses; on the wire: the op has no plan
+  none = 0,  // the core chooses; on the wire: the op has no plan
   ring = 1,
   direct = 2,
   doubling = 3,
@@ -65,11 +65,11 @@ struct OpDescription {
   Rank root = 0;            // broadcast: the root; send: the sender
   std::uint64_t count = 0;  // elements, as OpRequest::count
   std::uint32_t chunk_bytes = 0;
-  double weight = 1;         // the sender's own: 0 when it contributes nothing; finite
+  double weight = 1;         // the sender's weight; finite, and 0 if it contributes nothing
   std::uint64_t digest = 0;  // hashes the counts of an all-gather, which must agree
-  std::uint64_t note = 0;    // the sender's own, for its caller's peers
+  std::uint64_t note = 0;    // a value from the sender's caller, passed to all members
 
-  // Whether two members mean the same op. Their weights and notes may differ.
+  // Returns whether both describe the same op. Weights and notes may differ.
   [[nodiscard]] bool same_op(const OpDescription& other) const;
   bool operator==(const OpDescription&) const = default;
 };
@@ -78,10 +78,10 @@ using DescriptionBytes = std::array<std::byte, kDescriptionBytes>;
 [[nodiscard]] DescriptionBytes encode_description(const OpDescription& description);
 Result<OpDescription> parse_description(std::span<const std::byte> bytes);
 
-// The payload of a START: the description, and behind it the sender's memo, which may be empty.
+// The payload of a START: the description, followed by the sender's optional memo.
 struct StartPayload {
   OpDescription description;
-  std::span<const std::byte> memo;  // into what was parsed
+  std::span<const std::byte> memo;  // points into the parsed bytes
 };
 [[nodiscard]] std::vector<std::byte> encode_start(const OpDescription& description,
                                                   std::span<const std::byte> memo);

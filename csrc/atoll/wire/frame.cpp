@@ -14,7 +14,9 @@ constexpr std::byte kMagic0{0x41};
 constexpr std::byte kMagic1{0x54};
 constexpr std::byte kFrameVersion{1};
 
-Error refuse(std::string what) { return Error{Code::protocol, 0, std::move(what)}; }
+Error refuse(std::string what) {
+  return Error{Code::protocol, 0, std::move(what)};
+}
 
 bool known_type(std::uint8_t type) {
   return type >= static_cast<std::uint8_t>(FrameType::hello) &&
@@ -31,20 +33,28 @@ LengthRange lengths_of(FrameType type) {
     case FrameType::hello:
     case FrameType::hello_ack:
     case FrameType::relay_ask:
-    case FrameType::relay_answer: return {kHelloBytes, kHelloBytes};
-    case FrameType::relay_call: return {kRelayCallBytes, kRelayCallBytes};
-    case FrameType::start: return {kDescriptionBytes, kDescriptionBytes + limits::kMaxMemoBytes};
+    case FrameType::relay_answer:
+      return {kHelloBytes, kHelloBytes};
+    case FrameType::relay_call:
+      return {kRelayCallBytes, kRelayCallBytes};
+    case FrameType::start:
+      return {kDescriptionBytes, kDescriptionBytes + limits::kMaxMemoBytes};
     case FrameType::state_request:
-    case FrameType::state_nack: return {8, 8};
+    case FrameType::state_nack:
+      return {8, 8};
     case FrameType::data:
-    case FrameType::state_data: return {0, limits::kMaxPayload};
-    case FrameType::probe: return {0, limits::kMaxProbePayload};
-    case FrameType::probe_reply: return {kProbeReplyBytes, kProbeReplyBytes};
+    case FrameType::state_data:
+      return {0, limits::kMaxPayload};
+    case FrameType::probe:
+      return {0, limits::kMaxProbePayload};
+    case FrameType::probe_reply:
+      return {kProbeReplyBytes, kProbeReplyBytes};
     case FrameType::heartbeat:
     case FrameType::done:
     case FrameType::held:
     case FrameType::island_value:
-    case FrameType::bye: return {0, 0};
+    case FrameType::bye:
+      return {0, 0};
   }
   return {0, 0};
 }

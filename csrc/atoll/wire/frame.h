@@ -1,4 +1,4 @@
-// The data plane's frames (docs/wire.md). Pure functions: bytes in, values or errors out. Any thread.
+// Encodes and parses frame headers and HELLO payloads, as specified in docs/wire.md. Thread-safe.
 #pragma once
 
 #include <array>
@@ -31,11 +31,11 @@ enum class FrameType : std::uint8_t {
   bye = 10,
   probe = 11,
   probe_reply = 12,
-  relay_call = 13,    // a relay to the peer that somebody asks for
-  relay_ask = 14,     // in place of a HELLO: bring me to a peer
-  relay_answer = 15,  // in place of a HELLO: here I am, for the call with this nonce
-  held = 16,          // to the sender's island: this process holds an op's result, or has failed it
-  island_value = 17,  // to the sender's island: this process's part of a gather
+  relay_call = 13,    // from a relay to the requested peer
+  relay_ask = 14,     // instead of HELLO: asks a relay for a connection to a peer
+  relay_answer = 15,  // instead of HELLO: answers the relay_call with this nonce
+  held = 16,          // within an island: the sender holds an op's result, or the op failed
+  island_value = 17,  // within an island: the sender's value in a gather
 };
 
 struct FrameHeader {
@@ -50,10 +50,10 @@ struct FrameHeader {
   bool operator==(const FrameHeader&) const = default;
 };
 
-// `phase` of a HEARTBEAT: its sender unpacks payloads.
+// Set in a HEARTBEAT's `phase` if its sender can unpack payloads.
 inline constexpr std::uint16_t kUnpacks = 1;
-// In `phase` of DATA and STATE_DATA, beside what it says else: the payload is packed, and `length` is
-// that of its packed form (packing/payload.h). Only to a peer that unpacks.
+// Set in the `phase` of DATA and STATE_DATA if the payload is packed (packing/payload.h). `length`
+// is then the packed size. Sent only to peers that have announced kUnpacks.
 inline constexpr std::uint16_t kPacked = 0x8000;
 [[nodiscard]] inline bool is_packed(const FrameHeader& header) {
   return (header.phase & kPacked) != 0 &&
@@ -62,10 +62,12 @@ inline constexpr std::uint16_t kPacked = 0x8000;
 
 using HeaderBytes = std::array<std::byte, kHeaderBytes>;
 [[nodiscard]] HeaderBytes encode_header(const FrameHeader& header);
-// Refuses: fewer than 48 bytes, bad magic or version, unknown type, flags or reserved bits set, a
-// length that is absurd for the type.
+
+// Parses a header. Rejects short input, a bad magic or version, an unknown type, nonzero flags or
+// reserved bits, and a length that is invalid for the type.
 Result<FrameHeader> parse_header(std::span<const std::byte> bytes);
 
+// The payload of HELLO, HELLO_ACK, RELAY_ASK and RELAY_ANSWER.
 struct Hello {
   std::uint32_t version = kWireVersion;
   std::uint32_t connection_index = 0;
@@ -75,15 +77,17 @@ struct Hello {
   PeerId receiver;
   std::array<std::uint8_t, 16> nonce{};
   std::array<std::uint8_t, 32> secret{};
-  std::uint64_t received = 0;  // repair: the frames of this slot that the sender has received whole
-  std::uint32_t attempt = 0;   // repair: grows with every attempt for this slot
+  // repair: complete frames that the sender has received on this subflow
+  std::uint64_t received = 0;
+  std::uint32_t attempt = 0;  // repair: increases with every attempt for this subflow
   bool operator==(const Hello&) const = default;
 };
-// In HELLO: frames shall carry checksums. In HELLO_ACK: they do.
+
+// Requests checksums in a HELLO, and confirms them in a HELLO_ACK.
 inline constexpr std::uint32_t kHelloChecksums = 1;
-// This connection takes the place of one that was lost.
+// This connection replaces a lost one.
 inline constexpr std::uint32_t kHelloRepair = 2;
-// Only in HELLO_ACK, to a repair: the link is over here.
+// In the HELLO_ACK of a repair: the link has ended on the sender's side.
 inline constexpr std::uint32_t kHelloGone = 4;
 inline constexpr std::size_t kHelloBytes = 112;
 using HelloBytes = std::array<std::byte, kHelloBytes>;

@@ -1,5 +1,5 @@
-// The slots of all simulated links: two ends each, with the real log (book.h), and one connection at a
-// time between them.
+// The state of all simulated links. Each subflow has two ends, each with a real retransmission log,
+// and one connection at a time.
 #pragma once
 
 #include <deque>
@@ -14,41 +14,40 @@
 
 namespace atoll_core::sim {
 
-// A frame under way, copied.
+// A copy of a frame in flight.
 struct Flight {
   HeaderBytes header{};
   std::vector<std::byte> bytes;
-  std::uint64_t number = 0;  // in the sender's book; 0: a heartbeat
+  std::uint64_t number = 0;  // assigned by the sender; 0 for a heartbeat
 };
 
-// One connection, which one side has made. An end uses it from when it has adopted it until it
-// notices that it is broken.
+// One connection. An end uses it from the handshake until it notices that it is broken.
 struct Wire {
-  std::size_t caller = 0;   // the end that made it
-  std::uint64_t call = 0;   // later ones have larger numbers
-  bool broken = false;      // nothing goes in any more
-  std::deque<Flight> pipes[2];  // towards the peer with the larger number, and the smaller one
+  std::size_t caller = 0;       // the end that dialled it
+  std::uint64_t call = 0;       // increases with every dial
+  bool broken = false;          // accepts no more frames
+  std::deque<Flight> pipes[2];  // towards the higher and the lower peer number
 };
 
-// One peer's end of one slot.
+// One peer's end of one subflow.
 struct End {
   explicit End(Book its_book) : book(std::move(its_book)) {}
 
   Book book;
-  std::shared_ptr<Wire> wire;  // null: lost
+  std::shared_ptr<Wire> wire;  // null while disconnected
   std::uint64_t losses = 0;
-  // Sending: frames that it has taken and not written whole, the first perhaps by half.
+  // Sending: frames taken but not completely written. The first may be half written.
   std::deque<OutFrame> batch;
   bool half = false;
   std::vector<std::byte> first_half;
   bool transmitting = false;
-  // Receiving: the first frame in the pipe has been begun.
+  // Receiving: progress on the first frame in the pipe.
   bool receiving = false;
   bool begun = false;
   bool thrown_away = false;  // its op was released meanwhile
   std::span<std::byte> place;
   OpId receiving_op = 0;
-  // Repair: an attempt that waits, and one that has said HELLO.
+  // Repair: whether an attempt is scheduled, and the attempt that has sent its HELLO.
   bool calling = false;
   std::shared_ptr<Wire> call;
 };
@@ -56,15 +55,15 @@ struct End {
 // One peer's side of a link.
 struct Side {
   SendQueue queue;
-  bool down = false;  // it holds the link for lost
+  bool down = false;               // this side considers the link lost
   std::vector<OutFrame> anywhere;  // Mutation::resends_in_another_slot
 };
 
 class Slots {
  public:
-  Slots(std::size_t peers, std::size_t slots, Mutation mutation, Failure& failure)
-      : peers_(peers), slots_(slots), sides_(peers * peers) {
-    for (std::size_t i = 0; i < peers * peers * slots; ++i) {
+  Slots(std::size_t peers, std::size_t subflows, Mutation mutation, Failure& failure)
+      : peers_(peers), subflows_(subflows), sides_(peers * peers) {
+    for (std::size_t i = 0; i < peers * peers * subflows; ++i) {
       ends_.emplace_back(Book(mutation, failure));
     }
     for (std::size_t i = 0; i < ends_.size(); ++i) {
@@ -74,15 +73,16 @@ class Slots {
   }
 
   [[nodiscard]] std::size_t peers() const { return peers_; }
-  [[nodiscard]] std::size_t slots() const { return slots_; }
-  // `number`'s end of a slot of its link to `other`.
-  [[nodiscard]] std::size_t index(std::size_t number, std::size_t other, std::size_t slot) const {
-    return (number * peers_ + other) * slots_ + slot;
+  [[nodiscard]] std::size_t slots() const { return subflows_; }
+  // Returns the index of peer `number`'s end of a subflow to `other`.
+  [[nodiscard]] std::size_t index(std::size_t number, std::size_t other,
+                                  std::size_t subflow) const {
+    return (number * peers_ + other) * subflows_ + subflow;
   }
-  [[nodiscard]] std::size_t owner(std::size_t end) const { return end / slots_ / peers_; }
-  [[nodiscard]] std::size_t other(std::size_t end) const { return end / slots_ % peers_; }
+  [[nodiscard]] std::size_t owner(std::size_t end) const { return end / subflows_ / peers_; }
+  [[nodiscard]] std::size_t other(std::size_t end) const { return end / subflows_ % peers_; }
   [[nodiscard]] std::size_t opposite(std::size_t end) const {
-    return index(other(end), owner(end), end % slots_);
+    return index(other(end), owner(end), end % subflows_);
   }
   End& operator[](std::size_t end) { return ends_[end]; }
   const End& operator[](std::size_t end) const { return ends_[end]; }
@@ -90,8 +90,8 @@ class Slots {
   [[nodiscard]] const Side& side(std::size_t number, std::size_t other) const {
     return sides_[number * peers_ + other];
   }
-  Side& side_of(std::size_t end) { return sides_[end / slots_]; }
-  // What goes from this end, and what comes to it.
+  Side& side_of(std::size_t end) { return sides_[end / subflows_]; }
+  // Return the frames in flight from and to this end.
   std::deque<Flight>& outgoing(Wire& wire, std::size_t end) const {
     return wire.pipes[owner(end) < other(end) ? 0 : 1];
   }
@@ -101,7 +101,7 @@ class Slots {
 
  private:
   std::size_t peers_;
-  std::size_t slots_;
+  std::size_t subflows_;
   std::vector<Side> sides_;
   std::vector<End> ends_;
 };

@@ -1,12 +1,12 @@
-#include "atoll/net/tcp_figures.h"
+#include "atoll/net/tcp_stats.h"
 
-#include <netinet/in.h>
 #include <linux/tcp.h>
+#include <netinet/in.h>
 #include <sys/socket.h>
 
 namespace atoll_core {
 
-TcpFigures tcp_figures(int fd) {
+TcpStats read_tcp_stats(int fd) {
   tcp_info info{};
   socklen_t length = sizeof(info);
   if (::getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &length) != 0) {

@@ -1,4 +1,4 @@
-// The poller's and a connection's corner cases, over socket pairs and through shared memory.
+// Tests Poller, and a single Connection over a socket pair or shared memory.
 #include <gtest/gtest.h>
 #include <sys/epoll.h>
 #include <sys/socket.h>
@@ -18,12 +18,12 @@
 #include "transports.h"
 
 namespace atoll_core {
-namespace net_test {
+namespace connection_test {
 
 using testing::kEachTransport;
 using testing::local_channels;
 using testing::OverEachTransport;
-using testing::transport_of;
+using testing::transport_label;
 
 std::pair<Fd, Fd> socket_pair() {
   int ends[2];
@@ -31,33 +31,33 @@ std::pair<Fd, Fd> socket_pair() {
   return {Fd(ends[0]), Fd(ends[1])};
 }
 
-struct Listener : Ready {
-  std::function<void()> heard;
+struct CountingHandler : PollHandler {
+  std::function<void()> callback;
   int count = 0;
   void on_ready(std::uint32_t) override {
     ++count;
-    if (heard) {
-      heard();
+    if (callback) {
+      callback();
     }
   }
 };
 
-TEST(PollerEvents, OfEndedRegistrationsAreNotDelivered) {
+TEST(PollerEvents, StaleEventsAreDropped) {
   auto poller = std::move(Poller::create().value());
   auto [near_a, far_a] = socket_pair();
   auto [near_b, far_b] = socket_pair();
-  Listener a;
-  Listener b;
-  Listener fresh;
+  CountingHandler a;
+  CountingHandler b;
+  CountingHandler fresh;
   Registration on_a = std::move(poller->add(near_a.get(), EPOLLIN, a).value());
   Registration on_b = std::move(poller->add(near_b.get(), EPOLLIN, b).value());
   Registration on_fresh;
-  // Whichever is called first ends the other, and puts a new one into its slot.
-  a.heard = [&] {
+  // The first handler to run ends the other's registration and reuses its entry.
+  a.callback = [&] {
     on_b.reset();
     on_fresh = std::move(poller->add(near_b.get(), EPOLLIN, fresh).value());
   };
-  b.heard = [&] {
+  b.callback = [&] {
     on_a.reset();
     on_fresh = std::move(poller->add(near_a.get(), EPOLLIN, fresh).value());
   };
@@ -68,17 +68,17 @@ TEST(PollerEvents, OfEndedRegistrationsAreNotDelivered) {
   EXPECT_EQ(a.count + b.count, 1);
   EXPECT_EQ(fresh.count, 0);
   EXPECT_EQ(dispatched, 1);
-  a.heard = b.heard = nullptr;
+  a.callback = b.callback = nullptr;
   poller->wait(kSecond, [] {});
   EXPECT_EQ(fresh.count, 1);
 }
 
-TEST(PollerEvents, AnObjectMayEndItself) {
+TEST(PollerEvents, AHandlerMayUnregisterItself) {
   auto poller = std::move(Poller::create().value());
   auto [near, far] = socket_pair();
-  Listener self;
+  CountingHandler self;
   Registration registration = std::move(poller->add(near.get(), EPOLLIN, self).value());
-  self.heard = [&] {
+  self.callback = [&] {
     registration.reset();
     near.reset();
   };
@@ -88,40 +88,40 @@ TEST(PollerEvents, AnObjectMayEndItself) {
   EXPECT_EQ(self.count, 1);
 }
 
-TEST(PollerEvents, ATimeoutPasses) {
+TEST(PollerEvents, WaitLastsUntilTheTimeout) {
   auto poller = std::move(Poller::create().value());
   const Nanos before = monotonic_now();
   poller->wait(5 * kMillisecond, [] {});
   EXPECT_GE(monotonic_now() - before, 5 * kMillisecond);
 }
 
-// ---- one connection ------------------------------------------------------------------------------
+// ---- one connection -----------------------------------------------------------------------------
 
-// Stands for the link on both ends: hands out frames, and notes what arrives.
-struct Owner : ConnectionOwner {
+// A fake link that supplies frames and records those that arrive.
+struct FakeLink : ConnectionOwner {
   std::deque<OutFrame> outgoing;
   std::vector<std::pair<FrameHeader, std::vector<std::byte>>> arrived;
-  std::function<Destination(const FrameHeader&)> where;
+  std::function<Destination(const FrameHeader&)> destination_for;
   std::size_t received_bytes = 0;
   int depth = 0;
-  int thrown = 0;
+  int discard_count = 0;
   bool ended = false;
 
   Destination place(const FrameHeader& header) override {
-    return where ? where(header) : Destination{};
+    return destination_for ? destination_for(header) : Destination{};
   }
   Status deliver(Connection&, const FrameHeader& header, std::span<const std::byte> payload,
-                 bool thrown_away) override {
-    if (thrown_away) {
-      ++thrown;
+                 bool discarded) override {
+    if (discarded) {
+      ++discard_count;
       return Unit{};
     }
-    EXPECT_EQ(reinterpret_cast<std::uintptr_t>(payload.data()) % 16, where ? 0u : 0u);
+    EXPECT_EQ(reinterpret_cast<std::uintptr_t>(payload.data()) % 16, 0u);
     arrived.emplace_back(header, std::vector<std::byte>(payload.begin(), payload.end()));
     return Unit{};
   }
-  void displaced(const FrameHeader&) override {}
-  void wrote(Connection&, OutFrame) override {}
+  void unplace(const FrameHeader&) override {}
+  void on_frame_written(Connection&, OutFrame) override {}
   bool take(Connection&, OutFrame& frame) override {
     if (outgoing.empty()) {
       return false;
@@ -130,11 +130,11 @@ struct Owner : ConnectionOwner {
     outgoing.pop_front();
     return true;
   }
-  void ready(Connection&, std::uint32_t) override {}
-  void received(std::size_t bytes) override { received_bytes += bytes; }
-  void sent(std::size_t) override {}
-  void inside_payload(bool inside) override { depth += inside ? 1 : -1; }
-  [[nodiscard]] bool over() const override { return ended; }
+  void on_events(Connection&, std::uint32_t) override {}
+  void on_bytes_received(std::size_t bytes) override { received_bytes += bytes; }
+  void on_bytes_sent(std::size_t) override {}
+  void set_receiving(bool receiving) override { depth += receiving ? 1 : -1; }
+  [[nodiscard]] bool is_closed() const override { return ended; }
 };
 
 class OneConnection : public OverEachTransport {
@@ -144,7 +144,7 @@ class OneConnection : public OverEachTransport {
     sending = start(std::move(a), sender);
     receiving = start(std::move(b), receiver);
   }
-  static std::unique_ptr<Connection> over(Fd socket) {
+  static std::unique_ptr<Connection> over_socket(Fd socket) {
     return std::make_unique<StreamConnection>(std::make_unique<SocketStream>(std::move(socket)));
   }
   static std::pair<std::unique_ptr<Connection>, std::unique_ptr<Connection>> connection_pair() {
@@ -154,7 +154,7 @@ class OneConnection : public OverEachTransport {
               std::make_unique<ShmConnection>(std::move(b))};
     }
     auto [a, b] = socket_pair();
-    return {over(std::move(a)), over(std::move(b))};
+    return {over_socket(std::move(a)), over_socket(std::move(b))};
   }
   std::unique_ptr<Connection> start(std::unique_ptr<Connection> connection,
                                     ConnectionOwner& owner) {
@@ -172,7 +172,7 @@ class OneConnection : public OverEachTransport {
     frame.op = op;
     sender.outgoing.push_back(std::move(frame));
   }
-  // Both ends in turn until nothing moves any more.
+  // Runs both ends until no more bytes move.
   void run() {
     std::size_t before = 0;
     do {
@@ -180,6 +180,16 @@ class OneConnection : public OverEachTransport {
       ASSERT_TRUE(sending->flush().ok());
       ASSERT_TRUE(receiving->receive().ok());
     } while (receiver.received_bytes != before || sending->writing());
+  }
+  void expect_delivered(const std::vector<std::vector<std::byte>>& payloads) {
+    for (const auto& payload : payloads) {
+      queue(1, payload);
+    }
+    run();
+    ASSERT_EQ(receiver.arrived.size(), payloads.size());
+    for (std::size_t i = 0; i < payloads.size(); ++i) {
+      EXPECT_TRUE(receiver.arrived[i].second == payloads[i]) << i;
+    }
   }
   static std::vector<std::byte> pattern(std::size_t bytes, unsigned seed) {
     std::vector<std::byte> values(bytes);
@@ -190,13 +200,13 @@ class OneConnection : public OverEachTransport {
   }
 
   std::unique_ptr<Poller> poller = std::move(Poller::create().value());
-  Owner sender;
-  Owner receiver;
+  FakeLink sender;
+  FakeLink receiver;
   std::unique_ptr<Connection> sending;
   std::unique_ptr<Connection> receiving;
 };
 
-INSTANTIATE_TEST_SUITE_P(Over, OneConnection, kEachTransport, transport_of);
+INSTANTIATE_TEST_SUITE_P(Over, OneConnection, kEachTransport, transport_label);
 
 TEST_P(OneConnection, FramesOfAllSizesArriveInOrder) {
   std::vector<std::vector<std::byte>> payloads;
@@ -206,18 +216,11 @@ TEST_P(OneConnection, FramesOfAllSizesArriveInOrder) {
       payloads.push_back(pattern(size, copy));
     }
   }
-  for (const auto& payload : payloads) {
-    queue(1, payload);
-  }
-  run();
-  ASSERT_EQ(receiver.arrived.size(), payloads.size());
-  for (std::size_t i = 0; i < payloads.size(); ++i) {
-    EXPECT_TRUE(receiver.arrived[i].second == payloads[i]) << i;
-  }
+  expect_delivered(payloads);
   EXPECT_EQ(receiver.depth, 0);
 }
 
-// Rings may have other lengths than this side makes: the smallest there is.
+// A peer may create rings of another size, down to the minimum.
 TEST_P(OneConnection, FramesOfAllSizesPassThroughASmallRing) {
   if (transport() != Transport::shm) {
     GTEST_SKIP() << "only shared memory has rings";
@@ -226,24 +229,18 @@ TEST_P(OneConnection, FramesOfAllSizesPassThroughASmallRing) {
   sending = start(std::make_unique<ShmConnection>(std::move(a)), sender);
   receiving = start(std::make_unique<ShmConnection>(std::move(b)), receiver);
   std::vector<std::vector<std::byte>> payloads;
-  for (const std::size_t size : {0u, 1u, 255u, 257u, 32'767u, 32'768u, 32'769u, 65'536u, 1'000'003u}) {
+  for (const std::size_t size :
+       {0u, 1u, 255u, 257u, 32'767u, 32'768u, 32'769u, 65'536u, 1'000'003u}) {
     payloads.push_back(pattern(size, 3));
     payloads.push_back(pattern(size, 4));
   }
-  for (const auto& payload : payloads) {
-    queue(1, payload);
-  }
-  run();
-  ASSERT_EQ(receiver.arrived.size(), payloads.size());
-  for (std::size_t i = 0; i < payloads.size(); ++i) {
-    EXPECT_TRUE(receiver.arrived[i].second == payloads[i]) << i;
-  }
+  expect_delivered(payloads);
 }
 
-TEST_P(OneConnection, PayloadsGoStraightToTheirPlace) {
+TEST_P(OneConnection, PayloadsAreReceivedIntoTheirDestination) {
   const std::vector<std::byte> source = pattern(3'000'000, 5);
   std::vector<std::byte> target(source.size());
-  receiver.where = [&](const FrameHeader& header) {
+  receiver.destination_for = [&](const FrameHeader& header) {
     return Destination{std::span(target).subspan(header.offset, header.length), 9};
   };
   for (std::size_t at = 0; at < source.size(); at += 100'000) {
@@ -254,8 +251,8 @@ TEST_P(OneConnection, PayloadsGoStraightToTheirPlace) {
   EXPECT_TRUE(target == source);
 }
 
-// The sender's memory is reused after forget(): the frame that is half out goes on from a copy, the
-// frames behind it are gone, and the stream stays in step.
+// The sender reuses its memory after forget(). The half-sent frame must continue from a copy, so
+// that the framing stays intact.
 TEST_P(OneConnection, AForgottenOpsHalfSentFrameIsFinishedFromACopy) {
   std::vector<std::byte> doomed = pattern(4u << 20, 1);
   const std::vector<std::byte> original = doomed;
@@ -284,16 +281,16 @@ TEST_P(OneConnection, AForgottenOpsUnsentFramesAreDropped) {
   queue(3, small);
   run();
   ASSERT_EQ(receiver.arrived.size(), 12u);
-  EXPECT_TRUE(receiver.arrived[10].second == large);  // it had begun
+  EXPECT_TRUE(receiver.arrived[10].second == large);  // it was already partly sent
 }
 
-// The receiver's memory is reused after forget(): the rest of the payload is thrown away, the frame
-// is not delivered, and the stream stays in step.
+// The receiver reuses its memory after forget(). The rest of the payload must be discarded, and the
+// framing must stay intact.
 TEST_P(OneConnection, AForgottenOpsHalfReceivedFrameIsThrownAway) {
   const std::vector<std::byte> large = pattern(4u << 20, 1);
   const std::vector<std::byte> after = pattern(1'000, 2);
   std::vector<std::byte> target(large.size());
-  receiver.where = [&](const FrameHeader& header) {
+  receiver.destination_for = [&](const FrameHeader& header) {
     return header.length == large.size() ? Destination{target, 9} : Destination{};
   };
   queue(1, large);
@@ -307,7 +304,7 @@ TEST_P(OneConnection, AForgottenOpsHalfReceivedFrameIsThrownAway) {
   run();
   ASSERT_EQ(receiver.arrived.size(), 1u);
   EXPECT_TRUE(receiver.arrived[0].second == after);
-  EXPECT_EQ(receiver.thrown, 1);
+  EXPECT_EQ(receiver.discard_count, 1);
   EXPECT_EQ(receiver.depth, 0);
   EXPECT_TRUE(std::all_of(target.begin(), target.end(),
                           [](std::byte one) { return one == std::byte{0xee}; }));
@@ -329,12 +326,12 @@ TEST_P(OneConnection, ATurnIsBounded) {
 
 TEST_P(OneConnection, AClosedPeerAndGarbageAreErrors) {
   sending.reset();
-  poller->wait(kSecond, [] {});  // through shared memory, the end is an event of its own
+  poller->wait(kSecond, [] {});  // shared memory learns of the close through the poller
   EXPECT_EQ(receiving->receive().error().code, Code::io);
 
   auto [a, b] = connection_pair();
   sending = start(std::move(a), sender);
-  Owner owner;
+  FakeLink owner;
   auto victim = start(std::move(b), owner);
   OutFrame garbage;
   garbage.header.fill(std::byte{0x7f});
@@ -343,5 +340,5 @@ TEST_P(OneConnection, AClosedPeerAndGarbageAreErrors) {
   EXPECT_EQ(victim->receive().error().code, Code::protocol);
 }
 
-}  // namespace net_test
+}  // namespace connection_test
 }  // namespace atoll_core
