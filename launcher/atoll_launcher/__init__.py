@@ -1,3 +1,6 @@
-"""The command line of atoll: start islands, supervise them, show what the job does."""
+"""The `atoll` command line, which starts islands, supervises them and monitors the job.
 
-import atoll.moved_modules  # noqa: F401 - it keeps the former modules of this package importable
+Start at `main.py`, which registers all commands. Each subpackage implements a group of them.
+"""
+
+import atoll.moved_modules  # noqa: F401 - keeps the former modules of this package importable

@@ -1,4 +1,4 @@
-"""`python -m atoll_launcher` is `atoll`."""
+"""Entry point of `python -m atoll_launcher`, which is equivalent to `atoll`."""
 
 import sys
 

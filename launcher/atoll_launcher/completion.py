@@ -1,4 +1,4 @@
-"""Completes commands, options and the names of a running job's islands in the shell."""
+"""Shell completion of commands, options and the names of a job's islands."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 
 TIMEOUT_S = 2.0
-"""A person waits at the prompt, so a slow coordinator yields no names."""
+"""Kept short because a user is waiting at the prompt."""
 
 
 @click.command()
@@ -25,21 +25,21 @@ def completion(context: click.Context, shell: str) -> int:
     return exit_codes.OK
 
 
-def island_names(context: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
-    """Return the job's islands, present or gone, whose names start with `begun`."""
+def island_names(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
+    """Returns the names of the job's current and departed islands that start with `prefix`."""
     import asyncio
 
-    from atoll_launcher.operating.commands import place_of
+    from atoll_launcher.operating.commands import locate_job
     from atoll_launcher.watch import ended_jobs
     from atoll_launcher.watch.observer import fetch_status
 
-    named = next(iter(context.params.get("words") or ()), None)
+    given_address = next(iter(context.params.get("words") or ()), None)
     try:
-        address, identity = place_of(named, context.params.get("tls"))
+        address, identity = locate_job(given_address, context.params.get("tls"))
         status = asyncio.run(asyncio.wait_for(fetch_status(address, identity), TIMEOUT_S))
         names = {peer.info.island for peer in status.peers}
         names |= {one.island for one in status.departed} | {one.island for one in status.supervised}
     except (LauncherError, AtollError, TimeoutError):
-        ended = ended_jobs.last(named)
+        ended = ended_jobs.load(given_address)
         names = set(ended.islands) if ended else set()
-    return sorted(name for name in names if name.startswith(begun))
+    return sorted(name for name in names if name.startswith(prefix))

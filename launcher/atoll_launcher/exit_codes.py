@@ -1,4 +1,4 @@
-"""Defines the exit codes of `atoll`, which docs/commands.md lists."""
+"""The exit codes of `atoll`, listed in docs/commands.md, and the errors that carry them."""
 
 from __future__ import annotations
 
@@ -8,12 +8,18 @@ CANNOT_JOIN = 3
 BELOW_MINIMUM = 4
 WORKER_FAILED = 5
 DAMAGED = 6
-STANDS_STILL = 7
-"""`atoll status`: nothing is trained, though it should be."""
+STALLED = 7
+"""Returned by `atoll status` when the job should be training but makes no progress."""
+
+# As in a shell, these are 128 plus the number of the signal that stopped the command.
+HUNG_UP = 129
+INTERRUPTED = 130
+TERMINATED = 143
+BY_SIGNAL = (HUNG_UP, INTERRUPTED, TERMINATED)
 
 
 class LauncherError(Exception):
-    """The command cannot go on: one line that says what to do, and the exit code."""
+    """A command failed. `main` prints the one-line message and exits with `code`."""
 
     def __init__(self, message: str, code: int = USAGE) -> None:
         super().__init__(message)
@@ -24,5 +30,5 @@ class NoJob(LauncherError):
     """The job that a command refers to is not running."""
 
 
-class WantsConsent(LauncherError):
-    """The coordinator wants a confirmation; the message says what the order would cost."""
+class ConfirmationRequired(LauncherError):
+    """The coordinator requires confirmation of an order. The message states the consequences."""

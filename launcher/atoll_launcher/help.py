@@ -1,4 +1,4 @@
-"""Arranges `--help`: commands are grouped by purpose, and each has an example."""
+"""The layout of `--help`: commands are grouped by purpose, and each has an example."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class GroupedCommands(click.Group):
 
 
 def add_examples(group: click.Group, prefix: str = "") -> None:
-    """Append the matching EXAMPLES to the help of every command below `group`."""
+    """Appends the matching EXAMPLES to the help of every command below `group`."""
     for name, command in group.commands.items():
         path = f"{prefix}{name} "
         lines = [f"  atoll {line}" for line in EXAMPLES if f"{line} ".startswith(path)]

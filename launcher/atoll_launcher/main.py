@@ -1,6 +1,6 @@
-"""Defines the command line.
+"""The `atoll` command group and its entry point, `main`.
 
-What a command needs is imported when it runs: `atoll --help` is quick.
+Commands import their implementation only when they run, which keeps `atoll --help` fast.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ from atoll_launcher.exit_codes import LauncherError, NoJob
 from atoll_launcher.help import GroupedCommands, add_examples
 from atoll_launcher.islands.elastic import with_workers
 from atoll_launcher.islands.own_address import warn_of_loopback
-from atoll_launcher.measure.commands import bench, plan
+from atoll_launcher.measure.commands import bench
 from atoll_launcher.operating.commands import COMMANDS as ORDERS
-from atoll_launcher.operating.commands import place_of
+from atoll_launcher.operating.commands import locate_job
+from atoll_launcher.planning.command import plan
 from atoll_launcher.remote.command import up
 from atoll_launcher.settings import (
     AllSettings,
     RunSettings,
+    advertise_variables,
+    default_advertise_host,
     load_settings,
     option_name,
-    reached_at,
-    towards_other_nodes,
 )
 from atoll_launcher.storage.export_command import export
 from atoll_launcher.trust.commands import TLS, TOKEN_FILE, certs, token, token_of
@@ -52,11 +53,11 @@ Decorator = Callable[[Callable[..., int]], Callable[..., int]]
 
 
 def _option(key: str, **rest: Any) -> Decorator:
-    """Return the option of a setting. Not given, it is None, and other sources decide."""
+    """Returns the click option for a setting. It defaults to None so that other sources apply."""
     names = [option_name(key), *rest.pop("names", ())]
     default = getattr(DEFAULTS, key)
-    shown = "" if default is None or isinstance(default, bool) else f"  [default: {default}]"
-    decorator: Decorator = click.option(*names, key, default=None, help=HELP[key] + shown, **rest)
+    suffix = "" if default is None or isinstance(default, bool) else f"  [default: {default}]"
+    decorator: Decorator = click.option(*names, key, default=None, help=HELP[key] + suffix, **rest)
     return decorator
 
 
@@ -86,10 +87,10 @@ def cli() -> None:
 @click.option(
     "--join",
     metavar="HOST:PORT[,HOST:PORT]",
-    help="Add islands to the job of this coordinator, or of these, of which one leads.",
+    help="Add islands to a running job. List all its coordinators if it has standbys.",
 )
 @click.option(
-    "--elastic", is_flag=True, help="One elastic island, standalone unless it joins one: --workers."
+    "--elastic", is_flag=True, help="Run --workers of an elastic island; standalone unless --join."
 )
 @click.option(
     "--workers", type=int, metavar="N", help="Elastic workers on this machine, one thread each."
@@ -116,8 +117,8 @@ def cli() -> None:
     "--token",
     metavar="TOKEN",
     envvar="ATOLL_TOKEN",
-    help="Get a certificate with this first (atoll token). Lists of processes show it: rather set "
-    "ATOLL_TOKEN, or use --token-file.",
+    help="Join token to exchange for a certificate (atoll token). Process lists show it, so set "
+    "ATOLL_TOKEN or use --token-file instead.",
 )
 @TOKEN_FILE
 @TLS
@@ -169,7 +170,7 @@ def run(
     given = with_workers(given, elastic=elastic, workers=workers)
     if join is not None:
         _check_join(join, given)
-    if tls is not None:  # the islands get it, too
+    if tls is not None:  # The islands inherit the variable.
         os.environ["ATOLL_TLS_DIR"] = str(tls.resolve())
     settings = load_settings(config, os.environ, given)
     if join is None and settings.run.value.nnodes > 1:
@@ -177,9 +178,9 @@ def run(
             "--nnodes is for --join: start the coordinator by itself (atoll coordinator), or with "
             "the first island"
         )
-    advertise = advertise or towards_other_nodes(settings)
+    advertise = advertise or default_advertise_host(settings)
     if advertise is not None:
-        os.environ.update(reached_at(advertise, settings.session.value.bind_host))
+        os.environ.update(advertise_variables(advertise, settings.session.value.bind_host))
         settings = load_settings(config, os.environ, given)
     from atoll_launcher.islands.run import RunRequest
     from atoll_launcher.islands.run import run as run_job
@@ -208,7 +209,7 @@ def _check_join(join: str, given: dict[str, object]) -> None:
 @cli.command()
 @click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:7000", show_default=True)
 @click.option(
-    "--advertise", metavar="HOST:PORT", default="", help="Where peers find it, if elsewhere."
+    "--advertise", metavar="HOST:PORT", default="", help="Address that peers dial, if different."
 )
 @click.option("--job", metavar="NAME", default="job", show_default=True, help="Name of the job.")
 @click.option(
@@ -217,7 +218,7 @@ def _check_join(join: str, given: dict[str, object]) -> None:
     metavar="N",
     default=1,
     show_default=True,
-    help="Islands that begin the job.",
+    help="Islands needed to start the job.",
 )
 @click.option(
     "--store",
@@ -251,21 +252,21 @@ def coordinator(**options: Any) -> int:
     return serve(**options)
 
 
-@cli.command(epilog="Exit code 7 when the job stands still, 3 when nobody answers.")
+@cli.command(epilog="Exit code 7 when the job stands still, 3 when no coordinator answers.")
 @click.argument("address", metavar="[HOST:PORT[,HOST:PORT]]", required=False)
-@click.option("--json", "as_json", is_flag=True, help="Everything, for programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print the full status as JSON.")
 @TLS
 def status(address: str | None, as_json: bool, tls: Path | None) -> int:
-    """Show whether a job is well, what to do if not, and its islands."""
+    """Show a job's health, its islands, and what to do about any problem."""
     from atoll_launcher.watch.status import show_status
 
     try:
-        place, own = place_of(address, tls)
-        return show_status(place, as_json=as_json, identity=own)
+        resolved, identity = locate_job(address, tls)
+        return show_status(resolved, as_json=as_json, identity=identity)
     except NoJob:
         from atoll_launcher.watch import ended_jobs
 
-        ended = None if as_json else ended_jobs.last(address)
+        ended = None if as_json else ended_jobs.load(address)
         if ended is None:
             raise
         print(ended_jobs.summary(ended))
@@ -278,7 +279,7 @@ def checkpoints() -> None:
 
 
 def _url_argument(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the URL argument and --json to a command."""
+    """Adds the URL argument and --json to a command."""
     function = click.option("--json", "as_json", is_flag=True, help="Print JSON.")(function)
     return click.argument("url", metavar="URL")(function)
 
@@ -325,7 +326,8 @@ def _print_settings(settings: AllSettings) -> None:
     for table, loaded in (("run", settings.run), ("session", settings.session)):
         print(f"[{table}]")
         rows = [
-            (key, _shown(getattr(loaded.value, key)), loaded.origins[key]) for key in loaded.origins
+            (key, _format_value(getattr(loaded.value, key)), loaded.origins[key])
+            for key in loaded.origins
         ]
         widths = [max(len(row[column]) for row in rows) for column in (0, 1)]
         for key, value, origin in rows:
@@ -335,7 +337,7 @@ def _print_settings(settings: AllSettings) -> None:
         print(f"atoll: warning: {warning}", file=sys.stderr)
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     if value is None:
         return "(not set)"
     if isinstance(value, bool):
@@ -350,8 +352,8 @@ add_examples(cli)
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the command line; return the exit code. Every error is one line on stderr."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # or it adds lines of its own
+    """Runs the command line and returns the exit code. Prints any error as one line on stderr."""
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Keep gRPC's own logs off stderr.
     try:
         code = cli.main(arguments, prog_name="atoll", standalone_mode=False)
         return code if isinstance(code, int) else exit_codes.OK
@@ -364,7 +366,7 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"atoll: {text}; see '{command} --help'", file=sys.stderr)
         return exit_codes.USAGE
     except click.Abort:
-        return 130
+        return exit_codes.INTERRUPTED
     except click.ClickException as error:
         print(f"atoll: {error.format_message()}", file=sys.stderr)
         return exit_codes.USAGE
@@ -375,7 +377,7 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"atoll: {error}", file=sys.stderr)
         return exit_codes.USAGE if isinstance(error, MisuseError) else exit_codes.CANNOT_JOIN
     except KeyboardInterrupt:
-        return 130
+        return exit_codes.INTERRUPTED
 
 
 if __name__ == "__main__":

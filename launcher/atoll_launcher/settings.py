@@ -1,10 +1,12 @@
-"""Loads the settings of `atoll run`, from defaults, a TOML file, the environment and the command
-line.
+"""The settings of `atoll run`, and the environment that it gives to each island.
 
-[run]               # what this module's RunSettings lists
-islands = 3
-[session]           # what the islands' SessionSettings lists
-silence_s = 3.0
+Settings come from defaults, a TOML file, the environment and the command line, in increasing order
+of precedence. The file has two tables:
+
+    [run]               # fields of RunSettings
+    islands = 3
+    [session]           # fields of the islands' SessionSettings
+    silence_s = 3.0
 """
 
 from __future__ import annotations
@@ -27,13 +29,13 @@ from atoll.config import (
 )
 from atoll.errors import ConfigError
 from atoll.trust.exposure import is_loopback
-from atoll_launcher.islands.accelerator_shares import Share
+from atoll_launcher.islands.accelerator_shares import IslandAccelerators
 from atoll_launcher.islands.own_address import address_towards
 from atoll_launcher.islands.spot import parse_spot
 from atoll_launcher.outlets.targets import parse_track, webhook_of
 
 TOKEN_VARIABLE = "ATOLL_TOKEN"
-"""This variable replaces --token, which every process list would show."""
+"""An alternative to --token that does not show up in process lists."""
 # The launcher decides these for every island.
 SET_BY_LAUNCHER = frozenset(
     {"coordinator", "job", "island", "shard", "shards", "metrics_port", "log_dir", "restart"}
@@ -41,7 +43,7 @@ SET_BY_LAUNCHER = frozenset(
 
 
 def _check_host(text: str) -> None:
-    """Raise ValueError unless it is one address, without a port."""
+    """Raises ValueError unless `text` is a single address without a port."""
     is_ipv6 = text.count(":") > 1
     if (":" in text and not is_ipv6) or len(parse_hosts(text)) > 1:
         raise ValueError("expected one address without a port, which --master-port sets")
@@ -49,7 +51,7 @@ def _check_host(text: str) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSettings:
-    """Holds options of `atoll run` that may also stand in a file or in the environment."""
+    """The options of `atoll run` that can also be set in a file or in the environment."""
 
     islands: int = setting(1, "Islands to start on this machine.", minimum=1, maximum=1024)
     nproc_per_node: int | None = setting(
@@ -61,8 +63,8 @@ class RunSettings:
     )
     nnodes: int = setting(
         1,
-        "Machines of the island, each with --nproc-per-node processes; on every one of them runs "
-        "this command with its own --node-rank.",
+        "Machines of the island, each with --nproc-per-node processes; run this command "
+        "on each with its own --node-rank.",
         minimum=1,
         maximum=1024,
     )
@@ -78,15 +80,15 @@ class RunSettings:
     )
     accelerators: int | None = setting(
         None,
-        "Accelerators of each island, its own as far as there are enough; 0: all islands see all; "
-        "not set: as many as --nproc-per-node says, or an equal part.",
+        "Accelerators per island, exclusive if there are enough; 0: all islands see all; "
+        "not set: --nproc-per-node, or an equal part.",
         minimum=0,
         maximum=1024,
     )
     min_islands: int | None = setting(
         None,
-        "Islands that the job cannot go on without; not set: it starts with all of them, and goes "
-        "on with one.",
+        "Minimum number of islands; not set: the job starts with all of them, and continues "
+        "while one is left.",
         minimum=1,
     )
     job: str | None = setting(None, "Name of the job; not set: the script's, or the joined job's.")
@@ -136,7 +138,7 @@ class RunSettings:
         False, "Listen beyond this machine without certificates, on a network that you trust."
     )
     events: Path | None = setting(  # noqa: RUF009 - not mutable
-        None, "File for what happens, one JSON object a line."
+        None, "File that receives events as JSON lines."
     )
     track: str | None = setting(
         None,
@@ -145,7 +147,7 @@ class RunSettings:
     )
     notify: str | None = setting(
         None,
-        "Webhook or shell command that is told of losses, standstills and the end.",
+        "Webhook or shell command to notify of losses, standstills and the end.",
         check=webhook_of,
     )
     spot: str | None = setting(
@@ -155,7 +157,7 @@ class RunSettings:
     )
 
     def conflict(self) -> tuple[tuple[str, ...], str] | None:
-        """Return fields that do not go together, and why not."""
+        """Returns the names of conflicting fields and an explanation, or None."""
         if self.node_rank >= self.nnodes:
             why = "set --nnodes to the number of machines; --node-rank counts them from 0"
             return ("nnodes", "node_rank"), why
@@ -168,24 +170,24 @@ class RunSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AllSettings:
-    """Holds all settings of `atoll run`, and warnings for the user."""
+    """All settings of `atoll run`, and warnings for the user."""
 
     run: Loaded[RunSettings]
     session: Loaded[SessionSettings]
     session_variables: Mapping[str, str]
-    """Holds the file's [session] table as environment variables."""
+    """The file's [session] table as environment variables."""
     warnings: tuple[str, ...]
 
 
 def option_name(key: str) -> str:
-    """Return what a setting is called on the command line."""
+    """Returns the command-line option for a setting."""
     return "--" + key.replace("_", "-")
 
 
 def load_settings(
     config: Path | None, env: Mapping[str, str], options: Mapping[str, object]
 ) -> AllSettings:
-    """Read all settings; `options` are those given on the command line. Raises ConfigError."""
+    """Reads all settings; `options` are those given on the command line. Raises ConfigError."""
     tables = read_toml(config, ["run", "session"]) if config else {}
     session_table = tables.get("session")
     for key in session_table.values if session_table else ():
@@ -211,18 +213,20 @@ def load_settings(
     )
 
 
-def towards_other_nodes(settings: AllSettings) -> str | None:
-    """Return the address at which other machines of an island reach this one, when the user has not
-    said any and there are others."""
+def default_advertise_host(settings: AllSettings) -> str | None:
+    """Returns the address that a node of a multi-node island advertises by default.
+
+    Returns None if the island has a single node or the user has set an address.
+    """
     run = settings.run.value
-    is_said = settings.session.origins["advertise_host"] != "default"
-    if run.nnodes == 1 or run.master_addr is None or is_said:
+    is_explicit = settings.session.origins["advertise_host"] != "default"
+    if run.nnodes == 1 or run.master_addr is None or is_explicit:
         return None
     return run.master_addr if run.node_rank == 0 else address_towards(run.master_addr)
 
 
-def reached_at(advertise: str, bind_host: str) -> dict[str, str]:
-    """Translate --advertise into the islands' variables.
+def advertise_variables(advertise: str, bind_host: str) -> dict[str, str]:
+    """Translates --advertise into the islands' variables.
 
     `bind_host` is where they would otherwise listen. Raises ConfigError.
     """
@@ -230,15 +234,15 @@ def reached_at(advertise: str, bind_host: str) -> dict[str, str]:
         hosts = parse_hosts(advertise)
     except ValueError as error:
         raise ConfigError(f"--advertise {advertise!r}: {error}") from None
-    found = {"ATOLL_ADVERTISE_HOST": advertise}
+    island_env = {"ATOLL_ADVERTISE_HOST": advertise}
     if is_loopback(bind_host) and not all(is_loopback(host) for host in hosts):
-        found["ATOLL_BIND_HOST"] = "::" if any(":" in host for host in hosts) else "0.0.0.0"
-    return found
+        island_env["ATOLL_BIND_HOST"] = "::" if any(":" in host for host in hosts) else "0.0.0.0"
+    return island_env
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IslandPlan:
-    """Holds what one island is started with, apart from the attempt number."""
+    """The configuration of one island, which stays the same across restarts."""
 
     name: str
     coordinator: str
@@ -246,14 +250,14 @@ class IslandPlan:
     metrics_port: int
     log_dir: Path
     threads: int | None
-    """Sets OMP_NUM_THREADS. None keeps the launcher's value."""
+    """The value of OMP_NUM_THREADS. None keeps the launcher's value."""
     shards: int | None = None
-    """Counts the local processes. None means one process without shard variables."""
-    accelerators: Share | None = None
+    """The number of local processes. None means one process without shard variables."""
+    accelerators: IslandAccelerators | None = None
     """With None the island sees the launcher's accelerators."""
     nodes: int = 1
     node: int = 0
-    """Holds this machine's rank among the island's nodes."""
+    """This machine's rank among the island's nodes."""
     master_addr: str = "127.0.0.1"
 
     @property
@@ -267,11 +271,11 @@ class IslandPlan:
         return self.count * self.nodes
 
     def rank(self, local: int) -> int:
-        """Return the index in the island of a process of this machine."""
+        """Converts a process's local rank into its rank within the island."""
         return self.node * self.count + local
 
     def label(self, local: int) -> str:
-        """Return the name of a process in output and log files."""
+        """Returns the name of a process in output and log files."""
         return self.name if self.world_size == 1 else f"{self.name}.{self.rank(local)}"
 
 
@@ -284,19 +288,20 @@ def island_environment(
     local: int = 0,
     master_port: int = 0,
 ) -> dict[str, str]:
-    """Return the environment of process number `local` of an island's on this machine, made from
-    the launcher's own.
+    """Returns the environment for the island's process with local rank `local`.
 
-    The launcher's settings stay with it: an island must not warn of variables that it cannot know.
-    master_port: where the island's process group meets.
+    It is based on `env`, without the launcher's own settings, which the island would warn about as
+    unknown. The island's process group meets at `master_port`.
     """
-    mine = set(variables(RunSettings)) - set(variables(SessionSettings))
-    kept = {
-        name: value for name, value in env.items() if name not in mine and name != TOKEN_VARIABLE
+    launcher_only = set(variables(RunSettings)) - set(variables(SessionSettings))
+    inherited = {
+        name: value
+        for name, value in env.items()
+        if name not in launcher_only and name != TOKEN_VARIABLE
     }
     return {
         **session_variables,
-        **kept,
+        **inherited,
         "ATOLL_COORDINATOR": plan.coordinator,
         "ATOLL_JOB": plan.job,
         "ATOLL_ISLAND": plan.name,
@@ -311,11 +316,11 @@ def island_environment(
 
 
 def _group_variables(plan: IslandPlan, local: int, master_port: int) -> dict[str, str]:
-    """Return what torch.distributed.init_process_group reads, for the processes of one island."""
+    """Returns the variables that torch.distributed.init_process_group reads."""
     rank, size = str(plan.rank(local)), str(plan.world_size)
-    is_told = plan.shards is not None or plan.nodes > 1
+    is_sharded = plan.shards is not None or plan.nodes > 1
     return {
-        **({"ATOLL_SHARD": rank, "ATOLL_SHARDS": size} if is_told else {}),
+        **({"ATOLL_SHARD": rank, "ATOLL_SHARDS": size} if is_sharded else {}),
         "RANK": rank,
         "LOCAL_RANK": str(local),
         "GROUP_RANK": str(plan.node),

@@ -1,4 +1,7 @@
-"""`atoll doctor` checks the path from this machine to a job and says what to fix."""
+"""`atoll doctor`: checks the network path from this machine to a job and suggests fixes.
+
+`atoll run --join` runs a subset of the checks when it cannot reach the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -23,62 +26,69 @@ from atoll.trust.exposure import is_loopback
 from atoll.trust.why import refusal
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis import probes, rules
-from atoll_launcher.diagnosis.path_size import largest
-from atoll_launcher.diagnosis.probes import Echoes, PathFacts
-from atoll_launcher.diagnosis.rules import Finding, Level
+from atoll_launcher.diagnosis.path_size import largest_packet
+from atoll_launcher.diagnosis.probes import EchoClient, PathFacts
+from atoll_launcher.diagnosis.rules import CheckLevel, CheckResult
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.watch.observer import fetch_status
 
 if TYPE_CHECKING:
     from atoll.trust.identity import Identity
 
-COLORS = {Level.OK: "32", Level.WARN: "33", Level.FAIL: "31"}
+COLORS = {CheckLevel.OK: "32", CheckLevel.WARN: "33", CheckLevel.FAIL: "31"}
 RECONNECT = "check the address, that the coordinator runs, and firewalls between"
-SLOW_S = 2.0
-"""If the coordinator has not answered by then, the doctor looks for an MTU black hole."""
-SHORT_S = 20.0
-"""The diagnosis of a failed join takes at most this long, mostly to measure a black hole."""
+SLOW_REPLY_S = 2.0
+"""How long to wait for the coordinator's reply before probing for an MTU black hole."""
+JOIN_DIAGNOSIS_TIMEOUT_S = 20.0
+"""Time limit for diagnosing a failed join. Measuring a black hole takes most of it."""
 
 
 def run_doctor(address: str | None, identity: Identity | None, *, as_json: bool) -> int:
-    """Print what was found; 0 unless something fails, then 3."""
-    found = asyncio.run(_show(address, identity, as_json=as_json))
+    """Runs all checks and prints the findings. Returns CANNOT_JOIN if any check fails, else OK."""
+    findings = asyncio.run(_collect_findings(address, identity, as_json=as_json))
     if as_json:
-        print(json.dumps([dataclasses.asdict(one) for one in found], indent=2))
-    return exit_codes.CANNOT_JOIN if any(f.level is Level.FAIL for f in found) else exit_codes.OK
+        print(json.dumps([dataclasses.asdict(finding) for finding in findings], indent=2))
+    return (
+        exit_codes.CANNOT_JOIN
+        if any(f.level is CheckLevel.FAIL for f in findings)
+        else exit_codes.OK
+    )
 
 
-async def _show(address: str | None, identity: Identity | None, *, as_json: bool) -> list[Finding]:
-    found = []
-    async for finding in _examine(address, identity):
-        found.append(finding)
+async def _collect_findings(
+    address: str | None, identity: Identity | None, *, as_json: bool
+) -> list[CheckResult]:
+    """Returns all findings. Unless `as_json`, prints each one as soon as it is available."""
+    findings = []
+    async for finding in _run_checks(address, identity):
+        findings.append(finding)
         if not as_json:
-            print(line(finding, colored=sys.stdout.isatty()), flush=True)
-    return found
+            print(format_finding(finding, colored=sys.stdout.isatty()), flush=True)
+    return findings
 
 
-async def why_not_joined(
+async def diagnose_failed_join(
     address: str, identity: Identity | None, error: LauncherError
 ) -> list[str]:
-    """Diagnose a failed join quickly, and return only the findings that are not ok."""
+    """Diagnoses a failed join and returns the formatted warnings and failures."""
     lines = []
     try:
-        async with asyncio.timeout(SHORT_S):
-            async for finding in _way(address, identity, error):
-                if finding.level is not Level.OK:
-                    lines.append(line(finding, colored=False))
+        async with asyncio.timeout(JOIN_DIAGNOSIS_TIMEOUT_S):
+            async for finding in _check_coordinators(address, identity, error):
+                if finding.level is not CheckLevel.OK:
+                    lines.append(format_finding(finding, colored=False))
             lines += [
-                line(finding, colored=False)
-                for finding in _certificate(identity)
-                if finding.level is not Level.OK
+                format_finding(finding, colored=False)
+                for finding in _check_certificate(identity)
+                if finding.level is not CheckLevel.OK
             ]
     except TimeoutError:
         pass
     return lines
 
 
-def line(finding: Finding, *, colored: bool) -> str:
-    """Format a finding as one line, with its advice below."""
+def format_finding(finding: CheckResult, *, colored: bool) -> str:
+    """Formats a finding as one line, with its advice below."""
     level = f"{finding.level.value:<5}"
     if colored:
         level = f"\x1b[{COLORS[finding.level]}m{level}\x1b[0m"
@@ -86,19 +96,19 @@ def line(finding: Finding, *, colored: bool) -> str:
     return f"{text}\n{'':<6}{'':<21} -> {finding.advice}" if finding.advice else text
 
 
-async def _examine(address: str | None, identity: Identity | None) -> AsyncIterator[Finding]:
-    for finding in (*_here(), *_certificate(identity)):
+async def _run_checks(address: str | None, identity: Identity | None) -> AsyncIterator[CheckResult]:
+    for finding in (*_check_machine(), *_check_certificate(identity)):
         yield finding
     if address is None:
         yield rules.ok("job", "none was named: only this machine was looked at (HOST:PORT)")
         return
-    several = parse_addresses(address)
-    for one in several:
+    coordinators = parse_addresses(address)
+    for coordinator in coordinators:
         status: pb.StatusReply | None = None
         facts: PathFacts | None = None
-        async for step in _reach(one, identity):
+        async for step in _check_connection(coordinator, identity):
             match step:
-                case Finding():
+                case CheckResult():
                     yield step
                 case PathFacts():
                     facts = step
@@ -107,21 +117,21 @@ async def _examine(address: str | None, identity: Identity | None) -> AsyncItera
         if facts is not None:
             yield rules.mtu(facts.mtu, facts.mss)
         if status is not None and facts is not None:
-            async for finding in _measure(one, identity, facts, status):
+            async for finding in _check_path(coordinator, identity, facts, status):
                 yield finding
 
 
-async def _way(
-    address: str, identity: Identity | None, known: LauncherError
-) -> AsyncIterator[Finding]:
-    for one in parse_addresses(address):
-        async for step in _reach(one, identity, known):
-            if isinstance(step, Finding):
+async def _check_coordinators(
+    address: str, identity: Identity | None, earlier_error: LauncherError
+) -> AsyncIterator[CheckResult]:
+    for coordinator in parse_addresses(address):
+        async for step in _check_connection(coordinator, identity, earlier_error):
+            if isinstance(step, CheckResult):
                 yield step
 
 
-def _here() -> Iterable[Finding]:
-    """Yield the findings about this machine, which need no job."""
+def _check_machine() -> Iterable[CheckResult]:
+    """Yields the findings about this machine, which do not depend on a job."""
     import platform
 
     from atoll import __version__
@@ -134,40 +144,41 @@ def _here() -> Iterable[Finding]:
     yield rules.open_files(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
-def _certificate(identity: Identity | None) -> Iterable[Finding]:
+def _check_certificate(identity: Identity | None) -> Iterable[CheckResult]:
     if identity is None:
         yield rules.ok("certificate", "none: the job is on loopback, or asks for none")
         return
     from cryptography import x509
 
     try:
-        who = str(identity.checked(datetime.now(UTC)))
+        holder = str(identity.checked(datetime.now(UTC)))
     except ConfigError as error:
         yield rules.fail("certificate", str(error), "see docs/security.md")
         return
-    ends = x509.load_pem_x509_certificate(identity.certificate).not_valid_after_utc
-    yield rules.certificate(who, (ends - datetime.now(UTC)).total_seconds() / 86400)
+    expiry = x509.load_pem_x509_certificate(identity.certificate).not_valid_after_utc
+    yield rules.certificate(holder, (expiry - datetime.now(UTC)).total_seconds() / 86400)
 
 
-async def _reach(
-    address: str, identity: Identity | None, known: LauncherError | None = None
+async def _check_connection(
+    address: str, identity: Identity | None, earlier_error: LauncherError | None = None
 ) -> AsyncIterator[Any]:
-    """Yield findings about the path to a coordinator, the path's facts, and the job's status.
+    """Connects to a coordinator step by step, and stops at the first step that fails.
 
-    `known` is the error of an earlier status request, which is then not repeated.
+    Yields a Finding for each step, the PathFacts once TCP connects, and finally the StatusReply. If
+    an earlier status request has failed with `earlier_error`, the request is not repeated.
     """
     host, port = parse_address(address)
     try:
-        found = await asyncio.to_thread(probes.resolve, host, port)
+        addresses = await asyncio.to_thread(probes.resolve, host, port)
     except OSError as error:
         yield rules.fail(
             "name", f"{host}: {error.strerror or error}", "correct the name, or use an address"
         )
         return
-    places = ", ".join(dict.fromkeys(str(entry[4][0]) for entry in found))
-    yield rules.ok("name", f"{host} is {places}")
+    hosts = ", ".join(dict.fromkeys(str(entry[4][0]) for entry in addresses))
+    yield rules.ok("name", f"{host} is {hosts}")
     try:
-        facts = await asyncio.to_thread(probes.connect, found)
+        facts = await asyncio.to_thread(probes.connect, addresses)
     except OSError as error:
         silent = isinstance(error, TimeoutError)
         why = f"no answer within {probes.CONNECT_S:.0f} s" if silent else error.strerror or error
@@ -176,62 +187,66 @@ async def _reach(
         return
     yield rules.ok("port", f"{address} takes connections")
     yield facts
-    asked = asyncio.ensure_future(_asked(address, identity, known))
+    status_request = asyncio.ensure_future(_status_or_error(address, identity, earlier_error))
     hole = None
-    if not (await asyncio.wait({asked}, timeout=SLOW_S))[0]:
-        # With certificates nothing at all is answered where large packets vanish: they fill them.
-        hole = await _swallowed(address, identity, facts)
+    if not (await asyncio.wait({status_request}, timeout=SLOW_REPLY_S))[0]:
+        # The TLS handshake needs full-size packets, so behind a black hole there is no reply at
+        # all.
+        hole = await _check_black_hole(address, identity, facts)
     if hole is not None:
-        asked.cancel()
+        status_request.cancel()
         yield hole
         return
-    answer = await asked
+    answer = await status_request
     if isinstance(answer, LauncherError):
-        yield await _no_status(address, identity, answer, facts)
+        yield await _explain_status_error(address, identity, answer, facts)
         return
     status = answer
-    lead = "stands by" if status.standby else f"view {status.epoch}"
-    yield rules.ok("coordinator", f"job '{status.job}', {lead}, {len(status.peers)} peers")
+    role = "stands by" if status.standby else f"view {status.epoch}"
+    yield rules.ok("coordinator", f"job '{status.job}', {role}, {len(status.peers)} peers")
     yield status
 
 
-async def _asked(
-    address: str, identity: Identity | None, known: LauncherError | None
+async def _status_or_error(
+    address: str, identity: Identity | None, earlier_error: LauncherError | None
 ) -> pb.StatusReply | LauncherError:
-    if known is not None:
-        return known
+    if earlier_error is not None:
+        return earlier_error
     try:
         return await fetch_status(address, identity)
     except LauncherError as error:
         return error
 
 
-async def _swallowed(address: str, identity: Identity | None, facts: PathFacts) -> Finding | None:
-    """Return a finding if the path drops large packets."""
-    size = await largest((facts.address, parse_address(address)[1]), identity, facts.mtu)
+async def _check_black_hole(
+    address: str, identity: Identity | None, facts: PathFacts
+) -> CheckResult | None:
+    """Returns a finding if the path drops large packets."""
+    size = await largest_packet((facts.address, parse_address(address)[1]), identity, facts.mtu)
     return None if size is None else rules.large_packets(False, size)
 
 
-async def _no_status(
+async def _explain_status_error(
     address: str, identity: Identity | None, error: LauncherError, facts: PathFacts
-) -> Finding:
+) -> CheckResult:
     if "stands by" in str(error):
         return rules.warn("coordinator", str(error), "name all of the job's coordinators")
     why = await asyncio.to_thread(refusal, address, identity, now=datetime.now(UTC))
     if why is not None:
         return rules.fail("coordinator", why.text, why.step)
-    hole = await _swallowed(address, identity, facts)
+    hole = await _check_black_hole(address, identity, facts)
     return hole or rules.fail("coordinator", str(error), RECONNECT)
 
 
-async def _measure(
+async def _check_path(
     address: str, identity: Identity | None, facts: PathFacts, status: pb.StatusReply
-) -> AsyncIterator[Finding]:
+) -> AsyncIterator[CheckResult]:
+    """Checks the round trip, version, clock, throughput and reachability of a working path."""
     from atoll import __version__
 
-    echoes = Echoes(address, identity)
+    echoes = EchoClient(address, identity)
     try:
-        _, skew_s, unsure_s, reply = await echoes.small()
+        _, skew_s, uncertainty_s, reply = await echoes.ping()
     except grpc.aio.AioRpcError as error:
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
             yield rules.warn(
@@ -242,46 +257,47 @@ async def _measure(
         return
     yield rules.round_trip(facts.rtt_s)
     yield rules.versions(__version__, reply.software_version)
-    yield rules.clock(skew_s, unsure_s, certificates=identity is not None)
+    yield rules.clock(skew_s, uncertainty_s, certificates=identity is not None)
     passes = await echoes.comes_back(probes.LARGE_BYTES)
-    hole = None if passes else await _swallowed(address, identity, facts)
+    hole = None if passes else await _check_black_hole(address, identity, facts)
     yield hole or rules.large_packets(passes, None)
     if passes:
-        async for finding in _rates(echoes, facts):
+        async for finding in _check_throughput(echoes, facts):
             yield finding
-    async for finding in _both_ways(echoes, facts, status):
+    async for finding in _check_reachability(echoes, facts, status):
         yield finding
 
 
-async def _rates(echoes: Echoes, facts: PathFacts) -> AsyncIterator[Finding]:
-    sent, again = probes.resent_segments()
+async def _check_throughput(echoes: EchoClient, facts: PathFacts) -> AsyncIterator[CheckResult]:
+    sent, retransmitted = probes.resent_segments()
     one = (await echoes.rate(1, there=True), await echoes.rate(1, there=False))
     eight = (await echoes.rate(8, there=True), await echoes.rate(8, there=False))
-    sent_now, again_now = probes.resent_segments()
+    sent_now, retransmitted_now = probes.resent_segments()
     yield rules.rates(one, eight, float(ECHO_BYTES_PER_S))
-    resent = (again_now - again) / max(1, sent_now - sent)
-    available = probes.kernel("net.ipv4.tcp_available_congestion_control").split()
+    resent = (retransmitted_now - retransmitted) / max(1, sent_now - sent)
+    available = probes.read_sysctl("net.ipv4.tcp_available_congestion_control").split()
     yield rules.congestion(facts.congestion, available, facts.rtt_s, resent)
-    most = [probes.kernel(f"net.ipv4.tcp_{kind}").split() for kind in ("wmem", "rmem")]
-    if all(most):
+    limits = [probes.read_sysctl(f"net.ipv4.tcp_{kind}").split() for kind in ("wmem", "rmem")]
+    if all(limits):
         rate = max(*one, *eight)
-        yield rules.buffers(rate, facts.rtt_s, int(most[0][-1]), int(most[1][-1]))
+        yield rules.buffers(rate, facts.rtt_s, int(limits[0][-1]), int(limits[1][-1]))
 
 
-async def _both_ways(
-    echoes: Echoes, facts: PathFacts, status: pb.StatusReply
-) -> AsyncIterator[Finding]:
+async def _check_reachability(
+    echoes: EchoClient, facts: PathFacts, status: pb.StatusReply
+) -> AsyncIterator[CheckResult]:
+    """Checks that the coordinator can dial this machine, and this machine the job's islands."""
     settings = session_settings({})
     reached = True
-    # In a job beyond this machine the question is whether islands here could be dialled, and not
-    # whether they listen on loopback, as without a word they do.
-    here_alone = is_loopback(settings.bind_host) and not is_loopback(facts.address)
-    bound = ("::" if ":" in facts.address else "0.0.0.0") if here_alone else settings.bind_host
+    # Islands listen on loopback by default. For a remote job, test instead whether they could be
+    # dialled if they listened on all addresses.
+    loopback_only = is_loopback(settings.bind_host) and not is_loopback(facts.address)
+    bound = ("::" if ":" in facts.address else "0.0.0.0") if loopback_only else settings.bind_host
     try:
         answer = await echoes.dialled_back(bound)
-        announced = [] if here_alone else parse_hosts(settings.advertise_host)
+        announced = [] if loopback_only else parse_hosts(settings.advertise_host)
         back = rules.reached_back(
-            answer.seen, list(answer.problems), announced, here_alone=here_alone
+            answer.seen, list(answer.problems), announced, here_alone=loopback_only
         )
         reached = not any(answer.problems)
         yield back
@@ -290,9 +306,9 @@ async def _both_ways(
         yield rules.warn("reached from outside", f"could not be tried: {details}", "try again")
     endpoints: dict[str, list[tuple[str, int]]] = {}
     for peer in status.peers:
-        known = endpoints.setdefault(peer.info.island, [])
+        addresses = endpoints.setdefault(peer.info.island, [])
         for endpoint in peer.info.endpoints:
-            # Behind NAT: that loopback is its own, not ours.
+            # A remote island behind NAT advertises its own loopback address, which we must skip.
             if is_loopback(facts.address) or not is_loopback(endpoint.host):
-                known.append((endpoint.host, endpoint.port))
-    yield rules.islands(await probes.reach(endpoints), reached=reached)
+                addresses.append((endpoint.host, endpoint.port))
+    yield rules.islands(await probes.dial_islands(endpoints), reached=reached)

@@ -1,4 +1,4 @@
-"""Makes the doctor's measurements: name lookups, connections and echoes of a coordinator."""
+"""The measurements behind `atoll doctor`: name lookups, TCP connections and echo calls."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ if TYPE_CHECKING:
     from atoll.trust.identity import Identity
 
 CONNECT_S = 3.0
-ECHO_S = 5.0
-RATE_S = 1.0
-"""Each of the four rate measurements lasts this long."""
+ECHO_TIMEOUT_S = 5.0
+RATE_DURATION_S = 1.0
+"""Duration of each of the four throughput measurements."""
 PINGS = 8
 LARGE_BYTES = 1 << 16
 """An echo of this size fills many packets."""
-DIALS = 16
+MAX_PARALLEL_DIALS = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PathFacts:
-    """Holds what the kernel knows of a fresh connection. Bytes and seconds."""
+    """The kernel's figures for a new TCP connection. `mss` and `mtu` are in bytes."""
 
     address: str
     rtt_s: float
@@ -46,12 +46,15 @@ class PathFacts:
 
 
 def resolve(host: str, port: int) -> list[Any]:
-    """Return addresses of a name, as getaddrinfo has them. Raises OSError."""
+    """Returns the getaddrinfo entries for a host. Raises OSError."""
     return socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
 
 
 def connect(found: Sequence[Any]) -> PathFacts:
-    """Measure the first address that accepts connections, as the best of three. Raises OSError."""
+    """Measures the first getaddrinfo entry that accepts connections.
+
+    The round-trip time is the best of three connections. Raises OSError if no entry accepts any.
+    """
     problem: OSError = OSError("no address")
     for family, kind, protocol, _, address in found:
         try:
@@ -59,9 +62,9 @@ def connect(found: Sequence[Any]) -> PathFacts:
             for _ in range(3):
                 with socket.socket(family, kind, protocol) as probe:
                     probe.settimeout(CONNECT_S)
-                    began = time.perf_counter()
+                    start = time.perf_counter()
                     probe.connect(address)
-                    times.append(time.perf_counter() - began)
+                    times.append(time.perf_counter() - start)
                     info = tcp_info(probe)
                     name = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
             return PathFacts(
@@ -84,21 +87,21 @@ class TcpInfo:
 
 
 def tcp_info(connection: socket.socket) -> TcpInfo:
-    """Read struct tcp_info (linux/tcp.h): eight bytes, then 32-bit numbers; times are in us."""
+    """Reads struct tcp_info (linux/tcp.h): eight bytes, then 32-bit numbers; times are in us."""
     raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 104)
     numbers = struct.unpack(f"{(len(raw) - 8) // 4}I", raw[8:])
     return TcpInfo(mss=numbers[2], mtu=numbers[13], rtt_s=numbers[15] / 1e6)
 
 
-class Echoes:
-    """Calls of one coordinator. Times in seconds, rates in bytes a second."""
+class EchoClient:
+    """Measures the path to one coordinator with its Echo and DialBack RPCs."""
 
     def __init__(self, address: str, identity: Identity | None) -> None:
         self._address, self._identity = address, identity
 
     @contextlib.asynccontextmanager
     async def _stubs(self, count: int) -> Any:
-        """Yield `count` stubs, each with its own connection."""
+        """Yields `count` stubs, each with its own connection."""
         async with contextlib.AsyncExitStack() as stack:
             yield [
                 control_pb2_grpc.CoordinatorStub(
@@ -107,22 +110,29 @@ class Echoes:
                 for _ in range(count)
             ]
 
-    async def small(self) -> tuple[float, float, float, pb.EchoReply]:
-        """Return a call's round trip, the coordinator's clock skew, its uncertainty, and the reply.
-        Raises AioRpcError."""
+    async def ping(self) -> tuple[float, float, float, pb.EchoReply]:
+        """Pings the coordinator and returns the results of the fastest call.
+
+        Returns:
+            The round-trip time, the coordinator's clock skew and the skew's uncertainty, all in
+            seconds, and the reply.
+
+        Raises:
+            AioRpcError: A call failed.
+        """
         best: tuple[float, float, float, pb.EchoReply] | None = None
         async with self._stubs(1) as (stub,):
             for _ in range(PINGS):
-                sent_s, began = time.time(), time.perf_counter()
-                reply = await stub.Echo(pb.EchoRequest(), timeout=ECHO_S)
-                took_s = time.perf_counter() - began
+                sent_s, start = time.time(), time.perf_counter()
+                reply = await stub.Echo(pb.EchoRequest(), timeout=ECHO_TIMEOUT_S)
+                took_s = time.perf_counter() - start
                 if best is None or took_s < best[0]:
                     best = (took_s, reply.unix_s - sent_s - took_s / 2, took_s / 2, reply)
         assert best is not None
         return best
 
-    async def comes_back(self, size: int, *, within_s: float = ECHO_S) -> bool:
-        """Return whether an echo of `size` bytes comes back. Raises AioRpcError."""
+    async def comes_back(self, size: int, *, within_s: float = ECHO_TIMEOUT_S) -> bool:
+        """Returns whether an echo of `size` bytes comes back. Raises AioRpcError."""
         async with self._stubs(1) as (stub,):
             try:
                 request = pb.EchoRequest(payload=bytes(size), reply_bytes=size)
@@ -134,17 +144,22 @@ class Echoes:
         return True
 
     async def rate(self, connections: int, *, there: bool) -> float:
-        """Measure the rate over parallel connections, each with one call at a time."""
+        """Returns the throughput in bytes per second: the upload if `there`, else the download.
+
+        Each of the parallel connections has one call in flight.
+        """
         size = 1 << 16
         moved = 0
         async with self._stubs(connections) as stubs:
-            await asyncio.gather(*(stub.Echo(pb.EchoRequest(), timeout=ECHO_S) for stub in stubs))
-            began = time.perf_counter()
+            await asyncio.gather(
+                *(stub.Echo(pb.EchoRequest(), timeout=ECHO_TIMEOUT_S) for stub in stubs)
+            )
+            start = time.perf_counter()
 
             async def stream(stub: Any) -> None:
                 nonlocal moved
                 piece = size
-                while (passed_s := time.perf_counter() - began) < RATE_S:
+                while (elapsed_s := time.perf_counter() - start) < RATE_DURATION_S:
                     call_s = time.perf_counter()
                     request = (
                         pb.EchoRequest(payload=bytes(piece))
@@ -152,21 +167,21 @@ class Echoes:
                         else pb.EchoRequest(reply_bytes=piece)
                     )
                     try:
-                        await stub.Echo(request, timeout=ECHO_S)
+                        await stub.Echo(request, timeout=ECHO_TIMEOUT_S)
                     except grpc.aio.AioRpcError as error:
                         if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                             await asyncio.sleep(0.05)
                             continue
                         raise
                     moved += piece
-                    quick = time.perf_counter() - call_s < 0.2 * (RATE_S - passed_s)
+                    quick = time.perf_counter() - call_s < 0.2 * (RATE_DURATION_S - elapsed_s)
                     piece = min(MOST_ECHO_BYTES, 4 * piece) if quick else piece
 
             await asyncio.gather(*(stream(stub) for stub in stubs))
-            return moved / (time.perf_counter() - began)
+            return moved / (time.perf_counter() - start)
 
     async def dialled_back(self, bind_host: str) -> pb.DialBackReply:
-        """Have the coordinator dial two local ports, and return its report.
+        """Asks the coordinator to dial two local ports, and returns its report.
 
         Raises OSError and AioRpcError.
         """
@@ -178,19 +193,19 @@ class Echoes:
                 ports.append(server.sockets[0].getsockname()[1])
             (stub,) = await stack.enter_async_context(self._stubs(1))
             reply: pb.DialBackReply = await stub.DialBack(
-                pb.DialBackRequest(ports=ports), timeout=ECHO_S
+                pb.DialBackRequest(ports=ports), timeout=ECHO_TIMEOUT_S
             )
             return reply
 
 
-async def reach(endpoints: dict[str, list[tuple[str, int]]]) -> dict[str, str]:
-    """Return why each island cannot be dialled; the text is empty if it can."""
-    room = asyncio.Semaphore(DIALS)
+async def dial_islands(endpoints: dict[str, list[tuple[str, int]]]) -> dict[str, str]:
+    """Dials each island. Returns an error message per island, empty if it was reached."""
+    limit = asyncio.Semaphore(MAX_PARALLEL_DIALS)
 
-    async def one(addresses: list[tuple[str, int]]) -> str:
+    async def dial(addresses: list[tuple[str, int]]) -> str:
         problem = "it advertises no address that others could dial"
         for host, port in addresses:
-            async with room:
+            async with limit:
                 try:
                     async with asyncio.timeout(CONNECT_S):
                         _, writer = await asyncio.open_connection(host.strip("[]"), port)
@@ -203,12 +218,12 @@ async def reach(endpoints: dict[str, list[tuple[str, int]]]) -> dict[str, str]:
                     return ""
         return problem
 
-    problems = await asyncio.gather(*map(one, endpoints.values()))
+    problems = await asyncio.gather(*map(dial, endpoints.values()))
     return dict(zip(endpoints, problems, strict=True))
 
 
-def kernel(name: str) -> str:
-    """Return a setting under /proc/sys; empty when it cannot be read."""
+def read_sysctl(name: str) -> str:
+    """Returns the value of a sysctl, or an empty string if it cannot be read."""
     try:
         return Path("/proc/sys", name.replace(".", "/")).read_text().strip()
     except OSError:
@@ -216,8 +231,8 @@ def kernel(name: str) -> str:
 
 
 def resent_segments() -> tuple[int, int]:
-    """Return how many TCP segments this machine has sent and retransmitted since it booted."""
+    """Returns how many TCP segments this machine has sent and retransmitted since it booted."""
     lines = [line.split() for line in Path("/proc/net/snmp").read_text().splitlines()]
     names, values = [line for line in lines if line[0] == "Tcp:"]
-    known = dict(zip(names[1:], map(int, values[1:]), strict=True))
-    return known["OutSegs"], known["RetransSegs"]
+    counters = dict(zip(names[1:], map(int, values[1:]), strict=True))
+    return counters["OutSegs"], counters["RetransSegs"]

@@ -1,4 +1,4 @@
-"""Turns the doctor's measurements into findings. Pure functions."""
+"""Pure functions that turn the measurements of `atoll doctor` into findings with advice."""
 
 from __future__ import annotations
 
@@ -11,52 +11,52 @@ from atoll.trust.exposure import is_loopback
 from atoll_launcher.watch.plain import rate_text, scaled
 
 LONG_RTT_S = 0.02
-"""From this round trip on, congestion control and buffers limit a path's rate."""
-DEAR_LOSS = 0.001
+"""Round-trip time above which congestion control and buffer sizes limit throughput."""
+HIGH_LOSS = 0.001
 HEADROOM = 2.0
-"""A buffer holds what is under way and what waits to be sent again."""
+"""A socket buffer must hold both the data in flight and the data awaiting retransmission."""
 SKEW_WARN_S = 2.0
 SKEW_FAIL_S = 240.0
 """Certificates are backdated by only a few minutes, so a larger skew can invalidate them."""
 DAYS_WARN = 7.0
-FEWEST_FILES = 4096
+MIN_OPEN_FILES = 4096
 IPV6_MTU = 1280
 
 
-class Level(enum.StrEnum):
+class CheckLevel(enum.StrEnum):
     OK = "ok"
     WARN = "warn"
     FAIL = "fail"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
-    """Holds a line of the report. `advice`: the next step; empty when there is nothing to do."""
+class CheckResult:
+    """One line of the report. `advice` is the next step, or empty if there is nothing to do."""
 
-    level: Level
+    level: CheckLevel
     about: str
     text: str
     advice: str = ""
 
 
-def ok(about: str, text: str) -> Finding:
-    return Finding(level=Level.OK, about=about, text=text)
+def ok(about: str, text: str) -> CheckResult:
+    return CheckResult(level=CheckLevel.OK, about=about, text=text)
 
 
-def warn(about: str, text: str, advice: str) -> Finding:
-    return Finding(level=Level.WARN, about=about, text=text, advice=advice)
+def warn(about: str, text: str, advice: str) -> CheckResult:
+    return CheckResult(level=CheckLevel.WARN, about=about, text=text, advice=advice)
 
 
-def fail(about: str, text: str, advice: str) -> Finding:
-    return Finding(level=Level.FAIL, about=about, text=text, advice=advice)
+def fail(about: str, text: str, advice: str) -> CheckResult:
+    return CheckResult(level=CheckLevel.FAIL, about=about, text=text, advice=advice)
 
 
 def time_text(seconds: float) -> str:
-    """Format a duration: 0.12 ms, 80 ms, 1.5 s."""
+    """Formats a duration: 0.12 ms, 80 ms, 1.5 s."""
     return f"{seconds:.3g} s" if seconds >= 1 else f"{seconds * 1e3:.3g} ms"
 
 
-def mtu(path_mtu: int, mss: int) -> Finding:
+def mtu(path_mtu: int, mss: int) -> CheckResult:
     text = f"{path_mtu} bytes on the way, {mss} of payload in a segment"
     if path_mtu < IPV6_MTU:
         return warn(
@@ -67,8 +67,8 @@ def mtu(path_mtu: int, mss: int) -> Finding:
     return ok("mtu", text)
 
 
-def large_packets(passed: bool, largest: int | None) -> Finding:
-    """Judge whether full packets arrive. `largest` is the size that still passes, if known."""
+def large_packets(passed: bool, largest: int | None) -> CheckResult:
+    """Reports whether full-size packets arrive. `largest` is the size that passes, if known."""
     about = "large packets"
     if passed:
         return ok(about, "arrive in both directions")
@@ -88,14 +88,17 @@ def large_packets(passed: bool, largest: int | None) -> Finding:
     )
 
 
-def round_trip(rtt_s: float) -> Finding:
+def round_trip(rtt_s: float) -> CheckResult:
     return ok("round trip", time_text(rtt_s))
 
 
-def rates(one: tuple[float, float], eight: tuple[float, float], most: float) -> Finding:
-    """Judge the bytes a second in both directions, over 1 and 8 connections.
+def rates(one: tuple[float, float], eight: tuple[float, float], most: float) -> CheckResult:
+    """Reports the measured throughput. All rates are in bytes per second.
 
-    `most` is the coordinator's own limit for echoes.
+    Args:
+        one: Upload and download rate over one connection.
+        eight: The same over eight connections.
+        most: The coordinator's rate limit for echoes.
     """
     there = f"{rate_text(one[0])} there and {rate_text(one[1])} back with 1 connection"
     more = f"{rate_text(eight[0])} and {rate_text(eight[1])} with 8"
@@ -107,8 +110,10 @@ def rates(one: tuple[float, float], eight: tuple[float, float], most: float) -> 
     return ok("rate", text)
 
 
-def buffers(rate_bytes_per_s: float, rtt_s: float, sent_most: int, received_most: int) -> Finding:
-    """Compare the maxima of tcp_wmem and tcp_rmem with twice the bandwidth-delay product."""
+def buffers(
+    rate_bytes_per_s: float, rtt_s: float, sent_most: int, received_most: int
+) -> CheckResult:
+    """Compares the maxima of tcp_wmem and tcp_rmem with twice the bandwidth-delay product."""
     needed = HEADROOM * rate_bytes_per_s * rtt_s
     text = (
         f"at most {scaled(sent_most)}B to send and {scaled(received_most)}B to receive under way "
@@ -130,10 +135,10 @@ def buffers(rate_bytes_per_s: float, rtt_s: float, sent_most: int, received_most
     )
 
 
-def congestion(name: str, available: Sequence[str], rtt_s: float, resent: float) -> Finding:
-    """Judge the congestion control. `resent` is the fraction of retransmitted segments."""
+def congestion(name: str, available: Sequence[str], rtt_s: float, resent: float) -> CheckResult:
+    """Recommends BBR on a long, lossy path. `resent` is the fraction of retransmitted segments."""
     text = f"{name}; {resent:.2%} of the segments were sent again"
-    if name == "bbr" or rtt_s < LONG_RTT_S or resent < DEAR_LOSS:
+    if name == "bbr" or rtt_s < LONG_RTT_S or resent < HIGH_LOSS:
         return ok("congestion", text)
     load = "" if "bbr" in available else "modprobe tcp_bbr && "
     return warn(
@@ -143,8 +148,8 @@ def congestion(name: str, available: Sequence[str], rtt_s: float, resent: float)
     )
 
 
-def clock(skew_s: float, unsure_s: float, *, certificates: bool) -> Finding:
-    """Judge the clocks. `skew_s` is positive if the coordinator's is ahead."""
+def clock(skew_s: float, unsure_s: float, *, certificates: bool) -> CheckResult:
+    """Checks the clock skew. `skew_s` is positive if the coordinator's clock is ahead."""
     side = "ahead of" if skew_s > 0 else "behind"
     text = f"the coordinator's is {time_text(abs(skew_s))} {side} ours, +-{time_text(unsure_s)}"
     advice = "let both machines keep time: timedatectl set-ntp true"
@@ -155,7 +160,7 @@ def clock(skew_s: float, unsure_s: float, *, certificates: bool) -> Finding:
     return ok("clock", text)
 
 
-def certificate(who: str, days: float) -> Finding:
+def certificate(who: str, days: float) -> CheckResult:
     text = f"{who}, valid for {days:.1f} days"
     advice = "have a new one made: atoll certs issue, or atoll token and --token"
     if days <= 0:
@@ -163,7 +168,7 @@ def certificate(who: str, days: float) -> Finding:
     return warn("certificate", text, advice) if days < DAYS_WARN else ok("certificate", text)
 
 
-def versions(own: str, theirs: str) -> Finding:
+def versions(own: str, theirs: str) -> CheckResult:
     if own == theirs:
         return ok("version", f"atoll {own}, as the coordinator's")
     return warn(
@@ -175,10 +180,14 @@ def versions(own: str, theirs: str) -> Finding:
 
 def reached_back(
     seen: str, problems: Sequence[str], announced: Sequence[str], *, here_alone: bool = False
-) -> Finding:
-    """Judge whether the coordinator could dial this machine at the address that it saw.
+) -> CheckResult:
+    """Reports whether the coordinator could dial this machine.
 
-    With `here_alone`, local islands would listen on loopback only.
+    Args:
+        seen: This machine's address as the coordinator sees it.
+        problems: The error for each dialled port, empty on success.
+        announced: The hosts that local islands would advertise.
+        here_alone: Whether local islands would listen on loopback only.
     """
     if any(problems):
         return warn(
@@ -201,10 +210,10 @@ def reached_back(
     return ok("reached from outside", f"yes, as {seen}")
 
 
-def islands(problems: dict[str, str], *, reached: bool) -> Finding:
-    """Judge whether the islands can be dialled from here.
+def islands(problems: dict[str, str], *, reached: bool) -> CheckResult:
+    """Reports whether this machine can dial the job's islands.
 
-    `problems` comes from `probes.reach`; `reached` says whether others can dial this machine.
+    `problems` comes from `dial_islands`. `reached` is true if others can dial this machine.
     """
     bad = {name: problem for name, problem in problems.items() if problem}
     if not problems:
@@ -227,8 +236,8 @@ def islands(problems: dict[str, str], *, reached: bool) -> Finding:
     return fail("islands", text, advice)
 
 
-def open_files(most: int) -> Finding:
+def open_files(most: int) -> CheckResult:
     text = f"{most} at most"
-    if most < FEWEST_FILES:
-        return warn("open files", text, f"ulimit -n {FEWEST_FILES * 4}, for jobs of many islands")
+    if most < MIN_OPEN_FILES:
+        return warn("open files", text, f"ulimit -n {MIN_OPEN_FILES * 4}, for jobs of many islands")
     return ok("open files", text)

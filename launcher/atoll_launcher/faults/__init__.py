@@ -1,1 +1,1 @@
-"""`atoll chaos` injects faults into the user's own job."""
+"""`atoll chaos`, which injects faults into the user's own job. Start at `chaos.py`."""

@@ -17,7 +17,7 @@ from atoll.pb import control_pb2 as pb
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.faults import cut_off
-from atoll_launcher.faults.own_processes import Owned, owned
+from atoll_launcher.faults.own_processes import LocalPeer, find_local_peers
 from atoll_launcher.faults.plan import Fault, Step, steps, victim
 from atoll_launcher.watch.observer import fetch_status
 
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChaosRequest:
-    """Holds the options of `atoll chaos`.
+    """The options of `atoll chaos`.
 
-    At least `spare` members stay unharmed. `here` allows a job with islands elsewhere. `faults` of
-    None means every kind that works on this machine.
+    At least `spare` members stay unharmed. `here` allows a job that also has remote islands. If
+    `faults` is None, every kind that works on this machine is used.
     """
 
     address: str
@@ -44,43 +44,49 @@ class ChaosRequest:
 
 
 def run_chaos(request: ChaosRequest, identity: Identity | None) -> int:
-    """Returns the exit code when the time is over or the job has ended. Raises LauncherError, above
-    all for a job that is not one's own."""
+    """Injects faults until the duration has elapsed or the job ends, and returns the exit code.
+
+    Raises LauncherError, in particular if the job's islands are not this user's local processes.
+    """
     faults = request.faults or tuple(Fault)
-    why_not = cut_off.obstacle() if Fault.CUT in faults else ""
-    if why_not and request.faults:
+    obstacle = cut_off.unsupported_reason() if Fault.CUT in faults else ""
+    if obstacle and request.faults:
         raise LauncherError(
-            f"islands cannot be cut off here: {why_not}; or leave cuts out: --faults kill,freeze"
+            f"islands cannot be cut off here: {obstacle}; or leave cuts out: --faults kill,freeze"
         )
-    if why_not:
+    if obstacle:
         faults = (Fault.KILL, Fault.FREEZE)
-        print(f"islands are killed and frozen only, not cut off: {why_not}")
+        print(f"islands are killed and frozen only, not cut off: {obstacle}")
     return asyncio.run(_Chaos(request, identity, faults).run())
 
 
 class _Chaos:
+    """One run of `atoll chaos`. Undoes any active freeze or cut when it ends."""
+
     def __init__(
         self, request: ChaosRequest, identity: Identity | None, faults: tuple[Fault, ...]
     ) -> None:
         self._request = request
         self._identity = identity
         self._faults = faults
-        self._began_s = time.monotonic()
-        self._held: dict[int, asyncio.Task[None]] = {}
+        self._start_s = time.monotonic()
+        self._active_faults: dict[int, asyncio.Task[None]] = {}
 
     async def run(self) -> int:
         request = self._request
-        own, _ = await self._own_members()  # refuse at once what is not ours
+        own, _ = await self._own_members()  # Fail early if the job is not ours.
         if not own and request.here:
             raise LauncherError(
                 "no member of the job is a process of yours on this machine; run chaos --here "
                 "where one runs, as the user who started it"
             )
-        named = ",".join(self._faults)
-        whom = f"; upon {', '.join(one.label for one in own)}, here" if request.here else ""
+        kinds = ",".join(self._faults)
+        targets = (
+            f"; upon {', '.join(process.label for process in own)}, here" if request.here else ""
+        )
         print(
             f"chaos in the job at {request.address}: seed {request.seed}, a fault every "
-            f"{request.mtbf_s:g} s in the mean ({named}){whom}; "
+            f"{request.mtbf_s:g} s in the mean ({kinds}){targets}; "
             "Ctrl-C ends it and mends what is held",
             flush=True,
         )
@@ -91,29 +97,29 @@ class _Chaos:
         try:
             for step in steps(request.seed, request.mtbf_s, self._faults):
                 if request.duration_s is not None and step.at_s > request.duration_s:
-                    await self._until(request.duration_s)
+                    await self._sleep_until(request.duration_s)
                     break
-                await self._until(step.at_s)
-                if not await self._strike(step):
+                await self._sleep_until(step.at_s)
+                if not await self._inject(step):
                     return exit_codes.OK
         except asyncio.CancelledError:
-            return 143
+            return exit_codes.TERMINATED
         finally:
-            for held in self._held.values():
-                held.cancel()
-            await asyncio.gather(*self._held.values(), return_exceptions=True)
+            for active in self._active_faults.values():
+                active.cancel()
+            await asyncio.gather(*self._active_faults.values(), return_exceptions=True)
         return exit_codes.OK
 
-    async def _until(self, at_s: float) -> None:
-        await asyncio.sleep(max(0.0, self._began_s + at_s - time.monotonic()))
+    async def _sleep_until(self, at_s: float) -> None:
+        await asyncio.sleep(max(0.0, self._start_s + at_s - time.monotonic()))
 
-    async def _own_members(self) -> tuple[list[Owned], int]:
-        """Return the members that may be struck, and the number of member islands.
+    async def _own_members(self) -> tuple[list[LocalPeer], int]:
+        """Returns the members that may be targeted, and the total number of member islands.
 
         Raises LauncherError.
         """
         status = await fetch_status(self._request.address, self._identity)
-        mine, others = owned([p for p in status.peers if p.info.endpoints])
+        mine, others = find_local_peers([p for p in status.peers if p.info.endpoints])
         if others and not self._request.here:
             raise LauncherError(
                 f"{', '.join(others[:5])} {'is' if len(others) == 1 else 'are'} not of your "
@@ -122,81 +128,87 @@ class _Chaos:
                 "machine alone: --here"
             )
         members = {peer.info.island for peer in status.peers if peer.info.id in set(status.members)}
-        return [one for one in mine if _is_member(status, one)], len(members)
+        return [process for process in mine if _is_member(status, process)], len(members)
 
-    async def _strike(self, step: Step) -> bool:
-        """Inject one fault. Return False if the job is over."""
+    async def _inject(self, step: Step) -> bool:
+        """Injects one fault. Returns False if the coordinator can no longer be reached."""
         try:
             members, count = await self._own_members()
         except LauncherError as error:
             if error.code != exit_codes.CANNOT_JOIN:
                 raise
-            self._say(step, "", "the job is over, or its coordinator away")
+            self._report(step, "", "the job is over, or its coordinator away")
             return False
-        chosen = victim(step, [one for one in members if one.pid not in self._held])
+        chosen = victim(
+            step, [process for process in members if process.pid not in self._active_faults]
+        )
         if chosen is None or count <= self._request.spare:
-            none = f"{count} members" + (", none to strike here" if chosen is None else "")
-            self._say(step, "", f"nobody: {none}, --spare {self._request.spare}")
+            reason = f"{count} members" + (", none to strike here" if chosen is None else "")
+            self._report(step, "", f"nobody: {reason}, --spare {self._request.spare}")
             return True
         with contextlib.suppress(ProcessLookupError):
             if step.fault is Fault.KILL:
                 os.kill(chosen.pid, signal.SIGKILL)
-                self._say(step, chosen.label, f"killed process {chosen.pid}")
+                self._report(step, chosen.label, f"killed process {chosen.pid}")
             else:
-                self._held[chosen.pid] = asyncio.create_task(self._hold(step, chosen))
+                self._active_faults[chosen.pid] = asyncio.create_task(
+                    self._hold_fault(step, chosen)
+                )
         return True
 
-    async def _hold(self, step: Step, whom: Owned) -> None:
-        holding = _frozen(whom.pid) if step.fault is Fault.FREEZE else self._cut(step, whom)
-        word = "froze" if step.fault is Fault.FREEZE else "cut off"
+    async def _hold_fault(self, step: Step, target: LocalPeer) -> None:
+        """Freezes or cuts off `target` for the step's duration."""
+        holding = _frozen(target.pid) if step.fault is Fault.FREEZE else self._cut(step, target)
+        verb = "froze" if step.fault is Fault.FREEZE else "cut off"
         try:
-            self._say(step, whom.label, f"{word} process {whom.pid} for {step.hold_s:g} s")
+            self._report(step, target.label, f"{verb} process {target.pid} for {step.hold_s:g} s")
             with contextlib.suppress(ProcessLookupError):
                 async with holding:
                     await asyncio.sleep(step.hold_s)
         finally:
-            self._held.pop(whom.pid, None)
+            self._active_faults.pop(target.pid, None)
 
     @contextlib.asynccontextmanager
-    async def _cut(self, step: Step, whom: Owned) -> AsyncIterator[None]:
-        cut = cut_off.Cut(whom.pid)
-        again = asyncio.create_task(_keep(cut))
+    async def _cut(self, step: Step, target: LocalPeer) -> AsyncIterator[None]:
+        cut = cut_off.Cut(target.pid)
+        refresher = asyncio.create_task(_refresh_forever(cut))
         try:
             yield
         finally:
-            again.cancel()
-            await asyncio.gather(again, return_exceptions=True)
+            refresher.cancel()
+            await asyncio.gather(refresher, return_exceptions=True)
             count = cut.sockets
-            cut.mend()
+            cut.restore()
             if count < 2:
                 note = "it had no TCP link but to the coordinator: ATOLL_SHARED_MEMORY=0 makes some"
-                self._say(step, whom.label, note)
+                self._report(step, target.label, note)
 
-    def _say(self, step: Step, whom: str, text: str) -> None:
-        now_s = time.monotonic() - self._began_s
+    def _report(self, step: Step, island: str, text: str) -> None:
+        now_s = time.monotonic() - self._start_s
         if self._request.as_json:
             fields = {
                 "number": step.number,
                 "at_s": round(now_s, 3),
                 "fault": step.fault.value,
-                "island": whom,
+                "island": island,
                 "hold_s": step.hold_s,
                 "message": text,
             }
             print(json.dumps(fields), flush=True)
         else:
-            print(f"{now_s:8.1f} s  #{step.number:<3} {whom or '-':<14} {text}", flush=True)
+            print(f"{now_s:8.1f} s  #{step.number:<3} {island or '-':<14} {text}", flush=True)
 
 
-def _is_member(status: pb.StatusReply, one: Owned) -> bool:
+def _is_member(status: pb.StatusReply, process: LocalPeer) -> bool:
     members = set(status.members)
     return any(
-        peer.info.id in members and (peer.info.island, peer.info.shard) == (one.island, one.shard)
+        peer.info.id in members
+        and (peer.info.island, peer.info.shard) == (process.island, process.shard)
         for peer in status.peers
     )
 
 
-async def _keep(cut: cut_off.Cut) -> None:
+async def _refresh_forever(cut: cut_off.Cut) -> None:
     while True:
         cut.refresh()
         await asyncio.sleep(cut_off.POLL_S)
@@ -212,8 +224,10 @@ async def _frozen(pid: int) -> AsyncIterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def listed(seed: int, mtbf_s: float, faults: Sequence[Fault], duration_s: float) -> list[Step]:
-    """Return the faults within `duration_s`, for --dry-run."""
+def planned_steps(
+    seed: int, mtbf_s: float, faults: Sequence[Fault], duration_s: float
+) -> list[Step]:
+    """Returns the faults within `duration_s`, for --dry-run."""
     return list(
         itertools.takewhile(lambda step: step.at_s <= duration_s, steps(seed, mtbf_s, faults))
     )

@@ -1,15 +1,13 @@
-"""Cuts a process of one's own off from the network, without its help.
+"""Cuts one of the user's processes off from the network, without its cooperation.
 
-Each of its TCP sockets gets a socket filter that drops whatever arrives (SO_ATTACH_FILTER, a
-program of one instruction: return 0), through a duplicate of the descriptor (pidfd_getfd, which the
-kernel allows for what one may trace). Acknowledgements are dropped, too, so after a window of data
-nothing leaves it any more either: to the others it is silent, as behind a broken line; nothing is
-reset. Sockets that it opens meanwhile are found within POLL_S: a handshake may get through, as on a
-line that is up for moments. Without the filters the connections go on where they were, if nobody
-has given them up.
+Each of its TCP sockets is duplicated with pidfd_getfd, which needs ptrace permission, and given a
+filter that drops all incoming packets (SO_ATTACH_FILTER). Acknowledgements are dropped too, so the
+process stops sending after one window. Its peers see silence, as on a broken line, and no
+connection is reset. New sockets are found within POLL_S, so a handshake may slip through. When the
+filters are removed, connections that have not timed out resume.
 
-Kernels of lately (6.18 was seen to) let only a network administrator (CAP_NET_ADMIN) put a filter
-on a TCP socket, even on one's own; others let everybody. `obstacle` says which it is here.
+Recent kernels (seen on 6.18) require CAP_NET_ADMIN to attach a filter to any TCP socket.
+`unsupported_reason` checks for this.
 """
 
 from __future__ import annotations
@@ -30,85 +28,86 @@ _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 _BPF_RETURN_CONSTANT = 0x06
 
 
-def obstacle() -> str:
-    """Return why processes cannot be cut off here, or an empty text if they can."""
-    drop = _dropping()
-    with socket.socket() as own:
+def unsupported_reason() -> str:
+    """Returns why processes cannot be cut off on this machine, or an empty string if they can."""
+    drop = _drop_instruction()
+    with socket.socket() as probe:
         try:
-            own.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _program(drop))
+            probe.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _program(drop))
         except OSError as error:
             return (
                 f"this kernel lets only a network administrator do that ({error.strerror}); as "
                 "root it works"
             )
-        handle = os.pidfd_open(os.getpid())
+        pidfd = os.pidfd_open(os.getpid())
         try:
-            number = _duplicate(handle, own.fileno())
+            fd = _duplicate(pidfd, probe.fileno())
         finally:
-            os.close(handle)
-        if number < 0:
-            return f"sockets of other processes cannot be had ({os.strerror(-number).lower()})"
-        os.close(number)
+            os.close(pidfd)
+        if fd < 0:
+            return f"sockets of other processes cannot be had ({os.strerror(-fd).lower()})"
+        os.close(fd)
     return ""
 
 
-def _dropping() -> ctypes.Array[ctypes.c_char]:
-    """Return a BPF instruction that drops every packet."""
+def _drop_instruction() -> ctypes.Array[ctypes.c_char]:
+    """Returns a BPF instruction that drops every packet."""
     return ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN_CONSTANT, 0, 0, 0))
 
 
 def _program(instructions: ctypes.Array[ctypes.c_char]) -> bytes:
+    """Returns a `struct sock_fprog` that points to one instruction, which must outlive it."""
     return struct.pack("HL", 1, ctypes.addressof(instructions))
 
 
-def _duplicate(handle: int, descriptor: int) -> int:
-    """Duplicate another process's descriptor. A negative result is an errno."""
+def _duplicate(pidfd: int, descriptor: int) -> int:
+    """Duplicates another process's descriptor. Returns -errno on failure."""
     libc = ctypes.CDLL(None, use_errno=True)
-    copy = int(libc.syscall(_PIDFD_GETFD, handle, descriptor, 0))
+    copy = int(libc.syscall(_PIDFD_GETFD, pidfd, descriptor, 0))
     return copy if copy >= 0 else -ctypes.get_errno()
 
 
 class Cut:
-    """Cuts one process off. Call `refresh` at once and every POLL_S, and `mend` at the end."""
+    """Cuts one process off. Call `refresh` immediately and every POLL_S, then `restore`."""
 
     def __init__(self, pid: int) -> None:
-        """Raises ProcessLookupError."""
+        """Raises ProcessLookupError if the process does not exist."""
         self._pid = pid
-        self._handle = os.pidfd_open(pid)
-        self._held: dict[int, socket.socket] = {}
-        self._drop = _dropping()
+        self._pidfd = os.pidfd_open(pid)
+        self._sockets_by_inode: dict[int, socket.socket] = {}
+        self._drop = _drop_instruction()
 
     @property
     def sockets(self) -> int:
         """The number of sockets that are cut."""
-        return len(self._held)
+        return len(self._sockets_by_inode)
 
     def refresh(self) -> None:
-        """Cuts the sockets that are not yet. Raises LauncherError."""
+        """Attaches the filter to any new sockets. Raises LauncherError if the kernel forbids it."""
         for descriptor, inode in sockets_of(self._pid).items():
-            if inode in self._held:
+            if inode in self._sockets_by_inode:
                 continue
-            number = _duplicate(self._handle, descriptor)
-            if number == -errno.EPERM:
+            fd = _duplicate(self._pidfd, descriptor)
+            if fd == -errno.EPERM:
                 raise LauncherError(
                     "the kernel does not let us at the island's sockets (see sysctl "
                     "kernel.yama.ptrace_scope); leave cuts out: --faults kill,freeze"
                 )
-            if number < 0:
-                continue  # closed by now
-            copy = socket.socket(fileno=number)
+            if fd < 0:
+                continue  # The process has closed it meanwhile.
+            copy = socket.socket(fileno=fd)
             if copy.family not in (socket.AF_INET, socket.AF_INET6):
                 copy.close()
                 continue
             with contextlib.suppress(OSError):
                 copy.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _program(self._drop))
-            self._held[inode] = copy
+            self._sockets_by_inode[inode] = copy
 
-    def mend(self) -> None:
-        """Remove the filters, so that packets arrive again."""
-        for held in self._held.values():
+    def restore(self) -> None:
+        """Removes the filters, so that packets arrive again."""
+        for sock in self._sockets_by_inode.values():
             with contextlib.suppress(OSError):
-                held.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
-            held.close()
-        self._held.clear()
-        os.close(self._handle)
+                sock.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
+            sock.close()
+        self._sockets_by_inode.clear()
+        os.close(self._pidfd)

@@ -1,7 +1,7 @@
 """Finds the local process of a peer by the port on which the peer listens.
 
-Linux, without any privilege: /proc/net/tcp names each listening socket's owner and inode, and
-/proc/PID/fd the processes that hold it.
+This needs no privileges on Linux: /proc/net/tcp lists each listening socket's owner and inode, and
+/proc/PID/fd shows which processes hold that inode.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ LISTENING = "0A"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Owned:
-    """Describes a peer and its process."""
+class LocalPeer:
+    """A peer that runs as a local process of this user."""
 
     island: str
     shard: int
@@ -30,27 +30,27 @@ class Owned:
         return self.island if self.shard == 0 else f"{self.island}.{self.shard}"
 
 
-def owned(peers: Sequence[pb.PeerStatus]) -> tuple[list[Owned], list[str]]:
-    """Return the peers that are this user's local processes, and the names of all other islands.
+def find_local_peers(peers: Sequence[pb.PeerStatus]) -> tuple[list[LocalPeer], list[str]]:
+    """Returns the peers that are this user's local processes, and the names of all other islands.
 
     A local peer that no longer listens has just died and is in neither list.
     """
-    listeners = listening()
+    listeners = listening_sockets()
     own = {port: inode for port, (inode, uid) in listeners.items() if uid == os.getuid()}
-    holders = _holders(set(own.values()))
-    found, others = [], set()
+    holders = _pids_by_inode(set(own.values()))
+    processes, others = [], set()
     for peer in sorted(peers, key=lambda peer: (peer.info.island, peer.info.shard)):
         local = [e.port for e in peer.info.endpoints if is_local(e.host)]
         pids = [holders[own[port]] for port in local if own.get(port) in holders]
         if pids:
-            found.append(Owned(island=peer.info.island, shard=peer.info.shard, pid=pids[0]))
+            processes.append(LocalPeer(island=peer.info.island, shard=peer.info.shard, pid=pids[0]))
         elif not local or any(port in listeners and port not in own for port in local):
             others.add(peer.info.island)
-    return found, sorted(others)
+    return processes, sorted(others)
 
 
 def is_local(host: str) -> bool:
-    """Return whether an address is one of this machine's."""
+    """Returns whether `host` is an address of this machine."""
     try:
         family, kind, _, _, address = socket.getaddrinfo(
             host.strip("[]"), 0, type=socket.SOCK_STREAM
@@ -62,9 +62,9 @@ def is_local(host: str) -> bool:
     return True
 
 
-def listening() -> dict[int, tuple[int, int]]:
-    """Return the inode and the owner's user id of each listening socket, by port."""
-    found = {}
+def listening_sockets() -> dict[int, tuple[int, int]]:
+    """Returns the inode and the owner's user id of each listening socket, by port."""
+    listeners = {}
     for name in ("tcp", "tcp6"):
         try:
             lines = Path(f"/proc/net/{name}").read_text().splitlines()[1:]
@@ -74,13 +74,13 @@ def listening() -> dict[int, tuple[int, int]]:
             fields = line.split()
             if fields[3] == LISTENING:
                 port = int(fields[1].rpartition(":")[2], 16)
-                found[port] = (int(fields[9]), int(fields[7]))
-    return found
+                listeners[port] = (int(fields[9]), int(fields[7]))
+    return listeners
 
 
 def sockets_of(pid: int) -> dict[int, int]:
-    """Return the inodes of a process's sockets by descriptor, or none if it cannot be inspected."""
-    found = {}
+    """Returns a process's socket inodes by descriptor; empty if it cannot be inspected."""
+    inodes = {}
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             try:
@@ -88,27 +88,27 @@ def sockets_of(pid: int) -> dict[int, int]:
             except OSError:
                 continue
             if kind == "socket":
-                found[int(entry.name)] = int(rest.rstrip("]"))
+                inodes[int(entry.name)] = int(rest.rstrip("]"))
     except OSError:
         pass
-    return found
+    return inodes
 
 
-def _holders(inodes: set[int]) -> dict[int, int]:
-    """Return the process that holds each socket. If forks share one, the oldest counts."""
-    found: dict[int, tuple[int, int]] = {}
+def _pids_by_inode(inodes: set[int]) -> dict[int, int]:
+    """Returns the pid that holds each socket inode. Of forks that share one, the oldest wins."""
+    oldest: dict[int, tuple[int, int]] = {}
     for entry in Path("/proc").iterdir():
         if not entry.name.isdecimal():
             continue
         pid = int(entry.name)
         for inode in set(sockets_of(pid).values()) & inodes:
-            known = (_started(pid), pid)
-            found[inode] = min(known, found.get(inode, known))
-    return {inode: pid for inode, (_, pid) in found.items()}
+            candidate = (_start_time(pid), pid)
+            oldest[inode] = min(candidate, oldest.get(inode, candidate))
+    return {inode: pid for inode, (_, pid) in oldest.items()}
 
 
-def _started(pid: int) -> int:
-    """Return a process's start time in clock ticks since boot (proc(5), field 22)."""
+def _start_time(pid: int) -> int:
+    """Returns a process's start time in clock ticks since boot (proc(5), field 22)."""
     try:
         return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     except OSError:

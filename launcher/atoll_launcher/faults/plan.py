@@ -1,8 +1,8 @@
 """Schedules the faults of `atoll chaos` as a pure function of a seed.
 
-Faults come at random with `mtbf_s` seconds between two in the mean (a Poisson process), and each
-strikes somebody at random. The same seed gives the same faults at the same times; whom they strike
-is the same as long as the same islands are there.
+Faults form a Poisson process with a mean interval of `mtbf_s`, and each hits a random island. The
+same seed gives the same faults at the same times, and the same victims as long as the job has the
+same islands.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-SHORTEST_S, LONGEST_S = 1.0, 20.0
-"""A freeze or a cut ranges from unnoticed to longer than silence_s, which is 5 s."""
+MIN_HOLD_S, MAX_HOLD_S = 1.0, 20.0
+"""Range of durations of a freeze or cut: from unnoticed to well beyond `silence_s` (5 s)."""
 
 T = TypeVar("T")
 
 
 class Fault(enum.StrEnum):
-    """Says what happens to an island."""
+    """The kinds of fault."""
 
     KILL = "kill"  # SIGKILL
     FREEZE = "freeze"  # SIGSTOP, and SIGCONT later
-    CUT = "cut"  # nothing from the network reaches it for a while
+    CUT = "cut"  # incoming packets are dropped for a while
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """Describes a fault. `pick` in [0, 1) selects the victim; a `hold_s` of 0 is permanent."""
+    """One scheduled fault. `pick` in [0, 1) selects the victim; a `hold_s` of 0 is permanent."""
 
     number: int
     at_s: float
@@ -40,17 +40,17 @@ class Step:
 
 
 def steps(seed: int, mtbf_s: float, faults: Sequence[Fault]) -> Iterator[Step]:
-    """Yield faults endlessly. Every kind of fault draws the same count of random numbers."""
-    source = random.Random(seed)
+    """Yields faults endlessly. Every kind of fault draws the same count of random numbers."""
+    rng = random.Random(seed)
     at_s = 0.0
     number = 0
     while True:
         number += 1
-        at_s += source.expovariate(1 / mtbf_s)
-        fault = faults[int(source.random() * len(faults))]
-        pick = source.random()
-        spread = math.log(LONGEST_S / SHORTEST_S)
-        hold_s = SHORTEST_S * math.exp(source.random() * spread)
+        at_s += rng.expovariate(1 / mtbf_s)
+        fault = faults[int(rng.random() * len(faults))]
+        pick = rng.random()
+        spread = math.log(MAX_HOLD_S / MIN_HOLD_S)
+        hold_s = MIN_HOLD_S * math.exp(rng.random() * spread)
         yield Step(
             number=number,
             at_s=at_s,
@@ -61,5 +61,5 @@ def steps(seed: int, mtbf_s: float, faults: Sequence[Fault]) -> Iterator[Step]:
 
 
 def victim(step: Step, candidates: Sequence[T]) -> T | None:
-    """Return the candidate that a fault strikes. The candidates' order must be reproducible."""
+    """Returns the candidate that a fault strikes. The candidates' order must be reproducible."""
     return candidates[int(step.pick * len(candidates))] if candidates else None

@@ -1,8 +1,8 @@
-"""Gives each island of this machine accelerators of its own, that no other launcher here uses.
+"""Assigns accelerators to local islands, avoiding those that other launchers use.
 
-What is used is known by names in the kernel's abstract socket namespace, as many for an accelerator
-as islands share it: taking one is atomic, it is given back when the launcher dies, however it does,
-and nobody needs a folder for it. Launchers in other network namespaces are not seen.
+A reservation is a name bound in the kernel's abstract socket namespace, one for each island that
+uses an accelerator. Binding is atomic, needs no directory, and is undone however the launcher dies.
+Launchers in other network namespaces are invisible.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ from dataclasses import dataclass
 
 from atoll_launcher.islands.accelerators import Accelerator, accelerators
 
-MOST_USERS = 64
-"""Further users of one accelerator share it without being counted."""
+MAX_USERS = 64
+"""Islands beyond this number share an accelerator without a reservation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Share:
-    """Holds the accelerators of one island, which keeps them when it starts again."""
+class IslandAccelerators:
+    """The accelerators of one island, which it keeps across restarts."""
 
     variable: str
     seen: tuple[Accelerator, ...]
 
     def environment(self, local_rank: int) -> dict[str, str]:
-        """Return what shows a process all of its island's: its own is the one of LOCAL_RANK."""
+        """Returns the variable that exposes them to a process, which picks one by LOCAL_RANK."""
         seen = self.seen
-        if seen[0].is_mig:  # it would only see the first of several
+        if seen[0].is_mig:  # A process sees only the first MIG device in the list.
             seen = (seen[local_rank % len(seen)],)
-        return {self.variable: ",".join(one.id for one in seen)}
+        return {self.variable: ",".join(device.id for device in seen)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
-    """Says how many accelerators `each` island gets.
+class AcceleratorRequest:
+    """A request for accelerators.
 
-    With 0 all islands see all. With None an island gets one for each process, or an equal part if
-    `processes` is None, too.
+    `each` is the number per island. If it is 0, every island sees all accelerators. If it is None,
+    an island gets one per process, or an equal part of the free ones if `processes` is None too.
     """
 
     islands: int
@@ -53,68 +53,75 @@ class AcceleratorShares:
     user, if any.
     """
 
-    def __init__(self, wanted: Wanted, env: Mapping[str, str]) -> None:
-        self._held: list[socket.socket] = []
-        self.by_island: tuple[Share, ...] = ()
+    def __init__(self, request: AcceleratorRequest, env: Mapping[str, str]) -> None:
+        self._reservations: list[socket.socket] = []
+        self.by_island: tuple[IslandAccelerators, ...] = ()
         self.note = ""
-        if wanted.each == 0:
+        if request.each == 0:
             return
-        found = accelerators(env)
-        if not found.seen:
+        available = accelerators(env)
+        if not available.seen:
             return
-        free = self._free(found.seen)
-        each = wanted.each or wanted.processes or max(1, free // wanted.islands)
-        taken = [self._take(found.seen, each) for _ in range(wanted.islands)]
-        self.by_island = tuple(Share(variable=found.variable, seen=seen) for seen in taken)
-        self.note = _note(len(found.seen), free, each, wanted)
+        free = self._count_free(available.seen)
+        each = request.each or request.processes or max(1, free // request.islands)
+        taken = [self._reserve(available.seen, each) for _ in range(request.islands)]
+        self.by_island = tuple(
+            IslandAccelerators(variable=available.variable, seen=seen) for seen in taken
+        )
+        self.note = _shortage_warning(len(available.seen), free, each, request)
 
     def close(self) -> None:
-        """Release the accelerators."""
-        for held in self._held:
-            held.close()
-        self._held.clear()
+        """Releases the accelerators."""
+        for reservation in self._reservations:
+            reservation.close()
+        self._reservations.clear()
 
-    def _take(self, seen: Sequence[Accelerator], count: int) -> tuple[Accelerator, ...]:
-        """Reserve the least used accelerators, and return them in the machine's order."""
+    def _reserve(self, seen: Sequence[Accelerator], count: int) -> tuple[Accelerator, ...]:
+        """Reserves the least used accelerators, and returns them in the machine's order."""
         mine: set[int] = set()
-        for users in range(MOST_USERS):
-            for position, one in enumerate(seen):
+        for user in range(MAX_USERS):
+            for position, device in enumerate(seen):
                 if len(mine) < count and position not in mine:
-                    name = _taken(one, users)
-                    if name is not None:
-                        self._held.append(name)
+                    reservation = _try_reserve(device, user)
+                    if reservation is not None:
+                        self._reservations.append(reservation)
                         mine.add(position)
-        return tuple(one for position, one in enumerate(seen) if position in mine) or tuple(seen)
+        return tuple(device for position, device in enumerate(seen) if position in mine) or tuple(
+            seen
+        )
 
-    def _free(self, seen: Sequence[Accelerator]) -> int:
-        names = [name for one in seen if (name := _taken(one, 0)) is not None]
-        for name in names:
-            name.close()
-        return len(names)
+    def _count_free(self, seen: Sequence[Accelerator]) -> int:
+        reservations = [
+            reservation for device in seen if (reservation := _try_reserve(device, 0)) is not None
+        ]
+        for reservation in reservations:
+            reservation.close()
+        return len(reservations)
 
 
-def _taken(one: Accelerator, users: int) -> socket.socket | None:
-    """Become user number `users` of an accelerator. Return None if that number is taken."""
-    name = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+def _try_reserve(device: Accelerator, user: int) -> socket.socket | None:
+    """Reserves an accelerator as its user number `user`. Returns None if that number is taken."""
+    reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
-        name.bind(f"\0atoll-accelerator/{one.name}/{users}"[:107])
+        reservation.bind(f"\0atoll-accelerator/{device.name}/{user}"[:107])
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            name.close()
+            reservation.close()
             return None
-    return name
+    return reservation
 
 
-def _note(there: int, free: int, each: int, wanted: Wanted) -> str:
-    needed = each * wanted.islands
+def _shortage_warning(total: int, free: int, each: int, request: AcceleratorRequest) -> str:
+    """Returns a warning if there are too few accelerators, else an empty string."""
+    needed = each * request.islands
     if needed <= free:
         return ""
-    what = f"{there} accelerator{'s' * (there > 1)}"
-    if free < there:
-        what += f", {there - free} of them in use by other islands here,"
-    of_each = f" of {wanted.processes} processes" if wanted.processes else ""
-    islands = f"{wanted.islands} island{'s' * (wanted.islands > 1)}{of_each}"
-    if wanted.islands == 1 and free == there:  # it alone wants more than there are
-        return f"{what} for {islands}: a process with LOCAL_RANK {there} or more has none"
-    missing = f"; of each, LOCAL_RANK {there} and above have none" if each > there else ""
+    what = f"{total} accelerator{'s' * (total > 1)}"
+    if free < total:
+        what += f", {total - free} of them in use by other islands here,"
+    of_each = f" of {request.processes} processes" if request.processes else ""
+    islands = f"{request.islands} island{'s' * (request.islands > 1)}{of_each}"
+    if request.islands == 1 and free == total:  # This island alone needs more than exist.
+        return f"{what} for {islands}: a process with LOCAL_RANK {total} or more has none"
+    missing = f"; of each, LOCAL_RANK {total} and above have none" if each > total else ""
     return f"{what} for {islands}: they are shared{missing}"

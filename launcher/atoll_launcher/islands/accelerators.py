@@ -1,10 +1,10 @@
 """Lists a machine's accelerators without importing torch or initializing them.
 
-NVIDIA's are counted by NVML, which comes with the driver, and listed as CUDA reads
-CUDA_VISIBLE_DEVICES: numbers or UUIDs, MIG devices by UUID, everything from the first impossible
-entry on is ignored, an empty value means none (CUDA programming guide, "Environment Variables").
-AMD's are counted as ROCm does it, by the kernel driver's topology, and chosen by
-HIP_VISIBLE_DEVICES.
+NVIDIA devices are enumerated with NVML, which ships with the driver. CUDA_VISIBLE_DEVICES is
+interpreted as CUDA does: entries are indices or UUIDs (MIG devices only UUIDs), the first invalid
+entry ends the list, and an empty value hides all devices (CUDA programming guide, "Environment
+Variables"). AMD devices are enumerated from the kernel driver's topology, as in ROCm, and filtered
+by HIP_VISIBLE_DEVICES.
 """
 
 from __future__ import annotations
@@ -22,76 +22,87 @@ HIP = "HIP_VISIBLE_DEVICES"
 ROCR = "ROCR_VISIBLE_DEVICES"
 NVML = "libnvidia-ml.so.1"
 NVIDIA_PROC = Path("/proc/driver/nvidia/gpus")
-"""Has a folder for each GPU, also where a container lacks NVML."""
+"""Contains one directory per GPU, even in a container without NVML."""
 AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 _UUID_BYTES = 96  # NVML_DEVICE_UUID_V2_BUFFER_SIZE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Accelerator:
-    """`id` is the entry in the variable; `name` is the same however users spell that entry."""
+    """A device. `id` is its entry in the visibility variable; `name` is its canonical name."""
 
     id: str
     name: str
 
     @property
     def is_mig(self) -> bool:
-        """A slice of a GPU. A process sees only the first that it is given (MIG user guide)."""
+        """Whether this is a GPU slice. A process sees only its first slice (MIG user guide)."""
         return self.id.startswith("MIG-")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Accelerators:
-    """Lists the accelerators that a process sees, in its order. `variable` selects them."""
+    """The accelerators visible to a process, in order, and the variable that selects them."""
 
     variable: str
     seen: tuple[Accelerator, ...]
 
 
 def accelerators(env: Mapping[str, str]) -> Accelerators:
-    """Return the accelerators of this machine that the user has not excluded."""
-    if nvidia := _nvidia():
-        return Accelerators(variable=CUDA, seen=chosen(nvidia, env.get(CUDA)))
-    if amd := _amd(env):
-        # HIP looks at CUDA's variable when its own is not set.
-        return Accelerators(variable=HIP, seen=chosen(amd, env.get(HIP) or env.get(CUDA)))
+    """Returns the accelerators of this machine that the user has not excluded."""
+    if nvidia := _nvidia_devices():
+        return Accelerators(variable=CUDA, seen=select_visible(nvidia, env.get(CUDA)))
+    if amd := _amd_devices(env):
+        # HIP falls back to CUDA's variable when its own is not set.
+        return Accelerators(variable=HIP, seen=select_visible(amd, env.get(HIP) or env.get(CUDA)))
     return Accelerators(variable=CUDA, seen=())
 
 
-def chosen(all_: Sequence[Accelerator], wanted: str | None) -> tuple[Accelerator, ...]:
-    """Return what a variable makes of a machine's accelerators; None: it is not set."""
-    if wanted is None:
-        return tuple(all_)
-    kind = next((k for k in ("GPU-", "MIG-") if wanted.startswith(k)), "")
-    words = list(itertools.takewhile(bool, (_entry(word, kind) for word in wanted.split(","))))
-    found = list(itertools.takewhile(bool, (_meant(all_, word, kind) for word in words)))
-    if len(set(words)) < len(words) or len({one.name for one in found if one}) < len(found):
-        return ()  # a list with a repetition counts as empty
-    return tuple(one for one in found if one)
+def select_visible(devices: Sequence[Accelerator], value: str | None) -> tuple[Accelerator, ...]:
+    """Returns the devices that a visibility variable selects. `value` is None if it is unset."""
+    if value is None:
+        return tuple(devices)
+    kind = next((k for k in ("GPU-", "MIG-") if value.startswith(k)), "")
+    entries = list(
+        itertools.takewhile(bool, (_parse_entry(entry, kind) for entry in value.split(",")))
+    )
+    selected = list(
+        itertools.takewhile(bool, (_find_device(devices, entry, kind) for entry in entries))
+    )
+    if len(set(entries)) < len(entries) or len(
+        {device.name for device in selected if device}
+    ) < len(selected):
+        return ()  # CUDA treats a list with duplicates as empty.
+    return tuple(device for device in selected if device)
 
 
-def _entry(word: str, kind: str) -> str:
-    """Return a number as strtoul reads it, or a UUID; empty: from here on nothing counts."""
+def _parse_entry(entry: str, kind: str) -> str:
+    """Returns a UUID, or an index as strtoul reads it. Returns "" for an invalid entry."""
     if kind:
-        return word if word.startswith(kind) else ""
-    number = re.match(r"\s*\+?(\d{1,30})", word)
+        return entry if entry.startswith(kind) else ""
+    number = re.match(r"\s*\+?(\d{1,30})", entry)
     return str(int(number[1])) if number else ""
 
 
-def _meant(all_: Sequence[Accelerator], word: str, kind: str) -> Accelerator | None:
-    """UUIDs may be shortened. Slices of a GPU are not looked up: there are several spellings."""
+def _find_device(devices: Sequence[Accelerator], entry: str, kind: str) -> Accelerator | None:
+    """Returns the device that an entry names, or None.
+
+    UUIDs may be abbreviated. MIG devices have several spellings and are accepted unchecked.
+    """
     if kind == "MIG-":
-        return Accelerator(id=word, name=word)
+        return Accelerator(id=entry, name=entry)
     if kind:
-        names = [one.name for one in all_ if one.name.startswith(word)]
-        return Accelerator(id=word, name=names[0]) if len(names) == 1 else None
-    return Accelerator(id=word, name=all_[int(word)].name) if int(word) < len(all_) else None
+        names = [device.name for device in devices if device.name.startswith(entry)]
+        return Accelerator(id=entry, name=names[0]) if len(names) == 1 else None
+    return (
+        Accelerator(id=entry, name=devices[int(entry)].name) if int(entry) < len(devices) else None
+    )
 
 
 # --- counting -------------------------------------------------------------------------------------
 
 
-def _nvidia() -> list[Accelerator]:
+def _nvidia_devices() -> list[Accelerator]:
     try:
         nvml = ctypes.CDLL(NVML)
     except OSError:
@@ -100,13 +111,13 @@ def _nvidia() -> list[Accelerator]:
     if nvml.nvmlInit_v2() != 0:
         return []
     try:
-        return _listed_by(nvml)
+        return _nvml_devices(nvml)
     finally:
         nvml.nvmlShutdown()
 
 
-def _listed_by(nvml: ctypes.CDLL) -> list[Accelerator]:
-    """Return whole GPUs by number, or the MIG slices if every GPU is partitioned."""
+def _nvml_devices(nvml: ctypes.CDLL) -> list[Accelerator]:
+    """Returns whole GPUs by number, or the MIG slices if every GPU is partitioned."""
     count = ctypes.c_uint(0)
     nvml.nvmlDeviceGetCount_v2(ctypes.byref(count))
     whole: list[Accelerator] = []
@@ -116,23 +127,23 @@ def _listed_by(nvml: ctypes.CDLL) -> list[Accelerator]:
         if nvml.nvmlDeviceGetHandleByIndex_v2(number, ctypes.byref(gpu)) != 0:
             continue
         name = _uuid(nvml, gpu) or f"cuda-{number}"
-        if cut := _slices(nvml, gpu):
-            slices += [Accelerator(id=uuid, name=uuid) for uuid in cut]
+        if uuids := _mig_uuids(nvml, gpu):
+            slices += [Accelerator(id=uuid, name=uuid) for uuid in uuids]
         else:
             whole.append(Accelerator(id=str(number), name=name))
     return whole or slices
 
 
-def _slices(nvml: ctypes.CDLL, gpu: ctypes.c_void_p) -> list[str]:
-    most = ctypes.c_uint(0)
-    if nvml.nvmlDeviceGetMaxMigDeviceCount(gpu, ctypes.byref(most)) != 0:
+def _mig_uuids(nvml: ctypes.CDLL, gpu: ctypes.c_void_p) -> list[str]:
+    max_count = ctypes.c_uint(0)
+    if nvml.nvmlDeviceGetMaxMigDeviceCount(gpu, ctypes.byref(max_count)) != 0:
         return []
-    found = []
-    for number in range(most.value):
+    uuids = []
+    for number in range(max_count.value):
         slice_ = ctypes.c_void_p()
         if nvml.nvmlDeviceGetMigDeviceHandleByIndex(gpu, number, ctypes.byref(slice_)) == 0:
-            found.append(_uuid(nvml, slice_))
-    return [uuid for uuid in found if uuid]
+            uuids.append(_uuid(nvml, slice_))
+    return [uuid for uuid in uuids if uuid]
 
 
 def _uuid(nvml: ctypes.CDLL, device: ctypes.c_void_p) -> str:
@@ -140,21 +151,23 @@ def _uuid(nvml: ctypes.CDLL, device: ctypes.c_void_p) -> str:
     return text.value.decode() if nvml.nvmlDeviceGetUUID(device, text, _UUID_BYTES) == 0 else ""
 
 
-def _amd(env: Mapping[str, str]) -> list[Accelerator]:
-    """Return the GPUs whose render node can be opened; a container has only its own."""
+def _amd_devices(env: Mapping[str, str]) -> list[Accelerator]:
+    """Returns the GPUs whose render node can be opened; a container has only its own."""
     names = []
     for node in sorted(AMD_NODES.glob("*"), key=lambda path: int(path.name)):
         try:
             if int((node / "gpu_id").read_text()) == 0:
-                continue  # a processor
+                continue  # a CPU
             minor = re.search(r"^drm_render_minor (\d+)", (node / "properties").read_text(), re.M)
         except (OSError, ValueError):
             continue
         if minor and os.access(f"/dev/dri/renderD{minor[1]}", os.R_OK | os.W_OK):
             names.append(f"hip-{minor[1]}")
-    found = [Accelerator(id=str(number), name=name) for number, name in enumerate(names)]
+    devices = [Accelerator(id=str(number), name=name) for number, name in enumerate(names)]
     if env.get(ROCR) is None:
-        return found
-    # It is applied first, and HIP numbers what is left.
-    left = chosen(found, env[ROCR])
-    return [Accelerator(id=str(number), name=one.name) for number, one in enumerate(left)]
+        return devices
+    # ROCR's filter applies first, and HIP renumbers the remaining devices.
+    remaining = select_visible(devices, env[ROCR])
+    return [
+        Accelerator(id=str(number), name=device.name) for number, device in enumerate(remaining)
+    ]

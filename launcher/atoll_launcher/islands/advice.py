@@ -1,4 +1,4 @@
-"""Suggests remedies for common errors whose messages name none."""
+"""Suggests remedies for common errors whose own messages offer none."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ import sys
 
 from atoll_launcher.islands.supervisor import NEVER_JOINED
 
-_FEW = "this machine has too few accelerators for it: lower --nproc-per-node, or train on the CPU"
+_TOO_FEW_ACCELERATORS = (
+    "this machine has too few accelerators for it: lower --nproc-per-node, or train on the CPU"
+)
 _ADVICE = {
     NEVER_JOINED: "call it before the training",
     "ModuleNotFoundError: ": f"install it for {sys.executable}, or correct its name",
-    "CUDA error: invalid device ordinal": _FEW,
-    "No CUDA GPUs are available": _FEW,
+    "CUDA error: invalid device ordinal": _TOO_FEW_ACCELERATORS,
+    "No CUDA GPUs are available": _TOO_FEW_ACCELERATORS,
 }
 
 
-def what_to_do(error: str) -> str:
-    """Return what helps against an error, by the line that names it; empty: that is in the line."""
+def advice_for(error: str) -> str:
+    """Returns the remedy for an error line, or an empty string if none is known."""
     return next((advice for part, advice in _ADVICE.items() if part in error), "")

@@ -1,7 +1,7 @@
-"""Ties an island's life to its launcher's, and then executes the script.
+"""Makes an island's process die with its launcher, then executes the script.
 
-Run as a file by a bare interpreter, `python -I -S bootstrap.py LAUNCHER_PID SCRIPT ARGS...`. Doing
-this between fork and exec instead would run Python in a copy of a process with many threads.
+The launcher runs this file as `python -I -S bootstrap.py LAUNCHER_PID SCRIPT ARGS...`. Doing the
+same between fork and exec would run Python in a fork of a multithreaded process.
 """
 
 import ctypes
@@ -13,13 +13,13 @@ PR_SET_PDEATHSIG = 1
 
 
 def main() -> None:
-    """Ask the kernel for SIGKILL when the launcher dies, and execute the script."""
+    """Requests SIGKILL on the launcher's death, and executes the script."""
     launcher = int(sys.argv[1])
     if sys.platform == "linux":
-        # Survives exec. The kernel means the thread that started this process: the launcher's main.
+        # This survives exec. The kernel watches the parent thread: the launcher's main thread.
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     if os.getppid() != launcher:
-        sys.exit(1)  # it died before it could be watched
+        sys.exit(1)  # The launcher died before prctl took effect.
     os.execv(sys.executable, [sys.executable, *sys.argv[2:]])
 
 

@@ -1,7 +1,7 @@
-"""Starts, reads and ends the islands' processes. One event loop owns this shell.
+"""Starts the islands' processes, reads their output and reaps them, all on one event loop.
 
-Every island is the leader of a session of its own, so that Ctrl-C on the terminal reaches the
-launcher alone, and so that what the script itself started can be ended with it.
+Each process leads its own session. Ctrl-C on the terminal therefore reaches only the launcher, and
+any subprocesses of the script can be killed with it.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from typing import BinaryIO
 from atoll.session.exit_hook import NOT_WANTED
 from atoll_launcher.islands import bootstrap
 from atoll_launcher.islands.exits import Exit
-from atoll_launcher.islands.traces import begins, failure, last_word
+from atoll_launcher.islands.traces import exit_message, parse_failure, starts_traceback
 
 READ_BYTES = 65536
-# A line that never ends is cut here, for a script can print anything.
-LONGEST_LINE_BYTES = 8192
-# The user's own frames come first in a traceback, and there may be many of libraries after them.
+# Longer lines are truncated, since a script may never print a newline.
+MAX_LINE_BYTES = 8192
+# Enough to keep the user's frames, which come first in a traceback, before many library frames.
 TAIL_LINES = 200
-DYING_S = 2.0
+TRACEBACK_GRACE_S = 2.0
 """When an island fails, a process that is printing a traceback gets this long to finish it, because
 its error may be the cause."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessPlan:
-    """Describes one process of an island. `title`: the first line of its log."""
+    """How to start one process of an island. `title` is the first line of its log."""
 
     label: str
     env: Mapping[str, str]
@@ -54,8 +54,8 @@ class _Child:
     log: BinaryIO
     log_path: Path
     partial: bytes = b""
-    traced_s: float | None = None
-    """Its last traceback began at this time. The process may have survived it."""
+    traceback_at_s: float | None = None
+    """When its last traceback began. The process may have survived that error."""
     is_killed: bool = False
     tail: collections.deque[str] = field(
         default_factory=lambda: collections.deque(maxlen=TAIL_LINES)
@@ -63,11 +63,11 @@ class _Child:
 
 
 class Children:
-    """Holds all processes of this launcher, by the name of their island.
+    """All child processes of this launcher, by island name.
 
-    The processes of an island end together: when one fails, the others are killed, unless they have
-    all been asked to end. `on_line(label, text)` for each line and `on_exit(exit)`, once for an
-    island whose last process has ended, are called on the loop's thread.
+    The processes of an island end together: when one fails, the others are killed, unless the
+    island is already terminating. `on_line(label, text)` is called for each line of output, and
+    `on_exit(exit)` once an island's last process has ended. Both run on the loop's thread.
     """
 
     def __init__(
@@ -81,17 +81,17 @@ class Children:
         self._on_exit = on_exit
         self._running: dict[str, list[_Child]] = {}
         self._failed: dict[str, list[Exit]] = {}
-        self._asked: set[str] = set()  # These islands were asked to end.
+        self._terminating: set[str] = set()  # islands that were sent SIGTERM
         self.troubles: frozenset[str] = frozenset()
-        """Says what is wrong with this machine now, in words."""
+        """Descriptions of this machine's current problems, such as a full disk."""
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
     def start(
         self, island: str, command: Sequence[str], processes: Sequence[ProcessPlan]
     ) -> list[int]:
-        """Start an island's script with its arguments, in each process; return their ids."""
+        """Starts `command` in each of an island's processes, and returns their pids."""
         self._failed.pop(island, None)
-        self._asked.discard(island)
+        self._terminating.discard(island)
         self._running[island] = [self._start(island, command, plan) for plan in processes]
         return [child.process.pid for child in self._running[island]]
 
@@ -128,43 +128,42 @@ class Children:
         try:
             return path.open("ab", buffering=0)
         except OSError as error:
-            self._cannot_log(path, error)
+            self._record_log_error(path, error)
             return open(os.devnull, "wb", buffering=0)
 
     def _write_log(self, log: BinaryIO, path: Path, data: bytes) -> None:
-        """A full disk must not end the training."""
+        """Writes to a log. Errors are only recorded: a full disk must not stop the training."""
         try:
             log.write(data)
         except OSError as error:
-            self._cannot_log(path, error)
+            self._record_log_error(path, error)
         else:
             self.troubles = frozenset()
 
-    def _cannot_log(self, path: Path, error: OSError) -> None:
+    def _record_log_error(self, path: Path, error: OSError) -> None:
         self.troubles = frozenset({f"{path.parent} cannot take logs: {error.strerror}"})
 
     @property
     def running(self) -> set[str]:
-        """The islands that have a process now."""
+        """The islands that have a running process."""
         return set(self._running)
 
     def terminate(self, island: str) -> None:
-        """Ask an island to end."""
-        self._asked.add(island)
+        """Sends SIGTERM to an island's processes."""
+        self._terminating.add(island)
         self._signal(island, signal.SIGTERM)
 
     def kill(self, island: str) -> None:
-        """End an island at once, with all that it started."""
+        """Sends SIGKILL to an island's processes and their subprocesses."""
         self._signal(island, signal.SIGKILL)
 
     def end(self, island: str) -> None:
-        """End an island whose processes on other machines have failed. Those here that fail
-        themselves get a moment to say why."""
+        """Kills an island that has failed on another machine, letting local tracebacks finish."""
         if island in self._running:
-            self._end_the_rest(island, self._running[island])
+            self._kill_remaining(island, self._running[island])
 
     def close(self) -> None:
-        """Kill what still runs, and wait until it is gone."""
+        """Kills the remaining processes and waits for them."""
         for island, children in list(self._running.items()):
             self.kill(island)
             for child in children:
@@ -172,16 +171,16 @@ class Children:
         self._reap()
         self._loop.remove_signal_handler(signal.SIGCHLD)
 
-    def _signal(self, island: str, number: signal.Signals) -> None:
+    def _signal(self, island: str, signum: signal.Signals) -> None:
         for child in self._running.get(island, []):
-            if number == signal.SIGKILL:
+            if signum == signal.SIGKILL:
                 child.is_killed |= not _has_ended(child)
                 _kill_group(child.process.pid)
-            # Nobody but _reap waits for it, so the process id is still its own.
-            os.kill(child.process.pid, number)
+            # Only _reap waits for the child, so its pid cannot have been reused.
+            os.kill(child.process.pid, signum)
 
     def _read(self, child: _Child) -> bool:
-        """Take one piece of output; return whether there may be more."""
+        """Reads one chunk of output. Returns whether there may be more."""
         try:
             data = os.read(child.output, READ_BYTES)
         except BlockingIOError:
@@ -191,7 +190,7 @@ class Children:
             return False
         self._write_log(child.log, child.log_path, data)
         *lines, child.partial = (child.partial + data).split(b"\n")
-        if len(child.partial) > LONGEST_LINE_BYTES:
+        if len(child.partial) > MAX_LINE_BYTES:
             lines.append(child.partial)
             child.partial = b""
         for line in lines:
@@ -199,9 +198,9 @@ class Children:
         return True
 
     def _emit(self, child: _Child, line: bytes) -> None:
-        text = line[:LONGEST_LINE_BYTES].decode("utf-8", errors="replace")
-        if begins(text):
-            child.traced_s = self._loop.time()
+        text = line[:MAX_LINE_BYTES].decode("utf-8", errors="replace")
+        if starts_traceback(text):
+            child.traceback_at_s = self._loop.time()
         child.tail.append(text)
         self._on_line(child.label, text)
 
@@ -210,13 +209,14 @@ class Children:
             pid = child.process.pid
             if not _has_ended(child):
                 continue
-            # What the script left running must not outlive it, nor hold its output open.
+            # The script's subprocesses must not outlive it or keep its pipe open.
             _kill_group(pid)
             child.process.wait()
-            self._end_output(child)
-            self._ended(child)
+            self._drain_output(child)
+            self._handle_exit(child)
 
-    def _ended(self, child: _Child) -> None:
+    def _handle_exit(self, child: _Child) -> None:
+        """Records an exit. After an island's last one, reports the likeliest cause of failure."""
         island, exit_ = child.island, _exit_of(child, self._loop.time())
         others = self._running[island]
         others.remove(child)
@@ -226,25 +226,30 @@ class Children:
         if not others:
             del self._running[island]
             failed = self._failed.pop(island, [exit_])
-            self._on_exit(min(failed, key=lambda one: (one.is_of_others, one.failed_s)))
-        elif island in self._failed and island not in self._asked:
-            self._end_the_rest(island, others)
+            self._on_exit(min(failed, key=lambda e: (e.is_secondary, e.failed_s)))
+        elif island in self._failed and island not in self._terminating:
+            self._kill_remaining(island, others)
 
-    def _end_the_rest(self, island: str, others: list[_Child]) -> None:
-        """Kill an island's other processes; those that fail themselves get a moment to say why."""
-        since_s = self._loop.time() - DYING_S
-        failing = [child.traced_s for child in others if (child.traced_s or -math.inf) > since_s]
+    def _kill_remaining(self, island: str, others: list[_Child]) -> None:
+        """Kills an island's other processes, after a grace period if any is printing a
+        traceback."""
+        since_s = self._loop.time() - TRACEBACK_GRACE_S
+        failing = [
+            child.traceback_at_s
+            for child in others
+            if (child.traceback_at_s or -math.inf) > since_s
+        ]
         if not failing:
             self.kill(island)
             return
 
-        def later() -> None:
-            if self._running.get(island) is others:  # and not those of the next start
+        def kill_unless_restarted() -> None:
+            if self._running.get(island) is others:  # The island has not restarted meanwhile.
                 self.kill(island)
 
-        self._loop.call_later(DYING_S, later)
+        self._loop.call_later(TRACEBACK_GRACE_S, kill_unless_restarted)
 
-    def _end_output(self, child: _Child) -> None:
+    def _drain_output(self, child: _Child) -> None:
         pieces = 0
         # The bound exceeds a pipe's size, and ends the loop even if another process still writes.
         while pieces < 64 and self._read(child):
@@ -257,7 +262,10 @@ class Children:
 
 
 def _has_ended(child: _Child) -> bool:
-    """Check without reaping, so that the process id stays reserved until its group is killed."""
+    """Returns whether a child has exited, without reaping it.
+
+    Its pid thus stays reserved until its process group has been killed.
+    """
     state = os.waitid(os.P_PID, child.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     return state is not None
 
@@ -270,7 +278,7 @@ def _kill_group(leader: int) -> None:
 def _exit_of(child: _Child, now_s: float) -> Exit:
     status = child.process.returncode
     tail = tuple(child.tail)
-    said = last_word(tail) if status > 0 else ""
+    message = exit_message(tail) if status > 0 else ""
     return Exit(
         island=child.island,
         label=child.label,
@@ -279,8 +287,8 @@ def _exit_of(child: _Child, now_s: float) -> Exit:
         signal=max(0, -status),
         log=child.log_path,
         tail=tail,
-        failure=failure(tail) if status > 0 and not said else None,
-        said=said,
-        refused=said if status == NOT_WANTED else "",
-        failed_s=now_s if status < 0 or child.traced_s is None else child.traced_s,
+        failure=parse_failure(tail) if status > 0 and not message else None,
+        said=message,
+        refused=message if status == NOT_WANTED else "",
+        failed_s=now_s if status < 0 or child.traceback_at_s is None else child.traceback_at_s,
     )

@@ -1,4 +1,4 @@
-"""`atoll run --elastic`: the islands of this job are the workers of one elastic island."""
+"""Options of `atoll run --elastic`, which supervises each elastic worker like an island."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import click
 def with_workers(
     given: dict[str, object], *, elastic: bool, workers: int | None
 ) -> dict[str, object]:
-    """Translate --elastic and --workers into ordinary options.
+    """Translates --elastic and --workers into ordinary settings.
 
-    Raises UsageError for what makes no sense.
-
-    All workers must compute alike, so all have one thread unless the user says otherwise.
+    Workers default to one thread each, so that all compute identical results. Raises UsageError for
+    contradictory options.
     """
     if not elastic:
         if workers is not None:

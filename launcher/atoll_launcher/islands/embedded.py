@@ -14,13 +14,13 @@ from atoll.control.server_options import ServerOptions, job_options
 from atoll.store.locate import open_store
 from atoll.trust.exposure import check_coordinator
 
-# Islands that shall be found under these addresses are found on this machine.
+# Local islands reach a coordinator that listens on a wildcard address through loopback.
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EmbeddedCoordinator:
-    """Configures the coordinator. Port 0 is any free one; `metrics_port` -1 turns metrics off."""
+    """The coordinator's options. Port 0 picks a free port; `metrics_port` -1 turns metrics off."""
 
     job: str
     listen: str
@@ -28,20 +28,20 @@ class EmbeddedCoordinator:
     store: str
     metrics_port: int
     authority: Path | None = None
-    """With this authority's folder, the coordinator requires certificates."""
+    """Directory of the job's certificate authority. If set, clients need certificates."""
     insecure: bool = False
     busy_s: float = BUSY_S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Running:
-    """Says where the coordinator listens. `metrics_port` is 0 if metrics are off."""
+class RunningCoordinator:
+    """The address of a running coordinator. `metrics_port` is 0 if metrics are off."""
 
     address: str
     metrics_port: int
 
 
-def _trust(authority: Path | None) -> dict[str, Any]:
+def _tls_options(authority: Path | None) -> dict[str, Any]:
     if authority is None:
         return {}
     from atoll.coordinator import trust_options
@@ -50,8 +50,8 @@ def _trust(authority: Path | None) -> dict[str, Any]:
 
 
 @contextlib.asynccontextmanager
-async def hosted(wanted: EmbeddedCoordinator) -> AsyncIterator[Running]:
-    """Run the coordinator as long as the context lasts. Raises ConfigError when it cannot start."""
+async def hosted(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoordinator]:
+    """Runs a coordinator for the duration of the context. Raises ConfigError if it cannot start."""
     check_coordinator(
         listen=wanted.listen,
         advertise="",
@@ -63,7 +63,7 @@ async def hosted(wanted: EmbeddedCoordinator) -> AsyncIterator[Running]:
             coordinator=job_options(wanted.job, wanted.min_islands, wanted.busy_s),
             listen=wanted.listen,
             store=open_store(wanted.store, job=wanted.job),
-            **_trust(wanted.authority),
+            **_tls_options(wanted.authority),
         )
     )
     port = await server.start()
@@ -74,6 +74,6 @@ async def hosted(wanted: EmbeddedCoordinator) -> AsyncIterator[Running]:
         host = parse_address(wanted.listen)[0]
         host = ANY_HOST.get(host, host)
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        yield Running(address=address, metrics_port=metrics_port)
+        yield RunningCoordinator(address=address, metrics_port=metrics_port)
     finally:
         await server.stop("the launcher that hosts the coordinator has ended")

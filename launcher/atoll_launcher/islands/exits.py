@@ -1,4 +1,4 @@
-"""Describes how an island ended, and why."""
+"""The record of how and why an island's processes ended."""
 
 from __future__ import annotations
 
@@ -6,17 +6,24 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from atoll_launcher.islands.traces import Failure, is_of_others
+from atoll_launcher.islands.traces import Failure, is_secondary_error
 from atoll_launcher.watch.events import signal_name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exit:
-    """Describes how an island ended, by the process that caused the failure or else the last one.
+    """The exit of the process that made an island fail, or else of its last process.
 
-    `label`: what the process is called by. `failure`: the error that ended it; `said`: what it said
-    in place of a traceback. `tail`: the last lines that it printed. `refused`: why the job does not
-    want it any more, in its own words. `failed_s`: when it began to fail, on the loop's clock."""
+    `node_links` sends these fields to other launchers by name.
+
+    Attributes:
+        label: The name of the process in logs and output.
+        tail: The last lines that it printed.
+        failure: The uncaught exception that ended it, if any.
+        said: A one-line explanation that replaces a traceback, if any.
+        refused: Why the job refuses the island, as the process reported it.
+        failed_s: When it began to fail, on the event loop's clock.
+    """
 
     island: str
     label: str
@@ -32,12 +39,12 @@ class Exit:
 
     @property
     def error(self) -> str:
-        """The line that names its error; empty: there is none."""
+        """The error line, or an empty string if there is none."""
         return self.said or (self.failure.error if self.failure else "")
 
     @property
     def cause(self) -> str:
-        """Why it ended, in one line, with the place in the user's program."""
+        """A one-line explanation of the exit, with the location in the user's program."""
         if self.said or self.failure:
             return self.said or str(self.failure)
         if self.signal == signal.SIGKILL:
@@ -47,8 +54,8 @@ class Exit:
         return f"ended with exit code {self.code}, without a traceback"
 
     @property
-    def is_of_others(self) -> bool:
+    def is_secondary(self) -> bool:
         """Whether this failure looks like the consequence of another one."""
-        if self.signal == signal.SIGABRT:  # a watchdog of NCCL's
-            return any(map(is_of_others, self.tail))
-        return bool(self.said) or (self.failure is not None and self.failure.is_of_others)
+        if self.signal == signal.SIGABRT:  # NCCL's watchdog aborts the process.
+            return any(map(is_secondary_error, self.tail))
+        return bool(self.said) or (self.failure is not None and self.failure.is_secondary)

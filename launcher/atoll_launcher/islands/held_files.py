@@ -1,7 +1,7 @@
 """Keeps anonymous files open, so that their memory outlives the islands' processes.
 
-A process that is started again finds what the one before it had of the shared state
-(atoll.state.held_memory), and fetches only what has changed since.
+A restarted process finds its predecessor's copy of the shared state in such a file
+(`atoll.state.held_memory`), and fetches only the parts that have changed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ class HeldFiles:
         self._files: dict[str, int] = {}
 
     def variables(self, label: str) -> dict[str, str]:
-        """Return the variable that names a process's file, if the system has memfd_create."""
+        """Returns the variable that names a process's file, if the system has memfd_create."""
         if not hasattr(os, "memfd_create"):
             return {}
         if label not in self._files:

@@ -1,4 +1,4 @@
-"""Describes what one `atoll run` is to run."""
+"""The resolved configuration of one `atoll run`. `run.py` builds it and `job.py` executes it."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from atoll_launcher.settings import IslandPlan
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobPlan:
-    """Describes what to run. With `hosts`, the coordinator at `address` runs in this process.
+    """The islands to run, and the job that they belong to.
 
-    `after`: the number of the coordinator's last event before this launcher came.
+    If `hosts` is true, the coordinator at `address` runs in this process. `after` is the number of
+    the coordinator's last event before this launcher connected.
     """
 
     name: str
@@ -23,7 +24,7 @@ class JobPlan:
     after: int
     hosts: bool
     command: tuple[str, ...]
-    """Holds the script and its arguments."""
+    """The script and its arguments."""
     islands: tuple[IslandPlan, ...]
     max_restarts: int
     floor: int
@@ -32,21 +33,21 @@ class JobPlan:
     metrics_port: int
     session_variables: Mapping[str, str]
     leave_s: float = 30.0
-    """Islands get this long to leave after SIGTERM; with 0 they are stopped at once."""
+    """Time that islands get to leave after SIGTERM. With 0 they are stopped immediately."""
     hang_s: float = 0.0
-    """An island whose script takes no step for so long is started again; 0: never."""
+    """Time without a step after which an island is restarted. 0 disables this."""
     identity: Identity | None = None
-    """The launcher shows this certificate to the coordinator."""
+    """The certificate that the launcher presents to the coordinator."""
     authority: Path | None = None
-    """This authority makes join tokens if the job is hosted here."""
+    """Directory of the authority that signs join tokens, if the job is hosted here."""
     note: str = ""
-    """The user sees this text at the start."""
+    """A message to show at startup."""
     spot: str | None = None
-    """Names the cloud whose spot notices are watched."""
+    """The cloud whose spot notices to watch."""
     first_floor: int = 0
     nodes: NodePlan | None = None
-    """The only island is spread over several machines, and this is one of them."""
+    """This machine's part of a multi-node island, which is then the only island."""
 
     def log(self, island: IslandPlan, shard: int) -> Path:
-        """Return the file with all that a process prints."""
+        """Returns the path of a process's log file."""
         return self.log_dir / f"{island.label(shard)}.log"

@@ -1,7 +1,8 @@
-"""Serves a launcher's stream to the coordinator, which carries logs, the islands' states, and
-operators' orders about islands that are gone.
+"""The launcher's end of the Supervise stream to the coordinator.
 
-Thread: the launcher's loop, so that no line falls between what is read from a file and what comes.
+The stream carries log lines and island states to the coordinator, and operators' orders back.
+
+It runs on the launcher's event loop, so no line is lost between reading a log and following it.
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ from atoll_launcher.watch.observer import RETRY_S, Observer
 from atoll_launcher.watch.plain import printable
 
 PART_LINES = 200
-MOST_LINES = 10_000
+MAX_LINES = 10_000
 TAIL_BYTES = 4 << 20
 """Only this much of a log's end is read."""
-NEWS_S = 0.5
-"""Changes of the islands reach the coordinator within this time."""
+REPORT_INTERVAL_S = 0.5
+"""Interval at which changes in the islands' states are sent to the coordinator."""
 MAX_WAITING = 1000
 """When this many messages wait, further lines are dropped; the log files still have them."""
 
-_HOPELESS = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED)
+_PERMANENT_ERRORS = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogFile:
-    """Names the log of one process."""
+    """The log file of one process."""
 
     island: str
     path: Path
@@ -63,7 +64,7 @@ class LogService:
         self._parts: asyncio.Queue[pb.LogPart] = asyncio.Queue(MAX_WAITING)
 
     async def run(self) -> None:
-        """Serve until cancelled or refused by the coordinator."""
+        """Serves until cancelled or refused by the coordinator."""
         task = asyncio.current_task()
         assert task is not None
         # A stream that ends in the same moment can swallow the CancelledError.
@@ -71,13 +72,13 @@ class LogService:
             try:
                 await self._serve(self._observer.stub.Supervise())
             except grpc.aio.AioRpcError as error:
-                if error.code() in _HOPELESS:
+                if error.code() in _PERMANENT_ERRORS:
                     return
             self._followed.clear()
             await asyncio.sleep(RETRY_S)
 
     def line(self, label: str, text: str) -> None:
-        """Forward a line, which is in the log already, to the readers that follow it."""
+        """Forwards a line, already written to the log, to the readers that follow that log."""
         for request, labels in self._followed.items():
             if label in labels:
                 self._put(request, label, [text])
@@ -87,12 +88,12 @@ class LogService:
         await call.write(pb.LauncherMessage(islands=pb.LauncherIslands(names=names)))
         self._parts = asyncio.Queue(MAX_WAITING)
         await call.write(pb.LauncherMessage(news=self._news()))
-        writing = asyncio.ensure_future(self._write(call))
+        writing = asyncio.ensure_future(self._write_loop(call))
         try:
             while isinstance(command := await call.read(), pb.LauncherCommand):
                 match command.WhichOneof("body"):
                     case "read":
-                        self._read(command.read.request, command.read.what)
+                        self._handle_read(command.read.request, command.read.what)
                     case "end":
                         self._followed.pop(command.end.request, None)
                     case "dismiss":
@@ -105,34 +106,34 @@ class LogService:
                 await writing
             call.cancel()
 
-    def _read(self, request: int, what: pb.LogsRequest) -> None:
-        labels = [label for label, file in self._files.items() if what.island in ("", file.island)]
+    def _handle_read(self, request: int, query: pb.LogsRequest) -> None:
+        labels = [label for label, file in self._files.items() if query.island in ("", file.island)]
         for label in labels:
-            lines = last_lines(self._files[label].path, min(what.lines, MOST_LINES))
+            lines = last_lines(self._files[label].path, min(query.lines, MAX_LINES))
             for part in _parts(lines):
                 self._put(request, label, part)
-        if what.follow:
+        if query.follow:
             self._followed[request] = frozenset(labels)
         else:
             self._put_part(pb.LogPart(request=request, end=True))
 
     def _put(self, request: int, label: str, lines: Sequence[str]) -> None:
-        shown = pb.LogLines(label=label, lines=[printable(line) for line in lines])
-        self._put_part(pb.LogPart(request=request, lines=shown))
+        message = pb.LogLines(label=label, lines=[printable(line) for line in lines])
+        self._put_part(pb.LogPart(request=request, lines=message))
 
     def _put_part(self, part: pb.LogPart) -> None:
         with contextlib.suppress(asyncio.QueueFull):
             self._parts.put_nowait(part)
 
-    async def _write(self, call: Any) -> None:
-        """A stream takes one message at a time."""
-        told = self._news()
+    async def _write_loop(self, call: Any) -> None:
+        """Sends log parts and changed reports. A stream allows only one writer at a time."""
+        last_sent = self._news()
         while True:
             with contextlib.suppress(TimeoutError):
-                part = await asyncio.wait_for(self._parts.get(), NEWS_S)
+                part = await asyncio.wait_for(self._parts.get(), REPORT_INTERVAL_S)
                 await call.write(pb.LauncherMessage(part=part))
-            if (news := self._news()) != told:
-                told = news
+            if (news := self._news()) != last_sent:
+                last_sent = news
                 await call.write(pb.LauncherMessage(news=news))
 
 
@@ -142,7 +143,7 @@ def _parts(lines: Sequence[str]) -> Iterator[Sequence[str]]:
 
 
 def last_lines(path: Path, count: int) -> list[str]:
-    """Return the last whole lines of a file; none when there is no such file."""
+    """Returns the last `count` complete lines of a file, or no lines if it cannot be read."""
     try:
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)

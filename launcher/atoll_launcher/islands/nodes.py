@@ -2,13 +2,13 @@
 
 The first node's launcher runs this pure state machine.
 
-    every launcher is ready -> all start, with one port for their process group
-    processes of one node fail, or its launcher is gone -> all others end theirs
-    one is asked to leave -> all leave
-    the processes of all nodes have ended -> all launchers that are left hear how, and judge alike
+    all launchers are ready             -> all start, with one port for their process group
+    a node fails or loses its launcher  -> the others kill their processes
+    a node is asked to leave            -> all leave
+    all nodes' processes have ended     -> every remaining launcher receives the same cause
 
-Messages go in with the node's rank, and come out with it; connections are the shell's
-(`atoll_launcher.islands.node_links`).
+Each message is paired with the rank of its sender or recipient. `node_links` owns the connections.
+It serializes messages by class and field name, so renaming one changes the wire format.
 """
 
 from __future__ import annotations
@@ -36,27 +36,26 @@ class Ended:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gone:
-    """A launcher does not go on: it was stopped by its user, or has given up. It says so itself; to
-    the others it means that the island does not start again."""
+    """A launcher has quit, because its user stopped it or it gave up. The island cannot restart."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leave:
-    """A node was asked to leave, by SIGTERM: the island leaves on all nodes. Goes both ways."""
+    """A node has received SIGTERM, so the island leaves on all nodes. Sent in both directions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Begin:
-    """Start the processes. `port`: on the first node, for their process group."""
+    """Start the processes. Their process group meets at `port` on the first node."""
 
     port: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stop:
-    """End the processes: those of another node have failed."""
+    """Kill the processes, because another node has failed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,102 +71,108 @@ ToNode = Begin | Stop | Over | Leave | Gone
 
 
 @dataclass(slots=True, kw_only=True)
-class _Start:
-    """Describes one start of the island."""
+class _Attempt:
+    """One attempt to run the island, from Begin to Over."""
 
     running: set[int]
     lost: set[int] = field(default_factory=set)
-    """These nodes lost their connection during this start and are not told how it ended."""
+    """Nodes that disconnected during this attempt. They do not receive Over."""
     stopped: bool = False
     exits: list[tuple[int, Exit]] = field(default_factory=list)
-    """Lists the exits as they arrived, each with a rank. The lowest rank is the cause."""
+    """(priority, exit) in order of arrival. The first with the lowest number is the cause."""
 
-    def end(self, node: int, exit_: Exit, *, is_lost: bool) -> None:
+    def record_exit(self, node: int, exit_: Exit, *, is_lost: bool) -> None:
         self.running.discard(node)
         if is_lost:
-            rank = 1
+            priority = 1
         elif not (exit_.code or exit_.signal):
-            rank = 4
+            priority = 4
         elif self.stopped and exit_.signal == signal.SIGKILL:
-            rank = 3  # its launcher did that, when it was told to
+            priority = 3  # Its launcher killed it in response to Stop.
         else:
-            rank = 2 if exit_.is_of_others else 0
-        self.exits.append((rank, exit_))
+            priority = 2 if exit_.is_secondary else 0
+        self.exits.append((priority, exit_))
 
     def cause(self) -> Exit:
-        return min(self.exits, key=lambda one: one[0])[1]
+        return min(self.exits, key=lambda entry: entry[0])[1]
 
 
 class Nodes:
-    """Tracks the nodes of one island, by rank. `port()` returns a free port of the first one."""
+    """Tracks the nodes of one island by rank. `port()` returns a free port on the first node."""
 
     def __init__(self, island: str, count: int, port: Callable[[], int]) -> None:
         self._island, self._count, self._port = island, count, port
         self._ready: set[int] = set()
-        self._start: _Start | None = None
-        self._gone = ""
+        self._attempt: _Attempt | None = None
+        self._quit_reason = ""
 
     @property
     def missing(self) -> list[int]:
-        """The nodes that a start waits for."""
-        busy = self._ready if self._start is None else range(self._count)
+        """The nodes that are not yet ready to start."""
+        busy = self._ready if self._attempt is None else range(self._count)
         return [node for node in range(self._count) if node not in busy]
 
     def handle(self, node: int, message: FromNode) -> list[tuple[int, ToNode]]:
-        """Take what a node's launcher says; return what to tell whom."""
+        """Handles a message from `node`, and returns the (recipient, message) pairs to send."""
         match message:
             case Ready():
-                if self._gone:
-                    return [(node, Gone(why=self._gone))]
+                if self._quit_reason:
+                    return [(node, Gone(why=self._quit_reason))]
                 self._ready.add(node)
-                return self._begin()
+                return self._maybe_begin()
             case Ended():
-                return self._ended(node, message.exit)
+                return self._handle_exit(node, message.exit)
             case Leave():
                 return [(other, message) for other in range(self._count) if other != node]
             case Gone():
-                self._gone = self._gone or f"node {node} does not go on: {message.why}"
+                self._quit_reason = (
+                    self._quit_reason or f"node {node} does not go on: {message.why}"
+                )
                 self._ready.discard(node)
-                told = [(other, Gone(why=self._gone)) for other in sorted(self._ready)]
+                notices = [(other, Gone(why=self._quit_reason)) for other in sorted(self._ready)]
                 self._ready.clear()
-                return [*told, *self.lost(node, message.why)]
+                return [*notices, *self.lost(node, message.why)]
             case _:
                 assert_never(message)
 
     def lost(self, node: int, why: str) -> list[tuple[int, ToNode]]:
-        """The connection to a node's launcher has ended, and its processes with it."""
+        """Handles the loss of a node's launcher, whose processes die with it."""
         self._ready.discard(node)
-        if self._start is not None:
-            self._start.lost.add(node)
-        return self._ended(node, gone(self._island, node, why), is_lost=True)
+        if self._attempt is not None:
+            self._attempt.lost.add(node)
+        return self._handle_exit(node, synthetic_exit(self._island, node, why), is_lost=True)
 
-    def _begin(self) -> list[tuple[int, ToNode]]:
-        if self._start is not None or len(self._ready) < self._count:
+    def _maybe_begin(self) -> list[tuple[int, ToNode]]:
+        if self._attempt is not None or len(self._ready) < self._count:
             return []
         self._ready.clear()
-        self._start = _Start(running=set(range(self._count)))
+        self._attempt = _Attempt(running=set(range(self._count)))
         begin = Begin(port=self._port())
         return [(node, begin) for node in range(self._count)]
 
-    def _ended(self, node: int, exit_: Exit, *, is_lost: bool = False) -> list[tuple[int, ToNode]]:
-        start = self._start
-        if start is None or node not in start.running:
+    def _handle_exit(
+        self, node: int, exit_: Exit, *, is_lost: bool = False
+    ) -> list[tuple[int, ToNode]]:
+        attempt = self._attempt
+        if attempt is None or node not in attempt.running:
             return []
-        start.end(node, exit_, is_lost=is_lost)
-        if start.running:
-            if start.stopped or not (exit_.code or exit_.signal):
+        attempt.record_exit(node, exit_, is_lost=is_lost)
+        if attempt.running:
+            if attempt.stopped or not (exit_.code or exit_.signal):
                 return []
-            start.stopped = True
-            return [(other, Stop()) for other in sorted(start.running)]
-        self._start = None
-        over = Over(exit=start.cause(), is_final=bool(self._gone))
-        told = [node for node in range(self._count) if node not in start.lost]
-        return [*((node, over) for node in told), *self._begin()]
+            attempt.stopped = True
+            return [(other, Stop()) for other in sorted(attempt.running)]
+        self._attempt = None
+        over = Over(exit=attempt.cause(), is_final=bool(self._quit_reason))
+        connected = [node for node in range(self._count) if node not in attempt.lost]
+        return [*((node, over) for node in connected), *self._maybe_begin()]
 
 
-def gone(island: str, node: int | None, why: str) -> Exit:
-    """Return what stands for the exit of a node whose launcher cannot tell it, or of the island.
-    It is no failure of the script's."""
+def synthetic_exit(island: str, node: int | None, why: str) -> Exit:
+    """Returns a synthetic exit for an unreachable node, or for the island if `node` is None.
+
+    It looks like a SIGKILL, so that it does not count as a failure of the script.
+    """
     return Exit(
         island=island,
         label=island if node is None else f"node {node} of {island}",

@@ -12,11 +12,11 @@ from atoll.errors import ConfigError
 from atoll.trust.exposure import is_loopback
 
 SIOCGIFADDR = 0x8915
-"""Asks the kernel for an interface's IPv4 address (netdevice(7))."""
+"""The ioctl that returns an interface's IPv4 address (netdevice(7))."""
 
 
 def address_towards(host: str) -> str:
-    """Return this machine's address on the way to `host`. Raises ConfigError when there is none."""
+    """Returns the local address that routes to `host`. Raises ConfigError if there is no route."""
     try:
         family, kind, _, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
@@ -27,7 +27,7 @@ def address_towards(host: str) -> str:
 
 
 def interface_of(address: str) -> str | None:
-    """Return the name of the interface that has an IPv4 address; None for others."""
+    """Returns the name of the interface with the IPv4 `address`, or None if there is none."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             try:
@@ -40,7 +40,7 @@ def interface_of(address: str) -> str | None:
 
 
 def gloo_variables(addresses: Sequence[str]) -> dict[str, str]:
-    """Return the variables that make gloo listen where the island's other machines reach this one.
+    """Returns the variables that make gloo listen where the island's other machines reach this one.
 
     `addresses` are the local ends of the connections between the launchers. Gloo itself would
     resolve the host name, which Debian and Ubuntu map to 127.0.1.1.
@@ -50,17 +50,17 @@ def gloo_variables(addresses: Sequence[str]) -> dict[str, str]:
 
 
 def warn_of_loopback(hosts: Mapping[str, str]) -> None:
-    """Warn of each option whose host is meant for other machines but resolves to loopback."""
+    """Warns of each option whose host is meant for other machines but resolves to loopback."""
     for option, host in hosts.items():
         if is_loopback(host) and host != "127.0.1.1":  # `hostname -i` prints this address.
             continue
         try:
-            found = [str(entry[4][0]) for entry in socket.getaddrinfo(host.strip("[]"), None)]
+            ips = [str(entry[4][0]) for entry in socket.getaddrinfo(host.strip("[]"), None)]
         except (OSError, ValueError):
             continue  # The attempt to listen reports it.
-        if all(map(is_loopback, found)):
+        if all(map(is_loopback, ips)):
             print(
-                f"atoll: warning: {option} {host} is {found[0]} here (see /etc/hosts), which no "
+                f"atoll: warning: {option} {host} is {ips[0]} here (see /etc/hosts), which no "
                 "other machine reaches; use 0.0.0.0 or an address from hostname -I",
                 file=sys.stderr,
             )

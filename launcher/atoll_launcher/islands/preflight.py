@@ -1,4 +1,4 @@
-"""Checks for mistakes before anything starts. Each error is one line that says what to do."""
+"""Checks and preparations before any island starts. Each error is one line with a remedy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from atoll_launcher.exit_codes import LauncherError
 
 
 def check_script(script: str) -> None:
-    """Raise LauncherError unless `script` is a file that can be read."""
+    """Raises LauncherError unless `script` is a file that can be read."""
     path = Path(script)
     if not path.exists():
         raise LauncherError(f"script not found: {script}; check the path (this is {Path.cwd()})")
@@ -27,7 +27,7 @@ def check_script(script: str) -> None:
 
 
 def check_module(module: str) -> None:
-    """Raise LauncherError unless `python -m` finds the module's top package; import nothing."""
+    """Raises LauncherError unless `python -m` finds the module's top package. Imports nothing."""
     if "/" in module or module.endswith(".py") or not all(module.split(".")):
         raise LauncherError(f"-m {module}: expected a name like package.train; a file needs no -m")
     top = module.partition(".")[0]
@@ -43,7 +43,7 @@ def check_module(module: str) -> None:
 
 
 def check_environment(env: Mapping[str, str]) -> None:
-    """Raise LauncherError for a variable under which islands would hang."""
+    """Raises LauncherError if an environment variable would make the islands hang."""
     value = env.get("GRPC_ENABLE_FORK_SUPPORT", "")
     if value.lower() in {"1", "true", "yes", "on"}:
         raise LauncherError(
@@ -53,14 +53,16 @@ def check_environment(env: Mapping[str, str]) -> None:
 
 
 def check_port(host: str, port: int, option: str, *, is_fixed: bool = False) -> None:
-    """Raise LauncherError when the address cannot be listened on; port 0 is any free port, unless
-    others must know it before."""
+    """Raises LauncherError, naming `option`, if the address cannot be listened on.
+
+    `is_fixed` means that other machines must know the port, so the error does not suggest port 0.
+    """
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
         with socket.socket(family, kind, protocol) as probe:
-            # As servers do: connections that linger from an earlier run are no obstacle.
+            # Like a real server, ignore connections that linger from an earlier run.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
             probe.listen(1)
@@ -74,26 +76,26 @@ def check_port(host: str, port: int, option: str, *, is_fixed: bool = False) -> 
 
 
 def free_port() -> int:
-    """Return a port of this machine that nobody listens on now."""
+    """Returns a local port that is currently unused."""
     with socket.socket() as probe:
         probe.bind(("", 0))
         return int(probe.getsockname()[1])
 
 
 def job_name(script: str) -> str:
-    """Return the name of a job that was given none: its script's."""
+    """Returns the default job name, derived from the script's file name."""
     return re.sub(r"[^A-Za-z0-9_.-]+", "-", Path(script).stem).strip("-.") or "job"
 
 
 def make_log_dir(chosen: Path | None, job: str) -> Path:
-    """Make the folder for the islands' logs and return its absolute path."""
+    """Creates the log directory, by default under `.atoll`, and returns its absolute path."""
     try:
         if chosen is not None:
             chosen.mkdir(parents=True, exist_ok=True)
             return chosen.resolve()
         base = Path(".atoll")
         base.mkdir(exist_ok=True)
-        # Logs are nobody's source code.
+        # Keep the logs out of the user's repository.
         (base / ".gitignore").write_text("*\n")
         stem = f"{job}-{time.strftime('%Y%m%d-%H%M%S')}"
         for number in range(1, 1000):

@@ -19,8 +19,8 @@ from atoll.trust.exposure import check_island
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands import preflight
-from atoll_launcher.islands.accelerator_shares import AcceleratorShares, Wanted
-from atoll_launcher.islands.advice import what_to_do
+from atoll_launcher.islands.accelerator_shares import AcceleratorRequest, AcceleratorShares
+from atoll_launcher.islands.advice import advice_for
 from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.job import Job
@@ -35,13 +35,13 @@ from atoll_launcher.trust.access import Access, access_of
 from atoll_launcher.watch import ended_jobs, running_jobs
 from atoll_launcher.watch.display import make_display
 from atoll_launcher.watch.events import EventsFile
-from atoll_launcher.watch.observer import History, fetch_history, fetch_status
+from atoll_launcher.watch.observer import PastEvents, fetch_history, fetch_status
 from atoll_launcher.watch.plain import printable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRequest:
-    """Holds the command line. `join` is the coordinator's address, or None if standalone."""
+    """The parsed command line. `join` is the coordinator's address, or None if standalone."""
 
     settings: AllSettings
     join: str | None
@@ -52,7 +52,7 @@ class RunRequest:
 
 
 def run(request: RunRequest) -> int:
-    """Run the job and return the exit code. Raises LauncherError before anything is started."""
+    """Runs the job and returns the exit code. Raises LauncherError if a preflight check fails."""
     settings = request.settings.run.value
     for warning in request.settings.warnings:
         print(f"atoll: warning: {warning}", file=sys.stderr)
@@ -69,22 +69,23 @@ def run(request: RunRequest) -> int:
     check_exposure(request.settings, trusted=access.identity is not None)
     events = EventsFile(settings.events) if settings.events else None
     try:
-        verdict, failure, is_shown = asyncio.run(_run(request, settings, access, events))
+        outcome, failure, is_shown = asyncio.run(_run(request, settings, access, events))
     finally:
         if events is not None:
             events.close()
-    if verdict.code not in (exit_codes.OK, 130, 143, 129):
-        explain(verdict, failure, is_shown)
-    elif verdict.code == exit_codes.OK and failure is not None:
+    if outcome.code not in (exit_codes.OK, *exit_codes.BY_SIGNAL):
+        explain_failure(outcome, failure, is_shown)
+    elif outcome.code == exit_codes.OK and failure is not None:
         print(
-            f"atoll: an island has failed, and was missing at the end; {_named(failure)}",
+            "atoll: an island has failed, and was missing at the end; "
+            f"{_describe_failure(failure)}",
             file=sys.stderr,
         )
-    return verdict.code
+    return outcome.code
 
 
 def check_exposure(settings: AllSettings, *, trusted: bool) -> None:
-    """Refuse a multi-node island that would listen beyond loopback without a certificate.
+    """Refuses a multi-node island that would listen beyond loopback without a certificate.
 
     Raises ConfigError.
     """
@@ -117,65 +118,66 @@ def _check_ports(settings: RunSettings, hosts: bool) -> None:
 async def _run(
     request: RunRequest, settings: RunSettings, access: Access, events: EventsFile | None
 ) -> tuple[Finish, Exit | None, bool]:
-    """Return the verdict, the failure worth showing, and whether its lines were shown already."""
-    async with _coordinator(request, settings, access) as found:
-        log_dir = preflight.make_log_dir(settings.log_dir, found.name)
-        wanted = Wanted(
+    """Returns the outcome, the failure to show, and whether its output was already displayed."""
+    async with _coordinator(request, settings, access) as contact:
+        log_dir = preflight.make_log_dir(settings.log_dir, contact.name)
+        wanted = AcceleratorRequest(
             islands=settings.islands,
             processes=settings.nproc_per_node,
             each=settings.accelerators,
         )
         shares = AcceleratorShares(wanted, os.environ)
-        plan = _plan(request, settings, access, found, log_dir, shares)
+        plan = _make_plan(request, settings, access, contact, log_dir, shares)
         operator = None if settings.authority is None else settings.authority / "operator"
-        own = access.folder if operator is None else operator
+        tls_dir = access.folder if operator is None else operator
         with (
             contextlib.closing(shares),
             open_outlets(
-                found.name, log_dir, track=settings.track, notify=settings.notify, events=events
+                contact.name, log_dir, track=settings.track, notify=settings.notify, events=events
             ) as outlets,
             contextlib.closing(
-                make_display(found.name, plain=settings.plain, quiet=settings.quiet)
+                make_display(contact.name, plain=settings.plain, quiet=settings.quiet)
             ) as display,
-            running_jobs.told(found.address, own, operates=operator is not None),
+            running_jobs.register(contact.address, tls_dir, operates=operator is not None),
         ):
             job = Job(plan, display, outlets)
-            verdict, failure = await job.run()
-            why = _named(failure) if verdict.code and failure is not None else ""
-            _remember(plan, verdict, why, job.departures())
-    return verdict, failure, display.shows_output
+            outcome, failure = await job.run()
+            why = _describe_failure(failure) if outcome.code and failure is not None else ""
+            _record_end(plan, outcome, why, job.departures())
+    return outcome, failure, display.shows_output
 
 
-def _remember(plan: JobPlan, verdict: Finish, why: str, islands: dict[str, str]) -> None:
-    """Record the job's end for later calls of `atoll status` and `atoll logs`."""
-    ended_jobs.remember(
+def _record_end(plan: JobPlan, outcome: Finish, why: str, islands: dict[str, str]) -> None:
+    """Records the job's end for later calls of `atoll status` and `atoll logs`."""
+    ended_jobs.save(
         ended_jobs.EndedJob(
             job=plan.name,
             address=plan.address,
             log_dir=str(plan.log_dir),
             ended_s=time.time(),
-            code=verdict.code,
-            message="; ".join(filter(None, (verdict.message, why))),
+            code=outcome.code,
+            message="; ".join(filter(None, (outcome.message, why))),
             islands=islands,
         )
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
-    """Holds a coordinator, started or met, and the names for our islands."""
+class JobContact:
+    """The job that this launcher has started or is joining, and the names of its local islands."""
 
     name: str
     address: str
     islands: list[str]
     metrics_port: int = 0
-    history: History
+    history: PastEvents
 
 
 @contextlib.asynccontextmanager
 async def _coordinator(
     request: RunRequest, settings: RunSettings, access: Access
-) -> AsyncIterator[Found]:
+) -> AsyncIterator[JobContact]:
+    """Starts an embedded coordinator, or contacts the one given with --join."""
     if request.join is None:
         name = settings.job or preflight.job_name(request.script + ".py" * request.is_module)
         coordinator = EmbeddedCoordinator(
@@ -189,20 +191,20 @@ async def _coordinator(
             busy_s=request.settings.session.value.busy_s,
         )
         async with hosted(coordinator) as running:
-            yield Found(
+            yield JobContact(
                 name=name,
                 address=running.address,
                 islands=[f"island-{number}" for number in range(settings.islands)],
                 metrics_port=running.metrics_port,
-                history=History(),
+                history=PastEvents(),
             )
         return
     try:
         status = await fetch_status(request.join, access.identity)
     except LauncherError as error:
-        from atoll_launcher.diagnosis.doctor import why_not_joined
+        from atoll_launcher.diagnosis.doctor import diagnose_failed_join
 
-        for finding in await why_not_joined(request.join, access.identity, error):
+        for finding in await diagnose_failed_join(request.join, access.identity, error):
             print(finding, file=sys.stderr)
         raise
     if settings.job is not None and settings.job != status.job:
@@ -213,19 +215,19 @@ async def _coordinator(
         )
     history = await fetch_history(request.join, access.identity)
     if access.name:
-        islands = names_of(access.name, settings.islands)
+        islands = certified_names(access.name, settings.islands)
     elif settings.nnodes > 1:
-        islands = [name_of_nodes(settings)]
+        islands = [multi_node_island_name(settings)]
     else:
         islands = joining_names(status, history.joined, settings.islands)
-    yield Found(name=status.job, address=request.join, islands=islands, history=history)
+    yield JobContact(name=status.job, address=request.join, islands=islands, history=history)
 
 
 def joining_names(status: pb.StatusReply, seen: Iterable[str], count: int) -> list[str]:
-    """Return names for islands that join: the next free numbers of a job that is under way.
+    """Returns names for joining islands, using the next free numbers.
 
-    `seen` are all islands that ever joined: one that is away may come back under its name. Before
-    the first view, islands may be on their way that nobody knows of: those names are random.
+    `seen` lists every island that has ever joined, since an absent one may return under its name.
+    Before the first view, unknown islands may be about to register, so the names are random.
     """
     if status.epoch == 0:
         return [f"island-{secrets.token_hex(2)}{number}" for number in range(count)]
@@ -236,22 +238,22 @@ def joining_names(status: pb.StatusReply, seen: Iterable[str], count: int) -> li
     return [f"island-{first + number}" for number in range(count)]
 
 
-def name_of_nodes(settings: RunSettings) -> str:
-    """Return the name of an island over several machines: the same on all, without asking."""
+def multi_node_island_name(settings: RunSettings) -> str:
+    """Returns a multi-node island's name, which every node derives independently."""
     place = f"{settings.master_addr}-{settings.master_port}"
     return re.sub(r"[^A-Za-z0-9]+", "-", f"island-at-{place}")
 
 
-def names_of(name: str, count: int) -> list[str]:
-    """Return names for islands with a certificate: it speaks for NAME, or NAME-0, NAME-1, ..."""
+def certified_names(name: str, count: int) -> list[str]:
+    """Returns island names that a certificate for NAME covers: NAME, or NAME-0, NAME-1, ..."""
     return [name] if count == 1 else [f"{name}-{number}" for number in range(count)]
 
 
-def _plan(
+def _make_plan(
     request: RunRequest,
     settings: RunSettings,
     access: Access,
-    found: Found,
+    contact: JobContact,
     log_dir: Path,
     shares: AcceleratorShares,
 ) -> JobPlan:
@@ -261,8 +263,8 @@ def _plan(
     islands = [
         IslandPlan(
             name=island,
-            coordinator=found.address,
-            job=found.name,
+            coordinator=contact.address,
+            job=contact.name,
             metrics_port=base + first + index * shards if base > 0 else base,
             log_dir=log_dir,
             threads=threads_of(settings, os.environ),
@@ -272,19 +274,19 @@ def _plan(
             node=settings.node_rank,
             master_addr=(settings.nnodes > 1 and settings.master_addr) or "127.0.0.1",
         )
-        for index, island in enumerate(found.islands)
+        for index, island in enumerate(contact.islands)
     ]
     return JobPlan(
-        name=found.name,
-        address=found.address,
-        after=found.history.last_number,
+        name=contact.name,
+        address=contact.address,
+        after=contact.history.last_number,
         hosts=hosts,
         command=(*(["-m"] if request.is_module else []), request.script, *request.arguments),
         islands=tuple(islands),
         max_restarts=settings.max_restarts,
         floor=(settings.min_islands or 1) if hosts else 0,
         log_dir=log_dir,
-        metrics_port=found.metrics_port,
+        metrics_port=contact.metrics_port,
         session_variables={
             **request.settings.session_variables,
             **access.variables,
@@ -296,13 +298,13 @@ def _plan(
         identity=access.identity,
         authority=settings.authority if hosts else None,
         note=shares.note,
-        nodes=_nodes(settings, access, found.islands[0]),
+        nodes=_node_plan(settings, access, contact.islands[0]),
         first_floor=(settings.min_islands or settings.islands) if hosts else 0,
     )
 
 
 def threads_of(settings: RunSettings, env: Mapping[str, str]) -> int | None:
-    """Return the threads of each process, or None to keep the shell's OMP_NUM_THREADS."""
+    """Returns the thread count per process, or None to keep the shell's OMP_NUM_THREADS."""
     if settings.threads is None and env.get("OMP_NUM_THREADS"):
         return None
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
@@ -310,7 +312,7 @@ def threads_of(settings: RunSettings, env: Mapping[str, str]) -> int | None:
     return settings.threads or max(1, (cores or 1) // processes)
 
 
-def _nodes(settings: RunSettings, access: Access, island: str) -> NodePlan | None:
+def _node_plan(settings: RunSettings, access: Access, island: str) -> NodePlan | None:
     if settings.nnodes == 1 or settings.master_addr is None:
         return None
     return NodePlan(
@@ -324,21 +326,20 @@ def _nodes(settings: RunSettings, access: Access, island: str) -> NodePlan | Non
     )
 
 
-def explain(verdict: Finish, failure: Exit | None, is_shown: bool) -> None:
-    """Say on stderr why a job has failed, the cause in the last line; the failure's lines unless
-    they were shown already."""
+def explain_failure(verdict: Finish, failure: Exit | None, is_shown: bool) -> None:
+    """Prints to stderr why a job failed: the traceback unless `is_shown`, then the cause."""
     if failure is None:
         print(f"atoll: {verdict.message}", file=sys.stderr)
         return
     if not is_shown:
         for line in traceback_lines(failure.tail):
             print(f"{failure.label} | {line}", file=sys.stderr)
-    print(f"atoll: {verdict.message}; {_named(failure)}", file=sys.stderr)
+    print(f"atoll: {verdict.message}; {_describe_failure(failure)}", file=sys.stderr)
 
 
-def _named(failure: Exit) -> str:
-    """Format the process, its error, the place in the program, what to do, and the log."""
-    advice = what_to_do(failure.error)
+def _describe_failure(failure: Exit) -> str:
+    """Formats a failure as one line: process, error, location, remedy and log path."""
+    advice = advice_for(failure.error)
     log = f"log in {failure.log}" if failure.log.name else ""
     cause = f"{failure.label}: {printable(failure.cause)}"
     return "; ".join(part for part in (cause, advice, log) if part)

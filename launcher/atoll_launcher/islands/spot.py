@@ -1,7 +1,7 @@
-"""Watches a cloud's metadata service for the notice that this machine will be taken away.
+"""Watches a cloud's metadata service for the notice that this machine will be preempted.
 
-Clouds announce that by metadata, not by SIGTERM. The watcher runs only when `--spot` names a cloud.
-It polls on a thread of its own, ignores proxies and follows no redirects.
+Clouds announce preemption through metadata, not SIGTERM. The watcher runs only if `--spot` names a
+cloud. It polls on its own thread, ignores proxies and follows no redirects.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ POLL_S = 1.0
 TIMEOUT_S = 5.0
 FAILURES = 3
 """The user is warned after this many polls in a row have failed."""
-MOST_BYTES = 1 << 20
+MAX_REPLY_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Metadata:
-    """Names a cloud's metadata service."""
+    """A client of a cloud's metadata service."""
 
     cloud: str
     host: str
@@ -35,7 +35,7 @@ class Metadata:
     def fetch(
         self, path: str, headers: Mapping[str, str], *, method: str = "GET", optional: bool = False
     ) -> str:
-        """Return an item's text; an `optional` item that is absent is empty. Raises OSError."""
+        """Returns an item's text, or "" if it is `optional` and absent. Raises OSError."""
         import http.client
 
         connection = http.client.HTTPConnection(self.host, self.port, timeout=TIMEOUT_S)
@@ -43,7 +43,7 @@ class Metadata:
             connection.request(method, path, headers=headers)
             reply = connection.getresponse()
             if reply.status == 200:
-                return reply.read(MOST_BYTES).decode(errors="replace").strip()
+                return reply.read(MAX_REPLY_BYTES).decode(errors="replace").strip()
             if reply.status == 404 and optional:
                 return ""
             raise OSError(f"HTTP {reply.status} for {path}")
@@ -53,10 +53,10 @@ class Metadata:
             connection.close()
 
 
-def _aws(service: Metadata) -> str:
-    """IMDSv2 wants a session token. The item is absent until the instance is interrupted."""
-    life = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
-    token = {"X-aws-ec2-metadata-token": service.fetch("/latest/api/token", life, method="PUT")}
+def _poll_aws(service: Metadata) -> str:
+    """Polls IMDSv2, which needs a session token. The item is absent until an interruption."""
+    ttl = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
+    token = {"X-aws-ec2-metadata-token": service.fetch("/latest/api/token", ttl, method="PUT")}
     text = service.fetch("/latest/meta-data/spot/instance-action", token, optional=True)
     if not text:
         return ""
@@ -64,33 +64,35 @@ def _aws(service: Metadata) -> str:
     return f"AWS will {notice['action']} this machine at {notice['time']}"
 
 
-def _gcp(service: Metadata) -> str:
+def _poll_gcp(service: Metadata) -> str:
     text = service.fetch("/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
     return {"TRUE": "GCP preempts this machine", "FALSE": ""}[text]
 
 
-def _azure(service: Metadata) -> str:
-    """Every machine of a scale set sees the events of all, so `Resources` must name this one."""
+def _poll_azure(service: Metadata) -> str:
+    """Polls the scheduled events. They cover a whole scale set, so they are filtered by name."""
     headers = {"Metadata": "true"}
     text = service.fetch("/metadata/scheduledevents?api-version=2020-07-01", headers)
-    ends = [
-        one for one in json.loads(text)["Events"] if one["EventType"] in ("Preempt", "Terminate")
+    evictions = [
+        event
+        for event in json.loads(text)["Events"]
+        if event["EventType"] in ("Preempt", "Terminate")
     ]
-    if not ends:
+    if not evictions:
         return ""
     name = service.fetch(
         "/metadata/instance/compute/name?api-version=2021-02-01&format=text", headers
     )
-    kinds = [one["EventType"] for one in ends if name in one["Resources"]]
+    kinds = [event["EventType"] for event in evictions if name in event["Resources"]]
     return f"Azure will {kinds[0].lower()} this machine" if kinds else ""
 
 
-CLOUDS = {"aws": _aws, "gcp": _gcp, "azure": _azure}
-"""Each function returns its cloud's notice in words, or an empty text."""
+CLOUDS = {"aws": _poll_aws, "gcp": _poll_gcp, "azure": _poll_azure}
+"""Poll functions by cloud. Each returns a description of the notice, or an empty string."""
 
 
 def parse_spot(text: str) -> Metadata:
-    """Parse `CLOUD` or `CLOUD@HOST:PORT`. Raises ValueError."""
+    """Parses `CLOUD` or `CLOUD@HOST:PORT`. Raises ValueError."""
     cloud, at, address = text.strip().partition("@")
     if cloud.lower() not in CLOUDS:
         raise ValueError("expected aws, gcp or azure")
@@ -102,7 +104,7 @@ def parse_spot(text: str) -> Metadata:
 def watching(
     service: Metadata, on_notice: Callable[[str], object], on_note: Callable[[str], object]
 ) -> Iterator[None]:
-    """Poll until the first notice or the context's end. Callbacks run on the watcher's thread."""
+    """Polls until the first notice or the context's end. Callbacks run on the watcher's thread."""
     stop = threading.Event()
 
     def poll() -> None:

@@ -1,4 +1,4 @@
-"""Defines the supervisor's events and actions, which are immutable values."""
+"""The events that the supervisor handles and the actions that it returns."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ class Begin:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChildExited:
-    """An island's process ended, by `signal` if not 0. `error`: its traceback's last line; `site`:
-    equal for the same error at the same place, empty for errors that others cause."""
+    """An island's processes have ended.
+
+    `signal` is 0 after a normal exit. `error` is the last line of the traceback. `site` identifies
+    the error's type and location, and is empty if another process caused the error.
+    """
 
     island: str
     code: int
@@ -23,13 +26,13 @@ class ChildExited:
     error: str = ""
     site: str = ""
     never_joined: bool = False
-    """Its script is over, and has not taken part in the job."""
+    """Whether the script ended without ever joining the job."""
     left: str = ""
-    """Says how it left, if it was drained or an operator removed it."""
+    """How the island left, if it was drained or an operator removed it."""
     refused: str = ""
-    """Says why the job refuses it, if it does."""
+    """Why the job refuses the island, if it does."""
     is_final: bool = False
-    """It has said that trying again cannot help."""
+    """Whether a restart is known to be futile."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,48 +44,46 @@ class Joined:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Missing:
-    """An island has left the job with an error, and the others go on; its process may still run."""
+    """An island has crashed out of the job. Its process may not have exited yet."""
 
     island: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Silent:
-    """The job goes on without an island of which nothing is heard, and whose process still runs: it
-    may be stopped, or cut off."""
+    """The job has expelled an unresponsive island whose process still runs, frozen or cut off."""
 
     island: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StartAgain:
-    """An island must restart at once, because it hangs or an operator asked. Its earlier restarts
-    do not count."""
+class RestartRequested:
+    """An island must restart regardless of the limit, because it hangs or an operator asked."""
 
     island: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OthersPresent:
-    """Says how many islands that are not this launcher's take part in the job."""
+    """The number of islands in the job that belong to other launchers has changed."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobStopped:
-    """The job was stopped elsewhere: the islands leave by themselves, and soon."""
+    """The job was stopped from elsewhere. The islands will exit by themselves shortly."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequested:
-    """The user wants to stop. A second request kills the islands at once."""
+    """The user wants to stop. A second request kills the islands immediately."""
 
     exit_code: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PutOut:
+class Removed:
     """An operator has removed an island, so its process ends and is not restarted.
 
     With `is_refused` the job would not admit it again.
@@ -95,7 +96,7 @@ class PutOut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaveRequested:
-    """The islands are to leave politely, within a time."""
+    """The islands must leave the job gracefully within `within_s`."""
 
     within_s: float
     why: str = "SIGTERM"
@@ -112,11 +113,11 @@ Event = (
     | Joined
     | Missing
     | Silent
-    | StartAgain
+    | RestartRequested
     | OthersPresent
     | JobStopped
     | StopRequested
-    | PutOut
+    | Removed
     | LeaveRequested
     | Tick
 )
@@ -127,13 +128,15 @@ Event = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
+    """Start an island's processes. `attempt` is 0 the first time."""
+
     island: str
     attempt: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restarting:
-    """An announcement: `island` starts again in `wait_s`; it is restart number `attempt`."""
+    """Announce that restart number `attempt` of `island` follows in `wait_s`."""
 
     island: str
     attempt: int
@@ -142,7 +145,7 @@ class Restarting:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GaveUp:
-    """An announcement: `island` is not started again."""
+    """Announce that `island` will not be restarted."""
 
     island: str
     reason: str
@@ -150,35 +153,39 @@ class GaveUp:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Waiting:
-    """An announcement: nothing runs here, but the coordinator stays for the islands of others."""
+    """Announce what the launcher is waiting for."""
 
     message: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NoticeStop:
-    """Tell the job that it stops."""
+class AnnounceStop:
+    """Announce the stop, and stop the whole job if this launcher hosts the coordinator."""
 
     message: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terminate:
+    """Send SIGTERM to an island."""
+
     island: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kill:
+    """Send SIGKILL to an island."""
+
     island: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finish:
-    """All processes have ended. `shown` is an island whose failure is worth showing, if any."""
+    """Exit with `code`. `shown` names the island whose failure to show, if any."""
 
     code: int
     message: str
     shown: str = ""
 
 
-Action = Start | Restarting | GaveUp | Waiting | NoticeStop | Terminate | Kill | Finish
+Action = Start | Restarting | GaveUp | Waiting | AnnounceStop | Terminate | Kill | Finish

@@ -1,1 +1,5 @@
-"""`atoll bench` measures how fast islands exchange."""
+"""`atoll bench`, which measures how fast islands exchange data.
+
+Start at `bench.py`, which runs `bench_island.py` on each island. `commands.py` declares the
+options.
+"""

@@ -20,39 +20,42 @@ from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.job import Job
 from atoll_launcher.islands.job_plan import JobPlan
-from atoll_launcher.islands.run import explain
+from atoll_launcher.islands.run import explain_failure
 from atoll_launcher.islands.supervisor_events import Finish
 from atoll_launcher.measure import bench_island
-from atoll_launcher.measure.bench_report import Machine, document, print_table
-from atoll_launcher.measure.bench_request import Request, check_memory, shown_size
+from atoll_launcher.measure.bench_report import Machine, build_report, print_table
+from atoll_launcher.measure.bench_request import BenchRequest, check_memory, shown_size
 from atoll_launcher.settings import IslandPlan, load_settings
 from atoll_launcher.watch.events import Event
-from atoll_launcher.watch.verdict import Told
+from atoll_launcher.watch.verdict import LocalVerdict
 
 JOB = "bench"
 
 
-def run_allreduce(request: Request, islands: int | None, *, as_json: bool) -> int:
-    """Measure and print; return the exit code. `islands`: to be started here; None: be one."""
+def run_allreduce(request: BenchRequest, islands: int | None, *, as_json: bool) -> int:
+    """Runs the benchmark, prints the results and returns the exit code.
+
+    Starts `islands` local islands. If that is None, this process joins an existing job as one.
+    """
     before = Machine.now()
     if islands is None:
-        measurements = _in_job(request)
+        measurements = _measure_in_job(request)
         if measurements is None:
-            return exit_codes.OK  # the oldest island prints
+            return exit_codes.OK  # Only the oldest island prints.
     else:
-        code, measurements = _standalone(request, islands)
+        code, measurements = _measure_standalone(request, islands)
         if measurements is None:
             return code
     standalone = islands is not None
-    shown = document(request, measurements, before, Machine.now(), standalone=standalone)
+    report = build_report(request, measurements, before, Machine.now(), standalone=standalone)
     if as_json:
-        print(json.dumps(shown, indent=2))
+        print(json.dumps(report, indent=2))
     else:
-        print_table(shown)
+        print_table(report)
     return exit_codes.OK
 
 
-def _in_job(request: Request) -> list[Measurement] | None:
+def _measure_in_job(request: BenchRequest) -> list[Measurement] | None:
     if not os.environ.get("ATOLL_COORDINATOR"):
         raise MisuseError(
             "not inside a job (ATOLL_COORDINATOR is not set); "
@@ -61,11 +64,10 @@ def _in_job(request: Request) -> list[Measurement] | None:
     return bench_island.measure(request)
 
 
-# --- islands of our own ---------------------------------------------------------------------------
-
-
-def _standalone(request: Request, islands: int) -> tuple[int, list[Measurement] | None]:
-    """Return the exit code, and the results when it is 0."""
+def _measure_standalone(
+    request: BenchRequest, islands: int
+) -> tuple[int, list[Measurement] | None]:
+    """Runs local islands. Returns the exit code and, on success, the measurements."""
     given = {"islands": islands, "metrics_port": -1, "threads": 1, "listen": "127.0.0.1:0"}
     settings = load_settings(None, os.environ, given)
     for warning in settings.warnings:
@@ -75,30 +77,30 @@ def _standalone(request: Request, islands: int) -> tuple[int, list[Measurement] 
     folder = Path(tempfile.mkdtemp(prefix="atoll-bench-"))
     result = folder / "result.json"
     display = _Progress(request)
-    keep = True
+    keep_logs = True
     try:
         try:
-            verdict, failure = asyncio.run(_run(request, islands, folder, result, display))
+            outcome, failure = asyncio.run(_run(request, islands, folder, result, display))
         finally:
             display.close()
-        keep = False
+        keep_logs = False
         if result.exists():
             return exit_codes.OK, bench_island.read_results(result)
-        if verdict.code == exit_codes.OK:
+        if outcome.code == exit_codes.OK:
             raise LauncherError("the islands have ended without a result", exit_codes.WORKER_FAILED)
-        if verdict.code not in (130, 143, 129):
-            keep = True  # their logs are named in what is printed
-            explain(verdict, failure, False)
-        return verdict.code, None
+        if outcome.code not in exit_codes.BY_SIGNAL:
+            keep_logs = True  # The error message refers to the logs.
+            explain_failure(outcome, failure, False)
+        return outcome.code, None
     except AtollError as error:
         raise LauncherError(str(error)) from None
     finally:
-        if not keep:
+        if not keep_logs:
             shutil.rmtree(folder, ignore_errors=True)
 
 
 async def _run(
-    request: Request, islands: int, folder: Path, result: Path, display: _Progress
+    request: BenchRequest, islands: int, folder: Path, result: Path, display: _Progress
 ) -> tuple[Finish, Exit | None]:
     coordinator = EmbeddedCoordinator(
         job=JOB,
@@ -138,9 +140,9 @@ async def _run(
 class _Progress:
     """Shows the benchmark's progress as one line on a terminal's stderr."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: BenchRequest) -> None:
         self._sizes = [shown_size(one.nbytes) for one in request.series]
-        self._shown = sys.stderr.isatty()
+        self._is_terminal = sys.stderr.isatty()
         self._show("starting islands")
 
     @property
@@ -151,7 +153,7 @@ class _Progress:
         if event.kind.value == "view":
             self._show(f"measuring {self._sizes[0]}")
 
-    def judge(self, told: Told) -> None:
+    def show_verdict(self, verdict: LocalVerdict) -> None:
         pass
 
     def line(self, island: str, text: str) -> None:
@@ -169,5 +171,5 @@ class _Progress:
         self._show("")
 
     def _show(self, text: str) -> None:
-        if self._shown:
+        if self._is_terminal:
             print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)

@@ -1,7 +1,7 @@
 """Runs one island of a benchmark: it joins, measures with the others, and reports.
 
-As a script, `python bench_island.py RESULT REQUEST`: the oldest island writes the measurements to
-the file RESULT as JSON; an island that cannot go on writes why, unless another one has.
+The launcher runs `python bench_island.py RESULT REQUEST`. The oldest island writes the measurements
+to the file RESULT as JSON. On failure, the first island to fail writes its error there instead.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from pathlib import Path
 
 from atoll.errors import AtollError
 from atoll.measure import AllReduce, Measurement, measure_all_reduce
-from atoll_launcher.measure.bench_request import Request
+from atoll_launcher.measure.bench_request import BenchRequest
 
 _SHARED_MEMORY = {"tcp": "0", "shm": "1"}
 
-_LINKS_S = 20.0
+_LINK_PROBE_TIMEOUT_S = 20.0
 """Islands get this long to measure their links: 1 s of rest, up to 8 s of bursts, up to 5 s for a
 silent island, and the view that carries the figures."""
 
 
 def measure(
-    request: Request, on_measured: Callable[[int], None] | None = None
+    request: BenchRequest, on_measured: Callable[[int], None] | None = None
 ) -> list[Measurement] | None:
-    """Join the job that ATOLL_* names and measure; the oldest island gets the results.
+    """Joins the job and runs the benchmark. Returns the results on the oldest island, else None.
 
-    `on_measured(count)` is called on the oldest when so many of the series are over. Raises
-    AtollError.
+    The ATOLL_* variables select the job. The oldest island calls `on_measured(count)` after each
+    size. Raises AtollError.
     """
     if request.transport in _SHARED_MEMORY:
         os.environ["ATOLL_SHARED_MEMORY"] = _SHARED_MEMORY[request.transport]
@@ -43,10 +43,10 @@ def measure(
     measurements = []
     with atoll.join({"metrics_port": -1}) as session:
         session.barrier()
-        # The bursts would count as the ops' bytes, and the plans are other ones afterwards.
-        session.wait_for_links(_LINKS_S)
-        for what in request.series:
-            measurements.append(measure_all_reduce(session, what))
+        # Link probes would be counted as the ops' bytes, and their results change the plans.
+        session.wait_for_links(_LINK_PROBE_TIMEOUT_S)
+        for op in request.series:
+            measurements.append(measure_all_reduce(session, op))
             if on_measured is not None and session.rank == 0:
                 on_measured(len(measurements))
         is_oldest = session.rank == 0
@@ -54,34 +54,34 @@ def measure(
 
 
 def write_results(path: Path, measurements: list[Measurement]) -> None:
-    """Write what was measured, all of it or nothing."""
+    """Writes the measurements atomically."""
     part = path.with_suffix(".part")
-    part.write_text(json.dumps({"measured": [dataclasses.asdict(one) for one in measurements]}))
+    part.write_text(json.dumps({"measured": [dataclasses.asdict(entry) for entry in measurements]}))
     part.replace(path)
 
 
 def read_results(path: Path) -> list[Measurement]:
-    """Return what `write_results` wrote; raise AtollError with what an island complained of."""
+    """Reads the measurements. Raises AtollError if an island wrote an error instead."""
     document = json.loads(path.read_text())
     if "error" in document:
         raise AtollError(document["error"])
     return [
         Measurement(
             **{
-                **one,
-                "what": AllReduce(**one["what"]),
-                "times_s": tuple(tuple(times) for times in one["times_s"]),
-                "sent_bytes": tuple(one["sent_bytes"]),
-                "began_s": tuple(one["began_s"]),
+                **entry,
+                "what": AllReduce(**entry["what"]),
+                "times_s": tuple(tuple(times) for times in entry["times_s"]),
+                "sent_bytes": tuple(entry["sent_bytes"]),
+                "began_s": tuple(entry["began_s"]),
             }
         )
-        for one in document["measured"]
+        for entry in document["measured"]
     ]
 
 
 def main(arguments: list[str]) -> int:
-    """Measure and write; the exit code is for the launcher."""
-    result, request = Path(arguments[0]), Request.from_json(arguments[1])
+    """Runs the benchmark, writes the result file and returns the exit code."""
+    result, request = Path(arguments[0]), BenchRequest.from_json(arguments[1])
     try:
         measurements = measure(request, lambda count: print(f"measured {count}", flush=True))
     except AtollError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import resource
 import time
@@ -12,27 +13,27 @@ from typing import Any
 
 import atoll
 from atoll.measure import Measurement
-from atoll_launcher.measure.bench_request import Request, shown_size
+from atoll_launcher.measure.bench_request import BenchRequest, shown_size
 from atoll_launcher.watch.plain import count, rate_text, scaled, scaled_bytes
 from atoll_launcher.watch.table import plain_console
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
-    """Holds a sample of this machine's load. CPU seconds count from boot; NaN means unknown."""
+    """A sample of this machine's load. CPU seconds count from boot; NaN means unknown."""
 
     clock_s: float
     load: float
     busy_s: float
-    """Counts the CPU time of all processes."""
+    """CPU time of all processes."""
     own_s: float
-    """Counts the CPU time of this process and its ended children."""
+    """CPU time of this process and its terminated children."""
 
     @staticmethod
     def now() -> Machine:
-        """Take a sample."""
-        who = (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
-        usages = [resource.getrusage(one) for one in who]
+        """Takes a sample."""
+        scopes = (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
+        usages = [resource.getrusage(scope) for scope in scopes]
         return Machine(
             clock_s=time.monotonic(),
             load=os.getloadavg()[0],
@@ -42,7 +43,7 @@ class Machine:
 
 
 def others_busy(before: Machine, after: Machine) -> float:
-    """Return how many cores other processes kept busy in between; NaN: not known here."""
+    """Returns how many cores other processes kept busy between two samples, or NaN if unknown."""
     others = after.busy_s - before.busy_s - (after.own_s - before.own_s)
     elapsed = max(1e-9, after.clock_s - before.clock_s)
     # The difference of the two clocks may be negative; NaN stays NaN.
@@ -59,15 +60,15 @@ def _busy_s() -> float:
     return (user + nice + system + irq + softirq + steal) / os.sysconf("SC_CLK_TCK")
 
 
-def document(
-    request: Request,
+def build_report(
+    request: BenchRequest,
     measurements: Sequence[Measurement],
     before: Machine,
     after: Machine,
     *,
     standalone: bool,
 ) -> dict[str, Any]:
-    """Return everything, ready for JSON. Seconds and bytes; docs/measurements.md explains it."""
+    """Returns the JSON report, in seconds and bytes. docs/measurements.md explains the fields."""
     busy = others_busy(before, after)
     return {
         "operation": "allreduce",
@@ -78,36 +79,36 @@ def document(
             "cores": os.cpu_count(),
             "load_before": before.load,
             "load_after": after.load,
-            # Islands that others have started count as others.
-            "others_busy_cores": round(busy, 3) if standalone and busy == busy else None,
+            # Unless standalone, the job's other islands would count as foreign load.
+            "others_busy_cores": round(busy, 3) if standalone and not math.isnan(busy) else None,
         },
-        "results": [_row(one) for one in measurements],
+        "results": [_row(measurement) for measurement in measurements],
     }
 
 
-def _row(one: Measurement) -> dict[str, Any]:
+def _row(measurement: Measurement) -> dict[str, Any]:
     return {
-        "bytes": one.what.nbytes,
-        "dtype": one.what.dtype,
-        "plan": one.plan,
-        "codec": one.what.codec,
-        "iterations": one.iterations,
-        "median_s": one.median_s,
-        "min_s": one.min_s,
-        "max_s": one.max_s,
-        "bytes_per_s": one.bandwidth,
-        "cpu_s_per_op": one.cpu_s,
-        "cpu_s_per_moved_byte": one.cpu_s_per_byte,
-        "sleeps_per_op": one.sleeps,
-        "sent_bytes_per_island": list(one.sent_bytes),
-        "error": one.error,
-        "began_s": list(one.began_s),
-        "times_s": [list(times) for times in one.times_s],
+        "bytes": measurement.what.nbytes,
+        "dtype": measurement.what.dtype,
+        "plan": measurement.plan,
+        "codec": measurement.what.codec,
+        "iterations": measurement.iterations,
+        "median_s": measurement.median_s,
+        "min_s": measurement.min_s,
+        "max_s": measurement.max_s,
+        "bytes_per_s": measurement.bandwidth,
+        "cpu_s_per_op": measurement.cpu_s,
+        "cpu_s_per_moved_byte": measurement.cpu_s_per_byte,
+        "sleeps_per_op": measurement.sleeps,
+        "sent_bytes_per_island": list(measurement.sent_bytes),
+        "error": measurement.error,
+        "began_s": list(measurement.began_s),
+        "times_s": [list(times) for times in measurement.times_s],
     }
 
 
 def print_table(shown: dict[str, Any]) -> None:
-    """Print a document for people."""
+    """Prints the result of `build_report` as a table."""
     from rich.table import Table
 
     console = plain_console()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from atoll.collectives.options import CODECS, PLANS
-from atoll.config import SessionSettings, nearest
+from atoll.config import nearest
 from atoll.errors import MisuseError
 from atoll.measure import DTYPES, FEWEST_ITERATIONS, ITEM_BYTES, AllReduce
 from atoll_launcher.exit_codes import LauncherError
@@ -26,26 +26,26 @@ for _power, _letter in enumerate("kmgt", start=1):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
-    """Holds the checked options. `transport` is auto, tcp or shm."""
+class BenchRequest:
+    """The validated options. `transport` is auto, tcp or shm."""
 
     series: tuple[AllReduce, ...]
     transport: str
 
     def to_json(self) -> str:
-        """Return it as one argument of a command line."""
+        """Serializes the request, to be passed as one command-line argument."""
         return json.dumps(dataclasses.asdict(self))
 
     @staticmethod
-    def from_json(text: str) -> Request:
-        """Return what `to_json` wrote."""
+    def from_json(text: str) -> BenchRequest:
+        """Parses the output of `to_json`."""
         fields = json.loads(text)
-        series = tuple(AllReduce(**one) for one in fields["series"])
-        return Request(series=series, transport=fields["transport"])
+        series = tuple(AllReduce(**op) for op in fields["series"])
+        return BenchRequest(series=series, transport=fields["transport"])
 
 
 def parse_size(text: str) -> int:
-    """Return 16MiB, 4 MB or 1024 as bytes. Raises MisuseError."""
+    """Parses a size such as 16MiB, 4 MB or 1024 into bytes. Raises MisuseError."""
     match = re.fullmatch(r"\s*(\d{1,30})\s*([a-z]*)\s*", text.lower(), re.ASCII)
     if match is None or match[2] not in _UNITS:
         raise MisuseError(f"--size {text}: expected bytes, for example 1KiB, 16MiB or 268435456")
@@ -56,7 +56,7 @@ def parse_size(text: str) -> int:
 
 
 def shown_size(nbytes: int) -> str:
-    """Return bytes as people write them: 16MiB; odd numbers stay as they are."""
+    """Formats a size in the largest binary unit that divides it, such as 16MiB."""
     for power, unit in ((4, "TiB"), (3, "GiB"), (2, "MiB"), (1, "KiB")):
         if nbytes >= 1024**power and nbytes % 1024**power == 0:
             return f"{nbytes // 1024**power}{unit}"
@@ -71,19 +71,17 @@ def parse_request(
     dtype: str,
     transport: str,
     iterations: int | None,
-) -> Request:
-    """Return the request; raise MisuseError, or LauncherError, for what cannot be meant."""
-    _one_of("--plan", plan, PLANS)
-    _one_of("--dtype", dtype, tuple(DTYPES))
+) -> BenchRequest:
+    """Validates the options and returns the request. Raises MisuseError."""
+    _check_choice("--plan", plan, PLANS)
+    _check_choice("--dtype", dtype, tuple(DTYPES))
     if codec is not None:
-        _one_of("--codec", codec, CODECS)
+        _check_choice("--codec", codec, CODECS)
     if iterations is not None and not FEWEST_ITERATIONS <= iterations <= MAX_ITERATIONS:
         raise MisuseError(
             f"--iterations {iterations}: must be from {FEWEST_ITERATIONS} to {MAX_ITERATIONS}; "
             "a median of fewer says little"
         )
-    if transport == "shm" and "shared_memory" not in SessionSettings.__dataclass_fields__:
-        raise MisuseError("--transport shm: this version exchanges over TCP alone; leave it out")
     name = DTYPES[dtype]
     series = []
     for text in sizes or DEFAULT_SIZES:
@@ -95,13 +93,13 @@ def parse_request(
         series.append(
             AllReduce(nbytes=nbytes, dtype=name, plan=plan, codec=codec, iterations=iterations)
         )
-    return Request(series=tuple(series), transport=transport)
+    return BenchRequest(series=tuple(series), transport=transport)
 
 
-def check_memory(request: Request, islands: int) -> None:
-    """Raise LauncherError for vectors that so many islands cannot hold at once on this machine."""
-    # The source, the target, and the sum that it is compared with.
-    needed = 3 * islands * max(one.nbytes for one in request.series)
+def check_memory(request: BenchRequest, islands: int) -> None:
+    """Raises LauncherError if the vectors of all islands do not fit into this machine's memory."""
+    # Each island holds an input, an output and a reference sum.
+    needed = 3 * islands * max(op.nbytes for op in request.series)
     match = re.search(r"^MemAvailable:\s+(\d+) kB$", _meminfo(), re.MULTILINE)
     if match is not None and needed > int(match[1]) * 1024:
         raise LauncherError(
@@ -117,8 +115,8 @@ def _meminfo() -> str:
         return ""
 
 
-def _one_of(option: str, value: str, known: Sequence[str]) -> None:
-    if value not in known:
-        near = nearest(value, known)
-        hint = f"did you mean '{near}'?" if near else f"known are: {', '.join(known)}"
+def _check_choice(option: str, value: str, choices: Sequence[str]) -> None:
+    if value not in choices:
+        near = nearest(value, choices)
+        hint = f"did you mean '{near}'?" if near else f"known are: {', '.join(choices)}"
         raise MisuseError(f"{option} {value}: not known, {hint}")

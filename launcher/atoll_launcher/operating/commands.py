@@ -1,5 +1,4 @@
-"""Defines the commands about a running job: `atoll drain`, `restart`, `kill`, `stop`, `logs`,
-`top`."""
+"""Defines `atoll drain`, `restart`, `kill`, `stop`, `revoke`, `logs` and `top`."""
 
 from __future__ import annotations
 
@@ -14,21 +13,21 @@ import click
 from atoll.config import describe, load
 from atoll_launcher import exit_codes
 from atoll_launcher.completion import island_names
-from atoll_launcher.exit_codes import LauncherError, NoJob, WantsConsent
+from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError, NoJob
 from atoll_launcher.settings import RunSettings, option_name
 from atoll_launcher.trust.commands import TLS, identity
 
 WHERE = "[HOST:PORT] ISLAND"
-_ANYWAY = click.option("--anyway", is_flag=True, help="Also if it costs the job something.")
-_WHY = click.option("--why", metavar="TEXT", default="", help="A word for logs and events.")
+_ANYWAY = click.option("--anyway", is_flag=True, help="Do not ask for confirmation.")
+_WHY = click.option("--why", metavar="TEXT", default="", help="Reason, for logs and events.")
 
 
-def place_of(address: str | None, tls: Path | None) -> tuple[str, Any]:
-    """Return the job's coordinator and the certificate to ask it with. Raises LauncherError."""
+def locate_job(address: str | None, tls: Path | None) -> tuple[str, Any]:
+    """Returns the coordinator's address and the identity to call it with. Raises LauncherError."""
     from atoll_launcher.watch.running_jobs import find
 
-    found = find(address, os.environ)
-    return found.address, identity(tls or found.tls)
+    job = find(address, os.environ)
+    return job.address, identity(tls or job.tls)
 
 
 @click.command()
@@ -36,14 +35,14 @@ def place_of(address: str | None, tls: Path | None) -> tuple[str, Any]:
 @_WHY
 @TLS
 def drain(words: tuple[str, ...], why: str, tls: Path | None) -> int:
-    """Have ISLAND leave politely, after its running round."""
+    """Ask ISLAND to leave gracefully after its current round."""
     from atoll_launcher.operating import orders
     from atoll_launcher.watch import running_jobs
 
-    island, named = running_jobs.island_and_address(words)
-    address, own = place_of(named, tls)
-    done = orders.drain(address, island, why, own)
-    print(done or f"{island} leaves when its running round is over; see atoll status {address}")
+    island, given_address = running_jobs.island_and_address(words)
+    address, credentials = locate_job(given_address, tls)
+    reply = orders.drain(address, island, why, credentials)
+    print(reply or f"{island} leaves when its running round is over; see atoll status {address}")
     return exit_codes.OK
 
 
@@ -53,16 +52,16 @@ def drain(words: tuple[str, ...], why: str, tls: Path | None) -> int:
 @_ANYWAY
 @TLS
 def kill(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> int:
-    """Put ISLAND out of the job, now; its launcher ends its process and does not restart it."""
+    """Remove ISLAND from the job now; its launcher kills it and does not restart it."""
     from atoll_launcher.operating import orders
     from atoll_launcher.watch import running_jobs
 
-    island, named = running_jobs.island_and_address(words)
-    address, own = place_of(named, tls)
-    done = _with_consent(
-        lambda consent: orders.kill(address, island, why, own, anyway=consent), anyway
+    island, given_address = running_jobs.island_and_address(words)
+    address, credentials = locate_job(given_address, tls)
+    reply = _with_consent(
+        lambda consent: orders.kill(address, island, why, credentials, anyway=consent), anyway
     )
-    print(done or f"{island} is out; the others go on without it")
+    print(reply or f"{island} is out; the others go on without it")
     return exit_codes.OK
 
 
@@ -72,17 +71,20 @@ def kill(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> in
 @_ANYWAY
 @TLS
 def restart(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> int:
-    """End ISLAND's process, which may hang, and have its launcher start it again.
+    """Kill ISLAND's process, which may hang, and have its launcher restart it.
 
-    Also one that was drained, killed or given up, as long as its launcher runs.
+    This also revives an island that was drained, killed or given up, while its launcher runs.
     """
     from atoll_launcher.operating import orders
     from atoll_launcher.watch import running_jobs
 
-    island, named = running_jobs.island_and_address(words)
-    address, own = place_of(named, tls)
+    island, given_address = running_jobs.island_and_address(words)
+    address, credentials = locate_job(given_address, tls)
     _with_consent(
-        lambda consent: orders.kill(address, island, why, own, restart=True, anyway=consent), anyway
+        lambda consent: orders.kill(
+            address, island, why, credentials, restart=True, anyway=consent
+        ),
+        anyway,
     )
     print(f"{island} starts again; the others go on meanwhile")
     return exit_codes.OK
@@ -93,20 +95,20 @@ def restart(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) ->
 @_WHY
 @TLS
 def stop(address: str | None, why: str, tls: Path | None) -> int:
-    """End a whole job, wherever its islands run. With checkpoints it can go on later."""
+    """Stop a whole job, wherever its islands run. With checkpoints it can resume later."""
     from atoll_launcher.operating import orders
 
-    place, own = place_of(address, tls)
-    orders.stop(place, why or "an operator has stopped it", own)
+    coordinator, credentials = locate_job(address, tls)
+    orders.stop(coordinator, why or "an operator has stopped it", credentials)
     print("the job stops: its islands leave")
     return exit_codes.OK
 
 
 def _with_consent(act: Callable[[bool], str], anyway: bool) -> str:
-    """Call `act`, and ask the user if the coordinator wants a confirmation."""
+    """Calls `act(anyway)`. If the coordinator wants confirmation, asks the user and retries."""
     try:
         return act(anyway)
-    except WantsConsent as error:
+    except ConfirmationRequired as error:
         if not sys.stdin.isatty():
             raise LauncherError(f"{error}. If you want that: --anyway") from None
         if not click.confirm(f"{error}. Do it?"):
@@ -121,25 +123,24 @@ def _with_consent(act: Callable[[bool], str], anyway: bool) -> str:
 @_ANYWAY
 @TLS
 def revoke(words: tuple[str, ...], anyway: bool, tls: Path | None) -> int:
-    """Declare the certificates of NAME void, now; islands with one are put out of the job.
+    """Revoke the certificates of NAME now, and remove the islands that use one.
 
-    Join tokens that were made until now and not used yet are void with them: those for NAME, and
-    those for any island.
+    Unused join tokens are revoked too: those for NAME, and those for any island.
     """
     from atoll_launcher.trust.enroll import revoke as revoke_certificates
     from atoll_launcher.watch import running_jobs
 
-    name, named = running_jobs.island_and_address(words)
-    address, own = place_of(named, tls)
+    name, given_address = running_jobs.island_and_address(words)
+    address, credentials = locate_job(given_address, tls)
     islands: list[str] = []
 
     def act(consent: bool) -> str:
-        islands.extend(revoke_certificates(address, name, own, anyway=consent))
+        islands.extend(revoke_certificates(address, name, credentials, anyway=consent))
         return ""
 
     _with_consent(act, anyway)
-    put_out = f"; put out: {', '.join(islands)}" if islands else "; no island had one in use"
-    print(f"certificates and unused tokens of '{name}', made until now, are void{put_out}")
+    removed = f"; put out: {', '.join(islands)}" if islands else "; no island had one in use"
+    print(f"certificates and unused tokens of '{name}', made until now, are void{removed}")
     return exit_codes.OK
 
 
@@ -153,19 +154,19 @@ def logs(words: tuple[str, ...], lines: int, follow: bool, tls: Path | None) -> 
     from atoll_launcher.operating import orders
     from atoll_launcher.watch import running_jobs
 
-    named: str | None = None
+    given_address: str | None = None
     island = ""
     if len(words) == 1 and running_jobs.is_address(words[0]):
-        named = words[0]
+        given_address = words[0]
     elif words:
-        island, named = running_jobs.island_and_address(words)
+        island, given_address = running_jobs.island_and_address(words)
     try:
-        address, own = place_of(named, tls)
-        orders.logs(address, island, lines=lines, follow=follow, identity=own)
+        address, credentials = locate_job(given_address, tls)
+        orders.logs(address, island, lines=lines, follow=follow, identity=credentials)
     except NoJob:
         from atoll_launcher.watch import ended_jobs
 
-        if (ended := ended_jobs.last(named)) is None:
+        if (ended := ended_jobs.load(given_address)) is None:
             raise
         ended_jobs.show_logs(ended, island, lines)
     return exit_codes.OK
@@ -181,10 +182,10 @@ def top(address: str | None, plain: bool, tls: Path | None, **outlets: str | Non
     """Follow a job in the terminal: islands, links, rates, rounds, loss, events; q ends it."""
     from atoll_launcher.watch.top import top as follow
 
-    # ATOLL_TRACK and ATOLL_NOTIFY do not count here: the job's launcher acts on them already.
-    wanted = load(RunSettings, overrides=outlets, override_name=option_name).value
-    place, own = place_of(address, tls)
-    follow(place, own, plain=plain, track=wanted.track, notify=wanted.notify)
+    # Ignore ATOLL_TRACK and ATOLL_NOTIFY: the job's launcher already acts on them.
+    settings = load(RunSettings, overrides=outlets, override_name=option_name).value
+    coordinator, credentials = locate_job(address, tls)
+    follow(coordinator, credentials, plain=plain, track=settings.track, notify=settings.notify)
     return exit_codes.OK
 
 

@@ -15,19 +15,22 @@ from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
 from atoll.trust.identity import Identity
 from atoll_launcher import exit_codes
-from atoll_launcher.exit_codes import LauncherError, WantsConsent
+from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError
 from atoll_launcher.watch.observer import CALL_TIMEOUT_S, find_leader, unreachable
 
 
 def drain(address: str, island: str, why: str, identity: Identity | None) -> str:
-    """Ask an island to leave politely; return what was done instead, if it was gone. Raises
-    LauncherError."""
+    """Asks an island to leave gracefully.
 
-    async def ask(stub: Any) -> str:
+    Returns the coordinator's message if the island was already gone, else an empty string. Raises
+    LauncherError.
+    """
+
+    async def call(stub: Any) -> str:
         request = pb.DrainRequest(island=island, message=why)
         return str((await stub.Drain(request, timeout=CALL_TIMEOUT_S)).message)
 
-    return asyncio.run(_ask(address, identity, ask))
+    return asyncio.run(_call_leader(address, identity, call))
 
 
 def kill(
@@ -39,50 +42,58 @@ def kill(
     restart: bool = False,
     anyway: bool = False,
 ) -> str:
-    """Put an island out of its job, for good unless its launcher is to start it again; return what
-    was done instead, if it was gone. Raises LauncherError, and WantsConsent unless `anyway`."""
+    """Removes an island from the job, permanently unless `restart` is set.
 
-    async def ask(stub: Any) -> str:
+    Returns:
+        The coordinator's message if the island was already gone, else an empty string.
+
+    Raises:
+        WantsConsent: The order needs confirmation, and `anyway` is false.
+        LauncherError: The coordinator is unreachable or refuses the order.
+    """
+
+    async def call(stub: Any) -> str:
         request = pb.KillRequest(island=island, message=why, restart=restart, anyway=anyway)
         return str((await stub.Kill(request, timeout=CALL_TIMEOUT_S)).message)
 
-    return asyncio.run(_ask(address, identity, ask))
+    return asyncio.run(_call_leader(address, identity, call))
 
 
 def stop(address: str, why: str, identity: Identity | None) -> None:
-    """End a job: all its islands leave. Raises LauncherError."""
+    """Stops a job, so that all its islands leave. Raises LauncherError."""
 
-    async def ask(stub: Any) -> str:
+    async def call(stub: Any) -> str:
         await stub.Stop(pb.StopRequest(message=why), timeout=CALL_TIMEOUT_S)
         return ""
 
-    asyncio.run(_ask(address, identity, ask))
+    asyncio.run(_call_leader(address, identity, call))
 
 
 def logs(address: str, island: str, *, lines: int, follow: bool, identity: Identity | None) -> None:
-    """Print the last lines of an island's logs, or of all. Raises LauncherError."""
+    """Prints the last log lines of `island`, or of all if it is empty. Raises LauncherError."""
 
-    async def ask(stub: Any) -> str:
+    async def call(stub: Any) -> str:
         request = pb.LogsRequest(island=island, lines=lines, follow=follow)
         async for part in stub.Logs(request):
             sys.stdout.write("".join(f"{part.label} | {line}\n" for line in part.lines))
             sys.stdout.flush()
         return ""
 
-    asyncio.run(_ask(address, identity, ask))
+    asyncio.run(_call_leader(address, identity, call))
 
 
-async def _ask(
-    address: str, identity: Identity | None, ask: Callable[[Any], Awaitable[str]]
+async def _call_leader(
+    address: str, identity: Identity | None, call: Callable[[Any], Awaitable[str]]
 ) -> str:
+    """Runs `call` with the leading coordinator's stub, and translates gRPC errors."""
     leader, _ = await find_leader(address, identity)
     async with open_channel(leader, identity) as channel:
         try:
-            return await ask(control_pb2_grpc.CoordinatorStub(channel))
+            return await call(control_pb2_grpc.CoordinatorStub(channel))
         except grpc.aio.AioRpcError as error:
             match error.code():
                 case grpc.StatusCode.ABORTED:
-                    raise WantsConsent(str(error.details())) from None
+                    raise ConfirmationRequired(str(error.details())) from None
                 case grpc.StatusCode.NOT_FOUND | grpc.StatusCode.INVALID_ARGUMENT:
                     raise LauncherError(str(error.details())) from None
                 case grpc.StatusCode.PERMISSION_DENIED | grpc.StatusCode.FAILED_PRECONDITION:

@@ -24,11 +24,11 @@ RETRY_AFTER_S = (1.0, 5.0, 30.0)
 
 
 def deliver(notify: str, notice: Notice) -> None:
-    """Send a notice to the target that the setting `notify` names. Raises OSError."""
+    """Sends a notice to the target that the setting `notify` names. Raises OSError."""
     if url := webhook_of(notify):
         _post(url, notice)
     else:
-        _run(notify, notice)
+        _run_command(notify, notice)
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
@@ -56,8 +56,11 @@ def _post(url: str, notice: Notice) -> None:
             time.sleep(pause_s)
 
 
-def _run(command: str, notice: Notice) -> None:
-    """Pass the text as data, never in the command line: it quotes what scripts have printed."""
+def _run_command(command: str, notice: Notice) -> None:
+    """Runs a shell command with the notice on stdin and in NOTICE_* variables.
+
+    The text is never put on the command line, because it may quote a script's output.
+    """
     fields = {
         f"NOTICE_{key.upper()}": printable(str(value)) for key, value in asdict(notice).items()
     }
@@ -71,10 +74,10 @@ def _run(command: str, notice: Notice) -> None:
         start_new_session=True,
     ) as process:
         try:
-            _, said = process.communicate(f"{notice.text}\n".encode(), TIMEOUT_S)
+            _, stderr = process.communicate(f"{notice.text}\n".encode(), TIMEOUT_S)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             raise OSError(f"the command did not end within {TIMEOUT_S:g} s") from None
     if process.returncode:
-        last = said.decode(errors="replace").strip().rpartition("\n")[2]
+        last = stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise OSError(f"the command ended with exit code {process.returncode}: {printable(last)}")

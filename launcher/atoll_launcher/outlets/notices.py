@@ -1,4 +1,4 @@
-"""Decides which events are worth a message to a person. A pure state machine."""
+"""A pure state machine that decides which events `--notify` reports to the user."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ class Notices:
         self._job, self._since_s = job, since_s
         self._errors: dict[str, str] = {}
         self._sent_s: dict[tuple[str, ...], float] = {}
-        self._open = ""  # The kind of the last complaint, until the job recovers.
+        self._open_problem = ""  # kind of the last problem reported, until the job recovers
 
     def handle(self, event: Event) -> Notice | None:
-        """Return the notice that an event calls for, if any."""
+        """Returns the notice that an event calls for, if any."""
         if event.time_s < self._since_s:
             return None
         match event.kind:
@@ -45,7 +45,7 @@ class Notices:
             case Kind.LEFT if event.text("reason") in _LOST and self._is_due(event, event.island):
                 return self._notice("lost", event, f"{event.island} was lost: {self._cause(event)}")
             case Kind.VERDICT:
-                return self._verdict(event)
+                return self._verdict_notice(event)
             case Kind.FINISHED if code := event.integer("code"):
                 text = f"ended with exit code {code}: {event.text('message')}"
                 cause = event.text("cause")
@@ -59,19 +59,20 @@ class Notices:
         how = event.text("reason") + (f" ({signal_name(number)})" if number else "")
         return self._errors.get(event.island) or how
 
-    def _verdict(self, event: Event) -> Notice | None:
+    def _verdict_notice(self, event: Event) -> Notice | None:
         text = plain_line(event) or ""
         if event.text("level") in ("well", "note"):
-            was_open, self._open = self._open, ""
+            was_open, self._open_problem = self._open_problem, ""
             return self._notice("recovered", event, text) if was_open else None
         kind = "stands_still" if event.fields.get("stands_still") else "warning"
-        stops_or_resumes = (kind == "stands_still") != (self._open == "stands_still")
+        stops_or_resumes = (kind == "stands_still") != (self._open_problem == "stands_still")
         if not self._is_due(event, *event.names("findings")) and not stops_or_resumes:
             return None
-        self._open = kind
+        self._open_problem = kind
         return self._notice(kind, event, text)
 
     def _is_due(self, event: Event, *subject: str) -> bool:
+        """Rate-limits notices: returns True at most once per QUIET_S for each subject."""
         key = (event.kind.value, *subject)
         if event.time_s - self._sent_s.get(key, -math.inf) < QUIET_S:
             return False

@@ -19,17 +19,21 @@ from atoll_launcher.outlets.notices import Notices
 from atoll_launcher.outlets.scalars import Curves
 from atoll_launcher.outlets.targets import parse_track
 from atoll_launcher.outlets.trackers import open_tracker
-from atoll_launcher.watch.events import MOST_WAITING, Event, EventSink
-from atoll_launcher.watch.plain import timed
+from atoll_launcher.watch.events import MAX_QUEUED_EVENTS, Event, EventSink
+from atoll_launcher.watch.plain import add_timestamp
 
-CLOSE_S = 30.0
-"""The launcher's end waits this long for an outlet to send what is left."""
+CLOSE_TIMEOUT_S = 30.0
+"""How long an exiting launcher waits for an outlet to drain its queue."""
 
 T = TypeVar("T")
 
 
 class Outlet(Generic[T]):
-    """Calls `select` on the caller's thread, and `send` and `finish` on its own."""
+    """An event sink with a background thread.
+
+    `select` runs on the caller's thread and turns an event into an item, or None to skip it. The
+    background thread calls `send` for each item and `finish` at the end.
+    """
 
     def __init__(
         self,
@@ -39,29 +43,29 @@ class Outlet(Generic[T]):
         finish: Callable[[], None] = lambda: None,
     ) -> None:
         self._name, self._select, self._send, self._finish = name, select, send, finish
-        self._waiting: queue.SimpleQueue[T | None] = queue.SimpleQueue()
-        self._problem = ""
+        self._queue: queue.SimpleQueue[T | None] = queue.SimpleQueue()
+        self._last_warning = ""
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
     def write(self, event: Event) -> None:
-        """Queue what the event means for this outlet, and return at once."""
+        """Queues the item selected from `event`, if any, without blocking."""
         if (item := self._select(event)) is None:
             return
-        if self._waiting.qsize() < MOST_WAITING:
-            self._waiting.put(item)
+        if self._queue.qsize() < MAX_QUEUED_EVENTS:
+            self._queue.put(item)
         else:
             self._warn("it does not keep up; events are dropped")
 
     def close(self) -> None:
-        """Wait for the queue to drain, at most CLOSE_S."""
-        self._waiting.put(None)
-        self._thread.join(CLOSE_S)
+        """Waits up to `CLOSE_TIMEOUT_S` for the queue to drain."""
+        self._queue.put(None)
+        self._thread.join(CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
-            self._warn(f"not everything was sent within {CLOSE_S:g} s")
+            self._warn(f"not everything was sent within {CLOSE_TIMEOUT_S:g} s")
 
     def _run(self) -> None:
-        while (item := self._waiting.get()) is not None:
+        while (item := self._queue.get()) is not None:
             self._attempt(functools.partial(self._send, item))
         self._attempt(self._finish)
 
@@ -72,10 +76,12 @@ class Outlet(Generic[T]):
             self._warn(str(error))
 
     def _warn(self, problem: str) -> None:
-        if problem != self._problem:
-            self._problem = problem
+        if problem != self._last_warning:
+            self._last_warning = problem
             with contextlib.suppress(OSError):
-                print(timed(f"warning: {self._name}: {problem}", time.time()), file=sys.stderr)
+                print(
+                    add_timestamp(f"warning: {self._name}: {problem}", time.time()), file=sys.stderr
+                )
 
 
 class Outlets:
@@ -98,7 +104,7 @@ def open_outlets(
     notify: str | None,
     events: EventSink | None = None,
 ) -> Iterator[Outlets]:
-    """Open the outlets that the settings name, beside `events`. Raises LauncherError."""
+    """Opens the outlets for `track` and `notify`, in addition to `events`. Raises LauncherError."""
     sinks = [] if events is None else [events]
     with contextlib.ExitStack() as stack:
         for name, argument in (parse_track(track) if track else {}).items():

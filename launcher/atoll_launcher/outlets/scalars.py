@@ -14,7 +14,7 @@ ISLAND_FIELDS = ("loss", "validation_loss", "tokens_per_s", "sync_s", "round_s",
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scalars:
-    """Holds values of one round by the names of their curves."""
+    """The values of one round, by curve name."""
 
     round: int
     time_s: float
@@ -22,27 +22,27 @@ class Scalars:
 
 
 class Curves:
-    """Yields `job/FIELD` for the job and `FIELD/ISLAND` for each process, once a round."""
+    """Produces `job/FIELD` for the job and `FIELD/ISLAND` for each process, once per round."""
 
     def __init__(self) -> None:
         self._rounds: dict[str, int] = {}
         self._validation: dict[str, float] = {}
 
     def handle(self, event: Event) -> Scalars | None:
-        """Return the new values in an event, if it has any."""
+        """Returns the new values in an event, if it has any."""
         if event.kind is Kind.ROUND:
             values = {f"job/{name}": event.number(name) for name in JOB_FIELDS}
         elif event.kind is Kind.REPORT:
-            values = self._reported(event)
+            values = self._new_values(event)
         else:
             return None
-        known = {name: value for name, value in values.items() if math.isfinite(value)}
-        if not known:
+        finite = {name: value for name, value in values.items() if math.isfinite(value)}
+        if not finite:
             return None
-        return Scalars(round=event.integer("round"), time_s=event.time_s, values=known)
+        return Scalars(round=event.integer("round"), time_s=event.time_s, values=finite)
 
-    def _reported(self, event: Event) -> dict[str, float]:
-        """A process repeats its whole report whenever one field changes; keep only what is new."""
+    def _new_values(self, event: Event) -> dict[str, float]:
+        """Returns a report's new values. A process resends all fields whenever one changes."""
         shard, round_ = event.integer("shard"), event.integer("round")
         label = f"{event.island}.{shard}" if shard else event.island
         values = {name: event.number(name) for name in ISLAND_FIELDS}

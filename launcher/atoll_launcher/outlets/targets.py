@@ -11,11 +11,11 @@ TRACKERS = ("tensorboard", "wandb")
 
 
 def parse_track(text: str) -> dict[str, str]:
-    """Return the argument of each tracker in `tensorboard[:DIR],wandb[:PROJECT]`.
+    """Returns the argument of each tracker in `tensorboard[:DIR],wandb[:PROJECT]`.
 
-    A tracker without an argument has an empty one. Raises ValueError.
+    A missing argument is returned as an empty string. Raises ValueError.
     """
-    found: dict[str, str] = {}
+    trackers: dict[str, str] = {}
     for entry in text.split(","):
         name, _, argument = entry.partition(":")
         name = name.strip().lower()
@@ -23,16 +23,16 @@ def parse_track(text: str) -> dict[str, str]:
             near = nearest(name, TRACKERS)
             hint = f"did you mean '{near}'?" if near else "write tensorboard[:DIR],wandb[:PROJECT]"
             raise ValueError(f"{name!r} is no tracker; {hint}")
-        if name in found:
+        if name in trackers:
             raise ValueError(f"{name} is named twice")
         if "://" in argument:
             raise ValueError("expected a folder of this machine or a project, not a URL")
-        found[name] = argument.strip()
-    return found
+        trackers[name] = argument.strip()
+    return trackers
 
 
 def webhook_of(notify: str) -> str | None:
-    """Return the URL that `notify` names, or None for a shell command. Raises ValueError."""
+    """Returns the URL that `notify` names, or None for a shell command. Raises ValueError."""
     text = notify.strip()
     if not text or "\0" in text:
         raise ValueError("expected a URL or a shell command")

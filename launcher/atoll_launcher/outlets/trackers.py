@@ -14,14 +14,15 @@ from atoll_launcher.outlets.scalars import Scalars
 
 
 class TensorBoard:
-    """Appends to one event file. Files of earlier starts in the folder belong to the same run."""
+    """Appends to a new event file. TensorBoard merges it with earlier files in the folder."""
 
     def __init__(self, folder: Path) -> None:
         from tensorboard.summary.writer.record_writer import RecordWriter
 
         folder.mkdir(parents=True, exist_ok=True)
         name = f"events.out.tfevents.{time.time():.0f}.{socket.gethostname()}.{os.getpid()}"
-        # The buffer keeps what a full disk refuses, so no record is torn when room is made.
+        # The buffer retains data that a full disk rejects, so records stay intact once space is
+        # freed.
         self._records = RecordWriter((folder / name).open("wb"))
         self._append(wall_time=time.time(), file_version="brain.Event:2")
 
@@ -54,7 +55,8 @@ class Wandb:
                 project=project or os.environ.get("WANDB_PROJECT", "atoll"),
                 name=os.environ.get("WANDB_NAME", job),
                 dir=os.environ.get("WANDB_DIR", folder),
-                # The launcher's command line may hold a join token, and its load says nothing.
+                # Upload no metadata: the command line may contain a join token, and the launcher's
+                # own system load is irrelevant.
                 settings=wandb.Settings(
                     console="off",
                     quiet=True,
@@ -70,7 +72,7 @@ class Wandb:
         # Islands inherit the environment and must not attach to the launcher's W&B service.
         for name in set(os.environ) - before:
             del os.environ[name]
-        # W&B drops values whose own step goes back, as rounds do after a restore.
+        # W&B drops values whose built-in step decreases, as rounds do after a restore.
         self._run.define_metric("*", step_metric="round")
 
     def write(self, scalars: Scalars) -> None:
@@ -81,9 +83,10 @@ class Wandb:
 
 
 def open_tracker(name: str, argument: str, job: str, log_dir: Path) -> TensorBoard | Wandb:
-    """Open a tracker that `parse_track` has named. Raises LauncherError."""
+    """Opens a tracker from the result of `parse_track`. Raises LauncherError."""
     spec = importlib.util.find_spec(name)
-    if spec is None or spec.origin is None:  # A folder of old runs is a package without origin.
+    # A folder of old runs would be found as a namespace package, which has no origin.
+    if spec is None or spec.origin is None:
         raise LauncherError(
             f"--track {name} needs its library: {sys.executable} -m pip install {name}"
         )

@@ -1,4 +1,4 @@
-"""`atoll plan --mtbf 6h` predicts how much of the islands' time ends up in the model."""
+"""`atoll plan --mtbf` and `--speeds`: predicts the share of the islands' time that is useful."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from atoll.planning.predict import predict
 from atoll.planning.traffic import Wires
 from atoll_launcher import exit_codes
 from atoll_launcher.planning.network import check_islands, check_step
-from atoll_launcher.planning.request import MOST_EVERY, Options, Request, checked
+from atoll_launcher.planning.request import MAX_EVERY, Options, parse_request
 from atoll_launcher.planning.units import parse_duration
 from atoll_launcher.watch.plain import count
 
@@ -30,14 +30,24 @@ METHOD_OF = {
 }
 """Maps each kind of round to the method whose exchanges it makes."""
 SLOWEST, FASTEST = 0.001, 1000.0
-MOST_ROWS = 100
-NETWORK = ("params", "layers", "link", "links", "method", "codec", "plan", "overlap", "bits")
-"""Lists options that ask for a model on a network; without any of them exchanges take no time."""
+MAX_ROWS = 100
+NETWORK_OPTIONS = (
+    "params",
+    "layers",
+    "link",
+    "links",
+    "method",
+    "codec",
+    "plan",
+    "overlap",
+    "bits",
+)
+"""Options that describe a model and a network. Without any of them, exchanges take no time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Given:
-    """Holds the unchecked options. None means that an option was not given."""
+class GoodputOptions:
+    """The raw options. None means that an option was not given."""
 
     mtbf: str | None
     restart: str | None
@@ -46,8 +56,8 @@ class Given:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Question:
-    """Holds the checked options. `step_s` is [islands]; the mappings are by kind of round."""
+class GoodputRequest:
+    """The validated options. `step_s` has shape [islands]; the mappings are by kind of round."""
 
     faults: list[Faults]
     step_s: Floats
@@ -56,83 +66,83 @@ class Question:
     target: float
 
 
-def show(given: Given, options: Mapping[str, Any], *, as_json: bool) -> int:
-    """Prints the goodput; returns the exit code. Raises MisuseError."""
-    question = asked(given, options)
-    rows = [_row(question, faults) for faults in question.faults]
+def show(given: GoodputOptions, options: Mapping[str, Any], *, as_json: bool) -> int:
+    """Prints the predicted goodput and returns the exit code. Raises MisuseError."""
+    request = parse_goodput_request(given, options)
+    rows = [_predict_row(request, faults) for faults in request.faults]
     if as_json:
-        print(json.dumps(_as_object(question, rows), indent=2, allow_nan=False))
+        print(json.dumps(_as_object(request, rows), indent=2, allow_nan=False))
         return exit_codes.OK
-    print("\n".join(_lines(question, rows)))
+    print("\n".join(_format_table(request, rows)))
     return exit_codes.OK
 
 
-def asked(given: Given, options: Mapping[str, Any]) -> Question:
-    """Return what is asked. Raises MisuseError for what cannot be meant."""
+def parse_goodput_request(given: GoodputOptions, options: Mapping[str, Any]) -> GoodputRequest:
+    """Validates the options and returns the request. Raises MisuseError."""
     if given.mtbf is None and (given.restart is not None or given.pause is not None):
         raise MisuseError("--restart and --pause are for islands that are lost; say --mtbf as well")
-    faults = _faults(given)
-    speeds = [1.0] if given.speeds is None else _speeds(given.speeds)
-    if any(options[name] is not None for name in NETWORK):
-        return _on_network(faults, speeds, options)
+    faults = _parse_faults(given)
+    speeds = [1.0] if given.speeds is None else _parse_speeds(given.speeds)
+    if any(options[name] is not None for name in NETWORK_OPTIONS):
+        return _request_with_network(faults, speeds, options)
     islands = options["islands"]
     if islands is None and given.speeds is None:
         raise MisuseError("say how many islands there are: --islands 8, or --speeds 1,1,0.6,1")
     step_s = check_step("--step-s", 1.0 if options["step_s"] is None else options["step_s"])
     every = options["every"]
-    if every is not None and not 1 <= every <= MOST_EVERY:
-        raise MisuseError(f"--every {every}: must be from 1 to {MOST_EVERY}")
+    if every is not None and not 1 <= every <= MAX_EVERY:
+        raise MisuseError(f"--every {every}: must be from 1 to {MAX_EVERY}")
     steps = {rounds: every or DEFAULT_EVERY[METHOD_OF[rounds]] for rounds in ROUNDS}
-    return Question(
+    return GoodputRequest(
         faults=faults,
-        step_s=step_s / _of_islands(speeds, len(speeds) if islands is None else islands),
+        step_s=step_s / _speed_per_island(speeds, len(speeds) if islands is None else islands),
         every=steps | {"data-parallel": 1},
         wait_s=dict.fromkeys(ROUNDS, 0.0),
-        target=_target(options["target"]),
+        target=_check_target(options["target"]),
     )
 
 
-def _on_network(
+def _request_with_network(
     faults: list[Faults], speeds: Sequence[float], options: Mapping[str, Any]
-) -> Question:
+) -> GoodputRequest:
     for name in ("params", "layers", "step_s"):
         if options[name] is None:
             raise MisuseError(
                 f"--{name.replace('_', '-')} is missing; say all of the model and the network, or "
                 "nothing of them"
             )
-    request: Request = checked(Options(**options))
-    step_s = request.network.step_s / _of_islands(speeds, request.network.islands)
-    wires = Wires(replace(request.network, step_s=step_s))
+    plan = parse_request(Options(**options))
+    step_s = plan.network.step_s / _speed_per_island(speeds, plan.network.islands)
+    wires = Wires(replace(plan.network, step_s=step_s))
     waits = {
-        method: max(0.0, predict(request.job, request.choices[method], wires).waiting_s)
+        method: max(0.0, predict(plan.job, plan.choices[method], wires).waiting_s)
         for method in set(METHOD_OF.values())
     }
-    return Question(
+    return GoodputRequest(
         faults=faults,
         step_s=step_s,
-        every={rounds: request.choices[method].every for rounds, method in METHOD_OF.items()},
+        every={rounds: plan.choices[method].every for rounds, method in METHOD_OF.items()},
         wait_s={rounds: waits[method] for rounds, method in METHOD_OF.items()},
-        target=request.target,
+        target=plan.target,
     )
 
 
-def _faults(given: Given) -> list[Faults]:
+def _parse_faults(given: GoodputOptions) -> list[Faults]:
     restart_s = parse_duration("--restart", given.restart or "3min")
     pause_s = parse_duration("--pause", given.pause or "300ms")
     if given.mtbf is None:
         return [Faults(mtbf_s=math.inf, restart_s=restart_s, pause_s=pause_s)]
     times = given.mtbf.split(",")
-    if len(times) > MOST_ROWS:
-        raise MisuseError(f"--mtbf: {len(times)} times; {MOST_ROWS} at most")
-    found = [parse_duration("--mtbf", text) for text in times]
-    if min(found) < 1e-3:
+    if len(times) > MAX_ROWS:
+        raise MisuseError(f"--mtbf: {len(times)} times; {MAX_ROWS} at most")
+    mtbfs_s = [parse_duration("--mtbf", text) for text in times]
+    if min(mtbfs_s) < 1e-3:
         raise MisuseError(f"--mtbf {given.mtbf}: must be at least 1ms")
-    return [Faults(mtbf_s=mtbf_s, restart_s=restart_s, pause_s=pause_s) for mtbf_s in found]
+    return [Faults(mtbf_s=mtbf_s, restart_s=restart_s, pause_s=pause_s) for mtbf_s in mtbfs_s]
 
 
-def _speeds(text: str) -> list[float]:
-    found = []
+def _parse_speeds(text: str) -> list[float]:
+    speeds = []
     for part in text.split(","):
         try:
             speed = float(part)
@@ -143,42 +153,42 @@ def _speeds(text: str) -> list[float]:
                 f"--speeds: '{part}' is no speed from {SLOWEST:g} to {FASTEST:g}; write them like "
                 "1,1,0.6,1, where 1 takes --step-s for a step"
             )
-        found.append(speed)
-    check_islands("--speeds", len(found))
-    return found
+        speeds.append(speed)
+    check_islands("--speeds", len(speeds))
+    return speeds
 
 
-def _of_islands(speeds: Sequence[float], islands: int) -> Floats:
-    """Repeat the speeds until each island has one."""
+def _speed_per_island(speeds: Sequence[float], islands: int) -> Floats:
+    """Repeats the speeds until each island has one."""
     if len(speeds) > check_islands("--islands", islands):
         raise MisuseError(f"--speeds are of {len(speeds)} islands, and there are only {islands}")
     return np.resize(np.array(speeds), islands)
 
 
-def _target(target: float) -> float:
+def _check_target(target: float) -> float:
     if not 0 < target <= 1:
         raise MisuseError(f"--target {target:g}: a share of the time, above 0 and up to 1")
     return target
 
 
-def _row(question: Question, faults: Faults) -> dict[str, Goodput]:
+def _predict_row(request: GoodputRequest, faults: Faults) -> dict[str, Goodput]:
     return {
         rounds: goodput(
             rounds,
-            question.step_s,
+            request.step_s,
             faults,
-            every=question.every[rounds],
-            wait_s=question.wait_s[rounds],
+            every=request.every[rounds],
+            wait_s=request.wait_s[rounds],
         )
         for rounds in ROUNDS
     }
 
 
-def _as_object(question: Question, rows: list[dict[str, Goodput]]) -> dict[str, object]:
-    found: list[dict[str, object]] = []
-    for faults, row in zip(question.faults, rows, strict=True):
-        name, why = best(row, question.target)
-        found.append(
+def _as_object(request: GoodputRequest, rows: list[dict[str, Goodput]]) -> dict[str, object]:
+    entries: list[dict[str, object]] = []
+    for faults, row in zip(request.faults, rows, strict=True):
+        name, why = best(row, request.target)
+        entries.append(
             {
                 "mtbf_s": faults.mtbf_s if math.isfinite(faults.mtbf_s) else None,
                 "restart_s": faults.restart_s,
@@ -186,32 +196,32 @@ def _as_object(question: Question, rows: list[dict[str, Goodput]]) -> dict[str, 
                 "best": name,
                 "reason": why,
                 "rounds": {
-                    rounds: {each.name: getattr(shares, each.name) for each in fields(Goodput)}
+                    rounds: {field.name: getattr(shares, field.name) for field in fields(Goodput)}
                     for rounds, shares in row.items()
                 },
             }
         )
-    return {"islands": len(question.step_s), "goodput": found}
+    return {"islands": len(request.step_s), "goodput": entries}
 
 
-def _lines(question: Question, rows: list[dict[str, Goodput]]) -> list[str]:
-    slow, fast = float(question.step_s.max()), float(question.step_s.min())
+def _format_table(request: GoodputRequest, rows: list[dict[str, Goodput]]) -> list[str]:
+    slow, fast = float(request.step_s.max()), float(request.step_s.min())
     paces = f"a step takes {slow:.3g} s"
     if slow != fast:
         paces = f"steps take {fast:.3g} to {slow:.3g} s"
-    lines = [f"{count(len(question.step_s), 'island')}, {paces}"]
+    lines = [f"{count(len(request.step_s), 'island')}, {paces}"]
     if len(rows) == 1:
-        names = [each.name for each in fields(Goodput)]
+        names = [field.name for field in fields(Goodput)]
         lines += ["", " " * 14 + "".join(f"{name:>10}" for name in names)]
         for rounds, shares in rows[0].items():
             cells = "".join(f"{_percent(getattr(shares, name)):>10}" for name in names)
             lines.append(f"{rounds:14}{cells}")
-        name, why = best(rows[0], question.target)
+        name, why = best(rows[0], request.target)
         return [*lines, "", f"best: {name}; {why}"]
     lines += ["", f"{'goodput, mtbf':13}" + "".join(f"  {rounds}" for rounds in ROUNDS) + "  best"]
-    for faults, row in zip(question.faults, rows, strict=True):
+    for faults, row in zip(request.faults, rows, strict=True):
         cells = "".join(f"{_percent(row[rounds].goodput):>{len(rounds) + 2}}" for rounds in ROUNDS)
-        lines.append(f"{_time(faults.mtbf_s):13}{cells}  {best(row, question.target)[0]}")
+        lines.append(f"{_format_duration(faults.mtbf_s):13}{cells}  {best(row, request.target)[0]}")
     return lines
 
 
@@ -219,8 +229,8 @@ def _percent(share: float) -> str:
     return f"{100 * share:.1f} %"
 
 
-def _time(seconds: float) -> str:
-    """Format a duration in the largest unit that fits."""
+def _format_duration(seconds: float) -> str:
+    """Formats a duration in the largest unit that fits."""
     for unit, size in (("y", 365 * 86_400), ("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= size:
             return f"{seconds / size:.3g} {unit}"

@@ -15,8 +15,8 @@ from atoll.planning.network import Network, uniform
 from atoll.saved_text import decoded, parsed_toml
 from atoll_launcher.planning.units import parse_line, parse_rate, parse_time
 
-MOST_ISLANDS = 10_000
-MOST_SITES = 256
+MAX_ISLANDS = 10_000
+MAX_SITES = 256
 """The core has link figures for at most this many sites, or islands of a matrix."""
 _MATRIX_KEYS = ("rates", "rtts", "step_s")
 _FILE_KEYS = ("site", "between")
@@ -24,15 +24,15 @@ _SITE_KEYS = ("name", "islands", "link", "inside", "step_s")
 _BETWEEN_KEYS = ("sites", "link")
 
 
-def equal_lines(islands: int, link: str, step_s: float) -> Network:
-    """Return islands that all have the same line. Raises MisuseError."""
+def uniform_network(islands: int, link: str, step_s: float) -> Network:
+    """Returns a network in which every island has the same link. Raises MisuseError."""
     check_islands("--islands", islands)
     up, down, rtt_s = parse_line("--link", link)
     return uniform(islands, min(up, down), rtt_s, step_s)
 
 
 def from_file(path: Path, step_s: float) -> Network:
-    """Return the network in a .toml or .json file. Raises MisuseError."""
+    """Returns the network in a .toml or .json file. Raises MisuseError."""
     try:
         data = path.read_bytes()
         text = decoded(data)
@@ -46,34 +46,34 @@ def from_file(path: Path, step_s: float) -> Network:
     except RecursionError:
         raise MisuseError(f"--links {path}: lists are nested too deeply") from None
     where = f"--links {path}"
-    table = _table(where, value, _MATRIX_KEYS + _FILE_KEYS)
+    table = _check_table(where, value, _MATRIX_KEYS + _FILE_KEYS)
     if "rates" in table or "rtts" in table:
-        return _of_matrix(where, _table(where, table, _MATRIX_KEYS), step_s)
-    return _of_sites(where, _table(where, table, (*_FILE_KEYS, "step_s")), step_s)
+        return _from_matrix(where, _check_table(where, table, _MATRIX_KEYS), step_s)
+    return _from_sites(where, _check_table(where, table, (*_FILE_KEYS, "step_s")), step_s)
 
 
 def check_islands(what: str, islands: object) -> int:
-    """Return it. Raises MisuseError for a number of islands that nobody can mean."""
+    """Returns `islands` if it is a valid island count. Raises MisuseError otherwise."""
     if not isinstance(islands, int) or isinstance(islands, bool):
         raise MisuseError(f"{what}: {islands!r} is not a whole number of islands")
-    if not 1 <= islands <= MOST_ISLANDS:
-        raise MisuseError(f"{what}: {islands} is not in 1 .. {MOST_ISLANDS} islands")
+    if not 1 <= islands <= MAX_ISLANDS:
+        raise MisuseError(f"{what}: {islands} is not in 1 .. {MAX_ISLANDS} islands")
     return islands
 
 
 def check_step(what: str, step_s: object) -> float:
-    """Return it. Raises MisuseError unless it is a time that an inner step can take."""
+    """Returns `step_s` if it is a plausible inner step time. Raises MisuseError otherwise."""
     if isinstance(step_s, int | float) and not isinstance(step_s, bool) and 1e-6 <= step_s <= 1e6:
         return float(step_s)
     raise MisuseError(f"{what}: {step_s!r} is not a step's seconds, from 1e-6 to 1e6")
 
 
-def _of_matrix(where: str, table: dict[str, Any], step_s: float) -> Network:
+def _from_matrix(where: str, table: dict[str, Any], step_s: float) -> Network:
     for key in ("rates", "rtts"):
         if key not in table:
             raise MisuseError(f"{where}: '{key}' is missing; a matrix needs rates and rtts")
-    rates = _rows(f"{where}: rates", table["rates"])
-    rtts = _rows(f"{where}: rtts", table["rtts"])
+    rates = _check_matrix(f"{where}: rates", table["rates"])
+    rtts = _check_matrix(f"{where}: rtts", table["rtts"])
     if len(rates) != len(rtts):
         raise MisuseError(f"{where}: rates are of {len(rates)} islands and rtts of {len(rtts)}")
     islands = len(rates)
@@ -81,7 +81,7 @@ def _of_matrix(where: str, table: dict[str, Any], step_s: float) -> Network:
     rtt = np.zeros((islands, islands))
     for i in range(islands):
         for j in range(islands):
-            if i != j:  # what stands on the diagonal means nothing
+            if i != j:  # The diagonal is ignored.
                 rate[i, j] = parse_rate(f"{where}: rates[{i}][{j}]", rates[i][j])
                 rtt[i, j] = parse_time(f"{where}: rtts[{i}][{j}]", rtts[i][j])
     steps = table.get("step_s", step_s)
@@ -99,13 +99,13 @@ def _of_matrix(where: str, table: dict[str, Any], step_s: float) -> Network:
     )
 
 
-def _rows(what: str, value: object) -> list[list[str]]:
-    """Return a square matrix of text."""
+def _check_matrix(what: str, value: object) -> list[list[str]]:
+    """Checks that `value` is a square matrix of strings, and returns it."""
     if not isinstance(value, list) or not value:
         raise MisuseError(f"{what}: expected a list of rows, one for each island")
-    if len(value) > MOST_SITES:
+    if len(value) > MAX_SITES:
         raise MisuseError(
-            f"{what}: {len(value)} islands; a matrix has at most {MOST_SITES}, describe more as "
+            f"{what}: {len(value)} islands; a matrix has at most {MAX_SITES}, describe more as "
             "sites"
         )
     for i, row in enumerate(value):
@@ -119,22 +119,22 @@ def _rows(what: str, value: object) -> list[list[str]]:
     return value
 
 
-def _of_sites(where: str, table: dict[str, Any], step_s: float) -> Network:
+def _from_sites(where: str, table: dict[str, Any], step_s: float) -> Network:
     sites = table.get("site")
     if not isinstance(sites, list) or not sites:
         raise MisuseError(f"{where}: expected [[site]] tables, or the matrices rates and rtts")
-    if len(sites) > MOST_SITES:
-        raise MisuseError(f"{where}: {len(sites)} sites, at most {MOST_SITES}")
+    if len(sites) > MAX_SITES:
+        raise MisuseError(f"{where}: {len(sites)} sites, at most {MAX_SITES}")
     step_s = check_step(f"{where}: step_s", table.get("step_s", step_s))
     names: list[str] = []
     counts, lines, steps = [], [], []
     for number, value in enumerate(sites):
-        name, here, site = _site(where, number, value)
+        name, here, site = _parse_site(where, number, value)
         if name in names:
             raise MisuseError(f"{where}: two sites are named '{name}'")
         names.append(name)
         counts.append(check_islands(f"{here}: islands", site.get("islands", 1)))
-        lines.append(parse_line(f"{here}: link", _text(here, site, "link")))
+        lines.append(parse_line(f"{here}: link", _link_text(here, site, "link")))
         steps.append(check_step(f"{here}: step_s", site.get("step_s", step_s)))
     check_islands(f"{where}: all sites together", sum(counts))
     up, down, rtt = (np.array(column) for column in zip(*lines, strict=True))
@@ -143,9 +143,9 @@ def _of_sites(where: str, table: dict[str, Any], step_s: float) -> Network:
     for number, value in enumerate(sites):
         if "inside" in value:
             here = f"{where}: site '{names[number]}': inside"
-            out, back, inner = parse_line(here, _text(here, value, "inside"))
+            out, back, inner = parse_line(here, _link_text(here, value, "inside"))
             rates[number, number], rtts[number, number] = min(out, back), inner
-    _between(where, table.get("between", []), names, rates, rtts)
+    _apply_between(where, table.get("between", []), names, rates, rtts)
     return Network(
         site=np.repeat(np.arange(len(sites)), counts),
         rate_bytes_per_s=rates,
@@ -154,27 +154,27 @@ def _of_sites(where: str, table: dict[str, Any], step_s: float) -> Network:
     )
 
 
-def _site(where: str, number: int, value: object) -> tuple[str, str, dict[str, Any]]:
-    site = _table(f"{where}: site {number}", value, _SITE_KEYS)
+def _parse_site(where: str, number: int, value: object) -> tuple[str, str, dict[str, Any]]:
+    site = _check_table(f"{where}: site {number}", value, _SITE_KEYS)
     name = site.get("name", f"site-{number}")
     if not isinstance(name, str) or not name:
         raise MisuseError(f"{where}: site {number}: name: expected a text, not {name!r}")
     return name, f"{where}: site '{name}'", site
 
 
-def _between(
+def _apply_between(
     where: str,
     value: object,
     names: list[str],
     rates: np.ndarray[Any, Any],
     rtts: np.ndarray[Any, Any],
 ) -> None:
-    """Apply the [[between]] tables. The upward rate goes from the first site to the second."""
+    """Applies the [[between]] tables. The upward rate goes from the first site to the second."""
     if not isinstance(value, list):
         raise MisuseError(f"{where}: between: expected [[between]] tables")
     for number, entry in enumerate(value):
         here = f"{where}: between {number}"
-        table = _table(here, entry, _BETWEEN_KEYS)
+        table = _check_table(here, entry, _BETWEEN_KEYS)
         pair = table.get("sites")
         if not isinstance(pair, list) or len(pair) != 2 or pair[0] == pair[1]:
             raise MisuseError(f"{here}: sites: expected the names of two sites")
@@ -183,23 +183,23 @@ def _between(
                 near = nearest(str(name), names)
                 hint = f"did you mean '{near}'?" if near else f"known are {', '.join(names)}"
                 raise MisuseError(f"{here}: there is no site {name!r}; {hint}")
-        one, other = names.index(pair[0]), names.index(pair[1])
-        out, back, rtt_s = parse_line(f"{here}: link", _text(here, table, "link"))
-        # No link is faster than the lines at its ends.
-        rates[one, other] = min(out, rates[one, other])
-        rates[other, one] = min(back, rates[other, one])
-        rtts[one, other] = rtts[other, one] = rtt_s
+        first, second = names.index(pair[0]), names.index(pair[1])
+        out, back, rtt_s = parse_line(f"{here}: link", _link_text(here, table, "link"))
+        # A link is no faster than the uplink and downlink at its ends.
+        rates[first, second] = min(out, rates[first, second])
+        rates[second, first] = min(back, rates[second, first])
+        rtts[first, second] = rtts[second, first] = rtt_s
 
 
-def _text(where: str, table: dict[str, Any], key: str) -> str:
+def _link_text(where: str, table: dict[str, Any], key: str) -> str:
     value = table.get(key)
     if not isinstance(value, str):
-        said = "is missing" if value is None else f"{value!r} is no text"
-        raise MisuseError(f'{where}: {key} {said}; write it like "1gbit,80ms"')
+        problem = "is missing" if value is None else f"{value!r} is no text"
+        raise MisuseError(f'{where}: {key} {problem}; write it like "1gbit,80ms"')
     return value
 
 
-def _table(where: str, value: object, keys: Sequence[str]) -> dict[str, Any]:
+def _check_table(where: str, value: object, keys: Sequence[str]) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise MisuseError(f"{where}: expected a table, not {value!r:.40}")
     for key in value:

@@ -1,4 +1,7 @@
-"""Reads the table of `atoll plan --prices` as spreadsheets save it. docs/planning.md has it."""
+"""Parses the CSV table of `atoll plan --prices`, which docs/planning.md describes.
+
+It accepts the encodings, delimiters and decimal commas that spreadsheets produce.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +21,18 @@ from atoll_launcher.planning.units import parse_duration, parse_line
 
 REQUIRED = ("name", "price", "step_s", "rate", "rtt")
 COLUMNS = (*REQUIRED, "count", "mtbf", "egress")
-MOST_OFFERS = 20
+MAX_OFFERS = 20
 _CURRENCIES = "$€£¥"
 
 
 def parse_offers(where: str, data: bytes, payload_share: float = 1.0) -> list[Offer]:
-    """Return the offers in a CSV file. `where` names it in messages. Raises MisuseError."""
-    rows = _rows(where, data)
-    if not 2 <= len(rows) <= MOST_OFFERS + 1:
+    """Returns the offers in a CSV file. `where` names it in messages. Raises MisuseError."""
+    rows = _read_rows(where, data)
+    if not 2 <= len(rows) <= MAX_OFFERS + 1:
         raise MisuseError(
-            f"{where}: expected a heading ({','.join(COLUMNS)}) and 1 to {MOST_OFFERS} offers"
+            f"{where}: expected a heading ({','.join(COLUMNS)}) and 1 to {MAX_OFFERS} offers"
         )
-    heading = _heading(where, rows[0][1])
+    heading = _parse_heading(where, rows[0][1])
     offers: dict[str, Offer] = {}
     currencies: set[str] = set()
     for line, cells in rows[1:]:
@@ -41,7 +44,7 @@ def parse_offers(where: str, data: bytes, payload_share: float = 1.0) -> list[Of
             for name, cell in zip(heading, cells, strict=False)
             if cell and name in COLUMNS
         }
-        offer = _offer(here, row, payload_share)
+        offer = _parse_offer(here, row, payload_share)
         if offers.setdefault(offer.name, offer) is not offer:
             raise MisuseError(f"{here}: two offers are named '{offer.name}'")
         currencies |= set(_CURRENCIES) & set(row["price"] + row.get("egress", ""))
@@ -52,8 +55,8 @@ def parse_offers(where: str, data: bytes, payload_share: float = 1.0) -> list[Of
     return list(offers.values())
 
 
-def _rows(where: str, data: bytes) -> list[tuple[int, list[str]]]:
-    """Return the line number and the cells of each row that is not empty."""
+def _read_rows(where: str, data: bytes) -> list[tuple[int, list[str]]]:
+    """Returns the line number and the cells of each row that is not empty."""
     rows = []
     try:
         text = decoded(data)
@@ -71,11 +74,11 @@ def _rows(where: str, data: bytes) -> list[tuple[int, list[str]]]:
     return rows
 
 
-def _heading(where: str, cells: Sequence[str]) -> list[str]:
+def _parse_heading(where: str, cells: Sequence[str]) -> list[str]:
     names = [re.sub("[ -]", "_", cell.lower()) for cell in cells]
     for name in names:
         if name not in COLUMNS:
-            near = nearest(name, [one for one in COLUMNS if one not in names])
+            near = nearest(name, [column for column in COLUMNS if column not in names])
             if not near and set(REQUIRED) <= set(names):
                 print(f"atoll: warning: {where}: column {name!r:.40} is ignored", file=sys.stderr)
                 continue
@@ -86,12 +89,14 @@ def _heading(where: str, cells: Sequence[str]) -> list[str]:
     return names
 
 
-def _offer(where: str, row: Mapping[str, str], payload_share: float) -> Offer:
+def _parse_offer(where: str, row: Mapping[str, str], payload_share: float) -> Offer:
     for name in REQUIRED:
         if name not in row:
             raise MisuseError(f"{where}: {name} is missing")
     cells = {
-        name: _with_point(f"{where}: {name}", cell) for name, cell in row.items() if name != "name"
+        name: _with_decimal_point(f"{where}: {name}", cell)
+        for name, cell in row.items()
+        if name != "name"
     }
 
     def number(name: str, default: str = "") -> float:
@@ -120,8 +125,8 @@ def _offer(where: str, row: Mapping[str, str], payload_share: float) -> Offer:
     )
 
 
-def _with_point(where: str, cell: str) -> str:
-    """Turn a decimal comma into a point, unless it may separate thousands."""
+def _with_decimal_point(where: str, cell: str) -> str:
+    """Converts a decimal comma to a point. Rejects one that might separate thousands."""
     if re.search(r"[1-9]0*,\d{3}(?!\d)", cell):
         raise MisuseError(f"{where}: the comma in '{cell}' is ambiguous; write 1250 or 1.25")
     return cell.replace(",", ".")

@@ -12,7 +12,7 @@ from atoll.planning.predict import Prediction, enough_overlap, needed_gbit, pred
 from atoll.planning.regions import warnings
 from atoll.planning.traffic import Wires
 from atoll_launcher import exit_codes
-from atoll_launcher.planning.request import Options, Request, checked
+from atoll_launcher.planning.request import Options, PlanRequest, parse_request
 from atoll_launcher.watch.plain import count, scaled, scaled_bytes
 from atoll_launcher.watch.table import plain_console
 
@@ -20,8 +20,8 @@ TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
 
 
 def show(options: Options, *, rates: bool, as_json: bool) -> int:
-    """Prints the predictions; returns the exit code. Raises MisuseError."""
-    request = checked(options)
+    """Prints the predictions and returns the exit code. Raises MisuseError."""
+    request = parse_request(options)
     wires = Wires(request.network)
     predictions = {
         method: predict(request.job, choice, wires) for method, choice in request.choices.items()
@@ -30,7 +30,7 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
     overlap = enough_overlap(request.job, request.choices["streaming"], wires, request.target)
     if overlap is not None:
         why += f"; streaming with --overlap {overlap} would reach {request.target:.3g}"
-    needed = _needed(request) if rates else None
+    needed = _needed_rates(request) if rates else None
     shown = request.asked or best
     cautions = warnings(request.job, request.choices[shown], request.network)
     job, choice = request.job, request.choices[shown]
@@ -47,7 +47,9 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
             "reason": why,
             "accelerator_bytes": on_accelerator,
             "warnings": cautions,
-            "methods": {method: as_object(found) for method, found in predictions.items()},
+            "methods": {
+                method: as_object(prediction) for method, prediction in predictions.items()
+            },
         }
         if needed is not None:
             value["needed_gbit_per_s"] = {
@@ -59,7 +61,7 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
             }
         print(json.dumps(value, indent=2, allow_nan=False))
         return exit_codes.OK
-    _print(request, predictions, best, needed)
+    _print_comparison(request, predictions, best, needed)
     print(
         f"\naccelerator memory of {shown}, beside model and inner optimizer: "
         f'{scaled_bytes(on_accelerator["cpu"])}; with outer_device="cuda" '
@@ -72,7 +74,7 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
 
 
 def as_object(found: Prediction) -> dict[str, object]:
-    """Convert a prediction to JSON values."""
+    """Converts a prediction to JSON values."""
     choice = found.choice
     return {
         "method": choice.method,
@@ -97,16 +99,16 @@ def as_object(found: Prediction) -> dict[str, object]:
     }
 
 
-def _needed(request: Request) -> dict[str, list[float]]:
-    """Return the link rate that each method needs for each of TARGETS."""
+def _needed_rates(request: PlanRequest) -> dict[str, list[float]]:
+    """Returns the Gbit/s that each method needs to reach each utilization in TARGETS."""
     return {
         method: [needed_gbit(request.job, choice, request.network, target) for target in TARGETS]
         for method, choice in request.choices.items()
     }
 
 
-def _print(
-    request: Request,
+def _print_comparison(
+    request: PlanRequest,
     predictions: dict[str, Prediction],
     best: str,
     needed: dict[str, list[float]] | None,
@@ -116,28 +118,28 @@ def _print(
     network, job = request.network, request.job
     console.print(
         f"{count(network.islands, 'island')}, {scaled(job.params, ' kMBT')} parameters in "
-        f"{count(job.layers, 'layer')}, {_slowest(network)}",
+        f"{count(job.layers, 'layer')}, {_describe_network(network)}",
         markup=False,
     )
     rows = []
-    for method, found in predictions.items():
+    for method, prediction in predictions.items():
         mark = "*" if method == best else ">" if method == request.asked else ""
-        choice = found.choice
+        choice = prediction.choice
         rows.append(
             [
                 mark,
                 method,
-                f"{int(found.compute_utilization * 1000) / 10:.1f} %",
+                f"{int(prediction.compute_utilization * 1000) / 10:.1f} %",
                 str(choice.every),
                 str(choice.overlap) if choice.overlap else "-",
                 f"{choice.bits:g} bits" if choice.bits is not None else choice.codec,
-                found.plan,
-                scaled_bytes(found.sent_bytes_per_round),
-                f"{scaled(found.peak_bytes_per_s * 8)}bit/s",
-                f"{scaled(found.mean_bytes_per_s * 8)}bit/s",
-                _seconds(found.sync_s),
-                f"{found.hours:,.4g}",
-                f"{found.memory_bytes_per_param:.3g} B",
+                prediction.plan,
+                scaled_bytes(prediction.sent_bytes_per_round),
+                f"{scaled(prediction.peak_bytes_per_s * 8)}bit/s",
+                f"{scaled(prediction.mean_bytes_per_s * 8)}bit/s",
+                _format_seconds(prediction.sync_s),
+                f"{prediction.hours:,.4g}",
+                f"{prediction.memory_bytes_per_param:.3g} B",
             ]
         )
     head = "|method|computing|every|overlap|codec|plan|sent a round|peak|mean|sync"
@@ -157,21 +159,21 @@ def _table(columns: list[str], rows: list[list[str]]) -> object:
     from rich.table import Table
 
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
-    for place, name in enumerate(columns):
-        table.add_column(name, justify="left" if place in (0, 1) else "right")
+    for index, name in enumerate(columns):
+        table.add_column(name, justify="left" if index in (0, 1) else "right")
     for row in rows:
         table.add_row(*row)
     return table
 
 
-def _slowest(network: Network) -> str:
+def _describe_network(network: Network) -> str:
     if network.islands < 2:
         return "nobody to exchange with"
     rate = f"{scaled(network.slowest_bytes_per_s * 8)}bit/s"
-    return f"slowest link {rate}, longest round trip {_seconds(2 * network.latency_s)}"
+    return f"slowest link {rate}, longest round trip {_format_seconds(2 * network.latency_s)}"
 
 
-def _seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     if seconds == 0:
         return "0 s"
     return f"{seconds * 1e3:.3g} ms" if seconds < 0.9995 else f"{seconds:,.3g} s"

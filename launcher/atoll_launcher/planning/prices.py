@@ -16,10 +16,10 @@ from atoll.planning.network import payload_share
 from atoll.watching.phrases import span
 from atoll_launcher import exit_codes
 from atoll_launcher.planning.offers import parse_offers
-from atoll_launcher.planning.request import Options, checked
+from atoll_launcher.planning.request import Options, parse_request
 from atoll_launcher.planning.units import parse_deadline, parse_duration
 
-SHOWN = 5
+MAX_FLEETS_SHOWN = 5
 
 
 def show(
@@ -31,11 +31,13 @@ def show(
     quorum: bool,
     as_json: bool,
 ) -> int:
-    """Print the best fleets and return the exit code. Raises MisuseError."""
+    """Prints the best fleets and returns the exit code. Raises MisuseError."""
     now = datetime.now()
     within_s = math.inf if by is None else parse_deadline("--by", by, now)
     # Only the model and the method of this request are used; each fleet has its own network.
-    request = checked(Options(**{**options, "islands": 1, "link": "1gbit,0ms", "step_s": 1.0}))
+    request = parse_request(
+        Options(**{**options, "islands": 1, "link": "1gbit,0ms", "step_s": 1.0})
+    )
     method = request.asked or "streaming"
     if quorum and method != "streaming":
         raise MisuseError(f"--quorum is predicted for streaming, not for {method}")
@@ -52,33 +54,35 @@ def show(
     )
     tried = search(market, within_s)
     in_time = [fleet for fleet in tried if fleet.seconds <= within_s]
-    shown = (in_time or tried)[:SHOWN]
+    shown = (in_time or tried)[:MAX_FLEETS_SHOWN]
     if as_json:
         fleets = [
             {
-                "islands": _islands(market, one),
-                "hours": one.seconds / 3600,
-                "cost": one.cost,
-                "egress_cost": one.egress_cost,
+                "islands": _island_counts(market, fleet),
+                "hours": fleet.seconds / 3600,
+                "cost": fleet.cost,
+                "egress_cost": fleet.egress_cost,
             }
-            for one in shown
+            for fleet in shown
         ]
         head = {"method": method, "in_time": bool(in_time), "exhaustive": market.is_small}
         print(json.dumps({**head, "fleets": fleets}, indent=2, allow_nan=False))
     else:
-        print("\n".join(_lines(market, shown, now, within_s, len(tried))))
+        print("\n".join(_format_report(market, shown, now, within_s, len(tried))))
     return exit_codes.OK
 
 
-def _islands(market: Market, fleet: Fleet) -> dict[str, int]:
+def _island_counts(market: Market, fleet: Fleet) -> dict[str, int]:
     return {offer.name: n for offer, n in zip(market.offers, fleet.counts, strict=True) if n}
 
 
-def _lines(
+def _format_report(
     market: Market, fleets: Sequence[Fleet], now: datetime, within_s: float, tried: int
 ) -> list[str]:
-    def named(fleet: Fleet) -> str:
-        return " + ".join(f"{count} x {name}" for name, count in _islands(market, fleet).items())
+    def label(fleet: Fleet) -> str:
+        return " + ".join(
+            f"{count} x {name}" for name, count in _island_counts(market, fleet).items()
+        )
 
     best, by = fleets[0], ""
     if math.isfinite(within_s):
@@ -87,11 +91,11 @@ def _lines(
     method = market.choice.method + (" with a quorum" if market.quorum else "")
     which = f"all {tried}" if market.is_small else f"{tried} promising"
     return [
-        f"{head}: {named(best)}, {best.cost:,.2f} for {span(best.seconds)}",
+        f"{head}: {label(best)}, {best.cost:,.2f} for {span(best.seconds)}",
         "",
         f"{'cost':>12}  {'of it egress':>12}  {'hours':>8}  fleet",
         *(
-            f"{one.cost:12,.2f}  {one.egress_cost:12,.2f}  {one.seconds / 3600:8,.1f}  {named(one)}"
+            f"{one.cost:12,.2f}  {one.egress_cost:12,.2f}  {one.seconds / 3600:8,.1f}  {label(one)}"
             for one in fleets
         ),
         "",

@@ -20,7 +20,7 @@ from atoll.planning.job import (
     Job,
 )
 from atoll.planning.network import Network, payload_share
-from atoll_launcher.planning.network import check_step, equal_lines, from_file
+from atoll_launcher.planning.network import check_step, from_file, uniform_network
 from atoll_launcher.planning.units import parse_count
 
 DEFAULT_CODEC = {
@@ -30,13 +30,13 @@ DEFAULT_CODEC = {
     "sparseloco": "sparse",
     "noloco": "fp32",
 }
-MOST_LAYERS = 1_000
-MOST_EVERY = 1_000_000
+MAX_LAYERS = 1_000
+MAX_EVERY = 1_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
-    """Holds the checked options. `asked` is the method that the user named, if any."""
+class PlanRequest:
+    """The validated options. `asked` is the method that the user named, if any."""
 
     job: Job
     network: Network
@@ -47,7 +47,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """Holds the unchecked options."""
+    """The raw command-line options."""
 
     params: str
     layers: int
@@ -70,13 +70,13 @@ class Options:
     target: float
 
 
-def checked(options: Options) -> Request:
-    """Return what is asked. Raises MisuseError for what cannot be meant."""
+def parse_request(options: Options) -> PlanRequest:
+    """Validates the options and returns the request. Raises MisuseError."""
     job = Job(
-        params=_at_least("--params", parse_count("--params", options.params), 1),
-        layers=_whole("--layers", options.layers, 1, MOST_LAYERS),
+        params=_check_minimum("--params", parse_count("--params", options.params), 1),
+        layers=_check_range("--layers", options.layers, 1, MAX_LAYERS),
         outside_params=parse_count("--outside-params", options.outside_params),
-        steps=_at_least("--steps", parse_count("--steps", options.steps), 1),
+        steps=_check_minimum("--steps", parse_count("--steps", options.steps), 1),
     )
     if job.params - job.outside_params < job.layers:
         raise MisuseError(
@@ -84,12 +84,12 @@ def checked(options: Options) -> Request:
         )
     if not 0 < options.target <= 1:
         raise MisuseError(f"--target {options.target:g}: a share of the time, above 0 and up to 1")
-    asked = None if options.method is None else _one_of("--method", options.method, METHODS)
+    asked = None if options.method is None else _check_choice("--method", options.method, METHODS)
     if options.codec is not None and asked == "sparseloco":
         raise MisuseError("--codec: sparseloco has an encoding of its own; leave it out")
     if options.plan is not None and asked in ("sparseloco", "noloco"):
         raise MisuseError(f"--plan: {asked} makes no all-reduce; leave it out")
-    return Request(
+    return PlanRequest(
         job=job,
         network=_network(options),
         asked=asked,
@@ -109,39 +109,39 @@ def _network(options: Options) -> Network:
             raise MisuseError(
                 "say what joins the islands: --islands 4 --link 1gbit,80ms, or --links FILE"
             )
-        network = equal_lines(options.islands, options.link, step_s)
-    mtu = _whole("--mtu", options.mtu, 0, 65_535)
+        network = uniform_network(options.islands, options.link, step_s)
+    mtu = _check_range("--mtu", options.mtu, 0, 65_535)
     if 0 < mtu < 576:
         raise MisuseError(f"--mtu {mtu}: must be 576 .. 65535, or 0: rates are of TCP's payload")
-    # A fitted width has everything in it.
+    # --bits already includes all protocol overhead.
     return network if options.bits is not None else network.with_payload_share(payload_share(mtu))
 
 
 def _choice(method: str, asked: str | None, options: Options) -> Choice:
-    """Return a method with the options that are meant for it.
+    """Returns the configuration of one method.
 
-    Those of the exchange itself (codec, overlap) are the asked method's alone, so that others are
-    shown as they would be used; without one, they are those of all that know them.
+    Codec, plan and overlap options apply to the method that the user named, so that the others are
+    compared in their usual configuration. If none was named, they apply wherever they can.
     """
-    mine = asked == method or asked is None
+    is_selected = asked == method or asked is None
     streams = method == "streaming"
     every, overlap = DEFAULT_EVERY[method], DEFAULT_OVERLAP if streams else 0
     if options.every is not None and method != "data-parallel":
-        every = _whole("--every", options.every, 1, MOST_EVERY)
+        every = _check_range("--every", options.every, 1, MAX_EVERY)
     if options.overlap is not None:
-        given = _whole("--overlap", options.overlap, 0, MOST_EVERY)
+        given = _check_range("--overlap", options.overlap, 0, MAX_EVERY)
         overlap = given if streams or asked == method else overlap
     layers = DEFAULT_FRAGMENT_LAYERS
     if options.fragment_layers is not None:
-        layers = _whole("--fragment-layers", options.fragment_layers, 1, MOST_LAYERS)
+        layers = _check_range("--fragment-layers", options.fragment_layers, 1, MAX_LAYERS)
     elif options.layers < layers:
         layers = options.layers
     codec = DEFAULT_CODEC[method]
-    if options.codec is not None and mine and codec != "sparse":
-        codec = _one_of("--codec", options.codec.replace("-", "_"), CODECS)
+    if options.codec is not None and is_selected and codec != "sparse":
+        codec = _check_choice("--codec", options.codec.replace("-", "_"), CODECS)
     kept = DEFAULT_KEPT
     if options.kept is not None:
-        kept = _whole("--kept", options.kept, 1, SPARSE_CHUNK)
+        kept = _check_range("--kept", options.kept, 1, SPARSE_CHUNK)
     bits = options.bits
     if bits is not None and not (math.isfinite(bits) and 1e-6 <= bits <= 1e6):
         raise MisuseError(f"--bits {bits:g}: must be from 1e-6 to 1e6 bits a parameter")
@@ -151,33 +151,33 @@ def _choice(method: str, asked: str | None, options: Options) -> Choice:
         overlap=overlap,
         fragment_layers=layers,
         codec=codec,
-        plan=_plan(method, mine, codec, options.plan),
+        plan=_plan(method, is_selected, codec, options.plan),
         kept=kept,
         bits=bits,
         by_layer=options.start == "layer" or (options.start is None and bits is not None),
     )
 
 
-def _plan(method: str, mine: bool, codec: str, given: str | None) -> str:
-    """Choose the plan as the methods do: a ring would quantize sums again at every hop."""
-    if given is not None and mine and method not in ("sparseloco", "noloco"):
-        return _one_of("--plan", given, PLANS)
+def _plan(method: str, is_selected: bool, codec: str, given: str | None) -> str:
+    """Chooses the plan as the methods do. Lossy codecs avoid the ring, which requantizes sums."""
+    if given is not None and is_selected and method not in ("sparseloco", "noloco"):
+        return _check_choice("--plan", given, PLANS)
     return "auto" if codec in ("fp32", "sparse") else "direct"
 
 
-def _whole(what: str, value: int, low: int, high: int) -> int:
+def _check_range(what: str, value: int, low: int, high: int) -> int:
     if not low <= value <= high:
         raise MisuseError(f"{what} {value}: must be from {low} to {high}")
     return value
 
 
-def _at_least(what: str, value: int, low: int) -> int:
+def _check_minimum(what: str, value: int, low: int) -> int:
     if value < low:
         raise MisuseError(f"{what} {value}: must be at least {low}")
     return value
 
 
-def _one_of(option: str, value: str, known: tuple[str, ...]) -> str:
+def _check_choice(option: str, value: str, known: tuple[str, ...]) -> str:
     if value in known:
         return value
     near = nearest(value, known)

@@ -1,4 +1,7 @@
-"""Parses rates, times and counts as people write them. Pure functions."""
+"""Parsers for rates, times and counts with units.
+
+Each takes `what`, the name of the option or field, for its error messages.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +31,13 @@ _COUNTS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 _WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 
 SLOWEST_BITS_PER_S, FASTEST_BITS_PER_S = 1e4, 1e13
-LONGEST_S = 60.0
-LONGEST_DURATION_S = 1000 * _DURATIONS["y"]
-MOST_PARAMS = 10**12
+MAX_RTT_S = 60.0
+MAX_DURATION_S = 1000 * _DURATIONS["y"]
+MAX_COUNT = 10**12
 
 
 def parse_rate(what: str, text: str) -> float:
-    """Return 1gbit or 200mbit/s as bytes per second. Raises MisuseError."""
+    """Parses a rate such as 1gbit or 200mbit/s into bytes per second. Raises MisuseError."""
     match = _RATE.fullmatch(text.strip())
     if match is None:
         raise MisuseError(f"{what}: '{text}' is no rate; write it like 200mbit or 1.5gbit")
@@ -45,56 +48,60 @@ def parse_rate(what: str, text: str) -> float:
 
 
 def parse_time(what: str, text: str) -> float:
-    """Return 80ms, 1.5s or 300us in seconds. Raises MisuseError."""
+    """Parses a round-trip time such as 80ms, 1.5s or 300us into seconds. Raises MisuseError."""
     match = _TIME.fullmatch(text.strip())
     if match is None:
         raise MisuseError(f"{what}: '{text}' is no round trip; write it like 80ms, 0ms or 1.5s")
     seconds = float(match[1]) * _TIMES[match[2].lower()]
-    if seconds > LONGEST_S:
+    if seconds > MAX_RTT_S:
         raise MisuseError(f"{what}: a round trip of {text.strip()} is more than a minute")
     return seconds
 
 
 def parse_duration(what: str, text: str) -> float:
-    """Return 6h, 3min, 1.5s or 1y in seconds. Raises MisuseError."""
+    """Parses a duration such as 6h, 3min, 1.5s or 1y into seconds. Raises MisuseError."""
     match = _DURATION.fullmatch(text.strip())
     if match is None:
         raise MisuseError(f"{what}: '{text}' is no time; write it like 6h, 3min or 20s")
     seconds = float(match[1]) * _DURATIONS[match[2].lower()]
-    if seconds > LONGEST_DURATION_S:
+    if seconds > MAX_DURATION_S:
         raise MisuseError(f"{what}: {text.strip()} is more than a thousand years")
     return seconds
 
 
 def parse_line(what: str, text: str) -> tuple[float, float, float]:
-    """Return RATE,RTT or UP/DOWN,RTT as bytes per second up and down, and seconds."""
+    """Parses RATE,RTT or UP/DOWN,RTT into (up, down, rtt), in bytes per second and seconds."""
     rates, comma, rtt = text.rpartition(",")
     if not comma:
         raise MisuseError(
             f"{what}: '{text}' is no link; write rate and round trip, like 1gbit,80ms "
             "or 100mbit/1gbit,80ms for another rate up than down"
         )
-    ways = re.split(r"(?<=bit)/(?!s(?:$|/))|(?<=bit/s)/", rates.strip(), flags=re.IGNORECASE)
-    if len(ways) > 2:
+    directions = re.split(r"(?<=bit)/(?!s(?:$|/))|(?<=bit/s)/", rates.strip(), flags=re.IGNORECASE)
+    if len(directions) > 2:
         raise MisuseError(f"{what}: '{rates}' has more than two rates, up and down")
-    up = parse_rate(what, ways[0])
-    return up, parse_rate(what, ways[1]) if len(ways) == 2 else up, parse_time(what, rtt)
+    up = parse_rate(what, directions[0])
+    return (
+        up,
+        parse_rate(what, directions[1]) if len(directions) == 2 else up,
+        parse_time(what, rtt),
+    )
 
 
 def parse_count(what: str, text: str) -> int:
-    """Return 10e9, 2.5B or 125M as a whole number. Raises MisuseError."""
+    """Parses a count such as 10e9, 2.5B or 125M. Raises MisuseError."""
     match = _COUNT.fullmatch(text.strip())
     if match is None:
         raise MisuseError(f"{what}: '{text}' is no number; write it like 10e9, 2.5B or 125M")
     # A float would make 1.1B a fraction.
     number = Decimal(match[1]) * _COUNTS[match[2].lower()]
-    if number > MOST_PARAMS or number != int(number):
+    if number > MAX_COUNT or number != int(number):
         raise MisuseError(f"{what}: {text.strip()} is not a whole number up to 1e12")
     return int(number)
 
 
 def parse_deadline(what: str, text: str, now: datetime) -> float:
-    """Return the seconds from `now` until 36h, monday, "mon 9:00" or 2027-03-01.
+    """Returns the seconds until a deadline such as 36h, monday, "mon 9:00" or 2027-03-01.
 
     A day without a time means its beginning, in local time. Raises MisuseError.
     """
@@ -103,7 +110,7 @@ def parse_deadline(what: str, text: str, now: datetime) -> float:
         if _DURATION.fullmatch(text):
             seconds = parse_duration(what, text)
         else:
-            seconds = _moment(text, now).timestamp() - now.timestamp()
+            seconds = _parse_datetime(text, now).timestamp() - now.timestamp()
     except (ValueError, OverflowError):
         raise MisuseError(
             f"{what}: '{text}' is no deadline; write it like 36h, monday, 'mon 9:00' or 2027-03-01"
@@ -113,7 +120,7 @@ def parse_deadline(what: str, text: str, now: datetime) -> float:
     return seconds
 
 
-def _moment(text: str, now: datetime) -> datetime:
+def _parse_datetime(text: str, now: datetime) -> datetime:
     day, _, clock = text.lower().partition(" ")
     for number, name in enumerate(_WEEKDAYS):
         if len(day) >= 3 and name.startswith(day):

@@ -2,9 +2,9 @@
 
     python -m atoll_launcher.remote.remote_child run --join ... < a pipe
 
-The first line of standard input is a JSON object, the environment to add. The line `leave` becomes
-SIGTERM; the end of standard input SIGINT, and SIGKILL to all if that does not help. The exit code
-is the command's own.
+The first line of stdin is a JSON object with environment variables to add. After that, the line
+`leave` sends the command SIGTERM. End of input sends SIGINT, and SIGKILL if that has no effect. The
+exit code is that of the command.
 """
 
 from __future__ import annotations
@@ -19,37 +19,37 @@ import threading
 
 from atoll_launcher.islands import bootstrap
 
-PATIENCE_S = 15.0
+KILL_AFTER_S = 15.0
 """SIGKILL follows SIGINT after this long; a launcher needs seconds to end its islands."""
 
 
 def main(arguments: list[str]) -> int:
-    """Run a command; return its exit code."""
-    added = json.loads(sys.stdin.readline() or "{}")
+    """Runs `atoll ARGUMENTS` and returns its exit code."""
+    extra_env = json.loads(sys.stdin.readline() or "{}")
     child = subprocess.Popen(
-        # The bare interpreter ties the command's life to this process's.
+        # `bootstrap` makes the command die with this process.
         [
             sys.executable, "-I", "-S", bootstrap.__file__, str(os.getpid()),
             "-m", "atoll_launcher", *arguments,
         ],
-        env={**os.environ, **added, "PYTHONUNBUFFERED": "1"},
+        env={**os.environ, **extra_env, "PYTHONUNBUFFERED": "1"},
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )  # fmt: skip
-    # A machine that shuts down signals every process. Dying here would kill the command at once.
+    # A shutdown signals every process. Forward SIGTERM, since exiting would kill the command.
     signal.signal(signal.SIGTERM, lambda number, frame: _signal(child, signal.SIGTERM))
-    threading.Thread(target=_listen, args=(child,), daemon=True).start()
+    threading.Thread(target=_watch_stdin, args=(child,), daemon=True).start()
     code = child.wait()
     return code if code >= 0 else 128 - code
 
 
-def _listen(child: subprocess.Popen[bytes]) -> None:
+def _watch_stdin(child: subprocess.Popen[bytes]) -> None:
     for line in sys.stdin:
         if line.strip() == "leave":
             _signal(child, signal.SIGTERM)
     _signal(child, signal.SIGINT)
     try:
-        child.wait(PATIENCE_S)
+        child.wait(KILL_AFTER_S)
     except subprocess.TimeoutExpired:
         _signal(child, signal.SIGKILL)
 

@@ -1,12 +1,14 @@
 """Reads the file of `atoll up`, which describes a job, its coordinator and its hosts.
 
-[job]
-name = "run7"
-script = "train.py"            # there on every host, under its dir
-[coordinator]                  # left out: on this machine
-ssh = "me@coord.example"
-[hosts.palm]                   # the island's name
-ssh = "me@palm.example"
+Example:
+
+    [job]
+    name = "run7"
+    script = "train.py"            # must exist on every host, relative to its dir
+    [coordinator]                  # optional; defaults to this machine
+    ssh = "me@coord.example"
+    [hosts.palm]                   # the island's name
+    ssh = "me@palm.example"
 """
 
 from __future__ import annotations
@@ -29,21 +31,21 @@ LOCAL = "local"
 """This value of `ssh` means this machine, without ssh."""
 
 
-def _words(text: str) -> None:
+def _check_shell_words(text: str) -> None:
     shlex.split(text)
 
 
 _WORD = re.compile(r"""(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^ \t\r\n'"\\])+""", re.DOTALL)
-"""Matches one word of a shell, with its quotes."""
+"""Matches one shell word, including its quotes."""
 
 
 def assignments(text: str) -> dict[str, str]:
-    """Parse `NAME=VALUE NAME=VALUE`. Raises ValueError.
+    """Parses `NAME=VALUE NAME=VALUE`. Raises ValueError.
 
     An unquoted comma or semicolon at the end of a word separates variables.
     """
-    shlex.split(text)  # It reports an open quote.
-    found = {}
+    shlex.split(text)  # Raises for an unclosed quote.
+    variables = {}
     for raw in _WORD.findall(text):
         if glued := re.match(r"""[^'"\\]*?([,;][A-Z][A-Z0-9_]*=)""", raw):
             raise ValueError(
@@ -54,11 +56,11 @@ def assignments(text: str) -> dict[str, str]:
             name, equals, value = word.partition("=")
             if not equals or not name.isidentifier() or "\0" in value:
                 raise ValueError(f"expected NAME=VALUE NAME=VALUE, not {word!r}")
-            found[name] = value
-    return found
+            variables[name] = value
+    return variables
 
 
-def _ssh_host(text: str) -> None:
+def _check_ssh_host(text: str) -> None:
     if (
         text.startswith("-")
         or re.search(r"\s", text.rpartition("@")[2])
@@ -69,23 +71,23 @@ def _ssh_host(text: str) -> None:
         )
 
 
-def _is_set(text: str) -> None:
+def _check_not_empty(text: str) -> None:
     if not text:
         raise ValueError("must be set")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobTable:
-    """Holds the table [job]."""
+    """The [job] table."""
 
     name: str = setting("job", "Name of the job.", check=lambda text: check_name("job", text))
-    script: str = setting("", "The script, as a path on every host.", check=_is_set)
+    script: str = setting("", "The script, as a path on every host.", check=_check_not_empty)
     module: str = setting("", "A module to run in place of a script, as with python -m.")
-    args: str = setting("", "Its arguments, as in a shell.", check=_words)
+    args: str = setting("", "Its arguments, as in a shell.", check=_check_shell_words)
     min_islands: int | None = setting(
-        None, "Islands that begin the job; not set: all of them.", minimum=1
+        None, "Islands needed to start the job; not set: all of them.", minimum=1
     )
-    max_restarts: int = setting(3, "Of each island, and of each host.", minimum=0)
+    max_restarts: int = setting(3, "Restart limit for each island and each host.", minimum=0)
     threads: int | None = setting(
         None, "OMP_NUM_THREADS of each process; not set: the cores divided by them.", minimum=1
     )
@@ -95,15 +97,17 @@ class JobTable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MachineTable:
-    """Holds the keys that [coordinator] and [hosts.NAME] share: a machine and how to reach it."""
+    """The keys that [coordinator] and [hosts.NAME] share: a machine and how to reach it."""
 
     ssh: str = setting(
-        "", "Host as ssh knows it; local, or not set: this machine.", check=_ssh_host
+        "", "Host as ssh knows it; local, or not set: this machine.", check=_check_ssh_host
     )
-    ssh_options: str = setting("", "More words for ssh: -p 2222 -i key.", check=_words)
-    dir: str = setting("", "Folder on it; not set: where ssh arrives.")
+    ssh_options: str = setting("", "Extra ssh arguments: -p 2222 -i key.", check=_check_shell_words)
+    dir: str = setting("", "Working directory; not set: the login directory.")
     python: str | None = setting(
-        None, "Python with atoll on it; not set: python3, on this machine its own.", check=_is_set
+        None,
+        "Python with atoll on it; not set: python3, on this machine its own.",
+        check=_check_not_empty,
     )
     env: str = setting("", "NAME=VALUE words for its environment.", check=assignments)
     address: str | None = setting(
@@ -133,17 +137,17 @@ class MachineTable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoordinatorTable(MachineTable):
-    """Holds the table [coordinator]."""
+    """The [coordinator] table."""
 
-    port: int = setting(7000, "Where it listens.", minimum=1, maximum=65535)
+    port: int = setting(7000, "Port to listen on.", minimum=1, maximum=65535)
     metrics_port: int = setting(
-        0, "Of its page and metrics, on its 127.0.0.1; 0: any, -1: none.", minimum=-1, maximum=65535
+        0, "Loopback port of its page and metrics; 0: any, -1: none.", minimum=-1, maximum=65535
     )
     listen: str | None = setting(
         None, "HOST:PORT, if not the port on all addresses.", check=parse_address
     )
     store: str | None = setting(
-        None, "As of atoll coordinator; not set: SQLite, a new file for each run."
+        None, "The same as atoll coordinator --store; not set: a new SQLite file for each run."
     )
 
     @property
@@ -161,23 +165,23 @@ class CoordinatorTable(MachineTable):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostTable(MachineTable):
-    """Holds a table [hosts.NAME]."""
+    """A [hosts.NAME] table."""
 
-    islands: int = setting(1, "Islands on it.", minimum=1, maximum=1024)
-    nproc_per_node: int | None = setting(None, "Processes of each.", minimum=1, maximum=256)
+    islands: int = setting(1, "Islands on this host.", minimum=1, maximum=1024)
+    nproc_per_node: int | None = setting(None, "Processes per island.", minimum=1, maximum=256)
     spot: str | None = setting(None, "The same as atoll run --spot.", check=parse_spot)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpRequest:
-    """Holds a whole file."""
+    """A parsed job file."""
 
     job: JobTable
     coordinator: CoordinatorTable
     hosts: Mapping[str, HostTable] = field(default_factory=dict)
 
     def launchers_on(self, place: MachineTable) -> int:
-        """Count the hosts that have this machine's address."""
+        """Returns the number of hosts that have the same address as `place`."""
         return sum(host.reached_at == place.reached_at for host in self.hosts.values())
 
     @property
@@ -187,7 +191,7 @@ class UpRequest:
 
 
 def read(path: Path) -> UpRequest:
-    """Read a job's file. Raises ConfigError."""
+    """Reads a job's file. Raises ConfigError."""
     try:
         data = parsed_toml(path.read_bytes())
     except OSError as error:
@@ -211,35 +215,35 @@ def read(path: Path) -> UpRequest:
     coordinator = load(
         CoordinatorTable,
         toml=TomlTable(
-            name=f"{path} [coordinator]", values=_with_words(_table(data, "coordinator", path))
+            name=f"{path} [coordinator]", values=_flatten_env(_table(data, "coordinator", path))
         ),
     )
     return UpRequest(
         job=job.value,
         coordinator=coordinator.value,
-        hosts={name: _host(path, name, hosts) for name in hosts},
+        hosts={name: _parse_host(path, name, hosts) for name in hosts},
     )
 
 
-def _host(path: Path, name: str, hosts: Mapping[str, object]) -> HostTable:
+def _parse_host(path: Path, name: str, hosts: Mapping[str, object]) -> HostTable:
     check_name("island", name)
-    values = _with_words(_table(hosts, name, path))
+    values = _flatten_env(_table(hosts, name, path))
     return load(HostTable, toml=TomlTable(name=f"{path} [hosts.{name}]", values=values)).value
 
 
-def _with_words(values: Mapping[str, object]) -> Mapping[str, object]:
-    """`env` may also be a table: { NAME = "VALUE" }."""
+def _flatten_env(values: Mapping[str, object]) -> Mapping[str, object]:
+    """Converts an `env` given as a TOML table into the NAME=VALUE form."""
     env = values.get("env")
     if not isinstance(env, dict):
         return values
     return {
         **values,
-        "env": " ".join(f"{name}={_quoted(str(value))}" for name, value in env.items()),
+        "env": " ".join(f"{name}={_quote(str(value))}" for name, value in env.items()),
     }
 
 
-def _quoted(value: str) -> str:
-    """Always quote, unlike shlex.quote, so that a comma in the value stays a part of it."""
+def _quote(value: str) -> str:
+    """Quotes a value. Unlike shlex.quote it always does, to protect commas and semicolons."""
     return "'" + value.replace("'", "'\"'\"'") + "'"
 
 

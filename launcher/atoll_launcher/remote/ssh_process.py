@@ -1,4 +1,4 @@
-"""Runs one command of `atoll up` and reads its output. The event loop owns it."""
+"""The local process, usually ssh, through which `atoll up` runs one command on a host."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from pathlib import Path
 
 from atoll_launcher.remote.up_commands import Command
 
-LONGEST_LINE_BYTES = 1 << 16
+MAX_LINE_BYTES = 1 << 16
 
 _ERROR = re.compile(r"atoll: |error:|(\w+\.)*\w*(Error|Exception)\b")
 
 
 class SshProcess:
-    """Calls `on_line` for each line of output and `on_end` once, on the loop's thread.
+    """Runs a command. Calls `on_line` for each output line and `on_end` once, on the event loop.
 
-    It has a session of its own, so that Ctrl-C on the terminal does not cut the connection before
-    anything could be said on it.
+    The process has its own session, so that Ctrl-C on the terminal does not cut the connection
+    before the remote command has been asked to stop.
     """
 
     def __init__(
@@ -40,8 +40,8 @@ class SshProcess:
         self._on_line, self._on_end = on_line, on_end
         self._tail: collections.deque[str] = collections.deque(maxlen=20)
         self._process: asyncio.subprocess.Process | None = None
-        self._asked: list[str | None] = []  # before there was a process; None: the input's end
-        self._running = asyncio.ensure_future(self._run())
+        self._pending: list[str | None] = []  # input queued before the start; None is EOF
+        self._task = asyncio.ensure_future(self._run())
 
     @property
     def pid(self) -> int:
@@ -50,45 +50,45 @@ class SshProcess:
 
     @property
     def last_message(self) -> str:
-        """The last line that is about an error, or else the last one."""
+        """The last output line that looks like an error, or else the very last line."""
         lines = [line for line in self._tail if line.strip()]
         errors = [line for line in lines if _ERROR.match(line)]
         return (errors or lines or ["it said nothing"])[-1].removeprefix("atoll: ")
 
     def say(self, word: str) -> None:
-        """Write a line to the command's standard input."""
-        self._ask(word)
+        """Writes a line to the command's standard input."""
+        self._write_input(word)
 
     def close_input(self) -> None:
-        """Close the standard input, which ends the remote command."""
-        self._ask(None)
+        """Closes the standard input, which ends the remote command."""
+        self._write_input(None)
 
     def kill(self) -> None:
-        """Cut the connection."""
+        """Kills the local process, which cuts the connection."""
         if self._process is not None and self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
 
     async def end(self, patience_s: float) -> None:
-        """Have it end, and wait until it has."""
+        """Ends the command and waits for it, killing it after `patience_s`."""
         self.close_input()
         try:
-            await asyncio.wait_for(asyncio.shield(self._running), patience_s)
+            await asyncio.wait_for(asyncio.shield(self._task), patience_s)
         except TimeoutError:
             self.kill()
-            await self._running
+            await self._task
 
-    def _ask(self, word: str | None) -> None:
+    def _write_input(self, line: str | None) -> None:
         if self._process is None:
-            self._asked.append(word)
+            self._pending.append(line)
             return
         pipe = self._process.stdin
         if pipe is None or pipe.is_closing():
             return
-        if word is None:
+        if line is None:
             pipe.close()
         else:
-            pipe.write(word.encode() + b"\n")
+            pipe.write(line.encode() + b"\n")
 
     async def _run(self) -> None:
         self._process = await asyncio.create_subprocess_exec(
@@ -97,11 +97,11 @@ class SshProcess:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             start_new_session=True,
-            limit=LONGEST_LINE_BYTES,
+            limit=MAX_LINE_BYTES,
         )
-        self._ask(json.dumps(dict(self._command.env)))
-        for word in self._asked:
-            self._ask(word)
+        self._write_input(json.dumps(dict(self._command.env)))
+        for line in self._pending:
+            self._write_input(line)
         await self._read(self._process)
         code = await self._process.wait()
         self.code = code if code >= 0 else 128 - code
@@ -121,7 +121,7 @@ class SshProcess:
                 try:
                     line = await process.stdout.readline()
                 except ValueError:
-                    continue  # longer than the limit; what there was of it is dropped
+                    continue  # Drop the buffered part of an overlong line.
                 if not line:
                     return
                 with contextlib.suppress(OSError):  # a full disk must not end the training

@@ -1,4 +1,4 @@
-"""Keeps the former name of `remote_child`, which hosts of every release know."""
+"""The name under which `atoll up` runs `remote_child`, because hosts of every release have it."""
 
 import sys
 

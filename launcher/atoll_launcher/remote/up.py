@@ -1,6 +1,6 @@
 """`atoll up` runs a whole job over ssh.
 
-Its `supervisor` watches hosts instead of islands; on each host `atoll run --join` watches the
+Here the Supervisor manages hosts rather than islands. On each host, `atoll run --join` manages the
 islands.
 
     SshProcess --exits, lines--> Up --events--> Supervisor --actions--> Up --> SshProcess
@@ -26,16 +26,22 @@ from atoll.config import load
 from atoll.trust.exposure import is_loopback
 from atoll.trust.identity import Identity
 from atoll_launcher import exit_codes
-from atoll_launcher.diagnosis.doctor import why_not_joined
+from atoll_launcher.diagnosis.doctor import diagnose_failed_join
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands import preflight
 from atoll_launcher.islands import supervisor_events as sv
-from atoll_launcher.islands.feed import Feed
-from atoll_launcher.islands.job import DRAINED, PUT_OUT, STOP_SIGNALS
-from atoll_launcher.islands.supervisor import TERMINATED, Supervisor
+from atoll_launcher.islands.job import DRAINED, REMOVAL_REASONS, STOP_SIGNALS
+from atoll_launcher.islands.supervisor import Supervisor
+from atoll_launcher.islands.supervisor_driver import SupervisorDriver
 from atoll_launcher.outlets.outlets import open_outlets
 from atoll_launcher.remote import up_commands
-from atoll_launcher.remote.prepare import SENT, Trust, authority_here, check_hosts, send_authority
+from atoll_launcher.remote.prepare import (
+    COPIED_ENTRIES,
+    JobAuthority,
+    check_hosts,
+    load_or_create_authority,
+    send_authority,
+)
 from atoll_launcher.remote.request import UpRequest
 from atoll_launcher.remote.ssh_process import SshProcess
 from atoll_launcher.remote.up_commands import Command, islands_of
@@ -44,10 +50,10 @@ from atoll_launcher.watch import ended_jobs, running_jobs
 from atoll_launcher.watch.display import PlainDisplay
 from atoll_launcher.watch.events import Event, EventsFile, EventSink, Kind, Value
 from atoll_launcher.watch.observer import Observer, find_leader
-from atoll_launcher.watch.plain import untimed
+from atoll_launcher.watch.plain import strip_timestamp
 
 COORDINATOR = "coordinator"
-COORDINATOR_S = 20.0
+COORDINATOR_TIMEOUT_S = 20.0
 """The coordinator must answer within this time."""
 KILL_AFTER_S = 20.0
 """The connection is cut this long after a request to end.
@@ -55,14 +61,15 @@ KILL_AFTER_S = 20.0
 The remote launcher kills within 2 s; the rest allows for its interpreter and the network.
 """
 LEAVE_S = 45.0
-"""This limit applies instead when islands leave politely, which takes up to 30 s by default."""
-FINAL = frozenset({exit_codes.USAGE, exit_codes.BELOW_MINIMUM, exit_codes.WORKER_FAILED})
+"""The limit for a graceful leave, which takes up to 30 s by default."""
+FINAL_EXIT_CODES = frozenset({exit_codes.USAGE, exit_codes.BELOW_MINIMUM, exit_codes.WORKER_FAILED})
 """These exit codes mean that a launcher gave up. Any other may be a broken connection."""
-VOID = "was revoked"
+REVOKED_MARKER = "was revoked"
 """A launcher's last message contains this if its certificate was revoked in an earlier run."""
-WANTED = {"drained": DRAINED, **PUT_OUT}
-"""Explains each departure that an operator asked for."""
-OWN_WORDS = frozenset({"started", "finished", "stopped", "exited:", "starts", "is"})
+OPERATOR_DEPARTURES = {"drained": DRAINED, **REMOVAL_REASONS}
+"""Explanations of the departures that an operator asks for, by reason."""
+LIFECYCLE_WORDS = frozenset({"started", "finished", "stopped", "exited:", "starts", "is"})
+"""The words that follow an island's name in a launcher's lines about its process."""
 
 _OUTCOME = re.compile(r"^.*?(islands finished|the job needs \d+); ")
 """Matches a launcher's summary, which precedes the cause in its last message."""
@@ -70,7 +77,7 @@ _OUTCOME = re.compile(r"^.*?(islands finished|the job needs \d+); ")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpPlan:
-    """Holds the job's file and the options of `atoll up`."""
+    """The job file and the options of `atoll up`."""
 
     request: UpRequest
     log_dir: Path | None = None
@@ -78,29 +85,28 @@ class UpPlan:
     quiet: bool = False
 
 
-def in_time(verdict: sv.Finish, late: Sequence[str]) -> sv.Finish:
-    """Turn a success into TERMINATED if the `late` hosts had to kill their islands."""
+def fail_if_late(verdict: sv.Finish, late: Sequence[str]) -> sv.Finish:
+    """Turns a success into TERMINATED if the `late` hosts had to kill their islands."""
     if not late or verdict.code:
         return verdict
     text = f"islands on {' and '.join(sorted(late))} were not gone in time and were killed"
-    return sv.Finish(code=TERMINATED, message=text)
+    return sv.Finish(code=exit_codes.TERMINATED, message=text)
 
 
-def how_they_left(left: Mapping[str, str], islands: Sequence[str]) -> str:
-    """Return how a host's islands left, when all of them did because an operator wanted it; else
-    nothing."""
+def removal_reason(left: Mapping[str, str], islands: Sequence[str]) -> str:
+    """Returns how a host's islands left if an operator removed them all, else an empty string."""
     if not set(islands) <= left.keys():
         return ""
     return " and ".join(dict.fromkeys(left[island] for island in islands))
 
 
 def notes(request: UpRequest) -> list[str]:
-    """Return warnings about defaults that the file's author may not have meant."""
-    here = [name for name, host in request.hosts.items() if not host.ssh]
-    found = [
+    """Returns warnings about defaults that the file's author may not have meant."""
+    local = [name for name, host in request.hosts.items() if not host.ssh]
+    warnings = [
         f"{name} runs on this machine, for [hosts.{name}] has no ssh; elsewhere: "
         f'ssh = "{name}"; to say so: ssh = "local"'
-        for name in here
+        for name in local
     ]
     remote = [
         name
@@ -108,71 +114,71 @@ def notes(request: UpRequest) -> list[str]:
         if not host.is_local and not is_loopback(host.reached_at)
     ]
     if remote and is_loopback(request.coordinator.reached_at):
-        found.append(
+        warnings.append(
             f"{remote[0]} cannot reach the coordinator at {request.coordinator.advertises} without "
             "a tunnel; set address in [coordinator]"
         )
-    return found
+    return warnings
 
 
 def dry_run(request: UpRequest) -> list[str]:
-    """Return the commands, in order, without tokens."""
+    """Returns the commands that `atoll up` would run, in order, with placeholders for tokens."""
     name = request.job.name
     folder = f".atoll/up-{name}/certs"
     certs = shlex.quote(folder)
     lines = [f"# {note}" for note in notes(request)]
-    for host, place in {COORDINATOR: request.coordinator, **request.hosts}.items():
-        if not place.is_local:
-            lines.append(f"{up_commands.ssh_try(place)}  # is {host} there, with atoll on it?")
+    for host, machine in {COORDINATOR: request.coordinator, **request.hosts}.items():
+        if not machine.is_local:
+            lines.append(f"{up_commands.ssh_try(machine)}  # is {host} there, with atoll on it?")
     lines.append(
         f"atoll certs init --job {shlex.quote(name)} --dir {certs}  # unless it is there already"
     )
     if not request.coordinator.is_local:
         sending = shlex.join(up_commands.send_folder(request.coordinator, folder))
-        lines.append(f"tar -c -C {certs} {' '.join(SENT)} | {sending}")
+        lines.append(f"tar -c -C {certs} {' '.join(COPIED_ENTRIES)} | {sending}")
         store = f".atoll/up-{name}/job-TIME.db"
     else:
         store = f".atoll/{name}-TIME/job.db"
-    lines.append(_shown(up_commands.coordinator(request, store, folder)))
+    lines.append(_format_command(up_commands.coordinator(request, store, folder)))
     for host in request.hosts:
         token = f"atoll token --dir {certs} --enroll {request.coordinator.advertises}"
         lines.append(f"{token} --island {host}  # TOKEN, by standard input:")
-        lines.append(_shown(up_commands.launcher(request, host, "TOKEN", "FINGERPRINT")))
+        lines.append(_format_command(up_commands.launcher(request, host, "TOKEN", "FINGERPRINT")))
     return lines
 
 
-def _shown(command: Command) -> str:
+def _format_command(command: Command) -> str:
     env = "".join(f"{key}={shlex.quote(value)} " for key, value in command.env.items())
     return f"{shlex.join(command.words)}" + (f"  # with {env.strip()}" if env else "")
 
 
 def up(plan: UpPlan) -> int:
-    """Run the job to its end; return the exit code. Raises LauncherError and ConfigError."""
+    """Runs the job to its end and returns the exit code. Raises LauncherError or ConfigError."""
     events = EventsFile(plan.events) if plan.events else None
     try:
-        verdict = asyncio.run(_up(plan, events))
+        outcome = asyncio.run(_up(plan, events))
     finally:
         if events is not None:
             events.close()
-    if verdict.code not in (exit_codes.OK, 130, 129):
-        print(f"atoll: {verdict.message}", file=sys.stderr)
-    return verdict.code
+    if outcome.code not in (exit_codes.OK, exit_codes.INTERRUPTED, exit_codes.HUNG_UP):
+        print(f"atoll: {outcome.message}", file=sys.stderr)
+    return outcome.code
 
 
 async def _up(plan: UpPlan, events: EventsFile | None) -> sv.Finish:
     request = plan.request
     address = request.coordinator.advertises
-    if running_jobs.at(address):
+    if running_jobs.is_running_at(address):
         raise LauncherError(
             f"a job runs already at {address}, started in this folder: atoll status shows it, "
             "atoll stop ends it; for another one beside it, set another port in [coordinator]"
         )
     # Local hosts must not inherit these variables, or each would report the whole job again.
-    own = {name: os.environ.pop(name, "") for name in ("ATOLL_TRACK", "ATOLL_NOTIFY")}
-    from_env = load(RunSettings, env=own).value
+    outlet_env = {name: os.environ.pop(name, "") for name in ("ATOLL_TRACK", "ATOLL_NOTIFY")}
+    from_env = load(RunSettings, env=outlet_env).value
     track, notify = from_env.track or request.job.track, from_env.notify or request.job.notify
     await check_hosts(request)
-    trust = authority_here(request)
+    trust = load_or_create_authority(request)
     log_dir = preflight.make_log_dir(plan.log_dir, request.job.name)
     if not request.coordinator.is_local:
         await send_authority(request, trust)
@@ -186,12 +192,12 @@ async def _up(plan: UpPlan, events: EventsFile | None) -> sv.Finish:
 
 
 class Up:
-    """Performs one run of `atoll up`. `run` is called once."""
+    """One run of `atoll up`. Create it on the event loop and call `run` once."""
 
     def __init__(
         self,
         request: UpRequest,
-        trust: Trust,
+        trust: JobAuthority,
         log_dir: Path,
         display: PlainDisplay,
         events: EventSink | None,
@@ -204,7 +210,7 @@ class Up:
         self._supervisor = Supervisor(
             list(request.hosts),
             max_restarts=request.job.max_restarts,
-            # Without all of them it does not begin, unless the file says so.
+            # All hosts are needed to start, unless the job file sets min_islands.
             floor=1 if request.job.min_islands else len(request.hosts),
             hosts=False,
             kill_after_s=KILL_AFTER_S,
@@ -215,12 +221,12 @@ class Up:
             for island in islands_of(name, host)
         }
         self._processes: dict[str, SshProcess] = {}
-        # This records, by host, the islands that an operator has removed, and how.
-        self._left: dict[str, dict[str, str]] = {name: {} for name in request.hosts}
-        self._verdict: asyncio.Future[sv.Finish] = self._loop.create_future()
-        self._feed = Feed(self._supervisor, self._act)
-        self._starts = 0  # This counts the coordinator's starts.
-        # Each run has its own store; an old one would continue a job that is over.
+        # For each host, the islands that an operator has removed, and how.
+        self._removed: dict[str, dict[str, str]] = {name: {} for name in request.hosts}
+        self._outcome: asyncio.Future[sv.Finish] = self._loop.create_future()
+        self._feed = SupervisorDriver(self._supervisor, self._act)
+        self._coordinator_starts = 0
+        # Each run has its own store, because an old one would resume a finished job.
         self._store = f"{log_dir}/job.db"
         if not request.coordinator.is_local:
             self._store = (
@@ -228,12 +234,12 @@ class Up:
             )
         self._stopping = False
         self._sigterm_s: float | None = None
-        self._late: list[str] = []  # hosts with islands that did not leave in time
+        self._late_hosts: list[str] = []  # hosts with islands that did not leave in time
 
     async def run(self) -> sv.Finish:
-        """Run the job to its end."""
+        """Runs the job to its end."""
         for number, code in STOP_SIGNALS.items():
-            self._loop.add_signal_handler(number, self._stop_signal, code)
+            self._loop.add_signal_handler(number, self._on_stop_signal, code)
         self._emit(
             Kind.LISTENING,
             address=self._address,
@@ -246,18 +252,18 @@ class Up:
         for note in notes(self._request):
             self._note(note)
         observer = Observer(
-            self._address, self._observed, lambda status: None, identity=self._operator
+            self._address, self._on_job_event, lambda status: None, identity=self._operator
         )
         observing: asyncio.Future[None] | None = None
         try:
             operator = self._trust.folder / "operator"
-            with running_jobs.told(self._address, operator, operates=True):
+            with running_jobs.register(self._address, operator, operates=True):
                 self._start_coordinator()
-                await self._coordinator_answers()
-                if not self._verdict.done():
+                await self._wait_for_coordinator()
+                if not self._outcome.done():
                     observing = asyncio.ensure_future(observer.run())
                     self._feed(sv.Begin())
-                verdict = await self._verdict
+                outcome = await self._outcome
         finally:
             self._stopping = True
             if observing is not None:
@@ -267,19 +273,19 @@ class Up:
             await asyncio.gather(
                 *(process.end(KILL_AFTER_S) for process in self._processes.values())
             )
-        self._emit(Kind.FINISHED, code=verdict.code, message=verdict.message)
-        ended_jobs.remember(
+        self._emit(Kind.FINISHED, code=outcome.code, message=outcome.message)
+        ended_jobs.save(
             ended_jobs.EndedJob(
                 job=self._request.job.name,
                 address=self._address,
                 log_dir=str(self._log_dir),
                 ended_s=time.time(),
-                code=verdict.code,
-                message=verdict.message,
+                code=outcome.code,
+                message=outcome.message,
                 islands=observer.departures,
             )
         )
-        return verdict
+        return outcome
 
     # --- the coordinator --------------------------------------------------------------------------
 
@@ -287,42 +293,40 @@ class Up:
         certs = str(self._trust.folder)
         if not self._request.coordinator.is_local:
             certs = self._trust.remote_folder
-        self._starts += 1
+        self._coordinator_starts += 1
         self._processes[COORDINATOR] = SshProcess(
             up_commands.coordinator(self._request, self._store, certs),
             self._log_dir / f"{COORDINATOR}.log",
-            self._coordinator_line,
-            self._coordinator_ended,
+            self._on_coordinator_line,
+            self._on_coordinator_exit,
         )
 
-    def _coordinator_line(self, line: str) -> None:
-        """Show the page's address. The coordinator's other lines go only to its log."""
+    def _on_coordinator_line(self, line: str) -> None:
+        """Shows the page's address. The coordinator's other lines go only to its log."""
         _, found, page = line.partition("page and metrics: ")
         if found:
-            place = self._request.coordinator
-            there = "" if place.is_local else f" on {place.ssh} (ssh -L)"
-            self._note(f"page and metrics: {page.strip()}{there}")
+            machine = self._request.coordinator
+            location = "" if machine.is_local else f" on {machine.ssh} (ssh -L)"
+            self._note(f"page and metrics: {page.strip()}{location}")
 
-    def _coordinator_ended(self, process: SshProcess) -> None:
-        if self._stopping or self._verdict.done():
+    def _on_coordinator_exit(self, process: SshProcess) -> None:
+        if self._stopping or self._outcome.done():
             return
-        if self._starts > self._request.job.max_restarts or not self._processes.keys() - {
-            COORDINATOR
-        }:
+        if self._coordinator_starts > self._request.job.max_restarts or not self._has_launchers():
             text = f"the coordinator has ended: {process.last_message}; log in {process.log}"
-            self._verdict.set_result(sv.Finish(code=exit_codes.CANNOT_JOIN, message=text))
+            self._outcome.set_result(sv.Finish(code=exit_codes.CANNOT_JOIN, message=text))
             return
         self._note(f"the coordinator has ended ({process.last_message}); it starts again in 1 s")
-        self._loop.call_later(1.0, self._again)
+        self._loop.call_later(1.0, self._restart_coordinator)
 
-    def _again(self) -> None:
+    def _restart_coordinator(self) -> None:
         if not self._stopping:
             self._start_coordinator()
 
-    async def _coordinator_answers(self) -> None:
-        """Returns when it does, or the verdict is there."""
-        deadline_s = self._loop.time() + COORDINATOR_S
-        while not self._verdict.done():
+    async def _wait_for_coordinator(self) -> None:
+        """Waits until the coordinator answers or the run ends. Raises LauncherError on timeout."""
+        deadline_s = self._loop.time() + COORDINATOR_TIMEOUT_S
+        while not self._outcome.done():
             try:
                 await find_leader(self._address, self._operator)
             except LauncherError as error:
@@ -330,7 +334,7 @@ class Up:
                     await asyncio.sleep(0.2)
                     continue
                 process = self._processes[COORDINATOR]
-                for finding in await why_not_joined(self._address, self._operator, error):
+                for finding in await diagnose_failed_join(self._address, self._operator, error):
                     self._note(finding)
                 raise LauncherError(
                     f"{error}; its log is {process.log}. Can this machine reach {self._address}? "
@@ -341,7 +345,7 @@ class Up:
 
     # --- events in --------------------------------------------------------------------------------
 
-    def _ended(self, name: str, process: SshProcess) -> None:
+    def _on_launcher_exit(self, name: str, process: SshProcess) -> None:
         code = process.code
         host = self._request.hosts[name]
         if code:
@@ -351,35 +355,39 @@ class Up:
         self._emit(
             Kind.EXITED, name, pid=process.pid, code=code, signal=0, error="", log=str(process.log)
         )
-        is_void = code == exit_codes.CANNOT_JOIN and VOID in process.last_message
-        if is_void and not self._left[name]:
+        is_revoked = code == exit_codes.CANNOT_JOIN and REVOKED_MARKER in process.last_message
+        if is_revoked and not self._removed[name]:
             folder = up_commands.identity_folder(name, self._trust.fingerprint)
             self._note(
                 f"{name}: leave it out of the job's file; or, to let it in again, remove "
                 f"{folder} in its folder there"
             )
-        left = how_they_left(self._left[name], islands_of(name, host))
-        if code == TERMINATED and self._sigterm_s is not None:
-            self._late.append(name)
-        final = is_void or code in FINAL
+        left = removal_reason(self._removed[name], islands_of(name, host))
+        if code == exit_codes.TERMINATED and self._sigterm_s is not None:
+            self._late_hosts.append(name)
+        final = is_revoked or code in FINAL_EXIT_CODES
         self._feed(sv.ChildExited(island=name, code=code, left=left, is_final=final))
 
-    def _observed(self, event: Event) -> None:
+    def _on_job_event(self, event: Event) -> None:
         host = self._host_of.get(event.island)
         if host is not None and event.kind is Kind.JOINED:
-            self._left[host].pop(event.island, None)
+            self._removed[host].pop(event.island, None)
             self._feed(sv.Joined(island=host))
-        if host is not None and event.kind is Kind.LEFT and event.text("reason") in WANTED:
-            self._left[host][event.island] = WANTED[event.text("reason")]
+        if (
+            host is not None
+            and event.kind is Kind.LEFT
+            and event.text("reason") in OPERATOR_DEPARTURES
+        ):
+            self._removed[host][event.island] = OPERATOR_DEPARTURES[event.text("reason")]
         if event.kind is Kind.VIEW:
             self._supervisor.set_floor(1)
         if event.kind is Kind.STOPPING:
             self._feed(sv.JobStopped())
-        self._write(event)
+        self._publish(event)
 
-    def _line(self, name: str, line: str) -> None:
-        """Show a launcher's lines about its own islands. Job-wide events come from the observer."""
-        line = untimed(line)
+    def _on_launcher_line(self, name: str, line: str) -> None:
+        """Shows a launcher's lines about its own islands. The observer supplies the rest."""
+        line = strip_timestamp(line)
         label, bar, text = line.partition(" | ")
         island = label.partition(".")[0]
         if bar and self._host_of.get(island) == name:
@@ -389,15 +397,15 @@ class Up:
         if self._host_of.get(words[0]) != name:
             if not line.startswith(("atoll:", "Warning", "ssh:")):
                 return
-        elif len(words) < 2 or words[1] not in OWN_WORDS:
+        elif len(words) < 2 or words[1] not in LIFECYCLE_WORDS:
             return
         self._note(f"{name}: {line}")
 
-    def _stop_signal(self, code: int) -> None:
+    def _on_stop_signal(self, code: int) -> None:
         now_s = self._loop.time()
-        if not self._processes.keys() - {COORDINATOR}:
-            if not self._verdict.done():
-                self._verdict.set_result(sv.Finish(code=code, message="stopped by the user"))
+        if not self._has_launchers():
+            if not self._outcome.done():
+                self._outcome.set_result(sv.Finish(code=code, message="stopped by the user"))
         elif code == STOP_SIGNALS[signal.SIGTERM] and self._sigterm_s is None:
             self._sigterm_s = now_s
             self._feed(sv.LeaveRequested(within_s=LEAVE_S))
@@ -418,7 +426,7 @@ class Up:
                 self._emit(Kind.GAVE_UP, action.island, reason=action.reason)
             case sv.Waiting(message=message):
                 self._note(message)
-            case sv.NoticeStop(message=message):
+            case sv.AnnounceStop(message=message):
                 self._note(f"stopping: {message}")
             case sv.Terminate(island=name):
                 if self._sigterm_s is None:
@@ -428,19 +436,21 @@ class Up:
             case sv.Kill(island=name):
                 self._processes[name].kill()
             case sv.Finish():
-                if not self._verdict.done():
-                    self._verdict.set_result(in_time(self._with_cause(action), self._late))
+                if not self._outcome.done():
+                    self._outcome.set_result(
+                        fail_if_late(self._with_cause(action), self._late_hosts)
+                    )
             case _:
                 assert_never(action)
 
-    def _with_cause(self, verdict: sv.Finish) -> sv.Finish:
-        """Add the cause that the failed host's launcher has reported."""
-        cause = self._processes.get(verdict.shown)
-        if not verdict.code or cause is None:
-            return verdict
-        code = cause.code if cause.code == exit_codes.WORKER_FAILED else verdict.code
+    def _with_cause(self, outcome: sv.Finish) -> sv.Finish:
+        """Adds the cause that the failed host's launcher has reported."""
+        cause = self._processes.get(outcome.shown)
+        if not outcome.code or cause is None:
+            return outcome
+        code = cause.code if cause.code == exit_codes.WORKER_FAILED else outcome.code
         why = _OUTCOME.sub("", cause.last_message)
-        return replace(verdict, code=code, message=f"{verdict.message}; {why}")
+        return replace(outcome, code=code, message=f"{outcome.message}; {why}")
 
     def _start(self, name: str, attempt: int) -> None:
         command = up_commands.launcher(
@@ -449,19 +459,22 @@ class Up:
         process = SshProcess(
             command,
             self._log_dir / f"{name}.log",
-            lambda line: self._line(name, line),
-            lambda process: self._ended(name, process),
+            lambda line: self._on_launcher_line(name, line),
+            lambda process: self._on_launcher_exit(name, process),
         )
         self._processes[name] = process
         self._emit(Kind.STARTED, name, pid=0, attempt=attempt, log=str(process.log))
+
+    def _has_launchers(self) -> bool:
+        return any(name != COORDINATOR for name in self._processes)
 
     def _note(self, message: str) -> None:
         self._emit(Kind.NOTE, message=message)
 
     def _emit(self, kind: Kind, island: str = "", **fields: Value) -> None:
-        self._write(Event(kind=kind, time_s=time.time(), island=island, fields=fields))
+        self._publish(Event(kind=kind, time_s=time.time(), island=island, fields=fields))
 
-    def _write(self, event: Event) -> None:
+    def _publish(self, event: Event) -> None:
         if self._events is not None:
             self._events.write(event)
         self._display.event(event)

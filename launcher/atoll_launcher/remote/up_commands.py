@@ -1,8 +1,8 @@
-"""Builds the commands of `atoll up` as lists of words. Pure functions.
+"""Pure functions that build the command lines of `atoll up`.
 
-Everything that runs on a host runs under `remote_child`, which ends it when the connection does.
-It is started by its former name, `tied`, which hosts with an earlier release know, too. Its
-environment, with the token, comes over standard input and stands in no list of processes.
+The coordinator and the launchers run under `remote_child`, which ends them when the connection
+closes. It is invoked by its former name, `tied`, which hosts with an earlier release also have. The
+environment travels over stdin, so that the token appears in no process list.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from atoll_launcher.remote.request import (
 )
 
 SSH_DEFAULTS = (
-    "-o", "BatchMode=yes",  # nobody is there to type a password
+    "-o", "BatchMode=yes",  # never prompt for a password
     "-o", "ConnectTimeout=10",
     "-o", "ServerAliveInterval=15",
     "-o", "ServerAliveCountMax=3",
@@ -30,20 +30,20 @@ CHECK = "import atoll, atoll_launcher; print('atoll', atoll.__version__)"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """Holds a local command line, and the environment for the remote command that it starts."""
+    """A local command line, and the environment for the remote command that it starts."""
 
     words: tuple[str, ...]
     env: Mapping[str, str]
 
 
-def on(place: MachineTable, words: Sequence[str]) -> tuple[str, ...]:
-    """Return the command that runs `words` on a place, in its folder."""
+def on_machine(place: MachineTable, words: Sequence[str]) -> tuple[str, ...]:
+    """Returns the command that runs `words` on a machine, in its working directory."""
     return _shell(place, f"exec {shlex.join(words)}")
 
 
 def _shell(place: MachineTable, script: str) -> tuple[str, ...]:
     if place.dir:
-        script = f"cd {_folder(place.dir)} && {script}"
+        script = f"cd {_quote_path(place.dir)} && {script}"
     if place.is_local:
         return ("sh", "-c", script)
     # ssh takes the first value of an option, so the user's options come before the defaults.
@@ -51,18 +51,18 @@ def _shell(place: MachineTable, script: str) -> tuple[str, ...]:
 
 
 def ssh_try(place: MachineTable) -> str:
-    """Return what to type to see why a host cannot be reached."""
+    """Returns an ssh command with which the user can test the connection to a host."""
     return shlex.join(["ssh", *shlex.split(place.ssh_options), place.ssh, "true"])
 
 
 def check(place: MachineTable, script: str) -> tuple[str, ...]:
-    """Return the command that tells whether a host has what it needs."""
-    looks = f"import os.path, sys; {CHECK}; sys.exit(0 if os.path.isfile({script!r}) else 7)"
-    return on(place, [place.interpreter, "-c", looks if script else CHECK])
+    """Returns the command that prints a host's atoll version and checks that `script` exists."""
+    program = f"import os.path, sys; {CHECK}; sys.exit(0 if os.path.isfile({script!r}) else 7)"
+    return on_machine(place, [place.interpreter, "-c", program if script else CHECK])
 
 
 def coordinator(request: UpRequest, store: str, certs: str) -> Command:
-    """Return the coordinator's command; `store`, a file, and `certs` are on its host."""
+    """Returns the coordinator's command. `store` and `certs` are paths on its host."""
     place: CoordinatorTable = request.coordinator
     words = [
         place.interpreter, "-m", "atoll_launcher.remote.tied",
@@ -76,18 +76,21 @@ def coordinator(request: UpRequest, store: str, certs: str) -> Command:
         "--authority", certs,
         *([] if place.metrics_port < 0 else ["--metrics-port", str(place.metrics_port)]),
     ]  # fmt: skip
-    return Command(words=on(place, words), env=assignments(place.env))
+    return Command(words=on_machine(place, words), env=assignments(place.env))
 
 
 def send_folder(place: MachineTable, folder: str) -> tuple[str, ...]:
-    """Return the command that unpacks a tar from standard input into a folder of a host."""
-    where = _folder(folder)
+    """Returns the command that unpacks a tar from standard input into a folder of a host."""
+    where = _quote_path(folder)
     return _shell(place, f"umask 077 && mkdir -p {where} && tar -x -C {where}")
 
 
 def launcher(request: UpRequest, name: str, token: str, fingerprint: str) -> Command:
-    """Return the command of a host's launcher. The authority's `fingerprint` names the folder of
-    the host's certificate, so that a certificate of an older authority is never reused."""
+    """Returns the command that runs a host's launcher.
+
+    The authority's `fingerprint` is part of the certificate's path, so that a certificate from an
+    older authority is never reused.
+    """
     host: HostTable = request.hosts[name]
     job = request.job
     launchers = request.launchers_on(host)
@@ -103,7 +106,7 @@ def launcher(request: UpRequest, name: str, token: str, fingerprint: str) -> Com
         *(["--spot", host.spot] if host.spot else []),
         *(["-m", job.module] if job.module else [job.script]), *shlex.split(job.args),
     ]  # fmt: skip
-    sizes = {one.nproc_per_node or 1 for one in request.hosts.values()}
+    sizes = {other.nproc_per_node or 1 for other in request.hosts.values()}
     env = {
         "ATOLL_TOKEN": token,
         "ATOLL_TLS_DIR": identity_folder(name, fingerprint),
@@ -114,21 +117,21 @@ def launcher(request: UpRequest, name: str, token: str, fingerprint: str) -> Com
         **({"ATOLL_SHARD_GROUPS": str(max(sizes))} if len(sizes) > 1 else {}),
         **assignments(host.env),
     }
-    return Command(words=on(host, words), env=env)
+    return Command(words=on_machine(host, words), env=env)
 
 
 def identity_folder(name: str, fingerprint: str) -> str:
-    """Return where a host keeps its key and certificate, under its folder."""
+    """Returns where a host keeps its key and certificate, relative to its working directory."""
     return f".atoll/identity-{name}-{fingerprint[:12]}"
 
 
 def islands_of(name: str, host: HostTable) -> tuple[str, ...]:
-    """Return the names of a host's islands."""
+    """Returns the names of a host's islands."""
     return (name,) if host.islands == 1 else tuple(f"{name}-{n}" for n in range(host.islands))
 
 
-def _folder(path: str) -> str:
-    """Quote a path except for a leading tilde, which the remote shell expands."""
+def _quote_path(path: str) -> str:
+    """Quotes a path except for a leading tilde, which the remote shell expands."""
     if path == "~" or path.startswith("~/"):
         return "~" + (shlex.quote(path[1:]) if path[1:] else "")
     return shlex.quote(path)

@@ -1,1 +1,1 @@
-"""Lists, verifies and exports a job's checkpoints."""
+"""`atoll checkpoints` and `atoll export`, the commands on top of `atoll.checkpoint`."""

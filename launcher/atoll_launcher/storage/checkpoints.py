@@ -1,4 +1,4 @@
-"""`atoll checkpoints list|verify` shows which checkpoints exist and whether they are whole."""
+"""`atoll checkpoints list|verify` shows which checkpoints exist and whether they are intact."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from atoll_launcher.watch.table import plain_console
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
-    """Describes a part and what is wrong with it; `verified`: whether its files were read."""
+class PartStatus:
+    """One part of a checkpoint and its problem, if any. It is `verified` if its files were read."""
 
     entry: Entry
     problem: str | None
@@ -32,25 +32,25 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Together:
-    """Holds a checkpoint and its parts that are there, by number."""
+class CheckpointStatus:
+    """A checkpoint and the status of its existing parts, by part number."""
 
     checkpoint: Checkpoint
-    parts: dict[int, Finding]
+    parts: dict[int, PartStatus]
 
     @property
     def unit(self) -> str:
-        """The word for the writer of a part."""
+        """The term for the process that writes one part."""
         return "worker" if self.checkpoint.by_workers else "shard"
 
     @property
     def name(self) -> str:
         """A shell pattern that matches all parts."""
-        one, folder = next(iter(self.parts.values())).entry.name, self.folders[0]
+        first, folder = next(iter(self.parts.values())).entry.name, self.folders[0]
         if self.checkpoint.count == 1:
-            return f"{folder}/{one}" if folder else one
+            return f"{folder}/{first}" if folder else first
         pattern = "part-*" if folder.startswith("part-") else folder.replace("0", "*", 1)
-        return f"{pattern}/{one[:-8]}*"
+        return f"{pattern}/{first[:-8]}*"
 
     @property
     def folders(self) -> list[str]:
@@ -70,12 +70,15 @@ class Together:
 
 
 def show(url: str, *, verify: bool, as_json: bool) -> int:
-    """Prints what is at `url`; returns the exit code. Raises ConfigError and LauncherError."""
+    """Prints the checkpoints at `url` and returns the exit code.
+
+    Raises ConfigError or LauncherError if they cannot be listed.
+    """
     try:
-        found = [
-            Together(
+        statuses = [
+            CheckpointStatus(
                 checkpoint=each,
-                parts={n: _examined(part, verify) for n, part in sorted(each.parts.items())},
+                parts={n: _check_part(part, verify) for n, part in sorted(each.parts.items())},
             )
             for each in catalog.survey(url)
         ]
@@ -84,24 +87,24 @@ def show(url: str, *, verify: bool, as_json: bool) -> int:
             f"{url}: cannot be listed: {error.strerror or error}; check the URL"
         ) from error
     if as_json:
-        value = {"url": url, "checkpoints": [as_object(one) for one in found]}
+        value = {"url": url, "checkpoints": [as_object(status) for status in statuses]}
         print(json.dumps(value, indent=2))
     else:
-        _print_table(url, found)
-    damaged = any(one.state == "DAMAGED" for one in found)
+        _print_table(url, statuses)
+    damaged = any(status.state == "DAMAGED" for status in statuses)
     return exit_codes.DAMAGED if damaged else exit_codes.OK
 
 
-def _examined(part: Located, verify: bool) -> Finding:
+def _check_part(part: Located, verify: bool) -> PartStatus:
     entry = part.entry
     problem = entry.problem
     if verify and entry.manifest is not None:
         problem = problem_of(part.storage, entry.name, entry.manifest)
-    return Finding(entry=entry, problem=problem, verified=verify)
+    return PartStatus(entry=entry, problem=problem, verified=verify)
 
 
-def as_object(found: Together) -> dict[str, object]:
-    """Convert a checkpoint to JSON values, without the fields of an unreadable manifest."""
+def as_object(found: CheckpointStatus) -> dict[str, object]:
+    """Converts a checkpoint to JSON values, without the fields of an unreadable manifest."""
     own = sorted(found.checkpoint.own)
     if found.checkpoint.count == 1 and not found.checkpoint.by_workers:
         return {**_part_as_object(found.parts[0]), "islands": own}
@@ -116,13 +119,13 @@ def as_object(found: Together) -> dict[str, object]:
     }
 
 
-def _part_as_object(finding: Finding) -> dict[str, object]:
-    entry = finding.entry
+def _part_as_object(part: PartStatus) -> dict[str, object]:
+    entry = part.entry
     head: dict[str, object] = {
         "name": entry.name,
         "round": entry.round,
-        "state": finding.state.lower(),
-        "problem": finding.problem,
+        "state": part.state.lower(),
+        "problem": part.problem,
     }
     manifest = entry.manifest
     if manifest is None:
@@ -149,26 +152,26 @@ def _part_as_object(finding: Finding) -> dict[str, object]:
     }
 
 
-def _problems(found: Together) -> list[str]:
-    """Return one line for each problem."""
-    missing = ", ".join(map(str, found.missing))
-    said = [f"{found.name}: no part of {found.unit} {missing}"] if missing else []
-    for number, part in found.parts.items():
+def _problems(status: CheckpointStatus) -> list[str]:
+    """Returns one line for each problem."""
+    missing = ", ".join(map(str, status.missing))
+    lines = [f"{status.name}: no part of {status.unit} {missing}"] if missing else []
+    for number, part in status.parts.items():
         if part.problem is not None:
-            folder = found.folders[number]
-            said.append(f"{folder}{'/' if folder else ''}{part.entry.name}: {part.problem}")
-    return said
+            folder = status.folders[number]
+            lines.append(f"{folder}{'/' if folder else ''}{part.entry.name}: {part.problem}")
+    return lines
 
 
-def _print_table(url: str, found: list[Together]) -> None:
+def _print_table(url: str, statuses: list[CheckpointStatus]) -> None:
     from rich.table import Table
 
     console = plain_console()
-    if not found:
+    if not statuses:
         console.print(f"no complete checkpoint at {url}", markup=False)
         return
     console.print(f"{url}, newest first", markup=False)
-    has_own = any(one.checkpoint.own for one in found)
+    has_own = any(status.checkpoint.own for status in statuses)
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     for name, justify in (
         ("round", "right"),
@@ -182,25 +185,25 @@ def _print_table(url: str, found: list[Together]) -> None:
         ("name", "left"),
     ):
         table.add_column(name, justify=justify, no_wrap=True)
-    for one in found:
-        manifests = [part.entry.manifest for part in one.parts.values()]
-        there = [manifest for manifest in manifests if manifest is not None]
-        known = _known(there) if there else ["-"] * 5
-        own = [str(len(one.checkpoint.own))] if has_own else []
-        table.add_row(str(one.checkpoint.key[0]), one.state, *known, *own, one.name)
+    for status in statuses:
+        manifests = [part.entry.manifest for part in status.parts.values()]
+        readable = [manifest for manifest in manifests if manifest is not None]
+        cells = _summary_cells(readable) if readable else ["-"] * 5
+        own = [str(len(status.checkpoint.own))] if has_own else []
+        table.add_row(str(status.checkpoint.key[0]), status.state, *cells, *own, status.name)
     console.print(table)
-    for one in found:
-        for line in _problems(one):
+    for status in statuses:
+        for line in _problems(status):
             console.print(line, markup=False)
 
 
-def _known(manifests: list[Manifest]) -> list[str]:
-    """Return the table cells that sum up all parts."""
-    when = datetime.fromtimestamp(max(one.created_s for one in manifests), UTC)
+def _summary_cells(manifests: list[Manifest]) -> list[str]:
+    """Returns the table cells that sum up all parts."""
+    when = datetime.fromtimestamp(max(manifest.created_s for manifest in manifests), UTC)
     return [
         f"{when:%Y-%m-%d %H:%M:%S} UTC",
-        scaled_bytes(sum(one.nbytes for one in manifests)),
-        str(sum(len(one.files) for one in manifests)),
+        scaled_bytes(sum(manifest.nbytes for manifest in manifests)),
+        str(sum(len(manifest.files) for manifest in manifests)),
         manifests[0].job,
-        ", ".join(sorted({one.island for one in manifests})),
+        ", ".join(sorted({manifest.island for manifest in manifests})),
     ]

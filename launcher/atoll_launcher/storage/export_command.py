@@ -26,22 +26,22 @@ from atoll_launcher.watch.plain import scaled_bytes
 def export(checkpoint: str, to: Path, model: Path | None) -> int:
     """Write a checkpoint's parameters as a Hugging Face folder.
 
-    CHECKPOINT: a job's folder or URL, for the newest whole one, or a single one in it.
+    CHECKPOINT is a single checkpoint, or a job's folder or URL to use its newest intact one.
     """
     from atoll.checkpoint import export as exporting
 
-    def damaged(name: str, problem: str) -> None:
+    def warn_damaged(name: str, problem: str) -> None:
         print(f"atoll: warning: {name} is passed over: {problem}", file=sys.stderr)
 
     try:
-        done = exporting.export(checkpoint, to, model=model, on_damaged=damaged)
+        result = exporting.export(checkpoint, to, model=model, on_damaged=warn_damaged)
     except CheckpointError as error:
         raise LauncherError(str(error), exit_codes.DAMAGED) from error
     except OSError as error:
         raise LauncherError(f"{error.filename or to}: {error.strerror or error}") from error
-    print(f"{to}: {exporting.WEIGHTS}, {scaled_bytes(done.nbytes)}, of {done.name}")
-    if done.added:
-        print(f"{done.added} tensors that were not trained are those of {model}")
-    if done.beside:
-        print(f"copied: {', '.join(done.beside)}")
+    print(f"{to}: {exporting.WEIGHTS}, {scaled_bytes(result.nbytes)}, of {result.name}")
+    if result.added:
+        print(f"{result.added} tensors that were not trained are those of {model}")
+    if result.beside:
+        print(f"copied: {', '.join(result.beside)}")
     return exit_codes.OK

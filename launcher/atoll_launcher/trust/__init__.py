@@ -1,1 +1,4 @@
-"""Provides the commands for certificates and tokens."""
+"""`atoll certs` and `atoll token`, and the choice of certificates for `atoll run`.
+
+Start at `commands.py`. The cryptography is in `atoll.trust`.
+"""

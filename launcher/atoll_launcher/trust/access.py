@@ -13,13 +13,19 @@ from atoll.trust.names import Role
 from atoll_launcher.settings import AllSettings
 
 LOCAL = "island"
-"""Islands beside the coordinator share a certificate of this name, valid for island-0, ..."""
+"""Name of the certificate shared by a hosting launcher's islands: island-0, island-1, ..."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Access:
-    """Holds the launcher's `identity` (None without TLS) and its `folder`, the islands'
-    `variables`, and the `name` that the certificate requires of them, if any."""
+    """The credentials of a launcher and its islands.
+
+    Attributes:
+        identity: The launcher's identity, or None without TLS.
+        folder: Where that identity is stored.
+        variables: Environment variables that point the islands to their certificate.
+        name: The island name that the certificate requires, if any.
+    """
 
     identity: Identity | None = None
     folder: Path | None = None
@@ -28,41 +34,44 @@ class Access:
 
 
 def access_of(settings: AllSettings, *, hosts: bool, token: str | None) -> Access:
-    """Raises ConfigError, LauncherError and CannotJoin."""
+    """Returns credentials from the token, the hosted job's authority or the TLS settings.
+
+    The first of these that is available wins. Raises ConfigError, LauncherError or CannotJoin.
+    """
     if token is not None:
         from atoll_launcher.trust.enroll import enroll
 
-        identity, place = enroll(token, island="", folder=settings.session.value.tls_dir)
-        return _with(identity, place)
+        identity, folder = enroll(token, island="", folder=settings.session.value.tls_dir)
+        return _enrolled_access(identity, folder)
     authority = settings.run.value.authority
     if hosts and authority is not None:
-        place = authority / LOCAL
-        if not (place / CERT_FILE).exists():
+        folder = authority / LOCAL
+        if not (folder / CERT_FILE).exists():
             from atoll_launcher.trust.certs import issue_island
 
-            issue_island(authority, LOCAL, place, days=30)
-        Identity.in_folder(place).checked(datetime.now(UTC))
+            issue_island(authority, LOCAL, folder, days=30)
+        Identity.in_folder(folder).checked(datetime.now(UTC))
         return Access(
             identity=Identity.in_folder(authority / Role.COORDINATOR.value),
             folder=authority / Role.COORDINATOR.value,
-            variables={"ATOLL_TLS_DIR": str(place.resolve())},
+            variables={"ATOLL_TLS_DIR": str(folder.resolve())},
         )
-    own = identity_of(settings.session.value)
-    if own is None:
+    configured = identity_of(settings.session.value)
+    if configured is None:
         return Access()
-    holder = own.checked(datetime.now(UTC))
+    holder = configured.checked(datetime.now(UTC))
     return Access(
-        identity=own,
+        identity=configured,
         folder=settings.session.value.tls_dir,
         name=holder.name if holder.role is Role.ISLAND else "",
     )
 
 
-def _with(identity: Identity, place: Path) -> Access:
+def _enrolled_access(identity: Identity, folder: Path) -> Access:
     holder = identity.checked(datetime.now(UTC))
     return Access(
         identity=identity,
-        folder=place,
-        variables={"ATOLL_TLS_DIR": str(place.resolve())},
+        folder=folder,
+        variables={"ATOLL_TLS_DIR": str(folder.resolve())},
         name=holder.name,
     )

@@ -1,9 +1,9 @@
 """Creates a job's authority, certificates and join tokens.
 
-A folder of an authority:
+An authority's folder contains:
 
     DIR/ca.pem, ca.key              the authority; keep ca.key where only the coordinator reads it
-    DIR/NAME/{cert,key,ca}.pem      an identity, what `--tls DIR/NAME` and ATOLL_TLS_DIR want
+    DIR/NAME/{cert,key,ca}.pem      an identity, for `--tls DIR/NAME` or ATOLL_TLS_DIR
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from atoll_launcher.planning.units import parse_duration
 
 
 def parse_life(text: str) -> float:
-    """Parse `90s`, `15m`, `2h` or `7d` as seconds. Raises ConfigError."""
+    """Parses `90s`, `15m`, `2h` or `7d` as seconds. Raises ConfigError."""
     try:
         return check_life(parse_duration("--ttl", text))
     except MisuseError as error:
@@ -32,8 +32,10 @@ def parse_life(text: str) -> float:
 
 
 def make_authority(job: str, folder: Path, *, days: float) -> list[str]:
-    """Create an authority with identities for a coordinator and an operator, and return the lines
-    to print. Raises ConfigError."""
+    """Creates an authority, with identities for a coordinator and an operator.
+
+    Returns the lines to print. Raises ConfigError.
+    """
     now = datetime.now(UTC)
     authority = Authority.create(job=job, days=days, now=now)
     authority.save(folder)
@@ -41,7 +43,7 @@ def make_authority(job: str, folder: Path, *, days: float) -> list[str]:
         for role in (Role.COORDINATOR, Role.OPERATOR):
             _issue(authority, folder / role.value, role=role, name=role.value, days=days, now=now)
     except ConfigError:
-        authority.forget(folder)  # or the next attempt would find half of one
+        authority.forget(folder)  # Leave no partial authority for the next attempt to find.
         raise
     return [
         f"authority of job '{job}' in {folder}, valid for {days:g} days",
@@ -54,19 +56,22 @@ def make_authority(job: str, folder: Path, *, days: float) -> list[str]:
 
 
 def issue_island(folder: Path, name: str, out: Path | None, *, days: float) -> list[str]:
-    """Create an island's identity here; the user must copy its key safely. Raises ConfigError."""
+    """Creates an island's identity, which the user must then copy securely.
+
+    Returns the lines to print. Raises ConfigError.
+    """
     authority = Authority.load(folder)
     check_name("island", name)
-    place = out or folder / re.sub(r"[^\w.-]", "_", name)
-    _issue(authority, place, role=Role.ISLAND, name=name, days=days, now=datetime.now(UTC))
+    target = out or folder / re.sub(r"[^\w.-]", "_", name)
+    _issue(authority, target, role=Role.ISLAND, name=name, days=days, now=datetime.now(UTC))
     return [
-        f"identity of island '{name}' in {place}, valid for {days:g} days",
-        f"on its machine: ATOLL_TLS_DIR={place} atoll run --join HOST:PORT SCRIPT",
+        f"identity of island '{name}' in {target}, valid for {days:g} days",
+        f"on its machine: ATOLL_TLS_DIR={target} atoll run --join HOST:PORT SCRIPT",
     ]
 
 
 def make_token(folder: Path, enroll: str, island: str, ttl: str) -> str:
-    """Return a token for one island, as text. Raises ConfigError."""
+    """Returns a token for one island, as text. Raises ConfigError."""
     authority = Authority.load(folder)
     try:
         parse_addresses(enroll)
@@ -88,7 +93,7 @@ def make_token(folder: Path, enroll: str, island: str, ttl: str) -> str:
 
 
 def show(place: Path, *, as_json: bool) -> list[str]:
-    """Describe the holder and expiry of an identity's folder or a PEM file. Raises ConfigError."""
+    """Describes the certificate in an identity's folder or a PEM file. Raises ConfigError."""
     from cryptography import x509
 
     from atoll.trust.names import holder_of
@@ -106,11 +111,11 @@ def show(place: Path, *, as_json: bool) -> list[str]:
         holder = str(holder_of(certificate))
     except ValueError:
         holder = certificate.subject.rfc4514_string()
-    end = certificate.not_valid_after_utc
-    left_days = (end - datetime.now(UTC)).total_seconds() / 86400
+    expiry = certificate.not_valid_after_utc
+    left_days = (expiry - datetime.now(UTC)).total_seconds() / 86400
     facts = {
         "holder": holder,
-        "expires": end.isoformat(),
+        "expires": expiry.isoformat(),
         "days_left": round(left_days, 2),
         "serial": f"{certificate.serial_number:x}",
         "sha256": fingerprint(certificate),
@@ -118,12 +123,11 @@ def show(place: Path, *, as_json: bool) -> list[str]:
     if as_json:
         return [json.dumps(facts)]
     state = f"{left_days:.1f} days left" if left_days > 0 else "EXPIRED"
-    return [f"{holder}: until {end:%F %T} UTC ({state})", f"sha256 {facts['sha256']}"]
+    return [f"{holder}: until {expiry:%F %T} UTC ({state})", f"sha256 {facts['sha256']}"]
 
 
 def save_identity(folder: Path, identity: Identity, *, replace: bool = False) -> None:
-    """Writes the three files of a new identity, and never over another one unless told to. Raises
-    ConfigError."""
+    """Writes an identity's three files. Raises ConfigError if they exist, unless `replace`."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if replace:
@@ -145,9 +149,9 @@ def save_identity(folder: Path, identity: Identity, *, replace: bool = False) ->
 
 
 def _issue(
-    authority: Authority, place: Path, *, role: Role, name: str, days: float, now: datetime
+    authority: Authority, folder: Path, *, role: Role, name: str, days: float, now: datetime
 ) -> None:
     key, request = new_request(name)
     holder = Holder(job=authority.job, role=role, name=name)
     certificate = authority.issue(request, holder, days=days, now=now)
-    save_identity(place, Identity(certificate=certificate, key=key, authorities=authority.pem))
+    save_identity(folder, Identity(certificate=certificate, key=key, authorities=authority.pem))

@@ -16,7 +16,7 @@ TLS = click.option(
 
 
 def identity(folder: Path | None) -> Any:
-    """Load the identity from --tls, or else from the ATOLL_TLS_* variables."""
+    """Loads the identity from --tls, or else from the ATOLL_TLS_* variables."""
     from atoll.config import session_settings
     from atoll.session.client import identity_of
     from atoll.trust.identity import Identity
@@ -32,7 +32,7 @@ TOKEN_FILE = click.option(
 
 
 def token_of(token: str | None, file: str | None) -> str | None:
-    """Return the token from `file` if one is named, and else `token`. Raises ConfigError."""
+    """Returns the token from `file` if one is named, and else `token`. Raises ConfigError."""
     from atoll.errors import ConfigError
     from atoll.saved_text import decoded
 
@@ -59,7 +59,7 @@ _AUTHORITY = click.option(
 )
 
 
-def _say(lines: list[str]) -> int:
+def _print_lines(lines: list[str]) -> int:
     print("\n".join(lines))
     return exit_codes.OK
 
@@ -72,7 +72,7 @@ def certs_init(job: str, folder: Path, days: float) -> int:
     """Make the authority of a job, and identities for its coordinator and its operator."""
     from atoll_launcher.trust.certs import make_authority
 
-    return _say(make_authority(job, folder, days=days))
+    return _print_lines(make_authority(job, folder, days=days))
 
 
 @certs.command("issue")
@@ -84,17 +84,17 @@ def certs_issue(island: str, folder: Path, out: Path | None, days: float) -> int
     """Make an island's key and certificate here; a token is safer, as its key never travels."""
     from atoll_launcher.trust.certs import issue_island
 
-    return _say(issue_island(folder, island, out, days=days))
+    return _print_lines(issue_island(folder, island, out, days=days))
 
 
 @certs.command("show")
 @click.argument("place", type=Path, metavar="FOLDER|FILE")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def certs_show(place: Path, as_json: bool) -> int:
-    """Show for whom a certificate speaks, and until when."""
+    """Show a certificate's holder and expiry."""
     from atoll_launcher.trust.certs import show
 
-    return _say(show(place, as_json=as_json))
+    return _print_lines(show(place, as_json=as_json))
 
 
 @certs.command("enroll")
@@ -105,9 +105,9 @@ def certs_show(place: Path, as_json: bool) -> int:
 )
 @click.option("--out", type=Path, help="Folder of the identity.  [default: .atoll/identity-...]")
 def certs_enroll(token: str | None, token_file: str | None, island: str, out: Path | None) -> int:
-    """Get a certificate for this machine with a join token; its key is made here and stays.
+    """Get a certificate with a join token. The private key never leaves this machine.
 
-    Without TOKEN, which every list of processes shows: from ATOLL_TOKEN, or --token-file.
+    Process lists show TOKEN, so prefer ATOLL_TOKEN or --token-file.
     """
     from atoll_launcher.trust.enroll import enroll
 
@@ -115,7 +115,7 @@ def certs_enroll(token: str | None, token_file: str | None, island: str, out: Pa
     if given is None:
         raise click.UsageError("no token: set ATOLL_TOKEN, or give --token-file FILE")
     _, place = enroll(given, island=island, folder=out)
-    return _say([f"identity in {place}; use it with: ATOLL_TLS_DIR={place}"])
+    return _print_lines([f"identity in {place}; use it with: ATOLL_TLS_DIR={place}"])
 
 
 @click.command()
@@ -129,14 +129,14 @@ def certs_enroll(token: str | None, token_file: str | None, island: str, out: Pa
 @click.option("--ttl", default="15m", show_default=True, help="How long it is good: 90s, 15m, 2h.")
 @_AUTHORITY
 def token(folder: Path, enroll: str, island: str, ttl: str) -> int:
-    """Print a join token: good once, for one island, for a while."""
+    """Print a single-use, short-lived join token for one island."""
     from atoll_launcher.trust.certs import make_token
 
-    made = make_token(folder, enroll, island, ttl)
-    if sys.stdout.isatty():  # elsewhere somebody wants the token alone
+    text = make_token(folder, enroll, island, ttl)
+    if sys.stdout.isatty():  # A script that captures the output wants only the token.
         print(
             f"for one island, within {ttl}; on its machine: ATOLL_TOKEN=TOKEN "
             f"atoll run --join {enroll} SCRIPT",
             file=sys.stderr,
         )
-    return _say([made])
+    return _print_lines([text])

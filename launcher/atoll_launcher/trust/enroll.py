@@ -1,6 +1,6 @@
 """Exchanges a token for a certificate, and revokes certificates.
 
-The key is made here and stays here; only a signing request travels.
+The private key never leaves this machine; only a signing request is sent.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from atoll.trust.names import Role, holder_of
 from atoll.trust.tokens import Token, TokenRefused, read
 from atoll.trust.why import refusal
 from atoll_launcher import exit_codes
-from atoll_launcher.exit_codes import LauncherError, WantsConsent
+from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError
 from atoll_launcher.trust.certs import save_identity
 from atoll_launcher.watch.observer import find_leader
 
@@ -38,9 +38,10 @@ CALL_TIMEOUT_S = 10.0
 
 
 def enroll(text: str, *, island: str, folder: Path | None) -> tuple[Identity, Path]:
-    """Return the identity for a token, and its folder.
+    """Returns the identity for a token, and its folder.
 
-    A valid existing identity is reused, so the command can be repeated; a void one is replaced.
+    A valid existing identity is reused, so the command can be repeated. An expired or refused one
+    may be replaced.
 
     Raises ConfigError, LauncherError and CannotJoin.
     """
@@ -49,38 +50,38 @@ def enroll(text: str, *, island: str, folder: Path | None) -> tuple[Identity, Pa
     except TokenRefused as error:
         raise ConfigError(f"--token: {error}") from None
     name = token.island or island or socket.gethostname()
-    place = folder or Path(".atoll") / f"identity-{_plain(token.job)}-{_plain(name)}"
-    there = Identity.in_folder(place) if (place / CERT_FILE).exists() else None
-    if there is not None and not _is_void(there, token, is_named=folder is not None):
-        there.checked(datetime.now(UTC))
-        return there, place
+    tls_dir = folder or Path(".atoll") / f"identity-{_safe_name(token.job)}-{_safe_name(name)}"
+    existing = Identity.in_folder(tls_dir) if (tls_dir / CERT_FILE).exists() else None
+    if existing is not None and not _should_replace(existing, token, is_named=folder is not None):
+        existing.checked(datetime.now(UTC))
+        return existing, tls_dir
     key, request = new_request(name)
     address, authority = fetch_authority(token, timeout_s=CALL_TIMEOUT_S)
-    certificate = asyncio.run(_signed(token, text, address, authority, name, request))
+    certificate = asyncio.run(_request_certificate(token, text, address, authority, name, request))
     identity = Identity(certificate=certificate, key=key, authorities=authority)
     identity.checked(datetime.now(UTC))
-    save_identity(place, identity, replace=there is not None)
-    return identity, place
+    save_identity(tls_dir, identity, replace=existing is not None)
+    return identity, tls_dir
 
 
-def _is_void(there: Identity, token: Token, *, is_named: bool) -> bool:
-    """Return whether the token should replace an identity.
+def _should_replace(existing: Identity, token: Token, *, is_named: bool) -> bool:
+    """Returns whether the token should replace an identity.
 
     In a folder that the user named, only an expired island certificate is replaced: `atoll up`
-    brings a token at every start, which must not readmit a revoked island.
+    passes a fresh token at every start, which must not readmit a revoked island.
     """
     now = datetime.now(UTC)
     try:
-        made = x509.load_pem_x509_certificate(there.certificate)
-        is_old = now >= made.not_valid_after_utc and holder_of(made).role is Role.ISLAND
+        cert = x509.load_pem_x509_certificate(existing.certificate)
+        is_expired = now >= cert.not_valid_after_utc and holder_of(cert).role is Role.ISLAND
     except ValueError:
         return False
-    if is_old or is_named:
-        return is_old
-    return any(refusal(one, there, now=now) for one in token.enroll.split(","))
+    if is_expired or is_named:
+        return is_expired
+    return any(refusal(address, existing, now=now) for address in token.enroll.split(","))
 
 
-async def _signed(
+async def _request_certificate(
     token: Token, text: str, address: str, authority: bytes, island: str, request: bytes
 ) -> bytes:
     credentials = stranger_credentials(authority)
@@ -103,7 +104,7 @@ async def _signed(
 def revoke(
     addresses: str, name: str, identity: Identity | None, *, anyway: bool = False
 ) -> list[str]:
-    """Revoke a name and return the islands that were removed.
+    """Revokes the certificates of `name` and returns the islands that were removed.
 
     Raises LauncherError, and WantsConsent for an unknown name unless `anyway`.
     """
@@ -119,7 +120,7 @@ async def _revoke(addresses: str, name: str, identity: Identity | None, anyway: 
             reply = await stub.Revoke(request, timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.ABORTED:
-                raise WantsConsent(str(error.details())) from None
+                raise ConfirmationRequired(str(error.details())) from None
             raise LauncherError(
                 f"not revoked: {error.details() or error.code().name.lower()}",
                 exit_codes.CANNOT_JOIN,
@@ -127,5 +128,5 @@ async def _revoke(addresses: str, name: str, identity: Identity | None, anyway: 
     return list(reply.islands)
 
 
-def _plain(name: str) -> str:
+def _safe_name(name: str) -> str:
     return "".join(c if c.isalnum() or c in "._-" else "_" for c in name)

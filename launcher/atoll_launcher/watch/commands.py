@@ -10,7 +10,7 @@ import click
 from atoll.errors import MisuseError
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.operating.commands import place_of
+from atoll_launcher.operating.commands import locate_job
 from atoll_launcher.planning.units import parse_duration
 from atoll_launcher.trust.commands import TLS, identity
 
@@ -22,16 +22,16 @@ _ADDRESS = click.argument("address", metavar="[HOST:PORT[,HOST:PORT]]", required
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @TLS
 def doctor(address: str | None, as_json: bool, tls: Path | None) -> int:
-    """Find out what is wrong on the way to a job, and what to do about it."""
+    """Diagnose the connection from this machine to a job, and suggest fixes."""
     from atoll_launcher.diagnosis.doctor import run_doctor
 
     try:
-        place, own = place_of(address, tls)
+        coordinator, credentials = locate_job(address, tls)
     except LauncherError:
         if address is not None:
             raise
         return run_doctor(None, identity(tls), as_json=as_json)
-    return run_doctor(place, own, as_json=as_json)
+    return run_doctor(coordinator, credentials, as_json=as_json)
 
 
 @click.command("links")
@@ -45,14 +45,14 @@ def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -
     """Show rates and round trips between the islands of a running job."""
     from atoll_launcher.watch.links import show_links
 
-    place, own = place_of(address, tls)
-    show_links(place, own, measure=measure, as_json=as_json)
+    coordinator, credentials = locate_job(address, tls)
+    show_links(coordinator, credentials, measure=measure, as_json=as_json)
     return exit_codes.OK
 
 
 @click.command(
-    epilog="Only for jobs of which every island is a process of yours on this machine; or, with "
-    "--here, upon those of them that are."
+    epilog="Every island of the job must be a process of yours on this machine, unless you pass "
+    "--here."
 )
 @_ADDRESS
 @click.option("--seed", type=int, metavar="N", help="Seed of the faults.  [default: any]")
@@ -67,10 +67,10 @@ def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -
     default=1,
     show_default=True,
     metavar="N",
-    help="Nothing is done while so few islands are left.",
+    help="Inject no faults while at most N islands are left.",
 )
-@click.option("--here", is_flag=True, help="Strike the islands here, even if the job has others.")
-@click.option("--dry-run", is_flag=True, help="Say what would be done in an hour, or --duration.")
+@click.option("--here", is_flag=True, help="Target local islands even if the job has others.")
+@click.option("--dry-run", is_flag=True, help="List the faults of an hour, or of --duration.")
 @click.option("--json", "as_json", is_flag=True, help="A line of JSON for each fault.")
 @TLS
 def chaos(
@@ -85,8 +85,8 @@ def chaos(
     as_json: bool,
     tls: Path | None,
 ) -> int:
-    """Kill, freeze and cut off islands of a job of your own, at random."""
-    from atoll_launcher.faults.chaos import ChaosRequest, listed, run_chaos
+    """Kill, freeze and cut off islands of your own job at random."""
+    from atoll_launcher.faults.chaos import ChaosRequest, planned_steps, run_chaos
     from atoll_launcher.faults.plan import Fault
 
     try:
@@ -94,18 +94,18 @@ def chaos(
     except ValueError as error:
         raise click.UsageError(f"--faults: {error}; there are kill, freeze, cut") from None
     chosen = secrets.randbelow(10_000) if seed is None else seed
-    mtbf_s = _seconds("--mtbf", mtbf)
-    duration_s = None if duration is None else _seconds("--duration", duration)
+    mtbf_s = _parse_seconds("--mtbf", mtbf)
+    duration_s = None if duration is None else _parse_seconds("--duration", duration)
     if dry_run:
         print(f"seed {chosen}")
-        for step in listed(chosen, mtbf_s, kinds or tuple(Fault), duration_s or 3600.0):
+        for step in planned_steps(chosen, mtbf_s, kinds or tuple(Fault), duration_s or 3600.0):
             held = f" for {step.hold_s:g} s" if step.hold_s else ""
             print(f"{step.at_s:8.1f} s  #{step.number:<3} {step.fault}{held}, at {step.pick:.0%}")
         return exit_codes.OK
-    place, own = place_of(address, tls)
+    coordinator, credentials = locate_job(address, tls)
     return run_chaos(
         ChaosRequest(
-            address=place,
+            address=coordinator,
             seed=chosen,
             mtbf_s=mtbf_s,
             duration_s=duration_s,
@@ -114,11 +114,11 @@ def chaos(
             faults=kinds,
             as_json=as_json,
         ),
-        own,
+        credentials,
     )
 
 
-def _seconds(option: str, text: str) -> float:
+def _parse_seconds(option: str, text: str) -> float:
     try:
         seconds = parse_duration(option, text)
     except MisuseError as error:

@@ -1,4 +1,4 @@
-"""Holds the live view's state and applies events to it. Nothing here draws."""
+"""The immutable state behind the live view, and the functions that apply events to it."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import signal
 from dataclasses import dataclass, replace
 
 from atoll_launcher.watch.events import Event, Kind
-from atoll_launcher.watch.plain import plain_line, timed
-from atoll_launcher.watch.verdict import Told
+from atoll_launcher.watch.plain import add_timestamp, plain_line
+from atoll_launcher.watch.verdict import LocalVerdict
 
 LINES_KEPT = 8
-# More than any terminal is wide: a sparkline never needs more points.
+# More points than a sparkline can show on any terminal.
 LOSSES_KEPT = 400
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """Describes one island. With `is_ours` this launcher supervises it. NaN means unknown."""
+    """One island's row. `is_ours` is true if this launcher supervises it. NaN means unknown."""
 
     name: str
     is_ours: bool = False
@@ -34,7 +34,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dashboard:
-    """Describes the whole job."""
+    """Everything that the live view shows."""
 
     job: str
     started_at_s: float
@@ -47,8 +47,8 @@ class Dashboard:
     tokens_per_s: float = math.nan
     rows: tuple[Row, ...] = ()
     lines: tuple[str, ...] = ()
-    told: Told | None = None
-    """Holds the verdict on the job."""
+    verdict: LocalVerdict | None = None
+    """The verdict on the job's health."""
     layout: str = ""
     """This and the next two fields describe an elastic island."""
     recovery: str = ""
@@ -56,16 +56,16 @@ class Dashboard:
 
 
 def with_line(state: Dashboard, line: str) -> Dashboard:
-    """Return the state with one more line at the bottom."""
+    """Returns the state with one more line at the bottom."""
     return replace(state, lines=(*state.lines, line)[-LINES_KEPT:])
 
 
 def advance(state: Dashboard, event: Event) -> Dashboard:
-    """Return the state after an event."""
+    """Returns the state after an event."""
     state = _with_row(_with_job(state, event), event)
     if event.kind in (Kind.ROUND, Kind.VERDICT) or (line := plain_line(event)) is None:
         return state
-    return with_line(state, timed(line, event.time_s))
+    return with_line(state, add_timestamp(line, event.time_s))
 
 
 def _with_job(state: Dashboard, event: Event) -> Dashboard:
@@ -103,7 +103,7 @@ def _with_row(state: Dashboard, event: Event) -> Dashboard:
     if not event.island:
         return state
     old = next((row for row in state.rows if row.name == event.island), None)
-    new = _changed(old or Row(name=event.island), event)
+    new = _updated_row(old or Row(name=event.island), event)
     if new is None:
         return replace(state, rows=tuple(row for row in state.rows if row is not old))
     if old is None:
@@ -111,8 +111,8 @@ def _with_row(state: Dashboard, event: Event) -> Dashboard:
     return replace(state, rows=tuple(new if row is old else row for row in state.rows))
 
 
-def _changed(row: Row, event: Event) -> Row | None:
-    """Return an island's row after an event; None when it need not be shown any more."""
+def _updated_row(row: Row, event: Event) -> Row | None:
+    """Returns an island's row after an event, or None to remove the row."""
     match event.kind:
         case Kind.STARTED:
             return Row(
@@ -122,7 +122,7 @@ def _changed(row: Row, event: Event) -> Row | None:
                 restarts=event.integer("attempt"),
             )
         case Kind.EXITED:
-            return replace(row, state=_end_of(event), pid=0)
+            return replace(row, state=_exit_state(event), pid=0)
         case Kind.RESTARTING:
             return replace(row, state=f"waits {event.number('wait_s'):.0f} s")
         case Kind.GAVE_UP:
@@ -137,7 +137,7 @@ def _changed(row: Row, event: Event) -> Row | None:
             return row
 
 
-def _end_of(event: Event) -> str:
+def _exit_state(event: Event) -> str:
     match event.integer("signal"), event.integer("code"):
         case 0, 0:
             return "finished"

@@ -1,8 +1,7 @@
-"""Shows events and output to people. Drawing happens on a thread of its own.
+"""Terminal displays for events and the islands' output. Each writes on a background thread.
 
-A terminal that is stopped, or a pipe that nobody reads, must hold up neither the supervision nor
-the coordinator that lives in the same process: what cannot be written in time is dropped and
-counted, and the islands' logs have all of it.
+A suspended terminal or an unread pipe must not block the supervisor or an embedded coordinator.
+Lines that cannot be written in time are dropped and counted; the islands' logs still have them.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
 
-from atoll_launcher.islands.traces import Folder
+from atoll_launcher.islands.traces import TracebackFolder
 from atoll_launcher.watch.dashboard import Dashboard, advance, with_line
 from atoll_launcher.watch.events import Event, Kind
-from atoll_launcher.watch.plain import plain_line, printable, timed
-from atoll_launcher.watch.verdict import Told
+from atoll_launcher.watch.plain import add_timestamp, plain_line, printable
+from atoll_launcher.watch.verdict import LocalVerdict
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -35,25 +34,25 @@ class Display(Protocol):
 
     @property
     def shows_output(self) -> bool:
-        """Whether islands' failures are shown and stay to be read."""
+        """Whether tracebacks stay on the screen, so that they need not be repeated at the end."""
 
     def event(self, event: Event) -> None:
-        """Show an event."""
+        """Shows an event."""
 
-    def judge(self, told: Told) -> None:
-        """Show the verdict on the job, if it stays to be seen."""
+    def show_verdict(self, verdict: LocalVerdict) -> None:
+        """Updates the verdict, on displays that keep it on the screen."""
 
     def line(self, island: str, text: str) -> None:
-        """Show a line that an island printed."""
+        """Shows a line that an island printed."""
 
     def flush(self, island: str) -> None:
-        """Show what is held back of an island that has ended."""
+        """Shows the buffered output of an island that has ended."""
 
     def failure(self, island: str, lines: Sequence[str]) -> None:
-        """Show why an island failed, unless its lines are shown anyway."""
+        """Shows why an island failed, unless its lines are shown anyway."""
 
     def close(self) -> None:
-        """Show the rest, and give the terminal back."""
+        """Writes any remaining output and restores the terminal."""
 
 
 class PlainDisplay:
@@ -61,11 +60,11 @@ class PlainDisplay:
 
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
-        self._folder = Folder()
+        self._tracebacks = TracebackFolder()
         self._queue: queue.Queue[str | None] = queue.Queue(maxsize=QUEUE_LINES)
         self._dropped = 0
-        self._members: str | None = None  # the last line about them
-        self._thread = threading.Thread(target=self._write_all, name="display", daemon=True)
+        self._members: str | None = None  # the last line about the view's members
+        self._thread = threading.Thread(target=self._write_loop, name="display", daemon=True)
         self._thread.start()
 
     @property
@@ -74,25 +73,25 @@ class PlainDisplay:
 
     def event(self, event: Event) -> None:
         line = plain_line(event)
-        if event.kind is Kind.VIEW:  # a new one may have the same members
+        if event.kind is Kind.VIEW:  # Skip a view whose members have not changed.
             line, self._members = (None if line == self._members else line), line or self._members
         if line is not None:
             self._put(line, event.time_s)
 
-    def judge(self, told: Told) -> None:
-        pass  # its events are lines
+    def show_verdict(self, verdict: LocalVerdict) -> None:
+        pass  # Verdicts are printed as events.
 
     def line(self, island: str, text: str) -> None:
         if not self._quiet:
-            self._put_all(island, self._folder.feed(island, printable(text)))
+            self._put_all(island, self._tracebacks.feed(island, printable(text)))
 
     def flush(self, island: str) -> None:
-        self._put_all(island, self._folder.flush(island))
+        self._put_all(island, self._tracebacks.flush(island))
 
     def failure(self, island: str, lines: Sequence[str]) -> None:
         if self._quiet:
             for line in lines:
-                self._put_all(island, self._folder.feed(island, printable(line)))
+                self._put_all(island, self._tracebacks.feed(island, printable(line)))
             self.flush(island)
 
     def close(self) -> None:
@@ -107,7 +106,7 @@ class PlainDisplay:
             self._put(f"{island} | {line}")
 
     def _put(self, line: str, time_s: float | None = None) -> None:
-        line = timed(line, time.time() if time_s is None else time_s)
+        line = add_timestamp(line, time.time() if time_s is None else time_s)
         try:
             if self._dropped:
                 self._queue.put_nowait(f"({self._dropped} lines not shown, see the logs)")
@@ -116,7 +115,7 @@ class PlainDisplay:
         except queue.Full:
             self._dropped += 1
 
-    def _write_all(self) -> None:
+    def _write_loop(self) -> None:
         try:
             while (line := self._queue.get()) is not None:
                 sys.stdout.write(line + "\n")
@@ -124,21 +123,21 @@ class PlainDisplay:
                     sys.stdout.flush()
             sys.stdout.flush()
         except (OSError, ValueError):
-            # The reader is gone (`atoll run | head`). The training is not its business.
+            # The reader is gone (`atoll run | head`). Discard the output and keep training.
             while self._queue.get() is not None:
                 pass
 
 
 class LiveDisplay:
-    """Redraws a table continuously. The last picture stays on the terminal."""
+    """Redraws a table continuously. The last frame stays on the terminal."""
 
     def __init__(self, job: str, *, quiet: bool, console: Console | None = None) -> None:
         self._quiet = quiet
-        self._folder = Folder()
+        self._tracebacks = TracebackFolder()
         self._state = Dashboard(job=job, started_at_s=time.time())
         self._console = console
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._draw_all, name="display", daemon=True)
+        self._thread = threading.Thread(target=self._draw_loop, name="display", daemon=True)
         self._thread.start()
 
     @property
@@ -148,15 +147,15 @@ class LiveDisplay:
     def event(self, event: Event) -> None:
         self._state = advance(self._state, event)
 
-    def judge(self, told: Told) -> None:
-        self._state = replace(self._state, told=told)
+    def show_verdict(self, verdict: LocalVerdict) -> None:
+        self._state = replace(self._state, verdict=verdict)
 
     def line(self, island: str, text: str) -> None:
         if not self._quiet:
-            self._add(island, self._folder.feed(island, printable(text)))
+            self._add(island, self._tracebacks.feed(island, printable(text)))
 
     def flush(self, island: str) -> None:
-        self._add(island, self._folder.flush(island))
+        self._add(island, self._tracebacks.flush(island))
 
     def failure(self, island: str, lines: Sequence[str]) -> None:
         if self._quiet:
@@ -167,10 +166,10 @@ class LiveDisplay:
         self._thread.join(CLOSE_S)
 
     def _add(self, island: str, lines: list[str]) -> None:
-        for shown in lines:
-            self._state = with_line(self._state, f"{island} | {shown}")
+        for line in lines:
+            self._state = with_line(self._state, f"{island} | {line}")
 
-    def _draw_all(self) -> None:
+    def _draw_loop(self) -> None:
         from rich.console import Console
         from rich.live import Live
 
@@ -186,17 +185,17 @@ class LiveDisplay:
             ) as live:
                 is_last = False
                 while not is_last:
-                    # Asked before the drawing, so that the last picture shows the last state.
+                    # Check before drawing, so that the last frame shows the final state.
                     is_last = self._closing.wait(REFRESH_S)
                     view = render(self._state, time.time(), console.width)
                     live.update(view, refresh=True)
         except OSError:
-            # The terminal is gone; SIGHUP, if any, decides about the rest.
+            # The terminal is gone. If that should end the job, a SIGHUP will arrive.
             self._closing.wait()
 
 
 def make_display(job: str, *, plain: bool, quiet: bool) -> Display:
-    """Return the live view on a terminal that can draw one, plain lines anywhere else."""
+    """Returns the live view on a terminal that can draw one, plain lines anywhere else."""
     if plain or not sys.stdout.isatty() or os.environ.get("TERM", "dumb") == "dumb":
         return PlainDisplay(quiet=quiet)
     return LiveDisplay(job, quiet=quiet)

@@ -1,30 +1,27 @@
-"""Formats the verdict for a terminal.
-
-Pure functions.
-"""
+"""Renders the verdict as styled text, with which `atoll run`, `status` and `top` begin."""
 
 from __future__ import annotations
 
 from rich.text import Text
 
-from atoll_launcher.watch.verdict import Told
+from atoll_launcher.watch.verdict import LocalVerdict
 
-STYLES = {"well": "green", "note": "green", "warning": "bold yellow", "alarm": "bold red"}
-"""Maps a level to the style of its headline."""
-ALSO = {"note": "dim", "warning": "yellow", "alarm": "red"}
-DO = "What to do:"
+HEADLINE_STYLES = {"well": "green", "note": "green", "warning": "bold yellow", "alarm": "bold red"}
+"""The headline's style for each level."""
+FINDING_STYLES = {"note": "dim", "warning": "yellow", "alarm": "red"}
+ADVICE_PREFIX = "What to do:"
 
 
-def headed(told: Told, *, most: int = 100) -> Text:
-    """Return the headline, its advice, and at most `most` further findings."""
+def render_verdict(verdict: LocalVerdict, *, max_findings: int = 100) -> Text:
+    """Returns the headline, its advice, and at most `max_findings` further findings."""
     text = Text(overflow="fold")
-    text.append(told.head.text, style=STYLES.get(told.head.level, "bold yellow"))
-    if told.head.advice:
-        text.append(f"\n  {DO} {told.head.advice}", style="bold")
-    for line in told.also[:most]:
-        text.append(f"\n{line.text}", style=ALSO.get(line.level, "yellow"))
+    text.append(verdict.head.text, style=HEADLINE_STYLES.get(verdict.head.level, "bold yellow"))
+    if verdict.head.advice:
+        text.append(f"\n  {ADVICE_PREFIX} {verdict.head.advice}", style="bold")
+    for line in verdict.also[:max_findings]:
+        text.append(f"\n{line.text}", style=FINDING_STYLES.get(line.level, "yellow"))
         if line.advice:
-            text.append(f"\n  {DO} {line.advice}")
-    if told.progress:
-        text.append(f"\n{told.progress[0].upper()}{told.progress[1:]}")
+            text.append(f"\n  {ADVICE_PREFIX} {line.advice}")
+    if verdict.progress:
+        text.append(f"\n{verdict.progress[0].upper()}{verdict.progress[1:]}")
     return text

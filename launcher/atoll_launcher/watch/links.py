@@ -32,8 +32,8 @@ MEASURE_S = 120.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Link:
-    """Describes the link from one island to another."""
+class MeasuredLink:
+    """The measured link from one island to another."""
 
     source: str
     target: str
@@ -42,7 +42,7 @@ class Link:
 
 
 def show_links(address: str, identity: Identity | None, *, measure: bool, as_json: bool) -> None:
-    """Print rates and round trips. Raises LauncherError when there is no job, or nothing known."""
+    """Prints rates and round trips. Raises LauncherError if there is no job or no measurement."""
     status, reply = asyncio.run(_fetch(address, identity, measure=measure))
     names = names_of(status)
     links = links_of(reply, names)
@@ -64,29 +64,32 @@ def show_links(address: str, identity: Identity | None, *, measure: bool, as_jso
             "seconds; ask again, or with --measure"
         )
     else:
-        _print(status, islands, links)
+        _print_links(status, islands, links)
 
 
 def names_of(status: pb.StatusReply) -> dict[bytes, str]:
-    """Return islands by the ids of their first shards, members by rank and then the others."""
+    """Maps the id of each island's first shard to its name, members first and by rank."""
     ranks = {member: rank for rank, member in enumerate(status.members)}
     first = [peer for peer in status.peers if peer.info.shard == 0]
     first.sort(key=lambda peer: (ranks.get(peer.info.id, len(ranks)), peer.info.order))
     return {peer.info.id: peer.info.island for peer in first}
 
 
-def links_of(reply: pb.ShowLinksReply, names: Mapping[bytes, str]) -> dict[tuple[str, str], Link]:
-    found = {}
-    for one in reply.links:
-        source, target = names.get(getattr(one, "from")), names.get(one.to)
+def links_of(
+    reply: pb.ShowLinksReply, names: Mapping[bytes, str]
+) -> dict[tuple[str, str], MeasuredLink]:
+    """Returns the links between the islands in `names`, keyed by (source, target)."""
+    links = {}
+    for entry in reply.links:
+        source, target = names.get(getattr(entry, "from")), names.get(entry.to)
         if source is not None and target is not None:
-            found[source, target] = Link(
+            links[source, target] = MeasuredLink(
                 source=source,
                 target=target,
-                rate_bytes_per_s=one.rate_bytes_per_s,
-                rtt_s=one.rtt_s,
+                rate_bytes_per_s=entry.rate_bytes_per_s,
+                rtt_s=entry.rtt_s,
             )
-    return found
+    return links
 
 
 async def _fetch(
@@ -100,7 +103,7 @@ async def _fetch(
             if measure:
                 if len(status.members) < 2 * max(1, status.shards):
                     raise LauncherError("there is no link to measure: the job has one island")
-                reply = await _measured(stub, reply.measurements)
+                reply = await _measure(stub, reply.measurements)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise LauncherError(
@@ -110,15 +113,15 @@ async def _fetch(
     return status, reply
 
 
-async def _measured(stub: control_pb2_grpc.CoordinatorStub, before: int) -> pb.ShowLinksReply:
-    """Request a measurement, and wait until one that is newer than `before` has ended."""
+async def _measure(stub: control_pb2_grpc.CoordinatorStub, before: int) -> pb.ShowLinksReply:
+    """Requests a measurement, and waits until one that is newer than `before` has ended."""
     print("measuring; islands do it in turn, twice a minute at most ...", file=sys.stderr)
-    end = time.monotonic() + MEASURE_S
+    deadline = time.monotonic() + MEASURE_S
     reply: pb.ShowLinksReply = await stub.ShowLinks(
         pb.ShowLinksRequest(measure=True), timeout=CALL_TIMEOUT_S
     )
     while reply.measuring or reply.measurements <= before:
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise LauncherError(
                 f"no measurement within {MEASURE_S:.0f} s; islands come and go too often, or "
                 "ATOLL_PROBE=0 is set"
@@ -128,8 +131,8 @@ async def _measured(stub: control_pb2_grpc.CoordinatorStub, before: int) -> pb.S
     return reply
 
 
-def _print(
-    status: pb.StatusReply, islands: Sequence[str], links: Mapping[tuple[str, str], Link]
+def _print_links(
+    status: pb.StatusReply, islands: Sequence[str], links: Mapping[tuple[str, str], MeasuredLink]
 ) -> None:
     print(f"job {status.job}   {len(islands)} islands")
     if len(islands) <= MATRIX_ISLANDS:
@@ -143,19 +146,22 @@ def _print(
         print(matrix(islands, {pair: time_text(link.rtt_s) for pair, link in links.items()}))
         return
     ordered = sorted(links.values(), key=lambda link: link.rate_bytes_per_s)
-    for title, some in (("slowest", ordered[:LISTED]), ("fastest", ordered[-LISTED:][::-1])):
+    for title, selection in (("slowest", ordered[:LISTED]), ("fastest", ordered[-LISTED:][::-1])):
         print(f"\n{title} of {len(ordered)} links")
-        for link in some:
+        for link in selection:
             rate, rtt = rate_text(link.rate_bytes_per_s), time_text(link.rtt_s)
             print(f"  {rate:>14}  {rtt:>8}  {link.source} -> {link.target}")
 
 
 def matrix(islands: Sequence[str], cells: Mapping[tuple[str, str], str]) -> str:
-    """Format a matrix with the islands as headings. Unknown cells show a dash."""
+    """Formats a matrix with the islands as headings. Unknown cells show a dash."""
     head = ["", *islands]
     rows = [
-        [one, *("" if one == other else cells.get((one, other), "-") for other in islands)]
-        for one in islands
+        [
+            source,
+            *("" if source == target else cells.get((source, target), "-") for target in islands),
+        ]
+        for source in islands
     ]
     table = [head, *rows]
     widths = [max(len(row[column]) for row in table) for column in range(len(head))]

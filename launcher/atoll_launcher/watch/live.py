@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from atoll_launcher.watch.dashboard import Dashboard, Row
-from atoll_launcher.watch.headline import headed
+from atoll_launcher.watch.headline import render_verdict
 from atoll_launcher.watch.plain import count, decimal, scaled, scaled_bytes
-from atoll_launcher.watch.table import Column, fitted
+from atoll_launcher.watch.table import Column, fit_table
 
 BARS = "▁▂▃▄▅▆▇█"
 STYLES = {
@@ -30,7 +30,7 @@ STYLES = {
 
 
 def sparkline(values: Sequence[float], width: int) -> str:
-    """Return the values as bars, the newest on the right; more values than bars are averaged."""
+    """Draws the values as at most `width` bars, averaging neighbours if there are more."""
     if not values or width < 1:
         return ""
     bins = min(width, len(values))
@@ -42,21 +42,27 @@ def sparkline(values: Sequence[float], width: int) -> str:
 
 
 def clock(seconds: float) -> str:
-    """Return 1:02:03, or 02:03 within the first hour."""
+    """Formats a duration as 1:02:03, or as 02:03 below one hour."""
     minutes, second = divmod(max(0, int(seconds)), 60)
     hours, minute = divmod(minutes, 60)
     return f"{hours}:{minute:02}:{second:02}" if hours else f"{minute:02}:{second:02}"
 
 
 def render(state: Dashboard, now_s: float, width: int) -> RenderableType:
-    """Return the view at the Unix time `now_s` for a terminal of `width` columns."""
-    if (told := state.told) is not None and told.stands_still:  # The last reports are stale.
+    """Returns the view at the Unix time `now_s` for a terminal of `width` columns."""
+    if (
+        verdict := state.verdict
+    ) is not None and verdict.stands_still:  # The last reports are stale.
         rows = [
-            replace(row, tokens_per_s=0, state="hangs" if row.name in told.hanging else row.state)
+            replace(
+                row, tokens_per_s=0, state="hangs" if row.name in verdict.hanging else row.state
+            )
             for row in state.rows
         ]
         state = replace(state, tokens_per_s=0, rows=tuple(rows))
-    parts: list[RenderableType] = [] if state.told is None else [headed(state.told, most=2)]
+    parts: list[RenderableType] = (
+        [] if state.verdict is None else [render_verdict(state.verdict, max_findings=2)]
+    )
     head = Panel(
         Group(*parts, _head(state, now_s, width)),
         title=Text(f"atoll  {state.job}"),
@@ -79,8 +85,8 @@ def _head(state: Dashboard, now_s: float, width: int) -> Text:
     text.append(f"loss {decimal(loss, 3)} ", style="bold")
     text.append(sparkline(state.losses, min(60, width - 20)) + "\n", style="cyan")
     for name in ("layout", "recovery", "throughput"):
-        if shown := getattr(state, name):
-            text.append(f"{name} {shown}\n", style="cyan")
+        if value := getattr(state, name):
+            text.append(f"{name} {value}\n", style="cyan")
     text.append(f"join with: atoll run --join {state.address} SCRIPT\n", style="dim")
     text.append(f"logs in {state.log_dir}", style="dim")
     return text
@@ -88,19 +94,19 @@ def _head(state: Dashboard, now_s: float, width: int) -> Text:
 
 COLUMNS = (
     Column(title="island", is_text=True),
-    Column(title="pid", worth=1),
+    Column(title="pid", priority=1),
     Column(title="state", is_text=True),
-    Column(title="round", worth=7),
-    Column(title="loss", worth=5),
-    Column(title="tokens/s", worth=6),
-    Column(title="sync", worth=3),
-    Column(title="sent/round", worth=2),
-    Column(title="restarts", worth=4),
+    Column(title="round", priority=7),
+    Column(title="loss", priority=5),
+    Column(title="tokens/s", priority=6),
+    Column(title="sync", priority=3),
+    Column(title="sent/round", priority=2),
+    Column(title="restarts", priority=4),
 )
 
 
 def _table(rows: Sequence[Row], width: int) -> Table:
-    return fitted(COLUMNS, [_cells(row) for row in rows], width)
+    return fit_table(COLUMNS, [_cells(row) for row in rows], width)
 
 
 def _cells(row: Row) -> list[str | Text]:

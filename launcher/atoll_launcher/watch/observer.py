@@ -1,4 +1,4 @@
-"""Follows a job through its coordinator: Status and Watch of control.proto, turned into events."""
+"""Follows a job by turning its coordinator's Status and Watch replies into events."""
 
 from __future__ import annotations
 
@@ -18,11 +18,16 @@ from atoll.control.channel import open_channel
 from atoll.membership.route import Route
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
-from atoll.watching.phrases import at
+from atoll.watching.phrases import time_tag
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError, NoJob
 from atoll_launcher.watch.events import Event, Kind, Value
-from atoll_launcher.watch.verdict import Told, is_known_here, tell, unanswered
+from atoll_launcher.watch.verdict import (
+    LocalVerdict,
+    is_default_job,
+    localize_verdict,
+    no_coordinator_verdict,
+)
 
 if TYPE_CHECKING:
     from atoll.trust.identity import Identity
@@ -38,11 +43,11 @@ HISTORY_PAUSE_S = 0.25
 HISTORY_S = 1.5
 LATE_ROUNDS = 2
 """The members' reports describe a round only if it is at most this many rounds old."""
-# Events come in groups, and their status is the same: one question for all of them.
+# Events arrive in bursts. A status this recent is reused for all of them.
 FRESH_S = 0.02
 
-_AWAY = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
-_SILENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+_DISCONNECT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
+_NO_ANSWER_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _KINDS = {
     kind.value: kind
     for kind in (
@@ -69,7 +74,7 @@ _KINDS = {
 
 
 def departure_name(reason: int) -> str:
-    """Return crashed for DEPARTURE_CRASHED, and so on; empty when there is no reason."""
+    """Returns a departure's name, such as "crashed", or an empty string if it is unspecified."""
     if reason == pb.DEPARTURE_UNSPECIFIED:
         return ""
     try:
@@ -79,25 +84,25 @@ def departure_name(reason: int) -> str:
 
 
 def departures(status: pb.StatusReply, now_s: float) -> dict[str, str]:
-    """Return when and why each absent island left. Times are in the form of `phrases.at`."""
+    """Returns when and why each absent island left. Times are in the form of `time_tag`."""
     present = {peer.info.island for peer in status.peers}
-    errors = {one.island: one.error for one in status.supervised}
+    errors = {entry.island: entry.error for entry in status.supervised}
     return {
-        one.island: f"left at {at(now_s - one.ago_s)}: "
-        + (errors.get(one.island) or departure_name(one.reason))
-        for one in status.departed
-        if one.island not in present
+        entry.island: f"left at {time_tag(now_s - entry.ago_s)}: "
+        + (errors.get(entry.island) or departure_name(entry.reason))
+        for entry in status.departed
+        if entry.island not in present
     }
 
 
 def member_names(status: pb.StatusReply) -> list[str]:
-    """Return the islands of the current view, by rank."""
+    """Returns the islands of the current view, by rank."""
     names = {peer.info.id: peer.info.island for peer in status.peers}
     return list(dict.fromkeys(names.get(member, member.hex()[:8]) for member in status.members))
 
 
 def report_event(peer: pb.PeerStatus, time_s: float) -> Event:
-    """Return what a peer reported last, with the report's own field names."""
+    """Converts a peer's latest report into an event with the same field names."""
     report = peer.report
     fields: dict[str, Value] = {
         field.name: getattr(report, field.name) for field in report.DESCRIPTOR.fields
@@ -108,9 +113,9 @@ def report_event(peer: pb.PeerStatus, time_s: float) -> Event:
 
 
 def job_event(event: pb.JobEvent, status: pb.StatusReply | None) -> Event | None:
-    """Return an event of the coordinator, completed by the status right after it.
+    """Converts a coordinator's event, adding details from the status fetched right after it.
 
-    None for kinds that this launcher does not know: a newer coordinator may have more.
+    Returns None for unknown kinds, which a newer coordinator may send.
     """
     kind = _KINDS.get(event.kind)
     if kind is None:
@@ -150,21 +155,21 @@ def _round_sums(event: pb.JobEvent, status: pb.StatusReply) -> Mapping[str, Valu
 
 
 def unreachable(address: str, error: grpc.aio.AioRpcError) -> LauncherError:
-    """Return the error of a command that needs a coordinator and found none."""
-    if error.code() in _SILENT:
+    """Returns the error to raise when no coordinator answers at `address`."""
+    if error.code() in _NO_ANSWER_CODES:
         text = f"check the address, and that the job still runs (atoll doctor {address})"
     else:
         text = f"is it a coordinator of atoll? ({error.code().name.lower()})"
     return NoJob(f"no coordinator at {address}: {text}", exit_codes.CANNOT_JOIN)
 
 
-async def turned_away(
+async def connection_error(
     addresses: str, identity: Identity | None, error: grpc.aio.AioRpcError
 ) -> LauncherError:
-    """Return the error of a command that no coordinator has answered: often for its certificate."""
+    """Returns the error for a failed call, checking first whether a certificate was refused."""
     from atoll.trust.why import refusal
 
-    for address in parse_addresses(addresses) if error.code() in _SILENT else ():
+    for address in parse_addresses(addresses) if error.code() in _NO_ANSWER_CODES else ():
         why = await asyncio.to_thread(refusal, address, identity, now=datetime.now(UTC))
         if why is not None:
             return LauncherError(
@@ -174,20 +179,22 @@ async def turned_away(
 
 
 async def fetch_status(addresses: str, identity: Identity | None = None) -> pb.StatusReply:
-    """Ask for a job's status. Raises LauncherError when there is none."""
+    """Returns a job's status. Raises LauncherError if no leading coordinator answers."""
     return (await find_leader(addresses, identity))[1]
 
 
 async def find_leader(
     addresses: str, identity: Identity | None = None
 ) -> tuple[str, pb.StatusReply]:
-    """Return who leads of the coordinators at `addresses`, and the job's status. Raises
-    LauncherError when none of them answers, or none leads for a while."""
+    """Returns the address of the leading coordinator among `addresses`, and the job's status.
+
+    Raises LauncherError if none answers, or none becomes the leader in time.
+    """
     route = Route(parse_addresses(addresses))
-    end = time.monotonic() + CALL_TIMEOUT_S + (ELECTION_S if route.several else 0.0)
+    deadline = time.monotonic() + CALL_TIMEOUT_S + (ELECTION_S if route.several else 0.0)
     standby: LauncherError | None = None
     problem: grpc.aio.AioRpcError | None = None
-    while (left_s := end - time.monotonic()) > 0:
+    while (left_s := deadline - time.monotonic()) > 0:
         address = route.current
         async with open_channel(address, identity) as channel:
             stub = control_pb2_grpc.CoordinatorStub(channel)
@@ -196,7 +203,7 @@ async def find_leader(
                 reply: pb.StatusReply = await stub.Status(pb.StatusRequest(), timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
                 if not route.several:
-                    raise await turned_away(addresses, identity, error) from None
+                    raise await connection_error(addresses, identity, error) from None
                 problem = error
                 route.failed()
             else:
@@ -211,23 +218,23 @@ async def find_leader(
         await asyncio.sleep(0.1)
     if standby is None:
         assert problem is not None
-        raise await turned_away(addresses, identity, problem)
+        raise await connection_error(addresses, identity, problem)
     raise standby
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class History:
-    """Holds what had happened in a job before this launcher came."""
+class PastEvents:
+    """A summary of the job's events before this launcher connected."""
 
     joined: frozenset[str] = frozenset()
     last_number: int = 0
 
 
-async def fetch_history(address: str, identity: Identity | None = None) -> History:
-    """Return the islands that ever joined and the number of the last event.
+async def fetch_history(address: str, identity: Identity | None = None) -> PastEvents:
+    """Returns the islands that ever joined and the number of the last event.
 
-    The stream of events has no end; what was kept comes at once, so a pause ends it, or the time:
-    where rounds are short there is no pause.
+    The event stream never ends, but past events arrive in one burst. Reading stops at the first
+    pause, or after HISTORY_S, since a job with short rounds never pauses.
     """
     names: set[str] = set()
     number = 0
@@ -236,23 +243,23 @@ async def fetch_history(address: str, identity: Identity | None = None) -> Histo
         stub = control_pb2_grpc.CoordinatorStub(channel)
         stream = aiter(stub.Watch(pb.WatchRequest(after=0)))
         with contextlib.suppress(grpc.aio.AioRpcError, StopAsyncIteration, TimeoutError):
-            # One time-out inside another would not do: wait_for may swallow the outer one's
-            # cancellation when an event comes in the same moment.
-            end = time.monotonic() + HISTORY_S
-            pause_s = HISTORY_S  # the first may be slow to come
-            while (left_s := end - time.monotonic()) > 0:
+            # Timeouts must not be nested: wait_for can swallow the outer cancellation if an event
+            # arrives at the same moment.
+            deadline = time.monotonic() + HISTORY_S
+            pause_s = HISTORY_S  # The first event may take longer.
+            while (left_s := deadline - time.monotonic()) > 0:
                 event = await asyncio.wait_for(anext(stream), min(pause_s, left_s))
                 pause_s = HISTORY_PAUSE_S
                 number = event.number
                 if event.kind == Kind.JOINED:
                     names.add(event.island)
-    return History(joined=frozenset(names), last_number=number)
+    return PastEvents(joined=frozenset(names), last_number=number)
 
 
 class Observer:
-    """Calls `on_event` and `on_status` for what a coordinator tells; reconnects when it is away.
+    """Passes a coordinator's events and statuses to callbacks, reconnecting as needed.
 
-    Everything runs on the event loop that `run` runs on.
+    All callbacks run on the event loop that executes `run`.
     """
 
     def __init__(
@@ -276,26 +283,26 @@ class Observer:
         self._channels: dict[str, Any] = {}
         self._reports: dict[bytes, bytes] = {}
         self._last_number = after
-        self._watched = self._route.current  # whose events came last
-        self._is_away = False
-        self._is_stopping = False  # the coordinator goes with the job, and is not missed
-        self._is_new = True
+        self._watched = self._route.current  # the source of the last event
+        self._is_disconnected = False
+        self._is_stopping = False  # If so, the coordinator is expected to go away.
+        self._is_first_status = True
         self._latest: pb.StatusReply | None = None
-        self._asked_s = -FRESH_S
-        self._known_here: dict[str, bool] = {}  # by address, whether commands need it
-        self._judged: tuple[str, ...] = ()  # The last verdict event had this key.
+        self._status_requested_s = -FRESH_S
+        self._is_default_job: dict[str, bool] = {}  # by address
+        self._verdict_key: tuple[str, ...] = ()  # of the last verdict event
         self.departures: dict[str, str] = {}
-        """Says when and why each island that is gone has left."""
-        self.told: Told | None = None
-        """Holds the last verdict on the job."""
+        """When and why each departed island left."""
+        self.verdict: LocalVerdict | None = None
+        """The latest verdict on the job."""
 
     async def run(self) -> None:
-        """Follow the job until cancelled."""
+        """Follows the job until cancelled."""
         await asyncio.gather(self._watch(), self._poll())
 
     async def refresh(self) -> pb.StatusReply | None:
-        """Ask for the status now; None when the coordinator is away."""
-        self._asked_s = time.monotonic()
+        """Fetches and publishes the status now. Returns None if no leader answers."""
+        self._status_requested_s = time.monotonic()
         try:
             status: pb.StatusReply = await self.stub.Status(
                 pb.StatusRequest(), timeout=1.0 if self._route.several else CALL_TIMEOUT_S
@@ -316,17 +323,17 @@ class Observer:
                 self._reports[peer.info.id] = raw
                 self._on_event(report_event(peer, now_s))
         self.departures = departures(status, now_s)
-        self._judge(status, now_s)
+        self._update_verdict(status, now_s)
         self._on_status(status)
-        if self._is_new and status.epoch:
+        if self._is_first_status and status.epoch:
             # Announce the current view once; later views come as events.
             fields: dict[str, Value] = {"epoch": status.epoch, "members": [*member_names(status)]}
             self._on_event(Event(kind=Kind.VIEW, time_s=now_s, fields=fields))
-        self._is_new = False
+        self._is_first_status = False
         return status
 
     async def stop_job(self, message: str) -> None:
-        """Ask all peers of the job to leave."""
+        """Asks all peers of the job to leave."""
         with contextlib.suppress(grpc.aio.AioRpcError):
             await self.stub.Stop(pb.StopRequest(message=message), timeout=1.0)
 
@@ -347,49 +354,52 @@ class Observer:
             try:
                 watched = self._route.current
                 async for event in self.stub.Watch(pb.WatchRequest(after=self._last_number)):
-                    self._came_back()
+                    self._on_reconnect()
                     self._watched = watched
                     self._last_number = event.number
-                    if not self._knows_of(event):
+                    if not self._status_covers(event):
                         await self.refresh()
-                    known = job_event(event, self._latest)
-                    if known is not None:
-                        self._is_stopping |= known.kind is Kind.STOPPING
+                    converted = job_event(event, self._latest)
+                    if converted is not None:
+                        self._is_stopping |= converted.kind is Kind.STOPPING
                         if self._before_event is not None:
-                            await self._before_event(known)
-                        self._on_event(known)
+                            await self._before_event(converted)
+                        self._on_event(converted)
             except grpc.aio.AioRpcError as error:
-                self._went_away(error)
+                self._on_disconnect(error)
             await asyncio.sleep(RETRY_S)
 
-    def _judge(self, status: pb.StatusReply, now_s: float) -> None:
-        """Update `told`, and emit an event if the set of problems has changed."""
+    def _update_verdict(self, status: pb.StatusReply, now_s: float) -> None:
+        """Updates `verdict`, and emits an event if the set of problems has changed."""
         address = self._route.current
-        if address not in self._known_here:
-            self._known_here[address] = is_known_here(address)
-        is_known = self._known_here[address]
-        self.told = told = tell(status.verdict, address, is_known=is_known, now_s=now_s)
-        if told is None or (told.is_well and not (told.is_training and status.round)):
-            return  # the beginning and the end have lines of their own
-        self._announce(told, status.verdict.level, now_s)
+        if address not in self._is_default_job:
+            self._is_default_job[address] = is_default_job(address)
+        is_known = self._is_default_job[address]
+        self.verdict = verdict = localize_verdict(
+            status.verdict, address, is_known=is_known, now_s=now_s
+        )
+        if verdict is None or (verdict.is_well and not (verdict.is_training and status.round)):
+            return  # Other events already announce the job's start and end.
+        self._announce(verdict, status.verdict.level, now_s)
 
-    def _announce(self, told: Told, level: str, now_s: float) -> None:
-        if self._judged == told.key:
+    def _announce(self, verdict: LocalVerdict, level: str, now_s: float) -> None:
+        if self._verdict_key == verdict.key:
             return
-        self._judged = told.key
+        self._verdict_key = verdict.key
         fields: dict[str, Value] = {
             "level": level,
-            "headline": told.head.text,
-            "advice": told.head.advice,
-            "stands_still": told.stands_still,
-            "findings": list(told.key[1:]),
-            "also": [line.text for line in told.also if line.level != "note"],
+            "headline": verdict.head.text,
+            "advice": verdict.head.advice,
+            "stands_still": verdict.stands_still,
+            "findings": list(verdict.key[1:]),
+            "also": [line.text for line in verdict.also if line.level != "note"],
         }
         self._on_event(Event(kind=Kind.VERDICT, time_s=now_s, fields=fields))
 
-    def _knows_of(self, event: pb.JobEvent) -> bool:
+    def _status_covers(self, event: pb.JobEvent) -> bool:
+        """Returns whether the cached status is fresh enough to describe `event`."""
         status = self._latest
-        is_recent = time.monotonic() - self._asked_s <= FRESH_S
+        is_recent = time.monotonic() - self._status_requested_s <= FRESH_S
         if status is None or not is_recent:
             return False
         return status.epoch >= event.epoch and status.round >= event.round
@@ -399,24 +409,28 @@ class Observer:
         while True:
             if await self.refresh() is not None:
                 answered_s = time.time()
-                self._came_back()
+                self._on_reconnect()
             elif (now_s := time.time()) - answered_s > UNANSWERED_S and not self._is_stopping:
-                self.told = unanswered(self._watched, answered_s, now_s)
-                self._announce(self.told, self.told.head.level, now_s)
+                self.verdict = no_coordinator_verdict(self._watched, answered_s, now_s)
+                self._announce(self.verdict, self.verdict.head.level, now_s)
             await asyncio.sleep(POLL_S)
 
-    def _went_away(self, error: grpc.aio.AioRpcError) -> None:
-        if not self._is_away and not self._is_stopping and error.code() in _AWAY:
-            self._is_away = True
+    def _on_disconnect(self, error: grpc.aio.AioRpcError) -> None:
+        if (
+            not self._is_disconnected
+            and not self._is_stopping
+            and error.code() in _DISCONNECT_CODES
+        ):
+            self._is_disconnected = True
             address = self._watched
             self._note(f"the coordinator at {address} does not answer; the islands go on")
 
-    def _came_back(self) -> None:
-        if self._is_away:
-            self._is_away = False
-            now = self._route.current
-            again = "answers again" if now == self._watched else "leads now"
-            self._note(f"the coordinator at {now} {again}")
+    def _on_reconnect(self) -> None:
+        if self._is_disconnected:
+            self._is_disconnected = False
+            address = self._route.current
+            change = "answers again" if address == self._watched else "leads now"
+            self._note(f"the coordinator at {address} {change}")
 
     def _note(self, message: str) -> None:
         self._on_event(Event(kind=Kind.NOTE, time_s=time.time(), fields={"message": message}))

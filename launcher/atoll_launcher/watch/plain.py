@@ -1,4 +1,4 @@
-"""Formats events as lines of text, for people who read a log and for programs that search one."""
+"""Formats events as log lines, and numbers for all displays."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from atoll.watching.phrases import plural
 from atoll_launcher.watch.events import Event, Kind, signal_name
 
 _TIMED = re.compile(r"^\d\d:\d\d:\d\d ")
-NAMED = 12
+MAX_NAMES = 12
 """A line names at most this many islands."""
 # Escape sequences, and control characters other than the tab.
 _CONTROL = re.compile(
@@ -26,7 +26,7 @@ count = plural
 
 
 def scaled(value: float, units: str = " kMGT") -> str:
-    """Return a number with three digits and a letter: 18.2k."""
+    """Formats a number with three significant digits and a suffix, such as 18.2k."""
     if not math.isfinite(value):
         return "-"
     for unit in units[:-1]:
@@ -37,7 +37,7 @@ def scaled(value: float, units: str = " kMGT") -> str:
 
 
 def scaled_bytes(value: float) -> str:
-    """Return a number of bytes: 1.2 MB."""
+    """Formats a byte count, such as 1.2 MB."""
     text = scaled(value)
     if text == "-":
         return text
@@ -45,48 +45,48 @@ def scaled_bytes(value: float) -> str:
 
 
 def rate_text(bytes_per_s: float) -> str:
-    """Format a rate in bits a second, the one unit of all displays: 1.2 Gbit/s."""
+    """Formats a rate in bits per second, the unit of all displays, such as 1.2 Gbit/s."""
     return scaled_bytes(bytes_per_s * 8).replace("B", "bit/s")
 
 
 def decimal(value: float, digits: int) -> str:
-    """Return a number with so many digits behind the point; a dash when it is not known."""
+    """Formats a number with `digits` decimals, or as a dash if it is not finite."""
     return f"{value:.{digits}f}" if math.isfinite(value) else "-"
 
 
 def printable(line: str) -> str:
-    """Return a line of a script's output without what would disturb the terminal.
+    """Removes escape sequences and control characters from a line of output.
 
-    Of a progress bar that rewrites its line, what it wrote last remains.
+    If a progress bar has rewritten the line, only its last state is kept.
     """
     last = line.rstrip("\r").rpartition("\r")[2]
     return _CONTROL.sub("", last)
 
 
-def timed(line: str, unix_s: float) -> str:
-    """Return a line with its time of day in front."""
+def add_timestamp(line: str, unix_s: float) -> str:
+    """Prefixes a line with the time of day."""
     return f"{time.strftime('%H:%M:%S', time.localtime(unix_s))} {line}"
 
 
-def untimed(line: str) -> str:
-    """Return what `timed` was given; other lines as they are."""
+def strip_timestamp(line: str) -> str:
+    """Removes the prefix that `add_timestamp` adds, if present."""
     return _TIMED.sub("", line, count=1)
 
 
-def how_it_ended(event: Event) -> str:
-    """Return how the process of an `exited` event ended: SIGKILL, exit code 1."""
+def exit_cause(event: Event) -> str:
+    """Returns the cause of an `exited` event, such as "SIGKILL" or "exit code 1"."""
     number = event.integer("signal")
     return signal_name(number) if number else f"exit code {event.integer('code')}"
 
 
-def _page(event: Event) -> str:
-    """Return the page's address as a clause, if the job has a page."""
+def _page_clause(event: Event) -> str:
+    """Returns the page's address as a clause, if the job has a page."""
     port = event.integer("metrics_port")
     return f"; page http://127.0.0.1:{port}/" if port > 0 else ""
 
 
-def way_in(event: Event) -> str:
-    """Say how to join the job of a `listening` event. The text never contains a token."""
+def join_instructions(event: Event) -> str:
+    """Returns instructions for joining the job of a `listening` event, never including a token."""
     address = event.text("address")
     if not event.fields.get("secure"):
         return f"join it with: atoll run --join {address} SCRIPT"
@@ -101,12 +101,14 @@ def way_in(event: Event) -> str:
 
 
 def plain_line(event: Event) -> str | None:
-    """Return an event as one line; None for those that only programs want."""
+    """Formats an event as one line, or returns None if it is not meant for display."""
     name = event.island
     match event.kind:
         case Kind.LISTENING:
             logs = f"logs in {event.text('log_dir')}"
-            return f"job {event.text('job')}, {way_in(event)} ({logs}{_page(event)})"
+            return (
+                f"job {event.text('job')}, {join_instructions(event)} ({logs}{_page_clause(event)})"
+            )
         case Kind.STARTED:
             again = (
                 f" again (restart {event.integer('attempt')})" if event.integer("attempt") else ""
@@ -119,7 +121,7 @@ def plain_line(event: Event) -> str | None:
             if event.integer("signal") == signal.SIGTERM:
                 return f"{name} stopped"
             error = f": {event.text('error')}" if event.text("error") else ""
-            return f"{name} exited: {how_it_ended(event)}{error}, log in {event.text('log')}"
+            return f"{name} exited: {exit_cause(event)}{error}, log in {event.text('log')}"
         case Kind.RESTARTING:
             return (
                 f"{name} starts again in {event.number('wait_s'):.0f} s "
@@ -130,11 +132,11 @@ def plain_line(event: Event) -> str | None:
         case Kind.JOINED:
             return f"{name} joined"
         case Kind.LEFT:
-            by = event.integer("signal")
-            detail = f" ({signal_name(by)})" if by else ""
+            signum = event.integer("signal")
+            detail = f" ({signal_name(signum)})" if signum else ""
             return f"{name} left: {event.text('reason')}{detail}"
         case Kind.VIEW:
-            return _together(event.names("members"))
+            return _members_line(event.names("members"))
         case Kind.ROUND:
             return _round_line(event)
         case Kind.REVOKED | Kind.DRAINING | Kind.RELAYED:
@@ -157,8 +159,8 @@ def plain_line(event: Event) -> str | None:
             return event.text("message")
         case Kind.VERDICT:
             advice = event.text("advice")
-            found = ". Also: ".join([event.text("headline"), *event.names("also")[:2]])
-            return found + (f". What to do: {advice}" if advice else "")
+            summary = ". Also: ".join([event.text("headline"), *event.names("also")[:2]])
+            return summary + (f". What to do: {advice}" if advice else "")
         case Kind.FINISHED:
             return f"finished: {event.text('message')}"
         case Kind.REPORT:
@@ -167,19 +169,19 @@ def plain_line(event: Event) -> str | None:
             assert_never(event.kind)
 
 
-def _together(members: Sequence[str]) -> str | None:
-    """Name the new view's members. Return None if the view passed before they were known."""
+def _members_line(members: Sequence[str]) -> str | None:
+    """Lists a view's members. Returns None if the view was replaced before they were known."""
     if not members:
         return None
     if len(members) == 1:
         return f"{members[0]} trains alone"
-    more = f" and {len(members) - NAMED} more" if len(members) > NAMED else ""
-    return f"{len(members)} islands train together: {', '.join(members[:NAMED])}{more}"
+    more = f" and {len(members) - MAX_NAMES} more" if len(members) > MAX_NAMES else ""
+    return f"{len(members)} islands train together: {', '.join(members[:MAX_NAMES])}{more}"
 
 
 def _round_line(event: Event) -> str:
     parts = [f"round {event.integer('round')}", f"loss {decimal(event.number('loss'), 3)}"]
-    if "islands" not in event.fields:  # it was long ago
+    if "islands" not in event.fields:  # An old round has no reports to sum up.
         return "  ".join(parts)
     parts += [
         count(event.integer("islands"), "island"),

@@ -1,6 +1,7 @@
-"""Finds the job of a command that names none: ATOLL_COORDINATOR's, or the one started here.
+"""Finds the job that a command refers to, so that the user can omit its address.
 
-`atoll run` and `atoll up` say so in `.atoll/running/` of their folder, while they run.
+The default is ATOLL_COORDINATOR, or else the job started in the working directory. `atoll run` and
+`atoll up` register their job in `.atoll/running/` while they run.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from pathlib import Path
 from atoll.config import parse_addresses
 from atoll_launcher.exit_codes import LauncherError, NoJob
 
-HOME = Path(".atoll/running")
+REGISTRY_DIR = Path(".atoll/running")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunningJob:
-    """Locates a job's coordinator and a certificate. With `operates` it is an operator's."""
+    """A coordinator's address and a certificate for it, which is an operator's if `operates`."""
 
     address: str
     tls: Path | None = None
@@ -28,18 +29,18 @@ class RunningJob:
 
 
 @contextlib.contextmanager
-def told(address: str, tls: Path | None, *, operates: bool) -> Iterator[None]:
-    """Say where the job is, as long as the context lasts. A read-only folder is no obstacle."""
-    known = {
+def register(address: str, tls: Path | None, *, operates: bool) -> Iterator[None]:
+    """Registers a job for the duration of the context. Write errors are ignored."""
+    record = {
         "address": address,
         "tls": None if tls is None else str(tls.resolve()),
         "operates": operates,
         "pid": os.getpid(),
     }
-    path = HOME / f"{os.getpid()}.json"
+    path = REGISTRY_DIR / f"{os.getpid()}.json"
     with contextlib.suppress(OSError):
-        HOME.mkdir(parents=True, exist_ok=True)
-        path.write_text(json.dumps(known) + "\n")
+        REGISTRY_DIR.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(record) + "\n")
     try:
         yield
     finally:
@@ -48,30 +49,30 @@ def told(address: str, tls: Path | None, *, operates: bool) -> Iterator[None]:
 
 
 def find(address: str | None, env: Mapping[str, str]) -> RunningJob:
-    """Return where the job is that a command means. Raises LauncherError."""
+    """Returns the job at `address`, or the default job. Raises LauncherError."""
     if address:
         try:
             parse_addresses(address)
         except ValueError as error:
             raise LauncherError(f"{address}: {error}") from None
-        known = (one for one in _running() if one.address == address)
-        return next(known, RunningJob(address=address))
-    if named := env.get("ATOLL_COORDINATOR"):
-        return find(named, {})
-    here = _running()
-    if not here:
+        matches = (job for job in _running() if job.address == address)
+        return next(matches, RunningJob(address=address))
+    if from_env := env.get("ATOLL_COORDINATOR"):
+        return find(from_env, {})
+    jobs = _running()
+    if not jobs:
         raise NoJob(
             "no job was started in this folder that still runs; name its coordinator: HOST:PORT, "
             "or set ATOLL_COORDINATOR"
         )
-    if len(here) > 1:
-        names = ", ".join(one.address for one in here)
+    if len(jobs) > 1:
+        names = ", ".join(job.address for job in jobs)
         raise LauncherError(f"several jobs run here; name one of their coordinators: {names}")
-    return here[0]
+    return jobs[0]
 
 
 def island_and_address(words: Sequence[str]) -> tuple[str, str | None]:
-    """Parse `ISLAND` or `HOST:PORT ISLAND`. Raises LauncherError."""
+    """Parses `ISLAND` or `HOST:PORT ISLAND`. Raises LauncherError."""
     if len(words) == 1:
         return words[0], None
     if len(words) == 2:
@@ -80,7 +81,7 @@ def island_and_address(words: Sequence[str]) -> tuple[str, str | None]:
 
 
 def is_address(word: str) -> bool:
-    """Return whether a word can only be HOST:PORT."""
+    """Returns whether `word` is a valid HOST:PORT list."""
     try:
         parse_addresses(word)
     except ValueError:
@@ -88,32 +89,33 @@ def is_address(word: str) -> bool:
     return True
 
 
-def at(address: str) -> bool:
-    """Return whether a job that was started in this folder runs at this address."""
-    return any(one.address == address for one in _running())
+def is_running_at(address: str) -> bool:
+    """Returns whether a job started in this directory is running at `address`."""
+    return any(job.address == address for job in _running())
 
 
 def _running() -> list[RunningJob]:
-    found: dict[str, RunningJob] = {}
-    for path in sorted(HOME.glob("*.json")):
+    """Returns the registered jobs whose launchers are alive."""
+    by_address: dict[str, RunningJob] = {}
+    for path in sorted(REGISTRY_DIR.glob("*.json")):
         try:
-            known = json.loads(path.read_text())
-            os.kill(int(known["pid"]), 0)
+            record = json.loads(path.read_text())
+            os.kill(int(record["pid"]), 0)
         except PermissionError:
-            pass  # somebody else's, and it lives
+            pass  # The process is alive but belongs to another user.
         except (OSError, ValueError, KeyError, TypeError):
             continue
-        tls = known.get("tls")
-        one = RunningJob(
-            address=known["address"],
+        tls = record.get("tls")
+        job = RunningJob(
+            address=record["address"],
             tls=None if tls is None else Path(tls),
-            operates=bool(known.get("operates")),
+            operates=bool(record.get("operates")),
         )
-        # The folder of `atoll up` may also be that of an island, which may do less.
-        if one.address not in found or _rank(one) > _rank(found[one.address]):
-            found[one.address] = one
-    return list(found.values())
+        # `atoll up` and a local island may register the same job. Prefer the stronger certificate.
+        if job.address not in by_address or _privilege(job) > _privilege(by_address[job.address]):
+            by_address[job.address] = job
+    return list(by_address.values())
 
 
-def _rank(one: RunningJob) -> tuple[bool, bool]:
-    return one.operates, one.tls is not None
+def _privilege(job: RunningJob) -> tuple[bool, bool]:
+    return job.operates, job.tls is not None

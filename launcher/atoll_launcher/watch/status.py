@@ -12,44 +12,47 @@ from atoll.pb import control_pb2 as pb
 from atoll.trust.identity import Identity
 from atoll.watching.phrases import span
 from atoll_launcher import exit_codes
-from atoll_launcher.watch.headline import headed
+from atoll_launcher.watch.headline import render_verdict
 from atoll_launcher.watch.observer import departure_name, fetch_status
 from atoll_launcher.watch.plain import decimal, scaled, scaled_bytes
-from atoll_launcher.watch.table import Column, fitted, plain_console
-from atoll_launcher.watch.verdict import hanging, told_here
+from atoll_launcher.watch.table import Column, fit_table, plain_console
+from atoll_launcher.watch.verdict import hanging_islands, local_verdict
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
     from rich.table import Table
 
-GONE = 8
+MAX_DEPARTED = 8
 """The text lists at most this many departed islands."""
 
 
 def show_status(address: str, *, as_json: bool, identity: Identity | None = None) -> int:
-    """Print the status of the job at `address`; return the exit code, one of its own for a job that
-    stands still. Raises LauncherError when there is none."""
+    """Prints the status of the job at `address`.
+
+    Returns STALLED if the job makes no progress, else OK. Raises LauncherError if there is no
+    job.
+    """
     status = asyncio.run(fetch_status(address, identity))
     if as_json:
         print(json.dumps(status_object(status), indent=2))
     else:
         _print_table(address, status)
-    return exit_codes.STANDS_STILL if status.verdict.stands_still else exit_codes.OK
+    return exit_codes.STALLED if status.verdict.stands_still else exit_codes.OK
 
 
 def _rank(status: pb.StatusReply, peer: pb.PeerStatus) -> int | None:
-    """Return an island's place in the view; None outside of it."""
+    """Returns the rank of a peer's island, or None if it is not a member."""
     members = list(status.members)
     is_member = peer.info.id in members
     return members.index(peer.info.id) // max(1, status.shards) if is_member else None
 
 
 def _islands(status: pb.StatusReply) -> list[list[pb.PeerStatus]]:
-    """Return the peers by island, each island's by shard, the oldest island first."""
-    found: dict[str, list[pb.PeerStatus]] = {}
+    """Groups the peers by island, oldest island first, and sorts each group by shard."""
+    by_island: dict[str, list[pb.PeerStatus]] = {}
     for peer in sorted(status.peers, key=lambda peer: peer.info.order):
-        found.setdefault(peer.info.island, []).append(peer)
-    return [sorted(peers, key=lambda peer: peer.info.shard) for peers in found.values()]
+        by_island.setdefault(peer.info.island, []).append(peer)
+    return [sorted(peers, key=lambda peer: peer.info.shard) for peers in by_island.values()]
 
 
 def _island_object(status: pb.StatusReply, peers: list[pb.PeerStatus]) -> dict[str, object]:
@@ -60,12 +63,12 @@ def _island_object(status: pb.StatusReply, peers: list[pb.PeerStatus]) -> dict[s
     }
 
 
-def _known(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if math.isfinite(value) else None
 
 
 def status_object(status: pb.StatusReply) -> dict[str, object]:
-    """Return the status as JSON has it: names of control.proto, ids in hex, NaN as null."""
+    """Converts the status to JSON values: names as in control.proto, ids in hex, NaN as null."""
     peers: list[dict[str, object]] = []
     for peer in status.peers:
         report = {field.name: getattr(peer.report, field.name) for field in _REPORT_FIELDS}
@@ -80,7 +83,7 @@ def status_object(status: pb.StatusReply) -> dict[str, object]:
                 "state": peer.state,
                 "heard_ago_s": peer.heard_ago_s,
                 "report": {
-                    name: _known(value) if isinstance(value, float) else value
+                    name: _finite_or_none(value) if isinstance(value, float) else value
                     for name, value in report.items()
                 },
             }
@@ -90,7 +93,7 @@ def status_object(status: pb.StatusReply) -> dict[str, object]:
         "epoch": status.epoch,
         "members": [member.hex() for member in status.members],
         "round": status.round,
-        "loss": _known(status.loss),
+        "loss": _finite_or_none(status.loss),
         "parity_failures": status.parity_failures,
         "uptime_s": status.uptime_s,
         "min_islands": status.min_islands,
@@ -100,12 +103,12 @@ def status_object(status: pb.StatusReply) -> dict[str, object]:
         "seen_islands": list(status.seen_islands),
         "departed": [
             {
-                "island": one.island,
-                "reason": departure_name(one.reason),
-                "message": one.message,
-                "ago_s": one.ago_s,
+                "island": entry.island,
+                "reason": departure_name(entry.reason),
+                "message": entry.message,
+                "ago_s": entry.ago_s,
             }
-            for one in status.departed
+            for entry in status.departed
         ],
         "relayed": [
             dict(zip(("one", "other", "relay"), names, strict=True)) for names in _relayed(status)
@@ -115,29 +118,32 @@ def status_object(status: pb.StatusReply) -> dict[str, object]:
         "store": status.store,
         "peers": peers,
         "verdict": _verdict_object(status.verdict),
-        "supervised": [_object(one) for one in status.supervised],
+        "supervised": [_message_object(entry) for entry in status.supervised],
     }
 
 
 def _verdict_object(verdict: pb.Verdict) -> dict[str, object] | None:
-    """Convert the verdict to JSON values. An older coordinator has none."""
+    """Converts the verdict to JSON values. An older coordinator has none."""
     if not verdict.headline:
         return None
-    return {**_object(verdict), "findings": [_object(one) for one in verdict.findings]}
+    return {
+        **_message_object(verdict),
+        "findings": [_message_object(finding) for finding in verdict.findings],
+    }
 
 
-def _object(message: Message) -> dict[str, object]:
-    """Convert a message of scalars and lists of texts to JSON values."""
-    found = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+def _message_object(message: Message) -> dict[str, object]:
+    """Converts a message of scalars and lists of texts to JSON values."""
+    fields = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
     simple = (str, int, float, bool)
     return {
-        name: value if isinstance(value, simple) else [str(one) for one in value]
-        for name, value in found.items()
+        name: value if isinstance(value, simple) else [str(item) for item in value]
+        for name, value in fields.items()
     }
 
 
 def _relayed(status: pb.StatusReply) -> list[tuple[str, str, str]]:
-    """Return the names (one, other, relay) of each relayed pair."""
+    """Returns the names (one, other, relay) of each relayed pair."""
     names = {peer.info.id: peer.info.island for peer in status.peers}
     entries = [(r.one, r.other, r.relay) for r in status.relayed]
     named = [tuple(names.get(peer, peer.hex()[:8]) for peer in entry) for entry in entries]
@@ -150,9 +156,9 @@ _REPORT_FIELDS = pb.Report.DESCRIPTOR.fields
 def _print_table(address: str, status: pb.StatusReply) -> None:
 
     console = plain_console()
-    told = told_here(status.verdict, address)
-    if told is not None:
-        console.print(headed(told), soft_wrap=True)
+    verdict = local_verdict(status.verdict, address)
+    if verdict is not None:
+        console.print(render_verdict(verdict), soft_wrap=True)
     parity = f"   PARITY FAILURES {status.parity_failures}" if status.parity_failures else ""
     console.print(
         f"job {status.job} at {address}   round {status.round}   "
@@ -167,56 +173,60 @@ def _print_table(address: str, status: pb.StatusReply) -> None:
         console.print(_table(status, console.width))
     for one, other, relay in _relayed(status):
         console.print(f"{other} reaches {one} through {relay}")
-    for line in _gone(status):
+    for line in _departure_lines(status):
         console.print(line, soft_wrap=True, markup=False)
 
 
-def _gone(status: pb.StatusReply) -> list[str]:
-    """Return a line for each departed island, the latest first, with its error if known."""
-    there = {peer.info.island for peer in status.peers}
-    known = {one.island: one for one in status.supervised if one.ended_s}
+def _departure_lines(status: pb.StatusReply) -> list[str]:
+    """Returns a line for each departed island, the latest first, with its error if known."""
+    present = {peer.info.island for peer in status.peers}
+    exits = {entry.island: entry for entry in status.supervised if entry.ended_s}
     lines = []
-    for one in reversed([one for one in status.departed if one.island not in there][-GONE:]):
-        end = known.pop(one.island, None)
-        why = (end.error if end is not None else "") or one.message
-        reason = departure_name(one.reason)
-        lines.append(f"{one.island} left {span(one.ago_s)} ago ({reason}): {why}")
+    for entry in reversed(
+        [entry for entry in status.departed if entry.island not in present][-MAX_DEPARTED:]
+    ):
+        end = exits.pop(entry.island, None)
+        why = (end.error if end is not None else "") or entry.message
+        reason = departure_name(entry.reason)
+        lines.append(f"{entry.island} left {span(entry.ago_s)} ago ({reason}): {why}")
     return lines
 
 
 COLUMNS = (
     Column(title="island", is_text=True),
-    Column(title="rank", worth=1),
+    Column(title="rank", priority=1),
     Column(title="state", is_text=True),
-    Column(title="round", worth=9),
-    Column(title="loss", worth=7),
-    Column(title="tokens/s", worth=8),
-    Column(title="sync", worth=5),
-    Column(title="sent", worth=3),
-    Column(title="heard", worth=4),
-    Column(title="metrics", worth=2),
-    Column(title="restarts", worth=6),
+    Column(title="round", priority=9),
+    Column(title="loss", priority=7),
+    Column(title="tokens/s", priority=8),
+    Column(title="sync", priority=5),
+    Column(title="sent", priority=3),
+    Column(title="heard", priority=4),
+    Column(title="metrics", priority=2),
+    Column(title="restarts", priority=6),
 )
 
 
 def _table(status: pb.StatusReply, width: int) -> Table:
-    restarts = {one.island: one.restarts for one in status.supervised}
+    restarts = {entry.island: entry.restarts for entry in status.supervised}
     rows = [_row(status, peers, restarts) for peers in _islands(status)]
     shown = COLUMNS if any(restarts.values()) else COLUMNS[:-1]
-    return fitted(shown, rows, width)
+    return fit_table(shown, rows, width)
 
 
 def _row(
     status: pb.StatusReply, peers: list[pb.PeerStatus], restarts: Mapping[str, int]
 ) -> list[str]:
-    """Return an island's row. It sums the shards' rates and takes the slowest shard's times."""
+    """Returns an island's row. It sums the shards' rates and takes the slowest shard's times."""
     reports = [peer.report for peer in peers]
     rank = _rank(status, peers[0])
     losses = [report.loss for report in reports if math.isfinite(report.loss)]
     return [
         peers[0].info.island,
         "-" if rank is None else str(rank),
-        "hangs" if peers[0].info.island in hanging(status.verdict) else _states(status, peers),
+        "hangs"
+        if peers[0].info.island in hanging_islands(status.verdict)
+        else _states(status, peers),
         str(min(report.round for report in reports)),
         decimal(sum(losses) / len(losses) if losses else math.nan, 3),
         scaled(
@@ -231,7 +241,7 @@ def _row(
 
 
 def _states(status: pb.StatusReply, peers: list[pb.PeerStatus]) -> str:
-    """Describe the shards' states, and how many shards are present."""
+    """Describes the shards' states, and how many shards are present."""
     shown = [
         p.state if p.state != "member" or not p.report.phase else p.report.phase for p in peers
     ]

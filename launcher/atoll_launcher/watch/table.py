@@ -13,43 +13,43 @@ from rich.text import Text
 
 GAP = 2
 PIPE_WIDTH = 160
-"""A pipe has no width, and rich would cut at 80 columns."""
+"""The width to use for a pipe, where rich would default to 80 columns."""
 
 
 def plain_console() -> Console:
-    """Return a console that prints users' text as it is."""
+    """Returns a console that prints text literally, without markup or highlighting."""
     width = None if sys.stdout.isatty() else PIPE_WIDTH
     return Console(highlight=False, markup=False, emoji=False, width=width)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Column:
-    """Describes a column. A lower `worth` is dropped first, and 0 is never dropped."""
+    """A table column. The lowest `priority` is dropped first, but 0 is never dropped."""
 
     title: str
-    worth: int = 0
+    priority: int = 0
     is_text: bool = False
 
 
-def fitted(
+def fit_table(
     columns: Sequence[Column], rows: Sequence[Sequence[str | Text]], width: int | None
 ) -> Table:
-    """Return a table of the columns that fit into `width`, or of all for None."""
+    """Returns a table with the columns that fit into `width`, or all if it is None."""
     widths = [
-        max([cell_len(column.title), *(cell_len(str(row[number])) for row in rows)]) + GAP
-        for number, column in enumerate(columns)
+        max([cell_len(column.title), *(cell_len(str(row[index])) for row in rows)]) + GAP
+        for index, column in enumerate(columns)
     ]
     kept = list(range(len(columns)))
-    while width is not None and sum(widths[number] for number in kept) - GAP > width:
-        least = min(kept, key=lambda number: columns[number].worth or 1_000_000 - number)
-        if not columns[least].worth:
+    while width is not None and sum(widths[index] for index in kept) - GAP > width:
+        least = min(kept, key=lambda index: columns[index].priority or 1_000_000 - index)
+        if not columns[least].priority:
             break
         kept.remove(least)
     table = Table(box=None, pad_edge=False, padding=(0, GAP, 0, 0))
-    for number in kept:
-        column = columns[number]
+    for index in kept:
+        column = columns[index]
         table.add_column(column.title, justify="left" if column.is_text else "right", no_wrap=True)
     for row in rows:
         # Rich would read brackets in a plain string as markup.
-        table.add_row(*(Text.assemble(row[number]) for number in kept))
+        table.add_row(*(Text.assemble(row[index]) for index in kept))
     return table

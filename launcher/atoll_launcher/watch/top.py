@@ -25,12 +25,12 @@ from atoll_launcher.watch.dashboard import Dashboard, advance
 from atoll_launcher.watch.events import Event, EventSink, Kind
 from atoll_launcher.watch.links import links_of, names_of
 from atoll_launcher.watch.observer import CALL_TIMEOUT_S, Observer, find_leader
-from atoll_launcher.watch.plain import plain_line, timed
-from atoll_launcher.watch.top_view import Known, picture
+from atoll_launcher.watch.plain import add_timestamp, plain_line
+from atoll_launcher.watch.top_view import TopState, render_top
 
 DRAW_S = 0.5
 LINKS_S = 5.0
-GONE_S = 30.0
+GIVE_UP_S = 30.0
 """`atoll top` gives up on a coordinator that is silent for this long."""
 
 
@@ -42,7 +42,7 @@ def top(
     track: str | None = None,
     notify: str | None = None,
 ) -> None:
-    """Follow the job at `address`. Raises LauncherError when there is none, or none any more."""
+    """Follows the job at `address`. Raises LauncherError if it is or becomes unreachable."""
     draws = not plain and sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
     async def follow() -> None:
@@ -54,7 +54,7 @@ def top(
 
 
 class Top:
-    """Performs one run of `atoll top`; the loop owns it."""
+    """One run of `atoll top`, on one event loop."""
 
     def __init__(
         self,
@@ -66,22 +66,25 @@ class Top:
     ) -> None:
         self._draws = draws
         self._outlets = outlets
-        self._known = Known(
+        self._state = TopState(
             dashboard=Dashboard(job=status.job, started_at_s=time.time(), address=address),
             status=status,
         )
         self._status_s = time.monotonic()
-        self._observer = Observer(address, self._observed, self._status, identity=identity)
-        self._end = asyncio.Event()
+        self._observer = Observer(address, self._on_event, self._on_status, identity=identity)
+        self._quit = asyncio.Event()
 
     async def run(self) -> None:
-        """Follow the job until the user quits."""
+        """Follows the job until the user quits."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, self._end.set)
-        tasks = [asyncio.ensure_future(self._observer.run()), asyncio.ensure_future(self._links())]
+            loop.add_signal_handler(number, self._quit.set)
+        tasks = [
+            asyncio.ensure_future(self._observer.run()),
+            asyncio.ensure_future(self._poll_links()),
+        ]
         try:
-            with _keys(self._key) if self._draws else contextlib.nullcontext():
+            with _reading_keys(self._on_key) if self._draws else contextlib.nullcontext():
                 await (self._draw() if self._draws else self._wait())
         finally:
             for task in tasks:
@@ -101,97 +104,97 @@ class Top:
             redirect_stdout=False,
             redirect_stderr=False,
         ) as live:
-            while not self._end.is_set():
-                self._look_whether_gone()
-                view = picture(self._known, width=console.width, height=console.height)
+            while not self._quit.is_set():
+                self._check_coordinator()
+                view = render_top(self._state, width=console.width, height=console.height)
                 live.update(view, refresh=True)
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._end.wait(), DRAW_S)
+                    await asyncio.wait_for(self._quit.wait(), DRAW_S)
 
     async def _wait(self) -> None:
-        while not self._end.is_set():
-            self._look_whether_gone()
+        while not self._quit.is_set():
+            self._check_coordinator()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._end.wait(), DRAW_S)
+                await asyncio.wait_for(self._quit.wait(), DRAW_S)
 
-    def _look_whether_gone(self) -> None:
+    def _check_coordinator(self) -> None:
         silent_s = time.monotonic() - self._status_s
-        self._known = replace(self._known, away=silent_s > CALL_TIMEOUT_S)
-        # An unattended watcher waits for the coordinator to return.
-        if silent_s > GONE_S and self._outlets is None:
+        self._state = replace(self._state, away=silent_s > CALL_TIMEOUT_S)
+        # With --track or --notify it runs unattended, and waits for the coordinator to return.
+        if silent_s > GIVE_UP_S and self._outlets is None:
             raise LauncherError(
-                f"the coordinator at {self._known.dashboard.address} has not answered for "
-                f"{GONE_S:.0f} s; the job may have ended",
+                f"the coordinator at {self._state.dashboard.address} has not answered for "
+                f"{GIVE_UP_S:.0f} s; the job may have ended",
                 exit_codes.CANNOT_JOIN,
             )
 
-    def _key(self, key: bytes) -> None:
+    def _on_key(self, key: bytes) -> None:
         if key in (b"q", b"Q", b""):
-            self._end.set()
+            self._quit.set()
 
-    def _observed(self, event: Event) -> None:
-        dashboard = advance(self._known.dashboard, event)
-        self._known = replace(self._known, dashboard=dashboard, told=self._observer.told)
+    def _on_event(self, event: Event) -> None:
+        dashboard = advance(self._state.dashboard, event)
+        self._state = replace(self._state, dashboard=dashboard, verdict=self._observer.verdict)
         if self._outlets is not None:
             self._outlets.write(event)
         line = None if self._draws else plain_line(event)
         if line is not None:
             try:
-                print(timed(line, event.time_s), flush=True)
+                print(add_timestamp(line, event.time_s), flush=True)
             except BrokenPipeError:
-                self._end.set()
+                self._quit.set()
         # An embedded coordinator may be gone before the next status. Replayed events do not count.
         if event.kind is Kind.STOPPING and event.time_s >= dashboard.started_at_s:
-            self._job_ended(event.text("message"))
+            self._on_job_end(event.text("message"))
 
-    def _job_ended(self, message: str) -> None:
-        """End an unattended watcher with a last notice. A person's screen stays."""
-        if self._outlets is not None and not self._end.is_set():
-            self._end.set()
-            self._observed(
+    def _on_job_end(self, message: str) -> None:
+        """Quits with a final notice if running unattended. An interactive screen stays open."""
+        if self._outlets is not None and not self._quit.is_set():
+            self._quit.set()
+            self._on_event(
                 Event(kind=Kind.FINISHED, time_s=time.time(), fields={"message": message})
             )
 
-    def _status(self, status: pb.StatusReply) -> None:
-        if self._observer.told is not None and status.verdict.stage in ("finished", "stopping"):
-            self._job_ended(self._observer.told.head.text)
+    def _on_status(self, status: pb.StatusReply) -> None:
+        if self._observer.verdict is not None and status.verdict.stage in ("finished", "stopping"):
+            self._on_job_end(self._observer.verdict.head.text)
         now_s = time.monotonic()
-        before = {peer.info.id: peer.report.sent_bytes for peer in self._known.status.peers}
-        passed_s = max(1e-3, now_s - self._status_s)
-        rates = dict(self._known.sent_bytes_per_s)
+        before = {peer.info.id: peer.report.sent_bytes for peer in self._state.status.peers}
+        elapsed_s = max(1e-3, now_s - self._status_s)
+        rates = dict(self._state.sent_bytes_per_s)
         for peer in status.peers:
             sent = peer.report.sent_bytes - before.get(peer.info.id, peer.report.sent_bytes)
-            # Reports come once a round: a mean over some seconds, or it would be 0 in between.
-            weight = min(1.0, passed_s / LINKS_S)
+            # Reports arrive once per round, so smooth the rate, or it would be 0 in between.
+            weight = min(1.0, elapsed_s / LINKS_S)
             old = rates.get(peer.info.id, 0.0)
-            rates[peer.info.id] = old + weight * (max(0, sent) / passed_s - old)
-        there = {peer.info.id for peer in status.peers}
+            rates[peer.info.id] = old + weight * (max(0, sent) / elapsed_s - old)
+        present = {peer.info.id for peer in status.peers}
         self._status_s = now_s
-        self._known = replace(
-            self._known,
+        self._state = replace(
+            self._state,
             status=status,
-            told=self._observer.told,
-            sent_bytes_per_s={peer: rate for peer, rate in rates.items() if peer in there},
+            verdict=self._observer.verdict,
+            sent_bytes_per_s={peer: rate for peer, rate in rates.items() if peer in present},
         )
 
-    async def _links(self) -> None:
-        """Poll the known link figures. This triggers no measurement."""
+    async def _poll_links(self) -> None:
+        """Polls the known link figures. This triggers no measurement."""
         while self._draws:
             try:
                 reply = await self._observer.stub.ShowLinks(
                     pb.ShowLinksRequest(), timeout=CALL_TIMEOUT_S
                 )
             except grpc.aio.AioRpcError:
-                pass  # it is away, or older than this
+                pass  # The coordinator is unreachable or too old.
             else:
-                found = links_of(reply, names_of(self._known.status))
-                self._known = replace(self._known, links=tuple(found.values()))
+                links = links_of(reply, names_of(self._state.status))
+                self._state = replace(self._state, links=tuple(links.values()))
             await asyncio.sleep(LINKS_S)
 
 
 @contextlib.contextmanager
-def _keys(on_key: Callable[[bytes], None]) -> Iterator[None]:
-    """Pass single key presses to `on_key` without echo, if the input is a terminal."""
+def _reading_keys(on_key: Callable[[bytes], None]) -> Iterator[None]:
+    """Passes single key presses to `on_key` without echo, if the input is a terminal."""
     if not sys.stdin.isatty():
         yield
         return

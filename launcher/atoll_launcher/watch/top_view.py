@@ -13,40 +13,39 @@ from rich.text import Text
 
 from atoll.pb import control_pb2 as pb
 from atoll_launcher.watch.dashboard import Dashboard
-from atoll_launcher.watch.headline import headed
-from atoll_launcher.watch.links import Link
+from atoll_launcher.watch.headline import render_verdict
+from atoll_launcher.watch.links import MeasuredLink
 from atoll_launcher.watch.live import STYLES, clock, sparkline
 from atoll_launcher.watch.observer import member_names
 from atoll_launcher.watch.plain import count, decimal, rate_text, scaled
-from atoll_launcher.watch.table import Column, fitted
-from atoll_launcher.watch.verdict import Told, hanging
+from atoll_launcher.watch.table import Column, fit_table
+from atoll_launcher.watch.verdict import LocalVerdict, hanging_islands
 
 SHOWN_LINKS = 5
-AROUND = 12
-"""The head, titles and gaps take this many lines."""
+FIXED_LINES = 12
+"""Lines taken up by the header, the titles and the gaps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Known:
-    """Holds the last status, the events so far, the link figures and each peer's sending rate."""
+class TopState:
+    """The last status, the events so far, the link figures and each peer's send rate."""
 
     dashboard: Dashboard
     status: pb.StatusReply
-    links: Sequence[Link] = ()
+    links: Sequence[MeasuredLink] = ()
     sent_bytes_per_s: Mapping[bytes, float] = field(default_factory=dict)
     away: bool = False
-    told: Told | None = None
+    verdict: LocalVerdict | None = None
 
 
-def picture(known: Known, *, width: int, height: int) -> RenderableType:
-    """Return the view for a terminal of so many columns and lines; the slowest links, and as many
-    islands and events as there is room for."""
+def render_top(known: TopState, *, width: int, height: int) -> RenderableType:
+    """Renders the header, the slowest links, and as many islands and events as fit."""
     islands = _islands(known.status)
     links = sorted(known.links, key=lambda link: link.rate_bytes_per_s)[:SHOWN_LINKS]
-    told = 0 if known.told is None else 2 + 2 * min(2, len(known.told.also))
-    room = max(2, height - AROUND - len(links) - told)
-    shown = islands[: max(1, room - min(4, len(known.dashboard.lines)))]
-    lines = known.dashboard.lines[-max(1, room - len(shown)) :]
+    verdict_lines = 0 if known.verdict is None else 2 + 2 * min(2, len(known.verdict.also))
+    free_lines = max(2, height - FIXED_LINES - len(links) - verdict_lines)
+    shown = islands[: max(1, free_lines - min(4, len(known.dashboard.lines)))]
+    lines = known.dashboard.lines[-max(1, free_lines - len(shown)) :]
     parts: list[RenderableType] = [_head(known, width), _table(known, shown, width)]
     if len(shown) < len(islands):
         parts.append(Text(f"and {count(len(islands) - len(shown), 'island')} more", style="dim"))
@@ -59,17 +58,17 @@ def picture(known: Known, *, width: int, height: int) -> RenderableType:
 COLUMNS = (
     Column(title="island", is_text=True),
     Column(title="state", is_text=True),
-    Column(title="round", worth=6),
-    Column(title="loss", worth=4),
-    Column(title="tokens/s", worth=5),
-    Column(title="sync", worth=3),
-    Column(title="sends", worth=1),
-    Column(title="heard", worth=2),
+    Column(title="round", priority=6),
+    Column(title="loss", priority=4),
+    Column(title="tokens/s", priority=5),
+    Column(title="sync", priority=3),
+    Column(title="sends", priority=1),
+    Column(title="heard", priority=2),
 )
 
 
-def _head(known: Known, width: int) -> RenderableType:
-    status, losses = known.status, known.dashboard.losses
+def _head(top: TopState, width: int) -> RenderableType:
+    status, losses = top.status, top.dashboard.losses
     tokens = (
         0 if status.verdict.stands_still else sum(peer.report.tokens_per_s for peer in status.peers)
     )
@@ -77,19 +76,21 @@ def _head(known: Known, width: int) -> RenderableType:
         f"round {status.round}",
         count(len(member_names(status)), "island"),
         f"{scaled(tokens)} tokens/s",
-        f"{rate_text(sum(known.sent_bytes_per_s.values()))} sent",
+        f"{rate_text(sum(top.sent_bytes_per_s.values()))} sent",
         f"up {clock(status.uptime_s)}",
     ]
     text = Text(no_wrap=True, overflow="ellipsis")
-    if known.away:
+    if top.away:
         text.append("THE COORDINATOR DOES NOT ANSWER   ", style="bold red")
     if status.parity_failures:
         text.append(f"PARITY FAILURES {status.parity_failures}   ", style="bold red")
     text.append("   ".join(facts))
     text.append(f"\nloss {decimal(status.loss, 3)} ", style="bold")
     text.append(sparkline(losses, min(60, width - 20)), style="cyan")
-    title = f"atoll  {status.job}  {known.dashboard.address}"
-    parts: list[RenderableType] = [] if known.told is None else [headed(known.told, most=2)]
+    title = f"atoll  {status.job}  {top.dashboard.address}"
+    parts: list[RenderableType] = (
+        [] if top.verdict is None else [render_verdict(top.verdict, max_findings=2)]
+    )
     return Panel(
         Group(*parts, text),
         title=Text(title),
@@ -100,17 +101,17 @@ def _head(known: Known, width: int) -> RenderableType:
 
 
 def _islands(status: pb.StatusReply) -> list[list[pb.PeerStatus]]:
-    """Return the peers by island: members by rank, then the others."""
+    """Returns the peers by island: members by rank, then the others."""
     ranks = {member: rank for rank, member in enumerate(status.members)}
-    found: dict[str, list[pb.PeerStatus]] = {}
+    by_island: dict[str, list[pb.PeerStatus]] = {}
     for peer in sorted(
         status.peers, key=lambda peer: (ranks.get(peer.info.id, len(ranks)), peer.info.order)
     ):
-        found.setdefault(peer.info.island, []).append(peer)
-    return list(found.values())
+        by_island.setdefault(peer.info.island, []).append(peer)
+    return list(by_island.values())
 
 
-def _table(known: Known, islands: Sequence[Sequence[pb.PeerStatus]], width: int) -> Table:
+def _table(top: TopState, islands: Sequence[Sequence[pb.PeerStatus]], width: int) -> Table:
     rows: list[list[str | Text]] = []
     for peers in islands:
         reports = [peer.report for peer in peers]
@@ -118,7 +119,7 @@ def _table(known: Known, islands: Sequence[Sequence[pb.PeerStatus]], width: int)
         state = peers[0].state
         if state == "member":
             state = peers[0].report.phase or state
-        if peers[0].info.island in hanging(known.status.verdict):
+        if peers[0].info.island in hanging_islands(top.status.verdict):
             state = "hangs"
         rows.append(
             [
@@ -128,18 +129,18 @@ def _table(known: Known, islands: Sequence[Sequence[pb.PeerStatus]], width: int)
                 decimal(sum(losses) / len(losses) if losses else math.nan, 3),
                 scaled(
                     0
-                    if known.status.verdict.stands_still
+                    if top.status.verdict.stands_still
                     else sum(report.tokens_per_s for report in reports)
                 ),
                 f"{max(report.sync_s for report in reports):.2f} s",
-                rate_text(sum(known.sent_bytes_per_s.get(p.info.id, 0.0) for p in peers)),
+                rate_text(sum(top.sent_bytes_per_s.get(p.info.id, 0.0) for p in peers)),
                 f"{max(peer.heard_ago_s for peer in peers):.1f} s ago",
             ]
         )
-    return fitted(COLUMNS, rows, width)
+    return fit_table(COLUMNS, rows, width)
 
 
-def _links(links: Sequence[Link]) -> Table:
+def _links(links: Sequence[MeasuredLink]) -> Table:
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     table.add_column("slowest links", no_wrap=True)
     table.add_column("rate", justify="right", no_wrap=True)

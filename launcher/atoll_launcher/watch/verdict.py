@@ -1,6 +1,6 @@
-"""Adapts the coordinator's verdict to the reader's time zone and folder.
+"""Prepares the coordinator's verdict for display, filling in local times and the job's address.
 
-The verdict itself is made in `atoll.watching.judge`. Pure functions, but for `told_here`.
+The verdict itself is computed in `atoll.watching.judge`.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ import time
 from dataclasses import dataclass
 
 from atoll.pb import control_pb2 as pb
-from atoll.watching.phrases import addressed, at, localized
+from atoll.watching.phrases import fill_address, fill_times, time_tag
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.watch import running_jobs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Line:
-    """Describes one problem. `advice` says what to type or do, and may be empty."""
+class VerdictLine:
+    """A headline or finding. `advice` is a command or action, and may be empty."""
 
     level: str
     text: str
@@ -25,13 +25,13 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told:
-    """Holds the verdict as displays show it. `key` changes with the set of problems."""
+class LocalVerdict:
+    """A verdict ready for display. `key` changes whenever the set of problems does."""
 
-    head: Line
+    head: VerdictLine
     progress: str
-    """Holds round, islands and the end, unless the headline says it."""
-    also: tuple[Line, ...] = ()
+    """Round, islands and estimated end; empty if the headline already contains them."""
+    also: tuple[VerdictLine, ...] = ()
     stands_still: bool = False
     key: tuple[str, ...] = ()
     is_well: bool = True
@@ -39,64 +39,70 @@ class Told:
     hanging: frozenset[str] = frozenset()
 
 
-def tell(verdict: pb.Verdict, address: str, *, is_known: bool, now_s: float) -> Told | None:
-    """Return the verdict for a reader at the Unix time `now_s`; None from an older coordinator.
+def localize_verdict(
+    verdict: pb.Verdict, address: str, *, is_known: bool, now_s: float
+) -> LocalVerdict | None:
+    """Localizes a verdict at Unix time `now_s`. Returns None if an older coordinator sent none.
 
-    `is_known`: commands that are typed here find the job without its address.
+    If `is_known`, the user's commands find the job by default, so advice omits its address.
     """
     if not verdict.headline:
         return None
 
-    def line(level: str, text: str, advice: str) -> Line:
-        return Line(
+    def line(level: str, text: str, advice: str) -> VerdictLine:
+        return VerdictLine(
             level=level,
-            text=localized(text, now_s),
-            advice=addressed(localized(advice, now_s), address, is_known=is_known),
+            text=fill_times(text, now_s),
+            advice=fill_address(fill_times(advice, now_s), address, is_known=is_known),
         )
 
-    findings = [line(one.level, one.text, one.advice) for one in verdict.findings]
+    findings = [line(finding.level, finding.text, finding.advice) for finding in verdict.findings]
     is_well = verdict.level in ("well", "note")
     head = line("well" if is_well else verdict.level, verdict.headline, verdict.advice)
-    worst = [f"{one.kind} {one.island}".strip() for one in verdict.findings if one.level != "note"]
-    return Told(
+    problems = [
+        f"{finding.kind} {finding.island}".strip()
+        for finding in verdict.findings
+        if finding.level != "note"
+    ]
+    return LocalVerdict(
         head=head,
-        progress="" if is_well else localized(verdict.progress, now_s),
-        also=tuple(one for one in findings if one.text != head.text),
+        progress="" if is_well else fill_times(verdict.progress, now_s),
+        also=tuple(finding for finding in findings if finding.text != head.text),
         stands_still=verdict.stands_still,
-        key=(verdict.stage, *worst),
+        key=(verdict.stage, *problems),
         is_well=is_well,
         is_training=verdict.stage == "training",
-        hanging=frozenset(hanging(verdict)),
+        hanging=frozenset(hanging_islands(verdict)),
     )
 
 
-def hanging(verdict: pb.Verdict) -> dict[str, float]:
-    """Return the islands whose script takes no step, and since when."""
+def hanging_islands(verdict: pb.Verdict) -> dict[str, float]:
+    """Returns the islands whose script hangs, with the time of each one's last step."""
     return {
-        one.island: one.since_s
-        for one in verdict.findings
-        if one.island and one.kind in ("still", "hangs")
+        finding.island: finding.since_s
+        for finding in verdict.findings
+        if finding.island and finding.kind in ("still", "hangs")
     }
 
 
-def unanswered(address: str, since_s: float, now_s: float) -> Told:
-    """Return the verdict on a job whose coordinator has not answered since `since_s`."""
+def no_coordinator_verdict(address: str, since_s: float, now_s: float) -> LocalVerdict:
+    """Returns the verdict on a job whose coordinator has not answered since `since_s`."""
     text = (
-        f"The coordinator has not answered since {at(since_s)}: islands train on, but none can "
-        "join, and the next loss of one halts the job"
+        f"The coordinator has not answered since {time_tag(since_s)}: islands train on, but "
+        "none can join, and the next loss of one halts the job"
     )
     advice = f"atoll doctor {address}  # if it has died, start it again with the same --store"
-    head = Line(level="alarm", text=localized(text, now_s), advice=advice)
-    return Told(head=head, progress="", key=("unknown", "coordinator"), is_well=False)
+    head = VerdictLine(level="alarm", text=fill_times(text, now_s), advice=advice)
+    return LocalVerdict(head=head, progress="", key=("unknown", "coordinator"), is_well=False)
 
 
-def told_here(verdict: pb.Verdict, address: str) -> Told | None:
-    """Call `tell` for the current folder and time."""
-    return tell(verdict, address, is_known=is_known_here(address), now_s=time.time())
+def local_verdict(verdict: pb.Verdict, address: str) -> LocalVerdict | None:
+    """Calls `localize_verdict` for the working directory and the current time."""
+    return localize_verdict(verdict, address, is_known=is_default_job(address), now_s=time.time())
 
 
-def is_known_here(address: str) -> bool:
-    """Return whether commands that are typed in this folder find the job without its address."""
+def is_default_job(address: str) -> bool:
+    """Returns whether commands run in this directory find the job without its address."""
     try:
         return running_jobs.find(None, os.environ).address == address
     except LauncherError:

@@ -1,8 +1,7 @@
 """Passes the job's state from the coordinator's loop to the page's event streams.
 
-Threads: `observe`, `tell` and `links` are called by the coordinator's loop and only keep what they
-are given (statuses are immutable); the threads that serve watchers make JSON of it, once for all
-of them.
+The coordinator's loop calls `observe`, `tell` and `links`, which only store their immutable
+arguments. The HTTP threads convert them to JSON, once for all watchers.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ Figures = Mapping[tuple[PeerId, PeerId], LinkFigures]
 
 @dataclass(slots=True)
 class _Cursor:
-    """Holds what one watcher has been told."""
+    """How much of the state one watcher has received."""
 
     status: JobStatus | None = None
     standby: str | None = None
@@ -42,22 +41,21 @@ class _Cursor:
 
 
 class Board:
-    """Any number of `stream`s may run; `close` ends them."""
+    """The state that the page shows. Any number of `stream`s may run until `close`."""
 
     def __init__(self, job: str, health: Health | None = None) -> None:
-        """The board shows the verdict of `health`."""
         self._job = job
         self._condition = threading.Condition()
         self._closed = threading.Event()
         self._status: JobStatus | None = None
         self._standby = ""
-        self._at = (0.0, 0.0)
+        self._times = (0.0, 0.0)
         self._address = ""
         self._history = History()
         self._health = health or Health()
         self._events: deque[tuple[JobEvent, float]] = deque(maxlen=KEPT_EVENTS)
         self._figures: Figures = {}
-        self._measured = 0
+        self._links_version = 0
         self._cache: dict[str, tuple[object, bytes]] = {}
 
     # --- the coordinator's loop -------------------------------------------------------------------
@@ -70,33 +68,33 @@ class Board:
         uptime_s: float,
         unix_s: float,
     ) -> None:
-        """Record the job's status. None means that this coordinator stands by for `leader`."""
+        """Records the job's status. None means that this coordinator stands by for `leader`."""
         if status is not None:
             self._history.observe(status, unix_s)
         with self._condition:
-            self._status, self._at, self._address = status, (uptime_s, unix_s), leader
+            self._status, self._times, self._address = status, (uptime_s, unix_s), leader
             self._standby = "" if status is not None else leader or "nobody"
             self._condition.notify_all()
 
     def tell(self, event: JobEvent, unix_s: float) -> None:
-        """Record an event."""
-        if event.kind != "round":  # those are points of the curves
+        """Records an event."""
+        if event.kind != "round":  # Rounds appear in the curves instead.
             with self._condition:
                 self._events.append((event, unix_s))
 
     def links(self, number: int, figures: Figures) -> None:
-        """Record the link figures if their version `number` has changed."""
-        if number != self._measured:
+        """Records the link figures if their version `number` has changed."""
+        if number != self._links_version:
             with self._condition:
-                self._measured, self._figures = number, dict(figures)
+                self._links_version, self._figures = number, dict(figures)
 
     def begin_term(self) -> None:
-        """Forget the events, because a new term numbers them anew."""
+        """Forgets the events, because their numbers restart with a new leader's term."""
         with self._condition:
             self._events.clear()
 
     def saved(self) -> dict[str, Any]:
-        """Return the rounds and events as JSON values."""
+        """Returns the rounds and events as JSON values."""
         with self._condition:
             events = [
                 [unix_s, event.kind, event.island, event.message] for event, unix_s in self._events
@@ -104,7 +102,7 @@ class Board:
         return {"points": self._history.saved(), "events": events[-SAVED_EVENTS:]}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Takes over what a former process has saved. Raises ValueError, KeyError, TypeError."""
+        """Loads the result of `saved`. Raises ValueError, KeyError or TypeError if malformed."""
         self._history.restore(saved["points"])
         with self._condition:
             for unix_s, kind, island, message in reversed(saved["events"]):
@@ -114,15 +112,15 @@ class Board:
     # --- any thread -------------------------------------------------------------------------------
 
     def targets(self, *, secure: bool) -> bytes:
-        """Return the answer to Prometheus' service discovery."""
-        found = discovery.targets(self._status, secure=secure)
-        return json.dumps(found, indent=1).encode()
+        """Returns the answer to Prometheus' service discovery."""
+        targets = discovery.targets(self._status, secure=secure)
+        return json.dumps(targets, indent=1).encode()
 
     def stream(self) -> Iterator[bytes]:
-        """Yield server-sent events until `close`. Every stream begins with the complete state."""
+        """Yields server-sent events until `close`. Every stream begins with the complete state."""
         cursor = _Cursor()
         while not self._closed.is_set():
-            frames = self._news(cursor)
+            frames = self._new_frames(cursor)
             yield b"".join(frames) if frames else _frame("still", {})
             self._closed.wait(PACE_S)
             with self._condition:
@@ -131,7 +129,7 @@ class Board:
                     KEEPALIVE_S - PACE_S,
                 )
         # A standalone coordinator ends with its job, and an open page must still learn of the end.
-        if frames := self._news(cursor):
+        if frames := self._new_frames(cursor):
             yield b"".join(frames)
 
     def close(self) -> None:
@@ -139,54 +137,56 @@ class Board:
         with self._condition:
             self._condition.notify_all()
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- frames -----------------------------------------------------------------------------------
 
-    def _news(self, cursor: _Cursor) -> list[bytes]:
-        """Return the frames that a watcher lacks, and advance its cursor."""
+    def _new_frames(self, cursor: _Cursor) -> list[bytes]:
+        """Returns the frames that a watcher lacks, and advances its cursor."""
         with self._condition:
-            status, standby, at = self._status, self._standby, self._at
+            status, standby, times = self._status, self._standby, self._times
             address = self._address
             points = self._history.points
-            told = [(e, s) for e, s in self._events if e.number > cursor.event]
-            figures, measured = self._figures, self._measured
+            new_events = [(e, s) for e, s in self._events if e.number > cursor.event]
+            figures, links_version = self._figures, self._links_version
         if standby and standby != cursor.standby:
             cursor.standby, cursor.status = standby, None
             return [_frame("standby", {"job": self._job, "leader": standby})]
         if status is None or status is cursor.status:
             return []
-        began_anew = cursor.round < 0 or (bool(points) and points[-1].round < cursor.round)
-        fresh = [p for p in points if began_anew or p.round > cursor.round]
+        is_reset = cursor.round < 0 or (bool(points) and points[-1].round < cursor.round)
+        new_points = [p for p in points if is_reset or p.round > cursor.round]
         frames = []
-        if fresh or began_anew:
-            told_points = [snapshot.point(point) for point in fresh]
-            frames.append(_frame("rounds", {"anew": began_anew, "points": told_points}))
-        if told or cursor.event < 0:
-            events = [snapshot.event(event, unix_s) for event, unix_s in told]
+        if new_points or is_reset:
+            json_points = [snapshot.point(point) for point in new_points]
+            frames.append(_frame("rounds", {"anew": is_reset, "points": json_points}))
+        if new_events or cursor.event < 0:
+            events = [snapshot.event(event, unix_s) for event, unix_s in new_events]
             frames.append(_frame("events", {"anew": cursor.event < 0, "events": events}))
-        made = self._shared(
+        state_frame = self._cached_frame(
             "state",
-            at,
+            times,
             lambda: snapshot.state(
-                status, self._health, address=address, uptime_s=at[0], unix_s=at[1]
+                status, self._health, address=address, uptime_s=times[0], unix_s=times[1]
             ),
         )
-        frames.append(made)
+        frames.append(state_frame)
         islands = tuple(peer.info.island for peer in status.peers)
-        if cursor.links != (measured, islands):
-            key = (measured, islands)
-            frames.append(self._shared("links", key, lambda: snapshot.links(status, figures)))
-        cursor.status, cursor.standby, cursor.links = status, standby, (measured, islands)
+        if cursor.links != (links_version, islands):
+            key = (links_version, islands)
+            frames.append(self._cached_frame("links", key, lambda: snapshot.links(status, figures)))
+        cursor.status, cursor.standby, cursor.links = status, standby, (links_version, islands)
         cursor.round = points[-1].round if points else 0
-        cursor.event = told[-1][0].number if told else max(0, cursor.event)
+        cursor.event = new_events[-1][0].number if new_events else max(0, cursor.event)
         return frames
 
-    def _shared(self, kind: str, key: object, make: Callable[[], Mapping[str, object]]) -> bytes:
-        """Return the frame, made once for all watchers."""
-        known = self._cache.get(kind)
-        if known is None or known[0] != key:
-            known = (key, _frame(kind, make()))
-            self._cache[kind] = known
-        return known[1]
+    def _cached_frame(
+        self, kind: str, key: object, make: Callable[[], Mapping[str, object]]
+    ) -> bytes:
+        """Returns a frame that all watchers share, rebuilding it only when `key` changes."""
+        cached = self._cache.get(kind)
+        if cached is None or cached[0] != key:
+            cached = (key, _frame(kind, make()))
+            self._cache[kind] = cached
+        return cached[1]
 
 
 def _frame(kind: str, value: Mapping[str, object]) -> bytes:

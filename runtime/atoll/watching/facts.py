@@ -1,6 +1,6 @@
-"""Holds what a coordinator and the launchers know of a job's health, at one moment. Values only.
+"""An immutable snapshot of everything that bears on a job's health.
 
-`health` collects them, `judge` judges them. Times are Unix times, unless a name ends otherwise.
+`health` collects these facts and `judge` evaluates them. Points in time are Unix times.
 """
 
 from __future__ import annotations
@@ -10,114 +10,116 @@ from dataclasses import dataclass, field
 
 from atoll.watching.verdict import Stage
 
-OUT = frozenset({"draining", "leaving"})
-"""Lists states of islands that go because they were asked to, or are done."""
-_DONE = frozenset({"finished", "left", "refused"})
+LEAVING_STATES = frozenset({"draining", "leaving"})
+"""States of islands that are leaving voluntarily or on request."""
+_DONE_STATES = frozenset({"finished", "left", "refused"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IslandFacts:
-    """Describes a registered island by its slowest process."""
+    """A registered island, represented by its slowest process."""
 
     name: str
     state: str
-    """Members are syncing, training or exchanging; others registered, ready, draining or
-    leaving."""
+    """syncing, training or exchanging for a member; else registered, ready, draining or leaving."""
     is_member: bool = True
     still_s: float | None = None
-    """Its last step was this long ago. None means that it has taken none."""
+    """Time since its last step, or None if it has taken none."""
     pause_s: float = 0.0
-    """Holds the longest time between two of its steps so far."""
+    """The longest time between two of its steps so far."""
     compute_s: float = 0.0
-    """It computed this long in its last round, and waited for `wait_s`."""
+    """Time spent computing in its last round. `wait_s` is the time spent waiting."""
     wait_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Supervised:
-    """Holds what a launcher knows of one of its islands, also when that is gone."""
+    """A launcher's report on one of its islands, which may have left the job."""
 
     name: str
     state: str = "running"
-    """The state is running, restarting, finished, lost, failed, left or refused."""
+    """running, restarting, finished, lost, failed, left or refused; unknown without a launcher."""
     restarts: int = 0
-    """Counts the restarts of the last ten minutes."""
+    """The number of restarts in the last ten minutes."""
     error: str = ""
-    """Says why its process ended last, and where."""
+    """The cause and location of its last exit."""
     ended_s: float = 0.0
     log: str = ""
-    """Locates the log as HOST:PATH."""
+    """The location of its log, as HOST:PATH."""
     tail: tuple[str, ...] = ()
-    """Holds the last lines that it printed before that."""
+    """The last lines that it printed before it exited."""
 
     @property
     def returns(self) -> bool:
-        """Whether it is started again, or has been."""
+        """Whether its launcher has restarted it or is about to."""
         return self.state in ("running", "restarting")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Gone:
-    """Describes an island that left and was not asked to."""
+class LostIsland:
+    """When and why an island left involuntarily."""
 
     since_s: float
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mark:
-    """Describes something that happened and still matters."""
+class Incident:
+    """A past event that still matters, such as a checkpoint or a parity failure."""
 
     at_s: float
     text: str = ""
     island: str = ""
     rounds: int = 0
-    """Counts the lost rounds, or names the round in which it happened."""
+    """For a loss of the state, the number of rounds lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Facts:
-    """Holds all that the rules look at."""
+class JobFacts:
+    """The input of the rules."""
 
     now_s: float
     stage: Stage = Stage.TRAINING
     began_s: float = 0.0
-    """The present stage began at this time."""
+    """When the current stage began."""
     round: int = 0
     rounds_due: int = 0
     moved_s: float = 0.0
-    """The last round ended, or the first view formed, at this time."""
+    """When the last round ended, or the first view formed."""
     round_s: float | None = None
-    """Holds the median duration of recent rounds, once it is known."""
+    """The median duration of recent rounds, once it is known."""
     min_islands: int = 1
     islands: tuple[IslandFacts, ...] = ()
-    gone: Mapping[str, Gone] = field(default_factory=dict)
+    gone: Mapping[str, LostIsland] = field(default_factory=dict)
     supervised: Mapping[str, Supervised] = field(default_factory=dict)
     troubles: Mapping[str, float] = field(default_factory=dict)
-    """Maps each problem of a launcher's machine to the time when it began."""
+    """Problems of the launchers' machines, with the time at which each began."""
     expiries: Mapping[str, float] = field(default_factory=dict)
-    """Maps each holder to the expiry of its certificate."""
+    """When each certificate expires, by its holder."""
     losses: tuple[float, ...] = ()
-    """Lists the times of the last hour's losses."""
-    parity: Mark | None = None
-    state_lost: Mark | None = None
-    checkpoint: Mark | None = None
-    """Marks the last complete checkpoint."""
-    checkpoint_failed: Mark | None = None
-    """Holds the time of the first failure since the last success, and the latest failure's text."""
-    refused: Mapping[str, Mark] = field(default_factory=dict)
-    """Marks the islands whose recent contributions were not finite."""
+    """The times at which islands were lost during the last hour."""
+    parity: Incident | None = None
+    state_lost: Incident | None = None
+    checkpoint: Incident | None = None
+    """The last complete checkpoint."""
+    checkpoint_failed: Incident | None = None
+    """The time of the first failure since the last success, with the latest failure's text."""
+    refused: Mapping[str, Incident] = field(default_factory=dict)
+    """The islands whose recent contributions were not finite."""
 
     @property
     def members(self) -> list[IslandFacts]:
         """Islands that take part in rounds."""
-        return [one for one in self.islands if one.is_member]
+        return [island for island in self.islands if island.is_member]
 
     @property
     def wanted(self) -> frozenset[str]:
-        """The names of all present, starting and lost islands, except those that finished or were
-        asked to leave."""
-        here = {one.name for one in self.islands}
-        done = {name for name, one in self.supervised.items() if one.state in _DONE}
+        """The islands that should be training: present, starting or lost, but not finished or asked
+        to leave."""
+        present = {island.name for island in self.islands}
+        done = {name for name, island in self.supervised.items() if island.state in _DONE_STATES}
         known = (self.supervised.keys() | self.gone.keys()) - done
-        return frozenset((known | here) - {one.name for one in self.islands if one.state in OUT})
+        return frozenset(
+            (known | present)
+            - {island.name for island in self.islands if island.state in LEAVING_STATES}
+        )

@@ -1,7 +1,7 @@
-"""Collects what a job's health follows from, and keeps the verdict on it.
+"""Collects facts from the coordinator and the launchers, and keeps the verdict up to date.
 
-Thread: the coordinator's loop; `verdict` and `supervised` may be read by any. What matters beyond a
-restart of the coordinator goes through `saved` and `restore`.
+It runs on the coordinator's loop, but any thread may read `verdict` and `supervised`. `saved` and
+`restore` carry its state across a restart of the coordinator.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from typing import Any
 from atoll.membership.events import JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import Departure
 from atoll.watching import judge
-from atoll.watching.facts import Facts, Gone, IslandFacts, Mark, Supervised
-from atoll.watching.history import parts_of_round
-from atoll.watching.phrases import limited
+from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, Supervised
+from atoll.watching.history import compute_and_wait_s
+from atoll.watching.phrases import truncate
 from atoll.watching.verdict import Stage
 
-JUDGE_S = 0.5
-"""The verdict is renewed at this interval."""
-ROUNDS = 20
-"""The usual duration of a round is the median of this many."""
+VERDICT_INTERVAL_S = 0.5
+ROUND_WINDOW = 20
+"""The typical duration of a round is the median of this many rounds."""
 HOUR_S = 3600.0
 _UNDECIDED = "Began to look for a checkpoint"
-"""Reading one may take minutes; only a round without it shows that the job has begun anew."""
+"""Shown after a state loss until a checkpoint is restored, which may take minutes, or a round ends
+without one."""
 
 KEPT_ISLANDS = 256
 """The launchers' reports are kept for this many islands."""
@@ -55,38 +55,38 @@ class Health:
     """Keeps `verdict` current. Call `observe` regularly and `tell` for each event."""
 
     def __init__(self, expiries: Callable[[], Mapping[str, float]] = dict) -> None:
-        """`expiries` returns the expiry of each holder's certificate."""
-        self.verdict = judge.judge(Facts(now_s=0.0, stage=Stage.WAITING), ())
+        """`expiries` returns the expiry time of each certificate, by its holder."""
+        self.verdict = judge.judge(JobFacts(now_s=0.0, stage=Stage.WAITING), ())
         self.supervised: Mapping[str, Supervised] = {}
-        """Holds the launchers' reports by island, the newest last."""
+        """The launchers' reports by island, newest last."""
         self._expiries = expiries
-        self._facts = Facts(now_s=0.0, stage=Stage.WAITING)
-        self._seen: judge.Seen = {}
-        self._rounds: deque[tuple[float, int]] = deque(maxlen=ROUNDS + 1)
-        self._gone: dict[str, Gone] = {}
+        self._facts = JobFacts(now_s=0.0, stage=Stage.WAITING)
+        self._first_seen: judge.FirstSeen = {}
+        self._rounds: deque[tuple[float, int]] = deque(maxlen=ROUND_WINDOW + 1)
+        self._gone: dict[str, LostIsland] = {}
         self._losses: deque[float] = deque()
-        self._marks: dict[str, Mark] = {}
+        self._incidents: dict[str, Incident] = {}
         self._lost_from: int | None = None
-        """Holds the round after which the state was lost, until the next one is over."""
-        self._refused: dict[str, tuple[int, int, Mark | None]] = {}
-        """Holds each island's round, its count of refused contributions, and when they began."""
+        """The round after which the state was lost. Cleared when the next round ends."""
+        self._refused: dict[str, tuple[int, int, Incident | None]] = {}
+        """For each island: its round, its count of refused contributions, and when they began."""
         self._troubles: dict[str, float] = {}
 
-    # --- what comes in ----------------------------------------------------------------------------
+    # --- inputs -----------------------------------------------------------------------------------
 
     def observe(self, status: JobStatus, unix_s: float) -> None:
-        """Take the job's status, and renew the verdict if that is due."""
+        """Records the job's status, and recomputes the verdict if that is due."""
         facts = self._facts
         stage = _stage(status)
         if stage is not facts.stage or not facts.began_s:
             moved_s = unix_s if stage is Stage.TRAINING else facts.moved_s
             facts = replace(facts, stage=stage, began_s=unix_s, moved_s=moved_s)
-        elif unix_s - facts.now_s < JUDGE_S:
+        elif unix_s - facts.now_s < VERDICT_INTERVAL_S:
             return
         islands = tuple(_island_facts(status))
-        for one in islands:
-            self._gone.pop(one.name, None)
-        self._look_at_refusals(status, unix_s)
+        for island in islands:
+            self._gone.pop(island.name, None)
+        self._track_refusals(status, unix_s)
         while self._losses and self._losses[0] < unix_s - HOUR_S:
             self._losses.popleft()
         due = [peer.report.rounds_due for peer in status.peers if peer.report is not None]
@@ -95,7 +95,7 @@ class Health:
             now_s=unix_s,
             round=max(status.round, facts.round if stage is not Stage.TRAINING else 0),
             rounds_due=max(due, default=0) or facts.rounds_due,
-            round_s=self._round_s(),
+            round_s=self._median_round_s(),
             min_islands=status.min_islands,
             islands=islands,
             gone=dict(self._gone),
@@ -103,82 +103,96 @@ class Health:
             troubles=dict(self._troubles),
             expiries=self._expiries(),
             losses=tuple(self._losses),
-            refused={name: mark for name, (*_, mark) in self._refused.items() if mark is not None},
-            parity=self._marks.get("parity"),
-            state_lost=self._marks.get("state_lost"),
-            checkpoint=self._marks.get("checkpoint"),
-            checkpoint_failed=self._marks.get("checkpoint_failed"),
+            refused={
+                name: incident
+                for name, (*_, incident) in self._refused.items()
+                if incident is not None
+            },
+            parity=self._incidents.get("parity"),
+            state_lost=self._incidents.get("state_lost"),
+            checkpoint=self._incidents.get("checkpoint"),
+            checkpoint_failed=self._incidents.get("checkpoint_failed"),
         )
-        told, self._seen = judge.settled(judge.find(self._facts), self._seen, unix_s)
-        self.verdict = judge.judge(self._facts, told)
+        findings, self._first_seen = judge.debounce(
+            judge.run_rules(self._facts), self._first_seen, unix_s
+        )
+        self.verdict = judge.judge(self._facts, findings)
 
     def tell(self, event: JobEvent, unix_s: float) -> None:
-        """Record an event."""
+        """Records an event."""
         match event.kind:
             case "round":
-                self._round_over(event, unix_s)
+                self._on_round(event, unix_s)
             case "left":
-                self._left(event, unix_s)
+                self._on_left(event, unix_s)
             case "joined":
-                self._joined(event)
+                self._on_joined(event)
             case "state_lost":
                 self._lost_from = self._facts.round
-                self._marks["state_lost"] = Mark(
+                self._incidents["state_lost"] = Incident(
                     at_s=unix_s, rounds=self._facts.round, text=_UNDECIDED
                 )
                 self._rounds.clear()
             case "restored" if self._lost_from is not None:
-                lost = self._marks["state_lost"]
-                self._marks["state_lost"] = replace(lost, text="Went back to a checkpoint")
+                lost = self._incidents["state_lost"]
+                self._incidents["state_lost"] = replace(lost, text="Went back to a checkpoint")
             case "parity":
-                self._marks["parity"] = Mark(at_s=unix_s, text=event.message)
+                self._incidents["parity"] = Incident(at_s=unix_s, text=event.message)
             case "healed":
-                self._marks.pop("parity", None)
+                self._incidents.pop("parity", None)
             case "checkpoint":
-                self._marks["checkpoint"] = Mark(at_s=unix_s, text=event.message)
-                self._marks.pop("checkpoint_failed", None)
+                self._incidents["checkpoint"] = Incident(at_s=unix_s, text=event.message)
+                self._incidents.pop("checkpoint_failed", None)
             case "checkpoint_failed":
-                first = self._marks.get("checkpoint_failed", Mark(at_s=unix_s))
-                text = limited(event.message.removesuffix("; training goes on"))
-                self._marks["checkpoint_failed"] = replace(first, text=text, island=event.island)
+                first = self._incidents.get("checkpoint_failed", Incident(at_s=unix_s))
+                text = truncate(event.message.removesuffix("; training goes on"))
+                self._incidents["checkpoint_failed"] = replace(
+                    first, text=text, island=event.island
+                )
 
     def supervise(self, islands: Iterable[Supervised]) -> None:
-        """Record a launcher's report on its islands."""
-        news = {one.name: one for one in islands}
-        kept = {name: one for name, one in self.supervised.items() if name not in news}
-        self._keep({**kept, **news})
+        """Records a launcher's report on its islands."""
+        reported = {island.name: island for island in islands}
+        kept = {name: island for name, island in self.supervised.items() if name not in reported}
+        self._set_supervised({**kept, **reported})
 
     def deserted(self, names: Iterable[str]) -> None:
-        """The launcher of these islands is not there any more: nobody starts them again."""
+        """Records that these islands' launcher is gone, so that they will not be restarted."""
         known = [self.supervised[name] for name in names if name in self.supervised]
-        self._keep({**self.supervised, **{one.name: _unknown(one) for one in known}})
+        self._set_supervised(
+            {**self.supervised, **{island.name: _with_unknown_state(island) for island in known}}
+        )
 
     def trouble(self, texts: Iterable[str], unix_s: float) -> None:
-        """Replace the problems that launchers report of their machines."""
+        """Replaces the problems that launchers report of their machines."""
         self._troubles = {text: self._troubles.get(text, unix_s) for text in texts}
 
     @property
     def lost(self) -> list[str]:
-        """Names of islands that are gone and were there lately, the latest first."""
-        ended = [one for one in self.supervised.values() if one.ended_s and one.state != "running"]
-        ended.sort(key=lambda one: -one.ended_s)
-        return list(dict.fromkeys([*self._facts.gone, *(one.name for one in ended)]))
+        """The names of lost islands, followed by others that have exited, latest first."""
+        ended = [
+            island
+            for island in self.supervised.values()
+            if island.ended_s and island.state != "running"
+        ]
+        ended.sort(key=lambda island: -island.ended_s)
+        return list(dict.fromkeys([*self._facts.gone, *(island.name for island in ended)]))
 
     def dismiss(self, island: str) -> bool:
-        """Stop waiting for a lost island. Return whether it was lost."""
+        """Stops waiting for a lost island. Returns whether it was lost."""
         known = self.supervised.get(island)
         if known is not None:
-            self._keep({**self.supervised, island: replace(known, state="left")})
+            self._set_supervised({**self.supervised, island: replace(known, state="left")})
         return self._gone.pop(island, None) is not None
 
-    # --- over a restart ---------------------------------------------------------------------------
+    # --- persistence ------------------------------------------------------------------------------
 
     def saved(self) -> dict[str, Any]:
-        """Return the state that outlives this process, as JSON values."""
+        """Returns the state that outlives this process, as JSON values."""
         return {
-            "marks": {name: asdict(mark) for name, mark in self._marks.items()},
-            "gone": {name: asdict(one) for name, one in self._gone.items()},
-            "supervised": [asdict(one) for one in self.supervised.values()],
+            "marks": {name: asdict(incident) for name, incident in self._incidents.items()},
+            "gone": {name: asdict(island) for name, island in self._gone.items()},
+            "supervised": [asdict(island) for island in self.supervised.values()],
             "rounds": list(self._rounds),
             "moved_s": self._facts.moved_s,
             "round": self._facts.round,
@@ -186,11 +200,14 @@ class Health:
         }
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Takes over what a former process has saved. Raises ValueError, KeyError, TypeError."""
-        self._marks = {name: Mark(**mark) for name, mark in saved["marks"].items()}
-        self._gone = {name: Gone(**one) for name, one in saved["gone"].items()}
-        known = [Supervised(**{**one, "tail": tuple(one["tail"])}) for one in saved["supervised"]]
-        self._keep({one.name: _unknown(one) for one in known})
+        """Loads the result of `saved`. Raises ValueError, KeyError or TypeError if malformed."""
+        self._incidents = {name: Incident(**incident) for name, incident in saved["marks"].items()}
+        self._gone = {name: LostIsland(**island) for name, island in saved["gone"].items()}
+        known = [
+            Supervised(**{**island, "tail": tuple(island["tail"])})
+            for island in saved["supervised"]
+        ]
+        self._set_supervised({island.name: _with_unknown_state(island) for island in known})
         self._rounds.extend((float(at_s), int(round_)) for at_s, round_ in saved["rounds"])
         self._facts = replace(
             self._facts,
@@ -199,58 +216,59 @@ class Health:
             rounds_due=int(saved["rounds_due"]),
         )
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _keep(self, supervised: dict[str, Supervised]) -> None:
-        """Replace the mapping instead of changing it, because other threads may be reading it."""
+    def _set_supervised(self, supervised: dict[str, Supervised]) -> None:
+        """Replaces the mapping instead of changing it, because other threads may be reading it."""
         self.supervised = dict(list(supervised.items())[-KEPT_ISLANDS:])
 
-    def _round_over(self, event: JobEvent, unix_s: float) -> None:
+    def _on_round(self, event: JobEvent, unix_s: float) -> None:
         self._facts = replace(self._facts, moved_s=unix_s)
         if self._rounds and event.round <= self._rounds[-1][1]:
             self._rounds.clear()
         self._rounds.append((unix_s, event.round))
         if self._lost_from is not None:
-            lost = self._marks["state_lost"]
+            lost = self._incidents["state_lost"]
             rounds = max(0, self._lost_from + 1 - event.round)
             text = "" if lost.text == _UNDECIDED else lost.text
-            self._marks["state_lost"] = replace(lost, rounds=rounds, text=text)
+            self._incidents["state_lost"] = replace(lost, rounds=rounds, text=text)
             self._lost_from = None
 
-    def _round_s(self) -> float | None:
-        """Return the median duration of a round. One event may cover several rounds."""
+    def _median_round_s(self) -> float | None:
+        """Returns the median duration of a round. One event may cover several rounds."""
         pairs = itertools.pairwise(self._rounds)
-        known = [(b - a) / (to - from_) for (a, from_), (b, to) in pairs]
-        return statistics.median(known) if known else None
+        durations = [(b - a) / (to - from_) for (a, from_), (b, to) in pairs]
+        return statistics.median(durations) if durations else None
 
-    def _left(self, event: JobEvent, unix_s: float) -> None:
+    def _on_left(self, event: JobEvent, unix_s: float) -> None:
         if event.departure not in LOST:
             self._gone.pop(event.island, None)
             return
         self._losses.append(unix_s)
         reason = _REASONS.get(event.departure, event.departure.value.replace("_", " "))
-        self._gone[event.island] = Gone(since_s=unix_s, reason=reason)
+        self._gone[event.island] = LostIsland(since_s=unix_s, reason=reason)
 
-    def _joined(self, event: JobEvent) -> None:
-        """An island with a new name replaces a lost one that no launcher restarts."""
+    def _on_joined(self, event: JobEvent) -> None:
+        """Records a join. A new island replaces a lost one that no launcher will restart."""
         if self._gone.pop(event.island, None) is None and event.island not in self.supervised:
             orphan = next((name for name in self._gone if name not in self.supervised), None)
             if orphan is not None:
                 del self._gone[orphan]
 
-    def _look_at_refusals(self, status: JobStatus, unix_s: float) -> None:
-        known = {}
+    def _track_refusals(self, status: JobStatus, unix_s: float) -> None:
+        """Tracks the islands whose contributions are being refused as not finite."""
+        updated = {}
         for peer in status.peers:
             if peer.report is None:
                 continue
-            name, now = peer.info.island, (peer.report.round, peer.report.refused)
-            round_, refused, mark = self._refused.get(name, (0, 0, None))
-            if now[1] > refused:
-                mark = mark or Mark(at_s=unix_s, island=name)
-            elif now[0] > round_:
-                mark = None  # a round later its work counted again
-            known[name] = (*now, mark)
-        self._refused = known
+            name, report = peer.info.island, peer.report
+            round_, refused, incident = self._refused.get(name, (0, 0, None))
+            if report.refused > refused:
+                incident = incident or Incident(at_s=unix_s, island=name)
+            elif report.round > round_:
+                incident = None  # A round has passed without a refusal.
+            updated[name] = (report.round, report.refused, incident)
+        self._refused = updated
 
 
 def _stage(status: JobStatus) -> Stage:
@@ -262,20 +280,22 @@ def _stage(status: JobStatus) -> Stage:
     return Stage.TRAINING if any(p.info.id in members for p in status.peers) else Stage.WAITING
 
 
-def _unknown(one: Supervised) -> Supervised:
-    """Mark an island's state as unknown until its launcher reports again."""
-    return replace(one, state="unknown") if one.returns else one
+def _with_unknown_state(island: Supervised) -> Supervised:
+    """Marks an island's state as unknown until its launcher reports again."""
+    return replace(island, state="unknown") if island.returns else island
 
 
 def _island_facts(status: JobStatus) -> Iterable[IslandFacts]:
     members = set(status.members)
-    found: dict[str, list[PeerStatus]] = {}
+    by_island: dict[str, list[PeerStatus]] = {}
     for peer in status.peers:
-        found.setdefault(peer.info.island, []).append(peer)
-    for name, peers in found.items():
+        by_island.setdefault(peer.info.island, []).append(peer)
+    for name, peers in by_island.items():
         reports = [peer.report for peer in peers if peer.report is not None]
         still = [peer.still_s for peer in peers if peer.still_s is not None]
-        compute_s, wait_s = max((parts_of_round(one) for one in reports), default=(0.0, 0.0))
+        compute_s, wait_s = max(
+            (compute_and_wait_s(report) for report in reports), default=(0.0, 0.0)
+        )
         is_member = any(peer.info.id in members for peer in peers)
         yield IslandFacts(
             name=name,
@@ -289,7 +309,7 @@ def _island_facts(status: JobStatus) -> Iterable[IslandFacts]:
 
 
 def _state_of(peers: Iterable[PeerStatus]) -> str:
-    """Return an island's state; it is exchanging only if all its processes are."""
+    """Returns an island's state; it is exchanging only if all its processes are."""
     states = [
         (peer.report.phase if peer.report is not None else "training")
         if peer.state == "member"

@@ -1,6 +1,6 @@
-"""Keeps one point a round for the page's curves, and thins out old points.
+"""Keeps one point per round for the page's curves, and thins out old points.
 
-Thread: the coordinator's, which adds; `points` may be read by any.
+Only the coordinator's loop adds points. Any thread may read `points`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from dataclasses import astuple, dataclass
 from atoll.membership.events import JobStatus
 from atoll.membership.messages import PeerId, Report
 
-MOST_POINTS = 1200
-"""This exceeds a screen's width. Beyond it, every second point of the older half is dropped."""
+MAX_POINTS = 1200
+"""More than a screen can show. Beyond it, every second point of the older half is dropped."""
 
 WINDOW_S = 2.0
 """Throughput is averaged over at least this time, because short rounds arrive in bursts."""
@@ -22,7 +22,7 @@ WINDOW_S = 2.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Point:
-    """Describes a completed round. NaN means unknown."""
+    """The figures of a completed round. NaN means unknown."""
 
     unix_s: float
     round: int
@@ -38,95 +38,96 @@ class History:
     def __init__(self) -> None:
         self.points: tuple[Point, ...] = ()
         self._tokens: dict[PeerId, int] = {}
-        self._earned = 0
-        self._marks: deque[tuple[float, int]] = deque()
+        self._total_tokens = 0
+        self._token_samples: deque[tuple[float, int]] = deque()
 
     def saved(self) -> list[list[float | None]]:
-        """Return the points as JSON values."""
+        """Returns the points as JSON values."""
         return [
             [None if math.isnan(value) else value for value in astuple(point)]
             for point in self.points
         ]
 
     def restore(self, saved: Iterable[Sequence[float | None]]) -> None:
-        """Takes over the rounds that a former process has seen."""
+        """Loads the result of `saved`."""
         self.points = tuple(
             Point(
                 unix_s=float(unix_s or 0),
                 round=int(round_ or 0),
-                loss=_number(loss),
-                tokens_per_s=_number(tokens_per_s),
+                loss=_float_or_nan(loss),
+                tokens_per_s=_float_or_nan(tokens_per_s),
                 islands=int(islands or 0),
-                validation=_number(validation),
+                validation=_float_or_nan(validation),
             )
             for unix_s, round_, loss, tokens_per_s, islands, validation in saved
         )
 
     def observe(self, status: JobStatus, unix_s: float) -> Point | None:
-        """Takes note of a status; returns the round that has come to its end, if one has.
+        """Records a status. Returns the new point if a round has ended, else None.
 
-        Tokens a second are those that members reported since the last point that is WINDOW_S or
-        more ago.
+        Throughput counts the tokens reported since the newest point that is at least WINDOW_S old.
         """
-        known = {}
+        tokens_by_peer = {}
         for peer in status.peers:
             if peer.report is not None:
                 tokens = peer.report.tokens
-                self._earned += max(0, tokens - self._tokens.get(peer.info.id, tokens))
-                known[peer.info.id] = tokens
-        self._tokens = known
+                self._total_tokens += max(0, tokens - self._tokens.get(peer.info.id, tokens))
+                tokens_by_peer[peer.info.id] = tokens
+        self._tokens = tokens_by_peer
         last = self.points[-1].round if self.points else 0
         if status.round == last or not status.round:
-            if not self._marks:
-                self._marks.append((unix_s, self._earned))
+            if not self._token_samples:
+                self._token_samples.append((unix_s, self._total_tokens))
             return None
-        while len(self._marks) > 1 and self._marks[1][0] <= unix_s - WINDOW_S:
-            self._marks.popleft()
+        while len(self._token_samples) > 1 and self._token_samples[1][0] <= unix_s - WINDOW_S:
+            self._token_samples.popleft()
         rate = math.nan
-        if self._marks and unix_s > self._marks[0][0]:
-            rate = (self._earned - self._marks[0][1]) / (unix_s - self._marks[0][0])
-        self._marks.append((unix_s, self._earned))
+        if self._token_samples and unix_s > self._token_samples[0][0]:
+            rate = (self._total_tokens - self._token_samples[0][1]) / (
+                unix_s - self._token_samples[0][0]
+            )
+        self._token_samples.append((unix_s, self._total_tokens))
         point = Point(
             unix_s=unix_s,
             round=status.round,
             loss=status.loss,
             tokens_per_s=rate,
             islands=len(status.members) // max(1, status.shards),
-            validation=_validation(status),
+            validation=_mean_validation_loss(status),
         )
-        # A job that began again from a checkpoint counts from there.
-        kept = self.points if status.round > last else before(self.points, status.round)
-        self.points = thinned((*kept, point))
+        # If the job has rolled back to a checkpoint, drop the points after it.
+        kept = self.points if status.round > last else points_before(self.points, status.round)
+        self.points = thin_out((*kept, point))
         return point
 
 
-def _number(value: float | None) -> float:
+def _float_or_nan(value: float | None) -> float:
     return math.nan if value is None else float(value)
 
 
-def _validation(status: JobStatus) -> float:
-    """Return the mean of what members last reported."""
+def _mean_validation_loss(status: JobStatus) -> float:
+    """Returns the mean of the peers' latest validation losses, or NaN."""
     reports = [peer.report for peer in status.peers if peer.report is not None]
-    known = [one.validation_loss for one in reports if math.isfinite(one.validation_loss)]
-    return sum(known) / len(known) if known else math.nan
+    losses = [report.validation_loss for report in reports if math.isfinite(report.validation_loss)]
+    return sum(losses) / len(losses) if losses else math.nan
 
 
-def before(points: tuple[Point, ...], round: int) -> tuple[Point, ...]:
-    """Return the points of earlier rounds."""
+def points_before(points: tuple[Point, ...], round: int) -> tuple[Point, ...]:
+    """Returns the points of earlier rounds."""
     return tuple(point for point in points if point.round < round)
 
 
-def thinned(points: tuple[Point, ...]) -> tuple[Point, ...]:
-    """Drop every second point of the older half if there are too many."""
-    if len(points) <= MOST_POINTS:
+def thin_out(points: tuple[Point, ...]) -> tuple[Point, ...]:
+    """Drops every second point of the older half if there are too many."""
+    if len(points) <= MAX_POINTS:
         return points
     half = len(points) // 2
     return points[:half:2] + points[half:]
 
 
-def parts_of_round(report: Report) -> tuple[float, float]:
-    """Return the seconds that an island computed and waited in its last round, or zeros."""
+def compute_and_wait_s(report: Report) -> tuple[float, float]:
+    """Returns the seconds that an island computed and waited in its last round, or zeros."""
     if not report.contributed and not report.tokens:
-        return 0.0, 0.0  # A joiner's first round has no steps and says nothing about its speed.
+        return 0.0, 0.0  # A joiner's first round has no steps, so it does not show its speed.
     waiting = min(report.sync_s, report.round_s)
     return report.round_s - waiting, waiting

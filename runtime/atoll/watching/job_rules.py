@@ -5,30 +5,30 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from shlex import quote
 
-from atoll.watching.facts import Facts
-from atoll.watching.phrases import ADDRESS, JOB, at, names_of, plural, span
+from atoll.watching.facts import JobFacts
+from atoll.watching.phrases import ADDRESS, JOB, join_names, plural, span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage
 
-LATELY_S = 3600.0
+ALARM_DURATION_S = 3600.0
 """A past incident is an alarm for this long, and then a lasting warning."""
-CHECKPOINT_S = 7200.0
+MAX_CHECKPOINT_AGE_S = 7200.0
 """A newest checkpoint that is older than this is reported."""
 WEEK_S, DAY_S = 7 * 86400.0, 86400.0
 COORDINATOR = "the coordinator"
 """This key of `Facts.expiries` stands for the coordinator's certificate."""
 
-_FULL = ("No space left", "quota", "disk is full", "Read-only file system")
+_DISK_FULL_MARKERS = ("No space left", "quota", "disk is full", "Read-only file system")
 
 
-def state_lost(facts: Facts) -> Iterator[Finding]:
-    """Report that all state holders were lost at once."""
+def state_lost(facts: JobFacts) -> Iterator[Finding]:
+    """Reports that all state holders were lost at the same time."""
     if (lost := facts.state_lost) is None:
         return
     yield Finding(
         kind="state_lost",
-        level=_fading(facts, lost.at_s),
-        text=f"{lost.text or 'Began anew'} at {at(lost.at_s)}, {plural(lost.rounds, 'round')} lost"
-        ": all islands that held the model were gone at once",
+        level=_level_by_age(facts, lost.at_s),
+        text=f"{lost.text or 'Began anew'} at {time_tag(lost.at_s)}, "
+        f"{plural(lost.rounds, 'round')} lost: all islands that held the model were gone at once",
         since_s=lost.at_s,
         advice=""
         if facts.checkpoint or lost.text
@@ -36,33 +36,33 @@ def state_lost(facts: Facts) -> Iterator[Finding]:
     )
 
 
-def parity(facts: Facts) -> Iterator[Finding]:
-    """Report that islands disagree about the parameters."""
+def parity(facts: JobFacts) -> Iterator[Finding]:
+    """Reports that islands disagree about the parameters."""
     if facts.parity is not None:
         yield Finding(
             kind="parity",
-            level=_fading(facts, facts.parity.at_s),
-            text=f"Islands have different parameters since {at(facts.parity.at_s)}: "
+            level=_level_by_age(facts, facts.parity.at_s),
+            text=f"Islands have different parameters since {time_tag(facts.parity.at_s)}: "
             f"{facts.parity.text}",
             since_s=facts.parity.at_s,
             advice="report it, with the logs: this must not happen",
         )
 
 
-def not_finite(facts: Facts) -> Iterator[Finding]:
-    """Report islands whose work is left out, because it has NaNs or infinities."""
-    members = {one.name for one in facts.members}
+def not_finite(facts: JobFacts) -> Iterator[Finding]:
+    """Reports islands whose contributions are discarded for containing NaNs or infinities."""
+    members = {island.name for island in facts.members}
     names = sorted(facts.refused.keys() & members)
     if not names:
         return
     since_s = min(facts.refused[name].at_s for name in names)
     is_all = len(names) == len(members)
-    who = "Every island" if is_all and len(names) > 1 else names_of(names)
+    subject = "Every island" if is_all and len(names) > 1 else join_names(names)
     train = "trains" if is_all or len(names) == 1 else "train"
     yield Finding(
         kind="not_finite",
         level=Level.ALARM if is_all else Level.WARNING,
-        text=f"{who} {train} NaNs since {at(since_s)}: "
+        text=f"{subject} {train} NaNs since {time_tag(since_s)}: "
         + ("nothing is learned" if is_all else "that work is left out"),
         since_s=since_s,
         advice="stop it, lower the learning rate, and go on from a checkpoint"
@@ -72,14 +72,14 @@ def not_finite(facts: Facts) -> Iterator[Finding]:
     )
 
 
-def checkpoints(facts: Facts) -> Iterator[Finding]:
-    """Report that checkpoints fail or that the newest is old."""
+def checkpoints(facts: JobFacts) -> Iterator[Finding]:
+    """Reports that checkpoints fail or that the newest is old."""
     if (failed := facts.checkpoint_failed) is not None:
-        is_full = any(word in failed.text for word in _FULL)
+        is_full = any(word in failed.text for word in _DISK_FULL_MARKERS)
         yield Finding(
             kind="disk_full" if is_full else "checkpoint",
             level=Level.WARNING,
-            text=f"No checkpoint since {at(failed.at_s)}: {failed.text}; training goes on",
+            text=f"No checkpoint since {time_tag(failed.at_s)}: {failed.text}; training goes on",
             since_s=failed.at_s,
             advice="make room there; the next one is due by itself"
             if is_full
@@ -88,7 +88,7 @@ def checkpoints(facts: Facts) -> Iterator[Finding]:
         )
     elif facts.checkpoint is not None and facts.stage is Stage.TRAINING:
         age_s = facts.now_s - facts.checkpoint.at_s
-        if age_s > CHECKPOINT_S:
+        if age_s > MAX_CHECKPOINT_AGE_S:
             yield Finding(
                 kind="checkpoint",
                 level=Level.NOTE,
@@ -98,45 +98,52 @@ def checkpoints(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def troubles(facts: Facts) -> Iterator[Finding]:
-    """Report what launchers say of their machines."""
+def troubles(facts: JobFacts) -> Iterator[Finding]:
+    """Reports the problems that launchers have found on their machines."""
     for text, since_s in facts.troubles.items():
-        is_full = any(word in text for word in _FULL)
+        is_full = any(word in text for word in _DISK_FULL_MARKERS)
         yield Finding(
             kind="disk_full" if is_full else "machine",
             level=Level.WARNING,
-            text=f"{text}, since {at(since_s)}; training goes on",
+            text=f"{text}, since {time_tag(since_s)}; training goes on",
             since_s=since_s,
             advice="make room there" if is_full else "",
         )
 
 
-def certificates(facts: Facts) -> Iterator[Finding]:
-    """Report certificates that expire soon; their holders could not rejoin afterwards."""
-    for name, end_s in sorted(facts.expiries.items(), key=lambda pair: pair[1]):
-        left_s = end_s - facts.now_s
+def certificates(facts: JobFacts) -> Iterator[Finding]:
+    """Reports certificates that expire soon; their holders could not rejoin afterwards."""
+    for name, expiry_s in sorted(facts.expiries.items(), key=lambda pair: pair[1]):
+        left_s = expiry_s - facts.now_s
         if left_s > WEEK_S:
             continue
         is_island = name != COORDINATOR
-        when = f"ends in {span(left_s)}" if left_s > 0 else f"has ended at {at(end_s)}"
-        then = f"{name} cannot come back once it is lost" if is_island else "nobody can join then"
-        new = (
+        when = f"ends in {span(left_s)}" if left_s > 0 else f"has ended at {time_tag(expiry_s)}"
+        effect = f"{name} cannot come back once it is lost" if is_island else "nobody can join then"
+        renewal = (
             f"atoll token --enroll {ADDRESS} --island {quote(name)}  # and start it again with that"
         )
         yield Finding(
             kind="certificate",
             level=Level.ALARM if left_s < DAY_S else Level.WARNING,
-            text=f"The certificate of {name} {when}: {then}",
-            since_s=end_s - WEEK_S,
-            advice=new if is_island else "atoll certs init  # in a new folder, for the next start",
+            text=f"The certificate of {name} {when}: {effect}",
+            since_s=expiry_s - WEEK_S,
+            advice=renewal
+            if is_island
+            else "atoll certs init  # in a new folder, for the next start",
             island=name if is_island else "",
         )
 
 
-def _fading(facts: Facts, at_s: float) -> Level:
-    return Level.ALARM if facts.now_s - at_s < LATELY_S else Level.WARNING
+def _level_by_age(facts: JobFacts, at_s: float) -> Level:
+    return Level.ALARM if facts.now_s - at_s < ALARM_DURATION_S else Level.WARNING
 
 
-RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
-    *(parity, state_lost, not_finite, checkpoints, troubles, certificates),
+RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (
+    parity,
+    state_lost,
+    not_finite,
+    checkpoints,
+    troubles,
+    certificates,
 )

@@ -1,6 +1,6 @@
-"""Combines a coordinator's health and page, and saves both across restarts.
+"""The coordinator's entry point to monitoring, which owns the job's Health and the page's Board.
 
-Thread: the coordinator's loop.
+All methods run on the coordinator's loop.
 """
 
 from __future__ import annotations
@@ -36,33 +36,31 @@ class Overview:
         self.health = Health(expiries)
         self.board = Board(job, self.health)
         self._on_verdict = on_verdict
-        self._told: Verdict | None = None
+        self._last_verdict: Verdict | None = None
 
     def observe(
         self, status: JobStatus | None, *, leader: str, uptime_s: float, unix_s: float
     ) -> None:
-        """Take the job's status. None means that this coordinator stands by for `leader`."""
+        """Records the job's status. None means that this coordinator stands by for `leader`."""
         if status is not None:
             self.health.observe(status, unix_s)
-            if self.health.verdict is not self._told:
-                self._told = self.health.verdict
-                self._on_verdict(self._told)
+            if self.health.verdict is not self._last_verdict:
+                self._last_verdict = self.health.verdict
+                self._on_verdict(self._last_verdict)
         self.board.observe(status, leader=leader, uptime_s=uptime_s, unix_s=unix_s)
 
     def tell(self, event: JobEvent, unix_s: float) -> None:
-        """Record an event."""
+        """Records an event."""
         self.health.tell(event, unix_s)
         self.board.tell(event, unix_s)
 
-    # --- over a restart ---------------------------------------------------------------------------
-
     def saved(self) -> str:
-        """Return the history that outlives a restart, as JSON."""
+        """Returns the history that outlives a restart, as JSON."""
         value = {"format": FORMAT, "health": self.health.saved(), "board": self.board.saved()}
         return json.dumps(value, separators=(",", ":"))
 
     def restore(self, text: str) -> None:
-        """Takes over what a former process has saved; what cannot be read is passed over."""
+        """Loads the result of `saved`. Unreadable data is logged and ignored."""
         if not text:
             return
         try:

@@ -1,7 +1,7 @@
 """Formats durations, times of day and names for texts about a job.
 
-Times of day stand in texts as {Unix seconds}, because a reader has a time zone of its own:
-`localized` puts them in.
+Texts contain times as {Unix seconds} placeholders, because the reader may be in another time zone
+than the coordinator. `fill_times` fills them in.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ JOB = "{job}"
 """In advice this becomes HOST:PORT and a space if the reader must name the job."""
 ADDRESS = "{address}"
 """In advice this always becomes HOST:PORT."""
-NAMED = 3
+MAX_NAMES = 3
 """A text names at most this many islands."""
 
 
@@ -30,7 +30,7 @@ class Named(Protocol):
 
 
 def span(seconds: float) -> str:
-    """Format a length of time as people say it: 70 s, 12 min, 3 h 5 min, 2 days."""
+    """Formats a duration, such as 70 s, 12 min, 3 h 5 min or 2 days."""
     whole = max(0, round(seconds))
     if whole < 100:
         return f"{whole} s"
@@ -43,48 +43,48 @@ def span(seconds: float) -> str:
     return f"{round(hours / 24)} days"
 
 
-def short(seconds: float) -> str:
-    """Format like `span`, but with two digits below ten seconds: 1.1 s."""
+def short_span(seconds: float) -> str:
+    """Formats like `span`, but with two digits below ten seconds: 1.1 s."""
     return f"{seconds:.2g} s" if seconds < 9.95 else span(seconds)
 
 
 def plural(number: int, noun: str) -> str:
-    """Return 1 island, 2 islands."""
+    """Formats a count with its noun, such as "1 island" or "2 islands"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def names_of(islands: Sequence[Named] | Sequence[str]) -> str:
-    """Join names: "a", "a and b", "a, b, c and 4 more"."""
-    names = [one if isinstance(one, str) else one.name for one in islands]
-    if len(names) > NAMED:
-        return f"{', '.join(names[:NAMED])} and {len(names) - NAMED} more"
+def join_names(islands: Sequence[Named] | Sequence[str]) -> str:
+    """Joins names: "a", "a and b", "a, b, c and 4 more"."""
+    names = [island if isinstance(island, str) else island.name for island in islands]
+    if len(names) > MAX_NAMES:
+        return f"{', '.join(names[:MAX_NAMES])} and {len(names) - MAX_NAMES} more"
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def at(unix_s: float) -> str:
-    """Return a placeholder that `localized` turns into a time of day."""
+def time_tag(unix_s: float) -> str:
+    """Returns a placeholder that `fill_times` turns into a time of day."""
     return f"{{{math.floor(unix_s)}}}"
 
 
-def localized(
+def fill_times(
     text: str, now_s: float, *, zone: Callable[[float], datetime] = datetime.fromtimestamp
 ) -> str:
-    """Puts the reader's times of day into a text; of other days with the day."""
+    """Replaces time placeholders with local times, adding the date unless it is today."""
     today = zone(now_s).date()
 
-    def shown(match: re.Match[str]) -> str:
+    def format_time(match: re.Match[str]) -> str:
         when = zone(float(match[1]))
         return f"{when:%H:%M}" if when.date() == today else f"{when:%a %d %b %H:%M}"
 
-    return _TIME.sub(shown, text)
+    return _TIME.sub(format_time, text)
 
 
-def addressed(advice: str, address: str, *, is_known: bool) -> str:
-    """Fill the address into advice. With `is_known`, the reader's commands find the job alone."""
+def fill_address(advice: str, address: str, *, is_known: bool) -> str:
+    """Fills the job's address into advice. If `is_known`, omits it where it is optional."""
     text = advice.replace(JOB, "" if is_known else f"{address} ").replace(ADDRESS, address)
     return text.rstrip()
 
 
-def limited(text: str, most: int = 200) -> str:
-    """Cut a text to `most` characters."""
-    return text if len(text) <= most else text[: most - 1].rstrip() + "…"
+def truncate(text: str, max_chars: int = 200) -> str:
+    """Truncates a text to `max_chars` characters, ending it with an ellipsis."""
+    return text if len(text) <= max_chars else text[: max_chars - 1].rstrip() + "…"

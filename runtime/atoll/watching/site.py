@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def coordinator_site(
     board: Board, registry: CollectorRegistry, identity: Identity | None
 ) -> WebServer:
-    """Return the server of /, /events, /metrics and /sd.
+    """Returns the server of /, /events, /metrics and /sd.
 
     With an `identity`, discovery lists islands beyond loopback under https.
     """
@@ -38,7 +38,7 @@ def coordinator_site(
 
 
 def metrics_page(registry: CollectorRegistry) -> Page:
-    """Return the answer to a scrape."""
+    """Returns the answer to a scrape."""
     from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
     return Page(kind=CONTENT_TYPE_LATEST, body=generate_latest(registry))
@@ -46,7 +46,7 @@ def metrics_page(registry: CollectorRegistry) -> Page:
 
 @functools.cache
 def page() -> Page:
-    """Return the page, with a policy that allows only its own script and server."""
+    """Returns the page, with a content security policy that allows only its own resources."""
     text = files("atoll.watching").joinpath("page.html").read_bytes()
     sources = {
         kind: " ".join(

@@ -1,7 +1,7 @@
 """Converts the job's state, rounds, events and links to the JSON values that the page reads.
 
-Pure functions. Everything is bounded by the number of islands and by what is kept of the past.
-Numbers that are not known are null.
+All functions are pure. Their output is bounded by the number of islands and the retained history.
+Unknown numbers become null.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from atoll.membership.events import Departed, JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import LinkFigures, PeerId
 from atoll.watching.facts import Supervised
 from atoll.watching.health import Health
-from atoll.watching.history import Point, parts_of_round
+from atoll.watching.history import Point, compute_and_wait_s
 from atoll.watching.verdict import Verdict
 
 Json = dict[str, object]
-MOST_TEXT = 300
-MOST_GONE = 50
+MAX_TEXT_CHARS = 300
+MAX_DEPARTED = 50
 
 
-def known(value: float, digits: int = 6) -> float | None:
-    """Round to significant digits. Return None for NaN and infinities."""
+def rounded(value: float, digits: int = 6) -> float | None:
+    """Rounds to significant digits. Returns None for NaN and infinities."""
     return float(f"{value:.{digits}g}") if math.isfinite(value) else None
 
 
 def state(
     status: JobStatus, health: Health, *, address: str, uptime_s: float, unix_s: float
 ) -> Json:
-    """Return the job and its islands: members by rank, then those that are no members, by name.
+    """Describes the job and its islands: members by rank, then the others in order of arrival.
 
-    address: the coordinator's, for commands.
+    `address` is the coordinator's, for the commands that the page suggests.
     """
     ranks = {peer: rank for rank, peer in enumerate(status.members)}
     islands: dict[str, list[PeerStatus]] = {}
@@ -45,7 +45,7 @@ def state(
         "uptime_s": round(uptime_s, 1),
         "epoch": status.epoch,
         "round": status.round,
-        "loss": known(status.loss),
+        "loss": rounded(status.loss),
         "members": len(status.members) // shards,
         "min_islands": status.min_islands,
         "parity_failures": status.parity_failures,
@@ -55,66 +55,66 @@ def state(
             for name, peers in islands.items()
         ],
         "gone": [
-            _gone(name, status.departed.get(name), health.supervised.get(name))
+            _departed_island(name, status.departed.get(name), health.supervised.get(name))
             for name in health.lost
             if name not in islands
-        ][:MOST_GONE],
+        ][:MAX_DEPARTED],
     }
 
 
-def verdict(one: Verdict) -> Json:
-    """Return the verdict and its findings; times of day stand in texts as {Unix seconds}."""
+def verdict(value: Verdict) -> Json:
+    """Converts a verdict to JSON values. The page fills in its time placeholders."""
     return {
-        "level": one.level.value,
-        "headline": one.headline,
-        "advice": one.advice,
-        "progress": one.progress,
-        "stage": one.stage.value,
-        "stands_still": one.stands_still,
-        "until_s": one.until_s or None,
-        "rounds_due": one.rounds_due or None,
-        "wanted": one.wanted,
-        "present": one.present,
+        "level": value.level.value,
+        "headline": value.headline,
+        "advice": value.advice,
+        "progress": value.progress,
+        "stage": value.stage.value,
+        "stands_still": value.stands_still,
+        "until_s": value.until_s or None,
+        "rounds_due": value.rounds_due or None,
+        "wanted": value.wanted,
+        "present": value.present,
         "findings": [
             {
-                "kind": found.kind,
-                "level": found.level.value,
-                "text": found.text,
-                "advice": found.advice,
-                "island": found.island,
-                "since_s": round(found.since_s),
+                "kind": finding.kind,
+                "level": finding.level.value,
+                "text": finding.text,
+                "advice": finding.advice,
+                "island": finding.island,
+                "since_s": round(finding.since_s),
             }
-            for found in one.findings
+            for finding in value.findings
         ],
     }
 
 
-def _supervised(one: Supervised | None) -> Json:
-    """Return what its launcher knows of an island."""
-    if one is None:
+def _supervised(report: Supervised | None) -> Json:
+    """Returns the fields of an island that come from its launcher."""
+    if report is None:
         return {"restarts": None, "error": "", "ended_s": None}
-    return {"restarts": one.restarts, "error": one.error, "ended_s": one.ended_s or None}
+    return {"restarts": report.restarts, "error": report.error, "ended_s": report.ended_s or None}
 
 
-def _gone(name: str, end: Departed | None, one: Supervised | None) -> Json:
-    """Describe an island that is not here any more, and why."""
-    reason = "" if end is None else end.reason.value.replace("_", " ")
+def _departed_island(name: str, departed: Departed | None, report: Supervised | None) -> Json:
+    """Describes a departed island and why it left."""
+    reason = "" if departed is None else departed.reason.value.replace("_", " ")
     return {
         "name": name,
         "reason": reason,
-        "state": "" if one is None else one.state,
-        **_supervised(one),
+        "state": "" if report is None else report.state,
+        **_supervised(report),
     }
 
 
 def _island(
     name: str, peers: Sequence[PeerStatus], ranks: Mapping[PeerId, int], shards: int
 ) -> Json:
-    """Describe an island. It sums the shards' rates and takes the slowest shard's times."""
+    """Describes an island. It sums the shards' rates and takes the slowest shard's times."""
     reports = [peer.report for peer in peers if peer.report is not None]
     first = peers[0]
     rank = ranks.get(first.info.id)
-    parts = [parts_of_round(report) for report in reports] or [(0.0, 0.0)]
+    parts = [compute_and_wait_s(report) for report in reports] or [(0.0, 0.0)]
     compute_s, wait_s = max(parts, key=sum)
     losses = [report.loss for report in reports if math.isfinite(report.loss)]
     phase = reports[0].phase if reports and first.state == "member" else first.state
@@ -123,10 +123,10 @@ def _island(
         "rank": None if rank is None else rank // shards,
         "state": phase if first.connected else "away",
         "round": min((report.round for report in reports), default=0),
-        "loss": known(sum(losses) / len(losses)) if losses else None,
-        "tokens_per_s": known(sum(report.tokens_per_s for report in reports), 4),
-        "compute_s": known(compute_s, 4),
-        "wait_s": known(wait_s, 4),
+        "loss": rounded(sum(losses) / len(losses)) if losses else None,
+        "tokens_per_s": rounded(sum(report.tokens_per_s for report in reports), 4),
+        "compute_s": rounded(compute_s, 4),
+        "wait_s": rounded(wait_s, 4),
         "sent_bytes": sum(report.sent_bytes for report in reports),
         "received_bytes": sum(report.received_bytes for report in reports),
         "heard_ago_s": round(max(peer.heard_ago_s for peer in peers), 1),
@@ -135,38 +135,38 @@ def _island(
 
 
 def point(one: Point) -> list[float | None]:
-    """Return [Unix time, round, loss, tokens a second, islands, validation loss]"""
+    """Returns [Unix time, round, loss, tokens per second, islands, validation loss]."""
     return [
         round(one.unix_s, 2),
         one.round,
-        known(one.loss),
-        known(one.tokens_per_s, 4),
+        rounded(one.loss),
+        rounded(one.tokens_per_s, 4),
         one.islands,
-        known(one.validation),
+        rounded(one.validation),
     ]
 
 
 def event(one: JobEvent, unix_s: float) -> Json:
-    """Convert an event to JSON values."""
+    """Converts an event to JSON values."""
     return {
         "number": one.number,
         "unix_s": round(unix_s, 2),
         "kind": one.kind,
         "island": one.island,
         "reason": one.departure.name.lower() if one.departure is not None else "",
-        "text": _plain(one)[:MOST_TEXT],
+        "text": _event_text(one)[:MAX_TEXT_CHARS],
     }
 
 
-def _plain(one: JobEvent) -> str:
-    """Return an event's message; for a view, only its members."""
-    if one.kind != "view":
-        return one.message
-    return f"training together: {one.message.partition(': ')[2]}"
+def _event_text(job_event: JobEvent) -> str:
+    """Returns an event's message; for a view, only its members."""
+    if job_event.kind != "view":
+        return job_event.message
+    return f"training together: {job_event.message.partition(': ')[2]}"
 
 
 def links(status: JobStatus, figures: Mapping[tuple[PeerId, PeerId], LinkFigures]) -> Json:
-    """Return the matrices of rates and round trips between the islands' first shards.
+    """Returns the matrices of rates and round trips between the islands' first shards.
 
     Unmeasured links are null.
     """
@@ -174,7 +174,7 @@ def links(status: JobStatus, figures: Mapping[tuple[PeerId, PeerId], LinkFigures
     ranks = {peer: rank for rank, peer in enumerate(status.members)}
     first.sort(key=lambda peer: (ranks.get(peer.info.id, math.inf), peer.info.order))
     ids = [peer.info.id for peer in first]
-    rows = [[figures.get((one, other)) for other in ids] for one in ids]
+    rows = [[figures.get((source, target)) for target in ids] for source in ids]
     return {
         "islands": [peer.info.island for peer in first],
         "rate_bytes_per_s": [_column(row, "rate_bytes_per_s") for row in rows],
@@ -183,4 +183,4 @@ def links(status: JobStatus, figures: Mapping[tuple[PeerId, PeerId], LinkFigures
 
 
 def _column(row: Iterable[LinkFigures | None], field: str) -> list[float | None]:
-    return [None if found is None else known(getattr(found, field), 3) for found in row]
+    return [None if link is None else rounded(getattr(link, field), 3) for link in row]

@@ -1,7 +1,7 @@
-"""Defines the verdict on a job's health, with which every display begins.
+"""The verdict on a job's health, which heads every display.
 
-Values only. `judge` makes a verdict of facts; it is shown by `atoll status`, `run`, `top`, the page
-and as JSON. `phrases` says how times of day stand in its texts.
+`judge` computes it. `atoll status`, `run`, `top` and the web page show it. Its texts contain the
+placeholders described in `phrases`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 
 class Level(enum.StrEnum):
-    """Grades a finding's severity."""
+    """The severity of a finding."""
 
     WELL = "well"
     NOTE = "note"
@@ -25,7 +25,7 @@ class Level(enum.StrEnum):
 
 
 class Stage(enum.StrEnum):
-    """Says where a job is in its life."""
+    """The stage of a job's lifecycle."""
 
     WAITING = "waiting"
     TRAINING = "training"
@@ -42,7 +42,7 @@ KINDS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """Describes one problem. `since_s` is Unix time; `advice` says what to type or do."""
+    """One problem. `since_s` is Unix time; `advice` is a command or action for the user."""
 
     kind: str
     level: Level
@@ -54,7 +54,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """Sums up a job's health. `findings` has the worst first; `progress` is one line."""
+    """A summary of a job's health. `findings` is sorted worst first; `progress` is one line."""
 
     level: Level
     headline: str
@@ -64,8 +64,8 @@ class Verdict:
     stands_still: bool = False
     findings: tuple[Finding, ...] = ()
     until_s: float = 0.0
-    """Estimates the job's end in Unix time; 0 means unknown."""
+    """The job's estimated end in Unix time, or 0 if it is unknown."""
     rounds_due: int = 0
     wanted: int = 0
     present: int = 0
-    """Counts the wanted islands that are members."""
+    """How many of the `wanted` islands are members."""

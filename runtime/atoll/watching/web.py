@@ -1,10 +1,10 @@
-"""Serves a few paths over HTTP, for GET only.
+"""A small GET-only HTTP server for the job's page and metrics.
 
-Beyond loopback it speaks TLS 1.3 with certificates of the job from both sides, or it does not
-listen: who may look at a job is who belongs to it. A name in the Host header that is not this
-machine's is refused, or a web page from elsewhere could read it through the visitor's browser.
+On any address but loopback it requires mutual TLS 1.3 with the job's certificates. On loopback it
+rejects foreign Host headers, which stops other sites from reading it through the user's browser
+(DNS rebinding).
 
-Threads: one accepts, one serves each connection, up to a bound.
+One thread accepts connections, and each connection gets its own thread, up to a limit.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ logger = logging.getLogger(__name__)
 
 CONNECTIONS = 64
 """Further simultaneous connections are refused."""
-PATIENCE_S = 20.0
+CLIENT_TIMEOUT_S = 20.0
 """A client gets this long to send a request or to accept data."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Page:
-    """Holds a response, as bytes or as a stream."""
+    """A response. `kind` is its content type, and `body` is bytes or a stream."""
 
     kind: str
     body: bytes | Iterator[bytes]
@@ -65,12 +65,17 @@ class WebServer:
         identity: Identity | None = None,
         admits: Callable[[bytes], bool] = lambda der: True,
     ) -> int:
-        """Returns the port. identity: with which it shows itself beyond loopback; admits: whom it
-        serves there, of those whose certificates (DER) the job's authority has signed.
+        """Starts serving and returns the bound port.
 
-        Raises ConfigError when the address cannot be used, or is not for everybody to see.
+        Args:
+            identity: The server's certificate, required unless `host` is loopback.
+            admits: Decides whether to serve a TLS client, given its DER certificate, which the
+                job's authority has signed.
+
+        Raises:
+            ConfigError: The address is unavailable, or needs an identity and none was given.
         """
-        secure = None
+        tls = None
         if not is_loopback(host):
             if identity is None:
                 raise ConfigError(
@@ -78,9 +83,9 @@ class WebServer:
                     "use 127.0.0.1 (and ssh -L to look at it from elsewhere), or certificates "
                     "(docs/security.md)"
                 )
-            secure = tls_context(identity)
+            tls = tls_context(identity)
         try:
-            self._server = _Server(host, port, self._routes, secure, admits)
+            self._server = _Server(host, port, self._routes, tls, admits)
         except OSError as error:
             raise ConfigError(
                 f"metrics on {host}:{port}: {error.strerror or error}; choose another port, or 0 "
@@ -96,7 +101,7 @@ class WebServer:
         return self.port
 
     def close(self) -> None:
-        """Ends it; idempotent. Streams end when their sources do."""
+        """Stops the server. Idempotent. Open streams end when their sources do."""
         server, self._server = self._server, None
         if server is not None and self._thread is not None:
             server.shutdown()
@@ -105,7 +110,7 @@ class WebServer:
 
 
 def tls_context(identity: Identity) -> ssl.SSLContext:
-    """Return a server context that requires a certificate of the job. Raises ConfigError."""
+    """Returns a server context that requires a certificate of the job. Raises ConfigError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
@@ -124,19 +129,19 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         host: str,
         port: int,
         routes: Routes,
-        secure: ssl.SSLContext | None,
+        tls: ssl.SSLContext | None,
         admits: Callable[[bytes], bool],
     ) -> None:
         self._admits = admits
         self.routes = routes
-        self.secure = secure
+        self.tls = tls
         self.is_local = is_loopback(host)
-        self._room = threading.BoundedSemaphore(CONNECTIONS)
+        self._connection_limit = threading.BoundedSemaphore(CONNECTIONS)
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host.strip("[]"), port), _Handler)
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        if self._room.acquire(blocking=False):
+        if self._connection_limit.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
@@ -145,15 +150,15 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._room.release()
+            self._connection_limit.release()
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        request.settimeout(PATIENCE_S)
+        request.settimeout(CLIENT_TIMEOUT_S)
         with contextlib.suppress(OSError):  # A client's broken connection is not an error here.
-            if self.secure is None:
+            if self.tls is None:
                 super().finish_request(request, client_address)
                 return
-            with self.secure.wrap_socket(request, server_side=True) as secured:
+            with self.tls.wrap_socket(request, server_side=True) as secured:
                 if self._admits(secured.getpeercert(binary_form=True) or b""):
                     super().finish_request(secured, client_address)
 
@@ -163,10 +168,10 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
     server_version = "atoll"
     sys_version = ""
-    timeout = PATIENCE_S
+    timeout = CLIENT_TIMEOUT_S
 
     def do_GET(self) -> None:
-        if self.server.is_local and not _is_ours(self.headers.get("Host", "")):
+        if self.server.is_local and not _is_loopback_host(self.headers.get("Host", "")):
             self.send_error(421, "this server answers to localhost alone")
             return
         route = self.server.routes.get(urlsplit(self.path).path)
@@ -196,8 +201,8 @@ class _Handler(BaseHTTPRequestHandler):
         logger.debug(format, *args)
 
 
-def _is_ours(host: str) -> bool:
-    """Return whether a Host header names this machine: localhost, or an address of loopback."""
+def _is_loopback_host(host: str) -> bool:
+    """Returns whether a Host header is localhost or a loopback address."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
     except ValueError:

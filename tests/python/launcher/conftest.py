@@ -1,7 +1,8 @@
-"""What tests of the launcher start, and leave none of."""
+"""Fixtures that run the command line and clean up the processes that it starts."""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -9,13 +10,14 @@ from typing import Any
 import pytest
 
 from atoll.pb import control_pb2 as pb
+from atoll_launcher.main import main
 from fake_coordinator import FakeCoordinator
 from launched import Launch, Launcher
 
 
 @pytest.fixture
 def launch(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Launch]:
-    """Start `atoll` with arguments; the first is the command."""
+    """Starts `atoll` with arguments; the first is the command."""
     launchers: list[Launcher] = []
 
     def start(*arguments: str, **options: Any) -> Launcher:
@@ -31,20 +33,46 @@ def launch(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Launch]:
 
 
 @pytest.fixture
+def run_cli(capsys):
+    """Runs `atoll` in this process, and returns its exit code, stdout and stderr."""
+    return lambda *arguments: (main([*map(str, arguments)]), *capsys.readouterr())
+
+
+@pytest.fixture
+def usage_error(run_cli):
+    """Asserts that a command fails with exit code 2 and a one-line error, and returns that line."""
+
+    def run(*arguments):
+        code, out, err = run_cli(*arguments)
+        assert (code, out, err.count("\n")) == (2, "", 1)
+        assert err.startswith("atoll: ")
+        return err
+
+    return run
+
+
+@pytest.fixture
+def join(launch, coordinator):
+    """Starts `atoll run --join` against the fake coordinator."""
+    return functools.partial(launch, "run", "--join", coordinator.address)
+
+
+@pytest.fixture
 def coordinator() -> Iterator[FakeCoordinator]:
-    """A coordinator of job `lagoon` without any islands. Scripts of these tests need not join: it
-    says of island-1 to island-9 that they did, and have left."""
+    """A fake coordinator of job `lagoon`. It lists island-1 to island-9 as finished, so that
+    scripts need not call atoll.join()."""
     fake = FakeCoordinator()
     fake.status.epoch = 1
     for number in range(1, 10):
         fake.status.departed.add(island=f"island-{number}", reason=pb.DEPARTURE_FINISHED)
+    fake.say(kind="view", epoch=1)  # A joining launcher would wait 1.5 s for a first event.
     yield fake
     fake.close()
 
 
 @pytest.fixture
 def script(tmp_path: Path) -> Callable[[str], str]:
-    """Write a script and return its path."""
+    """Writes a script and returns its path."""
 
     def write(text: str) -> str:
         path = tmp_path / "script.py"

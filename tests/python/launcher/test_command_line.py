@@ -26,12 +26,6 @@ from fake_coordinator import FakeCoordinator
 from ports import free_port
 
 
-def run_main(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = main(list(arguments))
-    captured = capsys.readouterr()
-    return code, captured.out, captured.err
-
-
 @pytest.fixture
 def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.chdir(tmp_path)
@@ -79,85 +73,69 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     ],
 )
 def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str],
-    message: str,
-    script: str,
-    tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
+    arguments: list[str], message: str, script: str, tmp_path: Path, usage_error
 ) -> None:
     (tmp_path / "folder").mkdir()
     (tmp_path / "bad.toml").write_text("[run]\nisles = 3\n")
     (tmp_path / "own.toml").write_text("[session]\njob = 'x'\n")
-    code, out, err = run_main(capsys, "run", *arguments)
-    assert (code, out) == (2, "")
-    assert err.startswith("atoll: ")
-    assert message in err
-    assert err.count("\n") == 1
+    assert message in usage_error("run", *arguments)
     assert not (tmp_path / ".atoll").exists()
 
 
-def test_an_unknown_command_is_answered_with_the_nearest(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    code, _, err = run_main(capsys, "statsu")
+def test_an_unknown_command_is_answered_with_the_nearest(run_cli) -> None:
+    code, _, err = run_cli("statsu")
     assert (code, err.count("\n")) == (2, 1)
     assert "status" in err
 
 
 @pytest.mark.parametrize("option", ["--listen", "--metrics-port"])
-def test_a_port_in_use_is_known_before_the_start(
-    option: str, script: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_port_in_use_is_known_before_the_start(option: str, script: str, run_cli) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         value = f"127.0.0.1:{port}" if option == "--listen" else str(port)
-        code, _, err = run_main(capsys, "run", "--standalone", option, value, script)
+        code, _, err = run_cli("run", "--standalone", option, value, script)
     assert code == 2
     assert f"cannot listen on 127.0.0.1:{port}: address already in use" in err
     assert option in err
 
 
 def test_fork_support_of_grpc_is_refused(
-    script: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    script: str, monkeypatch: pytest.MonkeyPatch, run_cli
 ) -> None:
     monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "1")
-    code, _, err = run_main(capsys, "run", "--standalone", script)
+    code, _, err = run_cli("run", "--standalone", script)
     assert code == 2
     assert "unset GRPC_ENABLE_FORK_SUPPORT" in err
 
 
 @pytest.mark.parametrize("command", [["status"], ["run", "--join"]])
-def test_a_coordinator_that_is_not_there(
-    command: list[str], script: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_missing_coordinator_gives_exit_code_3(command: list[str], script: str, run_cli) -> None:
     address = f"127.0.0.1:{free_port()}"
     rest = [script] if "run" in command else []
-    code, _, err = run_main(capsys, *command, address, *rest)
+    code, _, err = run_cli(*command, address, *rest)
     assert code == 3
     *findings, last = err.splitlines()
     assert last.startswith(f"atoll: no coordinator at {address}: check the address")
-    assert len(findings) == (2 if "run" in command else 0)  # of the doctor, and what to do
+    assert len(findings) == (2 if "run" in command else 0)  # the doctor's finding and advice
+    if findings:
+        assert f"fail  port                  {address}: Connection refused" in findings
 
 
-def test_a_server_that_is_no_coordinator(capsys, monkeypatch) -> None:
+def test_a_silent_server_gives_exit_code_3(monkeypatch, run_cli) -> None:
     monkeypatch.setattr("atoll_launcher.watch.observer.CALL_TIMEOUT_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        code, _, err = run_main(capsys, "status", f"127.0.0.1:{silent.getsockname()[1]}")
+        code, _, err = run_cli("status", f"127.0.0.1:{silent.getsockname()[1]}")
     assert code == 3
     assert err.count("\n") == 1
 
 
-def test_another_job_is_not_joined(
-    script: str, coordinator: FakeCoordinator, capsys: pytest.CaptureFixture[str]
-) -> None:
-    code, _, err = run_main(capsys, "run", "--join", coordinator.address, "--job", "reef", script)
+def test_another_job_is_not_joined(script: str, coordinator: FakeCoordinator, run_cli) -> None:
+    code, _, err = run_cli("run", "--join", coordinator.address, "--job", "reef", script)
     assert code == 3
     assert "runs job 'lagoon', not 'reef'" in err
 
 
-def test_status_as_table_and_as_json(
-    coordinator: FakeCoordinator, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_status_as_table_and_as_json(coordinator: FakeCoordinator, run_cli) -> None:
     peer = pb.PeerStatus(
         info=pb.PeerInfo(id=b"\1" * 16, island="island-0", order=1),
         state="member",
@@ -167,19 +145,19 @@ def test_status_as_table_and_as_json(
     coordinator.status.MergeFrom(
         pb.StatusReply(epoch=2, round=7, loss=float("nan"), members=[b"\1" * 16], peers=[peer])
     )
-    code, out, err = run_main(capsys, "status", coordinator.address)
+    code, out, err = run_cli("status", coordinator.address)
     assert (code, err) == (0, "")
     assert "job lagoon" in out
     assert "island-0     0  training      7  2.500      9.1k" in out
 
-    code, out, _ = run_main(capsys, "status", coordinator.address, "--json")
+    code, out, _ = run_cli("status", coordinator.address, "--json")
     status = json.loads(out)
     assert (code, status["epoch"], status["loss"]) == (0, 2, None)
     assert status["peers"][0]["report"]["round"] == 7
 
 
-def test_status_begins_with_what_is_wrong_and_exits_with_a_code_of_its_own(
-    coordinator: FakeCoordinator, capsys: pytest.CaptureFixture[str]
+def test_status_of_a_stalled_job_shows_the_verdict_and_exits_with_7(
+    coordinator: FakeCoordinator, run_cli
 ) -> None:
     finding = pb.Finding(kind="still", level="alarm", text="No round for 70 s", advice="x")
     coordinator.status.verdict.CopyFrom(
@@ -194,7 +172,7 @@ def test_status_begins_with_what_is_wrong_and_exits_with_a_code_of_its_own(
     )
     gone = pb.SupervisedIsland(island="island-9", error="ValueError: bad", ended_s=1)
     coordinator.status.supervised.append(gone)
-    code, out, _ = run_main(capsys, "status", coordinator.address)
+    code, out, _ = run_cli("status", coordinator.address)
     assert code == 7
     assert out.splitlines()[:4] == [
         "No round for 70 s",
@@ -203,12 +181,12 @@ def test_status_begins_with_what_is_wrong_and_exits_with_a_code_of_its_own(
         "Round 5 of 40",
     ]
     assert re.search(r"island-9 left .* ago \(finished\): ValueError: bad", out)
-    code, out, _ = run_main(capsys, "status", coordinator.address, "--json")
+    code, out, _ = run_cli("status", coordinator.address, "--json")
     assert (code, json.loads(out)["verdict"]["findings"][0]["kind"]) == (7, "still")
 
 
 def test_status_shows_an_island_of_several_shards_once(
-    coordinator: FakeCoordinator, capsys: pytest.CaptureFixture[str]
+    coordinator: FakeCoordinator, run_cli
 ) -> None:
     def shard(number: int, island: int, state: str) -> pb.PeerStatus:
         ident = bytes([number]) * 16
@@ -221,12 +199,12 @@ def test_status_shows_an_island_of_several_shards_once(
     coordinator.status.MergeFrom(
         pb.StatusReply(epoch=2, round=7, shards=2, members=members, peers=peers)
     )
-    code, out, err = run_main(capsys, "status", coordinator.address)
+    code, out, err = run_cli("status", coordinator.address)
     assert (code, err) == (0, "")
     assert "island-0     0  training (2 of 2 shards)        7" in out
     assert ":9000 :9001" in out
     assert "island-1     -  registered (1 of 2 shards)" in out
-    _, out, _ = run_main(capsys, "status", coordinator.address, "--json")
+    _, out, _ = run_cli("status", coordinator.address, "--json")
     assert json.loads(out)["islands"] == [
         {"island": "island-0", "rank": 0, "shards": {"0": "member", "1": "member"}},
         {"island": "island-1", "rank": None, "shards": {"0": "registered"}},
@@ -234,13 +212,13 @@ def test_status_shows_an_island_of_several_shards_once(
 
 
 def test_config_show_prints_origins(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_cli
 ) -> None:
     file = tmp_path / "a.toml"
     file.write_text("[run]\nislands = 3\n[session]\nsilence_s = 2.5\n")
     monkeypatch.setenv("ATOLL_MAX_RESTARTS", "7")
     monkeypatch.setenv("ATOLL_MAX_RESTART", "8")
-    code, out, err = run_main(capsys, "config", "show", "--config", str(file))
+    code, out, err = run_cli("config", "show", "--config", str(file))
     lines = [" ".join(line.split()) for line in out.splitlines()]
     assert code == 0
     assert f"islands = 3 # {file} [run]" in lines
@@ -260,8 +238,8 @@ def test_session_settings_of_the_file_reach_the_islands_unless_the_environment_h
     assert settings.session.value.connections == 4
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, _ = run_main(capsys, "version")
+def test_version(run_cli) -> None:
+    code, out, _ = run_cli("version")
     assert code == 0
     assert out.startswith("atoll ")
 
@@ -313,24 +291,24 @@ def test_log_folders_of_the_same_second_differ(
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_script_that_cannot_be_read(script: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreadable_script_is_a_usage_error(script: str, run_cli) -> None:
     Path(script).chmod(0)
-    code, _, err = run_main(capsys, "run", "--standalone", script)
+    code, _, err = run_cli("run", "--standalone", script)
     assert code == 2
     assert "script cannot be read" in err
 
 
-def test_every_command_has_a_purpose_and_an_example_that_parses(capsys):
+def test_every_command_has_a_purpose_and_an_example_that_parses(run_cli):
     assert sorted(name for group in PURPOSES.values() for name in group) == sorted(cli.commands)
     for name, command in cli.commands.items():
         for path in [f"{name} {sub}" for sub in getattr(command, "commands", ())] or [name]:
-            assert f"Example:\n    atoll {path}" in run_main(capsys, *path.split(), "--help")[1]
+            assert f"Example:\n    atoll {path}" in run_cli(*path.split(), "--help")[1]
     for example in EXAMPLES:
         command, words = cli, shlex.split(example.partition(">")[0])
         while isinstance(command, click.Group):
             command = command.commands[words.pop(0)]
         command.make_context(command.name, words)
-    assert run_main(capsys, "--version") == run_main(capsys, "version")
+    assert run_cli("--version") == run_cli("version")
 
 
 def test_the_shell_completes_names_of_islands(coordinator, capsys, monkeypatch):
@@ -344,11 +322,11 @@ def test_the_shell_completes_names_of_islands(coordinator, capsys, monkeypatch):
     assert capsys.readouterr().out.split() == ["plain,palm", "plain,papaya"]
 
 
-def test_brackets_in_names_stay_text(coordinator, capsys):
+def test_brackets_in_names_stay_text(coordinator, run_cli):
     coordinator.status.job = "[/job]"
     coordinator.status.peers.add().info.island = "[red]palm"
     coordinator.status.verdict.headline = "KeyError: {7} {99999999999999999999}"
-    out = run_main(capsys, "status", coordinator.address)[1]
+    out = run_cli("status", coordinator.address)[1]
     assert all(text in out for text in ("[/job]", "[red]palm", coordinator.status.verdict.headline))
 
 

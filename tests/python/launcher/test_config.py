@@ -23,7 +23,7 @@ from atoll.config import (
 from atoll.errors import ConfigError
 from atoll.session.client import make_client, usual_link_threads
 from atoll_launcher.islands.run import threads_of
-from atoll_launcher.settings import RunSettings, reached_at
+from atoll_launcher.settings import RunSettings, advertise_variables
 from atoll_launcher.trust.commands import token_of
 
 
@@ -192,16 +192,16 @@ def test_session_settings(caplog: pytest.LogCaptureFixture) -> None:
         ({"CONNECTIONS": "0"}, "connections = '0' (from ATOLL_CONNECTIONS): must be at least 1"),
     ],
 )
-def test_times_of_links_that_make_no_sense_are_one_line(env: dict[str, str], message: str) -> None:
+def test_invalid_session_settings_give_one_line(env: dict[str, str], message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         session_settings({}, {f"ATOLL_{name}": value for name, value in env.items()})
     assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_what_the_settings_say_of_links_reaches_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
-    made: list[dict[str, object]] = []
-    monkeypatch.setattr("atoll._core.Engine", lambda **options: made.append(options))
+def test_link_settings_reach_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    engines: list[dict[str, object]] = []
+    monkeypatch.setattr("atoll._core.Engine", lambda **options: engines.append(options))
     env = {
         "ATOLL_CONNECTIONS": "3",
         "ATOLL_HEARTBEAT_S": "0.25",
@@ -225,9 +225,9 @@ def test_what_the_settings_say_of_links_reaches_the_engine(monkeypatch: pytest.M
         )
         factory(b"p" * 16, b"s" * 32)  # type: ignore[operator]
     names = [name.removeprefix("ATOLL_").lower() for name in env]
-    assert [made[0][name] for name in names] == [3, 0.25, 2.0, 0.75, 7.0, 6.0, 0.0, "cubic"]
-    assert [made[1][name] for name in names] == [0, 0.5, 5.0, 1.0, 10.0, 5.0, 15.0, ""]
-    assert [one["threads"] for one in made] == [6, 5]
+    assert [engines[0][name] for name in names] == [3, 0.25, 2.0, 0.75, 7.0, 6.0, 0.0, "cubic"]
+    assert [engines[1][name] for name in names] == [0, 0.5, 5.0, 1.0, 10.0, 5.0, 15.0, ""]
+    assert [one["threads"] for one in engines] == [6, 5]
 
 
 @pytest.mark.parametrize(
@@ -240,17 +240,17 @@ def test_links_have_half_of_the_processors_among_an_islands_processes(
     assert usual_link_threads({"LOCAL_WORLD_SIZE": processes}, processors) == threads
 
 
-def test_advertise_says_where_islands_listen_and_are_dialled() -> None:
-    assert reached_at("a.example,10.0.0.7", "127.0.0.1") == {
+def test_advertise_sets_the_advertised_and_bind_hosts() -> None:
+    assert advertise_variables("a.example,10.0.0.7", "127.0.0.1") == {
         "ATOLL_ADVERTISE_HOST": "a.example,10.0.0.7",
         "ATOLL_BIND_HOST": "0.0.0.0",
     }
-    assert reached_at("2001:db8::7", "127.0.0.1")["ATOLL_BIND_HOST"] == "::"
-    # Where they listen on purpose, and where nobody else is meant, that stays.
-    assert reached_at("a.example", "10.0.0.7") == {"ATOLL_ADVERTISE_HOST": "a.example"}
-    assert reached_at("127.0.0.1", "127.0.0.1") == {"ATOLL_ADVERTISE_HOST": "127.0.0.1"}
+    assert advertise_variables("2001:db8::7", "127.0.0.1")["ATOLL_BIND_HOST"] == "::"
+    # The bind host is kept if it was set explicitly, or if only loopback is advertised.
+    assert advertise_variables("a.example", "10.0.0.7") == {"ATOLL_ADVERTISE_HOST": "a.example"}
+    assert advertise_variables("127.0.0.1", "127.0.0.1") == {"ATOLL_ADVERTISE_HOST": "127.0.0.1"}
     with pytest.raises(ConfigError, match="--advertise 'a b': expected HOST or HOST,HOST"):
-        reached_at("a b", "127.0.0.1")
+        advertise_variables("a b", "127.0.0.1")
 
 
 def test_a_token_comes_in_a_file_or_by_standard_input(

@@ -1,4 +1,4 @@
-"""`atoll coordinator`: a coordinator by itself, and what it is told wrongly."""
+"""`atoll coordinator`: running a separate coordinator, and its usage errors."""
 
 from __future__ import annotations
 
@@ -12,32 +12,26 @@ from click.testing import CliRunner
 
 from atoll_launcher import exit_codes
 from atoll_launcher.main import cli, main
+from launched import atoll
 from ports import free_port
 
 ATOLL = [sys.executable, "-m", "atoll_launcher.main"]
 
 
 @pytest.mark.processes
-def test_it_runs_shows_its_status_and_ends(tmp_path: Path) -> None:
+def test_a_coordinator_serves_status_until_sigterm(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     arguments = ["--listen", address, "--job", "reef", "--store", f"sqlite:{tmp_path}/a.db"]
     with subprocess.Popen([*ATOLL, "coordinator", *arguments], stderr=subprocess.PIPE) as process:
         try:
             assert process.stderr is not None
             assert b"job 'reef': listening" in process.stderr.readline()
-            # One that does not answer stands before it: the right one is found all the same.
-            status = subprocess.run(
-                [*ATOLL, "status", f"127.0.0.1:{free_port()},{address}"],
-                capture_output=True,
-                text=True,
-                timeout=60,
-                check=True,
-            )
+            # The coordinator is found even though the first address does not answer.
+            status = atoll("status", f"127.0.0.1:{free_port()},{address}")
+            assert status.returncode == 0
             assert "job reef" in status.stdout
             assert "no islands yet" in status.stdout
-            again = subprocess.run(
-                [*ATOLL, "coordinator", *arguments], capture_output=True, text=True, timeout=60
-            )
+            again = atoll("coordinator", *arguments)
             assert again.returncode == exit_codes.USAGE
             assert "another coordinator has it open" in again.stderr
             process.send_signal(signal.SIGTERM)
@@ -59,7 +53,7 @@ def test_it_runs_shows_its_status_and_ends(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_is_wrong_is_one_line(
+def test_invalid_options_give_one_line(
     arguments: list[str], problem: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["coordinator", *arguments]) == exit_codes.USAGE
@@ -68,7 +62,7 @@ def test_what_is_wrong_is_one_line(
     assert problem in lines[-1]
 
 
-def test_nobody_at_any_address_is_one_line(capsys, monkeypatch) -> None:
+def test_status_fails_if_no_address_answers(capsys, monkeypatch) -> None:
     for limit in ("CALL_TIMEOUT_S", "ELECTION_S"):
         monkeypatch.setattr(f"atoll_launcher.watch.observer.{limit}", 0.3)
     addresses = f"127.0.0.1:{free_port()},127.0.0.1:{free_port()}"

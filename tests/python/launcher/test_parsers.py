@@ -1,7 +1,7 @@
 """Properties of everything that the launcher parses. These tests open no connection.
 
-Valid input means what it says; any other input is accepted or refused with a message, and never
-raises another error.
+Valid input parses to the expected value. Any other input is accepted or refused with a message, and
+never raises an unexpected exception.
 """
 
 import contextlib
@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from atoll.config import parse_addresses, variables
 from atoll.errors import MisuseError
 from atoll.trust import tokens
-from atoll.watching.phrases import localized
+from atoll.watching.phrases import fill_times
 from atoll_launcher.islands import traces
-from atoll_launcher.islands.accelerators import Accelerator, chosen
+from atoll_launcher.islands.accelerators import Accelerator, select_visible
 from atoll_launcher.islands.spot import parse_spot
 from atoll_launcher.measure.bench_request import parse_size, shown_size
 from atoll_launcher.outlets.targets import parse_track, webhook_of
@@ -67,8 +67,8 @@ TEXTS = [
     ("tensorboard:runs,wandb", parse_track, ValueError),
     ("http://127.0.0.1:1/a", webhook_of, ValueError),
     (tokens.encode(TOKEN, b"k"), tokens.read, tokens.TokenRefused),
-    ("0,1", partial(chosen, [Accelerator(id="0", name="GPU-a")]), ()),
-    (TRACE, lambda text: localized(traces.error_line(text.split("\n")), 0), ()),
+    ("0,1", partial(select_visible, [Accelerator(id="0", name="GPU-a")]), ()),
+    (TRACE, lambda text: fill_times(traces.error_line(text.split("\n")), 0), ()),
 ]
 FILES = {
     "job.toml": (
@@ -106,7 +106,7 @@ class MemoryFile(PosixPath):
 
 
 def mistyped(text):
-    """Yield the text with each word and number replaced by each odd value."""
+    """Yields the text with each word and number replaced by each odd value."""
     for word in list(re.finditer(r"\d+|[^\W\d]+", text))[:40]:
         for odd in ODD:
             yield text[: word.start()] + odd + text[word.end() :]
@@ -147,7 +147,7 @@ def test_random_input_is_accepted_or_refused(text, data, at, variable):
 
 
 @given(st.integers(1, 99_999))
-def test_numbers_mean_what_they_say(number):
+def test_numbers_with_units_parse_exactly(number):
     assert units.parse_count("", f"{number / 100}B") == number * 10**7
     assert units.parse_rate("", f"{number} Mbit/s") == number * 125_000
     assert units.parse_duration("", f" {number}min") == number * 60

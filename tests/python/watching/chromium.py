@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-PATIENCE_S = 100.0
+TIMEOUT_S = 100.0
 
 
 def installed() -> bool:
@@ -51,7 +51,7 @@ class Chromium:
         self._buffer = b""
         self._number = 0
         self._session = ""
-        self.complaints: list[str] = []
+        self.errors: list[str] = []
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         attached = self.call("Target.attachToTarget", targetId=target, flatten=True)
         self._session = attached["sessionId"]
@@ -59,15 +59,15 @@ class Chromium:
             self.call(f"{domain}.enable")
 
     def call(self, method: str, **arguments: Any) -> Any:
-        """The result of a command. What the page complains about meanwhile is kept."""
+        """Runs a command and returns its result. Page errors are collected in `errors`."""
         self._number += 1
         message: dict[str, Any] = {"id": self._number, "method": method, "params": arguments}
         if self._session:
             message["sessionId"] = self._session
         os.write(self._out, json.dumps(message).encode() + b"\0")
-        end = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
-            answer = self._read(end)
+            answer = self._read(deadline)
             if answer.get("id") == self._number:
                 if "error" in answer:
                     raise RuntimeError(f"{method}: {answer['error']}")
@@ -75,7 +75,7 @@ class Chromium:
             self._note(answer)
 
     def show(self, url: str, *, width: int, height: int, phone: bool = False) -> None:
-        """Goes there, in a window of that size."""
+        """Opens `url` in a window of the given size."""
         self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -86,37 +86,37 @@ class Chromium:
         # The previous page may have tried to reconnect to a server that its test has closed.
         self.call("Page.navigate", url="about:blank")
         self.until("location.href === 'about:blank'")
-        self.complaints.clear()
+        self.errors.clear()
         self.call("Page.navigate", url=url)
 
     def dark(self, wanted: bool) -> None:
-        """What the system's colours are."""
+        """Switches the emulated system color scheme."""
         value = "dark" if wanted else "light"
         features = [{"name": "prefers-color-scheme", "value": value}]
         self.call("Emulation.setEmulatedMedia", features=features)
 
-    def ask(self, expression: str) -> Any:
-        """The value of an expression of JavaScript in the page."""
-        found = self.call("Runtime.evaluate", expression=expression, returnByValue=True)
-        if "exceptionDetails" in found:
-            raise RuntimeError(f"{expression}: {found['exceptionDetails']}")
-        return found["result"].get("value")
+    def evaluate(self, expression: str) -> Any:
+        """Evaluates a JavaScript expression in the page."""
+        reply = self.call("Runtime.evaluate", expression=expression, returnByValue=True)
+        if "exceptionDetails" in reply:
+            raise RuntimeError(f"{expression}: {reply['exceptionDetails']}")
+        return reply["result"].get("value")
 
     def until(self, expression: str) -> None:
-        """Waits until it is true; raises TimeoutError after a while."""
-        end = time.monotonic() + PATIENCE_S
-        while not self.ask(expression):
-            if time.monotonic() > end:
-                shown = self.ask("document.body.innerText.slice(0, 400)")
+        """Waits until a JavaScript expression is true. Raises TimeoutError."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while not self.evaluate(expression):
+            if time.monotonic() > deadline:
+                shown = self.evaluate("document.body.innerText.slice(0, 400)")
                 raise TimeoutError(f"never true: {expression}; the page says: {shown}")
             time.sleep(0.05)
 
-    def picture(self, path: Path) -> bytes:
-        """A screenshot of the whole page, as PNG."""
+    def screenshot(self, path: Path) -> bytes:
+        """Saves a PNG screenshot of the whole page, and returns it."""
         size = self.call("Page.getLayoutMetrics")["cssContentSize"]
         clip = {"x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1}
-        found = self.call("Page.captureScreenshot", captureBeyondViewport=True, clip=clip)
-        data = base64.b64decode(found["data"])
+        reply = self.call("Page.captureScreenshot", captureBeyondViewport=True, clip=clip)
+        data = base64.b64decode(reply["data"])
         path.write_bytes(data)
         return data
 
@@ -127,9 +127,9 @@ class Chromium:
         os.close(self._out)
         self._log.close()
 
-    def _read(self, end: float) -> dict[str, Any]:
+    def _read(self, deadline: float) -> dict[str, Any]:
         while b"\0" not in self._buffer:
-            ready, _, _ = select.select([self._in], [], [], max(0.0, end - time.monotonic()))
+            ready, _, _ = select.select([self._in], [], [], max(0.0, deadline - time.monotonic()))
             piece = os.read(self._in, 1 << 20) if ready else b""
             if not piece:
                 raise RuntimeError("the browser says nothing")
@@ -141,6 +141,6 @@ class Chromium:
     def _note(self, event: dict[str, Any]) -> None:
         match event.get("method"):
             case "Runtime.exceptionThrown":
-                self.complaints.append(str(event["params"]["exceptionDetails"]))
+                self.errors.append(str(event["params"]["exceptionDetails"]))
             case "Log.entryAdded" if event["params"]["entry"]["level"] == "error":
-                self.complaints.append(event["params"]["entry"]["text"])
+                self.errors.append(event["params"]["entry"]["text"])

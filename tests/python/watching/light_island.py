@@ -1,4 +1,4 @@
-"""An island that does nothing but meet the others: it is there in a moment, without torch."""
+"""An island that only runs barriers. It starts quickly because it does not import torch."""
 
 from __future__ import annotations
 

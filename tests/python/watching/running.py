@@ -1,4 +1,4 @@
-"""A real job to look at: a coordinator and islands in processes of their own, on loopback."""
+"""A real job to monitor: a coordinator and islands in separate processes on loopback."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class RunningJob:
         return f"http://127.0.0.1:{self.http}"
 
     def join(self, name: str, *, light: bool = False, more: Mapping[str, str] = NONE) -> None:
-        """light: an island that trains nothing. more: variables, without ATOLL_."""
+        """Starts an island. A `light` one does not train; `more` adds ATOLL_* variables."""
         chosen = {
             "COORDINATOR": self.address,
             "JOB": "reef",
@@ -77,7 +77,7 @@ class RunningJob:
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
     def views(self) -> list[str]:
-        """What the coordinator has said of views."""
+        """Returns the coordinator's log lines about views."""
         return re.findall(r"view \d+ \(.*", self.log("coordinator"))
 
     def close(self) -> None:

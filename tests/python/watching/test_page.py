@@ -10,7 +10,7 @@ from pathlib import Path
 
 import chromium
 import pytest
-from made_up import MadeUpJob
+from fake_job import FakeJob
 from prometheus_client import CollectorRegistry
 from running import RunningJob, until
 
@@ -44,11 +44,11 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[chromium.Chrom
     running.close()
 
 
-class Shown:
-    """A made-up job behind the real server."""
+class ServedJob:
+    """A simulated job behind the real server."""
 
     def __init__(self, islands: int, rounds: int, *, churn: bool = True) -> None:
-        self.job = MadeUpJob(islands, churn=churn)
+        self.job = FakeJob(islands, churn=churn)
         self.serve(0)
         self.job.play(self.overview, rounds)
 
@@ -67,21 +67,21 @@ class Shown:
 
 
 @pytest.fixture
-def few() -> Iterator[Shown]:
-    shown = Shown(9, 140)
-    yield shown
-    shown.close()
+def few() -> Iterator[ServedJob]:
+    served = ServedJob(9, 140)
+    yield served
+    served.close()
 
 
 @pytest.fixture
-def many() -> Iterator[Shown]:
-    shown = Shown(100, 140)
-    yield shown
-    shown.close()
+def many() -> Iterator[ServedJob]:
+    served = ServedJob(100, 140)
+    yield served
+    served.close()
 
 
 def check_picture(png: bytes, width: int) -> None:
-    """It is as wide as asked for, and not one colour."""
+    """Checks that a screenshot has the requested width and is not blank."""
     assert struct.unpack(">I", png[16:20])[0] == width
     assert len(png) > 40_000
 
@@ -100,139 +100,142 @@ SMALLEST_TEXT = """(() => {
 })()"""
 
 
-def fits(browser: chromium.Chromium) -> None:
-    """Nothing sticks out sideways, nobody has to zoom, and the browser has nothing to say."""
-    assert browser.ask("document.documentElement.scrollWidth <= window.innerWidth")
-    assert browser.ask(SMALLEST_TEXT) >= 11
-    assert browser.complaints == []
+def check_layout(browser: chromium.Chromium) -> None:
+    """Checks that the page has no horizontal overflow, no tiny text and no console errors."""
+    assert browser.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
+    assert browser.evaluate(SMALLEST_TEXT) >= 11
+    assert browser.errors == []
 
 
 def islands(number: int) -> str:
-    """True when the page is live and shows so many."""
+    """Returns an expression that is true when the page is live and shows `number` islands."""
     return f"{LIVE} && document.querySelectorAll('#ring .node').length === {number}"
 
 
-def test_a_job_on_a_desktop(browser: chromium.Chromium, few: Shown) -> None:
+def test_a_job_on_a_desktop(browser: chromium.Chromium, few: ServedJob) -> None:
     browser.show(few.url, **DESKTOP)
     browser.until(islands(9))
-    assert browser.ask("document.title").startswith("reef-125m: round 140, loss")
-    colors = browser.ask(
+    assert browser.evaluate("document.title").startswith("reef-125m: round 140, loss")
+    colors = browser.evaluate(
         "new Set([...document.querySelectorAll('#ring .link')].map(e => e.style.stroke)).size"
     )
     assert colors >= 3
-    assert browser.ask("document.querySelectorAll('#events li[data-kind=left]').length") >= 3
-    assert browser.ask("document.querySelector('#loss path[d]').getTotalLength() > 400")
-    check_picture(browser.picture(PICTURES / "desktop.png"), 1400)
-    fits(browser)
+    assert browser.evaluate("document.querySelectorAll('#events li[data-kind=left]').length") >= 3
+    assert browser.evaluate("document.querySelector('#loss path[d]').getTotalLength() > 400")
+    check_picture(browser.screenshot(PICTURES / "desktop.png"), 1400)
+    check_layout(browser)
     browser.dark(True)
-    check_picture(browser.picture(PICTURES / "desktop-dark.png"), 1400)
+    check_picture(browser.screenshot(PICTURES / "desktop-dark.png"), 1400)
     browser.dark(False)
 
 
-def test_an_island_shows_its_links(browser: chromium.Chromium, few: Shown) -> None:
+def test_an_island_shows_its_links(browser: chromium.Chromium, few: ServedJob) -> None:
     browser.show(few.url, **DESKTOP)
     browser.until(islands(9))
-    browser.ask(
+    browser.evaluate(
         "document.querySelector('#ring .node[data-island=attic-8]')"
         ".dispatchEvent(new MouseEvent('click'))"
     )
-    assert browser.ask("document.querySelector('#chosen').innerText").startswith("attic-8: slowest")
+    assert browser.evaluate("document.querySelector('#chosen').innerText").startswith(
+        "attic-8: slowest"
+    )
 
 
-def test_a_job_on_a_phone(browser: chromium.Chromium, few: Shown) -> None:
+def test_a_job_on_a_phone(browser: chromium.Chromium, few: ServedJob) -> None:
     browser.show(few.url, width=390, height=844, phone=True)
     browser.until(islands(9))
-    check_picture(browser.picture(PICTURES / "phone.png"), 780)
-    fits(browser)
+    check_picture(browser.screenshot(PICTURES / "phone.png"), 780)
+    check_layout(browser)
 
 
-def slow(shown: Shown) -> None:
-    shown.job.slow_down(2)
-    shown.job.play(shown.overview, 5)
+def slow(served: ServedJob) -> None:
+    served.job.slow_down(2)
+    served.job.play(served.overview, 5)
 
 
-def all_lost(shown: Shown) -> None:
+def all_lost(served: ServedJob) -> None:
     for number in range(4):
-        shown.job.lose(shown.overview, number, "RuntimeError: no data", seconds=60)
+        served.job.lose(served.overview, number, "RuntimeError: no data", seconds=60)
 
 
-FAULTS: dict[str, tuple[Callable[[Shown], None], str]] = {
-    "healthy": (lambda shown: None, "Healthy: round 60 of 1000, 4 of 4 islands, done about"),
+FAULTS: dict[str, tuple[Callable[[ServedJob], None], str]] = {
+    "healthy": (lambda served: None, "Healthy: round 60 of 1000, 4 of 4 islands, done about"),
     "slow": (slow, "turin-2 is slow: it needs"),
     "hanging": (
-        lambda shown: shown.job.stand_still(shown.overview, 1, 300),
+        lambda served: served.job.stand_still(served.overview, 1, 300),
         "No round for 5 min: waits for lille-1 (its script has not taken a step since",
     ),
     "lost": (
-        lambda shown: shown.job.lose(shown.overview, 1, "CUDA error: out of memory", seconds=30),
+        lambda served: served.job.lose(served.overview, 1, "CUDA error: out of memory", seconds=30),
         "lille-1 is gone since",
     ),
     "nobody": (
         all_lost,
         "Nobody trains since",
     ),
-    "finished": (lambda shown: shown.job.end(shown.overview), "Finished at"),
+    "finished": (lambda served: served.job.end(served.overview), "Finished at"),
 }
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_page_begins_with_the_verdict(browser: chromium.Chromium, fault: str) -> None:
     happens, headline = FAULTS[fault]
-    shown = Shown(4, 60, churn=False)
+    served = ServedJob(4, 60, churn=False)
     try:
-        happens(shown)
-        browser.show(shown.url, **DESKTOP)
+        happens(served)
+        browser.show(served.url, **DESKTOP)
         browser.until("document.querySelector('#verdict .head') !== null")
-        said = browser.ask("document.querySelector('#verdict .head').innerText")
-        assert said.startswith(headline)
-        browser.picture(PICTURES / f"{fault}.png")
-        browser.show(shown.url, **PHONE)
+        text = browser.evaluate("document.querySelector('#verdict .head').innerText")
+        assert text.startswith(headline)
+        browser.screenshot(PICTURES / f"{fault}.png")
+        browser.show(served.url, **PHONE)
         browser.until("document.querySelector('#verdict .head') !== null")
-        browser.picture(PICTURES / f"{fault}-phone.png")
-        fits(browser)
+        browser.screenshot(PICTURES / f"{fault}-phone.png")
+        check_layout(browser)
     finally:
-        shown.close()
+        served.close()
 
 
-def test_curves_have_values_under_the_pointer(browser: chromium.Chromium, few: Shown) -> None:
+def test_curves_have_values_under_the_pointer(browser: chromium.Chromium, few: ServedJob) -> None:
     browser.show(few.url, **DESKTOP)
     browser.until(islands(9))
     point = "{clientX: document.querySelector('#loss').getBoundingClientRect().left + 300}"
-    browser.ask(f"document.querySelector('#loss').onpointermove({point})")
-    said = browser.ask("document.querySelector('#loss-now').innerText")
-    assert re.match(r"round \d+, \d\d:\d\d:\d\d: \d\.\d+, validation \d\.\d+$", said)
+    browser.evaluate(f"document.querySelector('#loss').onpointermove({point})")
+    text = browser.evaluate("document.querySelector('#loss-now').innerText")
+    assert re.match(r"round \d+, \d\d:\d\d:\d\d: \d\.\d+, validation \d\.\d+$", text)
 
 
-def test_a_hundred_islands(browser: chromium.Chromium, many: Shown) -> None:
+def test_a_hundred_islands(browser: chromium.Chromium, many: ServedJob) -> None:
     browser.show(many.url, **DESKTOP)
     browser.until(f"{LIVE} && document.querySelectorAll('#islands tr').length === 100")
-    assert browser.ask("document.querySelectorAll('#ring .node').length") == 100
-    drawn_ms = browser.ask(
+    assert browser.evaluate("document.querySelectorAll('#ring .node').length") == 100
+    drawn_ms = browser.evaluate(
         "(() => { const t = performance.now(); draw(); return performance.now() - t; })()"
     )
-    check_picture(browser.picture(PICTURES / "hundred.png"), 1400)
-    fits(browser)
+    check_picture(browser.screenshot(PICTURES / "hundred.png"), 1400)
+    check_layout(browser)
     print(f"a hundred islands are drawn in {drawn_ms:.1f} ms")
 
 
 def test_a_stream_that_is_cut_is_seen_and_comes_back(
-    browser: chromium.Chromium, few: Shown
+    browser: chromium.Chromium, few: ServedJob
 ) -> None:
     browser.show(few.url, **DESKTOP)
     browser.until(LIVE)
     few.close()
     browser.until("document.querySelector('#link').innerText.startsWith('cut off')")
-    assert browser.ask("document.body.classList.contains('stale')")
-    browser.picture(PICTURES / "cut.png")
+    assert browser.evaluate("document.body.classList.contains('stale')")
+    browser.screenshot(PICTURES / "cut.png")
     few.serve(few.port)
     few.job.play(few.overview, 1)
     browser.until(f"{LIVE} && document.title.includes('round 141,')")
-    assert not browser.ask("document.body.classList.contains('stale')")
-    browser.complaints.clear()  # that nobody answered meanwhile is one
+    assert not browser.evaluate("document.body.classList.contains('stale')")
+    browser.errors.clear()  # The failed reconnects were logged as errors.
 
 
-def test_a_running_job(browser: chromium.Chromium, tmp_path: Path) -> None:
-    """Real processes: a round, a kill, and what the page says of it."""
+def test_the_page_follows_a_real_job_through_a_kill(
+    browser: chromium.Chromium, tmp_path: Path
+) -> None:
     job = RunningJob(tmp_path)
     try:
         for name in "abc":
@@ -246,7 +249,7 @@ def test_a_running_job(browser: chromium.Chromium, tmp_path: Path) -> None:
         )
         browser.until(islands(2))
         until(lambda: len(job.views()) >= 2, "a second view")
-        browser.picture(PICTURES / "running.png")
-        fits(browser)
+        browser.screenshot(PICTURES / "running.png")
+        check_layout(browser)
     finally:
         job.close()

@@ -35,7 +35,7 @@ COMPARISON = re.compile(r"(<=|>=|==|!=|<|>)(?= [\d(a-z])")
 
 
 class Prometheus:
-    """With the shipped configuration, but for its addresses and its pace."""
+    """A Prometheus server with the shipped configuration, except for addresses and intervals."""
 
     def __init__(self, folder: Path, coordinator: str) -> None:
         config = (OPS / "prometheus.yml").read_text()
@@ -94,7 +94,7 @@ def job(tmp_path: Path) -> Iterator[RunningJob]:
 
 @pytest.fixture
 def prometheus(job: RunningJob, tmp_path: Path) -> Iterator[Prometheus]:
-    """After churn: two islands came, a third joined, one was killed."""
+    """A Prometheus that has scraped a job in which one island was killed and another joined."""
     folder = tmp_path / "prometheus"
     folder.mkdir()
     running = Prometheus(folder, f"127.0.0.1:{job.http}")
@@ -125,10 +125,10 @@ def prometheus(job: RunningJob, tmp_path: Path) -> Iterator[Prometheus]:
 
 def dashboard_queries() -> list[str]:
     board = json.loads((OPS / "grafana.json").read_text())
-    found = [target["expr"] for panel in board["panels"] for target in panel.get("targets", ())]
-    found += [one["expr"] for one in board["annotations"]["list"]]
-    assert len(found) > 40
-    return found
+    queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", ())]
+    queries += [one["expr"] for one in board["annotations"]["list"]]
+    assert len(queries) > 40
+    return queries
 
 
 def every_query_of_the_dashboard_returns_data(prometheus: Prometheus) -> None:
@@ -141,8 +141,8 @@ def every_query_of_the_dashboard_returns_data(prometheus: Prometheus) -> None:
 
 
 def every_alert_has_what_it_compares(prometheus: Prometheus) -> None:
-    """A rule that is silent because its metric does not exist would be silent for ever. With `bool`
-    its comparisons answer, whether it fires or not."""
+    """A rule on a missing metric would never fire. With `bool`, a comparison returns a value
+    whether it holds or not."""
     groups = prometheus.ask("rules")["groups"]
     rules = [rule for group in groups for rule in group["rules"]]
     assert len(rules) >= 15
@@ -165,7 +165,7 @@ def the_killed_island_is_an_alert_and_nothing_else_is(prometheus: Prometheus) ->
 
 
 def labels_are_bounded_by_the_islands(prometheus: Prometheus) -> None:
-    """No label holds a peer's id, or anything else that never comes back."""
+    """No label contains a peer id or another value that never recurs."""
     series = prometheus.query('{__name__=~"atoll_.*"}')
     values = {
         value
@@ -180,7 +180,7 @@ def labels_are_bounded_by_the_islands(prometheus: Prometheus) -> None:
 
 
 def test_a_real_prometheus_follows_a_job(prometheus: Prometheus) -> None:
-    """One test, for the job takes half a minute."""
+    """The checks share one job, which is slow to set up."""
     every_query_of_the_dashboard_returns_data(prometheus)
     every_alert_has_what_it_compares(prometheus)
     the_killed_island_is_an_alert_and_nothing_else_is(prometheus)
@@ -188,7 +188,7 @@ def test_a_real_prometheus_follows_a_job(prometheus: Prometheus) -> None:
 
 
 def test_rules_and_configurations_pass_promtool(tmp_path: Path) -> None:
-    """That for jobs with certificates looks for them where they are made."""
+    """The TLS configuration expects the certificates where `atoll certs init` puts them."""
     certs = tmp_path / "certs"
     make_authority("reef", certs, days=1)
     for file in ("alerts.yml", "prometheus-tls.yml"):

@@ -1,10 +1,9 @@
-"""The coordinator's HTTP server: who gets an answer, and what it says."""
+"""The coordinator's HTTP server: access control, discovery and the event stream."""
 
 from __future__ import annotations
 
 import http.client
 import json
-import math
 import re
 import ssl
 from collections.abc import Iterator
@@ -13,14 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fake_job import job_status
 from prometheus_client import CollectorRegistry
 
 from atoll.errors import ConfigError
-from atoll.membership.events import JobEvent, JobStatus, PeerStatus
+from atoll.membership.events import JobEvent, PeerStatus
 from atoll.membership.messages import Departure, Endpoint, LinkFigures, PeerInfo, Report
 from atoll.watching.board import Board
 from atoll.watching.discovery import targets
-from atoll.watching.history import MOST_POINTS, History
+from atoll.watching.history import MAX_POINTS, History
 from atoll.watching.overview import Overview
 from atoll.watching.site import coordinator_site
 from atoll.watching.web import WebServer
@@ -44,27 +44,9 @@ def peer(number: int, *, shard: int = 0, host: str = "127.0.0.1", **report: Any)
     )
 
 
-def job(*peers: PeerStatus, **rest: Any) -> JobStatus:
-    fields: dict[str, Any] = {
-        "job": "reef",
-        "epoch": 3,
-        "members": tuple(one.info.id for one in peers),
-        "peers": peers,
-        "round": 0,
-        "loss": math.nan,
-        "parity_failures": 0,
-        "min_islands": 2,
-        "view_changes": {},
-        "departures": {},
-        "islands": (),
-        "departed": {},
-        "shards": 1,
-    }
-    return JobStatus(**{**fields, **rest})
-
-
 @pytest.fixture
-def board() -> Iterator[Board]:
+def board(monkeypatch) -> Iterator[Board]:
+    monkeypatch.setattr("atoll.watching.board.PACE_S", 0.01)
     made = Board("reef")
     yield made
     made.close()
@@ -107,7 +89,7 @@ def frames(server: WebServer, count: int) -> list[tuple[str, Any]]:
 
 def test_targets_are_the_islands_that_serve_metrics() -> None:
     silent = peer(3, metrics_port=0)
-    found = targets(job(peer(2, host="10.0.0.7"), peer(1), silent, shards=1), secure=True)
+    found = targets(job_status(peer(2, host="10.0.0.7"), peer(1), silent, shards=1), secure=True)
     assert [(t["targets"], t["labels"]["__scheme__"]) for t in found] == [  # type: ignore[index]
         (["127.0.0.1:9001"], "http"),
         (["10.0.0.7:9002"], "https"),
@@ -122,9 +104,9 @@ def test_targets_are_the_islands_that_serve_metrics() -> None:
     assert targets(None, secure=False) == []
 
 
-def test_who_cannot_be_dialled_says_so_and_nobody_is_missed_for_it() -> None:
+def test_outbound_islands_are_labelled_and_raise_no_alert() -> None:
     def reach(*peers: PeerStatus, **rest: Any) -> list[object]:
-        found = targets(job(*peers, **rest), secure=True)
+        found = targets(job_status(*peers, **rest), secure=True)
         return [t["labels"].get("reach") for t in found]  # type: ignore[attr-defined]
 
     here, there = peer(1), peer(2, host="10.0.0.7")
@@ -139,40 +121,40 @@ def test_who_cannot_be_dialled_says_so_and_nobody_is_missed_for_it() -> None:
 
 
 def test_an_ipv6_target_has_brackets() -> None:
-    (found,) = targets(job(peer(1, host="2001:db8::7")), secure=False)
+    (found,) = targets(job_status(peer(1, host="2001:db8::7")), secure=False)
     assert found["targets"] == ["[2001:db8::7]:9001"]
 
 
 # --- rounds ---------------------------------------------------------------------------------------
 
 
-def observed(history: History, round: int, tokens: int, unix_s: float) -> None:
-    history.observe(job(peer(1, tokens=tokens), round=round, loss=2.0), unix_s)
+def observe(history: History, round: int, tokens: int, unix_s: float) -> None:
+    history.observe(job_status(peer(1, tokens=tokens), round=round, loss=2.0), unix_s)
 
 
 def test_tokens_a_second_are_those_between_rounds() -> None:
     history = History()
-    observed(history, 0, 1000, 10.0)  # what was trained before anybody looked does not count
-    observed(history, 1, 1400, 12.0)
-    observed(history, 1, 1500, 12.5)
-    observed(history, 2, 2000, 15.0)
+    observe(history, 0, 1000, 10.0)  # Tokens from before the first status do not count.
+    observe(history, 1, 1400, 12.0)
+    observe(history, 1, 1500, 12.5)
+    observe(history, 2, 2000, 15.0)
     assert [(p.round, p.tokens_per_s) for p in history.points] == [(1, 200.0), (2, 200.0)]
 
 
-def test_a_job_that_went_back_to_a_checkpoint_goes_on_from_there() -> None:
+def test_a_rollback_drops_the_later_points() -> None:
     history = History()
     for round in (1, 2, 3, 2):
-        observed(history, round, 0, float(round))
+        observe(history, round, 0, float(round))
     assert [point.round for point in history.points] == [1, 2]
 
 
 def test_the_history_is_bounded_and_keeps_its_ends() -> None:
     history = History()
-    for round in range(1, 5 * MOST_POINTS):
-        observed(history, round, round, float(round))
+    for round in range(1, 5 * MAX_POINTS):
+        observe(history, round, round, float(round))
     rounds = [point.round for point in history.points]
-    assert len(rounds) <= MOST_POINTS
-    assert (rounds[0], rounds[-1]) == (1, 5 * MOST_POINTS - 1)
+    assert len(rounds) <= MAX_POINTS
+    assert (rounds[0], rounds[-1]) == (1, 5 * MAX_POINTS - 1)
     assert rounds == sorted(set(rounds))
 
 
@@ -180,7 +162,7 @@ def test_the_history_is_bounded_and_keeps_its_ends() -> None:
 
 
 def test_only_names_of_loopback_are_answered(site: WebServer) -> None:
-    """A page from elsewhere, whose name was pointed at 127.0.0.1, cannot read the job."""
+    """This prevents DNS rebinding."""
     assert get(site, "/metrics")[0] == 200
     assert get(site, "/metrics", Host="localhost:9400")[0] == 200
     assert get(site, "/metrics", Host="[::1]:9400")[0] == 200
@@ -189,7 +171,7 @@ def test_only_names_of_loopback_are_answered(site: WebServer) -> None:
     assert get(site, "/other")[0] == 404
 
 
-def test_the_page_may_run_only_what_is_its_own(site: WebServer) -> None:
+def test_the_page_allows_only_its_own_resources(site: WebServer) -> None:
     status, policy, body = get(site, "/")
     assert status == 200
     assert "default-src 'none'" in policy
@@ -199,8 +181,10 @@ def test_the_page_may_run_only_what_is_its_own(site: WebServer) -> None:
     assert b"https://" not in body
 
 
-def test_who_watches_is_told_everything_and_then_the_news(site: WebServer, board: Board) -> None:
-    status = job(peer(1, round=7, sync_s=0.5, round_s=2.0, tokens=8), peer(2), round=7, loss=1.5)
+def test_a_new_watcher_receives_the_complete_state(site: WebServer, board: Board) -> None:
+    status = job_status(
+        peer(1, round=7, sync_s=0.5, round_s=2.0, tokens=8), peer(2), round=7, loss=1.5
+    )
     board.links(1, {(b"\1" * 16, b"\2" * 16): LinkFigures(rate_bytes_per_s=1e6, rtt_s=0.08)})
     board.tell(
         JobEvent(
@@ -214,20 +198,20 @@ def test_who_watches_is_told_everything_and_then_the_news(site: WebServer, board
         1e9,
     )
     board.observe(status, leader="", uptime_s=5.0, unix_s=1e9)
-    told = dict(frames(site, 4))
-    assert told["rounds"]["points"] == [[1e9, 7, 1.5, None, 2, None]]
-    assert told["events"]["events"][0]["reason"] == "crashed"
-    first = told["state"]["islands"][0]
+    received = dict(frames(site, 4))
+    assert received["rounds"]["points"] == [[1e9, 7, 1.5, None, 2, None]]
+    assert received["events"]["events"][0]["reason"] == "crashed"
+    first = received["state"]["islands"][0]
     assert (first["name"], first["compute_s"], first["wait_s"]) == ("island-1", 1.5, 0.5)
-    assert told["links"]["rate_bytes_per_s"] == [[None, 1e6], [None, None]]
-    assert told["links"]["rtt_s"][0][1] == 0.08
+    assert received["links"]["rate_bytes_per_s"] == [[None, 1e6], [None, None]]
+    assert received["links"]["rtt_s"][0][1] == 0.08
 
 
-def test_a_watcher_is_told_only_what_is_new(board: Board) -> None:
+def test_later_frames_contain_only_changes(board: Board) -> None:
     stream = board.stream()
-    board.observe(job(peer(1), round=1), leader="", uptime_s=0, unix_s=1.0)
+    board.observe(job_status(peer(1), round=1), leader="", uptime_s=0, unix_s=1.0)
     assert next(stream).count(b"event: ") == 4
-    board.observe(job(peer(1), round=2), leader="", uptime_s=1, unix_s=2.0)
+    board.observe(job_status(peer(1), round=2), leader="", uptime_s=1, unix_s=2.0)
     news = next(stream)
     assert news.count(b"event: ") == 2
     assert b'"anew":false,"points":[[2.0,2,' in news
@@ -235,16 +219,16 @@ def test_a_watcher_is_told_only_what_is_new(board: Board) -> None:
     assert b"event: standby" in next(stream)
 
 
-def test_a_hundred_islands_take_little_of_the_line(board: Board) -> None:
+def test_frames_for_a_hundred_islands_stay_small(board: Board) -> None:
     peers = [peer(number, round=number, loss=2.123456789) for number in range(1, 101)]
     ids = [one.info.id for one in peers]
     figures = LinkFigures(rate_bytes_per_s=123456.789, rtt_s=0.123456)
     board.links(1, {(a, b): figures for a in ids for b in ids if a != b})
     stream = board.stream()
-    board.observe(job(*peers, round=1), leader="", uptime_s=0, unix_s=1.0)
+    board.observe(job_status(*peers, round=1), leader="", uptime_s=0, unix_s=1.0)
     assert len(next(stream)) < 300_000
     changed = [replace(one, heard_ago_s=0.7) for one in peers]
-    board.observe(job(*changed, round=1), leader="", uptime_s=0, unix_s=2.0)
+    board.observe(job_status(*changed, round=1), leader="", uptime_s=0, unix_s=2.0)
     assert len(next(stream)) < 40_000
 
 
@@ -296,19 +280,21 @@ def test_beyond_loopback_callers_need_a_certificate_of_the_job(
         server.close()
 
 
-def test_what_was_shown_outlasts_the_coordinator() -> None:
+def test_the_history_survives_a_coordinator_restart() -> None:
     before, after = (
         Overview("reef", expiries=dict, on_verdict=lambda verdict: None) for _ in range(2)
     )
     for round_ in (1, 2):
-        before.observe(job(peer(1), round=round_), leader="", uptime_s=1, unix_s=1e9 + round_)
+        before.observe(
+            job_status(peer(1), round=round_), leader="", uptime_s=1, unix_s=1e9 + round_
+        )
     before.tell(JobEvent(number=9, at_s=0, kind="joined", message="a joined", island="a"), 1e9)
     after.restore(before.saved())
-    after.observe(job(peer(1), round=3), leader="", uptime_s=0, unix_s=1e9 + 60)
+    after.observe(job_status(peer(1), round=3), leader="", uptime_s=0, unix_s=1e9 + 60)
     frames = next(after.board.stream()).decode()
     assert re.findall(r"\[100000\d+\.\d+,(\d),", frames) == ["1", "2", "3"]
     assert "a joined" in frames
-    after.restore("{}")  # what cannot be read costs the past, nothing else
+    after.restore("{}")  # Unreadable data is ignored.
     before.board.close()
     after.board.close()
 
@@ -316,6 +302,6 @@ def test_what_was_shown_outlasts_the_coordinator() -> None:
 def test_an_open_page_gets_the_last_state_when_the_coordinator_ends(board):
     stream = board.stream()
     next(stream)
-    board.observe(job(peer(1), round=7), leader="", uptime_s=1, unix_s=1e9)
+    board.observe(job_status(peer(1), round=7), leader="", uptime_s=1, unix_s=1e9)
     board.close()
     assert b'"round":7' in b"".join(stream)

@@ -1,23 +1,23 @@
-"""What a job's status begins with: one fault each, as somebody reads it who was just woken up."""
+"""The verdict on a job's health: the headline and advice for each kind of fault."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from fake_job import job_status
 
 from atoll.membership.events import JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import Departure, PeerInfo, Report
 from atoll.watching import judge
-from atoll.watching.facts import Facts, Gone, IslandFacts, Mark, Supervised
+from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, Supervised
 from atoll.watching.health import Health
-from atoll.watching.history import parts_of_round
+from atoll.watching.history import compute_and_wait_s
 from atoll.watching.job_rules import COORDINATOR
-from atoll.watching.phrases import addressed, localized, names_of, span
+from atoll.watching.phrases import fill_address, fill_times, join_names, span
 from atoll.watching.verdict import KINDS, Level, Stage, Verdict
 
 NOW_S = datetime(2026, 3, 2, 3, 14, tzinfo=UTC).timestamp()
@@ -32,7 +32,7 @@ def waiting(number: int) -> IslandFacts:
     return replace(island(number, still_s=70.0), state="exchanging")
 
 
-WELL = Facts(
+WELL = JobFacts(
     now_s=NOW_S,
     began_s=NOW_S - 3600,
     round=59,
@@ -44,15 +44,15 @@ WELL = Facts(
 )
 
 
-def verdict(facts: Facts) -> Verdict:
-    """Of findings that have lasted."""
-    _, seen = judge.settled(judge.find(facts), {}, facts.now_s - 3600)
-    return judge.judge(facts, judge.settled(judge.find(facts), seen, facts.now_s)[0])
+def verdict(facts: JobFacts) -> Verdict:
+    """Returns the verdict once the findings have persisted for an hour."""
+    _, seen = judge.debounce(judge.run_rules(facts), {}, facts.now_s - 3600)
+    return judge.judge(facts, judge.debounce(judge.run_rules(facts), seen, facts.now_s)[0])
 
 
 def read(text: str) -> str:
-    shown = localized(text, NOW_S, zone=lambda unix_s: datetime.fromtimestamp(unix_s, UTC))
-    return addressed(shown, "coord:7000", is_known=True)
+    shown = fill_times(text, NOW_S, zone=lambda unix_s: datetime.fromtimestamp(unix_s, UTC))
+    return fill_address(shown, "coord:7000", is_known=True)
 
 
 FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
@@ -81,7 +81,7 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
     "an island lost for good": (
         {
             "islands": (island(0), island(1)),
-            "gone": {"island-2": Gone(since_s=NOW_S - 600, reason="its process ended")},
+            "gone": {"island-2": LostIsland(since_s=NOW_S - 600, reason="its process ended")},
             "supervised": {
                 "island-2": Supervised(name="island-2", state="failed", error="CUDA error: no more")
             },
@@ -103,13 +103,13 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
         "atoll drain island-1  # or look what else runs on its machine",
     ),
     "the state lost": (
-        {"state_lost": Mark(at_s=NOW_S - 60, rounds=59)},
+        {"state_lost": Incident(at_s=NOW_S - 60, rounds=59)},
         "Began anew at 03:13, 59 rounds lost: all islands that held the model were gone at once",
         "set ATOLL_CHECKPOINT_URL, and the next time less is lost",
     ),
     "a full disk": (
         {
-            "checkpoint_failed": Mark(
+            "checkpoint_failed": Incident(
                 at_s=NOW_S - 300, text="/data: No space left on device", island="island-0"
             )
         },
@@ -122,12 +122,12 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
         "atoll token --enroll coord:7000 --island island-1  # and start it again with that",
     ),
     "NaNs everywhere": (
-        {"refused": {f"island-{n}": Mark(at_s=NOW_S - 120) for n in range(3)}},
+        {"refused": {f"island-{n}": Incident(at_s=NOW_S - 120) for n in range(3)}},
         "Every island trains NaNs since 03:12: nothing is learned",
         "stop it, lower the learning rate, and go on from a checkpoint",
     ),
     "different parameters": (
-        {"parity": Mark(at_s=NOW_S - 60, text="island-2 differs")},
+        {"parity": Incident(at_s=NOW_S - 60, text="island-2 differs")},
         "Islands have different parameters since 03:13: island-2 differs",
         "report it, with the logs: this must not happen",
     ),
@@ -147,16 +147,16 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_is_named_with_its_time_and_what_to_type(fault: str) -> None:
     facts, headline, advice = FAULTS[fault]
-    found = verdict(replace(WELL, **facts))
-    assert (read(found.headline), read(found.advice)) == (headline, advice)
-    assert found.level in (Level.WARNING, Level.ALARM)
-    assert {one.kind for one in found.findings} <= set(KINDS)
+    result = verdict(replace(WELL, **facts))
+    assert (read(result.headline), read(result.advice)) == (headline, advice)
+    assert result.level in (Level.WARNING, Level.ALARM)
+    assert {one.kind for one in result.findings} <= set(KINDS)
 
 
-def test_a_job_that_is_well_says_how_far_it_is_and_when_it_is_done() -> None:
-    found = verdict(WELL)
-    assert found.level is Level.WELL
-    assert read(found.headline) == "Healthy: round 59 of 1000, 3 of 3 islands, done about 03:29"
+def test_a_healthy_job_shows_its_progress_and_estimated_end() -> None:
+    result = verdict(WELL)
+    assert result.level is Level.WELL
+    assert read(result.headline) == "Healthy: round 59 of 1000, 3 of 3 islands, done about 03:29"
     done = verdict(replace(WELL, stage=Stage.FINISHED, round=1000))
     assert read(done.headline) == "Finished at 02:14: round 1000 of 1000"
 
@@ -179,17 +179,17 @@ def test_a_script_that_has_paused_like_this_before_does_not_hang() -> None:
     )
 
 
-def test_one_slow_round_is_no_news() -> None:
+def test_one_slow_round_is_not_reported() -> None:
     facts = replace(WELL, **FAULTS["a slow island"][0])
-    told, seen = judge.settled(judge.find(facts), {}, NOW_S)
-    assert told == []
-    assert judge.settled(judge.find(facts), seen, NOW_S + 31)[0]
+    lasting, seen = judge.debounce(judge.run_rules(facts), {}, NOW_S)
+    assert lasting == []
+    assert judge.debounce(judge.run_rules(facts), seen, NOW_S + 31)[0]
 
 
-# --- what the facts follow from -------------------------------------------------------------------
+# --- collecting facts -----------------------------------------------------------------------------
 
 
-def status(*names: str, round: int = 7, **rest: Any) -> JobStatus:
+def status(*names: str, round: int = 7) -> JobStatus:
     peers = tuple(
         PeerStatus(
             info=PeerInfo(id=name.encode().ljust(16), island=name, order=number, endpoints=()),
@@ -201,29 +201,14 @@ def status(*names: str, round: int = 7, **rest: Any) -> JobStatus:
         )
         for number, name in enumerate(names)
     )
-    fields: dict[str, Any] = {
-        "job": "reef",
-        "epoch": 1,
-        "members": tuple(one.info.id for one in peers),
-        "peers": peers,
-        "round": round,
-        "loss": math.nan,
-        "parity_failures": 0,
-        "min_islands": 2,
-        "view_changes": {},
-        "departures": {},
-        "islands": names,
-        "departed": {},
-        "shards": 1,
-    }
-    return JobStatus(**{**fields, **rest})
+    return job_status(*peers, round=round, islands=names)
 
 
 def event(kind: str, island: str = "", **rest: Any) -> JobEvent:
     return JobEvent(number=1, at_s=0, kind=kind, island=island, **{"message": "", **rest})
 
 
-def test_lost_rounds_are_told_until_the_end_and_over_a_restart() -> None:
+def test_lost_rounds_are_still_reported_after_a_restart() -> None:
     health = Health()
     health.observe(status("a", "b", round=59), NOW_S)
     health.tell(event("state_lost"), NOW_S + 1)
@@ -257,22 +242,22 @@ def test_phrases() -> None:
     assert [span(s) for s in (0.4, 70, 130, 5900, 7200, 11_100, 200_000)] == [
         *("0 s", "70 s", "2 min", "98 min", "2 h", "3 h 5 min", "2 days")
     ]
-    assert names_of(["a", "b", "c", "d", "e"]) == "a, b, c and 2 more"
-    assert names_of(["a", "b"]) == "a and b"
-    yesterday = localized(
+    assert join_names(["a", "b", "c", "d", "e"]) == "a, b, c and 2 more"
+    assert join_names(["a", "b"]) == "a and b"
+    yesterday = fill_times(
         f"{{{NOW_S - 86400:.0f}}}", NOW_S, zone=lambda s: datetime.fromtimestamp(s, UTC)
     )
     assert yesterday == "Sun 01 Mar 03:14"
-    assert addressed("atoll logs {job}a", "h:1", is_known=False) == "atoll logs h:1 a"
+    assert fill_address("atoll logs {job}a", "h:1", is_known=False) == "atoll logs h:1 a"
 
 
 def test_each_of_several_hanging_islands_is_named_for_its_launcher():
     islands = (waiting(0), island(1, still_s=72.0), island(2, still_s=72.0))
-    found = verdict(replace(WELL, islands=islands, moved_s=NOW_S - 70)).findings
-    assert [one.island for one in found] == ["", "island-1", "island-2"]
+    result = verdict(replace(WELL, islands=islands, moved_s=NOW_S - 70)).findings
+    assert [one.island for one in result] == ["", "island-1", "island-2"]
 
 
 def test_a_joiners_empty_round_does_not_make_the_others_look_slow():
     joiner = Report(round=20, round_s=0.08, sync_s=0.07)
-    assert parts_of_round(joiner) == (0, 0)
-    assert parts_of_round(replace(joiner, tokens=5)) == pytest.approx((0.01, 0.07))
+    assert compute_and_wait_s(joiner) == (0, 0)
+    assert compute_and_wait_s(replace(joiner, tokens=5)) == pytest.approx((0.01, 0.07))

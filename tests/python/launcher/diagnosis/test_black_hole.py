@@ -1,9 +1,9 @@
-"""A path that swallows large packets, and a name that only the hosts file knows.
+"""`atoll doctor` on a path that drops large packets, to a host known only by /etc/hosts.
 
     near --1500-- router --1300-- far      without ICMP, both ways: an MTU black hole
 
-`far` has the coordinator, with certificates, so that on a connection nothing is ever answered.
-Needs root and ip; is skipped elsewhere, and says so.
+The coordinator runs on `far` and uses TLS, so even the handshake gets no answer. The test needs
+root and `ip`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def ip(*words: str) -> None:
 
 
 def wire(router: str, name: str, side: str, network: int) -> None:
-    """A place with its line to the router, of which only the router knows how narrow it is."""
+    """Connects a namespace to the router. Only the router's end has the narrow MTU."""
     ip("-n", router, "link", "add", side, "mtu", str(NARROW), "type", "veth", "peer", "way")
     ip("-n", router, "link", "set", "way", "netns", name)
     ip("-n", router, "addr", "add", f"10.79.{network}.254/24", "dev", side)
@@ -49,7 +49,7 @@ def wire(router: str, name: str, side: str, network: int) -> None:
 
 
 @pytest.fixture
-def places() -> Iterator[tuple[str, str]]:
+def namespaces() -> Iterator[tuple[str, str]]:
     """The namespaces of `near` and `far`."""
     near, router, far = names = [f"hole{os.getpid()}-{place}" for place in ("near", "mid", "far")]
     hosts = Path("/etc/netns", near)
@@ -69,13 +69,22 @@ def places() -> Iterator[tuple[str, str]]:
 
 
 @pytest.fixture
-def coordinator(places: tuple[str, str], tmp_path: Path) -> Iterator[str]:
-    """HOST:PORT, as `near` knows it."""
+def coordinator(namespaces: tuple[str, str], tmp_path: Path) -> Iterator[str]:
+    """The coordinator's HOST:PORT, as seen from `near`."""
     certs = tmp_path / "certs"
     subprocess.run([*ATOLL, "certs", "init", "--job", "reef", "--dir", str(certs)], check=True)
     process = subprocess.Popen(
         [
-            *("ip", "netns", "exec", places[1], *ATOLL, "coordinator", "--listen", "0.0.0.0:7000"),
+            *(
+                "ip",
+                "netns",
+                "exec",
+                namespaces[1],
+                *ATOLL,
+                "coordinator",
+                "--listen",
+                "0.0.0.0:7000",
+            ),
             *("--job", "reef", "--tls", str(certs / "coordinator")),
         ],
         stderr=subprocess.PIPE,
@@ -91,20 +100,20 @@ def coordinator(places: tuple[str, str], tmp_path: Path) -> Iterator[str]:
 
 
 def test_a_black_hole_is_found_and_the_advice_is_right(
-    places: tuple[str, str], coordinator: str, tmp_path: Path
+    namespaces: tuple[str, str], coordinator: str, tmp_path: Path
 ) -> None:
-    def asked(command: str) -> subprocess.CompletedProcess[str]:
+    def run_near(command: str) -> subprocess.CompletedProcess[str]:
         operator = str(tmp_path / "certs" / "operator")
-        inside = ("ip", "netns", "exec", places[0], *ATOLL, command, "--tls", operator)
+        inside = ("ip", "netns", "exec", namespaces[0], *ATOLL, command, "--tls", operator)
         return subprocess.run([*inside, coordinator], capture_output=True, text=True)
 
-    found = asked("doctor")
-    assert (found.returncode, found.stderr) == (3, "")
-    line, advice = found.stdout.split("fail  ")[1].splitlines()[:2]
+    doctor = run_near("doctor")
+    assert (doctor.returncode, doctor.stderr) == (3, "")
+    line, advice = doctor.stdout.split("fail  ")[1].splitlines()[:2]
     assert f"black hole: packets of up to {NARROW} bytes arrive, larger ones vanish" in line
     assert f"ip link set dev DEV mtu {NARROW}" in advice
 
-    ip("-n", places[0], "link", "set", "way", "mtu", str(NARROW))
-    healed = asked("status")
+    ip("-n", namespaces[0], "link", "set", "way", "mtu", str(NARROW))
+    healed = run_near("status")
     assert (healed.returncode, healed.stderr) == (0, "")
     assert "no islands yet" in healed.stdout

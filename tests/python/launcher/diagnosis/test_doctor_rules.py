@@ -1,11 +1,11 @@
-"""What the doctor makes of numbers: each rule at both sides of its line."""
+"""The rules of `atoll doctor`, each on both sides of its threshold."""
 
 from __future__ import annotations
 
 import pytest
 
 from atoll_launcher.diagnosis import rules
-from atoll_launcher.diagnosis.rules import Finding, Level
+from atoll_launcher.diagnosis.rules import CheckLevel, CheckResult
 
 MB = 1e6
 
@@ -13,46 +13,64 @@ MB = 1e6
 @pytest.mark.parametrize(
     ("finding", "level", "advice"),
     [
-        (rules.mtu(1500, 1448), Level.OK, ""),
-        (rules.mtu(1200, 1148), Level.WARN, "MTU"),
-        (rules.large_packets(True, None), Level.OK, ""),
-        (rules.large_packets(False, 1300), Level.FAIL, "mtu 1300"),
-        (rules.large_packets(False, None), Level.FAIL, "middlebox"),
-        # 100 Mbit/s over 80 ms has 1 MB under way, and one connection needs twice that.
-        (rules.buffers(12.5 * MB, 0.08, 4 << 20, 6 << 20), Level.OK, ""),
-        (rules.buffers(12.5 * MB, 0.08, 1 << 20, 6 << 20), Level.WARN, 'wmem="4096 65536 2097152"'),
-        (rules.buffers(12.5 * MB, 0.08, 4 << 20, 1 << 20), Level.WARN, "tcp_rmem"),
-        (rules.congestion("cubic", ["cubic", "bbr"], 0.08, 0.01), Level.WARN, "sysctl -w"),
-        (rules.congestion("cubic", ["cubic"], 0.08, 0.01), Level.WARN, "modprobe tcp_bbr"),
-        (rules.congestion("cubic", ["cubic"], 0.08, 0.0), Level.OK, ""),
-        (rules.congestion("cubic", ["cubic"], 0.001, 0.01), Level.OK, ""),
-        (rules.congestion("bbr", ["cubic", "bbr"], 0.08, 0.01), Level.OK, ""),
-        (rules.clock(0.4, 0.001, certificates=True), Level.OK, ""),
-        (rules.clock(-30.0, 0.001, certificates=True), Level.WARN, "set-ntp"),
-        (rules.clock(-400.0, 0.001, certificates=True), Level.FAIL, "set-ntp"),
-        (rules.clock(-400.0, 0.001, certificates=False), Level.WARN, "set-ntp"),
-        (rules.certificate("island 'a'", 29.0), Level.OK, ""),
-        (rules.certificate("island 'a'", 2.0), Level.WARN, "atoll token"),
-        (rules.certificate("island 'a'", -1.0), Level.FAIL, "atoll token"),
-        (rules.versions("0.1.0", "0.1.0"), Level.OK, ""),
-        (rules.versions("0.1.0", "0.2.0"), Level.WARN, "atoll 0.2.0"),
-        (rules.reached_back("10.0.0.7", ["", ""], ["10.0.0.7"]), Level.OK, ""),
-        (rules.reached_back("10.0.0.7", ["refused"], ["10.0.0.7"]), Level.WARN, "either side"),
-        (rules.reached_back("10.0.0.7", ["refused"], [], here_alone=True), Level.WARN, "either"),
-        (rules.reached_back("10.0.0.7", ["", ""], [], here_alone=True), Level.OK, ""),
-        (rules.reached_back("198.51.100.7", [""], ["10.0.0.7"]), Level.WARN, "=198.51.100.7"),
-        (rules.islands({"a": "", "b": ""}, reached=False), Level.OK, ""),
-        (rules.islands({"a": "", "b": "refused"}, reached=True), Level.WARN, "dial this machine"),
-        (rules.islands({"a": "", "b": "refused"}, reached=False), Level.WARN, "that both reach"),
-        (rules.islands({"a": "no", "b": "refused"}, reached=False), Level.FAIL, "open a port"),
-        (rules.open_files(1024), Level.WARN, "ulimit"),
-        (rules.open_files(65536), Level.OK, ""),
+        (rules.mtu(1500, 1448), CheckLevel.OK, ""),
+        (rules.mtu(1200, 1148), CheckLevel.WARN, "MTU"),
+        (rules.large_packets(True, None), CheckLevel.OK, ""),
+        (rules.large_packets(False, 1300), CheckLevel.FAIL, "mtu 1300"),
+        (rules.large_packets(False, None), CheckLevel.FAIL, "middlebox"),
+        # 100 Mbit/s over 80 ms has 1 MB in flight, and one connection needs twice that.
+        (rules.buffers(12.5 * MB, 0.08, 4 << 20, 6 << 20), CheckLevel.OK, ""),
+        (
+            rules.buffers(12.5 * MB, 0.08, 1 << 20, 6 << 20),
+            CheckLevel.WARN,
+            'wmem="4096 65536 2097152"',
+        ),
+        (rules.buffers(12.5 * MB, 0.08, 4 << 20, 1 << 20), CheckLevel.WARN, "tcp_rmem"),
+        (rules.congestion("cubic", ["cubic", "bbr"], 0.08, 0.01), CheckLevel.WARN, "sysctl -w"),
+        (rules.congestion("cubic", ["cubic"], 0.08, 0.01), CheckLevel.WARN, "modprobe tcp_bbr"),
+        (rules.congestion("cubic", ["cubic"], 0.08, 0.0), CheckLevel.OK, ""),
+        (rules.congestion("cubic", ["cubic"], 0.001, 0.01), CheckLevel.OK, ""),
+        (rules.congestion("bbr", ["cubic", "bbr"], 0.08, 0.01), CheckLevel.OK, ""),
+        (rules.clock(0.4, 0.001, certificates=True), CheckLevel.OK, ""),
+        (rules.clock(-30.0, 0.001, certificates=True), CheckLevel.WARN, "set-ntp"),
+        (rules.clock(-400.0, 0.001, certificates=True), CheckLevel.FAIL, "set-ntp"),
+        (rules.clock(-400.0, 0.001, certificates=False), CheckLevel.WARN, "set-ntp"),
+        (rules.certificate("island 'a'", 29.0), CheckLevel.OK, ""),
+        (rules.certificate("island 'a'", 2.0), CheckLevel.WARN, "atoll token"),
+        (rules.certificate("island 'a'", -1.0), CheckLevel.FAIL, "atoll token"),
+        (rules.versions("0.1.0", "0.1.0"), CheckLevel.OK, ""),
+        (rules.versions("0.1.0", "0.2.0"), CheckLevel.WARN, "atoll 0.2.0"),
+        (rules.reached_back("10.0.0.7", ["", ""], ["10.0.0.7"]), CheckLevel.OK, ""),
+        (rules.reached_back("10.0.0.7", ["refused"], ["10.0.0.7"]), CheckLevel.WARN, "either side"),
+        (
+            rules.reached_back("10.0.0.7", ["refused"], [], here_alone=True),
+            CheckLevel.WARN,
+            "either",
+        ),
+        (rules.reached_back("10.0.0.7", ["", ""], [], here_alone=True), CheckLevel.OK, ""),
+        (rules.reached_back("198.51.100.7", [""], ["10.0.0.7"]), CheckLevel.WARN, "=198.51.100.7"),
+        (rules.islands({"a": "", "b": ""}, reached=False), CheckLevel.OK, ""),
+        (
+            rules.islands({"a": "", "b": "refused"}, reached=True),
+            CheckLevel.WARN,
+            "dial this machine",
+        ),
+        (
+            rules.islands({"a": "", "b": "refused"}, reached=False),
+            CheckLevel.WARN,
+            "that both reach",
+        ),
+        (rules.islands({"a": "no", "b": "refused"}, reached=False), CheckLevel.FAIL, "open a port"),
+        (rules.open_files(1024), CheckLevel.WARN, "ulimit"),
+        (rules.open_files(65536), CheckLevel.OK, ""),
     ],
 )
-def test_a_rule(finding: Finding, level: Level, advice: str) -> None:
+def test_each_rule_gives_the_expected_level_and_advice(
+    finding: CheckResult, level: CheckLevel, advice: str
+) -> None:
     assert finding.level is level
     assert advice in finding.advice
-    assert bool(finding.advice) == (level is not Level.OK)
+    assert bool(finding.advice) == (level is not CheckLevel.OK)
 
 
 def test_rates_say_when_several_connections_pay() -> None:

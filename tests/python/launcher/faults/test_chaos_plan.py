@@ -1,4 +1,4 @@
-"""Chaos is a function of its seed."""
+"""The fault schedule of `atoll chaos`, and its choice of victims."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from atoll.pb import control_pb2 as pb
-from atoll_launcher.faults.own_processes import owned
-from atoll_launcher.faults.plan import LONGEST_S, SHORTEST_S, Fault, Step, steps, victim
+from atoll_launcher.faults.own_processes import find_local_peers
+from atoll_launcher.faults.plan import MAX_HOLD_S, MIN_HOLD_S, Fault, Step, steps, victim
 from atoll_launcher.main import main
 
 ALL = tuple(Fault)
@@ -26,36 +26,36 @@ def test_a_seed_replays_everything() -> None:
 
 
 def test_the_mean_time_between_faults_is_what_was_asked_for() -> None:
-    """The seed is fixed: 4,000 of them are off by 1.6 % (one sigma) at random."""
-    found = first(4000, 1, mtbf_s=10.0)
-    assert found[-1].at_s / len(found) == pytest.approx(10.0, rel=0.05)
+    """The mean of 4,000 intervals has a standard deviation of 1.6 %. The seed is fixed."""
+    schedule = first(4000, 1, mtbf_s=10.0)
+    assert schedule[-1].at_s / len(schedule) == pytest.approx(10.0, rel=0.05)
 
 
-def test_all_faults_come_and_only_those_that_last_have_a_length() -> None:
-    found = first(300, 2)
+def test_all_kinds_occur_and_only_kills_are_permanent() -> None:
+    schedule = first(300, 2)
     for fault in ALL:
-        assert 60 < sum(step.fault is fault for step in found) < 140
-    for step in found:
+        assert 60 < sum(step.fault is fault for step in schedule) < 140
+    for step in schedule:
         if step.fault is Fault.KILL:
             assert step.hold_s == 0
         else:
-            assert SHORTEST_S <= step.hold_s <= LONGEST_S
+            assert MIN_HOLD_S <= step.hold_s <= MAX_HOLD_S
 
 
-def test_with_fewer_kinds_the_times_stay() -> None:
-    """A run without cuts is compared with one that has them: faults come at the same times."""
+def test_fault_times_do_not_depend_on_the_kinds() -> None:
+    """This lets users compare a run without cuts to one with them."""
     some = first(20, 3, faults=(Fault.KILL,))
     assert [step.at_s for step in some] == [step.at_s for step in first(20, 3)]
 
 
-def test_everybody_is_struck() -> None:
+def test_every_island_can_be_a_victim() -> None:
     names = ["a", "b", "c"]
     struck = [victim(step, names) for step in first(60, 4)]
     assert set(struck) == set(names)
     assert victim(first(1, 4)[0], []) is None
 
 
-def test_a_dry_run_says_what_a_seed_does(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_dry_run_lists_the_faults_of_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["chaos", "--seed", "5", "--dry-run", "--duration", "10m"]) == 0
     text = capsys.readouterr().out
     assert text.startswith("seed 5\n")
@@ -66,17 +66,17 @@ def test_a_dry_run_says_what_a_seed_does(capsys: pytest.CaptureFixture[str]) -> 
     "arguments",
     [["--mtbf", "soon"], ["--mtbf", "0s"], ["--faults", "burn"], ["--spare", "-1"]],
 )
-def test_what_makes_no_sense_is_said(
+def test_invalid_options_are_usage_errors(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["chaos", "127.0.0.1:1", *arguments]) == 2
     assert "atoll chaos --help" in capsys.readouterr().err
 
 
-def test_islands_elsewhere_are_not_ours_and_dead_ones_nobodys() -> None:
-    """An address of another machine, and a port here at which nobody listens any more."""
+def test_remote_islands_are_foreign_and_dead_ones_are_ignored() -> None:
+    """`far` has a foreign address, and `gone` a local port without a listener."""
     far = pb.PeerStatus(info=pb.PeerInfo(island="far"))
     far.info.endpoints.add(host="192.0.2.1", port=22)
     gone = pb.PeerStatus(info=pb.PeerInfo(island="gone"))
     gone.info.endpoints.add(host="127.0.0.1", port=1)
-    assert owned([far, gone]) == ([], ["far"])
+    assert find_local_peers([far, gone]) == ([], ["far"])

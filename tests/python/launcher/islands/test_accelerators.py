@@ -1,5 +1,8 @@
-"""Accelerators: each island has its own. Machines have none here, so NVML is a stub that reads
-FAKE_GPUS and FAKE_MIG (slices of each GPU); the rules of CUDA_VISIBLE_DEVICES are torch's."""
+"""The assignment of accelerators to islands.
+
+NVML is a stub configured by FAKE_GPUS, FAKE_MIG (slices per GPU) and FAKE_MACHINE, which keeps
+concurrent tests apart. The parsing of CUDA_VISIBLE_DEVICES is compared with torch's.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,8 @@ import torch.cuda
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from atoll_launcher.islands.accelerators import Accelerator, chosen
-from fake_coordinator import FakeCoordinator
-from launched import Launch, Launcher
+from atoll_launcher.islands.accelerators import Accelerator, select_visible
+from launched import Launcher
 
 Script = Callable[[str], str]
 
@@ -37,13 +39,12 @@ int nvmlDeviceGetMigDeviceHandleByIndex(long device, unsigned index, long* slice
   return index < (unsigned)number("FAKE_MIG") ? 0 : 6;  // NVML_ERROR_NOT_FOUND
 }
 int nvmlDeviceGetUUID(long device, char* uuid, unsigned size) {
-  snprintf(uuid, size, "%s-%d-%08ld", device < 100 ? "GPU" : "MIG", getppid_(), device);
+  int machine = number("FAKE_MACHINE");
+  snprintf(uuid, size, "%s-%d-%08ld", device < 100 ? "GPU" : "MIG", machine, device);
   return 0;
 }
 }
 """
-# Accelerators of one test are not those of another that runs beside it.
-STUB = STUB.replace("getppid_()", 'number("FAKE_MACHINE")')
 PRINT = """
 import os, signal, sys
 names = ("ATOLL_ISLAND", "LOCAL_RANK", "ATOLL_RESTART", "CUDA_VISIBLE_DEVICES")
@@ -71,7 +72,7 @@ Machine = Callable[..., dict[str, str]]
 
 @pytest.fixture
 def machine(nvml: Path) -> Machine:
-    """Return the environment of a machine with so many accelerators."""
+    """Returns a function that builds the environment of a machine with `gpus` accelerators."""
 
     def environment(gpus: int, **more: str) -> dict[str, str]:
         mine = {
@@ -85,27 +86,27 @@ def machine(nvml: Path) -> Machine:
     return environment
 
 
-def seen(launcher: Launcher) -> dict[str, str]:
-    """What each process saw, by island, local rank and restart."""
-    found = {}
+def visible_devices(launcher: Launcher) -> dict[str, str]:
+    """Returns each process's CUDA_VISIBLE_DEVICES, keyed by "island.local_rank.restart"."""
+    by_process = {}
     for log in launcher.log_dir.iterdir():
         for line in log.read_text().splitlines():
             if line.startswith("sees "):
                 _, island, rank, restart, devices = line.split(" ")
-                found[f"{island}.{rank}.{restart}"] = devices
-    return found
+                by_process[f"{island}.{rank}.{restart}"] = devices
+    return by_process
 
 
-def test_islands_get_accelerators_of_their_own_and_keep_them(
-    launch: Launch, coordinator: FakeCoordinator, script: Script, machine: Machine
+def test_islands_keep_their_accelerators_across_restarts(
+    script: Script, machine: Machine, join
 ) -> None:
     arguments = ["--islands=2", "--nproc-per-node=2", script(PRINT), "0"]
-    launcher = launch("run", "--join", coordinator.address, *arguments, env=machine(8))
+    launcher = join(*arguments, env=machine(8))
     launcher.end()
-    found = seen(launcher)
+    by_process = visible_devices(launcher)
     # The first start ends as soon as one of its processes is killed.
-    assert {"island-1.0.1", "island-1.1.1", "island-2.0.1", "island-2.1.1"} < found.keys()
-    assert {(name[:8], devices) for name, devices in found.items()} == {
+    assert {"island-1.0.1", "island-1.1.1", "island-2.0.1", "island-2.1.1"} < by_process.keys()
+    assert {(name[:8], devices) for name, devices in by_process.items()} == {
         ("island-1", "0,1"),
         ("island-2", "2,3"),
     }
@@ -129,37 +130,30 @@ def test_islands_get_accelerators_of_their_own_and_keep_them(
         ),
     ],
 )
-def test_what_two_islands_see(
+def test_accelerators_are_divided_between_two_islands(
     options: list[str],
     environment: dict[str, object],
     expected: list[str],
-    launch: Launch,
-    coordinator: FakeCoordinator,
     script: Script,
     machine: Machine,
+    join,
 ) -> None:
     arguments = ["--islands=2", *options, script(PRINT)]
-    launcher = launch("run", "--join", coordinator.address, *arguments, env=machine(**environment))
+    launcher = join(*arguments, env=machine(**environment))
     launcher.end()
     expected = [text.replace("N", str(os.getpid())) for text in expected]
-    assert list(dict(sorted(seen(launcher).items())).values()) == expected
+    assert list(dict(sorted(visible_devices(launcher).items())).values()) == expected
 
 
-def test_a_launcher_takes_what_others_leave_and_says_when_it_must_share(
-    launch: Launch,
-    coordinator: FakeCoordinator,
-    script: Script,
-    machine: Machine,
-    tmp_path: Path,
+def test_a_launcher_takes_free_accelerators_and_warns_when_sharing(
+    script: Script, machine: Machine, tmp_path: Path, join
 ) -> None:
     path, launchers = script(PRINT), []
     for number in range(3):
         folder = tmp_path / str(number)
         folder.mkdir()
         arguments = ["--nproc-per-node=2", path, "wait"]
-        one = launch(
-            "run", "--join", coordinator.address, *arguments, env=machine(4), folder=folder
-        )
+        one = join(*arguments, env=machine(4), folder=folder)
         one.wait_for("started")
         launchers.append(one)
     shared = next(e["message"] for e in launchers[2].events if e["kind"] == "note")
@@ -168,20 +162,15 @@ def test_a_launcher_takes_what_others_leave_and_says_when_it_must_share(
         "are shared"
     )
     assert not any(e["kind"] == "note" for one in launchers[:2] for e in one.events)
-    # A launcher that is killed gives nothing back itself.
+    # A killed launcher cannot release its reservations; the kernel must.
     launchers[0].process.kill()
     launchers[0].process.communicate()
     folder = tmp_path / "3"
     folder.mkdir()
-    last = launch(
-        "run", "--join", coordinator.address, "--nproc-per-node=2", path,
-        env=machine(4), folder=folder,
-    )  # fmt: skip
+    last = join("--nproc-per-node=2", path, env=machine(4), folder=folder)
     last.end()
-    assert set(seen(last).values()) <= {"0,1", "2,3"}
+    assert set(visible_devices(last).values()) <= {"0,1", "2,3"}
 
-
-# --- the rules of the variable --------------------------------------------------------------------
 
 entries = st.lists(
     st.sampled_from(
@@ -196,11 +185,11 @@ entries = st.lists(
 @example(["0", "2", "-1", "1"])
 @example(["1", "1"])
 @example(["GPU-1", "GPU-2", "0"])
-def test_a_list_means_what_it_means_to_torch(words: list[str]) -> None:
+def test_visible_devices_are_parsed_as_torch_does(words: list[str]) -> None:
     text = ",".join(words)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CUDA_VISIBLE_DEVICES", text)
         patch.setattr(torch.cuda, "_raw_device_count_nvml", lambda: len(GPUS))
         patch.setattr(torch.cuda, "_raw_device_uuid_nvml", lambda: [one.name for one in GPUS])
         expected = torch.cuda._device_count_nvml()
-    assert len(chosen(GPUS, text)) == expected
+    assert len(select_visible(GPUS, text)) == expected

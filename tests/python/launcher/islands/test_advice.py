@@ -1,4 +1,4 @@
-"""Errors that do not say themselves what helps."""
+"""Remedies for errors whose own messages offer none."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from atoll_launcher.islands.advice import what_to_do
+from atoll_launcher.islands.advice import advice_for
 from atoll_launcher.islands.supervisor import NEVER_JOINED
 
 
@@ -19,9 +19,9 @@ from atoll_launcher.islands.supervisor import NEVER_JOINED
         ("RuntimeError: No CUDA GPUs are available", "lower --nproc-per-node"),
     ],
 )
-def test_an_error_comes_with_what_helps(error: str, advice: str) -> None:
-    assert advice in what_to_do(error)
+def test_known_errors_have_advice(error: str, advice: str) -> None:
+    assert advice in advice_for(error)
 
 
-def test_of_a_programs_own_errors_atoll_knows_nothing() -> None:
-    assert what_to_do("ValueError: bad learning rate") == ""
+def test_other_errors_have_no_advice() -> None:
+    assert advice_for("ValueError: bad learning rate") == ""

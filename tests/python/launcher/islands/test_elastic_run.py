@@ -1,4 +1,4 @@
-"""`atoll run --elastic`: a worker dies and comes again while it runs, and everybody can see it."""
+"""`atoll run --elastic` with workers that die, return and leave."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from atoll_launcher.main import main
 from launched import Launch
 
 pytestmark = pytest.mark.processes
 
 Script = Callable[[str], str]
 
-# A pace is that of 8 undisturbed steps: as many and more lie between the first step, the death and
-# the return, however slow the machine is. The named pipe opens when both its ends are there.
+# Throughput is reported after 8 undisturbed steps, so more than that separate the start, the kill
+# and the return. The named pipe holds the restarted worker back until step 80.
 TRAINS = """
 import os, signal
 import torch
@@ -58,20 +57,20 @@ with atoll.join() as session:
 """
 
 
-def test_a_worker_dies_and_comes_again(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_a_killed_worker_rejoins(launch: Launch, script: Script, tmp_path: Path) -> None:
     path = Path(script(TRAINS))
     os.mkfifo(path.with_name("may-return"))
     launcher = launch("run", "--elastic", "--workers", "3", str(path))
     code, out, err = launcher.end()
     assert (code, err) == (0, "")
-    told = {kind: [e for e in launcher.events if e["kind"] == kind] for kind in KINDS}
-    layouts = [e["message"] for e in told["layout"]]
+    by_kind = {kind: [e for e in launcher.events if e["kind"] == kind] for kind in KINDS}
+    layouts = [e["message"] for e in by_kind["layout"]]
     assert layouts[0].startswith("2 stages: layers 0-2 on 2 (2+2 micro-batches), layers 3-3 on 1")
     assert any("on 1 (4 micro-batches), layers 2-3 on 1" in text for text in layouts)
     assert "on 2" in layouts[-1]
-    assert told["recovery"]
-    assert all("agree" in e["message"] for e in told["recovery"])
-    paces = [e["message"] for e in told["throughput"]]
+    assert by_kind["recovery"]
+    assert all("agree" in e["message"] for e in by_kind["recovery"])
+    paces = [e["message"] for e in by_kind["throughput"]]
     assert any("with 2 workers" in text and text.endswith("before") for text in paces)
     losses = {ast.literal_eval(line.split()[-3]) for line in out.splitlines() if "| loss" in line}
     assert len(losses) == 1, "all three end with the same loss"
@@ -104,12 +103,13 @@ with atoll.join() as session:
 """
 
 
-def test_workers_leave_politely_one_alone_and_all_together(
+def test_workers_leave_gracefully_alone_or_together(
     launch: Launch, script: Script, tmp_path: Path
 ) -> None:
     launcher = launch("run", "--elastic", "--workers", "3", script(LEAVES))
     assert launcher.wait_for("left", island="island-0")["reason"] == "drained"
-    launcher.process.send_signal(signal.SIGTERM)  # to all that are left, by the launcher
+    # The launcher forwards it to the remaining workers.
+    launcher.process.send_signal(signal.SIGTERM)
     code, out, err = launcher.end()
     assert (code, err) == (0, "")
     (alone,) = (line.split("left ")[1] for line in out.splitlines() if "island-0 | left" in line)
@@ -134,10 +134,5 @@ KINDS = ("layout", "recovery", "throughput")
         (["--elastic", "--workers", "3", "--islands", "3"], "--islands is not for --elastic"),
     ],
 )
-def test_wrong_usage_is_one_line(
-    arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(["run", *arguments, "script.py"]) == 2
-    said = capsys.readouterr().err
-    assert text in said
-    assert said.count("\n") == 1
+def test_wrong_usage_is_one_line(arguments: list[str], text: str, usage_error) -> None:
+    assert text in usage_error("run", *arguments, "script.py")

@@ -12,7 +12,7 @@ from launched import Launch, wait_for_death
 
 pytestmark = [pytest.mark.processes, pytest.mark.fresh]
 
-# Forks as a DataLoader does, in the middle of its training. The child would live for ever.
+# Forks during training, as a DataLoader does. The child never exits by itself.
 FORKS = """
 import os, signal
 import atoll
@@ -33,7 +33,8 @@ with atoll.join() as session:
 def test_a_worker_that_outlives_its_island_does_not_hide_its_death(
     launch: Launch, script: Callable[[str], str]
 ) -> None:
-    environment = {**os.environ, "ATOLL_SHARED_MEMORY": "0"}  # there the kernel tells otherwise
+    # Use TCP: shared memory detects a death by other means.
+    environment = {**os.environ, "ATOLL_SHARED_MEMORY": "0"}
     launcher = launch("run", "--standalone", "--islands=2", script(FORKS), env=environment)
     victim = launcher.wait_for("started", island="island-1")["pid"]
     launcher.wait_for("report", island="island-1", round=7)
@@ -42,7 +43,7 @@ def test_a_worker_that_outlives_its_island_does_not_hide_its_death(
     try:
         os.kill(victim, signal.SIGKILL)
         left = launcher.wait_for("left", island="island-1")
-        os.kill(child, 0)  # it lives
+        os.kill(child, 0)  # The child is still alive.
         assert left["reason"] == "crashed", left
         assert "its connection broke and island-0 lost its link with it" in left["message"]
     finally:
@@ -63,7 +64,7 @@ with atoll.join() as session:
 """
 
 
-def test_workers_of_data_loaders_live_beside_the_session(
+def test_data_loader_workers_run_during_a_session(
     launch: Launch, script: Callable[[str], str]
 ) -> None:
     environment = {**os.environ, "GRPC_ENABLE_FORK_SUPPORT": ""}  # gRPC's default is to support it

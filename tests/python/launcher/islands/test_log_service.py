@@ -9,7 +9,9 @@ from atoll.pb import control_pb2 as pb
 from atoll_launcher.islands.log_service import LogService
 
 
-def test_it_ends_when_it_is_cancelled_as_the_coordinator_goes() -> None:
+def test_cancellation_is_not_lost_when_the_stream_ends(monkeypatch) -> None:
+    monkeypatch.setattr("atoll_launcher.islands.log_service.RETRY_S", 0.01)
+
     async def main() -> None:
         async def read() -> object:
             asyncio.get_running_loop().call_soon(task.cancel)

@@ -1,4 +1,4 @@
-"""When the launchers of an island over several machines start, stop and judge."""
+"""The state machine that starts and stops the nodes of a multi-node island."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def started(count: int) -> Nodes:
     for node in range(count - 1):
         assert nodes.handle(node, Ready()) == []
         assert nodes.missing == list(range(node + 1, count))
-    everybody = [(node, Begin(port=PORT)) for node in range(count)]
-    assert nodes.handle(count - 1, Ready()) == everybody
+    to_all = [(node, Begin(port=PORT)) for node in range(count)]
+    assert nodes.handle(count - 1, Ready()) == to_all
     return nodes
 
 
@@ -38,13 +38,13 @@ def test_all_nodes_finish_together() -> None:
     assert [out for _, out in nodes.handle(0, first)] == [Over(exit=ended("a.1").exit)] * 2
 
 
-def test_a_failure_stops_the_others_and_is_what_all_hear() -> None:
+def test_a_failure_stops_the_others_and_is_reported_to_all() -> None:
     nodes = started(3)
     cause = ended("a.1", code=1, error="ValueError: 17")
     assert nodes.handle(1, cause) == [(0, Stop()), (2, Stop())]
     assert nodes.handle(0, ended("a.0", signal=9)) == []
-    everybody = [(node, Over(exit=cause.exit)) for node in range(3)]
-    assert nodes.handle(2, ended("a.2", signal=9)) == everybody
+    to_all = [(node, Over(exit=cause.exit)) for node in range(3)]
+    assert nodes.handle(2, ended("a.2", signal=9)) == to_all
     assert nodes.handle(2, Ready()) == []
     assert nodes.missing == [0, 1]
 
@@ -70,12 +70,12 @@ def test_a_node_that_comes_back_before_the_others_have_ended_waits_for_them() ->
     nodes = started(2)
     nodes.lost(1, "its launcher is gone")
     assert nodes.handle(1, Ready()) == []
-    told = nodes.handle(0, ended("a.0", signal=9))
-    assert [(node, type(out)) for node, out in told] == [(0, Over)], "the new one did not run"
+    messages = nodes.handle(0, ended("a.0", signal=9))
+    assert [(node, type(out)) for node, out in messages] == [(0, Over)], "the new one did not run"
     assert [type(out) for _, out in nodes.handle(0, Ready())] == [Begin, Begin]
 
 
-def test_without_a_node_that_gives_up_the_island_does_not_go_on() -> None:
+def test_the_island_cannot_restart_after_a_node_quits() -> None:
     nodes = started(2)
     assert nodes.handle(1, Gone(why="stopped by the user")) == [(0, Stop())]
     nodes.handle(0, ended("a.0", signal=9))
@@ -83,5 +83,5 @@ def test_without_a_node_that_gives_up_the_island_does_not_go_on() -> None:
     assert nodes.handle(0, Ready()) == [(0, Gone(why=why))]
 
 
-def test_a_node_that_is_asked_to_leave_tells_the_others() -> None:
+def test_a_leave_request_is_forwarded_to_the_other_nodes() -> None:
     assert started(3).handle(1, Leave()) == [(0, Leave()), (2, Leave())]

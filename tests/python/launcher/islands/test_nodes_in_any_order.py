@@ -1,4 +1,4 @@
-"""An island's nodes, whatever their launchers do and in whatever order the news comes."""
+"""Invariants of the multi-node state machine under random sequences of events."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ STEPS = st.tuples(st.integers(0, COUNT - 1), st.sampled_from(["finish", "fail", 
 
 
 class Island:
-    """Launchers that do as they are told; a dead one has no processes, and comes back."""
+    """A model of the launchers. One that dies loses its processes and then reconnects."""
 
     def __init__(self) -> None:
         self.nodes = Nodes("a", COUNT, lambda: 4711)
         self.running: set[int] = set()
-        self.ended: set[int] = set()  # and have yet to hear how the island did
-        self.told_to_stop: set[int] = set()
-        self.waiting = set(range(COUNT))  # they have yet to say that they are ready
+        self.ended: set[int] = set()  # waiting for Over
+        self.stopping: set[int] = set()
+        self.waiting = set(range(COUNT))  # have not sent Ready yet
         self.ready: set[int] = set()
         self.starts = 0
 
@@ -31,30 +31,30 @@ class Island:
             case "go on" if node in self.waiting:
                 self.waiting.discard(node)
                 self.ready.add(node)
-                self.hear(self.nodes.handle(node, Ready()))
-            case "go on" if node in self.told_to_stop:
+                self.deliver(self.nodes.handle(node, Ready()))
+            case "go on" if node in self.stopping:
                 self.end(node, code=0, signal=9)
             case "finish" | "fail" if node in self.running:
                 self.end(node, code=int(what == "fail"), signal=0)
             case "die":
                 self.running.discard(node)
                 self.ended.discard(node)
-                self.told_to_stop.discard(node)
+                self.stopping.discard(node)
                 self.ready.discard(node)
                 self.waiting.add(node)
-                self.hear(self.nodes.lost(node, "its launcher is gone"))
+                self.deliver(self.nodes.lost(node, "its launcher is gone"))
 
     def end(self, node: int, *, code: int, signal: int) -> None:
         self.running.discard(node)
         self.ended.add(node)
-        self.told_to_stop.discard(node)
+        self.stopping.discard(node)
         label = f"a.{node}"
         exit_ = Exit(
             island="a", label=label, pid=7, code=code, signal=signal, log=Path("log"), tail=()
         )
-        self.hear(self.nodes.handle(node, Ended(exit=exit_)))
+        self.deliver(self.nodes.handle(node, Ended(exit=exit_)))
 
-    def hear(self, messages: list[tuple[int, ToNode]]) -> None:
+    def deliver(self, messages: list[tuple[int, ToNode]]) -> None:
         begun = [node for node, message in messages if isinstance(message, Begin)]
         assert begun in ([], list(range(COUNT))), "all start, or none"
         for node, message in messages:
@@ -66,7 +66,7 @@ class Island:
                     self.starts += 1
                 case Stop():
                     assert node in self.running
-                    self.told_to_stop.add(node)
+                    self.stopping.add(node)
                 case Over():
                     assert not self.running, "it is over when the processes of all nodes have ended"
                     assert node in self.ended, "who was not there does not hear of it"
@@ -83,9 +83,9 @@ def test_the_island_starts_and_ends_as_one_and_always_comes_back(
         island.step(node, "go on")
     for node, what in steps:
         island.step(node, what)
-    # No more faults: those that were told to stop do so, and the others finish.
+    # No more faults: stopping nodes stop, and the others finish.
     for node in range(COUNT):
-        island.step(node, "go on" if node in island.told_to_stop else "finish")
+        island.step(node, "go on" if node in island.stopping else "finish")
     assert not island.running
     before = island.starts
     for node in range(COUNT):

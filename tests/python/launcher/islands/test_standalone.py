@@ -126,7 +126,9 @@ def test_another_shell_sees_and_joins_the_job(
     assert host.end()[0] == 0
 
 
-def test_a_chosen_port_and_store(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_listen_and_store_options_are_applied(
+    launch: Launch, script: Script, tmp_path: Path
+) -> None:
     port = free_port()
     store = tmp_path / "job.sqlite"
     launcher = launch(
@@ -163,7 +165,7 @@ def test_below_the_minimum_the_rest_is_stopped(launch: Launch, script: Script) -
     assert err.startswith("atoll: 2 islands are left, and the job needs 3")
 
 
-def test_a_proxy_of_the_environment_is_not_asked(launch: Launch, script: Script) -> None:
+def test_http_proxy_is_ignored(launch: Launch, script: Script) -> None:
     path = script("import atoll\nwith atoll.join():\n    pass")
     with socket.create_server(("127.0.0.1", 0)) as proxy:
         proxy.setblocking(False)
@@ -175,8 +177,8 @@ def test_a_proxy_of_the_environment_is_not_asked(launch: Launch, script: Script)
             proxy.accept()
 
 
-# Ends when an island that was started again has taken part: the sum is then at least one. It
-# joins when somebody opens the pipe.
+# Ends once a restarted island has contributed, which makes the sum nonzero. That island joins when
+# the test opens the pipe.
 TRAINS = """
 import os, threading
 import torch, atoll
@@ -209,7 +211,7 @@ def test_an_island_is_killed_and_comes_back(launch: Launch, script: Script, tmp_
     launcher.wait_for("exited", island="island-1", signal=signal.SIGKILL)
     left = launcher.wait_for("left", island="island-1")
     assert (left["reason"], left.get("signal")) == ("crashed", signal.SIGKILL), left
-    # Not of a certain number: there was a view with what was measured of the links, or not yet.
+    # The view's number depends on whether the link measurements have already caused a view.
     launcher.wait_for("view", members=["island-0"])
     launcher.wait_for("round", islands=1)
     (tmp_path / "again").open("w").close()

@@ -1,4 +1,4 @@
-"""The supervisor's decisions, one story a test. No process, no clock."""
+"""The supervisor's state machine, one scenario per test."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from atoll_launcher.islands import supervisor as sv
 from atoll_launcher.islands.supervisor import Supervisor
 from atoll_launcher.islands.supervisor_events import (
+    AnnounceStop,
     Begin,
     ChildExited,
     Event,
@@ -21,13 +22,12 @@ from atoll_launcher.islands.supervisor_events import (
     Kill,
     LeaveRequested,
     Missing,
-    NoticeStop,
     OthersPresent,
-    PutOut,
+    Removed,
     Restarting,
+    RestartRequested,
     Silent,
     Start,
-    StartAgain,
     StopRequested,
     Terminate,
     Tick,
@@ -37,7 +37,7 @@ from atoll_launcher.islands.supervisor_events import (
 NAMES = ["a", "b", "c"]
 
 
-def begun(*, max_restarts: int = 3, floor: int = 1, joined: bool = True) -> Supervisor:
+def started(*, max_restarts: int = 3, floor: int = 1, joined: bool = True) -> Supervisor:
     machine = Supervisor(NAMES, max_restarts=max_restarts, floor=floor)
     assert machine.handle(Begin(), 0.0) == [Start(island=name, attempt=0) for name in NAMES]
     if joined:
@@ -51,7 +51,7 @@ def killed(island: str) -> ChildExited:
 
 
 def test_all_finished_is_success() -> None:
-    machine = begun()
+    machine = started()
     assert machine.handle(ChildExited(island="a", code=0), 10.0) == []
     assert machine.handle(ChildExited(island="b", code=0), 10.0) == []
     assert machine.handle(ChildExited(island="c", code=0), 11.0) == [
@@ -61,7 +61,7 @@ def test_all_finished_is_success() -> None:
 
 
 def test_a_killed_island_starts_again_after_the_back_off() -> None:
-    machine = begun()
+    machine = started()
     assert machine.handle(killed("b"), 10.0) == [Restarting(island="b", attempt=1, wait_s=1.0)]
     assert machine.deadline_s() == 11.0
     assert machine.handle(Tick(), 10.9) == []
@@ -69,7 +69,7 @@ def test_a_killed_island_starts_again_after_the_back_off() -> None:
 
 
 def test_back_off_doubles_up_to_its_maximum_and_health_resets_it() -> None:
-    machine = begun(max_restarts=100)
+    machine = started(max_restarts=100)
     now, waits = 10.0, []
     for _ in range(7):
         (action,) = machine.handle(killed("b"), now)
@@ -95,7 +95,7 @@ def crash_until_given_up(machine: Supervisor, island: str, now: float) -> tuple[
 
 
 def test_restarts_are_bounded_within_the_window_and_the_others_go_on() -> None:
-    machine = begun(max_restarts=3)
+    machine = started(max_restarts=3)
     assert crash_until_given_up(machine, "b", 10.0)[0] == 3
     machine.handle(ChildExited(island="a", code=0), 60.0)
     assert machine.handle(ChildExited(island="c", code=0), 60.0) == [
@@ -104,7 +104,7 @@ def test_restarts_are_bounded_within_the_window_and_the_others_go_on() -> None:
 
 
 def test_old_restarts_are_forgotten() -> None:
-    machine = begun(max_restarts=1)
+    machine = started(max_restarts=1)
     now = 10.0
     for attempt in range(1, 5):
         assert machine.handle(killed("b"), now) == [
@@ -115,7 +115,7 @@ def test_old_restarts_are_forgotten() -> None:
 
 
 def test_without_restarts_a_failure_is_final_and_remembered_in_the_exit_code() -> None:
-    machine = begun(max_restarts=0)
+    machine = started(max_restarts=0)
     assert machine.handle(ChildExited(island="b", code=7), 10.0) == [
         GaveUp(island="b", reason="restarts are off")
     ]
@@ -126,10 +126,10 @@ def test_without_restarts_a_failure_is_final_and_remembered_in_the_exit_code() -
 
 
 def test_below_the_minimum_everything_is_stopped() -> None:
-    machine = begun(max_restarts=0, floor=3)
+    machine = started(max_restarts=0, floor=3)
     assert machine.handle(killed("b"), 10.0) == [
         GaveUp(island="b", reason="restarts are off"),
-        NoticeStop(message="2 islands are left, and the job needs 3"),
+        AnnounceStop(message="2 islands are left, and the job needs 3"),
         Terminate(island="a"),
         Terminate(island="c"),
     ]
@@ -140,22 +140,22 @@ def test_below_the_minimum_everything_is_stopped() -> None:
 
 
 def test_islands_of_other_launchers_count_for_the_minimum() -> None:
-    machine = begun(max_restarts=0, floor=3)
+    machine = started(max_restarts=0, floor=3)
     machine.handle(OthersPresent(count=1), 5.0)
     assert machine.handle(killed("b"), 10.0) == [GaveUp(island="b", reason="restarts are off")]
-    assert machine.handle(OthersPresent(count=0), 11.0)[0] == NoticeStop(
+    assert machine.handle(OthersPresent(count=0), 11.0)[0] == AnnounceStop(
         message="2 islands are left, and the job needs 3"
     )
 
 
 def test_a_script_that_cannot_start_is_not_tried_again() -> None:
-    machine = begun(joined=False)
+    machine = started(joined=False)
     failure = "ModuleNotFoundError: No module named 'x'"
     for island in "ab":
         (action,) = machine.handle(ChildExited(island=island, code=1, error=failure), 0.5)
         assert isinstance(action, Restarting)
     assert machine.handle(ChildExited(island="c", code=1, error=failure), 0.6) == [
-        NoticeStop(
+        AnnounceStop(
             message="all islands failed in the same way while they started; not tried again"
         ),
         Finish(
@@ -166,8 +166,8 @@ def test_a_script_that_cannot_start_is_not_tried_again() -> None:
     ]
 
 
-def test_a_slow_import_before_the_error_changes_nothing_but_a_late_exit_code_does() -> None:
-    machine = begun(joined=False)
+def test_a_late_traceback_is_a_startup_failure_but_a_late_exit_code_is_not() -> None:
+    machine = started(joined=False)
     for island in "ab":
         machine.handle(ChildExited(island=island, code=1, error="E: x"), 20.0)
     assert machine.handle(ChildExited(island="c", code=1, error="E: x"), 20.0)[-1] == Finish(
@@ -175,21 +175,21 @@ def test_a_slow_import_before_the_error_changes_nothing_but_a_late_exit_code_doe
         message="all islands failed in the same way while they started; not tried again",
         shown="c",
     )
-    machine = begun(joined=False)
+    machine = started(joined=False)
     for island in NAMES:
         (action,) = machine.handle(ChildExited(island=island, code=1), 20.0)
         assert isinstance(action, Restarting)
 
 
 def test_different_failures_are_tried_again() -> None:
-    machine = begun(joined=False)
+    machine = started(joined=False)
     for island in NAMES:
         (action,) = machine.handle(ChildExited(island=island, code=1, error=island), 0.5)
         assert isinstance(action, Restarting)
 
 
 def test_failing_alike_after_having_joined_is_tried_again() -> None:
-    machine = begun()
+    machine = started()
     for island in NAMES:
         (action,) = machine.handle(ChildExited(island=island, code=1, error="E: x"), 1.5)
         assert isinstance(action, Restarting)
@@ -200,7 +200,7 @@ def failed(island: str, site: str) -> ChildExited:
 
 
 def test_the_same_error_twice_at_the_same_place_is_not_tried_a_third_time() -> None:
-    machine = begun()
+    machine = started()
     (action,) = machine.handle(failed("b", "ValueError train.py:7"), 10.0)
     assert isinstance(action, Restarting)
     machine.handle(Tick(), 11.0)
@@ -218,7 +218,7 @@ def test_the_same_error_twice_at_the_same_place_is_not_tried_a_third_time() -> N
 
 
 def test_the_same_error_long_afterwards_is_tried_again() -> None:
-    machine = begun()
+    machine = started()
     for now in (10.0, 10.0 + sv.RESTART_WINDOW_S):
         (action,) = machine.handle(failed("b", "ValueError train.py:7"), now)
         assert isinstance(action, Restarting)
@@ -226,7 +226,7 @@ def test_the_same_error_long_afterwards_is_tried_again() -> None:
 
 
 def test_errors_that_others_cause_are_tried_as_often_as_allowed() -> None:
-    machine = begun(max_restarts=3)
+    machine = started(max_restarts=3)
     now = 10.0
     for _ in range(3):
         (action,) = machine.handle(failed("b", ""), now)
@@ -236,7 +236,7 @@ def test_errors_that_others_cause_are_tried_as_often_as_allowed() -> None:
 
 
 def test_a_script_that_never_joins_has_not_finished() -> None:
-    machine = begun(joined=False)
+    machine = started(joined=False)
     machine.handle(Joined(island="a"), 1.0)
     reason = "its script has ended without joining the job: it never called atoll.join()"
     for island in "bc":
@@ -249,7 +249,7 @@ def test_a_script_that_never_joins_has_not_finished() -> None:
 
 
 def test_when_no_script_joins_the_script_has_failed() -> None:
-    machine = begun(joined=False, floor=3)
+    machine = started(joined=False, floor=3)
     machine.handle(ChildExited(island="b", code=0, never_joined=True), 3.0)
     machine.handle(ChildExited(island="a", code=0, signal=15), 3.1)
     assert machine.handle(ChildExited(island="c", code=0, signal=15), 3.1) == [
@@ -258,7 +258,7 @@ def test_when_no_script_joins_the_script_has_failed() -> None:
 
 
 def test_the_island_that_failed_first_is_the_cause() -> None:
-    machine = begun(max_restarts=0)
+    machine = started(max_restarts=0)
     machine.handle(killed("a"), 10.0)
     machine.handle(failed("c", "ValueError train.py:7"), 11.0)
     assert machine.handle(failed("b", ""), 12.0)[-1] == Finish(
@@ -266,11 +266,11 @@ def test_the_island_that_failed_first_is_the_cause() -> None:
     )
 
 
-def test_stop_asks_then_kills() -> None:
-    machine = begun()
+def test_stop_terminates_then_kills() -> None:
+    machine = started()
     machine.handle(killed("b"), 9.9)
     assert machine.handle(StopRequested(exit_code=130), 10.0) == [
-        NoticeStop(message="stopped by the user"),
+        AnnounceStop(message="stopped by the user"),
         Terminate(island="a"),
         Terminate(island="c"),
     ]
@@ -280,16 +280,16 @@ def test_stop_asks_then_kills() -> None:
     assert machine.handle(killed("c"), 12.1) == [Finish(code=130, message="stopped by the user")]
 
 
-def test_the_second_stop_kills_at_once() -> None:
-    machine = begun()
+def test_a_second_stop_kills_immediately() -> None:
+    machine = started()
     machine.handle(StopRequested(exit_code=130), 10.0)
     assert machine.handle(StopRequested(exit_code=130), 10.1) == [
         Kill(island=name) for name in NAMES
     ]
 
 
-def test_after_the_job_is_complete_nobody_starts_again() -> None:
-    machine = begun()
+def test_no_island_restarts_after_the_job_is_complete() -> None:
+    machine = started()
     machine.handle(killed("b"), 10.0)
     assert machine.handle(ChildExited(island="a", code=0), 10.5) == [
         GaveUp(island="b", reason="the job is complete")
@@ -301,7 +301,7 @@ def test_after_the_job_is_complete_nobody_starts_again() -> None:
 
 
 def test_an_island_that_failed_before_the_job_was_complete_may_end_after_it() -> None:
-    machine = begun()
+    machine = started()
     machine.handle(Missing(island="b"), 10.0)
     machine.handle(ChildExited(island="a", code=0), 10.1)
     machine.handle(ChildExited(island="c", code=0), 10.2)
@@ -312,7 +312,7 @@ def test_an_island_that_failed_before_the_job_was_complete_may_end_after_it() ->
 
 
 def test_an_island_that_fails_after_its_training_has_failed() -> None:
-    machine = begun()
+    machine = started()
     machine.handle(Missing(island="b"), 10.0)
     machine.handle(Joined(island="b"), 12.0)
     machine.handle(ChildExited(island="a", code=0), 20.0)
@@ -323,10 +323,11 @@ def test_an_island_that_fails_after_its_training_has_failed() -> None:
 
 
 def test_an_island_that_comes_too_late_to_join_is_ended() -> None:
-    machine = begun()
+    machine = started()
     machine.handle(killed("b"), 10.0)
     machine.handle(Tick(), 11.0)
-    assert machine.handle(ChildExited(island="a", code=0), 12.0) == []  # c may still take b in
+    # b could still fetch the state from c.
+    assert machine.handle(ChildExited(island="a", code=0), 12.0) == []
     assert machine.handle(ChildExited(island="c", code=0), 13.0) == [
         GaveUp(island="b", reason="the job is complete"),
         Terminate(island="b"),
@@ -336,7 +337,7 @@ def test_an_island_that_comes_too_late_to_join_is_ended() -> None:
 
 
 def test_an_island_may_come_late_while_other_launchers_islands_train() -> None:
-    machine = begun()
+    machine = started()
     machine.handle(OthersPresent(count=1), 5.0)
     machine.handle(killed("b"), 10.0)
     machine.handle(Tick(), 11.0)
@@ -352,7 +353,7 @@ def test_an_island_may_come_late_while_other_launchers_islands_train() -> None:
 
 
 def test_a_job_stopped_elsewhere_ends_without_restarts() -> None:
-    machine = begun()
+    machine = started()
     assert machine.handle(JobStopped(), 10.0) == []
     machine.handle(ChildExited(island="a", code=0), 10.5)
     machine.handle(ChildExited(island="b", code=0), 10.5)
@@ -363,7 +364,7 @@ def test_a_job_stopped_elsewhere_ends_without_restarts() -> None:
 
 
 def test_the_host_waits_for_the_islands_of_others_a_while() -> None:
-    machine = begun()
+    machine = started()
     machine.handle(OthersPresent(count=1), 5.0)
     for name in "ab":
         machine.handle(ChildExited(island=name, code=0), 10.0)
@@ -376,7 +377,7 @@ def test_the_host_waits_for_the_islands_of_others_a_while() -> None:
 
 
 def test_the_host_waits_for_a_job_that_only_others_still_train() -> None:
-    machine = begun(max_restarts=0)
+    machine = started(max_restarts=0)
     machine.handle(OthersPresent(count=1), 5.0)
     for name in NAMES:
         last = machine.handle(killed(name), 10.0)[-1]
@@ -387,7 +388,7 @@ def test_the_host_waits_for_a_job_that_only_others_still_train() -> None:
     )
 
 
-def test_who_does_not_host_does_not_wait() -> None:
+def test_a_launcher_that_only_joined_does_not_wait_for_others() -> None:
     machine = Supervisor(["a"], max_restarts=0, floor=0, hosts=False)
     machine.handle(Begin(), 0.0)
     machine.handle(OthersPresent(count=3), 5.0)
@@ -411,7 +412,7 @@ steps = st.one_of(
 def test_whatever_happens_it_ends_with_no_process_left(
     events: list[Event], max_restarts: int, floor: int
 ) -> None:
-    """Only what runs may exit; after a stop with exits for all that runs, Finish comes once."""
+    """Only running islands are signalled, and Finish comes once, after the last exit."""
     machine = Supervisor(NAMES, max_restarts=max_restarts, floor=floor)
     now, running, finishes = 0.0, set[str](), 0
 
@@ -448,11 +449,11 @@ def test_whatever_happens_it_ends_with_no_process_left(
 
 
 def test_an_island_that_was_drained_is_not_missed() -> None:
-    machine = begun()
+    machine = started()
     assert machine.handle(ChildExited(island="a", code=0, left="it was drained"), 10.0) == [
         GaveUp(island="a", reason="it was drained")
     ]
-    # The job goes on: who crashes now is started again.
+    # The job is not complete, so an island that crashes now is restarted.
     assert machine.handle(killed("b"), 11.0) == [Restarting(island="b", attempt=1, wait_s=1.0)]
     machine.handle(Tick(), 12.0)
     machine.handle(Joined(island="b"), 13.0)
@@ -462,27 +463,27 @@ def test_an_island_that_was_drained_is_not_missed() -> None:
     ]
 
 
-def test_an_island_that_was_put_out_is_ended_for_good() -> None:
-    machine = begun()
-    assert machine.handle(PutOut(island="a", why="it was killed"), 10.0) == [Kill(island="a")]
+def test_a_removed_island_is_killed_and_not_restarted() -> None:
+    machine = started()
+    assert machine.handle(Removed(island="a", why="it was killed"), 10.0) == [Kill(island="a")]
     gone = GaveUp(island="a", reason="it was killed")
     assert machine.handle(killed("a"), 10.1) == [gone]
-    # Its process may be quicker to end than the news is to come.
+    # The process may exit before the event arrives.
     machine.handle(ChildExited(island="b", code=1), 11.0)
-    assert machine.handle(PutOut(island="b", why="it was killed"), 11.1) == [
+    assert machine.handle(Removed(island="b", why="it was killed"), 11.1) == [
         GaveUp(island="b", reason="it was killed")
     ]
     assert machine.deadline_s() is None
 
 
-def test_the_job_does_not_wait_for_those_that_were_asked_to_leave() -> None:
-    machine = begun(floor=3)
+def test_drained_islands_lower_the_minimum() -> None:
+    machine = started(floor=3)
     machine.handle(ChildExited(island="a", code=0, left="it was drained"), 10.0)
     assert machine.handle(killed("b"), 11.0) == [Restarting(island="b", attempt=1, wait_s=1.0)]
 
 
 def test_a_stopped_process_is_ended_and_started_again_unless_it_comes_back() -> None:
-    machine = begun()
+    machine = started()
     machine.handle(Joined(island="a"), 5.0)
     machine.handle(Silent(island="a"), 10.0)
     machine.handle(Silent(island="b"), 10.0)
@@ -493,19 +494,19 @@ def test_a_stopped_process_is_ended_and_started_again_unless_it_comes_back() -> 
     assert machine.handle(Tick(), 200.0) == [Start(island="a", attempt=1)]
 
 
-def test_an_island_starts_again_when_somebody_wants_it_whatever_was_before() -> None:
-    machine = begun(max_restarts=0)
-    assert machine.handle(StartAgain(island="a"), 10.0) == [Kill(island="a")]
+def test_a_requested_restart_overrides_limits_and_drains() -> None:
+    machine = started(max_restarts=0)
+    assert machine.handle(RestartRequested(island="a"), 10.0) == [Kill(island="a")]
     assert machine.handle(killed("a"), 10.0) == [Restarting(island="a", attempt=1, wait_s=1.0)]
     machine.handle(ChildExited(island="b", code=0, left="it was drained"), 10.0)
-    assert Start(island="b", attempt=1) in machine.handle(StartAgain(island="b"), 10.5)
+    assert Start(island="b", attempt=1) in machine.handle(RestartRequested(island="b"), 10.5)
 
 
-def test_leaving_politely_ends_well_whatever_the_scripts_return() -> None:
-    machine = begun()
+def test_a_graceful_leave_succeeds_regardless_of_exit_codes() -> None:
+    machine = started()
     actions = machine.handle(LeaveRequested(within_s=30.0), 10.0)
     assert [a.island for a in actions if isinstance(a, Terminate)] == NAMES
-    assert not [a for a in actions if isinstance(a, NoticeStop)], "others are to go on"
+    assert not [a for a in actions if isinstance(a, AnnounceStop)], "others are to go on"
     assert machine.deadline_s() == 40.0
     machine.handle(ChildExited(island="a", code=0), 11.0)
     machine.handle(ChildExited(island="b", code=1), 12.0)
@@ -514,8 +515,8 @@ def test_leaving_politely_ends_well_whatever_the_scripts_return() -> None:
     ]
 
 
-def test_leaving_has_an_end_and_a_second_request_does_not_wait_for_it() -> None:
-    machine = begun()
+def test_a_graceful_leave_ends_at_its_deadline_or_a_stop_request() -> None:
+    machine = started()
     machine.handle(LeaveRequested(within_s=30.0), 10.0)
     assert machine.handle(Tick(), 40.0) == [Kill(island=name) for name in NAMES]
     for name in NAMES[:2]:
@@ -524,7 +525,7 @@ def test_leaving_has_an_end_and_a_second_request_does_not_wait_for_it() -> None:
     assert isinstance(end, Finish)
     assert end.code == 143
 
-    machine = begun()
+    machine = started()
     machine.handle(LeaveRequested(within_s=30.0), 10.0)
     assert machine.handle(StopRequested(exit_code=130), 12.0) == [Kill(island=n) for n in NAMES]
     for name in NAMES[:2]:
@@ -532,23 +533,24 @@ def test_leaving_has_an_end_and_a_second_request_does_not_wait_for_it() -> None:
     assert machine.handle(killed("c"), 12.0) == [Finish(code=130, message="stopped while leaving")]
 
 
-REVOKED = PutOut(island="b", why="it was revoked", is_refused=True)
+REVOKED = Removed(island="b", why="it was revoked", is_refused=True)
 
 
-@pytest.mark.parametrize("events", [(), (JobStopped(),)])  # the others may be quicker to end
-def test_who_may_not_come_back_is_not_started_again(events: tuple[JobStopped, ...]) -> None:
-    machine = begun(floor=0)
+# The other islands may end the job first.
+@pytest.mark.parametrize("events", [(), (JobStopped(),)])
+def test_a_refused_island_is_not_restarted(events: tuple[JobStopped, ...]) -> None:
+    machine = started(floor=0)
     assert [machine.handle(event, 10.0) for event in events] == [[] for _ in events]
-    said = ChildExited(island="b", code=3, error="revoked", refused="revoked: ask for a token")
-    assert machine.handle(said, 10.0) == [GaveUp(island="b", reason="revoked: ask for a token")]
+    refusal = ChildExited(island="b", code=3, error="revoked", refused="revoked: ask for a token")
+    assert machine.handle(refusal, 10.0) == [GaveUp(island="b", reason="revoked: ask for a token")]
     machine.handle(ChildExited(island="a", code=0), 60.0)
     assert machine.handle(ChildExited(island="c", code=0), 60.0) == [
         Finish(code=3, message="b may not come back: revoked: ask for a token")
     ]
 
 
-def test_who_is_refused_has_a_moment_to_say_so_itself() -> None:
-    machine = begun(floor=0)
+def test_a_refused_island_gets_time_to_exit_by_itself() -> None:
+    machine = started(floor=0)
     assert machine.handle(REVOKED, 10.0) == []
     assert machine.deadline_s() == 10.0 + sv.KILL_AFTER_S
     assert machine.handle(Tick(), 11.0) == []
@@ -557,15 +559,15 @@ def test_who_is_refused_has_a_moment_to_say_so_itself() -> None:
     assert machine.handle(killed("b"), 13.0) == [GaveUp(island="b", reason="it was revoked")]
 
 
-def test_who_was_quicker_to_end_than_the_news_of_its_refusal_is_not_started_again() -> None:
-    machine = begun(floor=0)
+def test_a_refusal_cancels_a_pending_restart() -> None:
+    machine = started(floor=0)
     assert isinstance(machine.handle(ChildExited(island="b", code=1), 10.0)[0], Restarting)
     assert machine.handle(REVOKED, 10.5) == [GaveUp(island="b", reason="it was revoked")]
     assert machine.deadline_s() is None
 
 
 def test_a_refused_island_counts_among_those_that_are_missing() -> None:
-    machine = begun(floor=3)
+    machine = started(floor=3)
     machine.handle(REVOKED, 10.0)
     actions = machine.handle(ChildExited(island="b", code=3, refused="revoked"), 11.0)
-    assert NoticeStop(message="2 islands are left, and the job needs 3") in actions
+    assert AnnounceStop(message="2 islands are left, and the job needs 3") in actions

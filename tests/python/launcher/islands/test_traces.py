@@ -1,4 +1,4 @@
-"""Tracebacks in what islands print: what ended a process, and where."""
+"""Finding the cause of an exit, and its location, in an island's output."""
 
 from __future__ import annotations
 
@@ -8,7 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from atoll_launcher.islands.traces import Folder, error_line, failure, traceback_lines
+from atoll_launcher.islands.traces import (
+    TracebackFolder,
+    error_line,
+    parse_failure,
+    traceback_lines,
+)
 
 TRACE = [
     "Traceback (most recent call last):",
@@ -19,7 +24,7 @@ TRACE = [
 SYNTAX = ['  File "a.py", line 1', "    def (:", "        ^", "SyntaxError: invalid syntax"]
 
 
-def test_the_error_of_a_traceback() -> None:
+def test_the_error_line_and_traceback_are_extracted() -> None:
     assert error_line(["before", *TRACE, "after"]) == TRACE[-1]
     assert error_line(SYNTAX) == SYNTAX[-1]
     assert error_line(["all", "is", "well"]) == ""
@@ -29,7 +34,7 @@ def test_the_error_of_a_traceback() -> None:
 
 
 def test_equal_tracebacks_are_folded_and_lines_between_pass() -> None:
-    folder = Folder()
+    folder = TracebackFolder()
     shown = []
     for line_a, line_b in zip(TRACE, TRACE, strict=True):
         shown += folder.feed("a", line_a)
@@ -39,7 +44,7 @@ def test_equal_tracebacks_are_folded_and_lines_between_pass() -> None:
 
 
 def test_a_traceback_that_was_cut_off_is_shown_at_the_end() -> None:
-    folder = Folder()
+    folder = TracebackFolder()
     assert [folder.feed("a", line) for line in TRACE[:2]] == [[], []]
     assert folder.flush("a") == TRACE[:2]
     assert folder.flush("a") == []
@@ -58,7 +63,7 @@ def printed_by(path: Path, text: str) -> list[str]:
         ("import json\n\njson.loads('{')\n", "json.decoder.JSONDecodeError: Expecting", 3),
         ("try:\n    x\nexcept NameError:\n    raise OSError('y')\n", "OSError: y", 4),
         (
-            # What is printed while the interpreter ends has not ended it.
+            # An exception during interpreter shutdown is not the cause.
             "class A:\n    def __del__(self): raise KeyError\na = A()\nraise ValueError\n",
             "ValueError",
             4,
@@ -83,32 +88,34 @@ def printed_by(path: Path, text: str) -> list[str]:
     ],
     ids=["library", "chained", "ignored", "data loader", "torch.distributed"],
 )
-def test_the_cause_and_its_place_in_the_users_program(
+def test_the_cause_is_located_in_the_users_program(
     text: str, error: str, line: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "train.py"
-    found = failure(printed_by(path, text))
-    assert found is not None
-    assert found.error.startswith(error)
-    assert found.place == f"{path}:{line}"
+    parsed = parse_failure(printed_by(path, text))
+    assert parsed is not None
+    assert parsed.error.startswith(error)
+    assert parsed.place == f"{path}:{line}"
 
 
-def test_the_same_error_at_the_same_place_may_say_something_else() -> None:
+def test_an_errors_site_ignores_its_message() -> None:
     def site(message: str, line: int) -> str:
-        found = failure([TRACE[0], f'  File "a.py", line {line}, in f', f"ValueError: {message}"])
-        assert found is not None
-        return found.site
+        parsed = parse_failure(
+            [TRACE[0], f'  File "a.py", line {line}, in f', f"ValueError: {message}"]
+        )
+        assert parsed is not None
+        return parsed.site
 
     assert site("17 is odd", 3) == site("19 is odd", 3) != site("17 is odd", 4)
 
 
-def test_what_others_cause() -> None:
-    def is_of_others(error: str) -> bool:
-        found = failure([*TRACE[:3], error])
-        assert found is not None
-        return found.is_of_others
+def test_network_errors_count_as_secondary() -> None:
+    def is_secondary(error: str) -> bool:
+        parsed = parse_failure([*TRACE[:3], error])
+        assert parsed is not None
+        return parsed.is_secondary
 
-    assert is_of_others("atoll.errors.PeerLost: lost island-1 (died) after 0.1 s")
-    assert is_of_others("RuntimeError: [pair.cc:534] Connection closed by peer [127.0.0.1]:42")
-    assert is_of_others("ConnectionResetError")
-    assert not is_of_others("RuntimeError: CUDA error: an illegal memory access was encountered")
+    assert is_secondary("atoll.errors.PeerLost: lost island-1 (died) after 0.1 s")
+    assert is_secondary("RuntimeError: [pair.cc:534] Connection closed by peer [127.0.0.1]:42")
+    assert is_secondary("ConnectionResetError")
+    assert not is_secondary("RuntimeError: CUDA error: an illegal memory access was encountered")

@@ -1,4 +1,4 @@
-"""`atoll bench`: what it is asked for, what it answers, and two real islands that measure."""
+"""`atoll bench`: its options, its figures, and runs with real islands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,12 @@ from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.main import main
 from atoll_launcher.measure import bench_island, bench_report
 from atoll_launcher.measure.bench_report import Machine, others_busy
-from atoll_launcher.measure.bench_request import Request, check_memory, parse_request, parse_size
+from atoll_launcher.measure.bench_request import (
+    BenchRequest,
+    check_memory,
+    parse_request,
+    parse_size,
+)
 from launched import Launch
 
 
@@ -40,7 +45,7 @@ def test_sizes(text: str, nbytes: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "KiB", "-1", "1.5MiB", "1XiB", "0", "1 K", "100TiB", "٣"])
-def test_what_is_no_size(text: str) -> None:
+def test_invalid_sizes_are_refused(text: str) -> None:
     with pytest.raises(MisuseError, match="--size"):
         parse_size(text)
 
@@ -63,17 +68,10 @@ def test_what_is_no_size(text: str) -> None:
     ],
 )
 def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str],
-    message: str,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
+    arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch, usage_error
 ) -> None:
     monkeypatch.delenv("ATOLL_COORDINATOR", raising=False)
-    code = main(["bench", "allreduce", *arguments])
-    out, err = capsys.readouterr()
-    assert (code, out, err.count("\n")) == (2, "", 1)
-    assert err.startswith("atoll: ")
-    assert message in err
+    assert message in usage_error("bench", "allreduce", *arguments)
 
 
 @pytest.mark.parametrize("plan", PLANS)
@@ -97,7 +95,7 @@ def test_a_request_survives_the_command_line() -> None:
         transport="tcp",
         iterations=9,
     )
-    assert Request.from_json(request.to_json()) == request
+    assert BenchRequest.from_json(request.to_json()) == request
     assert [one.nbytes for one in request.series] == [1024, 1 << 20]
     assert {one.dtype for one in request.series} == {"bfloat16"}
     check_memory(request, 2)
@@ -136,7 +134,7 @@ def test_the_numbers_of_a_measurement() -> None:
     assert measurement(members=1, times_s=((1.0,),)).cpu_s_per_byte == 0.0
 
 
-def test_what_other_processes_used() -> None:
+def test_foreign_load_excludes_our_own_cpu_time() -> None:
     before = Machine(clock_s=10.0, load=0.0, busy_s=100.0, own_s=1.0)
     after = Machine(clock_s=14.0, load=0.0, busy_s=109.0, own_s=4.0)
     assert others_busy(before, after) == pytest.approx(1.5)
@@ -154,12 +152,11 @@ def test_results_survive_the_file(tmp_path: Path) -> None:
         bench_island.read_results(path)
 
 
-# --- a session that is not what it should be ------------------------------------------------------
+# --- a fake session -------------------------------------------------------------------------------
 
 
 class FakeSession:
-    """A job of one member, whose sums are off by `offset` and whose view changes at op `change`,
-    into one of `after`."""
+    """A one-member job with sums off by `offset`. After op `change`, its members are `after`."""
 
     def __init__(
         self, offset: float = 0.0, change: int = 1 << 30, after: tuple[bytes, ...] = ()
@@ -208,28 +205,29 @@ def test_a_wrong_sum_is_an_error(offset: float) -> None:
         measured(FakeSession(offset=offset))
 
 
-def test_members_that_change_make_it_void() -> None:
+def test_a_membership_change_is_an_error() -> None:
     with pytest.raises(RuntimeFault, match="came or went"):
         measured(FakeSession(change=5, after=(b"one", b"two")))
 
 
-def test_a_new_view_of_the_same_members_does_not() -> None:
+def test_a_new_view_with_the_same_members_is_no_error() -> None:
     assert measured(FakeSession(change=5, after=(b"one",)), iterations=7).error == 0.0
 
 
-def test_what_a_session_cannot_do() -> None:
+def test_the_size_must_be_a_multiple_of_the_dtype() -> None:
     with pytest.raises(MisuseError, match="no whole number of float32"):
         measure_all_reduce(FakeSession(), AllReduce(nbytes=6))  # type: ignore[arg-type]
 
 
 # --- real islands ---------------------------------------------------------------------------------
 
+STANDALONE = ("-m", "atoll_launcher", "bench", "allreduce", "--standalone")
+
 
 @pytest.mark.processes
 def test_two_islands_measure_and_print_one_document() -> None:
-    command = ["-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
     options = ["--islands", "2", "--size", "4KiB", "--size", "1MiB", "--plan", "direct"]
-    done = forked.run([*command, *options, "--iterations", "7", "--json"], timeout=60)
+    done = forked.run([*STANDALONE, *options, "--iterations", "7", "--json"], timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     document = json.loads(done.stdout)
     assert (document["operation"], document["islands"]) == ("allreduce", 2)
@@ -244,21 +242,20 @@ def test_two_islands_measure_and_print_one_document() -> None:
         assert 0 < abs(row["began_s"][0] - row["began_s"][1]) < 30
         assert row["cpu_s_per_moved_byte"] == pytest.approx(row["cpu_s_per_op"] / 2 / row["bytes"])
         assert (row["codec"], row["error"] < 1e-5) == (None, True)
-    # The direct plan among two: half a vector to the other, the sum of the own half back.
+    # With the direct plan, each of two islands sends half its vector, then its half of the sum.
     assert large["sent_bytes_per_island"] == pytest.approx([1 << 20] * 2, rel=0.01)
     bench_report.print_table(document)
 
 
 @pytest.mark.processes
-def test_a_codec_makes_it_smaller_and_rougher() -> None:
-    command = ["-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
+def test_a_codec_sends_fewer_bytes_with_a_larger_error() -> None:
     options = ["--islands", "2", "--size", "256KiB", "--codec", "int8", "--iterations", "7"]
-    done = forked.run([*command, *options, "--json"], timeout=60)
+    done = forked.run([*STANDALONE, *options, "--json"], timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     (row,) = json.loads(done.stdout)["results"]
     assert (row["codec"], row["plan"]) == ("int8", "direct")
     assert 0 < row["error"] < 0.05
-    # A byte for four, and a scale for 256 of them.
+    # One byte per float, plus a scale per 256 floats.
     assert row["sent_bytes_per_island"] == pytest.approx([(1 << 18) * 260 / 1024] * 2, rel=0.02)
 
 
@@ -277,10 +274,9 @@ def test_islands_of_a_running_job_measure_themselves(launch: Launch, tmp_path: P
 
 
 @pytest.mark.processes
-def test_what_the_islands_complain_of_is_one_line() -> None:
-    command = ["-m", "atoll_launcher", "bench", "allreduce", "--standalone"]
+def test_an_islands_error_is_reported_in_one_line() -> None:
     done = forked.run(
-        [*command, "--size", "1KiB", "--codec", "int8", "--dtype", "int64", "--islands=1"],
+        [*STANDALONE, "--size", "1KiB", "--codec", "int8", "--dtype", "int64", "--islands=1"],
         timeout=60,
     )
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
@@ -288,6 +284,6 @@ def test_what_the_islands_complain_of_is_one_line() -> None:
 
 
 def test_vectors_beyond_the_memory_are_refused() -> None:
-    request = Request(series=(AllReduce(nbytes=1 << 40),), transport="auto")
+    request = BenchRequest(series=(AllReduce(nbytes=1 << 40),), transport="auto")
     with pytest.raises(LauncherError, match=r"need 6144\.0 GiB"):
         check_memory(request, 2)

@@ -1,4 +1,4 @@
-"""What an operator orders: drain, kill, logs; and SIGTERM. Real islands that train."""
+"""Operators' commands and SIGTERM, applied to real islands."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ENDLESS = (
 
 
 def training(launch: Launch, *options: str) -> tuple[Launcher, str]:
-    """A job of two islands that has rounds behind it."""
+    """Starts a two-island job and waits for a round. Returns the launcher and the address."""
     job = launch("run", "--standalone", "--islands=2", *options, *ENDLESS)
     address = job.wait_for("listening")["address"]
     job.wait_for("round", islands=2)
@@ -108,7 +108,7 @@ def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch
     job.end()
 
 
-def test_sigterm_to_an_island_and_then_to_the_launcher_are_polite_ends(launch: Launch) -> None:
+def test_sigterm_drains_an_island_or_the_whole_launcher(launch: Launch) -> None:
     job, _ = training(launch)
     os.kill(pid_of(job, "island-1"), signal.SIGTERM)
     assert job.wait_for("left", island="island-1")["reason"] == "drained"
@@ -125,15 +125,13 @@ def test_sigterm_to_an_island_and_then_to_the_launcher_are_polite_ends(launch: L
     assert "finished: left politely" in out
 
 
-def test_what_does_not_leave_in_time_is_killed(
-    launch: Launch, script: Any, coordinator: Any
-) -> None:
+def test_an_island_that_does_not_leave_in_time_is_killed(script: Any, join) -> None:
     stubborn = script(
         "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
         "print('ready', flush=True)\nwhile True:\n    signal.pause()\n"
     )
     environment = {**os.environ, "ATOLL_LEAVE_S": "1"}
-    job = launch("run", "--join", coordinator.address, stubborn, env=environment)
+    job = join(stubborn, env=environment)
     assert job.process.stdout is not None
     assert any("ready" in line for line in job.process.stdout)
     job.process.send_signal(signal.SIGTERM)
@@ -151,7 +149,7 @@ with atoll.join() as session:
 """
 
 
-def test_a_loop_that_knows_nothing_of_it_ends_in_one_line(
+def test_draining_a_custom_loop_prints_one_line_and_no_traceback(
     launch: Launch, script: Any, tmp_path: Path
 ) -> None:
     path = script(OWN_LOOP)

@@ -148,7 +148,7 @@ def test_a_job_reaches_tensorboard_wandb_and_a_webhook(launch, script, tmp_path)
 
 
 def wandb_history(data):
-    """Read a short offline run. It is a LevelDB log: each record follows a header of 7 bytes."""
+    """Reads a short offline run. It is a LevelDB log: each record follows a header of 7 bytes."""
     from wandb.proto.wandb_internal_pb2 import Record
 
     at = 7

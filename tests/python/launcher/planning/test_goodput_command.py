@@ -1,4 +1,4 @@
-"""`atoll plan --mtbf ... --speeds ...`: tables of 80 columns, mistakes, what programs read."""
+"""`atoll plan --mtbf` and `--speeds`: tables, JSON and usage errors."""
 
 from __future__ import annotations
 
@@ -6,20 +6,12 @@ import json
 
 import pytest
 
-from atoll_launcher.main import main
-
 MODEL = ["--params", "2.5B", "--layers", "24", "--step-s", "0.8"]
 LINES = ["--islands", "4", "--link", "1gbit,80ms"]
 
 
-def run_plan(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = main(["plan", *arguments])
-    captured = capsys.readouterr()
-    return code, captured.out, captured.err
-
-
-def test_one_rate_of_losses_shows_where_the_time_goes(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, err = run_plan(capsys, "--mtbf", "6h", "--restart", "3min", "--speeds", "1,1,0.6,1")
+def test_one_rate_of_losses_shows_where_the_time_goes(run_cli) -> None:
+    code, out, err = run_cli("plan", "--mtbf", "6h", "--restart", "3min", "--speeds", "1,1,0.6,1")
     assert (code, err) == (0, "")
     assert out == (
         "4 islands, steps take 1 to 1.67 s\n"
@@ -34,8 +26,8 @@ def test_one_rate_of_losses_shows_where_the_time_goes(capsys: pytest.CaptureFixt
     )
 
 
-def test_several_rates_are_a_row_each(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, err = run_plan(capsys, "--islands", "10000", "--mtbf", "1000y,1y,1.5d,2h,20s,10ms")
+def test_several_rates_are_a_row_each(run_cli) -> None:
+    code, out, err = run_cli("plan", "--islands", "10000", "--mtbf", "1000y,1y,1.5d,2h,20s,10ms")
     assert (code, err) == (0, "")
     lines = out.splitlines()
     assert len(lines) == 9
@@ -51,23 +43,23 @@ def test_several_rates_are_a_row_each(capsys: pytest.CaptureFixture[str]) -> Non
     assert lines[3].endswith("data-parallel")
 
 
-def test_speeds_repeat_over_more_islands(capsys: pytest.CaptureFixture[str]) -> None:
-    few = run_plan(capsys, "--speeds", "1,0.5")[1]
-    many = run_plan(capsys, "--speeds", "1,0.5", "--islands", "10000")[1]
+def test_speeds_repeat_over_more_islands(run_cli) -> None:
+    few = run_cli("plan", "--speeds", "1,0.5")[1]
+    many = run_cli("plan", "--speeds", "1,0.5", "--islands", "10000")[1]
     assert few.splitlines()[1:] == many.splitlines()[1:]
     assert many.startswith("10000 islands, steps take 1 to 2 s")
 
 
-def test_a_slow_network_counts_when_it_is_described(capsys: pytest.CaptureFixture[str]) -> None:
-    _, out, _ = run_plan(capsys, *MODEL, *LINES, "--mtbf", "6h", "--json")
+def test_a_slow_network_counts_when_it_is_described(run_cli) -> None:
+    _, out, _ = run_cli("plan", *MODEL, *LINES, "--mtbf", "6h", "--json")
     value = json.loads(out)
-    (found,) = value["goodput"]
-    assert (value["islands"], found["mtbf_s"], found["restart_s"]) == (4, 21_600, 180)
-    assert found["best"] in found["rounds"]
-    shares = {rounds: each["waiting"] for rounds, each in found["rounds"].items()}
+    (row,) = value["goodput"]
+    assert (value["islands"], row["mtbf_s"], row["restart_s"]) == (4, 21_600, 180)
+    assert row["best"] in row["rounds"]
+    shares = {rounds: each["waiting"] for rounds, each in row["rounds"].items()}
     assert shares["data-parallel"] > shares["blocking"] > shares["overlapped"] >= shares["quorum"]
     assert shares["quorum"] == 0
-    for each in found["rounds"].values():
+    for each in row["rounds"].values():
         assert sum(each.values()) == pytest.approx(1)
 
 
@@ -101,10 +93,6 @@ def test_a_slow_network_counts_when_it_is_described(capsys: pytest.CaptureFixtur
     ],
 )
 def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], message: str, usage_error
 ) -> None:
-    code, out, err = run_plan(capsys, *arguments)
-    assert (code, out) == (2, "")
-    assert err.startswith("atoll: ")
-    assert message in err
-    assert err.count("\n") == 1
+    assert message in usage_error("plan", *arguments)

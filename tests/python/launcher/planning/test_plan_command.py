@@ -1,4 +1,4 @@
-"""`atoll plan`: one clear line for every mistake, files of networks, what programs read."""
+"""`atoll plan`: usage errors, network files, tables and JSON."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from atoll_launcher.main import main
 from atoll_launcher.planning.units import parse_count, parse_line, parse_rate, parse_time
 
 MODEL = ["plan", "--params", "2.5B", "--layers", "24", "--step-s", "0.8"]
@@ -32,14 +31,8 @@ link = "500mbit,90ms"
 """
 
 
-def run_main(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = main(list(arguments))
-    captured = capsys.readouterr()
-    return code, captured.out, captured.err
-
-
-def planned(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
-    code, out, err = run_main(capsys, *MODEL, *arguments, "--json")
+def planned(run_cli, *arguments: str) -> dict[str, Any]:
+    code, out, err = run_cli(*MODEL, *arguments, "--json")
     assert (code, err) == (0, "")
     value: dict[str, Any] = json.loads(out)
     return value
@@ -98,13 +91,9 @@ def test_rates_round_trips_and_counts_have_units() -> None:
     ],
 )
 def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], message: str, usage_error
 ) -> None:
-    code, out, err = run_main(capsys, *MODEL, *arguments)
-    assert (code, out) == (2, "")
-    assert err.startswith("atoll: ")
-    assert message in err
-    assert err.count("\n") == 1
+    assert message in usage_error(*MODEL, *arguments)
 
 
 @pytest.mark.parametrize(
@@ -134,66 +123,49 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
     ],
 )
 def test_a_wrong_file_is_one_line_and_exit_code_2(
-    text: str,
-    message: str,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+    text: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usage_error
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("net.toml").write_text(text)
-    code, out, err = run_main(capsys, *MODEL, "--links", "net.toml")
-    assert (code, out) == (2, "")
+    err = usage_error(*MODEL, "--links", "net.toml")
     assert err.startswith("atoll: --links net.toml: ")
     assert message in err
-    assert err.count("\n") == 1
 
 
-def test_files_that_are_no_text_or_nested_without_end_are_refused(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_binary_and_deeply_nested_files_are_refused(tmp_path: Path, usage_error) -> None:
     for name, content in (("a.toml", b"\xff\xfe"), ("b.json", b"[" * 100_000)):
         (tmp_path / name).write_bytes(content)
-        code, _, err = run_main(capsys, *MODEL, "--links", str(tmp_path / name))
-        assert (code, err.count("\n")) == (2, 1)
+        usage_error(*MODEL, "--links", tmp_path / name)
 
 
-def test_programs_get_everything_of_the_method_and_of_all(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    value = planned(capsys, *LINES, "--method", "streaming", "--codec", "fp4", "--overlap", "5")
+def test_json_covers_the_chosen_method_and_all_others(run_cli) -> None:
+    value = planned(run_cli, *LINES, "--method", "streaming", "--codec", "fp4", "--overlap", "5")
     assert value["method"] == "streaming"
     assert value["codec"] == "fp4"
     assert value["plan"] == "direct"
     assert 0 < value["compute_utilization"] <= 1
     assert value["compute_utilization"] == value["methods"]["streaming"]["compute_utilization"]
-    assert set(value["methods"]) == {
-        "data-parallel",
-        "diloco",
-        "streaming",
-        "sparseloco",
-        "noloco",
-    }
+    assert set(value["methods"]) == {"data-parallel", "diloco", "streaming", "sparseloco", "noloco"}
     assert value["recommended"] in value["methods"]
     payload = 2 * 3 / 4 * 2.5e9 * 4.125 / 8
     assert value["sent_bytes_per_round"] == pytest.approx(payload, rel=2e-3)
-    # The others stay as they are usually used.
+    # The other methods keep their defaults.
     assert value["methods"]["diloco"]["overlap"] == 0
     assert value["methods"]["diloco"]["codec"] == "fp32"
 
 
-def test_a_fitted_width_gives_the_published_model(capsys: pytest.CaptureFixture[str]) -> None:
-    """The cells of docs/planning.md, at the command line: 90 % and not before."""
+def test_a_fitted_width_gives_the_published_model(run_cli) -> None:
+    """Reproduces the rate at which docs/planning.md reaches 90 % utilization."""
     model = ["--params", "1e9", "--step-s", "0.1", "--method", "streaming", "--overlap", "0"]
     for rate, reached in (("9.2gbit", True), ("7.5gbit", False)):
-        value = planned(capsys, *model, "--islands", "2", "--link", f"{rate},0ms", "--bits", "13.4")
+        value = planned(
+            run_cli, *model, "--islands", "2", "--link", f"{rate},0ms", "--bits", "13.4"
+        )
         assert (value["compute_utilization"] >= 0.9) is reached
         assert value["start"] == "layer"
 
 
-def test_sites_and_a_matrix_of_the_same_network_are_the_same(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_sites_and_a_matrix_of_the_same_network_are_the_same(tmp_path: Path, run_cli) -> None:
     (tmp_path / "net.toml").write_text(SITES)
     matrix = {
         "rates": [
@@ -205,18 +177,14 @@ def test_sites_and_a_matrix_of_the_same_network_are_the_same(
         "step_s": [0.8, 0.8, 1.6],
     }
     (tmp_path / "net.json").write_text(json.dumps(matrix))
-    one = planned(capsys, "--links", str(tmp_path / "net.toml"))
-    other = planned(capsys, "--links", str(tmp_path / "net.json"))
+    one = planned(run_cli, "--links", str(tmp_path / "net.toml"))
+    other = planned(run_cli, "--links", str(tmp_path / "net.json"))
     assert one == other
     assert one["islands"] == 3
 
 
-def test_people_get_a_table_the_best_method_and_warnings(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    code, out, err = run_main(
-        capsys, *MODEL, *LINES, "--method", "streaming", "--overlap", "100", "--rates"
-    )
+def test_text_output_has_tables_a_recommendation_and_warnings(run_cli) -> None:
+    code, out, err = run_cli(*MODEL, *LINES, "--method", "streaming", "--overlap", "100", "--rates")
     assert code == 0
     lines = out.splitlines()
     assert lines[0].startswith("4 islands, 2.5B parameters in 24 layers, slowest link 965Mbit/s")
@@ -226,9 +194,9 @@ def test_people_get_a_table_the_best_method_and_warnings(
     assert err.count("\n") == 1
 
 
-def test_the_largest_of_everything_is_planned(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_largest_of_everything_is_planned(run_cli) -> None:
     largest = ["--params", "1e12", "--layers", "1000", "--islands", "10000", "--start", "layer"]
-    value = planned(capsys, *largest, "--link", "10tbit,0ms")
-    for found in value["methods"].values():
-        assert 0 < found["compute_utilization"] <= 1
+    value = planned(run_cli, *largest, "--link", "10tbit,0ms")
+    for prediction in value["methods"].values():
+        assert 0 < prediction["compute_utilization"] <= 1
     assert value["methods"]["diloco"]["sent_bytes_per_round"] > 7.9e12

@@ -33,12 +33,12 @@ def test_the_deadline_chooses_the_fleet(options, islands, hours, cost, tmp_path,
     (tmp_path / "p.csv").write_text(TABLE)
     words = f"plan --params 1M --layers 3 --steps 360k {options} --prices".split()
     assert main([*words, str(tmp_path / "p.csv"), "--json"]) == 0
-    found = json.loads(capsys.readouterr().out)
-    best = found["fleets"][0]
-    assert (best["islands"], found["in_time"]) == (islands, " 1h" not in options)
+    report = json.loads(capsys.readouterr().out)
+    best = report["fleets"][0]
+    assert (best["islands"], report["in_time"]) == (islands, " 1h" not in options)
     assert (best["hours"], best["cost"]) == pytest.approx((hours, cost))
     assert main([*words, str(tmp_path / "p.csv")]) == 0
-    assert capsys.readouterr().out.startswith("cheapest by" if found["in_time"] else "no fleet")
+    assert capsys.readouterr().out.startswith("cheapest by" if report["in_time"] else "no fleet")
 
 
 def market_of(offers, **rest):

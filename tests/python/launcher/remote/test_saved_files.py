@@ -41,7 +41,7 @@ def test_a_token_is_read_from_every_such_file(form: str, tmp_path: Path) -> None
     assert token_of(None, str(path)) == "[job]"
 
 
-def test_hosts_of_different_sizes_are_told_the_largest(tmp_path: Path) -> None:
+def test_shard_groups_follow_the_largest_host(tmp_path: Path) -> None:
     path = tmp_path / "job.toml"
     path.write_text(f'{JOB}nproc_per_node = 4\n[hosts.reef]\nssh = "reef"\nnproc_per_node = 8\n')
     assert "\n".join(dry_run(read(path))).count("ATOLL_SHARD_GROUPS=8") == 2
@@ -66,7 +66,7 @@ def test_variables_may_be_written_as_people_write_lists(env: str, tmp_path: Path
     assert "C=1,2" in commands
 
 
-def test_a_host_without_ssh_and_a_name_with_a_space_are_told(tmp_path: Path) -> None:
+def test_a_dry_run_warns_of_local_hosts_and_quotes_names(tmp_path: Path) -> None:
     path = tmp_path / "job.toml"
     path.write_text('[job]\nname = "night run"\nscript = "train.py"\n[hosts.palm]\n')
     first, *commands = dry_run(read(path))

@@ -1,4 +1,4 @@
-"""The templates under ops/: they parse, have what their systems ask for, and atoll knows them."""
+"""The templates in ops/ are valid for their schedulers and use only existing atoll options."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ SLURM, JOBSET, SKYPILOT = OPS / "slurm.sbatch", OPS / "jobset.yaml", OPS / "skyp
 yaml = pytest.importorskip("yaml")  # of the test extra
 
 
-def understood(words: Sequence[str]) -> Mapping[str, Any]:
-    """What the command line makes of `atoll ...`, by option. Fails for what it refuses."""
+def parse_command(words: Sequence[str]) -> Mapping[str, Any]:
+    """Parses an atoll command line without running it, and returns its parameters."""
     command: click.Command = cli
     context: click.Context | None = None
     rest = list(words)
@@ -41,7 +41,7 @@ VALUES = {"--join": "host:1", "--nproc-per-node": "2"}
 
 
 def commands(text: str) -> list[list[str]]:
-    """All `atoll ...` of a text, comments included, with values for the shell's variables."""
+    """Returns every atoll command in a text, comments included, with shell variables filled in."""
     plain = re.sub(r"\$(\w+|\{\w+\}|@)", "VALUE", text.replace("\\\n", " ").replace('"', ""))
     found = [shlex.split(one.replace("'", "")) for one in COMMAND.findall(plain)]
     return [
@@ -58,7 +58,7 @@ def test_every_command_in_a_template_is_understood(path: Path) -> None:
     found = commands(path.read_text())
     assert found
     for words in found:
-        understood(words)
+        parse_command(words)
 
 
 @pytest.mark.parametrize("path", [SLURM, SKYPILOT, JOBSET], ids=lambda path: path.name)
@@ -86,7 +86,7 @@ def test_slurm(tmp_path: Path) -> None:
     # Directives count only before the first command.
     assert text.rindex("#SBATCH") < text.index("set -euo")
 
-    # What runs on a node, with commands in the place of Slurm's and atoll's that tell about it.
+    # Run the script with stubs for Slurm and atoll that echo their arguments.
     for tool, does in {
         "srun": '[ $1 = --no-kill ] && shift 3 && SLURM_NODEID=2 exec "$@"',
         "squeue": 'echo "${LEFT:-1:02:00}"',
@@ -119,7 +119,7 @@ def test_slurm(tmp_path: Path) -> None:
 
 
 def containers(jobset: Mapping[str, Any]) -> dict[str, tuple[Mapping[str, Any], Mapping[str, Any]]]:
-    """By the replicated job's name: the pod's spec, and its container."""
+    """Returns the pod spec and container of each replicated job, by name."""
     found = {}
     for job in jobset["spec"]["replicatedJobs"]:
         pod = job["template"]["spec"]["template"]["spec"]
@@ -139,7 +139,7 @@ def test_jobset() -> None:
         assert pod["restartPolicy"] in ("OnFailure", "Never")
         mounts = {mount["name"] for mount in container["volumeMounts"]}
         assert mounts == {volume["name"] for volume in pod["volumes"]}
-        given = understood([*container["command"][1:], *container["args"]])
+        given = parse_command([*container["command"][1:], *container["args"]])
         if name == "coordinator":
             port = container["ports"][0]["containerPort"]
             assert given["listen"] == f"0.0.0.0:{port}"

@@ -20,7 +20,7 @@ from atoll.trust.signing import CLOCK_SKEW
 from atoll_launcher.main import main
 from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import read
-from atoll_launcher.remote.up import how_they_left
+from atoll_launcher.remote.up import removal_reason
 from atoll_launcher.trust.certs import issue_island, make_authority
 from launched import Launch, Launcher, atoll, processes_with
 from ports import free_port
@@ -48,26 +48,26 @@ python = "/opt/venv/bin/python"
 """
 
 
-def written(folder: Path, text: str) -> Path:
+def write_job(folder: Path, text: str) -> Path:
     path = folder / "job.toml"
     path.write_text(text)
     return path
 
 
-def test_a_host_is_not_missed_when_an_operator_wanted_all_its_islands_gone() -> None:
+def test_a_host_has_left_once_all_its_islands_were_removed() -> None:
     islands = ("palm-0", "palm-1")
-    assert how_they_left({"palm-0": "it was killed"}, islands) == ""
+    assert removal_reason({"palm-0": "it was killed"}, islands) == ""
     left = {"palm-0": "it was killed", "palm-1": "it was killed", "reef": "it was drained"}
-    assert how_they_left(left, islands) == "it was killed"
+    assert removal_reason(left, islands) == "it was killed"
     left["palm-1"] = "it was drained"
-    assert how_they_left(left, islands) == "it was killed and it was drained"
+    assert removal_reason(left, islands) == "it was killed and it was drained"
 
 
 # --- the file and the commands --------------------------------------------------------------------
 
 
 def test_commands_are_functions_of_the_file(tmp_path: Path) -> None:
-    request = read(written(tmp_path, FILE))
+    request = read(write_job(tmp_path, FILE))
     assert (request.islands, request.coordinator.advertises) == (3, "coord.example:7000")
     palm = up_commands.launcher(request, "palm", "SECRET", "abcdef0123456789")
     assert palm.words[0] == "ssh"
@@ -116,13 +116,13 @@ def test_a_wrong_file_is_an_error_that_names_the_place(
     tmp_path: Path, text: str, complaint: str
 ) -> None:
     with pytest.raises(ConfigError, match=r"job\.toml") as error:
-        read(written(tmp_path, text))
+        read(write_job(tmp_path, text))
     assert complaint in str(error.value)
 
 
-def test_a_place_on_this_machine_has_the_interpreter_that_runs_already(tmp_path: Path) -> None:
+def test_local_machines_default_to_the_current_interpreter(tmp_path: Path) -> None:
     text = "[job]\nscript = 'x'\n[coordinator]\nmetrics_port = -1\n[hosts.a]\npython = 'py'\n"
-    request = read(written(tmp_path, text))
+    request = read(write_job(tmp_path, text))
     command = up_commands.coordinator(request, "state", "certs").words[-1]
     assert command.startswith(f"exec {sys.executable} -m ")
     assert "--metrics-port" not in command
@@ -133,7 +133,7 @@ def test_a_place_on_this_machine_has_the_interpreter_that_runs_already(tmp_path:
 def test_ssh_takes_the_users_options_over_the_defaults(tmp_path):
     text = "[job]\nmodule = 'a.b'\n[hosts.a]\n"
     text += "ssh = '127.0.0.1'\nssh_options = '-o ConnectTimeout=77'"
-    ssh, *words = up_commands.launcher(read(written(tmp_path, text)), "a", "T", "f").words
+    ssh, *words = up_commands.launcher(read(write_job(tmp_path, text)), "a", "T", "f").words
     assert words[-1].endswith(" -m a.b")
     # -G prints the configuration and connects to nothing.
     settings = subprocess.check_output([ssh, "-G", *words], text=True).splitlines()
@@ -144,11 +144,11 @@ def test_a_dry_run_prints_the_commands_and_does_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert main(["up", "--dry-run", str(written(tmp_path, FILE))]) == 0
+    assert main(["up", "--dry-run", str(write_job(tmp_path, FILE))]) == 0
     out = capsys.readouterr().out
     for part in ("atoll certs init --job lagoon", "tied coordinator", "tied run --join"):
         assert part in out
-    # Not the operator's certificate, and no store of another run.
+    # The operator's certificate is not copied, and each run has its own store.
     assert "tar -c -C .atoll/up-lagoon/certs ca.pem ca.key coordinator | ssh " in out
     assert "--store sqlite:.atoll/up-lagoon/job-TIME.db " in out
     assert out.count("atoll token ") == 2
@@ -168,7 +168,7 @@ def sshd(tmp_path: Path) -> Iterator[Sshd]:
 
 
 def job_file(folder: Path, sshd: Sshd, args: str, *, script: Path = WORKER, rest: str = "") -> Path:
-    """A coordinator and two hosts that are this machine, each reached through the sshd."""
+    """Writes a job file with a coordinator and two hosts, all reached through the local sshd."""
     port = free_port()
     there = f'ssh = "{sshd.host}"\nssh_options = "{sshd.options}"\npython = "{sys.executable}"\n'
     text = f'[job]\nname = "lagoon"\nscript = "{script}"\nargs = "{args}"\n{rest}\n'
@@ -177,12 +177,12 @@ def job_file(folder: Path, sshd: Sshd, args: str, *, script: Path = WORKER, rest
         place.mkdir()
         text += f'[{table}]\n{there}dir = "{place}"\nenv = "OMP_NUM_THREADS=1"\n'
         text += f"port = {port}\n" if table == "coordinator" else ""
-    return written(folder, text)
+    return write_job(folder, text)
 
 
 def connections(dir: Path) -> list[int]:
-    """The ssh clients whose command runs a launcher in a folder."""
-    found = []
+    """Returns the pids of the ssh clients whose remote command runs in `dir`."""
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
             try:
@@ -190,8 +190,8 @@ def connections(dir: Path) -> list[int]:
             except OSError:
                 continue
             if words[0] == b"ssh" and f"cd {dir} ".encode() in b" ".join(words):
-                found.append(int(entry.name))
-    return found
+                pids.append(int(entry.name))
+    return pids
 
 
 @pytest.mark.processes
@@ -202,24 +202,24 @@ def test_a_whole_job_over_ssh(launch: Launch, sshd: Sshd, tmp_path: Path) -> Non
     assert page.startswith("page and metrics: http://127.0.0.1:"), page
     for _ in range(2):
         job.wait_for("joined")
-    # Each host made a key of its own, and the authority's is where the coordinator is alone.
+    # Each host has generated its own key, and none has the authority's.
     for name in ("palm", "reef"):
         (identity,) = (tmp_path / name / ".atoll").glob(f"identity-{name}-*")
         assert (identity / "key.pem").exists()
         assert not list((tmp_path / name).rglob("ca.key"))
-    # In this folder the job is known, with the operator's certificate.
+    # Commands in this directory find the job and the operator's certificate.
     shown = atoll("status", "--json", cwd=tmp_path)
     assert shown.returncode == 0, shown.stderr
     assert {peer["island"] for peer in json.loads(shown.stdout)["peers"]} == {"palm", "reef"}
     stranger = atoll("status", address, cwd=tmp_path / "ssh")
     assert stranger.returncode == 3
 
-    # Whom to put out for good is said without a word about where.
-    void = atoll("revoke", "atoll", "--anyway", cwd=tmp_path)
-    assert (void.returncode, void.stderr) == (0, "")
-    assert "no island had one in use" in void.stdout
+    # So does `revoke`.
+    revoked = atoll("revoke", "atoll", "--anyway", cwd=tmp_path)
+    assert (revoked.returncode, revoked.stderr) == (0, "")
+    assert "no island had one in use" in revoked.stdout
 
-    # A connection that is cut: the island ends with it, and comes back.
+    # Cutting a connection ends the island, which is then restarted.
     (pid,) = connections(tmp_path / "palm")
     os.kill(pid, signal.SIGKILL)
     assert job.wait_for("restarting", island="palm")["attempt"] == 1
@@ -255,7 +255,7 @@ def test_a_job_over_ssh_ends_by_itself(launch: Launch, sshd: Sshd, tmp_path: Pat
     assert "finished: 2 of 2 islands finished" in out
     assert (tmp_path / "notices").read_text().endswith("lagoon: 2 of 2 islands finished\n")
 
-    # The same command again is another job, and none that is over already.
+    # Repeating the command starts a new job instead of resuming the finished one.
     (tmp_path / "again").mkdir()
     code, out, err = launch("up", str(path), folder=tmp_path / "again").end()
     assert (code, err) == (0, ""), out
@@ -264,7 +264,7 @@ def test_a_job_over_ssh_ends_by_itself(launch: Launch, sshd: Sshd, tmp_path: Pat
 
 
 def await_all(job: Launcher) -> None:
-    """Until the scripts of both hosts have said that they wait."""
+    """Waits until the scripts of both hosts have printed "waits"."""
     assert job.process.stdout is not None
     waiting = set()
     for line in job.process.stdout:
@@ -275,7 +275,9 @@ def await_all(job: Launcher) -> None:
 
 
 @pytest.mark.processes
-def test_sigterm_has_all_hosts_leave_politely(launch: Launch, sshd: Sshd, tmp_path: Path) -> None:
+def test_sigterm_makes_all_hosts_leave_gracefully(
+    launch: Launch, sshd: Sshd, tmp_path: Path
+) -> None:
     polite = tmp_path / "train.py"
     polite.write_text(
         "import signal, sys\n"
@@ -298,7 +300,9 @@ def test_sigterm_has_all_hosts_leave_politely(launch: Launch, sshd: Sshd, tmp_pa
 
 
 @pytest.mark.processes
-def test_who_does_not_leave_in_time_is_named(launch: Launch, sshd: Sshd, tmp_path: Path) -> None:
+def test_a_host_that_does_not_leave_in_time_is_named(
+    launch: Launch, sshd: Sshd, tmp_path: Path
+) -> None:
     deaf = tmp_path / "train.py"
     deaf.write_text(
         "import os, signal\n"
@@ -338,18 +342,19 @@ def test_a_job_that_can_never_begin_ends(launch: Launch, sshd: Sshd, tmp_path: P
 def test_hosts_that_are_not_ready_are_all_named(launch: Launch, sshd: Sshd, tmp_path: Path) -> None:
     path = job_file(tmp_path, sshd, "", script=Path("train.py"))
     (tmp_path / "reef" / "train.py").write_text("")
-    closed = '\n[hosts.atoll]\nssh = "127.0.0.1"\nssh_options = "-p 1"\n'
+    port = free_port()
+    closed = f'\n[hosts.atoll]\nssh = "127.0.0.1"\nssh_options = "-p {port}"\n'
     path.write_text(path.read_text() + closed)
     code, _, err = launch("up", str(path)).end()
     assert (code, err.count("\n")) == (3, 1)
     assert "palm: no script train.py in " in err
     assert "atoll: 127.0.0.1 cannot be reached by ssh" in err
-    assert "ssh -p 1 127.0.0.1 true" in err
+    assert f"ssh -p {port} 127.0.0.1 true" in err
     assert "reef:" not in err
 
 
 @pytest.mark.processes
-def test_who_was_revoked_in_an_earlier_run_stays_out(launch: Launch, tmp_path: Path) -> None:
+def test_a_host_revoked_in_an_earlier_run_stays_out(launch: Launch, tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("import signal\nsignal.pause()\n")
     certs = tmp_path / ".atoll" / "up-lagoon" / "certs"
@@ -358,7 +363,7 @@ def test_who_was_revoked_in_an_earlier_run_stays_out(launch: Launch, tmp_path: P
     issue_island(certs, "palm", tmp_path / folder, days=1)
     Remembered(certs).revoke("palm", time.time() + CLOCK_SKEW.total_seconds())
     job = f'[job]\nname = "lagoon"\nscript = "{script}"\n[coordinator]\nport = {free_port()}\n'
-    path = written(tmp_path, f"{job}[hosts.palm]\n[hosts.reef]\n")
+    path = write_job(tmp_path, f"{job}[hosts.palm]\n[hosts.reef]\n")
     code, out, err = launch("up", str(path)).end()
     assert code == 4, out
     assert "the certificate of island 'palm' of job 'lagoon' was revoked" in out

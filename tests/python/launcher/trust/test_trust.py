@@ -33,13 +33,13 @@ def certs(tmp_path: Path) -> Path:
 
 
 def refusals(port: int) -> dict[str, float]:
-    """By reason, from the coordinator's metrics; of those that there were."""
+    """Returns the coordinator's nonzero counts of refused callers, by reason."""
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as reply:
         lines = reply.read().decode().splitlines()
     name = "atoll_coordinator_refused_callers_total{"
-    found = [line for line in lines if line.startswith(name)]
-    told = {line.split('reason="')[1].split('"')[0]: float(line.split()[-1]) for line in found}
-    return {reason: count for reason, count in told.items() if count}
+    samples = [line for line in lines if line.startswith(name)]
+    counts = {line.split('reason="')[1].split('"')[0]: float(line.split()[-1]) for line in samples}
+    return {reason: count for reason, count in counts.items() if count}
 
 
 def test_a_job_that_asks_for_certificates(
@@ -56,10 +56,10 @@ def test_a_job_that_asks_for_certificates(
     address, metrics = listening["address"], listening["metrics_port"]
     host.wait_for("joined", island="island-0")
 
-    # Who has no certificate, or one of another job that has the same name, learns nothing.
-    nobody = atoll("status", address)
-    assert (nobody.returncode, nobody.stderr.count("\n")) == (3, 1)
-    assert "asks for certificates, and none was shown; name yours (--tls DIR" in nobody.stderr
+    # A client without a certificate, or with one from another authority, is refused.
+    anonymous = atoll("status", address)
+    assert (anonymous.returncode, anonymous.stderr.count("\n")) == (3, 1)
+    assert "asks for certificates, and none was shown; name yours (--tls DIR" in anonymous.stderr
     assert atoll("certs", "init", "--job", "reef", "--dir", tmp_path / "other").returncode == 0
     foreign = atoll("status", "--tls", tmp_path / "other" / "operator", address)
     assert (foreign.returncode, foreign.stderr.count("\n")) == (3, 1)
@@ -85,7 +85,7 @@ def test_a_job_that_asks_for_certificates(
     assert "used already" in again.stderr
     assert not (tmp_path / "thief").exists()
 
-    # An island's certificate is that of an island, and of that one.
+    # An island's certificate grants neither operator rights nor another island's name.
     palm = tmp_path / "guest" / ".atoll" / "identity-reef-palm"
     assert os.stat(palm / "key.pem").st_mode & 0o777 == 0o600
     seen = json.loads(atoll("status", "--json", "--tls", palm, address).stdout)
@@ -97,7 +97,7 @@ def test_a_job_that_asks_for_certificates(
         theirs = atoll(*order, "--tls", palm, address, "island-0")
         assert (theirs.returncode, theirs.stdout) == (3, ""), order
         assert "takes the certificate of" in theirs.stderr
-    # Its launcher came with that certificate, and sends its log to the operator.
+    # The launcher can use that certificate to send its log to the operator.
     log = atoll("logs", "--tls", certs / "operator", address, "palm")
     assert (log.returncode, log.stderr) == (0, "")
     assert log.stdout.startswith("palm | ")
@@ -108,12 +108,12 @@ def test_a_job_that_asks_for_certificates(
 
     assert refusals(metrics).keys() == {"no_certificate", "authority", "used", "role", "name"}
 
-    # What is revoked is out; without it, the job is at its end.
+    # Revoking the island removes it, which ends the script on the others.
     done = atoll("revoke", "--tls", certs / "operator", address, "palm")
     assert (done.returncode, done.stderr) == (0, "")
     assert "put out: palm" in done.stdout
     assert host.wait_for("left", island="palm")["reason"] == "revoked"
-    # One line of its script, which knows nothing of it; no traceback, no restart, and a code.
+    # The revoked island exits with one line, without a traceback or a restart.
     code, out, err = guest.end()
     assert (code, err.count("\n")) == (3, 1)
     assert "palm may not come back: " in err

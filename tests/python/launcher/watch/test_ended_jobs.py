@@ -1,4 +1,4 @@
-"""After its end a job of this folder still says how it went, and shows its logs."""
+"""`atoll status` and `atoll logs` after the job has ended."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from atoll_launcher.main import main
-from atoll_launcher.watch.ended_jobs import EndedJob, remember
+from atoll_launcher.watch.ended_jobs import EndedJob, save
 
 
 @pytest.fixture
@@ -15,7 +15,7 @@ def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("ATOLL_COORDINATOR", raising=False)
     (tmp_path / "island-1.0.log").write_text("=== start\nValueError: bad shard\n")
-    remember(
+    save(
         EndedJob(
             job="reef",
             address="127.0.0.1:1",
@@ -28,7 +28,7 @@ def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("ended")
-def test_status_says_how_it_ended(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_how_the_job_ended(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status"]) == 0
     out = capsys.readouterr().out
     assert out.startswith("Job reef ended at ")

@@ -1,4 +1,4 @@
-"""The events file, also when nobody reads it."""
+"""The events file, including pipes whose reader is slow or gone."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ def pipe(tmp_path: Path) -> Path:
     return path
 
 
-def opened(pipe: Path) -> tuple[EventsFile, int]:
-    """And the reader's end, which was there first."""
+def open_pipe(pipe: Path) -> tuple[EventsFile, int]:
+    """Opens both ends of the pipe, and returns the EventsFile and the reader's descriptor."""
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
     file = EventsFile(pipe)
     os.set_blocking(reader, True)
     return file, reader
 
 
-def test_each_line_is_written_at_once(pipe: Path) -> None:
-    file, reader = opened(pipe)
+def test_each_line_is_written_immediately(pipe: Path) -> None:
+    file, reader = open_pipe(pipe)
     with os.fdopen(reader) as stream:
         for number in range(3):
             file.write(event(number))
@@ -59,48 +59,48 @@ def test_all_is_written_in_order_also_in_a_new_folder(tmp_path: Path) -> None:
     assert numbers((tmp_path / "new" / "events").read_text()) == list(range(MANY))
 
 
-def test_a_pipe_that_nobody_reads_holds_nobody_up_and_loses_nothing(pipe: Path) -> None:
-    file, reader = opened(pipe)
+def test_an_unread_pipe_neither_blocks_nor_loses_events(pipe: Path) -> None:
+    file, reader = open_pipe(pipe)
     for number in range(MANY):
         file.write(event(number))  # would never return, if it waited for the reader
-    found: list[str] = []
+    received: list[str] = []
 
     def read() -> None:
         with os.fdopen(reader) as stream:
-            found.append(stream.read())
+            received.append(stream.read())
 
     reading = threading.Thread(target=read)
     reading.start()
     file.close()
     reading.join()
-    assert numbers(found[0]) == list(range(MANY))
+    assert numbers(received[0]) == list(range(MANY))
 
 
-def test_what_is_left_out_is_told(
+def test_dropped_events_are_logged(
     pipe: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(events, "MOST_WAITING", 10)
+    monkeypatch.setattr(events, "MAX_QUEUED_EVENTS", 10)
     monkeypatch.setattr(events, "CLOSE_S", 0.1)
-    file, reader = opened(pipe)
+    file, reader = open_pipe(pipe)
     for number in range(MANY):
         file.write(event(number))
     with caplog.at_level(logging.WARNING):
         file.close()
-    (said,) = caplog.messages
-    assert "nobody has read the last" in said
+    (message,) = caplog.messages
+    assert "nobody has read the last" in message
     os.close(reader)
 
 
-def test_a_reader_that_goes_is_told_once(pipe: Path, caplog: pytest.LogCaptureFixture) -> None:
-    file, reader = opened(pipe)
+def test_a_broken_pipe_is_logged_once(pipe: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file, reader = open_pipe(pipe)
     os.close(reader)
     for number in range(5):
         file.write(event(number))
     file.close()
-    (said,) = caplog.messages
-    assert said == f"cannot write {pipe} any more: Broken pipe"
+    (message,) = caplog.messages
+    assert message == f"cannot write {pipe} any more: Broken pipe"
 
 
-def test_an_events_file_that_cannot_be_written_says_so(tmp_path: Path) -> None:
+def test_an_unwritable_path_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(LauncherError, match="choose another file with --events"):
         EventsFile(tmp_path)

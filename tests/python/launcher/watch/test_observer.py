@@ -1,4 +1,4 @@
-"""From a coordinator's words to events, and from events of the job to the launcher's lines."""
+"""How a coordinator's replies become events, and how the launcher reacts to them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from atoll_launcher.islands.job import metrics_url
 from atoll_launcher.watch.observer import departure_name, fetch_history, job_event
 from atoll_launcher.watch.plain import plain_line
 from fake_coordinator import FakeCoordinator
-from launched import Launch
+
+IDLES = "import signal\nsignal.pause()"
 
 
 def peer(number: int, **report: Any) -> pb.PeerStatus:
@@ -46,7 +47,7 @@ def test_a_round_is_completed_by_the_members_reports() -> None:
     }
 
 
-def test_what_members_report_now_is_not_told_of_rounds_long_past() -> None:
+def test_current_reports_are_not_applied_to_old_rounds() -> None:
     status = pb.StatusReply(epoch=4, round=9, peers=[peer(0, round=9, tokens_per_s=100)])
     status.members.append(status.peers[0].info.id)
     past = job_event(pb.JobEvent(kind="round", round=6, loss=2.0, epoch=3), status)
@@ -58,7 +59,7 @@ def test_what_members_report_now_is_not_told_of_rounds_long_past() -> None:
     assert recent.fields["tokens_per_s"] == 100.0
 
 
-def test_the_last_round_is_told_without_those_who_have_left() -> None:
+def test_a_round_is_shown_after_all_members_have_left() -> None:
     event = job_event(
         pb.JobEvent(kind="round", round=5, loss=2.0, epoch=4), pb.StatusReply(round=5)
     )
@@ -66,11 +67,11 @@ def test_the_last_round_is_told_without_those_who_have_left() -> None:
     assert plain_line(event) == "round 5  loss 2.000"
 
 
-def test_where_metrics_are_is_said_as_they_are_served() -> None:
+def test_the_metrics_url_matches_how_they_are_served() -> None:
     one = peer(1, metrics_port=9000)
     one.info.endpoints.add(host="10.0.0.7", port=5000)
     assert metrics_url(one, secure=True) == "https://10.0.0.7:9000/metrics"
-    # Without certificates on loopback alone, whatever else listens elsewhere.
+    # Without certificates, metrics are served on loopback only.
     assert metrics_url(one, secure=False) == "http://127.0.0.1:9000/metrics"
     one.info.endpoints[0].host = "127.0.0.1"
     assert metrics_url(one, secure=True) == "http://127.0.0.1:9000/metrics"
@@ -82,17 +83,15 @@ def test_departures_have_the_names_of_the_closed_list() -> None:
     assert departure_name(99) == "reason 99"
 
 
-def test_kinds_of_a_newer_coordinator_are_passed_over() -> None:
+def test_unknown_event_kinds_are_ignored() -> None:
     assert job_event(pb.JobEvent(kind="eclipse"), None) is None
 
 
 @pytest.mark.processes
-def test_the_job_s_story_is_shown_and_written(
-    launch: Launch, coordinator: FakeCoordinator, script: Callable[[str], str]
+def test_job_events_are_displayed_and_written(
+    coordinator: FakeCoordinator, script: Callable[[str], str], join
 ) -> None:
-    coordinator.status.epoch = 1
-    path = script("import signal\nsignal.pause()\n")
-    launcher = launch("run", "--join", coordinator.address, path)
+    launcher = join(script(IDLES))
     pid = launcher.wait_for("started", island="island-1")["pid"]
 
     report = {"round": 12, "loss": 2.341, "tokens_per_s": 18_200, "sync_s": 0.12}
@@ -124,10 +123,9 @@ def test_the_job_s_story_is_shown_and_written(
 
 @pytest.mark.processes
 def test_a_coordinator_that_goes_away_is_no_reason_to_stop(
-    launch: Launch, coordinator: FakeCoordinator, script: Callable[[str], str]
+    coordinator: FakeCoordinator, script: Callable[[str], str], join
 ) -> None:
-    path = script("import signal\nsignal.pause()\n")
-    launcher = launch("run", "--join", coordinator.address, path)
+    launcher = join(script(IDLES))
     launcher.wait_for("started")
     coordinator.say(kind="view", epoch=1)
     launcher.wait_for("view")
@@ -139,31 +137,30 @@ def test_a_coordinator_that_goes_away_is_no_reason_to_stop(
 
 @pytest.mark.processes
 def test_a_coordinator_that_stops_its_job_is_not_missed(
-    launch: Launch, coordinator: FakeCoordinator, script: Callable[[str], str]
+    coordinator: FakeCoordinator, script: Callable[[str], str], join
 ) -> None:
-    path = script("import signal\nsignal.pause()\n")
-    launcher = launch("run", "--join", coordinator.address, path)
-    launcher.wait_for("started")
+    launcher = join(script(IDLES))
+    pid = launcher.wait_for("started")["pid"]
     coordinator.say(kind="stopping", message="the operator says so")
     launcher.wait_for("stopping")
     coordinator.close()
+    os.kill(pid, signal.SIGKILL)  # The launcher would do so after 10 s.
     code, out, _ = launcher.end()
     assert (code, "does not answer" in out) == (5, False), out
 
 
 @pytest.mark.processes
-def test_who_joined_is_known_though_the_coordinator_died_before_it_said_so(
-    launch: Launch, coordinator: FakeCoordinator, script: Callable[[str], str], tmp_path: Path
+def test_a_join_is_inferred_from_the_status_if_its_event_is_lost(
+    coordinator: FakeCoordinator, script: Callable[[str], str], tmp_path: Path, join
 ) -> None:
-    """An island that was started again is ended with the job unless it has joined."""
-    coordinator.status.epoch = 1
+    """Otherwise the restarted island would be terminated when the job completes."""
     path = script(
         "import os, signal, time\n"
         "me, again = os.environ['ATOLL_ISLAND'], os.environ['ATOLL_RESTART'] != '0'\n"
         "if me == 'island-2' and not again: signal.pause()\n"
         "while not os.path.exists(me): time.sleep(0.01)\n"
     )
-    launcher = launch("run", "--join", coordinator.address, "--islands", "2", path)
+    launcher = join("--islands", "2", path)
     first = launcher.wait_for("started", island="island-2")["pid"]
     coordinator.status.peers.extend([peer(1), peer(2)])
     coordinator.status.members.extend([bytes([1]) * 16, bytes([2]) * 16])
@@ -172,7 +169,7 @@ def test_who_joined_is_known_though_the_coordinator_died_before_it_said_so(
     launcher.wait_for("joined", island="island-2")
     os.kill(first, signal.SIGKILL)
     launcher.wait_for("started", island="island-2", attempt=1)
-    # Its second life has another id; nobody says that it joined.
+    # The restarted island has a new id, and its join event is lost.
     coordinator.status.peers[1].info.id = bytes([7]) * 16
     coordinator.status.members[1] = bytes([7]) * 16
     coordinator.status.peers[1].report.round = 3
@@ -186,14 +183,14 @@ def test_who_joined_is_known_though_the_coordinator_died_before_it_said_so(
 
 
 @pytest.mark.processes
-def test_a_launcher_that_joins_tells_the_present_and_not_the_past(
-    launch: Launch, coordinator: FakeCoordinator, script: Callable[[str], str]
+def test_a_joining_launcher_does_not_replay_past_events(
+    coordinator: FakeCoordinator, script: Callable[[str], str], join
 ) -> None:
     coordinator.status.MergeFrom(pb.StatusReply(epoch=7, peers=[peer(0)], members=[b"\0" * 16]))
     for island in ("island-0", "island-4"):
         coordinator.say(kind="joined", island=island, epoch=1)
     coordinator.say(kind="round", round=1)
-    launcher = launch("run", "--join", coordinator.address, script("import signal\nsignal.pause()"))
+    launcher = join(script(IDLES))
     assert launcher.wait_for("started")["island"] == "island-5"
     view = launcher.wait_for("view")
     assert (view["epoch"], view["members"]) == (7, ["island-0"])
@@ -204,7 +201,7 @@ def test_a_launcher_that_joins_tells_the_present_and_not_the_past(
     assert not [e for e in launcher.events if e["kind"] == "joined"]
 
 
-def test_the_history_ends_also_where_rounds_leave_no_pause() -> None:
+def test_fetching_the_history_ends_even_if_events_never_pause() -> None:
     coordinator = FakeCoordinator()
     is_over = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Which job a command means that names none."""
+"""How a command without an address finds its job."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.watch import running_jobs
-from atoll_launcher.watch.running_jobs import RunningJob, find, told
+from atoll_launcher.watch.running_jobs import RunningJob, find, register
 
 ADDRESS = "palm.example:7000"
 
@@ -20,16 +20,16 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def beside(address: str, tls: Path | None, *, operates: bool, name: str) -> None:
-    """Another process that lives says so, too."""
-    known = {"address": address, "tls": tls and str(tls), "operates": operates, "pid": os.getpid()}
-    (running_jobs.HOME / name).write_text(json.dumps(known))
+def register_other(address: str, tls: Path | None, *, operates: bool, name: str) -> None:
+    """Registers a job as a second live launcher would."""
+    record = {"address": address, "tls": tls and str(tls), "operates": operates, "pid": os.getpid()}
+    (running_jobs.REGISTRY_DIR / name).write_text(json.dumps(record))
 
 
 def test_a_job_is_known_while_it_runs() -> None:
-    with told(ADDRESS, Path("certs"), operates=True):
-        found = RunningJob(address=ADDRESS, tls=Path("certs").resolve(), operates=True)
-        assert find(None, {}) == find(ADDRESS, {}) == found
+    with register(ADDRESS, Path("certs"), operates=True):
+        expected = RunningJob(address=ADDRESS, tls=Path("certs").resolve(), operates=True)
+        assert find(None, {}) == find(ADDRESS, {}) == expected
         assert find("other:1", {}) == RunningJob(address="other:1")
     with pytest.raises(LauncherError, match="no job was started in this folder"):
         find(None, {})
@@ -37,21 +37,21 @@ def test_a_job_is_known_while_it_runs() -> None:
 
 @pytest.mark.parametrize("name", ["0.json", "~.json"])
 def test_the_operators_certificate_goes_before_an_islands(name: str) -> None:
-    """Its machine may be a host of the job, too: both then run in one folder."""
-    with told(ADDRESS, Path("operator"), operates=True):
-        beside(ADDRESS, Path("island"), operates=False, name=name)
+    """The operator's machine may also host an island, in the same directory."""
+    with register(ADDRESS, Path("operator"), operates=True):
+        register_other(ADDRESS, Path("island"), operates=False, name=name)
         assert find(None, {}).tls == Path("operator").resolve()
 
 
 @pytest.mark.parametrize("name", ["0.json", "~.json"])
 def test_any_certificate_goes_before_none(name: str) -> None:
-    with told(ADDRESS, Path("island"), operates=False):
-        beside(ADDRESS, None, operates=False, name=name)
+    with register(ADDRESS, Path("island"), operates=False):
+        register_other(ADDRESS, None, operates=False, name=name)
         assert find(None, {}).tls == Path("island").resolve()
 
 
-def test_of_several_jobs_one_has_to_be_named() -> None:
-    with told(ADDRESS, None, operates=True):
-        beside("reef.example:7000", None, operates=True, name="0.json")
+def test_several_jobs_require_an_address() -> None:
+    with register(ADDRESS, None, operates=True):
+        register_other("reef.example:7000", None, operates=True, name="0.json")
         with pytest.raises(LauncherError, match="several jobs run here"):
             find(None, {})

@@ -1,4 +1,4 @@
-"""Names are never cut: where there is no room, columns go."""
+"""Narrow terminals lose columns, but names are never truncated."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ import io
 
 from rich.console import Console
 
-from atoll_launcher.watch.table import Column, fitted
+from atoll_launcher.watch.table import Column, fit_table
 
 COLUMNS = (
     Column(title="island", is_text=True),
-    Column(title="round", worth=2),
-    Column(title="heard", worth=1),
+    Column(title="round", priority=2),
+    Column(title="heard", priority=1),
 )
 ROWS = [["a-very-long-name-of-an-island", "12", "0.1 s ago"]]
 
 
 def drawn(width: int) -> list[str]:
     console = Console(file=io.StringIO(), width=width)
-    console.print(fitted(COLUMNS, ROWS, width))
+    console.print(fit_table(COLUMNS, ROWS, width))
     return console.file.getvalue().split()  # type: ignore[attr-defined, no-any-return]
 
 
-def test_the_least_columns_go_first() -> None:
+def test_the_least_important_columns_are_dropped_first() -> None:
     assert drawn(80)[:3] == ["island", "round", "heard"]
     assert drawn(40) == ["island", "round", ROWS[0][0], "12"]
     assert drawn(30) == ["island", ROWS[0][0]]

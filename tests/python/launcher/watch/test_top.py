@@ -16,9 +16,9 @@ from rich.console import Console
 
 from atoll.pb import control_pb2 as pb
 from atoll_launcher.watch.dashboard import Dashboard
-from atoll_launcher.watch.links import Link
-from atoll_launcher.watch.plain import untimed
-from atoll_launcher.watch.top_view import Known, picture
+from atoll_launcher.watch.links import MeasuredLink
+from atoll_launcher.watch.plain import strip_timestamp
+from atoll_launcher.watch.top_view import TopState, render_top
 from fake_coordinator import FakeCoordinator
 from launched import DEADLINE_S
 
@@ -44,14 +44,14 @@ def a_status(islands: int) -> pb.StatusReply:
     )
 
 
-def drawn(known: Known, height: int = 40) -> str:
+def drawn(state: TopState, height: int = 40) -> str:
     console = Console(file=io.StringIO(), width=100, height=height, force_terminal=False)
-    console.print(picture(known, width=100, height=height))
+    console.print(render_top(state, width=100, height=height))
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue()
 
 
-def known(islands: int, **more: object) -> Known:
+def top_state(islands: int, **more: object) -> TopState:
     dashboard = Dashboard(
         job="lagoon",
         started_at_s=0.0,
@@ -59,16 +59,16 @@ def known(islands: int, **more: object) -> Known:
         losses=(3.0, 2.7, 2.341),
         lines=("palm-9 left: drained", "2 islands train together: palm-0, palm-1"),
     )
-    return Known(dashboard=dashboard, status=a_status(islands), **more)  # type: ignore[arg-type]
+    return TopState(dashboard=dashboard, status=a_status(islands), **more)  # type: ignore[arg-type]
 
 
 def test_the_picture_has_islands_links_rates_loss_and_events() -> None:
     rates = {bytes([0]) * 16: 2.0e6, bytes([1]) * 16: 1.0e6}
     links = [
-        Link(source="palm-0", target="palm-1", rate_bytes_per_s=5.0e6, rtt_s=0.081),
-        Link(source="palm-1", target="palm-0", rate_bytes_per_s=1.0e6, rtt_s=0.081),
+        MeasuredLink(source="palm-0", target="palm-1", rate_bytes_per_s=5.0e6, rtt_s=0.081),
+        MeasuredLink(source="palm-1", target="palm-0", rate_bytes_per_s=1.0e6, rtt_s=0.081),
     ]
-    text = drawn(known(3, sent_bytes_per_s=rates, links=links))
+    text = drawn(top_state(3, sent_bytes_per_s=rates, links=links))
     lines = text.splitlines()
     assert "lagoon  coord:7000" in lines[0]
     assert "round 12   2 islands   27.3k tokens/s   24 Mbit/s sent   up 01:01" in lines[1]
@@ -81,11 +81,11 @@ def test_the_picture_has_islands_links_rates_loss_and_events() -> None:
     assert slowest[0].split() == ["palm-1", "->", "palm-0", "8", "Mbit/s", "81.0", "ms"]
     assert lines[-2:] == ["palm-9 left: drained", "2 islands train together: palm-0, palm-1"]
     assert "DOES NOT ANSWER" not in text
-    assert "DOES NOT ANSWER" in drawn(known(3, away=True))
+    assert "DOES NOT ANSWER" in drawn(top_state(3, away=True))
 
 
 def test_a_hundred_islands_fit_on_any_terminal() -> None:
-    text = drawn(known(100), height=24)
+    text = drawn(top_state(100), height=24)
     assert len(text.splitlines()) <= 24
     assert "islands more" in text
     assert "palm-9 left: drained" in text
@@ -108,7 +108,7 @@ def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator: FakeCo
         assert ready, seen
         seen += os.read(terminal, 65536)
     os.write(terminal, b"q")
-    while b"\x1b[?1049l" not in seen:  # back from the other screen
+    while b"\x1b[?1049l" not in seen:  # leaves the alternate screen
         ready, _, _ = select.select([terminal], [], [], DEADLINE_S)
         assert ready, seen
         seen += os.read(terminal, 65536)
@@ -118,7 +118,7 @@ def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator: FakeCo
 
 
 @pytest.mark.processes
-def test_elsewhere_it_prints_lines_until_ctrl_c(coordinator: FakeCoordinator) -> None:
+def test_without_a_terminal_it_prints_lines_until_ctrl_c(coordinator: FakeCoordinator) -> None:
     coordinator.status.CopyFrom(a_status(3))
     coordinator.say(kind="left", island="palm-9", reason=pb.DEPARTURE_DRAINED, epoch=7)
     process = subprocess.Popen(
@@ -127,7 +127,7 @@ def test_elsewhere_it_prints_lines_until_ctrl_c(coordinator: FakeCoordinator) ->
     )  # fmt: skip
     assert process.stdout is not None
     for line in process.stdout:
-        if untimed(line) == "palm-9 left: drained\n":
+        if strip_timestamp(line) == "palm-9 left: drained\n":
             break
     else:
         raise AssertionError("the event never came")

@@ -47,18 +47,18 @@ WELL = rf"Healthy: round \d+ of 5000, 2 of 2 islands, done about .*{CLOCK}"
 
 @pytest.fixture
 def screen(capsys, tmp_path, monkeypatch):
-    """Return a function that waits until `atoll status` shows a text and exits with a code."""
+    """Returns a function that waits until `atoll status` shows a text and exits with a code."""
     monkeypatch.chdir(tmp_path)
 
     def wait(pattern, code=0):
         began_s = time.monotonic()
         while True:
             capsys.readouterr()
-            found, text = main(["status"]), "".join(capsys.readouterr())
+            exit_code, text = main(["status"]), "".join(capsys.readouterr())
             took_s = time.monotonic() - began_s
-            if re.match(pattern, text, re.DOTALL) and found == code:
+            if re.match(pattern, text, re.DOTALL) and exit_code == code:
                 with capsys.disabled():
-                    print(f"\n--- after {took_s:.0f} s, exit code {found}\n{text}")
+                    print(f"\n--- after {took_s:.0f} s, exit code {exit_code}\n{text}")
                 return
             assert took_s < 200, text
             time.sleep(1)
@@ -146,6 +146,6 @@ def test_too_few_islands_and_a_dead_coordinator(launch, script, screen, monkeypa
             screen(rf"Waits for 3 islands, 2 are here, since {CLOCK}.*atoll run --join", 7)
         finally:
             coordinator.kill()
-    told = job.wait_for("verdict", findings=["coordinator"])
-    assert re.match(rf"The coordinator has not answered since {CLOCK}", told["headline"])
+    verdict = job.wait_for("verdict", findings=["coordinator"])
+    assert re.match(rf"The coordinator has not answered since {CLOCK}", verdict["headline"])
     screen("atoll: no coordinator at .*atoll doctor", 3)

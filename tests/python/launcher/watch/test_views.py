@@ -1,4 +1,4 @@
-"""What people see: plain lines, and the live view as a snapshot."""
+"""The terminal displays: plain lines, and snapshots of the live view."""
 
 from __future__ import annotations
 
@@ -88,9 +88,11 @@ AT island-7 left: finished
 """
 
 
-@pytest.mark.parametrize(("told", "line"), STORY, ids=lambda value: getattr(value, "kind", None))
-def test_plain_lines(told: Event, line: str | None) -> None:
-    assert plain_line(told) == line
+@pytest.mark.parametrize(
+    ("job_event", "line"), STORY, ids=lambda value: getattr(value, "kind", None)
+)
+def test_plain_lines(job_event: Event, line: str | None) -> None:
+    assert plain_line(job_event) == line
 
 
 def test_every_kind_has_a_line_or_is_for_programs_only() -> None:
@@ -112,7 +114,7 @@ def test_a_job_with_certificates_is_joined_with_a_token() -> None:
         "the joining machine: ATOLL_TOKEN=TOKEN atoll run --join a.example:7000 [--advertise "
         "ADDRESS, if others can dial it there] SCRIPT (logs in /logs)"
     )
-    # Who has joined it makes no tokens.
+    # A launcher that has only joined the job cannot make tokens.
     assert (
         plain_line(event(Kind.LISTENING, **named)) == "job gpt, at a.example:7000 (logs in /logs)"
     )
@@ -120,8 +122,8 @@ def test_a_job_with_certificates_is_joined_with_a_token() -> None:
 
 def test_the_live_view_of_a_story() -> None:
     state = Dashboard(job="gpt", started_at_s=1000.0)
-    for told, _ in STORY:
-        state = advance(state, told)
+    for job_event, _ in STORY:
+        state = advance(state, job_event)
     assert drawn(state, 100) == SNAPSHOT.replace(
         "AT", time.strftime("%H:%M:%S", time.localtime(1000))
     )
@@ -169,7 +171,7 @@ def test_numbers() -> None:
     assert [clock(seconds) for seconds in (5, 65, 3723)] == ["00:05", "01:05", "1:02:03"]
 
 
-def test_what_a_script_prints_cannot_disturb_the_terminal() -> None:
+def test_control_sequences_are_removed_from_output() -> None:
     assert printable("\x1b[31mred\x1b[0m\x1b]0;title\x07\ttab\x08\r") == "red\ttab"
     assert printable("10%\r50%\r100%") == "100%"
 
@@ -178,8 +180,8 @@ def test_what_a_script_prints_cannot_disturb_the_terminal() -> None:
 
 
 def test_json_has_time_kind_island_and_null_for_unknown() -> None:
-    told = event(Kind.REPORT, "island-0", round=3, loss=math.nan, contributed=True)
-    assert json.loads(to_json(told)) == {
+    job_event = event(Kind.REPORT, "island-0", round=3, loss=math.nan, contributed=True)
+    assert json.loads(to_json(job_event)) == {
         "time": 1000.0,
         "kind": "report",
         "island": "island-0",

@@ -9,7 +9,7 @@ from atoll_launcher.islands import supervisor_events as sv
 from atoll_launcher.islands.supervisor import Supervisor
 
 
-class Feed:
+class SupervisorDriver:
     """Passes each event to the supervisor, and each resulting action to `act`."""
 
     def __init__(self, supervisor: Supervisor, act: Callable[[sv.Action], None]) -> None:

@@ -1,9 +1,10 @@
-"""Jobs that never ran, for a page to show: islands at sites, a loss that falls, churn."""
+"""Fake job statuses, and a simulated job with several sites, a falling loss and churn."""
 
 from __future__ import annotations
 
 import math
 import random
+from dataclasses import replace
 
 from atoll.membership.events import JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import Departure, Endpoint, LinkFigures, PeerId, PeerInfo, Report
@@ -14,9 +15,31 @@ BEGAN_S = 1_764_000_000.0
 ROUND_S = 24.0
 
 
-class MadeUpJob:
-    """`play(rounds)` tells an overview of so many rounds; one seed, one story. `stand_still`,
-    `lose`, `end` are what may follow. churn: islands are lost and come back now and then."""
+def job_status(*peers: PeerStatus, **changes) -> JobStatus:
+    """Returns the status of a job whose members are `peers`."""
+    status = JobStatus(
+        job="reef",
+        epoch=3,
+        members=tuple(peer.info.id for peer in peers),
+        peers=peers,
+        round=0,
+        loss=math.nan,
+        parity_failures=0,
+        min_islands=2,
+        view_changes={},
+        departures={},
+        islands=(),
+        departed={},
+        shards=1,
+    )
+    return replace(status, **changes)
+
+
+class FakeJob:
+    """Feeds a seeded job history to an Overview. Call `play`, then optionally inject a fault.
+
+    With `churn`, an island is lost and returns every 40 rounds.
+    """
 
     def __init__(self, islands: int, *, seed: int = 1, churn: bool = True) -> None:
         self._random = random.Random(seed)
@@ -33,36 +56,36 @@ class MadeUpJob:
         self.round = 0
 
     def slow_down(self, number: int) -> None:
-        """From now on this island needs three times as long, and the others wait for it."""
+        """Makes an island three times slower, so that the others wait for it."""
         self._speed[number] /= 3
 
-    def stand_still(self, shown: Overview, number: int, seconds: float) -> None:
-        """This island's script hangs for so long."""
+    def stand_still(self, overview: Overview, number: int, seconds: float) -> None:
+        """Makes an island's script hang for `seconds`."""
         self._hangs, self._more_s = number, seconds
-        self._show(shown)
+        self._publish(overview)
 
-    def lose(self, shown: Overview, number: int, error: str, *, seconds: float = 300) -> None:
-        """This island's process has ended, so long ago, and is not started again."""
+    def lose(self, overview: Overview, number: int, error: str, *, seconds: float = 300) -> None:
+        """Fails an island permanently, and lets `seconds` pass."""
         name = self._names[number]
-        self._tell(shown, "left", f"{name} left: crashed", number, Departure.CRASHED)
+        self._emit(overview, "left", f"{name} left: crashed", number, Departure.CRASHED)
         ended = Supervised(name=name, state="failed", error=error, ended_s=self._now_s)
-        shown.health.supervise([ended])
+        overview.health.supervise([ended])
         self._gone.add(number)
-        self._show(shown)
+        self._publish(overview)
         self._more_s += seconds
-        self._show(shown)
+        self._publish(overview)
 
-    def end(self, shown: Overview) -> None:
-        """All islands have finished."""
+    def end(self, overview: Overview) -> None:
+        """Finishes the job."""
         self._is_complete = True
         self._gone = set(range(self._islands))
-        self._show(shown)
+        self._publish(overview)
 
-    def play(self, shown: Overview, rounds: int) -> None:
+    def play(self, overview: Overview, rounds: int) -> None:
         for number in range(self._islands):
             if self.round == 0 and number < 12:
-                self._tell(shown, "joined", f"{self._names[number]} joined", number)
-        shown.board.links(1, self._figures())
+                self._emit(overview, "joined", f"{self._names[number]} joined", number)
+        overview.board.links(1, self._figures())
         for _ in range(rounds):
             self.round += 1
             self._more_s = 0.0
@@ -70,20 +93,20 @@ class MadeUpJob:
                 victim = self._random.randrange(self._islands)
                 self._gone.add(victim)
                 text = f"{self._names[victim]} left: crashed (its connections were reset)"
-                self._tell(shown, "left", text, victim, Departure.CRASHED)
-                self._tell(shown, "view", f"view {self._epoch} (abort): {self._islands - 1}", -1)
+                self._emit(overview, "left", text, victim, Departure.CRASHED)
+                self._emit(overview, "view", f"view {self._epoch} (abort): {self._islands - 1}", -1)
             elif self.round % 40 == 36 and self._gone:
                 back = self._gone.pop()
-                self._tell(shown, "view", f"view {self._epoch} (drain): {self._islands}", -1)
-                self._tell(shown, "joined", f"{self._names[back]} joined", back)
+                self._emit(overview, "view", f"view {self._epoch} (drain): {self._islands}", -1)
+                self._emit(overview, "joined", f"{self._names[back]} joined", back)
             for number in range(self._islands):
                 if number not in self._gone:
                     self._tokens[number] += int(9e5 * self._speed[number])
-            self._tell(shown, "round", "", -1)
-            self._show(shown)
+            self._emit(overview, "round", "", -1)
+            self._publish(overview)
 
-    def _show(self, shown: Overview) -> None:
-        shown.observe(
+    def _publish(self, overview: Overview) -> None:
+        overview.observe(
             self._status(),
             leader="10.0.0.5:7000",
             uptime_s=self.round * ROUND_S + self._more_s,
@@ -98,8 +121,8 @@ class MadeUpJob:
     def _epoch(self) -> int:
         return 1 + self.round // 20
 
-    def _tell(
-        self, shown: Overview, kind: str, text: str, number: int, left: Departure | None = None
+    def _emit(
+        self, overview: Overview, kind: str, text: str, number: int, left: Departure | None = None
     ) -> None:
         self._numbers += 1
         island = self._names[number] if number >= 0 else ""
@@ -112,25 +135,18 @@ class MadeUpJob:
             departure=left,
             round=self.round,
         )
-        shown.tell(event, self._now_s)
+        overview.tell(event, self._now_s)
 
     def _status(self) -> JobStatus:
         here = [number for number in range(self._islands) if number not in self._gone]
         loss = 1.9 + 3.4 * math.exp(-self.round / 90) + 0.05 * self._random.random()
-        return JobStatus(
+        return job_status(
+            *(self._peer(number, loss) for number in here),
             job="reef-125m",
             epoch=self._epoch,
-            members=tuple(peer_id(number) for number in here),
-            peers=tuple(self._peer(number, loss) for number in here),
             round=self.round,
             loss=loss,
-            parity_failures=0,
-            min_islands=2,
-            view_changes={},
-            departures={},
-            departed={},
             islands=tuple(self._names),
-            shards=1,
             complete=self._is_complete,
         )
 
@@ -176,7 +192,7 @@ class MadeUpJob:
         }
 
     def _link(self, one: int, other: int) -> LinkFigures:
-        """Fast within a site, slower between sites, slow from and to one place."""
+        """Returns a link that is fast within a site and slowest to and from "attic"."""
         sites = {site_of(one, self._islands), site_of(other, self._islands)}
         rate, rtt_s = (1.1e8, 0.0008) if len(sites) == 1 else (2.6e7, 0.035)
         if "attic" in sites:
@@ -191,7 +207,7 @@ SITES = ("lille", "turin", "osaka", "attic")
 
 
 def site_of(number: int, islands: int) -> str:
-    """The last twentieth is somebody's home, the rest are three clouds."""
+    """Places the last twentieth of the islands at a home site, and the rest in three clouds."""
     if number >= islands - max(1, islands // 20):
         return "attic"
     return SITES[number * 3 // islands]

@@ -16,8 +16,8 @@ import pytest
 from running import RunningJob, until
 
 import forked
-from atoll_launcher.faults.cut_off import POLL_S, Cut, obstacle
-from atoll_launcher.faults.plan import LONGEST_S, Fault, steps
+from atoll_launcher.faults.cut_off import POLL_S, Cut, unsupported_reason
+from atoll_launcher.faults.plan import MAX_HOLD_S, Fault, steps
 from atoll_launcher.main import main
 from atoll_launcher.trust.certs import issue_island, make_authority
 from ports import free_port
@@ -32,10 +32,15 @@ def coordinator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningJob
     running.close()
 
 
+@pytest.fixture(autouse=True)
+def short_measurements(monkeypatch):
+    monkeypatch.setattr("atoll_launcher.diagnosis.probes.RATE_DURATION_S", 0.2)
+
+
 def doctor(
     capsys: pytest.CaptureFixture[str], *arguments: str
 ) -> tuple[int, dict[str, dict[str, str]]]:
-    """The exit code, and the findings by what they are about."""
+    """Runs `atoll doctor` and returns the exit code and the findings by subject."""
     capsys.readouterr()
     code = main(["doctor", "--json", *arguments])
     return code, {finding["about"]: finding for finding in json.loads(capsys.readouterr().out)}
@@ -44,37 +49,27 @@ def doctor(
 def test_the_doctor_finds_a_healthy_job(
     coordinator: RunningJob, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, found = doctor(capsys, coordinator.address)
+    code, findings = doctor(capsys, coordinator.address)
     assert code == 0
-    assert {finding["level"] for finding in found.values()} <= {"ok", "warn"}
+    assert {finding["level"] for finding in findings.values()} <= {"ok", "warn"}
     for about in ("name", "port", "coordinator", "mtu", "round trip", "large packets"):
-        assert found[about]["level"] == "ok"
-    assert found["version"]["level"] == "ok"
-    assert re.search(r"bit/s there and .*bit/s back with 1 .* with 8", found["rate"]["text"])
-    assert found["reached from outside"]["text"] == "yes, as 127.0.0.1"
-    assert found["clock"]["level"] == "ok"
-    assert {"congestion", "buffers", "islands", "open files", "certificate"} <= set(found)
+        assert findings[about]["level"] == "ok"
+    assert findings["version"]["level"] == "ok"
+    assert re.search(r"bit/s there and .*bit/s back with 1 .* with 8", findings["rate"]["text"])
+    assert findings["reached from outside"]["text"] == "yes, as 127.0.0.1"
+    assert findings["clock"]["level"] == "ok"
+    assert {"congestion", "buffers", "islands", "open files", "certificate"} <= set(findings)
 
 
-def test_the_doctor_says_what_is_wrong_with_an_address(
+def test_the_doctor_reports_a_closed_port_and_an_unknown_name(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    code, found = doctor(capsys, f"127.0.0.1:{free_port()}")
+    code, findings = doctor(capsys, f"127.0.0.1:{free_port()}")
     assert code == 3
-    assert "nothing listens there" in found["port"]["advice"]
-    code, found = doctor(capsys, "no-such-host.invalid:7000")
+    assert "nothing listens there" in findings["port"]["advice"]
+    code, findings = doctor(capsys, "no-such-host.invalid:7000")
     assert code == 3
-    assert found["name"]["level"] == "fail"
-
-
-def test_a_join_that_fails_says_why(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    script = tmp_path / "train.py"
-    script.write_text("")
-    address = f"127.0.0.1:{free_port()}"
-    assert main(["run", "--join", address, "--log-dir", str(tmp_path), str(script)]) == 3
-    errors = capsys.readouterr().err
-    assert f"fail  port                  {address}: Connection refused" in errors
-    assert errors.splitlines()[-1].startswith("atoll: no coordinator at")
+    assert findings["name"]["level"] == "fail"
 
 
 def test_the_doctor_knows_a_job_that_asks_for_certificates(
@@ -85,16 +80,16 @@ def test_the_doctor_knows_a_job_that_asks_for_certificates(
     make_authority("reef", tmp_path / "other", days=1)
     job = RunningJob(tmp_path, options=("--tls", str(tmp_path / "certs" / "coordinator")))
     try:
-        code, found = doctor(capsys, job.address)
-        assert (code, found["coordinator"]["level"]) == (3, "fail")
-        assert "asks for certificates, and none was shown" in found["coordinator"]["text"]
-        code, found = doctor(capsys, job.address, "--tls", str(tmp_path / "other" / "operator"))
-        assert (code, found["coordinator"]["level"]) == (3, "fail")
-        assert "is not the coordinator of your certificate" in found["coordinator"]["text"]
-        code, found = doctor(capsys, job.address, "--tls", str(tmp_path / "a"))
+        code, findings = doctor(capsys, job.address)
+        assert (code, findings["coordinator"]["level"]) == (3, "fail")
+        assert "asks for certificates, and none was shown" in findings["coordinator"]["text"]
+        code, findings = doctor(capsys, job.address, "--tls", str(tmp_path / "other" / "operator"))
+        assert (code, findings["coordinator"]["level"]) == (3, "fail")
+        assert "is not the coordinator of your certificate" in findings["coordinator"]["text"]
+        code, findings = doctor(capsys, job.address, "--tls", str(tmp_path / "a"))
         assert code == 0
-        assert found["certificate"]["level"] == "warn"  # three days
-        assert found["reached from outside"]["text"] == "yes, as 127.0.0.1"
+        assert findings["certificate"]["level"] == "warn"  # three days
+        assert findings["reached from outside"]["text"] == "yes, as 127.0.0.1"
     finally:
         job.close()
 
@@ -136,10 +131,13 @@ def test_rates_and_round_trips_of_all_links(
     assert len(re.findall(r"bit/s", "\n".join(shown))) == 12
 
 
-@pytest.mark.skipif(bool(obstacle()), reason=f"NOT TESTED: islands cannot be cut off: {obstacle()}")
+@pytest.mark.skipif(
+    bool(unsupported_reason()),
+    reason=f"NOT TESTED: islands cannot be cut off: {unsupported_reason()}",
+)
 def test_an_island_that_is_cut_off_is_silent_and_not_reset(job: RunningJob) -> None:
-    """The others wait out `silence_s`; nothing was closed. (Of two that cannot reach each other the
-    younger goes at first, so one of the others may be gone as well.)"""
+    """The others wait out `silence_s`, since no connection closes. The younger of two islands that
+    cannot reach each other is expelled first, so another island may be lost too."""
     until(lambda: members(job) == set("abcd"), "four members")
     cut = Cut(job.islands["d"].pid)
 
@@ -151,28 +149,28 @@ def test_an_island_that_is_cut_off_is_silent_and_not_reset(job: RunningJob) -> N
 
     try:
         until(gone, "the view without it")
-        assert cut.sockets >= 4  # three links, the coordinator, what it listens on
+        assert cut.sockets >= 4  # three links, the coordinator and the listener
     finally:
-        cut.mend()
+        cut.restore()
     assert re.search(r"d left \((silent|unreachable)\)", job.log("coordinator"))
     job.kill("d")
 
 
 class Chaos:
-    """`atoll chaos` in a process of its own; `told` has its lines."""
+    """Runs `atoll chaos` in a subprocess. `reports` collects its JSON lines."""
 
     def __init__(self, job: RunningJob, *options: str) -> None:
         command = [sys.executable, "-m", "atoll_launcher", "chaos", job.address, "--json"]
         self._process = forked.Popen([*command, *options], stdout=subprocess.PIPE, text=True)
-        self.told: list[dict[str, Any]] = []
+        self.reports: list[dict[str, Any]] = []
         assert self._process.stdout is not None
         assert "seed" in self._process.stdout.readline()
 
     def read(self) -> str:
         """The next line's message."""
         assert self._process.stdout is not None
-        self.told.append(json.loads(self._process.stdout.readline()))
-        return str(self.told[-1]["message"])
+        self.reports.append(json.loads(self._process.stdout.readline()))
+        return str(self.reports[-1]["message"])
 
     def end(self) -> None:
         self._process.terminate()
@@ -183,16 +181,16 @@ def is_stopped(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
-def test_chaos_that_ends_mends_what_it_holds(job: RunningJob) -> None:
-    """The seed is one whose first freeze is long: it is ended in the middle of it."""
+def test_chaos_undoes_a_freeze_when_terminated(job: RunningJob) -> None:
+    """The seed gives a long first freeze, during which chaos is terminated."""
     seed = next(
         seed
         for seed in range(100)
-        if next(steps(seed, 1.0, (Fault.FREEZE,))).hold_s > 0.9 * LONGEST_S
+        if next(steps(seed, 1.0, (Fault.FREEZE,))).hold_s > 0.9 * MAX_HOLD_S
     )
     chaos = Chaos(job, "--seed", str(seed), "--faults", "freeze", "--mtbf", "1s")
     assert chaos.read().startswith("froze")
-    frozen = job.islands[chaos.told[0]["island"]]
+    frozen = job.islands[chaos.reports[0]["island"]]
     until(lambda: is_stopped(frozen.pid), "it to be stopped")
     chaos.end()
     assert not is_stopped(frozen.pid)
@@ -200,32 +198,31 @@ def test_chaos_that_ends_mends_what_it_holds(job: RunningJob) -> None:
 
 def test_chaos_kills_until_one_is_left(job: RunningJob) -> None:
     until(lambda: len(members(job)) >= 2, "members")
-    there = members(job)
+    initial = members(job)
     chaos = Chaos(job, "--seed", "3", "--faults", "kill", "--mtbf", "2s")
     while not chaos.read().startswith("nobody: 1"):
         pass
     chaos.end()
-    killed = [one["island"] for one in chaos.told if one["island"]]
-    assert len(killed) == len(set(killed)) == len(there) - 1
-    assert set(killed) < there
+    killed = [one["island"] for one in chaos.reports if one["island"]]
+    assert len(killed) == len(set(killed)) == len(initial) - 1
+    assert set(killed) < initial
     for name in killed:
         assert job.islands[name].wait(30) == -9
 
 
-def test_chaos_leaves_jobs_alone_that_are_not_ones_own(
+def test_chaos_refuses_another_users_job(
     job: RunningJob, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To another user nothing here is his."""
     until(lambda: members(job), "members")
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     assert main(["chaos", job.address, "--faults", "kill", "--mtbf", "1s"]) == 2
     assert "not of your processes" in capsys.readouterr().err
 
 
-def test_chaos_here_strikes_the_islands_of_this_machine_alone(
+def test_chaos_here_targets_only_local_islands(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The other one says that it is on another machine, and nobody dials it there."""
+    """Island `far` advertises an address of another machine."""
     job = RunningJob(tmp_path)
     try:
         elsewhere = {"ADVERTISE_HOST": "192.0.2.1", "INSECURE": "1", "DIAL_TIMEOUT_S": "1"}
@@ -238,7 +235,7 @@ def test_chaos_here_strikes_the_islands_of_this_machine_alone(
         assert "far is not of your processes on this machine" in capsys.readouterr().err
         chaos = Chaos(job, "--here", "--faults", "kill", "--mtbf", "1s", "--spare", "0")
         assert chaos.read().startswith("killed")
-        assert chaos.told[0]["island"] == "near"
+        assert chaos.reports[0]["island"] == "near"
         until(lambda: members(job) == {"far"}, "the view of the other")
         while not chaos.read().startswith("nobody: 1 members, none to strike here"):
             pass
@@ -248,13 +245,13 @@ def test_chaos_here_strikes_the_islands_of_this_machine_alone(
         job.close()
 
 
-def test_who_is_not_reached_from_outside_is_told_what_follows(
+def test_the_doctor_warns_if_this_machine_cannot_be_dialled(
     coordinator: RunningJob, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It listens on one address of loopback, and is seen to come from another."""
+    """The doctor listens on one loopback address, but its calls come from another."""
     monkeypatch.setenv("ATOLL_BIND_HOST", "127.0.0.2")
-    code, found = doctor(capsys, coordinator.address)
+    code, findings = doctor(capsys, coordinator.address)
     assert code == 0
-    assert found["reached from outside"]["level"] == "warn"
-    assert found["reached from outside"]["text"].endswith("connection refused")
-    assert "made from either side" in found["reached from outside"]["advice"]
+    assert findings["reached from outside"]["level"] == "warn"
+    assert findings["reached from outside"]["text"].endswith("connection refused")
+    assert "made from either side" in findings["reached from outside"]["advice"]

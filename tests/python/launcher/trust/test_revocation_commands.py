@@ -1,5 +1,4 @@
-"""Once revoked or used, for good: also at a coordinator that was started anew; and back by a new
-token alone."""
+"""Revocations and used tokens outlast the coordinator. Only a new token readmits an island."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ def certs(tmp_path: Path) -> Path:
 
 @contextlib.contextmanager
 def coordinator(certs: Path, port: int, *more: str) -> Iterator[str]:
-    """Without more, of nothing but the authority's folder: its state ends with it."""
+    """Runs a coordinator. Unless `more` names a store, only the authority's folder persists."""
     process = forked.Popen(
         [
             *(*ATOLL, "coordinator", "--listen", f"127.0.0.1:{port}", "--job", "reef"),
@@ -59,18 +58,18 @@ def coordinator(certs: Path, port: int, *more: str) -> Iterator[str]:
 def atoll(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Callable[..., tuple[int, str]]:
-    """The command line, in the test's own folder: exit code, and what was said."""
+    """Runs a command in the test's directory, and returns its exit code and output."""
     monkeypatch.chdir(tmp_path)
 
-    def say(*words: str) -> tuple[int, str]:
+    def run(*words: str) -> tuple[int, str]:
         code = main(list(words))
         out, err = capsys.readouterr()
         return code, out + err
 
-    return say
+    return run
 
 
-def test_revoked_and_used_outlast_the_coordinator(
+def test_revocations_and_used_tokens_outlast_the_coordinator(
     certs: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -93,15 +92,15 @@ def test_revoked_and_used_outlast_the_coordinator(
 
     with coordinator(certs, port):
         for tls in (kept, stolen):
-            code, said = status(tls)
+            code, output = status(tls)
             assert code == 3
-            assert "island 'palm' of job 'reef' was revoked" in said
-        code, said = atoll("certs", "enroll", first, "--out", "thief")
+            assert "island 'palm' of job 'reef' was revoked" in output
+        code, output = atoll("certs", "enroll", first, "--out", "thief")
         assert code == 3
-        assert "used already" in said
+        assert "used already" in output
         assert not (tmp_path / "thief").exists()
 
-        # A certificate that was named stays what it is; the folder of tokens gets a new one.
+        # A certificate in an explicit folder is kept; the one in the default folder is replaced.
         again = token(address)
         assert atoll("certs", "enroll", again, "--out", str(stolen))[0] == 0
         assert status(stolen)[0] == 3
@@ -109,17 +108,17 @@ def test_revoked_and_used_outlast_the_coordinator(
         assert status(kept)[0] == 0
         assert status(stolen)[0] == 3
 
-        # The launcher takes a folder by the same word as all other commands.
+        # `atoll run` accepts --tls like the other commands.
         monkeypatch.setenv("ATOLL_TLS_DIR", str(kept))
         (tmp_path / "train.py").write_text("")
-        code, said = atoll("run", "--join", address, "--tls", str(stolen), "train.py")
+        code, output = atoll("run", "--join", address, "--tls", str(stolen), "train.py")
         assert code == 3
-        assert "island 'palm' of job 'reef' was revoked" in said
+        assert "island 'palm' of job 'reef' was revoked" in output
     assert atoll("run", "--standalone", "--tls", str(kept), "train.py")[0] == 2
 
 
 def ask(certs: Path, address: str, token: str, request: bytes) -> str:
-    """What a coordinator says to a signing request; nothing: it signed."""
+    """Sends a signing request. Returns the coordinator's error, or "" if it signed."""
     credentials = stranger_credentials((certs / "ca.pem").read_bytes())
     message = pb.EnrollRequest(token=token, request=request)
     with grpc.secure_channel(address, credentials, channel_options()) as channel:
@@ -130,7 +129,7 @@ def ask(certs: Path, address: str, token: str, request: bytes) -> str:
     return ""
 
 
-def test_tokens_made_before_a_revocation_are_void_as_certificates_are(
+def test_a_revocation_invalidates_earlier_tokens(
     certs: Path, tmp_path: Path, atoll: Callable[..., tuple[int, str]]
 ) -> None:
     def enroll(token: str, island: str) -> tuple[int, str]:
@@ -145,36 +144,36 @@ def test_tokens_made_before_a_revocation_are_void_as_certificates_are(
     def all_are_void() -> None:
         for token, island, which in (
             (palm, "palm", "'palm' was revoked; "),
-            (anybody, "fern", "'palm' was revoked and names no island; "),
+            (unnamed, "fern", "'palm' was revoked and names no island; "),
         ):
-            code, said = enroll(token, island)
-            assert (code, said.count("\n")) == (3, 1)
-            assert f"the token is void: it was made before {which}ask the operator" in said
+            code, output = enroll(token, island)
+            assert (code, output.count("\n")) == (3, 1)
+            assert f"the token is void: it was made before {which}ask the operator" in output
             assert not (tmp_path / f"out-{island}").exists()
-        # Whose answer was lost may ask again with the same key, but not after that.
+        # A retry with the same key is normally allowed, but not after the revocation.
         assert "made before 'palm' was revoked" in ask(certs, address, used, request)
 
     port, pages = free_port(), free_port()
     address = f"127.0.0.1:{port}"
     page = ("--metrics-port", str(pages))
     with coordinator(certs, port, *page):
-        used, palm, reed, anybody = (
+        used, palm, reed, unnamed = (
             make_token(certs, address, island, "15m") for island in ("palm", "palm", "reed", "")
         )
         _, request = new_request("palm")
         assert (ask(certs, address, used, request), ask(certs, address, used, request)) == ("", "")
-        code, said = atoll("revoke", "--tls", str(certs / "operator"), address, "palm")
-        assert (code, said.startswith("certificates and unused tokens of 'palm'")) == (0, True)
+        code, output = atoll("revoke", "--tls", str(certs / "operator"), address, "palm")
+        assert (code, output.startswith("certificates and unused tokens of 'palm'")) == (0, True)
         all_are_void()
         assert refused_for_revocation() == 3
 
-    # The authority's folder remembers it for jobs that begin anew, and the job's store by itself.
+    # The authority's folder and the job's store each remember the revocation independently.
     with coordinator(certs, port):
         all_are_void()
     (certs / FILE).unlink()
     store = ("--store", f"sqlite:{tmp_path / 'job.db'}")
     with coordinator(certs, port, *store):
-        # This coordinator has never heard of it: that may be a slip.
+        # This coordinator does not know the name, so it suspects a typo.
         revoke = ("revoke", "--tls", str(certs / "operator"), address, "palm")
         assert "no island 'palm' has been in this job" in atoll(*revoke)[1]
         assert atoll(*revoke, "--anyway")[0] == 0

@@ -1,4 +1,4 @@
-"""An island over two machines: two launchers, here on one, start and end its processes as one."""
+"""A multi-node island, whose two launchers start and stop its processes together."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ with atoll.join() as session:
 
 
 class Job:
-    """A coordinator beside an island of two processes here, and an island of two nodes."""
+    """A job with an ordinary two-process island, to which `node` adds a two-node island."""
 
     def __init__(self, launch: Launch, folder: Path, script: str, *arguments: str) -> None:
         self._launch, self._folder = launch, folder
@@ -83,7 +83,7 @@ class Job:
 
 
 class MachinesJob(Job):
-    """The same, of three machines: each in a network namespace of its own."""
+    """The same job on three machines, emulated by network namespaces."""
 
     def __init__(
         self, launch: Launch, folder: Path, machines: list[str], script: str, *arguments: str
@@ -112,7 +112,7 @@ class MachinesJob(Job):
 
 
 def restart_after_a_kill(job: Job, stop: Path, master: str) -> None:
-    """Kill a process of the second node; check that the island comes back on both, and finishes."""
+    """Kills a process of node 1, and checks that the island restarts on both and finishes."""
     nodes = [job.node(rank) for rank in (0, 1)]
     started = nodes[1].wait_for("started")
     island, pid = started["island"], started["pid"]
@@ -186,7 +186,7 @@ def test_all_launchers_name_the_cause(launch: Launch, script: Script, tmp_path: 
     job.first.end()
 
 
-def test_what_does_not_fit_together_is_said(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_mismatched_options_are_reported(launch: Launch, script: Script, tmp_path: Path) -> None:
     job = Job(launch, tmp_path, script("import signal\nsignal.pause()"))
     first = job.node(0)
     code, _, err = job.node(1, "--nproc-per-node=2").end()
@@ -205,7 +205,7 @@ signal.pause()
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_the_end_of_one_launcher_is_told_to_the_other(
+def test_stopping_one_launcher_stops_the_other(
     launch: Launch, script: Script, tmp_path: Path, first: int
 ) -> None:
     job = Job(launch, tmp_path, script(IDLES))
@@ -221,7 +221,7 @@ def test_the_end_of_one_launcher_is_told_to_the_other(
     job.first.end()
 
 
-def test_a_notice_to_one_launcher_is_one_to_all(
+def test_sigterm_to_one_launcher_makes_all_leave(
     launch: Launch, script: Script, tmp_path: Path
 ) -> None:
     job = Job(launch, tmp_path, script(IDLES))

@@ -1,0 +1,148 @@
+"""Defines the command `atoll plan` (docs/planning.md)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from atoll.collectives.options import PLANS
+from atoll_launcher.settings import option_name
+
+
+@click.command(
+    options_metavar="--params N --layers N --step-s S (--islands N --link RATE,RTT | --links FILE)"
+    " | --mtbf TIME --speeds LIST | --prices FILE --by WHEN",
+    epilog="The other methods are shown beside the one named, each as it is usually used. "
+    "With --mtbf or --speeds: the goodput of islands that are lost, come back and differ in speed; "
+    "model and network may be left out then, and exchanges take no time. "
+    "docs/planning.md has the models, the file's format and what to expect of the numbers.",
+)
+@click.option("--params", metavar="N", help="Parameters of the model: 10e9, 2.5B, 125M.")
+@click.option("--layers", type=int, metavar="N", help="Transformer blocks of the model.")
+@click.option("--step-s", type=float, metavar="S", help="Seconds of an inner step.")
+@click.option("--islands", type=int, metavar="N", help="1 to 10,000.")
+@click.option(
+    "--link",
+    metavar="RATE,RTT",
+    help="Each island's line and the round trip between two: 1gbit,80ms; or UP/DOWN,RTT.",
+)
+@click.option("--links", type=Path, metavar="FILE", help="Sites, or a matrix: .toml or .json.")
+@click.option(
+    "--method",
+    metavar="METHOD",
+    help="data-parallel, diloco, streaming, sparseloco or noloco.  [default: compare all]",
+)
+@click.option("--codec", metavar="NAME", help="Wire encoding: fp32, int8, fp4, ...")
+@click.option("--plan", metavar="PLAN", help=f"All-reduce algorithm: {', '.join(PLANS)}.")
+@click.option("--every", type=int, metavar="STEPS", help="Steps between two exchanges.")
+@click.option("--overlap", type=int, metavar="STEPS", help="Steps that an exchange may take.")
+@click.option(
+    "--fragment-layers",
+    type=int,
+    metavar="N",
+    help="Layers in a fragment of streaming.  [default: 3]",
+)
+@click.option(
+    "--kept", type=int, metavar="K", help="Numbers that sparseloco keeps of 4,096.  [default: 64]"
+)
+@click.option(
+    "--bits",
+    type=float,
+    metavar="BITS",
+    help="Total bits of a parameter on each link: a fitted width in place of codec and plan.",
+)
+@click.option(
+    "--start",
+    type=click.Choice(["step", "layer"]),
+    help="When exchanges start: after the step, or layer by layer.  [default: step; with --bits "
+    "layer]",
+)
+@click.option(
+    "--mtbf",
+    metavar="TIME",
+    help="Mean time between two losses of one island: 6h; several, 6h,1h,10min, give a row each.",
+)
+@click.option("--restart", metavar="TIME", help="From a loss to training again.  [default: 3min]")
+@click.option(
+    "--speeds",
+    metavar="LIST",
+    help="Speeds of the islands: 1,1,0.6,1; the list repeats for more islands.",
+)
+@click.option(
+    "--pause",
+    metavar="TIME",
+    help="Pause of data parallelism when an island is lost or joins.  [default: 300ms]",
+)
+@click.option(
+    "--prices",
+    type=Path,
+    metavar="FILE.csv",
+    help="Find the cheapest fleet in this table: name,price,step_s,rate,rtt[,count,mtbf,egress].",
+)
+@click.option(
+    "--by", metavar="WHEN", help="The fleet's deadline: 36h, monday, 'mon 9:00', 2027-03-01."
+)
+@click.option("--quorum", is_flag=True, help="The fleet's rounds do not wait for slow islands.")
+@click.option(
+    "--outside-params",
+    default="0",
+    metavar="N",
+    help="Parameters outside the blocks, such as embeddings.",
+)
+@click.option(
+    "--steps",
+    default="10000",
+    metavar="N",
+    show_default=True,
+    help="Steps of each island; with --prices, of all together.",
+)
+@click.option(
+    "--mtu", type=int, default=1500, show_default=True, help="0: rates are of TCP's payload."
+)
+@click.option(
+    "--target",
+    type=float,
+    default=0.95,
+    show_default=True,
+    metavar="SHARE",
+    help="Compute utilization that is good enough.",
+)
+@click.option("--rates", is_flag=True, help="Show the link rates needed for 50 to 99 %.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def plan(
+    prices: Path | None, by: str | None, quorum: bool, rates: bool, as_json: bool, **options: Any
+) -> int:
+    """Predict utilization, bytes, hours and goodput of a training, and which method suits."""
+    from atoll_launcher.planning import goodput
+    from atoll_launcher.planning.plan import show
+    from atoll_launcher.planning.request import Options
+
+    given = {name: options.pop(name) for name in ("mtbf", "restart", "speeds", "pause")}
+    if prices is not None:
+        from atoll_launcher.planning.prices import show as show_prices
+
+        _require(options, "params", "layers")
+        for name in ("step_s", "islands", "link", "links", "mtbf", "speeds", "pause", "rates"):
+            if {**options, **given, "rates": rates or None}[name] is not None:
+                raise click.UsageError(
+                    f"{option_name(name)} is not for --prices, whose table describes the islands"
+                )
+        return show_prices(
+            prices, options, by=by, restart=given["restart"], quorum=quorum, as_json=as_json
+        )
+    if by is not None or quorum:
+        raise click.UsageError("--by and --quorum are for --prices FILE")
+    if any(value is not None for value in given.values()):
+        if rates:
+            raise click.UsageError("--rates is for networks; leave it out beside --mtbf, --speeds")
+        return goodput.show(goodput.GoodputOptions(**given), options, as_json=as_json)
+    _require(options, "params", "layers", "step_s")
+    return show(Options(**options), rates=rates, as_json=as_json)
+
+
+def _require(options: dict[str, Any], *names: str) -> None:
+    for name in names:
+        if options[name] is None:
+            raise click.UsageError(f"Missing option '{option_name(name)}'.")
