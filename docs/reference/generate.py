@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import html
 import inspect
+import re
 import sys
+import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +23,7 @@ import griffe
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 MAX_COLUMNS = 100
+SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):((?:\n    .+)+)", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +108,7 @@ def rendered(package: griffe.Module) -> dict[str, str]:
         for name, page in PAGES.items()
     ]
     introduction = (
-        "What programs may use, from the docstrings (`make docs` writes these pages).\n"
+        "`make docs` generates these pages from the docstrings of the public API.\n"
         "[Settings](settings.md) and [commands](commands.md) have pages of their own."
     )
     pages["README.md"] = "\n".join(["# API reference", "", introduction, "", *listed, ""])
@@ -224,7 +227,7 @@ def _class(thing: griffe.Class) -> Iterator[str]:
         yield from _text(member)
     if undocumented:
         yield (
-            "Also, as a base class or the library asks: "
+            "Methods that a base class or the library calls: "
             + ", ".join(f"`{n}`" for n in undocumented)
             + "."
         )
@@ -263,10 +266,18 @@ def _signature(name: str, function: griffe.Function) -> Iterator[str]:
 
 
 def _text(thing: griffe.Object) -> Iterator[str]:
-    """The docstring. Indented lines after a blank one are code, in Markdown as in ours."""
+    """Yields the docstring as Markdown. Indented lines after a blank one are code in both."""
     if thing.docstring is not None:
-        yield inspect.cleandoc(thing.docstring.value)
+        yield SECTION.sub(_section, inspect.cleandoc(thing.docstring.value))
         yield ""
+
+
+def _section(match: re.Match[str]) -> str:
+    """Formats a section such as `Args:` as a bold title with a list, or with a paragraph."""
+    title, body = match[1], textwrap.dedent(match[2])
+    if title not in ("Returns", "Yields"):
+        body = re.sub(r"^(\S[^:\n]*):", r"- `\1`:", body, flags=re.MULTILINE)
+    return f"**{title}**\n{body}"
 
 
 def main() -> None:

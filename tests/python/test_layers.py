@@ -53,8 +53,8 @@ FORBIDDEN_INCLUDE = re.compile(
 Rule = Callable[[Path], Iterator[str]]
 
 
-def python_files(folder: Path) -> list[Path]:
-    return sorted(folder.rglob("*.py"))
+def python_files(folder: Path, containing: str = "") -> list[Path]:
+    return [path for path in sorted(folder.rglob("*.py")) if containing in path.read_text()]
 
 
 def parse(path: Path) -> ast.Module:
@@ -98,7 +98,7 @@ def source_of(name: str, base: Path) -> Path | None:
 
 def runtime_never_imports_launcher(root: Path) -> Iterator[str]:
     base = root / "runtime"
-    for path in python_files(base):
+    for path in python_files(base, "atoll_launcher"):
         for line, name in imports(path, base):
             if name.split(".")[0] == "atoll_launcher":
                 yield f"{path.relative_to(root)}:{line}: runtime/ imports {name}"
@@ -127,7 +127,7 @@ def pure_parts_import_nothing_impure(root: Path) -> Iterator[str]:
 
 
 def runtime_never_prints(root: Path) -> Iterator[str]:
-    for path in python_files(root / "runtime"):
+    for path in python_files(root / "runtime", "print("):
         for node in ast.walk(parse(path)):
             if (
                 isinstance(node, ast.Call)
@@ -158,7 +158,7 @@ def modules_of_tests_differ_in_name(root: Path) -> Iterator[str]:
 def no_test_imports_from_a_conftest(root: Path) -> Iterator[str]:
     """Many folders have a conftest, and the order of collection decides which one is imported."""
     base = root / "tests" / "python"
-    for path in python_files(base):
+    for path in python_files(base, "conftest"):
         for line, name in imports(path, base):
             if name.split(".")[0] == "conftest":
                 yield f"{path.relative_to(root)}:{line}: imports from a conftest; use a module"

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+import forked
 
 PROGRAM = Path(__file__).resolve().parents[2] / "bench" / "python" / "allreduce.py"
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(PROGRAM), *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=110)
+    return forked.run([PROGRAM, *arguments], imported=forked.COMMANDS)
 
 
 @pytest.mark.processes
