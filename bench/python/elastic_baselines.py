@@ -1,20 +1,20 @@
-"""What an elastic island gains over simpler answers to a loss, with simulated compute.
+"""Compares an elastic island's recovery with simpler strategies, using simulated compute.
 
     make bench-elastic              (BASELINE_ARGS="--modes elastic restart --kills 2")
 
-Real workers, links and SIGKILLs; a layer's pass is a sleep (twice as long backward), so that more
-workers than cores are as quick as they would be with cores of their own. A worker is killed at a
-random moment when all vshards have a backup.
+Workers, links and SIGKILLs are real. A layer's pass is a sleep (twice as long backward), so there
+can be more workers than cores. A worker is killed at a random moment at which all vshards have a
+backup.
 
     elastic   the layout is improved after the loss: layers move between stages
-    reroute   the dead's micro-batches go to the others of its stage, layers stay where they are
-    drop      the dead's whole pipeline is left out: the step begins again with fewer workers and a
-              smaller batch
-    restart   all workers end and begin again from the last checkpoint on disk (every --every steps)
+    reroute   the dead worker's micro-batches go to the rest of its stage, and no layer moves
+    drop      the dead worker's whole pipeline is dropped, and the step restarts with fewer
+              workers and a smaller batch
+    restart   all workers restart from the last checkpoint on disk (every --every steps)
 
-*Recovery*: from the kill to the end of the first step that was not done before, less an
-undisturbed step. *Throughput*: micro-batches a second after the loss, by those before. A restart
-comes back to full throughput; its new workers are there at once, their imports done.
+*Recovery* is the time from the kill to the end of the first new step, minus an undisturbed step.
+*Throughput* is micro-batches per second after the loss, relative to before. A restart returns to
+full throughput; its new workers start immediately, with their imports done.
 """
 
 from __future__ import annotations
@@ -32,43 +32,44 @@ from elastic_job import Island, arguments, run
 from elastic_recovery import restart_ms
 
 
-def simplified(mode: str, island: Any) -> None:
+def patch_baseline(mode: str, island: Any) -> None:
+    """Patches this worker's protocol to follow the baseline `mode`."""
     from atoll.elastic import member, placement
 
     def keep_cuts(layout: Any, spec: Any, costs: Any, **others: Any) -> Any:
-        protect = mode != "drop"  # dropped workers stay members without a place
+        protect = mode != "drop"  # dropped workers remain members outside the layout
         return placement.place(
             layout.epoch + 1, layout.stages, spec, before=layout, protect=protect
         )
 
     if mode != "elastic":
-        member.improved = keep_cuts
+        member.improve = keep_cuts
     if mode == "drop":
-        member.recovery = dropping(island.member)
+        member.recovery = drop_pipeline_recovery(island.member)
 
 
-def dropping(member: Any) -> Callable[..., Any]:
-    """An answer to a loss: the workers at the dead's place in all stages are left out with their
-    micro-batches, and the step begins again without these."""
+def drop_pipeline_recovery(member: Any) -> Callable[..., Any]:
+    """Returns a recovery that drops the workers at the dead one's position in all stages, and
+    restarts the step without their micro-batches."""
     from atoll.elastic.placement import moves, place
     from atoll.elastic.recovery import current_holders, fresh, recovery
     from atoll.elastic.transition import _stages, cuts_of
 
     def dropped(layout: Any, reports: Any, spec: Any) -> Any:
-        answer = recovery(layout, reports, spec)
+        plan = recovery(layout, reports, spec)
         alive = {report.worker for report in reports}
         dead = next(iter(set(layout.workers) - alive), None)
         if dead is None:
-            return answer  # the view has changed once more
-        place_of = next(group.index(dead) for group in layout.groups if dead in group)
-        groups = [(*group[:place_of], *group[place_of + 1 :]) for group in layout.groups]
+            return plan  # the view has changed once more
+        position = next(group.index(dead) for group in layout.groups if dead in group)
+        groups = [(*group[:position], *group[position + 1 :]) for group in layout.groups]
         shares = len(layout.groups[0])
         fewer = replace(spec, micro_batches=spec.micro_batches * (shares - 1) // shares)
-        member._spec = member.worker.spec = member._decision._spec = fewer
-        if member.worker.step == answer.step:
+        member._spec = member.worker.spec = member._committer._spec = fewer
+        if member.worker.step == plan.step:
             member.worker._begin_step()
         after = place(
-            answer.layout.epoch,
+            plan.layout.epoch,
             _stages(fewer, cuts_of(layout), groups),
             fewer,
             before=layout,
@@ -80,26 +81,26 @@ def dropping(member: Any) -> Callable[..., Any]:
         if member.name not in after.workers:
             member.worker.owned, member.worker._backups = {}, {}
         again = fresh(fewer, len(after.stages))
-        return replace(answer, layout=after, moves=moved, redo=again)
+        return replace(plan, layout=after, moves=moved, redo=again)
 
     return dropped
 
 
-def one_loss(mode: str, rng: random.Random, island: Island) -> dict[str, float]:
+def measure_loss(mode: str, rng: random.Random, island: Island) -> dict[str, float]:
     if mode == "restart":
         return {"recovery ms": restart_ms(island, rng)}
     args, dropped = island.args, mode == "drop"
-    island.start(args.workers, partial(simplified, mode))
-    step_s = island.calm_step_s(args.workers)
+    island.start(args.workers, partial(patch_baseline, mode))
+    step_s = island.steady_step_s(args.workers)
     time.sleep(rng.random() * step_s)
     killed_s = island.kill(rng.choice(sorted(island.living)))
-    end_s = max(after.end_s for _, after in island.around(killed_s))
+    end_s = max(after.end_s for _, after in island.steps_around(killed_s))
     left = args.workers - (args.pipeline if dropped else 1)
     batch = left / args.workers if dropped else 1.0
     return {
         "step ms": 1e3 * step_s,
         "recovery ms": 1e3 * (end_s - killed_s - step_s),
-        "throughput": batch * step_s / island.calm_step_s(left, protected=not dropped),
+        "throughput": batch * step_s / island.steady_step_s(left, protected=not dropped),
     }
 
 
@@ -111,11 +112,11 @@ def main() -> None:
     add("--kills", type=int, default=3)
     args = arguments(parser, workers=6, layers=24, micro_batches=12, layer_ms=6.0, width=64)
     for mode in args.modes:
-        measure = partial(one_loss, mode, random.Random(args.seed))
-        found = [run(measure, args, lives=1 + (mode == "restart")) for _ in range(args.kills)]
-        for what in found[0]:
-            values = sorted(round(each[what], 2) for each in found)
-            print(f"{mode}: {what} median {statistics.median(values):g} of {values}", flush=True)
+        measure = partial(measure_loss, mode, random.Random(args.seed))
+        results = [run(measure, args, lives=1 + (mode == "restart")) for _ in range(args.kills)]
+        for metric in results[0]:
+            values = sorted(round(result[metric], 2) for result in results)
+            print(f"{mode}: {metric} median {statistics.median(values):g} of {values}", flush=True)
 
 
 if __name__ == "__main__":

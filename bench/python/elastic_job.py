@@ -1,4 +1,4 @@
-"""The workers of an elastic island as processes, for the benchmarks beside this file."""
+"""Runs the workers of an elastic island as processes, for the elastic_*.py benchmarks."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from typing import Any, TypeVar
 
 from coordinating import coordinating
 
-PATIENCE_S = 900.0
-CALM_STEPS = 8
+TIMEOUT_S = 900.0
+STEADY_STEPS = 8
 """A step time is the median of this many undisturbed steps."""
 
 SMALL = {"layers": 4, "width": 96, "positions": 64, "sequences": 2, "vocabulary": 256}
@@ -37,7 +37,7 @@ def arguments(parser: argparse.ArgumentParser, **defaults: Any) -> argparse.Name
     add("--workers", type=int, default=4)
     add("--pipeline", type=int, default=2)
     add("--micro-batches", type=int, default=8)
-    add("--layer-ms", type=float, help="instead of a GPT, layers whose two passes sleep so long")
+    add("--layer-ms", type=float, help="replace the GPT by layers that sleep for this time")
     add("--seed", type=int, default=1)
     for name in SMALL:
         add(f"--{name}", type=int)
@@ -46,14 +46,14 @@ def arguments(parser: argparse.ArgumentParser, **defaults: Any) -> argparse.Name
     return parser.parse_args()
 
 
-def training(args: argparse.Namespace) -> dict[str, Any]:
+def task_arguments(args: argparse.Namespace) -> dict[str, Any]:
     """Returns the arguments that `ElasticIsland` and `Task` have in common."""
     sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
     import elastic_gpt
     import torch
     import torch.nn.functional as F
 
-    from atoll.elastic.device import prepared
+    from atoll.elastic.device import prepare
     from atoll.elastic.identity import key
     from atoll.elastic.keyed import generator
 
@@ -65,12 +65,10 @@ def training(args: argparse.Namespace) -> dict[str, Any]:
             return y
 
     def batch(step: int, micro_batch: int) -> tuple[torch.Tensor, torch.Tensor]:
-        drawn = generator(key(1, step, micro_batch))
+        rng = generator(key(1, step, micro_batch))
         if args.layer_ms:
-            return torch.rand(1, 1, args.width, generator=drawn), torch.tensor([[step % 2]])
-        tokens = torch.randint(
-            args.vocabulary, (args.sequences, args.positions + 1), generator=drawn
-        )
+            return torch.rand(1, 1, args.width, generator=rng), torch.tensor([[step % 2]])
+        tokens = torch.randint(args.vocabulary, (args.sequences, args.positions + 1), generator=rng)
         return tokens[:, :-1], tokens[:, 1:]
 
     torch.set_num_threads(1)
@@ -91,14 +89,14 @@ def training(args: argparse.Namespace) -> dict[str, Any]:
         "micro_batches": args.micro_batches,
         "vshards": 6 if args.layer_ms else 12,
         "seed": 0,
-        "device": prepared(args.device),
+        "device": prepare(args.device),
         "dtype": torch.bfloat16 if args.device.startswith("cuda") else torch.float32,
     }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """A worker notes this after each step. Times and bytes count from its start."""
+    """A worker's record of one step. CPU time and bytes are cumulative."""
 
     number: int
     end_s: float
@@ -128,9 +126,9 @@ def _work(
             return torch.cuda.max_memory_allocated()
         return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
-    task, session = training(args), atoll.join(settings)
+    task, session = task_arguments(args), atoll.join(settings)
     before = peak_bytes()
-    island = atoll.ElasticIsland(session, pipeline=args.pipeline, timeout_s=PATIENCE_S, **task)
+    island = atoll.ElasticIsland(session, pipeline=args.pipeline, timeout_s=TIMEOUT_S, **task)
     planned = island.planned_bytes
     if change is not None:
         change(island)
@@ -153,13 +151,13 @@ def _work(
 
 
 class Island:
-    """Starts and kills workers, whose imports are done beforehand, and follows their steps."""
+    """Starts workers from a fork server, kills them, and follows their steps."""
 
     def __init__(self, coordinators: list[str], folder: Path, args: argparse.Namespace) -> None:
         self.coordinators, self.folder, self.args = coordinators, folder, args
         self.living: dict[str, BaseProcess] = {}
         self.steps: dict[str, list[Step]] = {}
-        self._read: dict[str, int] = {}
+        self._offsets: dict[str, int] = {}
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload(
             ["torch._dynamo", "atoll.session.session", "atoll.elastic.island"]
@@ -168,72 +166,73 @@ class Island:
     def start(self, count: int, change: Change | None = None, **settings: Any) -> None:
         for _ in range(count):
             name = f"w{len(self.steps)}"
-            self.steps[name], self._read[name] = [], 0
+            self.steps[name], self._offsets[name] = [], 0
             (self.folder / name).touch()
             where = {"coordinator": self.coordinators[0], "job": "elastic", "island": name}
-            given = (where | settings, self.folder / name, self.args, change)
-            self.living[name] = self._context.Process(target=_work, args=given)
+            worker_args = (where | settings, self.folder / name, self.args, change)
+            self.living[name] = self._context.Process(target=_work, args=worker_args)
             self.living[name].start()
 
     def kill(self, *names: str) -> float:
-        """Sends SIGKILL to these workers, or to all; returns when it was sent."""
-        ending = [self.living.pop(name) for name in names or tuple(self.living)]
+        """Sends SIGKILL to the named workers, or to all. Returns the time of the signal."""
+        victims = [self.living.pop(name) for name in names or tuple(self.living)]
         now_s = time.monotonic()
-        for process in ending:
+        for process in victims:
             process.kill()
-        for process in ending:
+        for process in victims:
             process.join()
         return now_s
 
-    def until(self, condition: Callable[[list[Step]], bool]) -> list[list[Step]]:
+    def wait_until(self, condition: Callable[[list[Step]], bool]) -> list[list[Step]]:
         """Returns the living workers' steps, once the condition holds for each."""
-        end_s = time.monotonic() + PATIENCE_S
-        while time.monotonic() < end_s:
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < deadline_s:
             for name, process in self.living.items():
                 if process.exitcode is not None:
                     raise SystemExit(f"worker {name} has ended with code {process.exitcode}")
                 with (self.folder / name).open("rb") as file:
-                    file.seek(self._read[name])
+                    file.seek(self._offsets[name])
                     for line in file.read().split(b"\n")[:-1]:  # the last one may be incomplete
-                        self._read[name] += len(line) + 1
+                        self._offsets[name] += len(line) + 1
                         self.steps[name].append(Step(**json.loads(line)))
-            found = [self.steps[name] for name in self.living]
-            if all(own and condition(own) for own in found):
-                return found
+            logs = [self.steps[name] for name in self.living]
+            if all(history and condition(history) for history in logs):
+                return logs
             time.sleep(0.05)
-        raise SystemExit(f"no progress within {PATIENCE_S:g} s")
+        raise SystemExit(f"no progress within {TIMEOUT_S:g} s")
 
-    def calm_step_s(self, workers: int, *, protected: bool = True) -> float:
-        """Waits for undisturbed steps of so many workers; returns their median."""
+    def steady_step_s(self, workers: int, *, protected: bool = True) -> float:
+        """Waits for undisturbed steps with this number of workers, and returns their median."""
 
-        def calm(own: list[Step]) -> bool:
+        def is_steady(history: list[Step]) -> bool:
             fit = [
-                s.workers == workers and s.protected >= protected for s in own[-CALM_STEPS - 1 :]
+                s.workers == workers and s.protected >= protected
+                for s in history[-STEADY_STEPS - 1 :]
             ]
-            return sum(fit) > CALM_STEPS
+            return sum(fit) > STEADY_STEPS
 
-        last = self.until(calm)[0][-CALM_STEPS - 1 :]
+        last = self.wait_until(is_steady)[0][-STEADY_STEPS - 1 :]
         return statistics.median(b.end_s - a.end_s for a, b in itertools.pairwise(last))
 
-    def around(self, killed_s: float) -> list[tuple[Step, Step]]:
+    def steps_around(self, killed_s: float) -> list[tuple[Step, Step]]:
         """Returns each survivor's last step with the dead worker, and its first one without."""
 
         def is_after(step: Step) -> bool:
             return step.end_s > killed_s and step.workers < self.args.workers
 
         return [
-            next(pair for pair in itertools.pairwise(own) if is_after(pair[1]))
-            for own in self.until(lambda own: is_after(own[-1]))
+            next(pair for pair in itertools.pairwise(history) if is_after(pair[1]))
+            for history in self.wait_until(lambda history: is_after(history[-1]))
         ]
 
 
-Found = TypeVar("Found")
+Result = TypeVar("Result")
 
 
-def run(measure: Callable[[Island], Found], args: argparse.Namespace, lives: int = 1) -> Found:
-    """Calls `measure` with an island that has a coordinator for each of its lives."""
+def run(measure: Callable[[Island], Result], args: argparse.Namespace, lives: int = 1) -> Result:
+    """Calls `measure` with an island that has `lives` coordinators, one for each (re)start."""
 
-    async def hosted() -> Found:
+    async def hosted() -> Result:
         async with AsyncExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             hosts = [

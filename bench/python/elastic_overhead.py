@@ -1,10 +1,10 @@
-"""Measures what protection costs an elastic island when no worker is lost, and its memory.
+"""Measures the cost of an elastic island's backups without failures, and its memory use.
 
     make bench-elastic      (DEVICE=cuda; OVERHEAD_ARGS="--layer-ms 0 --layers 4 --width 96")
 
-Stretches of steps alternate. In one, owners send gradients to backups, all compare digests, and
-backups update their copies; in the other nothing of that happens. On the CPU the passes are sleeps,
-as for a host that waits for its accelerator; `--layer-ms 0` computes a GPT.
+Protection is switched on and off every few steps. While it is on, owners send gradients to backups,
+all compare digests, and backups update their copies. On the CPU the passes are sleeps, as on a host
+that waits for its accelerator; `--layer-ms 0` computes a GPT instead.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ from typing import Any
 from elastic_job import Island, arguments, run
 
 STRETCH = 5
-"""Steps. The first one does not count: it makes the backups' updates of the step before."""
+"""Steps between switches. The first is not counted, since it applies deferred backup updates."""
 
 
 def is_protected(step: int) -> bool:
     return step // STRETCH % 2 == 0
 
 
-def alternating(island: Any) -> None:
-    worker, decision = island.member.worker, island.member._decision
-    protect, audit = decision._protect, worker.audit
+def alternate_protection(island: Any) -> None:
+    """Patches a worker to skip backups and audits in every other stretch."""
+    worker, committer = island.member.worker, island.member._committer
+    protect, audit = committer._protect, worker.audit
 
     def maybe_protect(*given: Any) -> Iterator[Any]:
         if is_protected(worker.step):
@@ -41,34 +42,34 @@ def alternating(island: Any) -> None:
         if is_protected(worker.step):
             audit()  # the backups are stale here, so the digest is not compared
 
-    decision._protect, worker.audit = maybe_protect, maybe_audit
+    committer._protect, worker.audit = maybe_protect, maybe_audit
 
 
 def measure(island: Island) -> None:
-    island.start(island.args.workers, alternating)
-    logs = island.until(lambda own: len(own) >= island.args.stretches * STRETCH)
-    for what, clock in (
+    island.start(island.args.workers, alternate_protection)
+    logs = island.wait_until(lambda log: len(log) >= island.args.stretches * STRETCH)
+    for metric, clock in (
         ("a step", lambda steps: steps[0].end_s),
         ("CPU time of all workers", lambda steps: sum(each.cpu_s for each in steps)),
     ):
-        found: dict[bool, list[float]] = {True: [], False: []}
+        samples: dict[bool, list[float]] = {True: [], False: []}
         for before, after in itertools.pairwise(zip(*logs, strict=False)):
             if before[0].number > STRETCH and before[0].number % STRETCH:
-                found[is_protected(before[0].number)].append(clock(after) - clock(before))
-        bare, whole = (statistics.median(found[kind]) for kind in (False, True))
+                samples[is_protected(before[0].number)].append(clock(after) - clock(before))
+        bare, protected = (statistics.median(samples[kind]) for kind in (False, True))
         print(
-            f"{what}: {bare * 1e3:.1f} ms without protection, {whole * 1e3:.1f} ms with it "
-            f"({(whole / bare - 1) * 100:+.1f} %), medians of {len(found[True])}"
+            f"{metric}: {bare * 1e3:.1f} ms without protection, {protected * 1e3:.1f} ms with it "
+            f"({(protected / bare - 1) * 100:+.1f} %), medians of {len(samples[True])}"
         )
     memory = (
-        f"{own[-1].peak_bytes / 1e6:.0f} of {own[-1].planned_bytes / 1e6:.0f}" for own in logs
+        f"{log[-1].peak_bytes / 1e6:.0f} of {log[-1].planned_bytes / 1e6:.0f}" for log in logs
     )
     print(f"peak memory of the planned, MB: {', '.join(memory)}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
-    parser.add_argument("--stretches", type=int, default=41, help="of 5 steps (41)")
+    parser.add_argument("--stretches", type=int, default=41, help="stretches of 5 steps (41)")
     run(measure, arguments(parser, layers=8, width=128, layer_ms=7.0))
 
 

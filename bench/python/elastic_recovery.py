@@ -1,9 +1,9 @@
-"""Measures what the loss of a worker costs an elastic island, beside a restart from a checkpoint.
+"""Measures an elastic island's recovery from a lost worker against a restart from a checkpoint.
 
     make bench-elastic              (DEVICE=cuda ELASTIC_ARGS="--kills 20")
 
-Workers train a GPT, all on one device. One gets SIGKILL at a random moment; when the others are
-calm again, a new one takes its place.
+Workers train a GPT, all on one device. One gets SIGKILL at a random moment, and is replaced once
+the others have reached a steady state.
 
     recovery    from the kill to the end of the next step, less an undisturbed step
     extra       how much longer that step took; `atoll.elastic.spans` explains its parts
@@ -22,19 +22,19 @@ import statistics
 import time
 from pathlib import Path
 
-from elastic_job import Island, arguments, run, training
-from recovery import give_way
+from elastic_job import Island, arguments, run, task_arguments
+from recovery import set_idle_priority
 
 
 def kill_one(island: Island, rng: random.Random) -> dict[str, float]:
     workers = island.args.workers
-    step_s = island.calm_step_s(workers)
+    step_s = island.steady_step_s(workers)
     time.sleep(rng.random() * step_s)
     victim = rng.choice(sorted(island.living))
     if island.args.elsewhere:
-        give_way(island.living[victim].pid)
+        set_idle_priority(island.living[victim].pid)
     killed_s = island.kill(victim)
-    pairs = island.around(killed_s)
+    pairs = island.steps_around(killed_s)
     slowest = max((after for _, after in pairs), key=lambda step: step.end_s)
     seconds = {
         "step": step_s,
@@ -45,7 +45,7 @@ def kill_one(island: Island, rng: random.Random) -> dict[str, float]:
     }
     return {
         **{f"{name} ms": 1e3 * value for name, value in seconds.items()},
-        "throughput": step_s / island.calm_step_s(workers - 1),
+        "throughput": step_s / island.steady_step_s(workers - 1),
         "critical bytes": sum(
             after.critical_bytes - before.critical_bytes for before, after in pairs
         ),
@@ -53,45 +53,45 @@ def kill_one(island: Island, rng: random.Random) -> dict[str, float]:
 
 
 def kills(island: Island) -> list[dict[str, float]]:
-    args, rng, found = island.args, random.Random(island.args.seed), []
-    ends_s = time.monotonic() + args.seconds
-    while len(found) < args.kills and time.monotonic() < ends_s:
+    args, rng, results = island.args, random.Random(island.args.seed), []
+    deadline_s = time.monotonic() + args.seconds
+    while len(results) < args.kills and time.monotonic() < deadline_s:
         island.start(args.workers - len(island.living))
-        found.append(kill_one(island, rng))
-        print(", ".join(f"{name} {value:.3g}" for name, value in found[-1].items()), flush=True)
+        results.append(kill_one(island, rng))
+        print(", ".join(f"{name} {value:.3g}" for name, value in results[-1].items()), flush=True)
     island.kill()
     compare_losses(island)
-    return found
+    return results
 
 
 def compare_losses(island: Island) -> None:
     from atoll.elastic.reference_run import ReferenceRun
     from atoll.elastic.task import Task
 
-    steps = [step for own in island.steps.values() for step in own]
-    reference = ReferenceRun(Task(**training(island.args)))
-    right = [reference.train_step() for _ in range(max(step.number for step in steps))]
-    wrong = {step.number for step in steps if step.loss != right[step.number - 1]}
+    steps = [step for log in island.steps.values() for step in log]
+    reference = ReferenceRun(Task(**task_arguments(island.args)))
+    expected = [reference.train_step() for _ in range(max(step.number for step in steps))]
+    wrong = {step.number for step in steps if step.loss != expected[step.number - 1]}
     if wrong:
         raise SystemExit(f"the losses differ from the reference run's from step {min(wrong)} on")
-    print(f"all {len(right)} losses have the reference run's bits")
+    print(f"all {len(expected)} losses have the reference run's bits")
 
 
 def restart_ms(island: Island, rng: random.Random) -> float:
     args = island.args
-    kept = {"checkpoint_url": str(island.folder / "kept"), "checkpoint_every": args.every}
-    island.start(args.workers, **kept)
-    island.until(
+    checkpointing = {"checkpoint_url": str(island.folder / "kept"), "checkpoint_every": args.every}
+    island.start(args.workers, **checkpointing)
+    island.wait_until(
         lambda _: len({p.parent for p in island.folder.glob("kept/*/round-*")}) == args.workers
     )
-    step_s = island.calm_step_s(args.workers)
+    step_s = island.steady_step_s(args.workers)
     time.sleep(rng.random() * step_s * args.every)
-    done = max(own[-1].number for own in island.until(bool))
+    done = max(log[-1].number for log in island.wait_until(bool))
     killed_s = island.kill()
     island.coordinators.pop(0)
-    island.start(args.workers, **kept)
-    again = island.until(lambda own: own[-1].number > done)
-    end_s = max(next(step.end_s for step in own if step.number > done) for own in again)
+    island.start(args.workers, **checkpointing)
+    logs = island.wait_until(lambda log: log[-1].number > done)
+    end_s = max(next(step.end_s for step in log if step.number > done) for log in logs)
     return 1e3 * (end_s - killed_s - step_s)
 
 
@@ -101,22 +101,24 @@ def main() -> None:
     add("--kills", type=int, default=20)
     add("--restarts", type=int, default=3)
     add("--every", type=int, default=10, help="steps between checkpoints (10)")
-    add("--seconds", type=float, default=1e9, help="no kill begins later")
-    add("--elsewhere", action="store_true", help="the dead's memory is freed at a low priority")
-    add("--append", type=Path, help="a file of kills: these are added, and all in it summed up")
+    add("--seconds", type=float, default=1e9, help="time limit for starting kills")
+    add("--elsewhere", action="store_true", help="free the victim's memory at idle priority")
+    add("--append", type=Path, help="append the kills to this file and summarize all of it")
     args = arguments(parser)
     rng = random.Random(args.seed)
     restarts = [run(lambda one: restart_ms(one, rng), args, lives=2) for _ in range(args.restarts)]
-    found = run(kills, args)
+    results = run(kills, args)
     if args.append is not None:
         with args.append.open("a") as file:
-            file.writelines(json.dumps(kill) + "\n" for kill in found)
-        found = [json.loads(line) for line in args.append.read_text().splitlines()]
-    columns = {what: [kill[what] for kill in found] for what in found[0]} | {"restart ms": restarts}
-    for what, values in columns.items():
+            file.writelines(json.dumps(kill) + "\n" for kill in results)
+        results = [json.loads(line) for line in args.append.read_text().splitlines()]
+    columns = {metric: [kill[metric] for kill in results] for metric in results[0]} | {
+        "restart ms": restarts
+    }
+    for metric, values in columns.items():
         if values:
             median = statistics.median(values)
-            print(f"{what}: median {median:.2f}, {min(values):.2f} to {max(values):.2f}")
+            print(f"{metric}: median {median:.2f}, {min(values):.2f} to {max(values):.2f}")
 
 
 if __name__ == "__main__":

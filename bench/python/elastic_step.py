@@ -2,9 +2,9 @@
 
     make bench-elastic-step      (STEP_ARGS="--parameters 50 --workers 1 2")
 
-The same layers, micro-batches and AdamW, one thread for each process. floor: a training loop of
-torch's own. workers: of an elastic island on this machine, each a stage of the pipeline; a step is
-as long as the slowest's. CPU: of all processes, in a step.
+Both use the same layers, micro-batches and AdamW, with one thread per process. The floor is a plain
+torch training loop. In the island each worker is one pipeline stage on this machine, and a step
+lasts as long as the slowest worker's. CPU is the total of all processes per step.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ WARM_UP = 2
 
 
 def timed(step: Callable[[], object], steps: int) -> list[tuple[float, float]]:
-    """Seconds and CPU seconds of each step."""
-    found = []
+    """Returns the wall and CPU seconds of each step after the warm-up."""
+    samples = []
     for _ in range(steps + WARM_UP):
-        began, cpu = time.perf_counter(), time.process_time()
+        start_s, cpu = time.perf_counter(), time.process_time()
         step()
-        found.append((time.perf_counter() - began, time.process_time() - cpu))
-    return found[WARM_UP:]
+        samples.append((time.perf_counter() - start_s, time.process_time() - cpu))
+    return samples[WARM_UP:]
 
 
 def work(workers: int, parameters: int, steps: int) -> list[tuple[float, float]]:
-    """One process's steps. workers: 0: a loop of torch's own."""
+    """Times this process's steps. With 0 `workers` it runs the plain torch loop."""
     import torch
 
     import atoll
@@ -51,8 +51,8 @@ def work(workers: int, parameters: int, steps: int) -> list[tuple[float, float]]
     layers = [torch.nn.Linear(WIDTH, WIDTH) for _ in range(count)]
 
     def batch(step: int, micro_batch: int) -> tuple[torch.Tensor, torch.Tensor]:
-        made = torch.Generator().manual_seed(1000 * step + micro_batch)
-        return torch.rand(ROWS, WIDTH, generator=made), torch.zeros(ROWS, WIDTH)
+        rng = torch.Generator().manual_seed(1000 * step + micro_batch)
+        return torch.rand(ROWS, WIDTH, generator=rng), torch.zeros(ROWS, WIDTH)
 
     def loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         return (output - target).square().sum()
@@ -68,9 +68,9 @@ def work(workers: int, parameters: int, steps: int) -> list[tuple[float, float]]
                 loss=loss,
                 tokens=ROWS * MICRO_BATCHES,
             )
-            found = timed(island.train_step, steps)
+            samples = timed(island.train_step, steps)
             island.close()
-            return found
+            return samples
     model = torch.nn.Sequential(*layers)
     adamw = torch.optim.AdamW(model.parameters())
 
@@ -86,7 +86,7 @@ def work(workers: int, parameters: int, steps: int) -> list[tuple[float, float]]
 
 
 async def measure(workers: int, args: argparse.Namespace) -> tuple[float, float]:
-    """Median seconds of a step, and CPU seconds of all processes."""
+    """Returns a step's median seconds, and its CPU seconds over all processes."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     async with contextlib.AsyncExitStack() as stack:
         if workers > 1:
@@ -102,9 +102,9 @@ async def measure(workers: int, args: argparse.Namespace) -> tuple[float, float]
             for number in range(max(1, workers))
         ]
         answers = await asyncio.gather(*(process.communicate() for process in processes))
-    found = [json.loads(out) for out, _ in answers]
-    seconds = statistics.median(seconds for seconds, _ in found[0])
-    return seconds, sum(statistics.mean(cpu for _, cpu in each) for each in found)
+    samples = [json.loads(out) for out, _ in answers]
+    seconds = statistics.median(seconds for seconds, _ in samples[0])
+    return seconds, sum(statistics.mean(cpu for _, cpu in each) for each in samples)
 
 
 async def main() -> None:

@@ -1,15 +1,17 @@
-"""How long the others wait when a member dies or freezes, and a joiner until it takes part.
+"""Measures how long a job stalls when a member dies or freezes, and how long a join takes.
 
     make bench-recovery              (or: .venv/bin/python bench/python/recovery.py)
     make bench-recovery RECOVERY_ARGS="--members 3 --sizes 1MiB --events 50 --kinds kill"
 
-Real islands all-reduce without a pause, with default settings. One of them is killed (SIGKILL) or
-frozen (SIGSTOP), and all others' first commit in a later view is awaited: the slowest counts. Then
-a new island joins, whose imports are done: to its first commit from the call of join(). Each row
-says what an undisturbed op took in the same moments, and how long the members' longest gap between
-two commits was while somebody joined (pause). With --state-mib members share a state, which the
-joiner fetches first; the fetch's rate is a row of its own. With --elsewhere whoever is killed gives
-back its memory with what the others leave of the processors, as if it had run on another machine.
+Real islands all-reduce continuously with default settings. One is killed (SIGKILL) or frozen
+(SIGSTOP), and the time runs until the slowest survivor commits in a later view. Then a new island
+with its imports done joins, timed from the call of join() to its first commit. Each row also shows
+the time of an undisturbed op, and `pause` is the members' longest gap between two commits during a
+join.
+
+With --state-mib the members share a state, which the joiner fetches first; the fetch gets its own
+row. With --elsewhere the victim frees its memory at idle priority, as if it had run on another
+machine.
 """
 
 from __future__ import annotations
@@ -35,12 +37,12 @@ from atoll_launcher.measure.bench_request import parse_size, shown_size
 
 sys.path.insert(0, str(Path(__file__).with_name("peers")))
 
-from job import Replica, running
+from job import Replica, running_job
 from libraries import Library
 
 WORKER = Path(__file__).resolve().with_name("recovery_worker.py")
-# Between an event's end and the next event: the view has settled, links are not being measured.
-CALM_S = 1.5
+# The pause between events, until the view has settled and links are no longer being probed.
+SETTLE_S = 1.5
 
 
 def pause_s(member: Replica, members: int) -> float:
@@ -50,8 +52,8 @@ def pause_s(member: Replica, members: int) -> float:
     return float(rows[last + 1, 0] - rows[last, 0])
 
 
-def give_way(pid: int) -> None:
-    """Threads of that process run when nobody else would."""
+def set_idle_priority(pid: int) -> None:
+    """Lets a process's threads run only when a CPU is otherwise idle."""
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with contextlib.suppress(ProcessLookupError):
             os.sched_setscheduler(int(thread.name), os.SCHED_IDLE, os.sched_param(0))
@@ -60,11 +62,11 @@ def give_way(pid: int) -> None:
 async def measure(
     kind: str, members: int, nbytes: int, events: int, state_mib: int, *, elsewhere: bool
 ) -> dict[str, list[float]]:
-    """Kill or freeze, and let another join, `events` times."""
-    found: dict[str, list[float]] = {"normal": [], kind: [], "join": [], "pause": []}
+    """Kills or freezes a member and adds a new one, `events` times."""
+    samples: dict[str, list[float]] = {"normal": [], kind: [], "join": [], "pause": []}
     if state_mib:
-        found["fetch"] = []
-    chosen = random.Random(members * 1000 + events)
+        samples["fetch"] = []
+    rng = random.Random(members * 1000 + events)
     library = Library(
         name="atoll",
         python=sys.executable,
@@ -73,43 +75,43 @@ async def measure(
         durable=False,
         environment={"RECOVERY_BYTES": str(nbytes), "RECOVERY_STATE_MIB": str(state_mib)},
     )
-    async with running(library, members) as job:
+    async with running_job(library, members) as job:
         for number in range(events):
             spare = await job.spawn()
-            await job.formed()
-            await asyncio.sleep(CALM_S + chosen.random() * 0.1)
-            normal = job.normal_s()
-            found["normal"].append(normal)
-            victim = job.replicas.pop(chosen.randrange(members))
+            await job.wait_until_formed()
+            await asyncio.sleep(SETTLE_S + rng.random() * 0.1)
+            normal = job.median_step_s()
+            samples["normal"].append(normal)
+            victim = job.replicas.pop(rng.randrange(members))
             if elsewhere:
-                give_way(victim.process.pid)
-            began = time.monotonic()
+                set_idle_priority(victim.process.pid)
+            start_s = time.monotonic()
             os.kill(victim.process.pid, signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
-            await job.formed()
-            firsts = job.firsts(began, members - 1)
-            assert firsts is not None
-            found[kind].append(max(firsts) - began)
+            await job.wait_until_formed()
+            first_commits = job.first_commits(start_s, members - 1)
+            assert first_commits is not None
+            samples[kind].append(max(first_commits) - start_s)
             await victim.end()
-            await asyncio.sleep(CALM_S)
+            await asyncio.sleep(SETTLE_S)
             await job.join(spare)
-            await job.formed()
-            found["pause"].append(max(pause_s(one, members) for one in job.replicas[:-1]))
+            await job.wait_until_formed()
+            samples["pause"].append(max(pause_s(one, members) for one in job.replicas[:-1]))
             if state_mib:
-                found["fetch"].append(spare.records.fetch_s)
-            found["join"].append(float(spare.records.newest()[0, 0] - spare.records.began_s))
+                samples["fetch"].append(spare.records.fetch_s)
+            samples["join"].append(float(spare.records.newest()[0, 0] - spare.records.began_s))
             if sys.stderr.isatty():
                 print(f"\r{kind} {members} {nbytes}: {number + 1}", end="", file=sys.stderr)
-    return found
+    return samples
 
 
-def shown(rows: list[tuple[str, int, int, dict[str, list[float]]]], state_mib: int) -> None:
+def print_table(rows: list[tuple[str, int, int, dict[str, list[float]]]], state_mib: int) -> None:
     table = Table(box=MARKDOWN)
     for name in ("event", "members", "size", "n", "normal op", "median", "worst", "beyond normal"):
         table.add_column(name, justify="right", no_wrap=True)
-    for _, members, nbytes, found in rows:
-        normal = statistics.median(found["normal"])
-        for event in [name for name in found if name != "normal"]:
-            values = found[event]
+    for _, members, nbytes, samples in rows:
+        normal = statistics.median(samples["normal"])
+        for event in [name for name in samples if name != "normal"]:
+            values = samples[event]
             median = statistics.median(values)
             texts = [f"{value * 1e3:.1f} ms" for value in (normal, median, max(values))]
             beyond = f"{(median - normal) * 1e3:+.1f} ms"
@@ -132,7 +134,7 @@ def main() -> None:
     parser.add_argument("--events", type=int, default=10)
     parser.add_argument("--state-mib", type=int, default=0, help="shared state of the members")
     parser.add_argument(
-        "--elsewhere", action="store_true", help="the victim gives its memory back out of the way"
+        "--elsewhere", action="store_true", help="free the victim's memory at idle priority"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="all raw samples")
     args = parser.parse_args()
@@ -143,7 +145,7 @@ def main() -> None:
     for kind in args.kinds:
         for members in args.members:
             for nbytes in args.sizes:
-                found = asyncio.run(
+                samples = asyncio.run(
                     measure(
                         kind,
                         members,
@@ -153,11 +155,11 @@ def main() -> None:
                         elsewhere=args.elsewhere,
                     )
                 )
-                rows.append((kind, members, nbytes, found))
-    shown(rows, args.state_mib)
+                rows.append((kind, members, nbytes, samples))
+    print_table(rows, args.state_mib)
     print(f"load after: {os.getloadavg()[0]:.1f}")
     if args.json:
-        raw = [{"event": k, "members": m, "bytes": b, **found} for k, m, b, found in rows]
+        raw = [{"event": k, "members": m, "bytes": b, **samples} for k, m, b, samples in rows]
         args.json.write_text(json.dumps(raw))
 
 

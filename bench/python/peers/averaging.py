@@ -1,4 +1,4 @@
-"""Means of 64 MiB among peers: hivemind's averager, atoll's all-reduce, gloo's."""
+"""Times the averaging of 64 MiB with hivemind's averager and with atoll's and gloo's all-reduce."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ AVERAGERS = {
 
 
 async def average(name: str, members: int, times: int) -> dict[str, Any]:
-    """Seconds of each call, of all members."""
+    """Returns the seconds of every call on every member."""
     group: AbstractAsyncContextManager[Group] = AVERAGERS[name](members)
     async with group as ready:
         answer = await ready.measure(BYTES, times, 2)

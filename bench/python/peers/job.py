@@ -1,4 +1,4 @@
-"""A job of one library: its coordinator, its replicas, and when they committed."""
+"""Runs a job of one library, with a coordinator and replicas, and reads their commit times."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ import numpy as np
 from libraries import HERE, Library
 from records import Records
 
-START_S = 120.0
-FORM_S = 150.0
-# Between two looks at the records. They tell the time, so rare looks only leave the others alone.
-LOOK_S = 0.01
+START_TIMEOUT_S = 120.0
+FORM_TIMEOUT_S = 150.0
+# Records carry their own timestamps, so slow polling saves CPU without losing precision.
+POLL_INTERVAL_S = 0.01
 
 
 class JobEnded(Exception):
-    """A replica has ended that nobody has killed: one line of its log."""
+    """A replica has exited without being killed. The message is a line from its log."""
 
 
 @dataclass(slots=True)
@@ -37,15 +37,17 @@ class Replica:
             self.process.kill()
         await self.process.wait()
 
-    def complaint(self) -> str:
-        """The last line that begins a message, which of a traceback is the error."""
+    def last_error(self) -> str:
+        """Returns the log's last unindented line, which in a traceback is the error."""
         lines = self.log.read_text(errors="replace").splitlines()
-        said = [line for line in lines if line and not line[0].isspace() and "[INFO]" not in line]
-        return said[-1][:300] if said else f"exit status {self.process.returncode}"
+        messages = [
+            line for line in lines if line and not line[0].isspace() and "[INFO]" not in line
+        ]
+        return messages[-1][:300] if messages else f"exit status {self.process.returncode}"
 
 
 class Job:
-    """`replicas`: those that train, or should."""
+    """A coordinator and the `replicas` that have been told to join."""
 
     def __init__(self, library: Library, folder: Path) -> None:
         self.library = library
@@ -60,12 +62,12 @@ class Job:
             self._coordinator = await asyncio.create_subprocess_exec(
                 *self.library.coordinator(self._port, self._folder), stdout=log, stderr=log
             )
-        end = time.monotonic() + START_S
-        while time.monotonic() < end:
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < deadline:
             with contextlib.suppress(OSError):
                 socket.create_connection(("127.0.0.1", self._port), 1.0).close()
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         raise SystemExit(f"{self.library.name}: the coordinator did not start")
 
     async def kill_coordinator(self) -> None:
@@ -74,7 +76,7 @@ class Job:
         await self._coordinator.wait()
 
     async def spawn(self) -> Replica:
-        """A process that has imported everything."""
+        """Starts a replica and waits until it has finished its imports."""
         self._number += 1
         name = f"replica_{self._number}"
         log = self._folder / f"{name}.log"
@@ -90,9 +92,9 @@ class Job:
             )
         replica = Replica(name, process, records, log)
         assert process.stdout is not None
-        line = await asyncio.wait_for(process.stdout.readline(), START_S)
+        line = await asyncio.wait_for(process.stdout.readline(), START_TIMEOUT_S)
         if line != b"imported\n":
-            raise SystemExit(f"{self.library.name}: no start: {replica.complaint()}")
+            raise SystemExit(f"{self.library.name}: no start: {replica.last_error()}")
         return replica
 
     async def join(self, replica: Replica) -> None:
@@ -101,33 +103,36 @@ class Job:
         await replica.process.stdin.drain()
         self.replicas.append(replica)
 
-    async def formed(self) -> None:
-        """Wait until all commit together."""
+    async def wait_until_formed(self) -> None:
+        """Waits until all replicas commit together."""
         count = len(self.replicas)
-        await self.until(lambda: all(one.records.replicas == count for one in self.replicas))
+        await self.wait_until(lambda: all(one.records.replicas == count for one in self.replicas))
 
-    async def until(self, condition: Callable[[], bool], patience_s: float = FORM_S) -> None:
-        """Raises JobEnded, or TimeoutError."""
-        async with asyncio.timeout(patience_s):
+    async def wait_until(
+        self, condition: Callable[[], bool], timeout_s: float = FORM_TIMEOUT_S
+    ) -> None:
+        """Polls until the condition holds. Raises JobEnded or TimeoutError."""
+        async with asyncio.timeout(timeout_s):
             while not condition():
                 for replica in self.replicas:
                     if replica.process.returncode is not None:
-                        raise JobEnded(replica.complaint())
-                await asyncio.sleep(LOOK_S)
+                        raise JobEnded(replica.last_error())
+                await asyncio.sleep(POLL_INTERVAL_S)
 
-    def firsts(self, after_s: float, replicas: int) -> list[float] | None:
-        """Returns each one's first commit with `replicas` since then; None if one has none."""
-        found = []
+    def first_commits(self, after_s: float, replicas: int) -> list[float] | None:
+        """Returns the time of each replica's first commit of this size after `after_s`, or None if
+        one has yet to make it."""
+        commits = []
         for replica in self.replicas:
             rows = replica.records.newest()
-            fits = (rows[:, 0] > after_s) & (rows[:, 1] == replicas)
-            if not fits.any():
+            matches = (rows[:, 0] > after_s) & (rows[:, 1] == replicas)
+            if not matches.any():
                 return None
-            found.append(float(rows[np.argmax(fits), 0]))
-        return found
+            commits.append(float(rows[np.argmax(matches), 0]))
+        return commits
 
-    def normal_s(self) -> float:
-        """An undisturbed step of the newest ones, median over all replicas."""
+    def median_step_s(self) -> float:
+        """Returns the median time of the latest steps over all replicas."""
         gaps = [np.diff(one.records.newest(50)[:, 0]) for one in self.replicas]
         return float(np.median(np.concatenate(gaps)))
 
@@ -139,7 +144,7 @@ class Job:
 
 
 def longest_gap_s(replicas: Sequence[Replica], since_s: float) -> float:
-    """Between two commits of any one of them, the last one before `since_s` and later ones."""
+    """Returns the longest gap between two commits of any replica that ends after `since_s`."""
     gaps = []
     for replica in replicas:
         times = replica.records.newest()[:, 0]
@@ -154,15 +159,15 @@ def free_port() -> int:
 
 
 @contextlib.asynccontextmanager
-async def running(library: Library, count: int) -> AsyncIterator[Job]:
-    """A job whose `count` replicas train together."""
+async def running_job(library: Library, count: int) -> AsyncIterator[Job]:
+    """Yields a job once its `count` replicas train together."""
     with TemporaryDirectory() as name:
         job = Job(library, Path(name))
         try:
             await job.start_coordinator()
             for replica in [await job.spawn() for _ in range(count)]:
                 await job.join(replica)
-            await job.formed()
+            await job.wait_until_formed()
             yield job
         finally:
             await job.close()

@@ -1,9 +1,9 @@
-"""What is compared: how a library's coordinator and its replicas are started.
+"""The compared libraries, and how to start their coordinators and replicas.
 
-Settings of TorchFT: `torchft` has its own defaults (a replica is dead after 5 s without a
-heartbeat, everything else may take 60 s). `torchft-fast` has the shortest heartbeats with which
-three replicas ran on two cores without being taken for dead, and the failure timeout of atoll.
-`torchft-ddp` is `torchft` with gradients exchanged by its DistributedDataParallel instead of one
+TorchFT has three configurations. `torchft` uses its defaults: a replica is dead after 5 s without a
+heartbeat, and everything else may take 60 s. `torchft-fast` uses atoll's failure timeout, and the
+shortest heartbeats with which three replicas on two cores were not declared dead. `torchft-ddp` is
+`torchft` with gradients exchanged by its DistributedDataParallel instead of one
 `Manager.allreduce`.
 """
 
@@ -22,8 +22,8 @@ PEERS_PYTHON = ROOT / ".venv-peers/bin/python"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Library:
-    """worker: the script of a replica. failure_timeout_s: after which a silent replica is given
-    up."""
+    """One configuration of a library. `worker` is the script of a replica, and a silent replica is
+    dropped after `failure_timeout_s`."""
 
     name: str
     python: str
@@ -46,13 +46,13 @@ class Library:
         return [sys.executable, "-m", "atoll.coordinator", *where]
 
     def replica(self, name: str, port: int) -> dict[str, str]:
-        """Its environment."""
-        found = {**os.environ, "OMP_NUM_THREADS": "1", **self.environment}
+        """Returns the environment of a replica."""
+        base = {**os.environ, "OMP_NUM_THREADS": "1", **self.environment}
         if self.is_torchft:
             address = f"http://127.0.0.1:{port}"
-            return found | {"TORCHFT_LIGHTHOUSE": address, "PEERS_REPLICA": name}
-        joins = {"ATOLL_COORDINATOR": f"127.0.0.1:{port}", "ATOLL_JOB": "peers"}
-        return found | joins | {"ATOLL_ISLAND": name}
+            return base | {"TORCHFT_LIGHTHOUSE": address, "PEERS_REPLICA": name}
+        job = {"ATOLL_COORDINATOR": f"127.0.0.1:{port}", "ATOLL_JOB": "peers"}
+        return base | job | {"ATOLL_ISLAND": name}
 
 
 LIBRARIES = {

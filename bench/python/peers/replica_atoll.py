@@ -8,7 +8,7 @@ import torch
 from training import Step, serve
 
 import atoll
-import atoll.control.client  # like the next ones, otherwise imported by join()
+import atoll.control.client  # preloaded, like the next ones, to keep imports out of join()
 import atoll.replicas.optimizer
 import atoll.session.session
 from atoll import _core
@@ -20,7 +20,7 @@ def join(
     session = atoll.join({"metrics_port": -1})
     ddp = atoll.FaultTolerantDDP(session, model)
     optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
-    # Backward's first gradient: no bucket has been sent off.
+    # The hook runs at the first gradient of the backward pass, before any bucket is sent.
     next(reversed(list(model.parameters()))).register_hook(lambda gradient: about_to_send())
 
     def step(batch: torch.Tensor) -> int:

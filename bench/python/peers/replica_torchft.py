@@ -19,11 +19,11 @@ from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGlo
 from training import Step, serve
 
 
-def by_hook(ddp: torch.nn.Module) -> Callable[[torch.Tensor], None]:
+def ddp_backward(ddp: torch.nn.Module) -> Callable[[torch.Tensor], None]:
     return lambda batch: ddp(batch).square().mean().backward()
 
 
-def by_hand(
+def allreduce_backward(
     manager: Manager, model: torch.nn.Module, about_to_send: Callable[[], None]
 ) -> Callable[[torch.Tensor], None]:
     parameters = list(model.parameters())
@@ -31,7 +31,7 @@ def by_hand(
     def backward(batch: torch.Tensor) -> None:
         model(batch).square().mean().backward()
         flat = torch.cat([p.grad.reshape(-1) for p in parameters if p.grad is not None])
-        manager.wait_quorum()  # as allreduce does, or who stops here is not in the collective
+        manager.wait_quorum()  # so that a replica that stops next is already in the collective
         about_to_send()
         manager.allreduce(flat).wait()
         parts = flat.split([p.numel() for p in parameters])
@@ -70,9 +70,9 @@ def join(
     )
     optimizer = Optimizer(manager, inner)
     if os.environ.get("PEERS_DDP"):
-        backward = by_hook(DistributedDataParallel(manager, model))
+        backward = ddp_backward(DistributedDataParallel(manager, model))
     else:
-        backward = by_hand(manager, model, about_to_send)
+        backward = allreduce_backward(manager, model, about_to_send)
 
     def step(batch: torch.Tensor) -> int:
         assert store.port

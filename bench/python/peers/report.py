@@ -1,4 +1,4 @@
-"""Makes docs/results/peers/page.md, a part of docs/results.md, from the JSON files of `compare.py`.
+"""Builds docs/results/peers/page.md, a part of docs/results.md, from the output of `compare.py`.
 
 .venv/bin/python bench/python/peers/report.py
 """
@@ -38,7 +38,7 @@ LIBRARIES = ("atoll", "torchft", "torchft-fast")
 AVERAGERS = ("atoll", "atoll-tcp", "gloo", "hivemind")
 
 # The goals.
-KILL_S, WORST_S, BEYOND_S, TIMES = 0.05, 0.5, 0.2, 8.0
+MEDIAN_KILL_S, WORST_KILL_S, STOP_MARGIN_S, MIN_SPEEDUP = 0.05, 0.5, 0.2, 8.0
 SILENCE_S = 5.0
 
 Samples = dict[tuple[str, int, str], list[float]]
@@ -46,29 +46,29 @@ Samples = dict[tuple[str, int, str], list[float]]
 
 
 def load(folder: Path) -> tuple[Samples, list[dict[str, Any]]]:
-    """The samples, and the files whose jobs ended."""
+    """Returns the samples, and the contents of the files in which a job ended."""
     samples: Samples = {}
     ended = []
     for path in sorted(folder.glob("*.json")):
-        one: dict[str, Any] = json.loads(path.read_text())
-        for what, values in one["found"].items():
-            # Who joins after a SIGSTOP, and steps before one, are counted with the kills.
-            if what != "ended" and values and (one["case"] != "stop" or what == "stop"):
-                key = (what, one["replicas"], one["library"])
+        document: dict[str, Any] = json.loads(path.read_text())
+        for what, values in document["found"].items():
+            # From the SIGSTOP case take only "stop"; joins and normal steps are reported for kills.
+            if what != "ended" and values and (document["case"] != "stop" or what == "stop"):
+                key = (what, document["replicas"], document["library"])
                 samples.setdefault(key, []).extend(values)
-        if one["found"].get("ended"):
-            ended.append(one)
+        if document["found"].get("ended"):
+            ended.append(document)
     return samples, ended
 
 
-def shown(seconds: float) -> str:
+def duration(seconds: float) -> str:
     return f"{seconds:.2f} s" if seconds >= 1 else f"{seconds * 1e3:.3g} ms"
 
 
 def cell(values: Sequence[float]) -> str:
     if not values:
         return ""
-    return f"{shown(statistics.median(values))}; {shown(max(values))} ({len(values)})"
+    return f"{duration(statistics.median(values))}; {duration(max(values))} ({len(values)})"
 
 
 def table(samples: Samples) -> list[str]:
@@ -90,60 +90,63 @@ def averages(samples: Samples) -> list[str]:
     lines = ["| mean of 64 MiB | " + " | ".join(AVERAGERS) + " | hivemind / atoll |"]
     lines += ["|---|" + "---|" * (len(AVERAGERS) + 1)]
     for count in counts:
-        found = [samples.get(("average", count, name), []) for name in AVERAGERS]
-        times = statistics.median(found[-1]) / statistics.median(found[0]) if all(found) else 0.0
-        cells = " | ".join(map(cell, found))
-        lines.append(f"| {count} peers | {cells} | {f'{times:.3g}' if times else ''} |")
+        columns = [samples.get(("average", count, name), []) for name in AVERAGERS]
+        speedup = (
+            statistics.median(columns[-1]) / statistics.median(columns[0]) if all(columns) else 0.0
+        )
+        cells = " | ".join(map(cell, columns))
+        lines.append(f"| {count} peers | {cells} | {f'{speedup:.3g}' if speedup else ''} |")
     return lines
 
 
 def verdicts(samples: Samples) -> list[str]:
     lines = []
     for replicas in sorted({key[1] for key in samples if key[2] == "atoll"}):
-        mine = {what: samples.get((what, replicas, "atoll"), []) for what in (*EVENTS, "average")}
-        if kills := mine["kill"]:
-            good = statistics.median(kills) < KILL_S and max(kills) < WORST_S
+        ours = {what: samples.get((what, replicas, "atoll"), []) for what in (*EVENTS, "average")}
+        if kills := ours["kill"]:
+            good = statistics.median(kills) < MEDIAN_KILL_S and max(kills) < WORST_KILL_S
             lines.append(
-                f"- {replicas} replicas, SIGKILL: median under {shown(KILL_S)}, none above "
-                f"{shown(WORST_S)}: {met(good)}."
+                f"- {replicas} replicas, SIGKILL: median under {duration(MEDIAN_KILL_S)}, "
+                f"none above {duration(WORST_KILL_S)}: {verdict(good)}."
             )
-        if stops := mine["stop"]:
+        if stops := ours["stop"]:
             beyond = max(stops) - SILENCE_S
             lines.append(
                 f"- {replicas} replicas, SIGSTOP: at most the failure timeout of "
-                f"{shown(SILENCE_S)} and {shown(BEYOND_S)}: {beyond * 1e3:+.0f} ms at worst, "
-                f"{met(beyond < BEYOND_S)}."
+                f"{duration(SILENCE_S)} and {duration(STOP_MARGIN_S)}: "
+                f"{beyond * 1e3:+.0f} ms at worst, "
+                f"{verdict(beyond < STOP_MARGIN_S)}."
             )
         theirs = samples.get(("average", replicas, "hivemind"), [])
-        if theirs and mine["average"]:
-            times = statistics.median(theirs) / statistics.median(mine["average"])
+        if theirs and ours["average"]:
+            speedup = statistics.median(theirs) / statistics.median(ours["average"])
             lines.append(
-                f"- {replicas} peers, mean: {TIMES:.0f} times as fast as hivemind: {times:.3g}, "
-                f"{met(times >= TIMES)}."
+                f"- {replicas} peers, mean: {MIN_SPEEDUP:.0f} times as fast as hivemind: "
+                f"{speedup:.3g}, {verdict(speedup >= MIN_SPEEDUP)}."
             )
     return lines
 
 
-def met(good: bool) -> str:
+def verdict(good: bool) -> str:
     return "met" if good else "**missed**"
 
 
-def endings(ended: Sequence[dict[str, Any]]) -> list[str]:
+def failures(ended: Sequence[dict[str, Any]]) -> list[str]:
     lines = []
-    for one in ended:
-        found, case = one["found"], one["case"]
-        survived = len(found.get("gap" if case == "coordinator" else case, []))
+    for document in ended:
+        measured, case = document["found"], document["case"]
+        survived = len(measured.get("gap" if case == "coordinator" else case, []))
         lines.append(
-            f"- {one['library']}, {one['replicas']} replicas, {case}: the survivors' training "
-            f"ended in {len(found['ended'])} of {survived + len(found['ended'])}. The last error: "
-            f"`{found['ended'][-1]}`"
+            f"- {document['library']}, {document['replicas']} replicas, {case}: the survivors' "
+            f"training ended in {len(measured['ended'])} of {survived + len(measured['ended'])}. "
+            f"The last error: `{measured['ended'][-1]}`"
         )
     return lines
 
 
 def write(folder: Path) -> None:
     samples, ended = load(folder)
-    parts = [[INTRODUCTION], table(samples), averages(samples), verdicts(samples) + endings(ended)]
+    parts = [[INTRODUCTION], table(samples), averages(samples), verdicts(samples) + failures(ended)]
     text = "\n\n".join("\n".join(part) for part in parts if part)
     (folder / "page.md").write_text(text + "\n")
     print(text)

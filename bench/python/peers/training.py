@@ -1,9 +1,8 @@
-"""The training that all libraries do in the benchmark beside others: the same model, data and
-records, whatever keeps the replicas together.
+"""The training loop that all compared libraries share: the same model, data and records.
 
-A worker is started as `WORKER RECORDS_FILE`. It imports what it needs, says "imported", joins when
-a line comes on its standard input, and trains until somebody ends it. After SIGUSR1 it stops itself
-(SIGSTOP) where all others wait for its part of the next collective.
+A worker is started as `WORKER RECORDS_FILE`. It finishes its imports, prints "imported", joins when
+it reads a line from standard input, and trains until it is killed. After SIGUSR1 it stops itself
+(SIGSTOP) at the point where the others wait for its part of the next collective.
 """
 
 from __future__ import annotations
@@ -21,33 +20,36 @@ from records import Records
 WIDTH = 256
 
 Step = Callable[[torch.Tensor], int]
-"""A step on a batch [8, WIDTH]: replicas whose gradients are in it; 0: it did not commit."""
+"""Runs a step on a batch [8, WIDTH]. Returns the number of contributors, or 0 if it failed."""
 
 Join = Callable[[torch.nn.Module, torch.optim.Optimizer, Callable[[], None]], Step]
 
 
 def serve(join: Join) -> None:
-    """Runs until it is killed. `join` becomes a replica of the job; what it is given as the third
-    argument is to be called just before this replica's part of a collective is sent."""
+    """Trains until killed.
+
+    `join` makes this process a replica of the job. It must arrange for its third argument to be
+    called just before the replica sends its part of a collective.
+    """
     records = Records(Path(sys.argv[1]))
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model = torch.nn.Sequential(
         torch.nn.Linear(WIDTH, WIDTH), torch.nn.Tanh(), torch.nn.Linear(WIDTH, WIDTH)
     )
-    asked = False
+    stop_requested = False
 
-    def ask(number: int, frame: object) -> None:
-        nonlocal asked
-        asked = True
+    def request_stop(number: int, frame: object) -> None:
+        nonlocal stop_requested
+        stop_requested = True
 
     def about_to_send() -> None:
-        if asked:
+        if stop_requested:
             records.stop(time.monotonic())
             os.kill(os.getpid(), signal.SIGSTOP)
 
-    signal.signal(signal.SIGUSR1, ask)
-    # So slow that gradients do not become denormal numbers, which processors are slow with.
+    signal.signal(signal.SIGUSR1, request_stop)
+    # The tiny rate keeps the gradients from becoming denormal, which would slow the CPU.
     inner = torch.optim.SGD(model.parameters(), lr=1e-6, momentum=0.9)
     batch = torch.randn(8, WIDTH)
     print("imported", flush=True)

@@ -1,1 +1,13 @@
-"""Elastic islands: data, pipeline and ZeRO parallelism whose bits no loss of a worker changes."""
+"""Elastic islands: data, pipeline and ZeRO parallelism that survives the loss of a worker.
+
+The results are bit-identical to those of a run without failures (docs/elastic.md). Begin with
+`island.py`, the public class, and `member.py`, the protocol that it runs.
+
+    the computation     identity, task, split, flat, tree, adamw, keyed, reference_run
+    planning            layout, placement, planner, forecast, profile, transition
+    one step            step, passes, schedule, routes, exchange, stage_worker
+    changes of layout   recovery, live_migration, gate, fingerprint, step_timer
+    several islands     outer, outer_round, roster
+    checkpoints         checkpoints, export
+    I/O                 requests, driver, device, device_transfer
+"""

@@ -1,8 +1,9 @@
-"""AdamW whose result does not depend on how the parameters are cut (arXiv 1711.05101).
+"""AdamW (arXiv 1711.05101) whose result does not depend on how the parameters are sharded.
 
-Every line is one IEEE operation per element. There is no fused multiply-add, which vector and
-scalar code (a slice's tail) apply differently, and no library function that rounds differently from
-machine to machine. Hence an update of a slice is the slice of the update.
+The update consists of single IEEE operations per element. It avoids fused multiply-add, which
+vector code and the scalar code for a slice's tail apply differently, and library functions whose
+rounding varies between machines. Updating a slice therefore gives the same bits as slicing the
+updated vector.
 """
 
 from __future__ import annotations
@@ -53,12 +54,12 @@ _DEVICE_BLOCK = 2048
 
 
 class Factors(NamedTuple):
-    """The scalars of one update."""
+    """The scalar factors of one update."""
 
     beta1: float
-    rest1: float
+    one_minus_beta1: float
     beta2: float
-    rest2: float
+    one_minus_beta2: float
     root_correction2: float
     eps: float
     decay: float
@@ -69,21 +70,21 @@ class Factors(NamedTuple):
 def _factors(settings: AdamW, step: int, device: torch.device) -> Tensor:
     """Returns the `Factors` of a step as fp32 [8]. All vshards of a step share them."""
     beta1, beta2 = settings.betas
-    found = Factors(
+    factors = Factors(
         beta1=beta1,
-        rest1=1.0 - beta1,
+        one_minus_beta1=1.0 - beta1,
         beta2=beta2,
-        rest2=1.0 - beta2,
+        one_minus_beta2=1.0 - beta2,
         root_correction2=math.sqrt(1.0 - power(beta2, step)),
         eps=settings.eps,
         decay=1.0 - settings.lr * settings.weight_decay,
         step_size=settings.lr / (1.0 - power(beta1, step)),
     )
-    return torch.tensor(found, dtype=torch.float32, device=device)
+    return torch.tensor(factors, dtype=torch.float32, device=device)
 
 
 def apply(settings: AdamW, p: Tensor, m: Tensor, v: Tensor, g: Tensor, *, step: int) -> None:
-    """Makes one update in place. p, m, v, g: [n] float32; `step` counts from 1.
+    """Applies one update in place. p, m, v and g are float32 [n]; `step` counts from 1.
 
     m = b1 m + (1 - b1) g;  v = b2 v + (1 - b2) g^2;
     p = p - lr wd p - lr / (1 - b1^t) m / (sqrt(v) / sqrt(1 - b2^t) + eps).
@@ -94,12 +95,12 @@ def apply(settings: AdamW, p: Tensor, m: Tensor, v: Tensor, g: Tensor, *, step: 
         _update(p, m, v, g, _scalars(settings, step, p.device))
     else:
         for begin in range(0, p.numel(), _HOST_BLOCK):
-            at = slice(begin, begin + _HOST_BLOCK)
-            _update(p[at], m[at], v[at], g[at], _scalars(settings, step, p.device))
+            block = slice(begin, begin + _HOST_BLOCK)
+            _update(p[block], m[block], v[block], g[block], _scalars(settings, step, p.device))
 
 
 def apply_fused(settings: AdamW, p: Tensor, m: Tensor, v: Tensor, g: Tensor, *, step: int) -> None:
-    """Makes the same update in one Triton kernel."""
+    """Computes the same update as `apply` in one Triton kernel."""
     from atoll.accelerator.kernels.adamw import update
     from atoll.accelerator.launches import programs_for, start
 
@@ -114,9 +115,11 @@ def _scalars(settings: AdamW, step: int, device: torch.device) -> tuple[Tensor, 
 
 
 def _update(p: Tensor, m: Tensor, v: Tensor, g: Tensor, factors: tuple[Tensor, ...]) -> None:
-    beta1, rest1, beta2, rest2, root_correction2, eps, decay, step_size = factors
-    scratch = g.mul(rest1)
+    beta1, one_minus_beta1, beta2, one_minus_beta2, root_correction2, eps, decay, step_size = (
+        factors
+    )
+    scratch = g.mul(one_minus_beta1)
     m.mul_(beta1).add_(scratch)
-    v.mul_(beta2).add_(torch.mul(g, g, out=scratch).mul_(rest2))
+    v.mul_(beta2).add_(torch.mul(g, g, out=scratch).mul_(one_minus_beta2))
     denominator = torch.sqrt(v, out=scratch).div_(root_correction2).add_(eps)
     p.mul_(decay).sub_(m.mul(step_size).div_(denominator))

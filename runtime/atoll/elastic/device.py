@@ -1,7 +1,7 @@
-"""Everything that an elastic island asks of CUDA: determinism, streams, and shared memory.
+"""The CUDA calls of an elastic island: determinism, streams and shared memory.
 
-Every device but `HOST` takes the accelerator's path through the rest of the package. That includes
-"cpu:1", which torch treats as the CPU, so machines without an accelerator can run that path.
+The rest of the package treats every device except `HOST` as an accelerator. That includes "cpu:1",
+which torch maps to the CPU, so the accelerator code can be tested without one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 HOST = torch.device("cpu")
 
 
-def prepared(name: str | torch.device) -> torch.device:
+def prepare(name: str | torch.device) -> torch.device:
     """Returns the device with its index, and makes this process's CUDA kernels deterministic.
 
     Raises MisuseError for a device that is unknown or absent.
@@ -49,12 +49,12 @@ def prepared(name: str | torch.device) -> torch.device:
     return torch.device("cuda", index)
 
 
-def kind(device: torch.device) -> str:
-    """Returns what decides the choice of an accelerator's kernels; "" for the CPU."""
+def describe(device: torch.device) -> str:
+    """Describes the properties that determine an accelerator's kernels; "" for the CPU."""
     if device.type != "cuda":
         return ""
-    found = torch.cuda.get_device_properties(device)
-    return f"{found.name} {found.multi_processor_count} {torch.__version__}"
+    properties = torch.cuda.get_device_properties(device)
+    return f"{properties.name} {properties.multi_processor_count} {torch.__version__}"
 
 
 def memory_bytes(device: torch.device) -> int | None:
@@ -71,13 +71,13 @@ def release_cache(device: torch.device) -> None:
 
 
 def synchronize(device: torch.device) -> None:
-    """Waits until the device has finished what this thread has queued."""
+    """Waits until the device has finished the work that this thread has queued."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
 
 
-def mark(device: torch.device) -> torch.Event | None:
-    """Returns an event behind this thread's queued work; None if the device queues nothing."""
+def record_event(device: torch.device) -> torch.Event | None:
+    """Records an event after this thread's queued work. Returns None for the CPU."""
     if device.type != "cuda":
         return None
     event: torch.Event = torch.cuda.current_stream(device).record_event()
@@ -91,7 +91,7 @@ def use_own_stream(device: torch.device) -> None:
         torch.cuda.set_stream(torch.cuda.Stream(device, priority=-1))  # type: ignore[no-untyped-call]
 
 
-def staging(nbytes: int, device: torch.device) -> Tensor:
+def staging_buffer(nbytes: int, device: torch.device) -> Tensor:
     """Returns host memory for copies to and from the device. torch caches pinned blocks."""
     return torch.empty(nbytes, dtype=torch.uint8, device=HOST, pin_memory=device.type == "cuda")
 
@@ -102,8 +102,8 @@ def staging(nbytes: int, device: torch.device) -> Tensor:
 # pickle, and name a device by the sender's index, which CUDA_VISIBLE_DEVICES makes meaningless.
 
 
-def shareable(nbytes: int, device: torch.device) -> Tensor:
-    """Returns bytes on the device that `export` can offer to other processes."""
+def shareable_buffer(nbytes: int, device: torch.device) -> Tensor:
+    """Allocates a byte buffer on the device that `export` can share with other processes."""
     memory = torch.empty(nbytes, dtype=torch.uint8, device=device)
     memory.untyped_storage().share_memory_()
     return memory
@@ -118,20 +118,20 @@ def export(memory: Tensor) -> list[int | str]:
     return [handle.hex(), size, offset, counter.hex(), counter_offset, event.hex()]
 
 
-def mapped(handle: Sequence[Any], device: torch.device) -> Tensor:
-    """Maps what another process has exported. Raises RuntimeError or OSError if it is out of reach.
+def map_exported(handle: Sequence[Any], device: torch.device) -> Tensor:
+    """Maps another process's exported buffer. Raises RuntimeError or OSError if that fails.
 
     CUDA maps the memory into this device's context, also from a device that is not visible here.
     """
     storages: Any = torch.UntypedStorage
     if device.type == "cuda":
-        fields = [bytes.fromhex(each) if isinstance(each, str) else each for each in handle]
-        storage = storages._new_shared_cuda(device.index, *fields, False)  # False: await no event
+        fields = [bytes.fromhex(field) if isinstance(field, str) else field for field in handle]
+        storage = storages._new_shared_cuda(device.index, *fields, False)  # False: no event sync
     else:
         pid, descriptor, size = map(int, handle)
-        own = os.open(f"/proc/{pid}/fd/{descriptor}", os.O_RDWR)
+        fd = os.open(f"/proc/{pid}/fd/{descriptor}", os.O_RDWR)
         try:
-            storage = storages._new_shared_fd_cpu(own, size)
+            storage = storages._new_shared_fd_cpu(fd, size)
         finally:
-            os.close(own)
+            os.close(fd)
     return torch.empty(0, dtype=torch.uint8, device=device).set_(storage)

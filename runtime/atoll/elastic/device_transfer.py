@@ -1,8 +1,8 @@
-"""Carries tensors between the accelerators of two workers, in chunks, beside the training.
+"""Transfers tensors between two workers' accelerators in chunks, concurrently with training.
 
-Each worker has an outbox of a few chunks on its device. Workers of the same machine map it once and
-copy from it, device to device; the engine carries only the signals. For all others a chunk goes
-through pinned memory and the engine.
+Each worker has an outbox of a few chunks on its device. Workers on the same machine map it once and
+copy from it device to device, so the engine carries only the signals. For other workers, each chunk
+is staged in pinned memory and sent through the engine.
 
     receiver                          sender
     ASK               ->                                  once for each pair of workers
@@ -16,7 +16,7 @@ A tensor has arrived only after ALIVE, which proves that the sender neither died
 while it was being read. A sender takes a chunk only for a receiver that is waiting, so transfers
 cannot block one another.
 
-Thread: the user's calls the methods; the thread `atoll-transfer` runs the coroutines.
+Thread: the user's thread calls the methods; the `atoll-transfer` thread runs the coroutines.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ Post = Callable[["Tensor", int], Awaitable[object]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conversation:
-    """The messages of one transfer. Both sides count them alike."""
+    """The messages of one transfer. Sender and receiver number them in the same order."""
 
     peer: Worker
     send: Post
@@ -71,16 +71,16 @@ class Conversation:
         await self.receive(tensor, next(self.numbers))
         return tensor
 
-    def tell(self, signal: int) -> None:
-        """Sends a signal without waiting. A failure shows in the answer, or in the next view."""
+    def send_signal(self, signal: int) -> None:
+        """Sends a signal without waiting. A failure surfaces in the reply or in the next view."""
         self.send(torch.tensor([signal], dtype=torch.uint8, device=HOST), next(self.numbers))
 
-    async def hear(self) -> int:
+    async def receive_signal(self) -> int:
         return int(await self.get(torch.empty(1, dtype=torch.uint8, device=HOST)))
 
 
 def machine() -> str:
-    """Returns a name that exactly the processes of this machine share."""
+    """Returns an id that is shared by the processes of this machine and no others."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
@@ -89,7 +89,7 @@ class DeviceTransfer:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._outbox = devices.shareable(CHUNKS * CHUNK_BYTES + _NONCE_BYTES, device)
+        self._outbox = devices.shareable_buffer(CHUNKS * CHUNK_BYTES + _NONCE_BYTES, device)
         self._nonce = list(secrets.token_bytes(_NONCE_BYTES))
         self._outbox[-_NONCE_BYTES:].copy_(torch.tensor(self._nonce, dtype=torch.uint8))
         devices.synchronize(device)
@@ -103,13 +103,13 @@ class DeviceTransfer:
         self._thread = threading.Thread(target=self._run, name="atoll-transfer", daemon=True)
         self._thread.start()
 
-    def send(self, pieces: Sequence[Tensor], talk: Conversation) -> Future[None]:
+    def send(self, pieces: Sequence[Tensor], conversation: Conversation) -> Future[None]:
         """Starts sending contiguous tensors as one message, once the device has computed them."""
-        return self._start(self._send(pieces, talk, devices.mark(self._device)))
+        return self._start(self._send(pieces, conversation, devices.record_event(self._device)))
 
-    def receive(self, target: Tensor, talk: Conversation) -> Future[None]:
+    def receive(self, target: Tensor, conversation: Conversation) -> Future[None]:
         """Starts filling `target`, once queued kernels no longer use its memory."""
-        return self._start(self._receive(target, talk, devices.mark(self._device)))
+        return self._start(self._receive(target, conversation, devices.record_event(self._device)))
 
     def reset(self, members: Sequence[Worker]) -> None:
         """Cancels all transfers, and unmaps the outboxes of workers that are gone."""
@@ -134,65 +134,71 @@ class DeviceTransfer:
         for task in others:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
-        self._mapped = {peer: each for peer, each in self._mapped.items() if peer in members}
+        self._mapped = {peer: outbox for peer, outbox in self._mapped.items() if peer in members}
 
     async def _send(
-        self, pieces: Sequence[Tensor], talk: Conversation, computed: torch.Event | None
+        self, pieces: Sequence[Tensor], conversation: Conversation, computed: torch.Event | None
     ) -> None:
-        way = await talk.hear()
-        if way == _ASK:
-            await talk.put(self._handle())
-            way = await talk.hear()
-        await _reached(computed)
+        mode = await conversation.receive_signal()
+        if mode == _ASK:
+            await conversation.put(self._export_outbox())
+            mode = await conversation.receive_signal()
+        await _wait_for_event(computed)
         for chunk in _chunks(pieces):
-            if way == _DIRECT:
+            if mode == _DIRECT:
                 number = await self._free.get()
                 try:
                     self._copy(chunk, self._outbox[number * CHUNK_BYTES :])
-                    talk.tell(number)
-                    await talk.hear()
+                    conversation.send_signal(number)
+                    await conversation.receive_signal()
                 finally:
                     self._free.put_nowait(number)
             else:
                 async with self._staged_out:
-                    staged = devices.staging(sum(map(len, chunk)), self._device)
+                    staged = devices.staging_buffer(sum(map(len, chunk)), self._device)
                     self._copy(chunk, staged)
-                    talk.tell(0)
-                    await talk.put(staged)
-        if way == _DIRECT:
-            talk.tell(_ALIVE)
+                    conversation.send_signal(0)
+                    await conversation.put(staged)
+        if mode == _DIRECT:
+            conversation.send_signal(_ALIVE)
 
     async def _receive(
-        self, target: Tensor, talk: Conversation, unused: torch.Event | None
+        self, target: Tensor, conversation: Conversation, unused: torch.Event | None
     ) -> None:
-        if talk.peer not in self._mapped:
-            talk.tell(_ASK)
-            handle = await talk.get(torch.empty(_HANDLE_BYTES, dtype=torch.uint8, device=HOST))
-            if talk.peer not in self._mapped:
-                self._mapped[talk.peer] = self._map(talk.peer, handle)
-        outbox = self._mapped[talk.peer]
-        await _reached(unused)
-        talk.tell(_STAGED if outbox is None else _DIRECT)
+        if conversation.peer not in self._mapped:
+            conversation.send_signal(_ASK)
+            handle = await conversation.get(
+                torch.empty(_HANDLE_BYTES, dtype=torch.uint8, device=HOST)
+            )
+            if conversation.peer not in self._mapped:
+                self._mapped[conversation.peer] = self._map_outbox(conversation.peer, handle)
+        outbox = self._mapped[conversation.peer]
+        await _wait_for_event(unused)
+        conversation.send_signal(_STAGED if outbox is None else _DIRECT)
         for (chunk,) in _chunks([target]):
-            begin = await talk.hear() * CHUNK_BYTES
+            begin = await conversation.receive_signal() * CHUNK_BYTES
             if outbox is not None:
                 self._copy([outbox[begin : begin + len(chunk)]], chunk)
-                talk.tell(_COPIED)
+                conversation.send_signal(_COPIED)
             else:
                 async with self._staged_in:
-                    self._copy([await talk.get(devices.staging(len(chunk), self._device))], chunk)
+                    self._copy(
+                        [await conversation.get(devices.staging_buffer(len(chunk), self._device))],
+                        chunk,
+                    )
         if outbox is not None:
-            await talk.hear()
+            await conversation.receive_signal()
         self.received_bytes["staged" if outbox is None else "direct"] += target.nbytes
 
     def _copy(self, sources: Sequence[Tensor], target: Tensor) -> None:
-        at = 0
+        offset = 0
         for source in sources:
-            target[at : at + len(source)].copy_(source, non_blocking=True)
-            at += len(source)
+            target[offset : offset + len(source)].copy_(source, non_blocking=True)
+            offset += len(source)
         devices.synchronize(self._device)
 
-    def _handle(self) -> Tensor:
+    def _export_outbox(self) -> Tensor:
+        """Serializes the outbox's IPC handle into a message of `_HANDLE_BYTES`."""
         try:
             memory = devices.export(self._outbox)
         except RuntimeError as error:
@@ -201,36 +207,37 @@ class DeviceTransfer:
         text = json.dumps([machine(), self._device.type, self._nonce, memory])
         return torch.frombuffer(bytearray(text.encode().ljust(_HANDLE_BYTES)), dtype=torch.uint8)
 
-    def _map(self, peer: Worker, handle: Tensor) -> Tensor | None:
-        where, device_type, nonce, memory = json.loads(handle.numpy().tobytes())
-        if (where, device_type) != (machine(), self._device.type) or not memory:
+    def _map_outbox(self, peer: Worker, handle: Tensor) -> Tensor | None:
+        """Maps a peer's outbox. Returns None if its tensors must be staged through the host."""
+        peer_machine, device_type, nonce, memory = json.loads(handle.numpy().tobytes())
+        if (peer_machine, device_type) != (machine(), self._device.type) or not memory:
             return None
         try:
-            outbox = devices.mapped(memory, self._device)
+            outbox = devices.map_exported(memory, self._device)
         except (RuntimeError, OSError) as error:
             logger.warning("tensors from worker %s go through the host: %s", peer[:8], error)
             return None
-        # Some machines grant peer access and then deliver other bytes.
+        # The nonce detects machines that grant peer access but deliver the wrong bytes.
         read = outbox[-_NONCE_BYTES:].clone().tolist()
         return outbox if read == nonce else None
 
 
-async def _reached(event: torch.Event | None) -> None:
+async def _wait_for_event(event: torch.Event | None) -> None:
     if event is not None and not event.query():
         await asyncio.to_thread(event.synchronize)
 
 
 def _chunks(pieces: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    """Cuts the pieces' bytes into lists of views with CHUNK_BYTES in all; the last has fewer."""
+    """Splits the pieces into lists of byte views of CHUNK_BYTES; the last may be shorter."""
     chunk: list[Tensor] = []
-    room = CHUNK_BYTES
+    free_bytes = CHUNK_BYTES
     for piece in pieces:
         rest = piece.view(-1).view(torch.uint8) if piece.numel() else None
         while rest is not None and len(rest):
-            chunk.append(rest[:room])
-            rest, room = rest[room:], room - len(chunk[-1])
-            if not room:
+            chunk.append(rest[:free_bytes])
+            rest, free_bytes = rest[free_bytes:], free_bytes - len(chunk[-1])
+            if not free_bytes:
                 yield chunk
-                chunk, room = [], CHUNK_BYTES
+                chunk, free_bytes = [], CHUNK_BYTES
     if chunk:
         yield chunk

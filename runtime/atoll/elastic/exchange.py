@@ -1,4 +1,4 @@
-"""Sends tensors between workers that know the same list of routes. No I/O."""
+"""Programs that send tensors along a list of routes known to all workers. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from atoll.elastic.identity import RunSpec, VShard, Worker
-from atoll.elastic.requests import Expect, Key, Program, Receive, Send
+from atoll.elastic.requests import Key, PostReceive, Program, Receive, Send
 from atoll.elastic.routes import Route
 from atoll.elastic.stage_worker import Shard, StageWorker
 
@@ -21,54 +21,58 @@ def elements(route: Route, spec: RunSpec) -> int:
     return sum(end - begin for begin, end in map(spec.bounds, route.shards))
 
 
-def parts(route: Route, tensor: Tensor, spec: RunSpec) -> list[tuple[VShard, Tensor]]:
-    """Returns the vshards' pieces of what came by a route."""
+def split_message(route: Route, tensor: Tensor, spec: RunSpec) -> list[tuple[VShard, Tensor]]:
+    """Splits a route's message into one piece per vshard."""
     sizes = [end - begin for begin, end in map(spec.bounds, route.shards)]
     return list(zip(route.shards, torch.split(tensor, sizes), strict=True))
 
 
 def key_of(label: Key, route: Route) -> Key:
+    """Returns the key by which sender and receiver identify a route's message."""
     return (*label, route.source, route.target, *route.shards[0])
 
 
-Coming = dict[Key, tuple[Route, "Tensor"]]
+PostedReceives = dict[Key, tuple[Route, "Tensor"]]
 
 
-Room = Callable[[Route], "Tensor"]
+Allocator = Callable[[Route], "Tensor"]
 """Allocates the tensor that a route's message is received into."""
 
 
-def coming(own: Worker, label: Key, todo: Sequence[Route], room: Room) -> Program[Coming]:
-    """Posts a receive for every message to `own` that is not empty."""
-    found: Coming = {}
+def post_receives(
+    own: Worker, label: Key, todo: Sequence[Route], allocate: Allocator
+) -> Program[PostedReceives]:
+    """Posts a receive for every non-empty message to worker `own`."""
+    posted: PostedReceives = {}
     for route in todo:
         if route.target == own:
-            key, target = key_of(label, route), room(route)
-            found[key] = (route, target)
+            key, target = key_of(label, route), allocate(route)
+            posted[key] = (route, target)
             if target.numel():
-                yield Expect(source=route.source, key=key, target=target)
-    return found
+                yield PostReceive(source=route.source, key=key, target=target)
+    return posted
 
 
-def waiting(found: Coming) -> set[Key]:
+def pending_keys(found: PostedReceives) -> set[Key]:
+    """Returns the keys of the posted receives. Empty messages have none."""
     return {key for key, (_, target) in found.items() if target.numel()}
 
 
-def going(
+def post_sends(
     own: Worker, label: Key, todo: Sequence[Route], content: Callable[[Route], list[Tensor]]
 ) -> Program[None]:
-    """Sends every message from `own` that is not empty."""
+    """Sends every non-empty message from worker `own`. `content` supplies a route's tensors."""
     for route in todo:
         if route.source == own and (pieces := tuple(filter(torch.numel, content(route)))):
             yield Send(target=route.target, key=key_of(label, route), pieces=pieces)
 
 
-def arrived(found: Coming) -> Program[list[tuple[Route, Tensor]]]:
+def wait_for_receives(posted: PostedReceives) -> Program[list[tuple[Route, Tensor]]]:
     """Waits for the posted receives; returns them in the order of routes."""
-    left = waiting(found)
-    while left:
-        left.discard((yield Receive()))
-    return list(found.values())
+    pending = pending_keys(posted)
+    while pending:
+        pending.discard((yield Receive()))
+    return list(posted.values())
 
 
 def exchange(
@@ -76,36 +80,38 @@ def exchange(
     label: Key,
     todo: Sequence[Route],
     content: Callable[[Route], list[Tensor]],
-    room: Room,
+    allocate: Allocator,
 ) -> Program[list[tuple[Route, Tensor]]]:
     """Sends the messages from `own`, and returns those to it. Both sides use the same label."""
-    found = yield from coming(own, label, todo, room)
-    yield from going(own, label, todo, content)
-    return (yield from arrived(found))
+    posted = yield from post_receives(own, label, todo, allocate)
+    yield from post_sends(own, label, todo, content)
+    return (yield from wait_for_receives(posted))
 
 
 # ---- vshards' states -----------------------------------------------------------------------------
 
 
-def state_room(worker: StageWorker, route: Route) -> Tensor:
-    """Allocates room for all vectors of a route's vshards."""
+def allocate_states(worker: StageWorker, route: Route) -> Tensor:
+    """Allocates a buffer for all vectors of a route's vshards."""
     return worker.empty(len(worker.vectors) * elements(route, worker.spec))
 
 
-def states(worker: StageWorker, route: Route) -> list[Tensor]:
-    """Returns a snapshot of all vectors of a route's vshards; updates may overtake the transfer."""
+def pack_states(worker: StageWorker, route: Route) -> list[Tensor]:
+    """Packs a copy of a route's vshards, since they may be updated during the transfer."""
     held = [worker.owned.get(shard) or worker.backups[shard] for shard in route.shards]
     device = worker.task.device
     return [torch.cat([x.to(device) for state in held for x in state.vectors().values()])]
 
 
-def unpacked(worker: StageWorker, messages: Sequence[tuple[Route, Tensor]]) -> dict[VShard, Shard]:
-    """Reads what `states` packed, as vshards of the worker's present step."""
-    found = {}
+def unpack_states(
+    worker: StageWorker, messages: Sequence[tuple[Route, Tensor]]
+) -> dict[VShard, Shard]:
+    """Unpacks messages built by `pack_states` into vshards at the worker's current step."""
+    shards = {}
     for route, tensor in messages:
         sizes = [end - begin for begin, end in map(worker.spec.bounds, route.shards)]
         vectors = iter(torch.split(tensor, [size for size in sizes for _ in worker.vectors]))
         for shard in route.shards:
             state = {name: next(vectors) for name in worker.vectors}
-            found[shard] = Shard.copy_of(state, worker.step, worker.task.device)
-    return found
+            shards[shard] = Shard.copy_of(state, worker.step, worker.task.device)
+    return shards

@@ -1,10 +1,10 @@
 """A layer's parameters as one flat vector, and the sums and digests of such vectors.
 
-A tied parameter lies in the flat vector of its home, the first layer that has it; so it has one
-owner, one backup and one update. Another layer that uses it appends its gradient to its own
-gradient vector. Owners add the layers' sums, the home's first.
+A tied parameter is stored in the flat vector of its home, the first layer that has it, so it has
+one owner, one backup and one update. Every other layer that uses it appends the parameter's
+gradient to its own gradient vector. The owner adds the layers' sums, starting with the home's.
 
-Shapes in comments: n elements of a layer's flat vector, a multiple of ALIGNMENT.
+In shapes, n is the length of a layer's flat vector, a multiple of ALIGNMENT.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 NORM_BLOCK = 4096
-"""Elements whose squares are summed up by torch; the blocks' sums are added exactly."""
+"""torch sums squares in blocks of this many elements; the block sums are added exactly."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,10 +46,10 @@ class Extent:
 def extents(layer: nn.Module, *, without: AbstractSet[str] = frozenset()) -> tuple[Extent, ...]:
     """Lays the trained parameters out in the module's order, at multiples of ALIGNMENT.
 
-    without: names of those that lie elsewhere. Raises TensorError for a dtype that the fp32 masters
-    cannot hold exactly.
+    Skips the parameters named in `without`. Raises TensorError for a dtype that the fp32 masters
+    cannot represent exactly.
     """
-    found, begin = [], 0
+    result, begin = [], 0
     for name, parameter in layer.named_parameters():
         if not parameter.requires_grad or name in without:
             continue
@@ -57,9 +57,9 @@ def extents(layer: nn.Module, *, without: AbstractSet[str] = frozenset()) -> tup
             raise TensorError(
                 f"parameter {name} is {parameter.dtype}; elastic islands keep float32 masters"
             )
-        found.append(Extent(name=name, begin=begin, shape=tuple(parameter.shape)))
-        begin = size_of(found)
-    return tuple(found)
+        result.append(Extent(name=name, begin=begin, shape=tuple(parameter.shape)))
+        begin = size_of(result)
+    return tuple(result)
 
 
 def size_of(layer_extents: Sequence[Extent]) -> int:
@@ -71,9 +71,9 @@ def size_of(layer_extents: Sequence[Extent]) -> int:
 def flatten(
     layer_extents: Sequence[Extent], tensors: Iterable[Tensor | None], into: Tensor | None = None
 ) -> Tensor:
-    """Copies one tensor for each extent (None: zeros) into a flat vector [n] whose gaps are 0.
+    """Copies one tensor per extent into a flat vector [n]. Gaps and None entries become zeros.
 
-    into: the vector to overwrite; None: a new one in fp32 on the host.
+    Overwrites `into` if it is given, and otherwise allocates an fp32 vector on the host.
     """
     size = size_of(layer_extents)
     flat = torch.empty(size, dtype=torch.float32, device=HOST) if into is None else into
@@ -91,15 +91,15 @@ def add(left: Tensor, right: Tensor) -> Tensor:
     return left.add_(right)
 
 
-def added(left: Tensor, right: Tensor) -> Tensor:
+def add_out_of_place(left: Tensor, right: Tensor) -> Tensor:
     """Adds two nodes of the gradient tree into a new tensor."""
     return left.add(right)
 
 
 def digest(*tensors: Tensor) -> str:
-    """Returns 16 hexadecimal digits of the tensors' bytes (XXH3).
+    """Returns the XXH3 hash of the tensors' bytes as 16 hexadecimal digits.
 
-    An accelerator hashes its own memory, chunk by chunk, and gets the host's digits.
+    CUDA tensors are hashed on the device, chunk by chunk, with the same result as on the host.
     """
     chunks: list[str] = []
     for tensor in filter(torch.numel, tensors):
@@ -117,41 +117,41 @@ def digest(*tensors: Tensor) -> str:
 def squares(*shards: Tensor) -> list[float]:
     """Returns the sums of squares of vshards' gradients in fp64, one for each NORM_BLOCK elements.
 
-    Blocks begin with the vshard, which is cut once for the whole run, so they do not depend on its
-    owner. The host waits for the device once.
+    Blocks are aligned to the start of the vshard, whose bounds never change, so they do not depend
+    on its owner. Synchronizes with the device once.
     """
     sums = []
     for shard in shards:
-        found = shard.double().square_()
-        whole = len(found) // NORM_BLOCK * NORM_BLOCK
-        if whole:
-            sums.append(found[:whole].view(-1, NORM_BLOCK).sum(1))
-        if whole < len(found):
-            sums.append(found[whole:].sum(0, keepdim=True))
+        squared = shard.double().square_()
+        aligned = len(squared) // NORM_BLOCK * NORM_BLOCK
+        if aligned:
+            sums.append(squared[:aligned].view(-1, NORM_BLOCK).sum(1))
+        if aligned < len(squared):
+            sums.append(squared[aligned:].sum(0, keepdim=True))
     return torch.cat(sums).tolist() if sums else []
 
 
-def exactly(numbers: Iterable[float]) -> list[float]:
-    """Returns a few numbers with the same exact sum, or those that are not finite."""
-    left = list(numbers)
-    found = [number for number in left if not math.isfinite(number)]
-    while not found or (found[-1] and math.isfinite(found[-1])):
-        rounded = math.fsum(left)  # what is left of it is exact, too, and 2^53 times smaller
-        found.append(rounded)
-        left.append(-rounded)
-    return found
+def compact_sum(numbers: Iterable[float]) -> list[float]:
+    """Reduces `numbers` to a few with the same exact sum, or to the non-finite ones, if any."""
+    remainder = list(numbers)
+    terms = [number for number in remainder if not math.isfinite(number)]
+    while not terms or (terms[-1] and math.isfinite(terms[-1])):
+        rounded = math.fsum(remainder)  # the remainder is exact too, and 2^53 times smaller
+        terms.append(rounded)
+        remainder.append(-rounded)
+    return terms
 
 
 def gradient_norm(blocks: Iterable[float]) -> float:
     """Returns the L2 norm of the gradient, from the `squares` of all vshards; inf or nan if any is.
 
-    The sum is exact before it is rounded (math.fsum), so it has no order.
+    The sum is exact until its final rounding (math.fsum), so the order does not matter.
     """
-    found = list(blocks)
+    sums = list(blocks)
     try:
-        return math.sqrt(math.fsum(found))
+        return math.sqrt(math.fsum(sums))
     except (OverflowError, ValueError):
-        return math.nan if any(map(math.isnan, found)) else math.inf
+        return math.nan if any(map(math.isnan, sums)) else math.inf
 
 
 def clip_factor(norm: float, max_norm: float | None) -> float:
@@ -175,8 +175,10 @@ def total_loss(by_micro_batch: Sequence[float]) -> float:
 class Packing:
     """Locates one layer's parameters.
 
-    own: in its flat parameters and its gradient vector. tied: other layers' parameters, in its
-    gradient vector behind its own. ties: one for each of `tied`.
+    Attributes:
+        own: Its own parameters, in both its flat parameters and its gradient vector.
+        tied: Parameters whose home is another layer. They follow `own` in the gradient vector.
+        ties: One `Tie` per entry of `tied`.
     """
 
     own: tuple[Extent, ...]
@@ -188,19 +190,27 @@ def packings(layers: Sequence[nn.Module]) -> tuple[Packing, ...]:
     """Returns the packing of each layer. Raises TensorError as `extents` does."""
     homes: dict[int, tuple[int, Extent]] = {}
     """The home layer and extent of each parameter, by its id."""
-    found = []
+    result = []
     for index, layer in enumerate(layers):
         ids = {name: id(parameter) for name, parameter in layer.named_parameters()}
-        elsewhere = {name for name, one in ids.items() if one in homes}
-        own = extents(layer, without=elsewhere)
+        tied_names = {name for name, parameter_id in ids.items() if parameter_id in homes}
+        own = extents(layer, without=tied_names)
         tied: list[Extent] = []
         ties: list[Tie] = []
-        for name, one in ids.items():
-            if name in elsewhere:
-                home, there = homes[one]
+        for name, parameter_id in ids.items():
+            if name in tied_names:
+                home, extent_at_home = homes[parameter_id]
                 at = size_of((*own, *tied))
-                tied.append(Extent(name=name, begin=at, shape=there.shape))
-                ties.append(Tie(home=home, layer=index, begin=there.begin, end=there.end, at=at))
+                tied.append(Extent(name=name, begin=at, shape=extent_at_home.shape))
+                ties.append(
+                    Tie(
+                        home=home,
+                        layer=index,
+                        begin=extent_at_home.begin,
+                        end=extent_at_home.end,
+                        at=at,
+                    )
+                )
         homes.update((ids[extent.name], (index, extent)) for extent in own)
-        found.append(Packing(own=own, tied=tuple(tied), ties=tuple(ties)))
-    return tuple(found)
+        result.append(Packing(own=own, tied=tuple(tied), ties=tuple(ties)))
+    return tuple(result)

@@ -1,7 +1,7 @@
 """Predicts a layout's step time and memory from the layers' costs. Pure.
 
-The time comes from running the real schedule on a simulated clock, so it includes filling and
-draining the pipeline, and what unequal stages wait for one another.
+Step time comes from running the real schedule on a simulated clock, so it includes filling and
+draining the pipeline, and the stalls between unequal stages.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from atoll.elastic.planner import Costs
 from atoll.elastic.schedule import Order, Schedule, Stretch, next_pass, order
 from atoll.elastic.tree import cover
 
-_SHARE = {"forward": 1 / 3, "backward": 2 / 3}
+_TIME_SHARE = {"forward": 1 / 3, "backward": 2 / 3}
 """A backward pass has two matrix products for each one of the forward pass."""
 
 
@@ -26,10 +26,10 @@ def step_s(layout: Layout, spec: RunSpec, costs: Costs, schedule: Schedule = "1f
     updates: Counter[Worker] = Counter()
     for shard in spec.shards():
         updates[layout.owner(shard)] += spec.elements(shard, shard[0])
-    reduced = _reduced(layout, spec)
+    received = _received_elements(layout, spec)
     # Gradients come in, and about as many parameters go back.
     return _passes_s(layout, costs, schedule) + max(
-        updates[worker] * costs.update_s + 2 * reduced[worker] * costs.transfer_s
+        updates[worker] * costs.update_s + 2 * received[worker] * costs.transfer_s
         for worker in layout.workers
     )
 
@@ -38,20 +38,20 @@ def peak_bytes(
     layout: Layout, spec: RunSpec, costs: Costs, schedule: Schedule = "1f1b"
 ) -> dict[Worker, int]:
     """Returns the memory that each worker needs in a step without a migration."""
-    found: dict[Worker, float] = dict.fromkeys(layout.workers, costs.scratch_bytes)
+    peak: dict[Worker, float] = dict.fromkeys(layout.workers, costs.scratch_bytes)
     orders = _orders(layout)
     for index, stage in enumerate(layout.stages):
-        in_order = orders[index % len(orders)]
+        pass_order = orders[index % len(orders)]
         borders = sum(
             costs.output_bytes[cut - 1]
             for cut in (stage.first, stage.last)
             if costs.output_bytes and 0 < cut < spec.layers
         )
         for worker, own in zip(stage.workers, stage.micro_batches, strict=True):
-            passed = sorted(own, key=in_order.ranks.__getitem__)
+            passed = sorted(own, key=pass_order.ranks.__getitem__)
             sums = max(len(cover(passed[:n], spec.micro_batches)) for n in range(len(own) + 1))
-            tapes = len(own) if schedule == "gpipe" else min(len(own), in_order.most)
-            found[worker] += (
+            tapes = len(own) if schedule == "gpipe" else min(len(own), pass_order.most)
+            peak[worker] += (
                 _total(costs.replicated_bytes, stage)
                 + sums * _total(costs.gradient_bytes, stage)
                 + tapes * _total(costs.activation_bytes, stage)
@@ -59,11 +59,11 @@ def peak_bytes(
             )
     for layer, nbytes in enumerate(costs.sharded_bytes):
         for holder in filter(None, (*layout.owners[layer], *layout.backups[layer])):
-            found[holder] += nbytes / (2 * spec.vshards)
+            peak[holder] += nbytes / (2 * spec.vshards)
     if costs.gradient_bytes:
-        for worker, elements in _reduced(layout, spec).items():
-            found[worker] += 4 * elements
-    return {worker: round(nbytes) for worker, nbytes in found.items()}
+        for worker, elements in _received_elements(layout, spec).items():
+            peak[worker] += 4 * elements
+    return {worker: round(nbytes) for worker, nbytes in peak.items()}
 
 
 def missing_bytes(layout: Layout, spec: RunSpec, costs: Costs, schedule: Schedule) -> int:
@@ -82,9 +82,9 @@ def _orders(layout: Layout) -> list[Order]:
     return [order(shares, group, layout.chunks) for group in range(len(shares))]
 
 
-def _reduced(layout: Layout, spec: RunSpec) -> Counter[Worker]:
+def _received_elements(layout: Layout, spec: RunSpec) -> Counter[Worker]:
     """Counts the gradient elements that each owner receives, those of tied layers included."""
-    found: Counter[Worker] = Counter()
+    received: Counter[Worker] = Counter()
     for stage in layout.stages:
         nodes = {
             worker: len(cover(own, spec.micro_batches))
@@ -94,13 +94,13 @@ def _reduced(layout: Layout, spec: RunSpec) -> Counter[Worker]:
             for shard in spec.used(layer):
                 owner = layout.owner(shard)
                 others = sum(nodes.values()) - nodes.get(owner, 0)
-                found[owner] += others * spec.elements(shard, layer)
-    return found
+                received[owner] += others * spec.elements(shard, layer)
+    return received
 
 
 @dataclass(slots=True, kw_only=True)
-class _Open:
-    """A `Stretch` that the simulation updates."""
+class _SimulatedStage:
+    """A mutable `Stretch`, which the simulation updates."""
 
     forwards: set[int]
     backwards: set[int]
@@ -108,7 +108,7 @@ class _Open:
     gradients: set[int]
     tapes: set[int] = field(default_factory=set)
 
-    def stretch(self) -> Stretch:
+    def pending(self) -> Stretch:
         return Stretch(
             forwards=self.forwards,
             backwards=self.backwards,
@@ -119,9 +119,10 @@ class _Open:
 
 
 def _passes_s(layout: Layout, costs: Costs, schedule: Schedule) -> float:
+    """Simulates the schedule and returns the time at which the last pass ends."""
     stages, last, orders = layout.stages, len(layout.stages) - 1, _orders(layout)
     work = {
-        (worker, index): _Open(
+        (worker, index): _SimulatedStage(
             forwards=set(own),
             backwards=set(own),
             inputs=set(own if index == 0 else ()),
@@ -131,22 +132,22 @@ def _passes_s(layout: Layout, costs: Costs, schedule: Schedule) -> float:
         for worker, own in zip(stage.workers, stage.micro_batches, strict=True)
     }
     held = {worker: layout.stages_of(worker) for worker in layout.workers}
-    stretches = {w: [work[w, index].stretch() for index in own] for w, own in held.items()}
+    pending = {w: [work[w, index].pending() for index in own] for w, own in held.items()}
     now_s, idle = 0.0, set(held)
-    ends: list[tuple[float, Worker, str, int, int]] = []
+    running: list[tuple[float, Worker, str, int, int]] = []
     while True:
         for worker in sorted(idle):
-            made = next_pass(schedule, stretches[worker], orders[held[worker][0]])
-            if made is not None:
-                index = held[worker][made[1]]
-                end_s = now_s + _SHARE[made[0]] * _total(costs.seconds, stages[index])
-                heapq.heappush(ends, (end_s, worker, made[0], index, made[2]))
+            chosen = next_pass(schedule, pending[worker], orders[held[worker][0]])
+            if chosen is not None:
+                index = held[worker][chosen[1]]
+                end_s = now_s + _TIME_SHARE[chosen[0]] * _total(costs.seconds, stages[index])
+                heapq.heappush(running, (end_s, worker, chosen[0], index, chosen[2]))
                 idle.remove(worker)
-        if not ends:
+        if not running:
             return now_s
-        now_s = ends[0][0]
-        while ends and ends[0][0] <= now_s * (1 + 1e-12):
-            _, worker, kind, index, mb = heapq.heappop(ends)
+        now_s = running[0][0]
+        while running and running[0][0] <= now_s * (1 + 1e-12):
+            _, worker, kind, index, mb = heapq.heappop(running)
             idle.add(worker)
             if kind == "forward":
                 work[worker, index].forwards.remove(mb)

@@ -1,7 +1,7 @@
-"""The checks before a worker is admitted and before a new layout is used. Pure.
+"""The gate: consistency checks before a worker is admitted or a new layout is used. Pure.
 
-Every worker lists the versions of its vshards, with digests for those that have just moved. Every
-owner and backup must have its vshard at the present step, all copies of a moved vshard must be
+Every worker reports the versions of its vshards, with digests for those that have just moved. Every
+owner and backup must have its vshard at the current step, all copies of a moved vshard must be
 equal, and all workers must agree on run, step, layout and arithmetic.
 """
 
@@ -16,7 +16,7 @@ from atoll.elastic.layout import Layout, problems
 from atoll.errors import MismatchError
 
 VECTORS = ("p", "m", "v")
-"""The state of a vshard; an outer method adds its own vectors."""
+"""The vectors of a vshard: master parameters and AdamW's moments. An outer method adds more."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,10 +29,12 @@ class Copy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
-    """Holds one worker's report on its own state.
+    """One worker's description of its state.
 
-    arithmetic: a fingerprint of how it sums, updates, draws and multiplies (`fingerprint.py`).
-    spec, layout: digests. step: which one it computes next, and so its place in the data.
+    Attributes:
+        spec, layout: Digests of the run spec and of the proposed layout.
+        arithmetic: Its fingerprint (`fingerprint.py`).
+        step: The step that it computes next, which determines its position in the data.
     """
 
     worker: Worker
@@ -52,29 +54,31 @@ def faults(
     vectors: Sequence[str] = VECTORS,
     moved: Container[VShard] | None = None,
 ) -> list[str]:
-    """Returns one sentence for each reason not to use the layout. moved: the vshards that need
-    digests; None: all."""
-    found = list(problems(layout, spec))
+    """Returns one message for each reason not to use the layout.
+
+    The vshards in `moved` must come with digests; if it is None, all must.
+    """
+    reasons = list(problems(layout, spec))
     by_worker = {each.worker: each for each in evidence}
     silent = [worker for worker in layout.workers if worker not in by_worker]
     if silent:
-        found.append(f"nothing was heard of {', '.join(silent)}")
-    for what, said, wanted in (
+        reasons.append(f"nothing was heard of {', '.join(silent)}")
+    for what, reported, expected in (
         ("run", {each.worker: each.spec for each in evidence}, spec.digest()),
         ("layout", {each.worker: each.layout for each in evidence}, layout.digest()),
         ("step", {each.worker: str(each.step) for each in evidence}, str(step)),
     ):
-        others = [worker for worker, own in said.items() if own != wanted]
-        if others:
-            found.append(f"{', '.join(others)}: another {what} than {wanted}")
+        differing = [worker for worker, value in reported.items() if value != expected]
+        if differing:
+            reasons.append(f"{', '.join(differing)}: another {what} than {expected}")
     if len({each.arithmetic for each in evidence}) > 1:
         kinds = sorted((each.arithmetic, each.worker) for each in evidence)
-        found.append(f"workers compute different numbers: {kinds}")
-    if not found:
+        reasons.append(f"workers compute different numbers: {kinds}")
+    if not reasons:
         for shard in spec.shards():
             hashed = vectors if moved is None or shard in moved else ()
-            found += _shard_faults(shard, by_worker, layout, step, hashed)
-    return found
+            reasons += _shard_faults(shard, by_worker, layout, step, hashed)
+    return reasons
 
 
 def _shard_faults(
@@ -84,26 +88,26 @@ def _shard_faults(
     step: int,
     vectors: Sequence[str],
 ) -> list[str]:
-    found = []
+    reasons = []
     copies = {
         worker: each.copies[shard] for worker, each in evidence.items() if shard in each.copies
     }
     for role, worker in (("owner", layout.owner(shard)), ("backup", layout.backup(shard))):
         copy = copies.get(worker) if worker is not None else None
         if worker is not None and copy is None:
-            found.append(f"{worker}, the {role} of vshard {shard}, does not have it")
+            reasons.append(f"{worker}, the {role} of vshard {shard}, does not have it")
         elif copy is not None and copy.version != step:
-            found.append(
+            reasons.append(
                 f"{worker}, the {role} of vshard {shard}, has version {copy.version}, not {step}"
             )
     current = {worker: copy for worker, copy in copies.items() if copy.version == step}
     for worker, copy in current.items():
         if tuple(sorted(copy.vectors)) != tuple(sorted(vectors)):
-            found.append(f"{worker} has {sorted(copy.vectors)} of vshard {shard}, not {vectors}")
+            reasons.append(f"{worker} has {sorted(copy.vectors)} of vshard {shard}, not {vectors}")
     if len({tuple(sorted(copy.vectors.items())) for copy in current.values()}) > 1:
         advice = "" if step else " (seed torch alike on all workers before the model is made)"
-        found.append(f"the copies of vshard {shard} at {sorted(current)} differ{advice}")
-    return found
+        reasons.append(f"the copies of vshard {shard} at {sorted(current)} differ{advice}")
+    return reasons
 
 
 # ---- admission -----------------------------------------------------------------------------------
@@ -118,17 +122,17 @@ FACTS = {
 """The facts that all workers must share, and the message for each difference."""
 
 
-def compatible(
+def compatible_members(
     own: Worker, said: Mapping[Worker, Mapping[str, Any]], layout: Layout | None
 ) -> tuple[Worker, ...]:
     """Returns the members whose task and arithmetic equal those of the oldest worker.
 
-    said: FACTS by member, the oldest first. Raises MismatchError if `own` differs; the others go on
-    without it.
+    `said` maps each member, oldest first, to its FACTS. Raises MismatchError if worker `own`
+    differs; the other members continue without it.
     """
-    models = list(said) if layout is None else [w for w in layout.workers if w in said]
-    model = {fact: said[models[0]][fact] for fact in FACTS}
-    for fact, meaning in FACTS.items():
-        if said[own][fact] != model[fact]:
-            raise MismatchError(f"this worker {meaning} than {models[0]}, who was there before")
-    return tuple(w for w, told in said.items() if all(told[f] == model[f] for f in FACTS))
+    by_age = list(said) if layout is None else [w for w in layout.workers if w in said]
+    expected = {fact: said[by_age[0]][fact] for fact in FACTS}
+    for fact, complaint in FACTS.items():
+        if said[own][fact] != expected[fact]:
+            raise MismatchError(f"this worker {complaint} than {by_age[0]}, who was there before")
+    return tuple(w for w, facts in said.items() if all(facts[f] == expected[f] for f in FACTS))

@@ -1,8 +1,9 @@
-"""The identity of a run: what is computed is named by work, never by who does it (docs/elastic.md).
+"""Identifies the pieces of a run's work independently of the workers that compute them. Pure.
 
-Pure. An atomic micro-batch has a number in [0, G), a layer its place in the list, and a vshard is
-the v-th part of one layer's parameters, cut once for the whole run. All numbers that a step makes
-are functions of these names and of the seed, so they do not change when work moves.
+A micro-batch has a number in [0, G), a layer has its index in the list, and a vshard (virtual
+shard) is the v-th part of one layer's parameters, with bounds fixed for the whole run. Every value
+that a step computes is a function of these ids and the seed, so moving work between workers changes
+no result (docs/elastic.md).
 """
 
 from __future__ import annotations
@@ -17,22 +18,25 @@ from functools import cache
 from atoll.errors import MisuseError
 
 Worker = str
-"""A worker's name; in a job the hexadecimal id of its peer. Orders nothing that is computed."""
+"""A worker's name: in a job, its hexadecimal peer id. No computed value depends on it."""
 
 VShard = tuple[int, int]
 """(layer, v): the unit of optimizer ownership."""
 
 ALIGNMENT = 64
-"""Parameters begin, and vshards are cut, at multiples of these elements: 256 bytes of float32, so
-that a slice begins where vector instructions and cache lines begin, and none has a short tail."""
+"""Parameters and vshards start at multiples of this many elements (256 bytes of float32). Every
+slice is then aligned for vector instructions and cache lines, and has no short tail."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tie:
-    """A parameter of two layers: `layer` computes with the elements [begin, end) of the flat
-    parameters of `home`, the first layer that has it.
+    """A parameter that two layers share.
 
-    at: where their part begins in the gradients that `layer` makes, after its own parameters.
+    Attributes:
+        home: The first layer that has the parameter, which stores it.
+        layer: The other layer that uses it.
+        begin, end: Its range in the flat parameters of `home`.
+        at: Its offset in the gradient vector of `layer`, after that layer's own parameters.
     """
 
     home: int
@@ -55,11 +59,15 @@ class Overlap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSpec:
-    """The facts of a run that do not depend on its workers.
+    """The properties of a run that do not depend on its workers.
 
-    layer_sizes: elements of each layer's flat parameters, multiples of ALIGNMENT (0 for a layer
-    without parameters); a tied parameter counts at its home. ties: ordered by layer. Raises
-    MisuseError for impossible values.
+    Raises MisuseError for invalid values.
+
+    Attributes:
+        layer_sizes: The length of each layer's flat parameters, a multiple of ALIGNMENT (0 for a
+            layer without parameters). A tied parameter counts only in its home.
+        vshards: The number of vshards per layer.
+        ties: The shared parameters, ordered by layer.
     """
 
     seed: int
@@ -86,32 +94,32 @@ class RunSpec:
         return len(self.layer_sizes)
 
     def bounds(self, shard: VShard) -> tuple[int, int]:
-        """Elements [begin, end) of the layer's flat parameters; may be empty."""
+        """Returns a vshard's range [begin, end) in its layer's flat parameters; may be empty."""
         layer, v = shard
         cuts = vshard_cuts(self.layer_sizes[layer], self.vshards)
         return cuts[v], cuts[v + 1]
 
     def shards(self) -> tuple[VShard, ...]:
-        """Returns all vshards, in the order in which everything canonical is summed up."""
+        """Returns all vshards in canonical order."""
         return tuple((layer, v) for layer in range(self.layers) for v in range(self.vshards))
 
     def overlaps(self, shard: VShard, layer: int) -> tuple[Overlap, ...]:
         """Returns the ranges of another layer's vshard that `layer` uses."""
-        found = []
+        result = []
         for tie in self.ties:
             if (tie.home, tie.layer) == (shard[0], layer):
                 first, last = self.bounds(shard)
                 begin, end = max(first, tie.begin), min(last, tie.end)
                 if begin < end:
-                    common = Overlap(
+                    overlap = Overlap(
                         tie=tie, begin=begin - first, end=end - first, at=begin - tie.begin
                     )
-                    found.append(common)
-        return tuple(found)
+                    result.append(overlap)
+        return tuple(result)
 
     def users(self, shard: VShard) -> tuple[int, ...]:
-        """Returns the layers that compute with a vshard, in the order in which their gradients
-        of it are added: its own, and those that are tied to it."""
+        """Returns the layers that use a vshard, in the order in which their gradients are added:
+        the vshard's own layer, then those tied to it."""
         others = sorted({tie.layer for tie in self.ties if tie.home == shard[0]})
         return (shard[0], *(layer for layer in others if self.overlaps(shard, layer)))
 
@@ -130,7 +138,7 @@ class RunSpec:
         if layer == shard[0]:
             begin, end = self.bounds(shard)
             return end - begin
-        return sum(common.end - common.begin for common in self.overlaps(shard, layer))
+        return sum(overlap.end - overlap.begin for overlap in self.overlaps(shard, layer))
 
     def carriers(self, shard: VShard, layers: AbstractSet[int]) -> frozenset[int]:
         """Returns which of a worker's `layers` store the vshard's parameters. Tied layers share
@@ -141,10 +149,10 @@ class RunSpec:
 
     def digest(self) -> str:
         """Returns 64 hexadecimal digits that identify the run."""
-        facts = asdict(self)
+        fields = asdict(self)
         if not self.ties:
-            del facts["ties"]  # older checkpoints have a digest without this key
-        return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()
+            del fields["ties"]  # older checkpoints have a digest without this key
+        return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
 
 
 @cache
@@ -158,12 +166,13 @@ def vshard_cuts(size: int, vshards: int) -> tuple[int, ...]:
 
 
 def key(seed: int, *work: int) -> bytes:
-    """H(seed, step, mb, layer, site): 16 bytes that are everything random about a piece of work.
+    """Returns H(seed, step, mb, layer, site), the 16-byte random key of a piece of work.
 
-    BLAKE2b of the numbers as 64-bit little-endian integers and of their count, so that no two lists
-    of numbers share a text. Negative numbers and those of more than 64 bits are an OverflowError.
+    H is BLAKE2b over the count and the numbers as 64-bit little-endian integers, so different lists
+    never encode to the same bytes. Raises OverflowError for a number that is negative or wider than
+    64 bits.
     """
-    text = struct.pack("<Q", len(work)) + b"".join(
+    encoded = struct.pack("<Q", len(work)) + b"".join(
         number.to_bytes(8, "little") for number in (seed, *work)
     )
-    return hashlib.blake2b(text, digest_size=16, person=b"atoll elastic").digest()
+    return hashlib.blake2b(encoded, digest_size=16, person=b"atoll elastic").digest()

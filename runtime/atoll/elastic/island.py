@@ -1,6 +1,6 @@
 """`atoll.ElasticIsland`: trains a model on workers that may die at any moment.
 
-The user's loop stays the user's:
+The training loop stays in user code:
 
     session = atoll.join()
     island = atoll.ElasticIsland(session, model, batch=batch, loss=loss, pipeline=2, device="cuda")
@@ -28,15 +28,15 @@ from atoll.checkpoint.write import Origin
 from atoll.elastic import device as devices
 from atoll.elastic import forecast
 from atoll.elastic.adamw import AdamW
-from atoll.elastic.durable import Durable
+from atoll.elastic.durable import WorkerCheckpoints
 from atoll.elastic.fingerprint import fingerprint
-from atoll.elastic.links import Links
+from atoll.elastic.links import SessionDriver
 from atoll.elastic.member import Member
 from atoll.elastic.outer import InterIslandMethod
 from atoll.elastic.planner import BelowMemoryFloor
 from atoll.elastic.profile import measure
 from atoll.elastic.schedule import checked
-from atoll.elastic.spans import Notice, Spans
+from atoll.elastic.spans import Notice, StepTimer
 from atoll.elastic.split import split_layers
 from atoll.elastic.task import Batch, Loss, Task
 from atoll.errors import MisuseError
@@ -51,39 +51,46 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-MIXED = (
+MIXED_ARITHMETIC_NOTICE = (
     "workers compute different numbers: from here on the trajectory depends on who computes what"
 )
 
 REPORT_EVERY_S = 0.5
-"""Steps may be much quicker than anybody looks."""
+"""Limits the rate of progress reports, since steps can be very short."""
 
 
 class ElasticIsland:
     """One worker of an elastic island. All workers of a job pass the same arguments.
 
-    model: whatever `split_layers` can split, or a list of layers that take and return one tensor
-        (also as `layers=`). Seed torch alike on all workers before it is made. Workers train
-        copies of their layers, so it can stay on the host.
-    batch: a pure function (step, micro-batch) -> (inputs, targets), all of one shape.
-    loss: (outputs, targets) -> the micro-batch's mean; with `tokens`, the number of tokens in a
-        step, their sum.
-    micro_batches, pipeline: the micro-batches of a step, and the stages.
-    device, dtype: where and in what the layers compute; None: as the model's parameters.
-    memory_bytes: what one worker may use; None: all of an accelerator.
-    costs: replaces the measured costs of the layers.
-    vshards: parts of a layer's optimizer state; 12 are even for 2, 3, 4 and 6 workers a stage.
-    schedule: "1f1b" or "gpipe".
-    chunks: stages of each worker (interleaved 1F1B): less waiting, more traffic and activations.
-    timeout_s: the longest wait for another worker.
-    outer: a method of `atoll.elastic.outer` that joins this island with others.
-    tolerant: admits workers of other kinds. All copies of a state stay equal, but the trajectory
-        then depends on which worker computes what.
+    Workers that start later join at the end of a step. If the session has a `checkpoint_url`, every
+    worker saves the state that it owns, and a run resumes from the newest checkpoint with any
+    number of workers.
 
-    Later workers join at a step's end. With the session's `checkpoint_url` every worker writes what
-    it owns, and a run begins at the newest checkpoint with any number of workers. Raises
-    MisuseError for impossible arguments, and MismatchError if this worker's task or arithmetic
-    differs from the others'.
+    Args:
+        model: A module that `split_layers` can split, or a list of layers that each take and return
+            one tensor (also accepted as `layers=`). Seed torch identically on all workers before
+            building it. Workers train copies of its layers, so it can stay on the host.
+        batch: A pure function (step, micro-batch) -> (inputs, targets) with fixed shapes.
+        loss: Maps (outputs, targets) to the micro-batch's mean loss, or to its summed loss if
+            `tokens` gives the number of tokens in a step.
+        micro_batches: The number of micro-batches per step.
+        pipeline: The number of pipeline stages.
+        device, dtype: Used for computing the layers. Default to those of the model's parameters.
+        memory_bytes: One worker's memory limit. Defaults to the whole accelerator.
+        costs: Replaces the measured costs of the layers.
+        vshards: The number of shards of a layer's optimizer state. 12 divide evenly among 2, 3, 4
+            or 6 workers per stage.
+        schedule: "1f1b" or "gpipe".
+        chunks: Stages per worker (interleaved 1F1B). More chunks mean less waiting, but more
+            traffic and activations.
+        timeout_s: The longest wait for another worker.
+        outer: A method from `atoll.elastic.outer` that connects this island to others.
+        tolerant: Admits workers whose arithmetic differs. All copies of the state stay equal, but
+            the trajectory then depends on how the work is assigned.
+
+    Raises:
+        MisuseError: An argument is invalid.
+        MismatchError: This worker's task or arithmetic differs from the other workers'.
     """
 
     def __init__(
@@ -118,9 +125,9 @@ class ElasticIsland:
             raise MisuseError("pass either a model or layers=")
         if optimizer is not None and not isinstance(optimizer, AdamW):
             raise MisuseError("optimizer must be an atoll.elastic.adamw.AdamW, not one of torch's")
-        inputs, targets = _example(batch)
+        inputs, targets = _example_batch(batch)
         first = _first_parameter(given)
-        device = devices.prepared(first.device if device is None else device)
+        device = devices.prepare(first.device if device is None else device)
         dtype = dtype or (torch.bfloat16 if first.dtype == torch.bfloat16 else torch.float32)
         if isinstance(given, Sequence | torch.nn.ModuleList):
             layers = list(given)
@@ -143,9 +150,9 @@ class ElasticIsland:
             device=device,
             dtype=dtype,
         )
-        # Everything slow comes before this worker enters the view, where others wait for it.
+        # Do all slow setup before entering the view, because other workers wait from then on.
         costs, borders = _costs(task, costs, memory_bytes)
-        self._durable = _durable(session, outer)
+        self._checkpoints = _open_checkpoints(session, outer)
         self.member = Member(
             session.peer_id.hex(),
             task,
@@ -154,41 +161,41 @@ class ElasticIsland:
             schedule=schedule,
             chunks=chunks,
             costs=costs,
-            durable=self._durable,
+            durable=self._checkpoints,
             leaving=lambda: session.leaving,
             kind=fingerprint(device=device, dtype=dtype),
             borders=borders,
         )
         """The protocol and state of this worker."""
         self.shortage: str | None = None
-        """Says why the island has stopped for lack of memory; None if it has not."""
+        """The error message if the island has stopped for lack of memory, otherwise None."""
         self._session = session
-        self._held_in = 0  # the last view in which this worker has called itself a state holder
+        self._holder_epoch = 0  # the last view in which this worker reported holding state
         self._loss = math.nan
         self._next_report_s = 0.0
-        self._mixed = False
-        self._epoch = self._trimmed = 0
-        each = len(inputs) if targets.is_floating_point() else targets.numel()
-        self._tokens = tokens or micro_batches * each
-        self._spans = Spans(tokens=self._tokens, clock=time.monotonic)
+        self._reported_mixed = False
+        self._epoch = self._cache_released_epoch = 0
+        micro_batch_tokens = len(inputs) if targets.is_floating_point() else targets.numel()
+        self._tokens = tokens or micro_batches * micro_batch_tokens
+        self._timer = StepTimer(tokens=self._tokens, clock=time.monotonic)
 
-        def watch(request: Request) -> None:
-            self._spans.request(request)
+        def on_request(request: Request) -> None:
+            self._timer.request(request)
             observe(request)
 
-        def interrupted(epoch: int) -> None:
+        def on_interrupt(epoch: int) -> None:
             is_new, self._epoch = epoch != self._epoch, epoch
-            self._spans.interrupted(session.progress.fence_s if is_new else 0.0)
+            self._timer.interrupted(session.progress.fence_s if is_new else 0.0)
 
-        self._links = Links(
+        self._driver = SessionDriver(
             session,
             timeout_s=timeout_s,
-            observe=watch,
-            interrupted=interrupted,
+            observe=on_request,
+            interrupted=on_interrupt,
             outer=outer,
             device=device,
         )
-        self._links.run(self.member.enter())
+        self._driver.run(self.member.enter())
 
     @property
     def step(self) -> int:
@@ -197,25 +204,25 @@ class ElasticIsland:
 
     @property
     def over(self) -> bool:
-        """Whether the loop must end: this worker was told to leave (SIGTERM, `atoll drain`) and
-        has handed its state over, all workers were told to, or there is a `shortage`."""
+        """Whether the loop must end: this worker was asked to leave (SIGTERM, `atoll drain`) and
+        has handed over its state, all workers were asked to leave, or there is a `shortage`."""
         return self.shortage is not None or self.member.released or self.member.over
 
     @property
     def layout(self) -> Layout | None:
-        """The present assignment of layers, micro-batches and vshards to workers."""
+        """The current assignment of layers, micro-batches and vshards to workers."""
         return self.member.layout
 
     @property
     def planned_bytes(self) -> int:
-        """The memory that the planner expects this worker to need in the present layout."""
+        """The memory that the planner expects this worker to need in the current layout."""
         member = self.member
         assert member.layout is not None
-        found = forecast.peak_bytes(member.layout, member.worker.spec, member.costs, self._schedule)
-        return found.get(member.name, 0)
+        peak = forecast.peak_bytes(member.layout, member.worker.spec, member.costs, self._schedule)
+        return peak.get(member.name, 0)
 
     def train_step(self) -> float:
-        """Makes one step, whichever workers come or go; returns its loss, the same on all.
+        """Runs one step, even if workers join or fail. Returns its loss, equal on all workers.
 
         If the remaining workers lack the memory, they write a checkpoint. With an outer method the
         island then leaves the outer job, is `over`, and returns the last loss again; without one it
@@ -224,7 +231,7 @@ class ElasticIsland:
         if self.shortage is not None:
             raise BelowMemoryFloor(self.shortage)
         try:
-            loss = self._loss = self._links.run(self.member.train_step())
+            loss = self._loss = self._driver.run(self.member.train_step())
         except BelowMemoryFloor as error:
             self._give_up(str(error))
             if self.member.task.outer is None:
@@ -233,90 +240,94 @@ class ElasticIsland:
             return self._loss
         layout = self.member.layout
         assert layout is not None
-        if self._durable is not None:
-            self._durable.step_over(self.member.worker, layout)
+        if self._checkpoints is not None:
+            self._checkpoints.step_over(self.member.worker, layout)
         if self.member.released:
-            self._links.leave_outer_job()
-        elif self._held_in != self._session.view.epoch:
-            self._held_in = self._session.view.epoch
+            self._driver.leave_outer_job()
+        elif self._holder_epoch != self._session.view.epoch:
+            self._holder_epoch = self._session.view.epoch
             self._session.hold_state()
-        if layout.epoch != self._trimmed and all(map(all, layout.backups)):
-            self._trimmed = layout.epoch  # a migration is over, and its buffers are free
+        if layout.epoch != self._cache_released_epoch and all(map(all, layout.backups)):
+            self._cache_released_epoch = layout.epoch  # the migration's buffers are free now
             devices.release_cache(self.member.task.device)
-        notices = self._spans.step_over(layout)
-        if len(self.member.kinds) > 1 and not self._mixed:
-            self._mixed = True
-            notices.append(Notice(kind="layout", text=MIXED))
+        notices = self._timer.step_over(layout)
+        if len(self.member.kinds) > 1 and not self._reported_mixed:
+            self._reported_mixed = True
+            notices.append(Notice(kind="layout", text=MIXED_ARITHMETIC_NOTICE))
         for notice in notices:
-            if layout.workers[0] == self.member.name:  # one speaks for all
+            if layout.workers[0] == self.member.name:  # one worker reports for the island
                 self._session._reporter.notice(notice.kind, notice.text)
         now_s = time.monotonic()
         if now_s >= self._next_report_s:
-            step_s, share = self._spans.step_s, len(layout.workers)
+            step_s, workers = self._timer.step_s, len(layout.workers)
             self._session.report(
                 phase="training",
                 round=self.step,
                 loss=loss,
-                tokens=self.step * self._tokens // share,
-                tokens_per_s=self._tokens / share / step_s if step_s else 0.0,
+                tokens=self.step * self._tokens // workers,
+                tokens_per_s=self._tokens / workers / step_s if step_s else 0.0,
             )
             self._next_report_s = now_s + REPORT_EVERY_S
         return loss
 
     def _give_up(self, reason: str) -> None:
+        """Leaves the outer job and writes a last checkpoint, because memory is too short."""
         self.shortage = reason
-        self._links.close()  # other islands do not wait for the checkpoint
+        self._driver.close()  # first, so that other islands do not wait for the checkpoint
         layout = self.member.layout
         assert layout is not None
         if layout.workers[0] == self.member.name:
             self._session._reporter.notice("layout", f"stopped at step {self.step}: {reason}")
-        if self._durable is not None:
+        if self._checkpoints is not None:
             timeout_s = self._session.settings.checkpoint_close_s
-            self._durable.rescue(self.member.worker, layout, timeout_s)
+            self._checkpoints.rescue(self.member.worker, layout, timeout_s)
 
     @property
     def recovery(self) -> Mapping[str, float]:
-        """Seconds of the last recovery here, by part (`spans`); empty: there was none."""
-        return dict(self._spans.seconds)
+        """The seconds spent in each phase of the last recovery; empty if there was none."""
+        return dict(self._timer.seconds)
 
     @property
     def sent_bytes(self) -> Mapping[str, int]:
-        """The bytes that this worker has sent within its island, by class.
+        """The bytes that this worker has sent within its island, by kind.
 
-        input, gradient: between stages. nodes: gradient sums. prepared: gradients for backups.
-        parameters: after an update. state: vshards that moved during a step. critical: vshards that
-        a new owner waited for. gathered: texts. Interrupted sends do not count.
+        The kinds are "input" and "gradient" (between stages), "nodes" (gradient sums), "prepared"
+        (gradients for backups), "parameters" (after an update), "state" (vshards that moved during
+        a step), "critical" (vshards that a new owner waited for) and "gathered" (control messages).
+        Interrupted sends are not counted.
         """
-        found: Counter[str] = Counter()
-        for (kind, _), sent in self._links.sent_bytes.items():
-            found[kind] += sent
-        return found
+        by_kind: Counter[str] = Counter()
+        for (kind, _), sent in self._driver.sent_bytes.items():
+            by_kind[kind] += sent
+        return by_kind
 
     def parameters(self) -> dict[int, Tensor]:
-        """Returns the layers that this worker holds, by index: their flat parameters [n]. A
-        parameter of several layers is in those of the first."""
+        """Returns the flat parameters [n] of each layer that this worker holds, by layer index.
+
+        A tied parameter appears in the first layer that uses it.
+        """
         return {index: layer.parameters for index, layer in self.member.worker.layers.items()}
 
     def close(self) -> None:
-        """Returns when no other worker needs this one's state any more. Then close the session."""
+        """Blocks until no other worker needs this one's state. Close the session afterwards."""
         if self.shortage is not None or self.member.released:
-            self._links.close()
+            self._driver.close()
             return
         try:
-            self._links.run(self.member.finish())
+            self._driver.run(self.member.finish())
         except BelowMemoryFloor as error:
             self._give_up(str(error))
             return
         layout = self.member.layout
-        if self._durable is not None and layout is not None:
+        if self._checkpoints is not None and layout is not None:
             timeout_s = self._session.settings.checkpoint_close_s
-            self._durable.finish(self.member.worker, layout, timeout_s)
-        self._links.close()
+            self._checkpoints.finish(self.member.worker, layout, timeout_s)
+        self._driver.close()
 
 
-def _example(batch: Batch) -> tuple[Tensor, Tensor]:
-    found: object = batch(0, 0) if callable(batch) else None
-    match found:
+def _example_batch(batch: Batch) -> tuple[Tensor, Tensor]:
+    example: object = batch(0, 0) if callable(batch) else None
+    match example:
         case (torch.Tensor() as inputs, torch.Tensor() as targets):
             return inputs, targets
     raise MisuseError(
@@ -325,8 +336,8 @@ def _example(batch: Batch) -> tuple[Tensor, Tensor]:
 
 
 def _first_parameter(model: nn.Module | Sequence[nn.Module]) -> Tensor:
-    whole = torch.nn.ModuleList(model) if isinstance(model, Sequence) else model
-    for parameter in whole.parameters():
+    module = torch.nn.ModuleList(model) if isinstance(model, Sequence) else model
+    for parameter in module.parameters():
         if parameter.is_meta:
             raise MisuseError(
                 "the model is on the meta device and has no values; make it on the CPU"
@@ -350,8 +361,8 @@ def _check_stages(pipeline: int, chunks: int, layers: int) -> None:
 
 
 def _costs(task: Task, given: Costs | None, memory_bytes: int | None) -> tuple[Costs, list[Tensor]]:
-    """Returns the costs and the borders of the layers."""
-    layers = task.spec().layers  # refuses an impossible task before anything is computed
+    """Returns the layers' costs, measured unless given, and the result of `Task.borders`."""
+    layers = task.spec().layers  # rejects an invalid task before any computation
     if memory_bytes is not None and not (
         isinstance(memory_bytes, int | float) and memory_bytes > 0
     ):
@@ -364,7 +375,9 @@ def _costs(task: Task, given: Costs | None, memory_bytes: int | None) -> tuple[C
     return replace(given, memory_bytes=limit or given.memory_bytes), task.borders()
 
 
-def _durable(session: Session, outer: InterIslandMethod | None) -> Durable | None:
+def _open_checkpoints(
+    session: Session, outer: InterIslandMethod | None
+) -> WorkerCheckpoints | None:
     settings = session.settings
     if settings.checkpoint_url is None:
         return None
@@ -373,7 +386,7 @@ def _durable(session: Session, outer: InterIslandMethod | None) -> Durable | Non
             "elastic islands of several processes each have no checkpoints: start every worker as "
             "an island of its own (atoll run --elastic), or leave out checkpoint_url"
         )
-    return Durable(
+    return WorkerCheckpoints(
         settings.checkpoint_url,
         Origin(job=settings.job, island=session.island, software=__version__),
         every=settings.checkpoint_every,

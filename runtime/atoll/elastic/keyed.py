@@ -1,4 +1,4 @@
-"""Randomness that belongs to a piece of work: the same wherever, and however often, it is done."""
+"""Randomness keyed by the piece of work, so that any worker can redo it with the same draws."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ _current: ContextVar[_Work | None] = ContextVar("atoll_elastic_work", default=No
 def keep_mask(work_key: bytes, shape: tuple[int, ...], p: float) -> Tensor:
     """Returns which elements dropout keeps: bools of this shape, each True with probability 1 - p.
 
-    The bits are those of Philox4x64-10 (Salmon et al., 2011) under the whole 128-bit key, 32 for an
-    element; torch's CPU generator would use 32 bits of it. NumPy keeps this stream as it is.
+    The mask takes 32 bits per element from Philox4x64-10 (Salmon et al., 2011), seeded with the
+    full 128-bit key; torch's CPU generator would use only 32 bits of the key. NumPy guarantees that
+    this stream stays the same across versions.
     """
     count = int(np.prod(shape, dtype=np.int64))
     raw = np.random.Philox(key=int.from_bytes(work_key, "little")).random_raw((count + 1) // 2)
@@ -52,41 +53,41 @@ def seed_of(work_key: bytes) -> int:
 
 
 def generator(work_key: bytes, device: str | torch.device = "cpu") -> torch.Generator:
-    """Returns a generator of torch's own, seeded by the key."""
-    made = torch.Generator(device=device)
-    made.manual_seed(seed_of(work_key))
-    return made
+    """Returns a torch generator seeded with the key."""
+    rng = torch.Generator(device=device)
+    rng.manual_seed(seed_of(work_key))
+    return rng
 
 
 @contextmanager
 def work(
     seed: int, step: int, micro_batch: int, layer: int, device: torch.device = HOST
 ) -> Iterator[None]:
-    """Everything random inside belongs to this piece of work.
+    """Derives all randomness within the block from this piece of work.
 
-    `Dropout` draws from H(seed, step, mb, layer, site), where the site counts the draws. Modules
-    that use torch's global generator (nn.Dropout, attention's own dropout) find it seeded by
-    H(seed, step, mb, layer), and the program finds it as it was before.
+    `Dropout` draws from H(seed, step, mb, layer, site), where the site counts the draws. torch's
+    global generator, which nn.Dropout and attention dropout use, is seeded with H(seed, step, mb,
+    layer) and restored on exit.
     """
     token = _current.set(_Work(seed=seed, step=step, micro_batch=micro_batch, layer=layer))
     generators = [torch.default_generator]
     if device.type == "cuda":
         generators.append(torch.cuda.default_generators[device.index])
-    before = [each.get_state() for each in generators]
+    saved_states = [rng.get_state() for rng in generators]
     try:
-        for each in generators:
-            each.manual_seed(seed_of(key(seed, step, micro_batch, layer)))
+        for rng in generators:
+            rng.manual_seed(seed_of(key(seed, step, micro_batch, layer)))
         yield
     finally:
-        for each, state in zip(generators, before, strict=True):
-            each.set_state(state)
+        for rng, state in zip(generators, saved_states, strict=True):
+            rng.set_state(state)
         _current.reset(token)
 
 
 class Dropout(nn.Module):
     """Zeroes elements with probability p and scales the others by 1 / (1 - p), while training.
 
-    Needs a `work` around it, which an elastic island puts there; MisuseError otherwise.
+    Raises MisuseError outside a `work` block. An elastic island opens one around each layer.
     """
 
     def __init__(self, p: float) -> None:
@@ -101,13 +102,15 @@ class Dropout(nn.Module):
         current = _current.get()
         if current is None:
             raise MisuseError("keyed dropout is only used inside a step of an elastic island")
-        drawn = key(current.seed, current.step, current.micro_batch, current.layer, current.sites)
+        mask_key = key(
+            current.seed, current.step, current.micro_batch, current.layer, current.sites
+        )
         current.sites += 1
         if x.device == HOST:
-            kept = keep_mask(drawn, tuple(x.shape), self.p)
+            kept = keep_mask(mask_key, tuple(x.shape), self.p)
         else:
-            own = generator(drawn, x.device)
+            rng = generator(mask_key, x.device)
             kept = (
-                torch.rand(x.shape, generator=own, dtype=torch.float32, device=x.device) >= self.p
+                torch.rand(x.shape, generator=rng, dtype=torch.float32, device=x.device) >= self.p
             )
         return x * kept.to(x.dtype).mul_(1.0 / (1.0 - self.p))

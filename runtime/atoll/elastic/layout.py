@@ -14,9 +14,9 @@ from atoll.errors import MisuseError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stage:
-    """A stretch of layers, and the workers that hold all of it.
+    """The consecutive layers [first, last), and the workers that each hold all of them.
 
-    first, last: layers [first, last). micro_batches: one entry for each of the workers.
+    `micro_batches[i]` lists the micro-batches that `workers[i]` computes.
     """
 
     first: int
@@ -30,21 +30,22 @@ class Stage:
 
     def worker_of(self, micro_batch: int) -> Worker:
         """Returns the worker that computes a micro-batch. Raises MisuseError if there is none."""
-        for worker, own in zip(self.workers, self.micro_batches, strict=True):
-            if micro_batch in own:
+        for worker, share in zip(self.workers, self.micro_batches, strict=True):
+            if micro_batch in share:
                 return worker
         raise MisuseError(f"nobody computes micro-batch {micro_batch}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """Stages, and for each layer and v the vshard's owner and backup.
+    """The pipeline's stages, and each vshard's owner and backup, indexed by [layer][v].
 
-    The workers of one stage are a group. With several stages a group they take turns: of n groups,
-    group p has the stages p, p + n, p + 2 n and so on, the same micro-batches in all of them.
+    The workers of one stage form a group. If there are more stages than groups, they are
+    interleaved: group p of n has the stages p, p + n, p + 2 n and so on, and divides the
+    micro-batches the same way in each.
 
-    A backup is None where there is nobody to be it: with one worker in all, or until the vshard is
-    protected again after a loss.
+    A backup is None if the island has only one worker, or after a loss until the vshard has been
+    copied again.
     """
 
     epoch: int
@@ -68,16 +69,15 @@ class Layout:
         return tuple(worker for group in self.groups for worker in group)
 
     def stage_index(self, worker: Worker) -> int:
-        """Returns the first of a worker's stages. MisuseError for a worker that is not in this
-        layout."""
+        """Returns the index of a worker's first stage. Raises MisuseError if it has none."""
         return self.stages_of(worker)[0]
 
     def stages_of(self, worker: Worker) -> tuple[int, ...]:
         """Returns the indices of a worker's stages. Raises MisuseError if it has none."""
-        found = tuple(i for i, stage in enumerate(self.stages) if worker in stage.workers)
-        if not found:
+        indices = tuple(i for i, stage in enumerate(self.stages) if worker in stage.workers)
+        if not indices:
             raise MisuseError(f"worker {worker} has no part in the layout of epoch {self.epoch}")
-        return found
+        return indices
 
     def stage_of_layer(self, layer: int) -> int:
         for index, stage in enumerate(self.stages):
@@ -96,7 +96,7 @@ class Layout:
         return stage.micro_batches[stage.workers.index(worker)]
 
     def encode(self) -> bytes:
-        """Returns canonical bytes: equal layouts have equal ones."""
+        """Returns the canonical encoding: equal layouts give equal bytes."""
         fields = {name: getattr(self, name) for name in ("epoch", "owners", "backups")}
         fields["stages"] = [asdict(stage) for stage in self.stages]
         return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
@@ -108,24 +108,24 @@ class Layout:
 
 @lru_cache(maxsize=4)
 def decode(text: bytes) -> Layout:
-    """Reads what `Layout.encode` wrote. Raises MisuseError for anything else."""
+    """Parses the output of `Layout.encode`. Raises MisuseError for any other input."""
     try:
-        found: dict[str, Any] = json.loads(text)
+        fields: dict[str, Any] = json.loads(text)
         layout = Layout(
-            epoch=int(found["epoch"]),
+            epoch=int(fields["epoch"]),
             stages=tuple(
                 Stage(
                     first=int(stage["first"]),
                     last=int(stage["last"]),
                     workers=tuple(map(str, stage["workers"])),
-                    micro_batches=tuple(tuple(map(int, own)) for own in stage["micro_batches"]),
+                    micro_batches=tuple(tuple(map(int, share)) for share in stage["micro_batches"]),
                 )
-                for stage in found["stages"]
+                for stage in fields["stages"]
             ),
-            owners=tuple(tuple(map(str, row)) for row in found["owners"]),
+            owners=tuple(tuple(map(str, row)) for row in fields["owners"]),
             backups=tuple(
                 tuple(None if name is None else str(name) for name in row)
-                for row in found["backups"]
+                for row in fields["backups"]
             ),
         )
     except (ValueError, TypeError, KeyError) as error:
@@ -136,7 +136,7 @@ def decode(text: bytes) -> Layout:
 
 
 def problems(layout: Layout, spec: RunSpec) -> tuple[str, ...]:
-    """Returns one sentence for each reason why this run cannot use the layout."""
+    """Returns one message for each reason why this run cannot use the layout."""
     return (
         *_stage_problems(layout, spec),
         *_owner_problems(layout, spec),
@@ -144,10 +144,10 @@ def problems(layout: Layout, spec: RunSpec) -> tuple[str, ...]:
 
 
 def _stage_problems(layout: Layout, spec: RunSpec) -> list[str]:
-    found = []
+    reasons = []
     covered = [layer for stage in layout.stages for layer in stage.layers]
     if covered != list(range(spec.layers)) or any(not stage.layers for stage in layout.stages):
-        found.append(f"the stages hold the layers {covered}, not [0, {spec.layers}) in order")
+        reasons.append(f"the stages hold the layers {covered}, not [0, {spec.layers}) in order")
     groups = layout.groups
     shares = [stage.micro_batches for stage in layout.stages[: len(groups)]]
     if len(set(layout.workers)) != len(layout.workers) or any(
@@ -155,35 +155,35 @@ def _stage_problems(layout: Layout, spec: RunSpec) -> list[str]:
         for index, stage in enumerate(layout.stages)
         for p in [index % len(groups)]
     ):
-        found.append("a worker is in two places, or groups do not take turns")
+        reasons.append("a worker is in two places, or groups do not take turns")
     for index, stage in enumerate(layout.stages):
         if not stage.workers or len(stage.workers) != len(stage.micro_batches):
-            found.append(
+            reasons.append(
                 f"stage {index} has {len(stage.workers)} workers and {len(stage.micro_batches)} "
                 "shares of the micro-batches"
             )
-        held = sorted(mb for own in stage.micro_batches for mb in own)
-        if held != list(range(spec.micro_batches)):
-            found.append(
-                f"stage {index} computes the micro-batches {held}, not each of "
+        assigned = sorted(mb for share in stage.micro_batches for mb in share)
+        if assigned != list(range(spec.micro_batches)):
+            reasons.append(
+                f"stage {index} computes the micro-batches {assigned}, not each of "
                 f"[0, {spec.micro_batches}) once"
             )
-    return found
+    return reasons
 
 
 def _owner_problems(layout: Layout, spec: RunSpec) -> list[str]:
     shapes = [[len(row) for row in table] for table in (layout.owners, layout.backups)]
     if shapes != [[spec.vshards] * spec.layers] * 2:
         return [f"owners and backups are not {spec.layers} rows of {spec.vshards}"]
-    found = []
-    everybody = set(layout.workers)
+    reasons = []
+    all_workers = set(layout.workers)
     for stage in layout.stages:
         for shard in ((layer, v) for layer in stage.layers for v in range(spec.vshards)):
             owner, backup = layout.owner(shard), layout.backup(shard)
             if owner not in stage.workers:
-                found.append(f"{owner} owns vshard {shard} and is not in its stage")
-            if backup is not None and backup not in everybody:
-                found.append(f"{backup}, the backup of vshard {shard}, has no part in the layout")
+                reasons.append(f"{owner} owns vshard {shard} and is not in its stage")
+            if backup is not None and backup not in all_workers:
+                reasons.append(f"{backup}, the backup of vshard {shard}, has no part in the layout")
             if backup == owner:
-                found.append(f"{owner} is owner and backup of vshard {shard}")
-    return found
+                reasons.append(f"{owner} is owner and backup of vshard {shard}")
+    return reasons

@@ -1,8 +1,10 @@
-"""Drives a member's programs over a session: its views, its links, its collectives.
+"""Executes the requests of a member's programs (`requests.py`) over a real session.
 
-Thread: the user's. Requests that the view's change has made void are answered by throwing
-`Interrupted`: an exchange lives in one view and ends with it, so nothing stays blocked, and a
-gathering either commits for all who stay or fails for all of them.
+A change of view cancels the outstanding requests and throws `Interrupted` into the program. Sends
+and receives end with the view in which they began, so nothing stays blocked. A gather either
+commits on all survivors or fails on all of them.
+
+Thread: the user's.
 """
 
 from __future__ import annotations
@@ -26,19 +28,19 @@ from atoll.elastic.device import HOST
 from atoll.elastic.device_transfer import Conversation, DeviceTransfer
 from atoll.elastic.identity import Worker
 from atoll.elastic.requests import (
-    Expect,
+    EnterOuterView,
     Gather,
     Interrupted,
     Key,
-    Meet,
-    Outside,
-    OutsideChanged,
+    OuterRequest,
+    OuterViewChanged,
+    PostReceive,
     Program,
     Receive,
     Request,
     Result,
     Send,
-    Watch,
+    WatchOuterView,
 )
 
 if TYPE_CHECKING:
@@ -48,21 +50,21 @@ if TYPE_CHECKING:
 
 
 CHANNEL = 2
-"""The session's channel for steps; 0 is the user's, 1 that of outer methods."""
+"""The session's channel for steps. Channel 0 belongs to the user, and 1 to outer methods."""
 
-MIGRATING = 3
-"""The channel of state that moves while a step runs: whatever the step sends goes first."""
+MIGRATION_CHANNEL = 3
+"""The channel for live migration. The step's own messages have priority over it."""
 
-_SLICE_S = 0.05
-"""While something is awaited the view is looked at this often: a message that was expected after
-the change of view, by a member that had not noticed it yet, would never come."""
+_POLL_INTERVAL_S = 0.05
+"""How often a waiting worker checks the view. A receive that was posted after an unnoticed change
+of view would otherwise never complete."""
 
 _FRAME_BYTES = 1024
-"""A gathering takes one collective if every text fits in this, as those of a normal step do."""
+"""A gather takes a single collective if every message fits this size, as in a normal step."""
 
 
-class Sending(NamedTuple):
-    """A tensor on its way, and the first part of its key."""
+class PendingSend(NamedTuple):
+    """A send in flight. `what` is the first element of its key."""
 
     handle: Handle[torch.Tensor] | Future[None]
     what: str
@@ -70,8 +72,16 @@ class Sending(NamedTuple):
     nbytes: int
 
 
-class Links:
-    """Carries out one worker's requests in one job."""
+class SessionDriver:
+    """Executes one worker's requests in one job.
+
+    Args:
+        timeout_s: The longest wait for a request, including a change of view.
+        observe: Called with each request before it is executed.
+        interrupted: Called with the epoch of each new view.
+        outer: The outer method, which knows how to join the outer job.
+        device: The device of the requests' tensors.
+    """
 
     def __init__(
         self,
@@ -83,70 +93,67 @@ class Links:
         outer: InterIslandMethod | None = None,
         device: torch.device = HOST,
     ) -> None:
-        """timeout_s: the longest wait, a change of view included. observe: is called with each
-        request before it is carried out. interrupted: is called with the epoch of each new view.
-        outer: says how to join the outer job. device: where the requests' tensors are."""
         self._session = session
         self._timeout_s = timeout_s
         self._observe = observe
-        self._interrupted = interrupted
+        self._on_interrupt = interrupted
         self._outer = outer
         self.transfer = None if device == HOST else DeviceTransfer(device)
-        self._outside: Links | None = None
-        self._flight: Future[Any] | None = None
+        self._outer_driver: SessionDriver | None = None
+        self._background: Future[Any] | None = None
         self._epoch = 0
         self._sent_bytes: Counter[tuple[str, Worker]] = Counter()
-        self._sends: list[Sending] = []
+        self._sends: list[PendingSend] = []
         self._arrived: queue.SimpleQueue[Key] = queue.SimpleQueue()
         self._handles: dict[Key, Handle[torch.Tensor] | Future[None]] = {}
         session._ops()  # joins the view
-        self._look()
+        self._adopt_view()
 
     def run(self, program: Program[Result]) -> Result:
-        """Carries a program to its end. Raises what it raises, and what ends the session."""
+        """Runs a program to completion. Its exceptions and fatal session errors propagate."""
         answer: object = None
-        interrupted: Interrupted | OutsideChanged | None = None
+        interrupted: Interrupted | OuterViewChanged | None = None
         while True:
             try:
                 if interrupted is None:
                     request = program.send(answer)
                 else:
                     request = program.throw(interrupted)
-            except StopIteration as end:
-                result: Result = end.value
+            except StopIteration as stop:
+                result: Result = stop.value
                 return result
             self._observe(request)
             answer, interrupted = None, None
             try:
-                answer = self._carry_out(request)
-            except (Interrupted, OutsideChanged) as change:
+                answer = self._execute(request)
+            except (Interrupted, OuterViewChanged) as change:
                 interrupted = change
                 if isinstance(change, Interrupted):
-                    self._interrupted(self._epoch)
+                    self._on_interrupt(self._epoch)
 
-    def _carry_out(self, request: Request) -> object:
+    def _execute(self, request: Request) -> object:
         match request:
             case Send():
                 self._send(request)
-            case Expect():
-                self._expect(request)
+            case PostReceive():
+                self._post_receive(request)
             case Receive():
                 return self._receive()
             case Gather():
                 return self._gather(request)
-            case Meet(needs=needs):
-                links = self._beyond(needs)
-                links._look()
-                return links._session.peer_id.hex()
-            case Outside(request=inner, needs=needs):
-                links = self._beyond(needs)
+            case EnterOuterView(needs=needs):
+                driver = self._await_outer_driver(needs)
+                driver._adopt_view()
+                return driver._session.peer_id.hex()
+            case OuterRequest(request=inner, needs=needs):
+                driver = self._await_outer_driver(needs)
                 try:
                     if isinstance(inner, Gather):
-                        return self._aside(partial(links._carry_out, inner), needs)
-                    return links._carry_out(inner)
+                        return self._run_in_background(partial(driver._execute, inner), needs)
+                    return driver._execute(inner)
                 except Interrupted as change:
-                    raise OutsideChanged(change.members) from change
-            case Watch(needs=needs):
+                    raise OuterViewChanged(change.members) from change
+            case WatchOuterView(needs=needs):
                 self._watch(needs)
             case _:
                 assert_never(request)
@@ -154,59 +161,62 @@ class Links:
 
     def _send(self, request: Send) -> None:
         self._count_sent()
-        post = self._post(self._session.send, request.target, request.key)
+        post = self._bind_op(self._session.send, request.target, request.key)
         handle = (
             post(request.tensor, 0)
             if self.transfer is None
             else self.transfer.send(request.pieces, self._conversation(request.target, request.key))
         )
         nbytes = sum(piece.nbytes for piece in request.pieces)
-        self._sends.append(Sending(handle, str(request.key[0]), request.target, nbytes))
+        self._sends.append(PendingSend(handle, str(request.key[0]), request.target, nbytes))
 
-    def _expect(self, request: Expect) -> None:
+    def _post_receive(self, request: PostReceive) -> None:
         key, arrived = request.key, self._arrived
         self._handles[key] = (
-            self._post(self._session.recv, request.source, key)(request.target, 0)
+            self._bind_op(self._session.recv, request.source, key)(request.target, 0)
             if self.transfer is None
             else self.transfer.receive(request.target, self._conversation(request.source, key))
         )
         self._handles[key].add_done_callback(lambda _: arrived.put(key))
 
     def _conversation(self, peer: Worker, key: Key) -> Conversation:
-        send, recv = (self._post(op, peer, key) for op in (self._session.send, self._session.recv))
+        send, recv = (
+            self._bind_op(op, peer, key) for op in (self._session.send, self._session.recv)
+        )
         return Conversation(peer=peer, send=send, receive=recv)
 
-    def _post(
+    def _bind_op(
         self, op: Callable[..., Handle[torch.Tensor]], peer: Worker, key: Key
     ) -> Callable[[torch.Tensor, int], Handle[torch.Tensor]]:
-        """Returns a function that starts the nth message of a key in the present view."""
+        """Returns a function that starts the nth message of a key in the current view."""
         epoch, migrates = self._epoch, key[0] == "state"
         return lambda tensor, number: op(
             tensor,
             bytes.fromhex(peer),
             tag=_tag((epoch, number, *key)),
-            channel=MIGRATING if migrates else CHANNEL,
+            channel=MIGRATION_CHANNEL if migrates else CHANNEL,
             priority=-migrates,
             timeout_s=self._timeout_s,
         )
 
     @property
     def sent_bytes(self) -> Counter[tuple[str, Worker]]:
-        """The bytes sent, by the first part of the key and the target; texts count as
-        "gathered". Interrupted sends do not count."""
+        """The bytes sent, by (first element of the key, target). Gathers count as "gathered";
+        interrupted sends are not counted."""
         self._count_sent()
         return Counter(self._sent_bytes)
 
     def _count_sent(self) -> None:
-        under_way = []
+        """Adds the completed sends to the byte counts and stops tracking them."""
+        in_flight = []
         for sending in self._sends:
             if not sending.handle.done():
-                under_way.append(sending)
+                in_flight.append(sending)
                 continue
             with suppress(errors.AtollError):
                 sending.handle.result(0)
                 self._sent_bytes[sending.what, sending.target] += sending.nbytes
-        self._sends = under_way
+        self._sends = in_flight
 
     def close(self) -> None:
         """Ends transfers, and leaves the outer job."""
@@ -217,66 +227,68 @@ class Links:
         self.leave_outer_job()
 
     def leave_outer_job(self) -> None:
-        if self._outside is not None:
-            self._outside._session.close()
-            self._outside = None
+        if self._outer_driver is not None:
+            self._outer_driver._session.close()
+            self._outer_driver = None
 
-    def _beyond(self, needs: tuple[str, ...]) -> Links:
-        """Returns the outer job's links, once no abandoned gathering runs there."""
-        if self._outside is None:
-            self._outside = self._aside(self._enter_outside, needs)
-        elif self._flight is not None:
+    def _await_outer_driver(self, needs: tuple[str, ...]) -> SessionDriver:
+        """Returns the outer job's driver, after joining it or waiting out an abandoned gather."""
+        if self._outer_driver is None:
+            self._outer_driver = self._run_in_background(self._join_outer_job, needs)
+        elif self._background is not None:
             with suppress(Interrupted):
-                self._aside(None, needs)
-            self._check(needs)
-        return self._outside
+                self._run_in_background(None, needs)
+            self._require_members(needs)
+        return self._outer_driver
 
-    def _enter_outside(self) -> Links:
+    def _join_outer_job(self) -> SessionDriver:
         if self._outer is None:
             raise errors.MisuseError("this island has no outer job")
-        return Links(self._outer.join(), timeout_s=self._outer.timeout_s)
+        return SessionDriver(self._outer.join(), timeout_s=self._outer.timeout_s)
 
-    def _aside(self, work: Callable[[], object] | None, needs: tuple[str, ...]) -> Any:
-        """Runs the work on another thread while this one watches the island's view. If an
-        interruption has left work running there, it waits for that instead."""
-        if self._flight is None:
+    def _run_in_background(self, work: Callable[[], object] | None, needs: tuple[str, ...]) -> Any:
+        """Runs `work` on another thread while this one watches the island's view.
+
+        If an interrupted call has left its work running, waits for that work instead.
+        """
+        if self._background is None:
             assert work is not None
-            self._flight = Future()
-            arguments = (work, self._flight)
+            self._background = Future()
+            arguments = (work, self._background)
             threading.Thread(
-                target=_fulfil, args=arguments, name="atoll-outer", daemon=True
+                target=_resolve_future, args=arguments, name="atoll-outer", daemon=True
             ).start()
-        while not wait([self._flight], _SLICE_S).done:
-            self._check(needs)
-        flight, self._flight = self._flight, None
-        return flight.result()
+        while not wait([self._background], _POLL_INTERVAL_S).done:
+            self._require_members(needs)
+        finished, self._background = self._background, None
+        return finished.result()
 
-    def _check(self, needs: tuple[str, ...]) -> None:
-        """Raises Interrupted if the island's view lacks one of these."""
+    def _require_members(self, needs: tuple[str, ...]) -> None:
+        """Raises Interrupted if a worker in `needs` has left the island's view."""
         members = {peer.hex() for peer in self._session.view.ids}
         if not members.issuperset(needs):
-            raise self._look()
+            raise self._adopt_view()
 
     def _watch(self, needs: tuple[str, ...]) -> None:
-        self._check(needs)
-        links = self._beyond(needs)
+        self._require_members(needs)
+        driver = self._await_outer_driver(needs)
         with suppress(errors.DeadlineExceeded):
-            links._session.wait_for_next_view(links._epoch, _SLICE_S)
+            driver._session.wait_for_next_view(driver._epoch, _POLL_INTERVAL_S)
 
     def _receive(self) -> Key:
-        end_s = time.monotonic() + self._timeout_s
-        while time.monotonic() < end_s:
+        deadline_s = time.monotonic() + self._timeout_s
+        while time.monotonic() < deadline_s:
             try:
-                key = self._arrived.get(timeout=_SLICE_S)
+                key = self._arrived.get(timeout=_POLL_INTERVAL_S)
             except queue.Empty:
                 if self._session.view.epoch != self._epoch:
-                    raise self._next_view() from None
+                    raise self._await_next_view() from None
                 continue
             handle = self._handles.pop(key)
             try:
                 handle.result(0)
-            except errors.PeerLost as fault:
-                raise self._next_view() from fault
+            except errors.PeerLost as error:
+                raise self._await_next_view() from error
             return key
         raise errors.DeadlineExceeded(
             f"nothing arrived within {self._timeout_s:g} s of {len(self._handles)} tensors"
@@ -284,25 +296,25 @@ class Links:
 
     def _gather(self, request: Gather) -> dict[Worker, bytes]:
         if self._session.view.epoch != self._epoch:
-            raise self._next_view()
+            raise self._await_next_view()
         outer = self._outer if request.patient else None
         timeout_s = self._timeout_s if outer is None else outer.timeout_s
-        own = zlib.compress(request.what.encode() + b"\n" + request.text, 1)
+        payload = zlib.compress(request.what.encode() + b"\n" + request.text, 1)
         try:
-            told = self._all_gather(own, timeout_s)
-        except errors.ViewChanged as fault:
-            # Either the view has changed, or this gathering met one that another worker had begun
-            # in the old view, and both failed for everybody.
-            raise self._look() from fault
-        said = [zlib.decompress(each).split(b"\n", 1) for each in told]
-        if any(what.decode() != request.what for what, _ in said):
-            # A new view of the same members has interrupted a worker; that fails no gathering.
-            raise self._look()
-        return dict(zip(self._members, (text for _, text in said), strict=True))
+            replies = self._all_gather(payload, timeout_s)
+        except errors.ViewChanged as error:
+            # Either the view has changed, or this gather was matched with one that another worker
+            # had begun in the old view, and both failed on all workers.
+            raise self._adopt_view() from error
+        messages = [zlib.decompress(each).split(b"\n", 1) for each in replies]
+        if any(what.decode() != request.what for what, _ in messages):
+            # A new view with the same members interrupted a worker without failing the gather.
+            raise self._adopt_view()
+        return dict(zip(self._members, (text for _, text in messages), strict=True))
 
-    def _all_gather(self, own: bytes, timeout_s: float) -> list[bytes]:
-        """Gathers frames of one size, each with its text's length; again if one was too small."""
-        framed, size = len(own).to_bytes(4, "little") + own, _FRAME_BYTES
+    def _all_gather(self, payload: bytes, timeout_s: float) -> list[bytes]:
+        """All-gathers length-prefixed frames, and repeats with larger ones if a message is cut."""
+        framed, size = len(payload).to_bytes(4, "little") + payload, _FRAME_BYTES
         while True:
             frame = _tensor(framed[:size].ljust(size))
             handle = self._session.all_gather(
@@ -316,14 +328,17 @@ class Links:
                 return [each[4:end] for each, end in zip(frames, ends, strict=True)]
             size = max(ends)
 
-    def _next_view(self) -> Interrupted:
-        """Waits until the view that ended an op is known here."""
+    def _await_next_view(self) -> Interrupted:
+        """Waits for the view that aborted an op, and adopts it."""
         before = self._epoch
         self._session.wait_for_next_view(before, self._timeout_s)
-        return self._look()
+        return self._adopt_view()
 
-    def _look(self) -> Interrupted:
-        """Adopts the session's present view, and forgets what was under way in the old one."""
+    def _adopt_view(self) -> Interrupted:
+        """Adopts the session's current view and drops all transfers of the old one.
+
+        Returns the exception that reports the change to the program.
+        """
         view = self._session.view
         self._epoch = view.epoch
         self._members = tuple(peer.hex() for peer in view.ids)
@@ -336,7 +351,7 @@ class Links:
 
 
 def _tag(key: Key) -> int:
-    """Hashes a key to the 64 bits by which a send and its receive meet."""
+    """Hashes a key to the 64-bit tag that matches a send with its receive."""
     return int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=8).digest(), "little")
 
 
@@ -344,7 +359,7 @@ def _tensor(data: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
-def _fulfil(work: Callable[[], object], future: Future[Any]) -> None:
+def _resolve_future(work: Callable[[], object], future: Future[Any]) -> None:
     try:
         future.set_result(work())
     except Exception as error:  # noqa: BLE001 - the thread's top: raised where it is awaited

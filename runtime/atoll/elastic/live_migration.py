@@ -1,9 +1,9 @@
-"""Live migration: vshards travel to their next workers while a step runs. No I/O.
+"""Live migration: moves vshards to their next workers while a step runs. No I/O.
 
-The state is copied at the step's beginning and travels beside the passes. The receivers get the
-step's prepared gradients as backups do, and make the same update, so the layout changes at the
-step's end without a pause. A received vshard counts as a copy only after the gate has compared its
-digests; a loss before that drops it.
+The state is copied at the start of the step and sent during the passes. The receivers get the
+step's prepared gradients, as backups do, and apply the same update, so the layout can change at the
+end of the step without a pause. A received vshard counts as a copy only after the gate has compared
+its digests; a loss before then discards it.
 """
 
 from __future__ import annotations
@@ -12,20 +12,27 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from atoll.elastic.exchange import coming, going, state_room, states, unpacked, waiting
+from atoll.elastic.exchange import (
+    allocate_states,
+    pack_states,
+    pending_keys,
+    post_receives,
+    post_sends,
+    unpack_states,
+)
 from atoll.elastic.identity import VShard, Worker
 from atoll.elastic.layout import Layout
 from atoll.elastic.placement import Move
 from atoll.elastic.requests import (
     Interrupted,
     Key,
-    OutsideChanged,
+    OuterViewChanged,
     Program,
     Receive,
     Request,
     Result,
 )
-from atoll.elastic.routes import Route, of_moves
+from atoll.elastic.routes import Route, for_moves
 from atoll.elastic.stage_worker import Shard, StageWorker
 
 if TYPE_CHECKING:
@@ -33,7 +40,7 @@ if TYPE_CHECKING:
 
 
 class LiveMigration:
-    """The moves of one step. layout: the next one; None if the layout stays."""
+    """The moves of one step. `layout` is the next layout, or None if it does not change."""
 
     def __init__(
         self, worker: StageWorker, layout: Layout | None = None, made: Sequence[Move] = ()
@@ -41,7 +48,7 @@ class LiveMigration:
         self.layout = layout
         self._worker = worker
         self._step = worker.step
-        self._routes = of_moves(made)
+        self._routes = for_moves(made)
         self._arriving: dict[Key, tuple[Route, Tensor]] = {}
         self._waiting: set[Key] = set()
         targets: dict[VShard, tuple[Worker, ...]] = {}
@@ -50,40 +57,41 @@ class LiveMigration:
         self.targets: Mapping[VShard, Sequence[Worker]] = targets
         """The workers that need prepared gradients besides owners and backups."""
 
-    def beside(self, program: Program[Result]) -> Program[Result]:
-        """Runs the program, and hides the arrivals of migrating state from it."""
+    def run_with(self, program: Program[Result]) -> Program[Result]:
+        """Starts the transfers and runs `program`, hiding their arrivals from it."""
         if self.layout is not None:
             label = ("state", self.layout.epoch, self._step)
-            worker, room = self._worker, partial(state_room, self._worker)
-            self._arriving = yield from coming(worker.name, label, self._routes, room)
-            self._waiting = waiting(self._arriving)
-            yield from going(worker.name, label, self._routes, partial(states, worker))
+            worker, allocate = self._worker, partial(allocate_states, self._worker)
+            self._arriving = yield from post_receives(worker.name, label, self._routes, allocate)
+            self._waiting = pending_keys(self._arriving)
+            yield from post_sends(worker.name, label, self._routes, partial(pack_states, worker))
         answer: object = None
-        thrown: Interrupted | OutsideChanged | None = None
+        thrown: Interrupted | OuterViewChanged | None = None
         while True:
             try:
                 request = program.send(answer) if thrown is None else program.throw(thrown)
-            except StopIteration as end:
-                result: Result = end.value
+            except StopIteration as stop:
+                result: Result = stop.value
                 return result
             answer, thrown = None, None
             try:
-                answer = yield from self._asked(request)
-            except (Interrupted, OutsideChanged) as change:
+                answer = yield from self._forward(request)
+            except (Interrupted, OuterViewChanged) as change:
                 thrown = change
 
-    def _asked(self, request: Request) -> Program[object]:
+    def _forward(self, request: Request) -> Program[object]:
+        """Forwards a request, and repeats a `Receive` that migrating state has answered."""
         answer: object = yield request
         while isinstance(request, Receive) and answer in self._waiting:
             self._waiting.discard(answer)
             answer = yield request
         return answer
 
-    def rest(self) -> Program[dict[VShard, Shard]]:
-        """Waits for what is still on its way; returns what was brought here, as it was sent."""
+    def finish(self) -> Program[dict[VShard, Shard]]:
+        """Waits for the remaining transfers. Returns the received vshards, not yet updated."""
         while self._waiting:
             self._waiting.discard((yield Receive()))
-        landed: dict[VShard, Shard] = {}
+        received: dict[VShard, Shard] = {}
         while self._arriving:  # each message is freed before the next one is unpacked
-            landed |= unpacked(self._worker, [self._arriving.popitem()[1]])
-        return landed
+            received |= unpack_states(self._worker, [self._arriving.popitem()[1]])
+        return received

@@ -1,11 +1,13 @@
-"""One member of an elastic island: the protocol of a step and of what interrupts it. No I/O.
+"""The protocol of one worker of an elastic island: steps, recovery and changes of layout.
 
     COMPUTE -> REDUCE -> agree on the clip factor -> PREPARE -> confirm (COMMIT) -> APPLY, fill
 
-COMMIT is the commit of a gathering: by the rules of views, all who go on see it or none does. An
-interruption at any moment leads to one place: survivors tell each other what they hold, compute
-the same answer from it (`recovery`), and go on from there, forward. Programs (`requests.Program`)
-are driven by links in a job and by a seeded simulation in tests.
+COMMIT is the commit of a gather, so either all survivors see it or none does. Every interruption is
+handled the same way: the survivors report their state, derive the same plan from the reports
+(`recovery.py`), and continue. Nothing is ever rolled back.
+
+This module does no I/O. Its methods are programs (`requests.Program`), which `SessionDriver` runs
+in a job and a seeded simulation runs in tests.
 """
 
 from __future__ import annotations
@@ -17,9 +19,17 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.elastic import routes
 from atoll.elastic.device import HOST
-from atoll.elastic.durable import Durable, resumed, spread
-from atoll.elastic.exchange import Room, elements, exchange, parts, state_room, states, unpacked
-from atoll.elastic.gate import compatible, faults
+from atoll.elastic.durable import WorkerCheckpoints, copy_initial_state, resume
+from atoll.elastic.exchange import (
+    Allocator,
+    allocate_states,
+    elements,
+    exchange,
+    pack_states,
+    split_message,
+    unpack_states,
+)
+from atoll.elastic.gate import compatible_members, faults
 from atoll.elastic.identity import VShard, Worker
 from atoll.elastic.layout import Layout, decode
 from atoll.elastic.live_migration import LiveMigration
@@ -39,23 +49,33 @@ from atoll.elastic.requests import (
     load_evidence,
     load_report,
 )
-from atoll.elastic.routes import Others, Route
+from atoll.elastic.routes import ExtraTargets, Route
 from atoll.elastic.schedule import checked
 from atoll.elastic.stage_worker import Shard, StageWorker
-from atoll.elastic.step import Decision, compute
+from atoll.elastic.step import StepCommitter, compute
 from atoll.elastic.task import Task
-from atoll.elastic.transition import even_costs, first_layout, improved, require_fit
+from atoll.elastic.transition import even_costs, first_layout, improve, require_fit
 from atoll.errors import GateClosed, MismatchError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-ATTEMPTS = 3
-"""A gate that stays closed is tried again this often."""
+MAX_GATE_ATTEMPTS = 3
+"""How many times the gate may reject a layout before the error reaches the caller."""
 
 
 class Member:
-    """Runs the protocol for one worker. All members of a job get the same arguments but `name`."""
+    """Runs the protocol for one worker. All members get the same arguments except `name`.
+
+    Args:
+        pipeline: The number of worker groups.
+        arithmetic: A fingerprint that all workers must share.
+        chunks: Stages per group.
+        durable: The run's checkpoints.
+        leaving: Returns whether this worker was asked to leave.
+        kind: A fuller fingerprint, which may differ between workers.
+        borders: See `Task.borders`.
+    """
 
     def __init__(
         self,
@@ -67,14 +87,11 @@ class Member:
         chunks: int = 1,
         schedule: str = "1f1b",
         costs: Costs | None = None,
-        durable: Durable | None = None,
+        durable: WorkerCheckpoints | None = None,
         leaving: Callable[[], bool] = lambda: False,
         kind: str = "",
         borders: Sequence[Tensor] = (),
     ) -> None:
-        """pipeline: groups of workers. chunks: stages of each group. arithmetic: a fingerprint
-        that all workers must share. kind: one that may differ. durable: the run's checkpoints.
-        leaving: returns whether this worker was told to leave. borders: see `Task.borders`."""
         self.name = name
         self.task = task
         self.worker = StageWorker(name, task, borders)
@@ -87,30 +104,29 @@ class Member:
         self.costs = costs or even_costs(self._spec)
         """The costs that all workers plan with: the oldest worker's, with the smallest memory."""
         self._memory_bytes = self.costs.memory_bytes
-        self._planned: object = None
+        self._last_planned: object = None
         """The last arguments for which the planner found nothing better."""
-        self._durable = durable
+        self._checkpoints = durable
         self._kind = kind
         self.kinds: frozenset[str] = frozenset()
         """The kinds of arithmetic among the admitted workers."""
-        self._decision = Decision(self.worker, leaving=leaving)
+        self._committer = StepCommitter(self.worker, leaving=leaving)
         self._leavers: frozenset[Worker] = frozenset()
-        """The workers that wanted to leave at the last COMMIT; all workers know the same."""
+        """The workers that wanted to leave at the last COMMIT. Equal on all workers."""
         self._outer = None
         if task.outer is not None:
             self._outer = OuterRound(task.outer, self.worker, durable)
         self._todo = fresh(self._spec, pipeline * chunks)
         self._admitted: tuple[Worker, ...] = ()
-        """Members that may have a place in the layout."""
-        self._changed = True
-        """The view has changed, or was never looked at."""
-        self._closed = 0
-        """Counts how often the gate has stayed closed in this view, since the layout changed
-        last."""
-        self._settled_from = 0
-        """From this step on the layout may be improved between steps."""
-        self._owed: float | None = None
-        """The loss of a step that is applied here, and that the caller was not told yet."""
+        """The members that are compatible with the run and may enter the layout."""
+        self._needs_recovery = True
+        """Whether the view is new, or the gate has rejected a layout."""
+        self._gate_failures = 0
+        """Rejections by the gate since the view or the layout last changed."""
+        self._first_migration_step = 0
+        """The first step in which a migration may improve the layout."""
+        self._pending_loss: float | None = None
+        """The loss of an applied step that has not been returned to the caller yet."""
 
     @property
     def step(self) -> int:
@@ -119,120 +135,123 @@ class Member:
 
     @property
     def released(self) -> bool:
-        """Whether this worker was told to leave and the layout no longer includes it."""
-        return self.name in self._leavers and self.name not in self._known().workers
+        """Whether this worker was asked to leave and the layout no longer includes it."""
+        return self.name in self._leavers and self.name not in self._current_layout().workers
 
     @property
     def over(self) -> bool:
-        """Whether all workers were told to leave and end after this step. With an outer method
+        """Whether all workers were asked to leave and stop after this step. With an outer method
         they first complete its period."""
         outer = self._outer
         is_round = outer is None or self.worker.step % outer.settings.every == 0
-        return is_round and self._leavers >= set(self._known().workers)
+        return is_round and self._leavers >= set(self._current_layout().workers)
 
     def enter(self) -> Program[None]:
-        """Joins the other workers, or starts the run with them. `step` is theirs afterwards."""
-        yield from self._through(self._current)
+        """Joins the other workers at their current step, or starts the run with them."""
+        yield from self._retry(self._synchronize)
 
     def train_step(self) -> Program[float]:
-        """Makes one step, whichever workers come or go, and returns its loss.
+        """Runs one step, even if workers join or fail, and returns its loss.
 
-        Raises StateUnavailable, GateClosed or MismatchError when the run cannot go on. After
+        Raises StateUnavailable, GateClosed or MismatchError if the run cannot continue. After
         BelowMemoryFloor the owners in `layout` still hold the whole state.
         """
-        return (yield from self._through(self._step))
+        return (yield from self._retry(self._step))
 
     def finish(self) -> Program[None]:
-        """Returns when no other worker needs this member's state any more."""
-        yield from self._through(self._finish)
+        """Waits until no other worker needs this member's state."""
+        yield from self._retry(self._finish)
 
-    def _through(self, part: Callable[[], Program[Result]]) -> Program[Result]:
-        """Runs a program again after each interruption, until it ends."""
+    def _retry(self, make_program: Callable[[], Program[Result]]) -> Program[Result]:
+        """Restarts a program after each interruption until it completes."""
         while True:
             try:
-                return (yield from part())
+                return (yield from make_program())
             except Interrupted:
-                self._changed = True
-                self._closed = 0
+                self._needs_recovery = True
+                self._gate_failures = 0
             except GateClosed:
-                self._closed += 1
-                if self._closed == ATTEMPTS:
+                self._gate_failures += 1
+                if self._gate_failures == MAX_GATE_ATTEMPTS:
                     raise
-                self._changed = True
+                self._needs_recovery = True
 
-    def _current(self) -> Program[None]:
-        if self._changed:
-            yield from self._take_up()
-        if self._owed is not None and self.released:
-            return  # it has to leave the outer job first, or the round would wait for it there
+    def _synchronize(self) -> Program[None]:
+        """Recovers from a change of view, if any, and runs the outer rounds that are due."""
+        if self._needs_recovery:
+            yield from self._recover()
+        if self._pending_loss is not None and self.released:
+            return  # leave the outer job first, or the round would wait for this worker
         outer = self._outer
         while outer is not None and outer.settings.due(self.worker.step, self.worker.rounds):
-            yield from self._round(outer)
+            yield from self._run_round(outer)
 
     def _finish(self) -> Program[None]:
-        yield from self._current()
+        yield from self._synchronize()
         yield Gather(what="finish", text=dump())
 
     def _step(self) -> Program[float]:
         while True:
-            yield from self._current()
-            if self._owed is not None:
-                return self._settle()
-            yield from self._one_step()
+            yield from self._synchronize()
+            if self._pending_loss is not None:
+                return self._pop_loss()
+            yield from self._attempt_step()
 
-    def _one_step(self) -> Program[None]:
-        migration = self._migration()
-        agreed = yield from migration.beside(self._to_commit(migration.targets))
-        landed = yield from migration.rest()
-        self._apply(agreed, landed)
+    def _attempt_step(self) -> Program[None]:
+        migration = self._plan_migration()
+        agreed = yield from migration.run_with(self._run_until_commit(migration.targets))
+        received = yield from migration.finish()
+        self._apply(agreed, received)
         if migration.layout is not None:
-            yield from self._change(migration.layout, landed, migration.targets)
-            self._closed = 0
+            yield from self._change_layout(migration.layout, received, migration.targets)
+            self._gate_failures = 0
             self._todo = fresh(self._spec, len(migration.layout.stages))
-        yield from self._fill(routes.to_stage(self._known(), self._spec, step=self.worker.step))
+        yield from self._send_parameters(
+            routes.to_stage(self._current_layout(), self._spec, step=self.worker.step)
+        )
 
-    def _to_commit(self, also: Others) -> Program[Agreed]:
-        layout = self._known()
+    def _run_until_commit(self, extra_targets: ExtraTargets) -> Program[Agreed]:
+        layout = self._current_layout()
         if self.name in layout.workers:
             yield from compute(self.worker, layout, self._todo, self._schedule)
-        return (yield from self._decision.made(layout, also))
+        return (yield from self._committer.run(layout, extra_targets))
 
-    def _round(self, outer: OuterRound) -> Program[None]:
-        """Makes one round with the other islands, between two steps (`outer_round`)."""
-        layout = self._known()
-        # From here on all of this island are outside, and none waits for another in here.
+    def _run_round(self, outer: OuterRound) -> Program[None]:
+        """Runs one round with the other islands, between two steps (`outer_round.py`)."""
+        layout = self._current_layout()
+        # A barrier: after it all workers use the outer job, and none waits inside the island.
         yield Gather(what="round", text=dump())
         if self.name in layout.workers:
             yield from outer.run(layout)
         if len(self._admitted) > len(layout.workers):
             # Newcomers take no part, and a late island has jumped to the others' step.
-            own = dump(step=self.worker.step, rounds=self.worker.rounds)
-            told = yield Gather(what="round over", text=own, patient=True)
+            position = dump(step=self.worker.step, rounds=self.worker.rounds)
+            replies = yield Gather(what="round over", text=position, patient=True)
             if self.name not in layout.workers:
-                self.worker.restored(**load(told[layout.workers[0]]))
-        if self._durable is not None:
-            self._durable.step_over(self.worker, layout)
-        yield from self._fill(routes.to_stage(layout, self._spec, step=self.worker.step))
+                self.worker.restored(**load(replies[layout.workers[0]]))
+        if self._checkpoints is not None:
+            self._checkpoints.step_over(self.worker, layout)
+        yield from self._send_parameters(routes.to_stage(layout, self._spec, step=self.worker.step))
 
-    def _settle(self) -> float:
-        loss, self._owed = self._owed, None
+    def _pop_loss(self) -> float:
+        loss, self._pending_loss = self._pending_loss, None
         assert loss is not None
         return loss
 
-    def _known(self) -> Layout:
+    def _current_layout(self) -> Layout:
         assert self.layout is not None
         return self.layout
 
     # ---- one step --------------------------------------------------------------------------------
 
-    def _apply(self, agreed: Agreed, landed: Mapping[VShard, Shard]) -> None:
+    def _apply(self, agreed: Agreed, received: Mapping[VShard, Shard]) -> None:
         self.worker.commit(agreed)
-        self.worker.apply(landed)
-        self._owed = agreed.loss
-        self._leavers = self._decision.leavers
-        self._todo = fresh(self._spec, len(self._known().stages))
+        self.worker.apply(received)
+        self._pending_loss = agreed.loss
+        self._leavers = self._committer.leavers
+        self._todo = fresh(self._spec, len(self._current_layout().stages))
 
-    def _fill(self, todo: Sequence[Route]) -> Program[None]:
+    def _send_parameters(self, todo: Sequence[Route]) -> Program[None]:
         """Sends updated parameters, in the dtype of the passes, to the workers that use them."""
         step = self.worker.step
         for shard in self.worker.behind():
@@ -245,7 +264,7 @@ class Member:
             lambda route: self.worker.empty(elements(route, self._spec), self.task.dtype),
         )
         for route, tensor in arrived:
-            for shard, p in parts(route, tensor, self._spec):
+            for shard, p in split_message(route, tensor, self._spec):
                 self.worker.write_parameters(shard, p, step)
 
     # ---- tensors between members -----------------------------------------------------------------
@@ -255,22 +274,22 @@ class Member:
         what: str,
         todo: Sequence[Route],
         content: Callable[[Route], list[Tensor]],
-        room: Room,
+        allocate: Allocator,
     ) -> Program[list[tuple[Route, Tensor]]]:
-        label = (what, self._known().epoch, self.worker.step)
-        return (yield from exchange(self.name, label, todo, content, room))
+        label = (what, self._current_layout().epoch, self.worker.step)
+        return (yield from exchange(self.name, label, todo, content, allocate))
 
     # ---- changes of layout -----------------------------------------------------------------------
 
-    def _take_up(self) -> Program[None]:
-        """Recovers after a change of view: gathers what everybody holds, and acts on it."""
-        own = self.worker.report()
-        told = yield Gather(
+    def _recover(self) -> Program[None]:
+        """Recovers after a change of view: gathers all members' reports and follows the plan."""
+        own_report = self.worker.report()
+        replies = yield Gather(
             what="report",
             text=dump(
-                report=dump_report(own),
+                report=dump_report(own_report),
                 layout=None if self.layout is None else self.layout.encode().decode(),
-                spine=self._spec.digest(),  # the wire's name for it
+                spine=self._spec.digest(),  # the wire format's name for the run spec
                 arithmetic=self._arithmetic,
                 pipeline=[self._pipeline, self._chunks],
                 outer=None if self.task.outer is None else self.task.outer.text(),
@@ -282,44 +301,48 @@ class Member:
             ),
             patient=self.layout is None,
         )
-        # In the order of the view: the oldest first, whose way of computing is the run's.
-        said = {worker: load(text) for worker, text in told.items()}
-        known = [decode(e["layout"].encode()) for e in said.values() if e["layout"] is not None]
-        layout = max(known, key=lambda each: each.epoch) if known else None
-        self._admitted = compatible(self.name, said, layout)
-        self.kinds = frozenset(said[worker]["kind"] for worker in self._admitted)
-        self.costs = _common([said[worker]["costs"] for worker in self._admitted])
-        leavers = {leaver for worker in self._admitted for leaver in said[worker]["leavers"]}
+        # Replies are in view order, oldest first. The oldest worker defines the run's arithmetic.
+        messages = {worker: load(text) for worker, text in replies.items()}
+        layouts = [
+            decode(e["layout"].encode()) for e in messages.values() if e["layout"] is not None
+        ]
+        layout = max(layouts, key=lambda each: each.epoch) if layouts else None
+        self._admitted = compatible_members(self.name, messages, layout)
+        self.kinds = frozenset(messages[worker]["kind"] for worker in self._admitted)
+        self.costs = _common_costs([messages[worker]["costs"] for worker in self._admitted])
+        leavers = {leaver for worker in self._admitted for leaver in messages[worker]["leavers"]}
         self._leavers = frozenset(leavers.intersection(self._admitted))
         if layout is None:
-            yield from self._begin(self._admitted)
+            yield from self._start_run(self._admitted)
             return
-        reports = [load_report(said[w]["report"]) for w in layout.workers if w in said]
-        self.worker.rounds = max(said[report.worker]["rounds"] for report in reports)
+        reports = [load_report(messages[w]["report"]) for w in layout.workers if w in messages]
+        self.worker.rounds = max(messages[report.worker]["rounds"] for report in reports)
         self.layout = layout
-        answer = recovery(layout, reports, self._spec)
-        self.recoveries.append(answer)
-        self._catch_up(answer)
-        self._require_memory(answer.layout, reports)
-        brought = yield from self._critical(answer.moves)
-        yield from self._change(answer.layout, brought, {move.shard for move in answer.moves})
-        self._todo = answer.redo
-        self._settled_from = answer.step + 1
-        yield from self._fill_after(answer.layout, reports)
-        self._changed = False
+        plan = recovery(layout, reports, self._spec)
+        self.recoveries.append(plan)
+        self._catch_up(plan)
+        self._require_memory(plan.layout, reports)
+        received = yield from self._move_critical_state(plan.moves)
+        yield from self._change_layout(plan.layout, received, {move.shard for move in plan.moves})
+        self._todo = plan.redo
+        self._first_migration_step = plan.step + 1
+        yield from self._send_missing_parameters(plan.layout, reports)
+        self._needs_recovery = False
 
     def _require_memory(self, layout: Layout, reports: Sequence[Report]) -> None:
-        """Raises BelowMemoryFloor on all survivors alike, before any state has moved."""
+        """Raises BelowMemoryFloor on all survivors, before any state moves, if they do not fit."""
         try:
             require_fit(layout, self._spec, self.costs, self._schedule)
         except BelowMemoryFloor:
-            there = current_holders(reports, self._spec)
+            holders_by_shard = current_holders(reports, self._spec)
             layers, vshards = range(self._spec.layers), range(self._spec.vshards)
-            owners = tuple(tuple(there[layer, v][0] for v in vshards) for layer in layers)
+            owners = tuple(
+                tuple(holders_by_shard[layer, v][0] for v in vshards) for layer in layers
+            )
             self.layout = replace(layout, owners=owners)
             raise
 
-    def _begin(self, members: Sequence[Worker]) -> Program[None]:
+    def _start_run(self, members: Sequence[Worker]) -> Program[None]:
         """Starts the run in its first layout. The gate compares the initial states."""
         layout = first_layout(
             self._spec,
@@ -332,79 +355,84 @@ class Member:
         if self.name not in members:
             raise MismatchError("this worker has no place in the first layout")
         self.worker.start(layout)
-        if self._durable is not None:
-            yield from resumed(self._durable, self.worker, members, layout, self._outer)
+        if self._checkpoints is not None:
+            yield from resume(self._checkpoints, self.worker, members, layout, self._outer)
         if len(self.kinds) > 1:
-            yield from spread(self.worker, layout)
+            yield from copy_initial_state(self.worker, layout)
         yield from self._pass_gate(layout, {}, None)
         self.layout = layout
         self._todo = fresh(self._spec, len(layout.stages))
-        yield from self._fill(routes.to_stage(layout, self._spec, step=self.worker.step))
-        self._changed = False
+        yield from self._send_parameters(routes.to_stage(layout, self._spec, step=self.worker.step))
+        self._needs_recovery = False
 
-    def _catch_up(self, answer: Recovery) -> None:
-        """Applies what was decided; a worker without a place just goes on with the others."""
-        if self.worker.step >= answer.step:
+    def _catch_up(self, plan: Recovery) -> None:
+        """Applies the committed step if it is missing here. A newcomer only adopts its number."""
+        if self.worker.step >= plan.step:
             return
-        agreed = answer.agreed
-        if agreed is None and self.worker.step == answer.step - 1:
+        agreed = plan.agreed
+        if agreed is None and self.worker.step == plan.step - 1:
             agreed = self.worker.agreed  # the others have applied it
         if self.worker.layers and agreed is not None:
             self.worker.commit(agreed)
             self.worker.apply()
         else:
-            self.worker.join(answer.step)
+            self.worker.join(plan.step)
         if agreed is not None:
-            self._owed = agreed.loss
+            self._pending_loss = agreed.loss
 
-    def _fill_after(self, layout: Layout, reports: Sequence[Report]) -> Program[None]:
+    def _send_missing_parameters(self, layout: Layout, reports: Sequence[Report]) -> Program[None]:
         """Sends parameters to the workers that lack them according to the reports."""
         versions = routes.versions_in(layout, reports, self._spec)
         step = self.worker.step
-        yield from self._fill(routes.to_stage(layout, self._spec, step=step, versions=versions))
+        yield from self._send_parameters(
+            routes.to_stage(layout, self._spec, step=step, versions=versions)
+        )
 
-    def _migration(self) -> LiveMigration:
-        """Plans the quickest layout in which every vshard has a backup. Its state moves during
-        this step."""
-        layout = self._known()
-        if self.worker.step < self._settled_from:
+    def _plan_migration(self) -> LiveMigration:
+        """Plans this step's migration to the fastest layout in which every vshard has a backup."""
+        layout = self._current_layout()
+        if self.worker.step < self._first_migration_step:
             return LiveMigration(self.worker)
         leaving = self._leavers if self._leavers < {*self._admitted} else frozenset[Worker]()
         joined = [w for w in self._admitted if w not in layout.workers and w not in leaving]
         left = leaving & {*layout.workers}
-        if self._planned == (layout, joined, left):
+        if self._last_planned == (layout, joined, left):
             return LiveMigration(self.worker)
-        after = improved(
+        next_layout = improve(
             layout, self._spec, self.costs, joined=joined, left=left, schedule=self._schedule
         )
-        if replace(after, epoch=layout.epoch) == layout:
-            self._planned = (layout, joined, left)
+        if replace(next_layout, epoch=layout.epoch) == layout:
+            self._last_planned = (layout, joined, left)
             return LiveMigration(self.worker)
-        there = holders(layout, set(layout.workers), self._spec)
-        return LiveMigration(self.worker, after, moves(there, after, self._spec))
+        holders_by_shard = holders(layout, set(layout.workers), self._spec)
+        return LiveMigration(
+            self.worker, next_layout, moves(holders_by_shard, next_layout, self._spec)
+        )
 
-    def _critical(self, made: Sequence[Move]) -> Program[dict[VShard, Shard]]:
-        """Moves the state that new owners wait for after a loss; returns what arrived here."""
-        room, content = partial(state_room, self.worker), partial(states, self.worker)
-        arrived = yield from self._exchange("critical", routes.of_moves(made), content, room)
-        return unpacked(self.worker, arrived)
+    def _move_critical_state(self, transfers: Sequence[Move]) -> Program[dict[VShard, Shard]]:
+        """Moves the state that new owners need after a loss. Returns the vshards received."""
+        allocate, content = partial(allocate_states, self.worker), partial(pack_states, self.worker)
+        arrived = yield from self._exchange(
+            "critical", routes.for_moves(transfers), content, allocate
+        )
+        return unpack_states(self.worker, arrived)
 
-    def _change(
-        self, layout: Layout, brought: Mapping[VShard, Shard], moved: Container[VShard] | None
+    def _change_layout(
+        self, layout: Layout, received: Mapping[VShard, Shard], moved: Container[VShard] | None
     ) -> Program[None]:
-        yield from self._pass_gate(layout, brought, moved)
+        yield from self._pass_gate(layout, received, moved)
         if self.name in layout.workers:
-            self.worker.adopt(layout, brought)
+            self.worker.adopt(layout, received)
         self.layout = layout
 
     def _pass_gate(
-        self, layout: Layout, brought: Mapping[VShard, Shard], moved: Container[VShard] | None
+        self, layout: Layout, received: Mapping[VShard, Shard], moved: Container[VShard] | None
     ) -> Program[None]:
-        """Raises GateClosed on all members alike, and nothing has changed."""
-        own = self.worker.evidence(layout, brought, self._arithmetic, moved)
-        told = yield Gather(what="evidence", text=dump_evidence(own))
-        evidence = [load_evidence(text) for w, text in told.items() if w in self._admitted]
-        found = faults(
+        """Checks a layout without changing state. Raises GateClosed on all members or on none."""
+        own_evidence = self.worker.evidence(layout, received, self._arithmetic, moved)
+        replies = yield Gather(what="evidence", text=dump_evidence(own_evidence))
+        evidence = [load_evidence(text) for w, text in replies.items() if w in self._admitted]
+        reasons = faults(
             evidence,
             layout,
             self._spec,
@@ -412,12 +440,14 @@ class Member:
             vectors=self.worker.vectors,
             moved=moved,
         )
-        if found:
-            raise GateClosed(found)
+        if reasons:
+            raise GateClosed(reasons)
 
 
-def _common(told: Sequence[Mapping[str, Any]]) -> Costs:
+def _common_costs(reported: Sequence[Mapping[str, Any]]) -> Costs:
     """Returns the first worker's costs with the smallest memory of all."""
-    limits = [each["memory_bytes"] for each in told if each["memory_bytes"] is not None]
-    first: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in told[0].items()}
+    limits = [each["memory_bytes"] for each in reported if each["memory_bytes"] is not None]
+    first: dict[str, Any] = {
+        k: tuple(v) if isinstance(v, list) else v for k, v in reported[0].items()
+    }
     return replace(Costs(**first), memory_bytes=min(limits, default=None))

@@ -1,8 +1,8 @@
 """The outer methods between elastic islands, as functions of one vshard. No I/O.
 
-A method says when vshards are exchanged, what an island sends, and what it does with the sum. Its
-state is cut into the optimizer's vshards, with the same owners and backups, so a lost worker takes
-none of it along. `outer_round` moves the messages. docs/methods.md describes the methods.
+A method defines when vshards are exchanged, what an island sends, and how it applies the sum. Its
+state is split into the optimizer's vshards, with the same owners and backups, so it survives the
+loss of a worker. `outer_round.py` moves the messages; docs/methods.md describes the methods.
 """
 
 from __future__ import annotations
@@ -39,12 +39,15 @@ class Total(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class InterIslandMethod(ABC):
-    """The settings that all outer methods have.
+    """The base class of outer methods, with their common settings.
 
-    join: opens this worker's session of the outer job, which all workers of all islands are in.
-    island: this worker's island. islands: those that start the job together, the same everywhere;
-    any other island joins late. every: steps between two exchanges of a parameter. timeout_s: the
-    longest wait for another island, or for a transfer.
+    Attributes:
+        join: Opens this worker's session of the outer job, which spans all islands' workers.
+        island: The name of this worker's island.
+        islands: The islands that start the job together, the same on all workers. Any other island
+            joins late.
+        every: Steps between two exchanges of a parameter.
+        timeout_s: The longest wait for another island or for a transfer.
     """
 
     join: Callable[[], Session]
@@ -70,10 +73,10 @@ class InterIslandMethod(ABC):
         return repr((sorted(self.islands), self.every, *self._settings()))
 
     def _settings(self) -> tuple[object, ...]:
-        own = fields(self)[len(fields(InterIslandMethod)) :]
-        return (type(self).__name__, *(getattr(self, each.name) for each in own))
+        subclass_fields = fields(self)[len(fields(InterIslandMethod)) :]
+        return (type(self).__name__, *(getattr(self, field.name) for field in subclass_fields))
 
-    # ---- when ------------------------------------------------------------------------------------
+    # ---- schedule --------------------------------------------------------------------------------
 
     @property
     def offsets(self) -> tuple[int, ...]:
@@ -91,20 +94,21 @@ class InterIslandMethod(ABC):
         return schedule.starts(step, offset=offset, period=self.every)
 
     def ends(self, step: int, layer: int) -> bool:
+        """Returns whether a layer's exchange ends after this step."""
         return self.begins(step - self.delay, layer)
 
     def rounds_by(self, step: int) -> int:
         """Counts the rounds up to a step. A round follows each step after which an exchange begins
         or ends."""
-        firsts = {self.every + at + wait for at in self.offsets for wait in (0, self.delay)}
+        firsts = {self.every + offset + wait for offset in self.offsets for wait in (0, self.delay)}
         distinct = (first for first in firsts if first - self.every not in firsts)
         return sum(len(range(first, step + 1, self.every)) for first in distinct)
 
     def due(self, step: int, rounds: int) -> bool:
-        """Returns whether a round comes before the next step, if `rounds` were made."""
+        """Returns whether a round must run before the next step, given `rounds` completed ones."""
         return self.rounds_by(step) > rounds
 
-    # ---- with whom -------------------------------------------------------------------------------
+    # ---- topology --------------------------------------------------------------------------------
 
     @property
     def is_identical(self) -> bool:
@@ -113,28 +117,33 @@ class InterIslandMethod(ABC):
 
     @property
     def gathers(self) -> bool:
-        """Whether every island gets all messages. Otherwise one island adds them and returns the
-        sum, which takes fewer bytes but a second hop that cannot run beside the steps."""
+        """Whether every island receives all messages. Otherwise one island adds them and returns
+        the sum, which takes fewer bytes but needs a second hop that cannot overlap training."""
         return self.delay > 0
 
     def groups(self, islands: int, round_: int) -> tuple[tuple[int, ...], ...]:
         """Returns the groups of islands that exchange with one another."""
         return (tuple(range(islands)),)
 
-    # ---- what ------------------------------------------------------------------------------------
+    # ---- messages and updates --------------------------------------------------------------------
 
     @property
     @abstractmethod
     def vectors(self) -> tuple[str, ...]:
-        """The names of its state. "shared" starts as the parameters, the others as 0."""
+        """The names of the state vectors. "shared" starts as the parameters, the others as 0."""
 
     @abstractmethod
     def message(self, state: State) -> Tensor:
-        """Returns what this island contributes, in fp32. It does not change the state."""
+        """Returns this island's contribution in fp32, without changing the state."""
 
     @abstractmethod
     def update(self, state: State, total: Total | None, islands: int) -> None:
-        """Makes the outer step. total: None if an exchange only begins. islands: how many go on."""
+        """Applies the outer step in place.
+
+        Args:
+            total: The sum of the messages, or None if an exchange begins but none ends.
+            islands: The number of islands that continue after this round.
+        """
 
     def message_size(self, parameters: int) -> int:
         return parameters
@@ -156,8 +165,8 @@ class InterIslandMethod(ABC):
         _core.decode(self._codec, encoded, count, out)
         return out
 
-    def _keep_error(self, state: State) -> None:
-        """Sets the residual to what the encoding has lost of this island's message."""
+    def _update_residual(self, state: State) -> None:
+        """Sets the residual to the encoding error of this island's message."""
         message = self.message(state)
         state["residual"].copy_(message - self.decode(self.encode(message), len(message)))
 
@@ -166,8 +175,10 @@ class InterIslandMethod(ABC):
 class InterIslandDiLoCo(InterIslandMethod):
     """DiLoCo (arXiv 2311.08105): a Nesterov step along the mean of shared - p.
 
-    codec: how messages travel; None: as fp32. error_feedback: the codec's error joins the next
-    message. overlap: "delayed" or "eager" (arXiv 2502.12996) exchange during the next round.
+    Attributes:
+        codec: The encoding of messages; None sends fp32.
+        error_feedback: Adds the codec's error to the next message.
+        overlap: "delayed" or "eager" (arXiv 2502.12996) runs the exchange during the next round.
     """
 
     lr: float = 0.7
@@ -203,8 +214,12 @@ class InterIslandDiLoCo(InterIslandMethod):
 
     @property
     def vectors(self) -> tuple[str, ...]:
-        more = {"residual": self.error_feedback, "sent": self.delay, "early": not self.is_identical}
-        return ("shared", "momentum", *(name for name, needed in more.items() if needed))
+        optional = {
+            "residual": self.error_feedback,
+            "sent": self.delay,
+            "early": not self.is_identical,
+        }
+        return ("shared", "momentum", *(name for name, needed in optional.items() if needed))
 
     def message(self, state: State) -> Tensor:
         delta = state["sent"] if self.delay else _delta(state)
@@ -212,10 +227,10 @@ class InterIslandDiLoCo(InterIslandMethod):
 
     def update(self, state: State, total: Total | None, islands: int) -> None:
         if self.error_feedback and total is not None:
-            self._keep_error(state)
+            self._update_residual(state)
         if self.delay:
             state["sent"].copy_(_delta(state))
-        if self.overlap == "eager":  # the own share counts now, and is taken out of the next mean
+        if self.overlap == "eager":  # apply our share now, and subtract it from the next mean
             early = state["sent"] / islands
             mean = 0.0 if total is None else total.sum / total.islands
             total = Total(mean + (early - state["early"]), 1)
@@ -229,8 +244,10 @@ class InterIslandDiLoCo(InterIslandMethod):
 class InterIslandStreamingDiLoCo(InterIslandMethod):
     """Streaming DiLoCo (arXiv 2501.18512): layer l is in fragment l mod `fragments`.
 
-    delay_steps: tau, the steps during which a fragment travels. mixing: alpha, the share of the own
-    parameters that stays; None: 0.5, or 0 without a delay.
+    Attributes:
+        delay_steps: The paper's tau, the steps during which a fragment is in flight.
+        mixing: The paper's alpha, the weight of the local parameters. Defaults to 0.5, or to 0
+            without a delay.
     """
 
     fragments: int = 4
@@ -280,7 +297,7 @@ class InterIslandStreamingDiLoCo(InterIslandMethod):
 
 @dataclass(frozen=True, kw_only=True)
 class InterIslandLocalSGD(InterIslandMethod):
-    """Local SGD: all islands go on from the mean of their parameters."""
+    """Local SGD: all islands continue from the mean of their parameters."""
 
     codec: str | None = None
 
@@ -335,22 +352,24 @@ class InterIslandSparseLoCo(InterIslandMethod):
 
     def update(self, state: State, total: Total | None, islands: int) -> None:
         assert total is not None
-        self._keep_error(state)
+        self._update_residual(state)
         new = sparse.sparseloco_step(
             state["shared"], total.sum, alpha=self.lr, members=total.islands
         )
         state["p"].copy_(state["shared"].copy_(new))
 
     def encoded_bytes(self, count: int) -> int:
-        return self._form(count).payload_bytes
+        return self._sparse_layout(count).payload_bytes
 
     def encode(self, numbers: Tensor) -> Tensor:
-        return torch.from_numpy(sparse.encode(numbers, self._form(len(numbers))))
+        return torch.from_numpy(sparse.encode(numbers, self._sparse_layout(len(numbers))))
 
     def decode(self, encoded: Tensor, count: int) -> Tensor:
-        return sparse.decoded_sum([sparse.decode(encoded.numpy(), self._form(count))], count)
+        return sparse.decoded_sum(
+            [sparse.decode(encoded.numpy(), self._sparse_layout(count))], count
+        )
 
-    def _form(self, count: int) -> sparse.SparseLayout:
+    def _sparse_layout(self, count: int) -> sparse.SparseLayout:
         return sparse.SparseLayout([(count,)], k=self.k)
 
 
@@ -358,7 +377,7 @@ class InterIslandSparseLoCo(InterIslandMethod):
 class InterIslandNoLoCo(InterIslandMethod):
     """NoLoCo (arXiv 2506.10911): random pairs of islands pull towards one another.
 
-    alpha, beta and gamma are the paper's. seed: draws the pairs.
+    alpha, beta and gamma are as in the paper. `seed` determines the pairs.
     """
 
     alpha: float = 0.5
@@ -403,8 +422,10 @@ def _delta(state: State) -> Tensor:
 
 def _nesterov(state: State, total: Total, lr: float, mu: float) -> None:
     theta, momentum = state["shared"], state["momentum"]
-    along, count = total.sum, len(total.sum)
-    _core.nesterov_step(theta, momentum, theta, momentum, along, count, 1 / total.islands, lr, mu)
+    gradient, count = total.sum, len(total.sum)
+    _core.nesterov_step(
+        theta, momentum, theta, momentum, gradient, count, 1 / total.islands, lr, mu
+    )
 
 
 def _check_step(lr: float, momentum: float) -> None:

@@ -15,7 +15,13 @@ if TYPE_CHECKING:
 
 
 class Passes:
-    """The passes through one stage. Returned tensors are not copies; callers only read them."""
+    """The passes through one stage. Returned tensors are not copies and must not be modified.
+
+    Args:
+        layers: The stage's layers, in order.
+        sums: Accumulates the parameter gradients, by layer index.
+        border: Returns a tensor with the shape and dtype of a layer's input.
+    """
 
     def __init__(
         self,
@@ -26,15 +32,13 @@ class Passes:
         step: int,
         border: Callable[[int], Tensor],
     ) -> None:
-        """layers: of the stage, in order. sums: by layer, where parameters' gradients go. border: a
-        tensor like a layer's input."""
         self._task, self._layers, self._sums = task, layers, sums
         self._step, self._border = step, border
         self._first, self._last = layers[0].index, layers[-1].index + 1
         self.is_first = self._first == 0
         self.is_last = self._last == len(task.layers)
         self.losses: dict[int, Tensor] = {}
-        """They stay on the device until REDUCE, so that no pass waits for it."""
+        """Losses stay on the device until REDUCE, so that no pass has to synchronize with it."""
         self.outputs: dict[int, Tensor] = {}
         self.gradients: dict[int, Tensor] = {}
         self._tapes: dict[int, list[Tape]] = {}
@@ -54,6 +58,7 @@ class Passes:
         return self._border(self._last)
 
     def computed(self) -> Computed:
+        """Summarizes the results so far, for a recovery."""
         return Computed(
             first=self._first,
             last=self._last,
@@ -64,7 +69,7 @@ class Passes:
         )
 
     def forward(self, micro_batch: int, x: Tensor | None) -> Tensor | None:
-        """Returns the stage's output, for the next stage. x: its input; None for the first stage.
+        """Runs a forward pass on `x` (None in the first stage) and returns the stage's output.
 
         The last stage returns None, and keeps the loss and its gradient for `backward`.
         """
@@ -94,27 +99,29 @@ class Passes:
         return self.outputs[micro_batch]
 
     def backward(self, micro_batch: int, gradient: Tensor | None, *, leaf: bool) -> Tensor | None:
-        """Returns the gradient of the stage's input; None in the first stage.
+        """Runs a backward pass. Returns the input's gradient, or None in the first stage.
 
-        gradient: that of the stage's output; None in the last stage. leaf: whether the parameters'
-        gradients enter the tree. They do not when the pass is repeated only for the stage before.
+        Args:
+            gradient: The gradient of the stage's output; None in the last stage.
+            leaf: Whether the parameter gradients enter the tree. They do not if the pass is
+                repeated only because the previous stage needs its result.
         """
         if micro_batch not in self._tapes:
             raise MisuseError(
                 f"micro-batch {micro_batch} has no forward pass from layer {self._first}"
             )
-        above = self._loss_gradients.pop(micro_batch) if self.is_last else gradient
-        if above is None:
+        grad_output = self._loss_gradients.pop(micro_batch) if self.is_last else gradient
+        if grad_output is None:
             raise MisuseError(f"micro-batch {micro_batch} has no gradient for layer {self._last}")
         tapes = self._tapes.pop(micro_batch)
-        below: Tensor | None = above
+        grad_input: Tensor | None = grad_output
         for layer, tape in zip(reversed(self._layers), reversed(tapes), strict=True):
-            if below is None:
+            if grad_input is None:
                 raise MisuseError(f"layer {layer.index} is above one whose input has no gradient")
-            below, own = layer.backward(tape, below)
+            grad_input, grad_parameters = layer.backward(tape, grad_input)
             if leaf:
-                self._sums[layer.index].put((0, micro_batch), own)
-        if self.is_first or below is None:
+                self._sums[layer.index].put((0, micro_batch), grad_parameters)
+        if self.is_first or grad_input is None:
             return None
-        self.gradients[micro_batch] = below
-        return below
+        self.gradients[micro_batch] = grad_input
+        return grad_input

@@ -1,8 +1,8 @@
-"""Cuts the layers into stages so that the slowest stage is quickest and fits in memory. Pure.
+"""Splits the layers into stages that fit in memory, minimizing the slowest stage's time. Pure.
 
-A stage of D workers makes ceil(G / D) micro-batches one after the other, so it takes ceil(G / D)
-times the sum of its layers' costs. `transition` refines these cuts with `forecast`, which also
-counts waiting, ties and activations.
+In a stage of D workers, each computes up to ceil(G / D) of the G micro-batches, so the stage takes
+ceil(G / D) times the sum of its layers' costs. `transition.py` refines these cuts with
+`forecast.py`, which also accounts for stalls, tied parameters and activations.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from atoll.errors import MisuseError
 
-MOST_WORKERS = 1024
-"""An island is not larger than this."""
+MAX_WORKERS = 1024
+"""The largest island that `memory_floor` considers."""
 
 Cuts = tuple[int, ...]
 """Stage p holds the layers [cuts[p], cuts[p + 1])."""
@@ -22,13 +22,18 @@ Cuts = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Costs:
-    """Holds the layers' costs; each tuple has one number for each layer (`profile.measure`).
+    """The layers' costs, as `profile.measure` reports them. Tuples have one entry per layer.
 
-    seconds: both passes of one micro-batch. replicated_bytes: what every worker of the stage holds,
-    such as weights. sharded_bytes: optimizer state, half with owners and half with backups.
-    memory_bytes: the limit of one worker; None: there is none. gradient_bytes: one gradient vector.
-    activation_bytes, output_bytes: what one forward pass keeps, and returns. scratch_bytes: what
-    every worker needs besides. update_s, transfer_s: the time for one parameter.
+    Attributes:
+        seconds: The forward and backward pass of one micro-batch.
+        replicated_bytes: Memory on every worker of the stage, such as weights.
+        sharded_bytes: Optimizer state, half on owners and half on backups.
+        memory_bytes: One worker's memory limit, if any.
+        gradient_bytes: One gradient vector.
+        activation_bytes: The activations that one forward pass saves.
+        output_bytes: The output of one forward pass.
+        scratch_bytes: Additional working memory on every worker.
+        update_s, transfer_s: The time to update, and to transfer, one parameter.
     """
 
     seconds: tuple[float, ...]
@@ -53,8 +58,8 @@ class BelowMemoryFloor(MisuseError):
     """No layout of these workers fits in their memory."""
 
 
-class _Sums:
-    """Sums over stretches of layers, each in constant time."""
+class _PrefixSums:
+    """Answers sums over ranges of layers in constant time."""
 
     def __init__(self, costs: Costs, chunks: int = 1) -> None:
         self._rows = []
@@ -82,8 +87,8 @@ def step_seconds(
     workers: Sequence[int],
     micro_batches: int,
 ) -> float:
-    """Returns how long the slowest stage takes. workers: one number for each stage."""
-    sums = _Sums(costs)
+    """Returns the time of the slowest stage, given the number of `workers` in each stage."""
+    sums = _PrefixSums(costs)
     return max(
         -(-micro_batches // workers[p]) * sums.seconds(cuts[p], cuts[p + 1])
         for p in range(len(workers))
@@ -98,10 +103,11 @@ def split(
     chunks: int = 1,
     before: Cuts | None = None,
 ) -> Cuts:
-    """Returns the quickest cuts; among equals, those that move the fewest layers from `before`.
+    """Returns the fastest cuts; among equals, those that move the fewest layers from `before`.
 
-    chunks: stages of each group of workers; each gets its share of the memory. It takes O(P L^2).
-    Raises MisuseError if there are more stages than layers, and BelowMemoryFloor.
+    Each group of workers has `chunks` stages, which share its memory equally. Takes O(P L^2) for P
+    stages and L layers. Raises MisuseError if there are more stages than layers, and
+    BelowMemoryFloor if no split fits.
     """
     layers, stages, groups = len(costs.seconds), len(workers) * chunks, list(workers)
     if stages > layers or min(workers) < 1:
@@ -110,7 +116,7 @@ def split(
             "every stage needs a layer and a worker"
         )
     workers = groups * chunks
-    sums = _Sums(costs, chunks)
+    sums = _PrefixSums(costs, chunks)
 
     def seconds(p: int, first: int, last: int) -> float:
         if not sums.fits(first, last, workers[p]):
@@ -121,14 +127,14 @@ def split(
     best, cuts = _search(layers, stages, seconds, max)
     if cuts is None or best == math.inf:
         enough = memory_floor(costs, len(groups), chunks)
-        way = (
+        advice = (
             f"{enough} workers would do"
             if enough is not None and enough > sum(groups)
             else "more workers would not help; take more stages, or shrink the model"
         )
         raise BelowMemoryFloor(
             f"{sum(groups)} workers are too few: no split of {layers} layers over stages of "
-            f"{groups} fits in {costs.memory_bytes} bytes a worker; {way}"
+            f"{groups} fits in {costs.memory_bytes} bytes a worker; {advice}"
         )
     if before is None or len(before) != stages + 1:
         return cuts
@@ -138,43 +144,48 @@ def split(
             return math.inf
         return (last - first) - max(0, min(last, before[p + 1]) - max(first, before[p]))
 
-    _, near = _search(layers, stages, moved, lambda a, b: a + b)
-    return near or cuts
+    _, nearest = _search(layers, stages, moved, lambda a, b: a + b)
+    return nearest or cuts
 
 
 def _search(
     layers: int,
     stages: int,
     cost: Callable[[int, int, int], float],
-    join: Callable[[float, float], float],
+    combine: Callable[[float, float], float],
 ) -> tuple[float, Cuts | None]:
-    """Returns the cuts with the least joined cost of the stages; of equals, the
-    lexicographically first."""
+    """Finds the cuts of least total cost by dynamic programming; returns the cost and the cuts.
+
+    `cost(p, first, last)` prices one stage, and `combine` combines two costs. Ties go to the
+    lexicographically first cuts.
+    """
     best: list[tuple[float, Cuts] | None] = [None] * (layers + 1)
     best[0] = (0.0, (0,))
     for p in range(stages):
-        after: list[tuple[float, Cuts] | None] = [None] * (layers + 1)
+        extended: list[tuple[float, Cuts] | None] = [None] * (layers + 1)
         for last in range(p + 1, layers - (stages - p - 1) + 1):
             for first in range(p, last):
                 so_far = best[first]
                 if so_far is None:
                     continue
-                total = join(so_far[0], cost(p, first, last))
+                total = combine(so_far[0], cost(p, first, last))
                 if total == math.inf:
                     continue
                 candidate = (total, (*so_far[1], last))
-                known = after[last]
+                known = extended[last]
                 if known is None or candidate < known:
-                    after[last] = candidate
-        best = after
-    found = best[layers]
-    return found if found is not None else (math.inf, None)
+                    extended[last] = candidate
+        best = extended
+    result = best[layers]
+    return result if result is not None else (math.inf, None)
 
 
 def memory_floor(costs: Costs, stages: int, chunks: int = 1) -> int | None:
-    """Returns the fewest workers, spread evenly over the stages, whose memory suffices; None if
-    no number up to MOST_WORKERS does. chunks: as in `split`."""
-    sums = _Sums(costs, chunks)
+    """Returns the fewest workers, spread evenly over the stages, whose memory suffices.
+
+    Returns None if even `MAX_WORKERS` are too few. `chunks` is as in `split`.
+    """
+    sums = _PrefixSums(costs, chunks)
 
     def suffices(workers: int) -> bool:
         counts = spread(workers, stages) * chunks
@@ -184,11 +195,11 @@ def memory_floor(costs: Costs, stages: int, chunks: int = 1) -> int | None:
 
         return _search(len(costs.seconds), stages * chunks, cost, max)[1] is not None
 
-    return next((n for n in range(stages, MOST_WORKERS + 1) if suffices(n)), None)
+    return next((n for n in range(stages, MAX_WORKERS + 1) if suffices(n)), None)
 
 
 def spread(workers: int, stages: int) -> tuple[int, ...]:
-    """Workers of each stage, as even as goes, the first stages with one more."""
+    """Divides the workers evenly among the stages; the first stages get the remainder."""
     if stages < 1 or workers < stages:
         raise MisuseError(f"{workers} workers are too few for {stages} stages")
     return tuple(workers // stages + (p < workers % stages) for p in range(stages))

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 REPEATS = 3
-"""The shortest of this many runs counts; the first one loads kernels."""
+"""Each measurement is the fastest of this many runs, since the first one loads kernels."""
 
 _STATE_BYTES = 2 * (12 + 4)
 """Owner and backup each hold p, m, v and the prepared gradient of a parameter, in fp32."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Measured:
+class _LayerCost:
     seconds: float
     activation_bytes: int
     weight_bytes: int
@@ -36,20 +36,20 @@ class _Measured:
 def measure(task: Task, memory_bytes: int | None = None) -> tuple[Costs, list[Tensor]]:
     """Runs one micro-batch through the layers, with one layer on the device at a time.
 
-    Returns the costs, and the tensors of `Task.borders`. Layers of the same structure and input
-    shape are measured once. memory_bytes: what one worker may use.
+    Returns the costs, with `memory_bytes` as one worker's limit, and the result of `Task.borders`.
+    Layers with the same structure and input shape are measured once.
     """
     x, targets = task.micro_batch(0, 0)
     borders = [torch.empty_like(x, device="meta")]
-    known: dict[object, _Measured] = {}
+    measured: dict[object, _LayerCost] = {}
     rows = []
     for index, module in enumerate(task.layers):
         is_last = index == len(task.layers) - 1
         key = (_structure(module), x.shape, x.dtype, is_last)
-        if key not in known:
-            known[key] = _layer(task, task.layer(index), x, targets if is_last else None)
-        rows.append(known[key])
-        x = known[key].output
+        if key not in measured:
+            measured[key] = _measure_layer(task, task.layer(index), x, targets if is_last else None)
+        rows.append(measured[key])
+        x = measured[key].output
         borders.append(torch.empty_like(x, device="meta"))
     packings = flat.packings(task.layers)
     sizes = [flat.size_of(each.own) for each in packings]
@@ -66,7 +66,7 @@ def measure(task: Task, memory_bytes: int | None = None) -> tuple[Costs, list[Te
         gradient_bytes=tuple(gradients),
         activation_bytes=tuple(row.activation_bytes for row in rows),
         output_bytes=tuple(row.output.nbytes for row in rows),
-        # A backward pass has its gradients twice: as autograd returns them, and flat.
+        # A backward pass holds its gradients twice: as autograd returns them, and flattened.
         scratch_bytes=2 * max(gradients)
         + max(row.activation_bytes for row in rows)
         + (0 if on_host else device_transfer.CHUNKS * device_transfer.CHUNK_BYTES),
@@ -78,7 +78,7 @@ def measure(task: Task, memory_bytes: int | None = None) -> tuple[Costs, list[Te
 
 
 def _structure(module: torch.nn.Module) -> object:
-    """Returns what equal layers share: classes, plain settings, and the shapes of their tensors."""
+    """Returns a key that equal layers share: classes, plain settings and tensor shapes."""
     settings = [
         (type(part), name, value)
         for part in module.modules()
@@ -92,14 +92,14 @@ def _structure(module: torch.nn.Module) -> object:
     return repr((settings, tensors)) if tensors else id(module)
 
 
-def _layer(task: Task, layer: Layer, x: Tensor, targets: Tensor | None) -> _Measured:
-    """Measures both passes; with `targets` the loss, too."""
+def _measure_layer(task: Task, layer: Layer, x: Tensor, targets: Tensor | None) -> _LayerCost:
+    """Measures the forward and backward pass, including the loss if `targets` is given."""
 
     def passes() -> Tensor:
         tape = layer.forward(task.seed, 0, 0, x)
         output = tape.y.detach().contiguous()
-        above = output if targets is None else loss_and_gradient(task, output, targets)[1]
-        layer.free(layer.backward(tape, above)[1])
+        grad_output = output if targets is None else loss_and_gradient(task, output, targets)[1]
+        layer.free(layer.backward(tape, grad_output)[1])
         return output
 
     held = (*layer.module.parameters(), *layer.module.buffers())
@@ -114,8 +114,8 @@ def _layer(task: Task, layer: Layer, x: Tensor, targets: Tensor | None) -> _Meas
 
     with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
         output = passes()
-    return _Measured(
-        seconds=_shortest(passes, task.device),
+    return _LayerCost(
+        seconds=_best_time_s(passes, task.device),
         activation_bytes=sum(saved.values()) + output.nbytes,
         weight_bytes=sum(weights.values()),
         output=output,
@@ -125,16 +125,16 @@ def _layer(task: Task, layer: Layer, x: Tensor, targets: Tensor | None) -> _Meas
 def _per_parameter(task: Task, count: int) -> tuple[float, float]:
     """Returns the seconds that one parameter's update and copy take in a vshard of `count`."""
     p, m, v, g = (torch.ones(count, dtype=torch.float32, device=task.device) for _ in range(4))
-    update_s = _shortest(lambda: adamw.apply(task.optimizer, p, m, v, g, step=1), task.device)
-    return update_s / count, _shortest(lambda: p.copy_(g), task.device) / count
+    update_s = _best_time_s(lambda: adamw.apply(task.optimizer, p, m, v, g, step=1), task.device)
+    return update_s / count, _best_time_s(lambda: p.copy_(g), task.device) / count
 
 
-def _shortest(work: Callable[[], object], device: torch.device) -> float:
-    found = math.inf
+def _best_time_s(work: Callable[[], object], device: torch.device) -> float:
+    best_s = math.inf
     for _ in range(REPEATS):
         synchronize(device)
-        began_s = time.perf_counter()
+        start_s = time.perf_counter()
         work()
         synchronize(device)
-        found = min(found, time.perf_counter() - began_s)
-    return found
+        best_s = min(best_s, time.perf_counter() - start_s)
+    return best_s

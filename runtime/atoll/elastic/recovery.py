@@ -1,8 +1,8 @@
-"""Derives a plan of recovery from the survivors' reports after a loss. Pure.
+"""Derives a recovery plan from the survivors' reports after a loss. Pure.
 
-A step is redone or rolled forward, never taken back: it goes on to COMMIT if some survivor has seen
-COMMIT, or if each vshard's gradient has been prepared with all survivors that hold the vshard;
-otherwise survivors finish computing it. Either way the result has the same bits.
+A step is never rolled back. It rolls forward if a survivor has seen COMMIT, or if every surviving
+holder of each vshard has its prepared gradient. Otherwise the survivors recompute the lost passes.
+The result has the same bits either way.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from atoll.elastic.identity import RunSpec, VShard, Worker
 from atoll.elastic.layout import Layout
 from atoll.elastic.placement import Move, moves
-from atoll.elastic.transition import repaired
+from atoll.elastic.transition import repair
 from atoll.elastic.tree import Node, leaves
 from atoll.errors import StateUnavailable
 
@@ -30,8 +30,11 @@ class Agreed:
 class Computed:
     """One worker's results of a step in its stage of the layers [first, last).
 
-    nodes: the sums of the gradient tree that it holds. outputs, gradients: the micro-batches whose
-    stage output or input gradient it keeps. tapes: those whose forward pass it keeps.
+    Attributes:
+        nodes: The sums of the gradient tree that it holds.
+        outputs: The micro-batches whose stage output it keeps.
+        gradients: The micro-batches whose input gradient it keeps.
+        tapes: The micro-batches whose forward pass it keeps.
     """
 
     first: int
@@ -44,31 +47,32 @@ class Computed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """Lists the state that one worker holds. `step` is the one it works on: the number of steps it
-    has applied."""
+    """The state that one worker holds. `step` is the number of steps that it has applied."""
 
     worker: Worker
     step: int
     committed: bool
-    """It has seen COMMIT of `step`."""
+    """Whether it has seen COMMIT of `step`."""
     agreed: Agreed | None
     computed: tuple[Computed, ...]
     """Its results in each of its stages."""
     owned: Mapping[VShard, int]
-    """Vshards and their versions: the number of updates that they have seen."""
+    """The version of each owned vshard: the number of updates applied to it."""
     backups: Mapping[VShard, int]
     prepared: Mapping[VShard, str]
-    """Vshards whose clipped gradient of `step` it has, as owner or as backup, with its digest."""
+    """The digest of each clipped gradient of `step` that it holds as owner or backup."""
     parameters: Mapping[VShard, int]
     """The version of each vshard that its layers compute with."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Redo:
-    """Lists what one stage has still to compute of a step, after a loss.
+    """The micro-batches that one stage still has to compute in a step.
 
-    forward, backward: passes to make. leaf: those backward passes whose gradient enters the tree;
-    the others only remake a gradient that the stage below needs.
+    Attributes:
+        forward, backward: The passes to run.
+        leaf: The backward passes whose gradient enters the tree. The others only recompute a
+            gradient that the previous stage needs.
     """
 
     forward: frozenset[int]
@@ -86,8 +90,8 @@ def held(computed: Iterable[Computed], spec: RunSpec) -> frozenset[int]:
     """Returns the micro-batches whose gradients the workers of one stage hold."""
     return frozenset(
         micro_batch
-        for own in computed
-        for node in own.nodes
+        for results in computed
+        for node in results.nodes
         for micro_batch in leaves(node, spec.micro_batches)
     )
 
@@ -95,8 +99,8 @@ def held(computed: Iterable[Computed], spec: RunSpec) -> frozenset[int]:
 def redo(reports: Sequence[Report], layout: Layout, spec: RunSpec) -> tuple[Redo, ...]:
     """Returns, for each stage of the survivors' `layout`, the least work that finishes the step.
 
-    Tensors that cross a stage's border are kept until COMMIT. So neighbours send them again, and
-    only results that died with a worker are computed again.
+    Tensors that cross a stage boundary are kept until COMMIT, so neighbours can resend them. Only
+    results that were lost with a worker are recomputed.
     """
     by_worker = {report.worker: report for report in reports}
     stages = [
@@ -113,10 +117,10 @@ def redo(reports: Sequence[Report], layout: Layout, spec: RunSpec) -> tuple[Redo
     backward: list[frozenset[int]] = []
     for index, own in enumerate(stages):
         kept = _union(each.gradients for each in own.values())
-        wanted = (backward[-1] - kept) if backward else frozenset()
-        backward.append(leaf[index] | wanted)
+        needed_upstream = (backward[-1] - kept) if backward else frozenset()
+        backward.append(leaf[index] | needed_upstream)
     forward: list[frozenset[int]] = [frozenset()] * len(stages)
-    above: frozenset[int] = frozenset()
+    needed_downstream: frozenset[int] = frozenset()
     for index in reversed(range(len(stages))):
         stage = layout.stages[index]
         tapes = {worker: each.tapes for worker, each in stages[index].items()}
@@ -126,8 +130,8 @@ def redo(reports: Sequence[Report], layout: Layout, spec: RunSpec) -> tuple[Redo
             if micro_batch in tapes.get(stage.worker_of(micro_batch), frozenset())
         )
         kept = _union(each.outputs for each in stages[index].values())
-        forward[index] = (backward[index] - taped) | (above - kept)
-        above = forward[index]
+        forward[index] = (backward[index] - taped) | (needed_downstream - kept)
+        needed_downstream = forward[index]
     return tuple(
         Redo(forward=f, backward=b, leaf=own)
         for f, b, own in zip(forward, backward, leaf, strict=True)
@@ -150,13 +154,13 @@ def rolls_forward(reports: Sequence[Report], spec: RunSpec) -> bool:
     for report in reports:
         for shard in {*report.owned, *report.backups}:
             digests.setdefault(shard, set()).add(report.prepared.get(shard))
-    # Different digests mean that a gradient was damaged on its way.
-    found = (digests.get(shard, {None}) for shard in spec.shards())
-    return all(len(own) == 1 and None not in own for own in found)
+    # Different digests mean that a gradient was corrupted in transit.
+    by_shard = (digests.get(shard, {None}) for shard in spec.shards())
+    return all(len(distinct) == 1 and None not in distinct for distinct in by_shard)
 
 
 def next_step(reports: Sequence[Report], spec: RunSpec) -> int:
-    """Returns the step that survivors work on when what was decided has been applied."""
+    """Returns the step that the survivors work on after any roll forward."""
     steps = {report.step for report in reports}
     return max(steps) + (len(steps) == 1 and rolls_forward(reports, spec))
 
@@ -164,21 +168,20 @@ def next_step(reports: Sequence[Report], spec: RunSpec) -> int:
 def current_holders(reports: Sequence[Report], spec: RunSpec) -> dict[VShard, list[Worker]]:
     """Returns the workers that have each vshard's next state, or the gradient that leads to it."""
     step = next_step(reports, spec)
-    found: dict[VShard, list[Worker]] = {shard: [] for shard in spec.shards()}
+    holders: dict[VShard, list[Worker]] = {shard: [] for shard in spec.shards()}
     for report in reports:
         for shard, version in (*report.owned.items(), *report.backups.items()):
             if version == step or (version == step - 1 and shard in report.prepared):
-                found[shard].append(report.worker)
-    return found
+                holders[shard].append(report.worker)
+    return holders
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovery:
-    """Survivors follow this plan, in this order: roll forward, move, adopt the layout, go on
-    computing."""
+    """The survivors' plan: roll forward, move state, adopt the layout, and resume computing."""
 
     agreed: Agreed | None
-    """The step that lagging workers have to apply; None if there is none."""
+    """The clip factor and loss of the step that lagging workers must apply, if any."""
     step: int
     """The step that all work on afterwards."""
     layout: Layout
@@ -188,29 +191,31 @@ class Recovery:
 
 
 def recovery(layout: Layout, reports: Sequence[Report], spec: RunSpec) -> Recovery:
-    """Returns the answer to a loss. All workers compute the same one from the same reports.
+    """Returns the recovery plan. All workers compute the same one from the same reports.
 
     Raises StateUnavailable if a vshard has lost both its owner and its backup.
     """
-    there = current_holders(reports, spec)
-    gone = [shard for shard, workers in there.items() if not workers]
-    if gone:
+    holders = current_holders(reports, spec)
+    lost = [shard for shard, workers in holders.items() if not workers]
+    if lost:
         raise StateUnavailable(
-            f"{len(gone)} vshards, the first {gone[0]}, were lost with their owners and backups: "
+            f"{len(lost)} vshards, the first {lost[0]}, were lost with their owners and backups: "
             "the run can only go on from a checkpoint"
         )
     step = next_step(reports, spec)
-    after = repaired(layout, {report.worker for report in reports}, spec)
-    then = [report if report.step == step else _begun(report, step) for report in reports]
+    next_layout = repair(layout, {report.worker for report in reports}, spec)
+    caught_up = [
+        report if report.step == step else _at_start_of(report, step) for report in reports
+    ]
     return Recovery(
         agreed=next((r.agreed for r in reports if r.agreed is not None and r.step < step), None),
         step=step,
-        layout=after,
-        moves=moves(there, after, spec),
-        redo=redo(then, after, spec),
+        layout=next_layout,
+        moves=moves(holders, next_layout, spec),
+        redo=redo(caught_up, next_layout, spec),
     )
 
 
-def _begun(report: Report, step: int) -> Report:
-    """Returns the same worker at the beginning of the next step: nothing of it is computed."""
+def _at_start_of(report: Report, step: int) -> Report:
+    """Returns a worker's report as of the start of `step`, with nothing computed yet."""
     return replace(report, step=step, computed=())

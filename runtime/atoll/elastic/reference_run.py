@@ -43,7 +43,7 @@ class ReferenceRun:
         self.step = 0
 
     def train_step(self) -> float:
-        """Makes one step; returns its loss."""
+        """Runs one step and returns its loss."""
         losses, gradients = self._tree(range(self._task.micro_batches))
         for tie in self._spec.ties:
             end = tie.at + tie.end - tie.begin
@@ -78,11 +78,13 @@ class ReferenceRun:
             [dict(layer.module.named_parameters())[extent.name] for extent in layer.extents]
             for layer in self.layers
         ]
-        found = iter(
+        grads = iter(
             torch.autograd.grad(loss, [p for own in trained for p in own], allow_unused=True)
         )
         gradients = [
-            flat.flatten(layer.extents, [next(found) for _ in layer.extents], layer.room())
+            flat.flatten(
+                layer.extents, [next(grads) for _ in layer.extents], layer.allocate_gradient()
+            )
             for layer in self.layers
         ]
         return float(loss.detach()), gradients
@@ -101,7 +103,7 @@ class ReferenceRun:
 
 
 class Boundary(torch.autograd.Function):
-    """Between layers values and gradients are contiguous, as if they had been sent."""
+    """Makes values and gradients contiguous between layers, as sending them would."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor) -> Tensor:
@@ -109,5 +111,5 @@ class Boundary(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> Tensor:
-        made: Tensor = gradients[0].contiguous()
-        return made
+        gradient_out: Tensor = gradients[0].contiguous()
+        return gradient_out

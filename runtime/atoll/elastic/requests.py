@@ -1,8 +1,8 @@
 """The requests that a member's program makes of its driver, and the messages in them. No I/O.
 
-A program is a generator: it yields a request and is sent the answer. When the view changes, the
-driver throws `Interrupted` into it instead; sends and expectations of the old view are void then. A
-gathering is a collective of the view: either all survivors get its result, or none.
+A program is a generator that yields a request and is sent the answer. When the view changes, the
+driver throws `Interrupted` into it instead, and the old view's sends and receives are cancelled. A
+gather is a collective of the view: either all survivors get its result, or none does.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Key = tuple[str | int, ...]
-"""Names one tensor on its way from one member to another; both know it, and its size."""
+"""Identifies a tensor sent between two members. Both know the key and the tensor's size."""
 
 
 class Interrupted(Exception):
-    """The view has changed. members: of the new one, oldest first."""
+    """The view has changed. `members` lists the new view, oldest first."""
 
     def __init__(self, members: tuple[Worker, ...]) -> None:
         super().__init__(f"{len(members)} members")
         self.members = members
 
 
-class OutsideChanged(Exception):
-    """The view of the outer job has changed. members: of the new one, oldest first."""
+class OuterViewChanged(Exception):
+    """The outer job's view has changed. `members` lists the new view, oldest first."""
 
     def __init__(self, members: tuple[Worker, ...]) -> None:
         super().__init__(f"{len(members)} members outside")
@@ -45,8 +45,8 @@ class OutsideChanged(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Send:
-    """Sends contiguous tensors as one message. It is answered at once; the program does not write
-    to them until the receiver has them."""
+    """Sends contiguous tensors as one message, without blocking. The program must not modify them
+    until the receiver has them."""
 
     target: Worker
     key: Key
@@ -59,8 +59,8 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Expect:
-    """Posts a receive: the `Send` with this key will fill `target`. It is answered at once."""
+class PostReceive:
+    """Posts a receive, without blocking. The `Send` with this key will fill `target`."""
 
     source: Worker
     key: Key
@@ -74,9 +74,11 @@ class Receive:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gather:
-    """Is answered with the texts of all members of the view, by name.
+    """All-gathers `text`, and is answered with every member's text, by name.
 
-    patient: other members may be a whole round away, so the usual timeout does not apply.
+    Attributes:
+        what: A label that all members must agree on.
+        patient: Use the outer method's timeout, since other members may be a whole round away.
     """
 
     what: str
@@ -85,23 +87,23 @@ class Gather:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Meet:
-    """Enters the outer job's present view, and is answered with this worker's name there.
+class EnterOuterView:
+    """Enters the outer job's current view, and is answered with this worker's name there.
 
-    Everything that was under way in that job is void. `Interrupted` is thrown as in `Outside`, but
-    only while the worker waits to join or for an abandoned gathering; otherwise its next request
-    outside comes first.
+    All transfers in flight in that job are cancelled. `Interrupted` is thrown as in `OuterRequest`,
+    but only while the worker waits to join or for an abandoned gather. Otherwise its next request
+    to the outer job starts first.
     """
 
     needs: tuple[Worker, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outside:
-    """A request that is carried out in the outer job; `OutsideChanged` instead of `Interrupted`.
+class OuterRequest:
+    """Runs a request in the outer job, where a change of view throws `OuterViewChanged`.
 
-    needs: `Interrupted` if the island's view lacks one of these; a gathering goes on by itself
-    then, and the next request outside waits for its end.
+    `Interrupted` is thrown if a worker in `needs` leaves the island's view. A gather then continues
+    in the background, and the next request to the outer job waits for it.
     """
 
     request: Request
@@ -109,22 +111,22 @@ class Outside:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Watch:
-    """Waits a moment, or until the outer view changes. `Interrupted` is thrown if the island's
-    view lacks a worker of `needs`."""
+class WatchOuterView:
+    """Waits briefly for the outer view to change. `Interrupted` is thrown if a worker in `needs`
+    has left the island's view."""
 
     needs: tuple[Worker, ...]
 
 
-Request = Send | Expect | Receive | Gather | Meet | Outside | Watch
+Request = Send | PostReceive | Receive | Gather | EnterOuterView | OuterRequest | WatchOuterView
 Result = TypeVar("Result")
 Program = Generator[Request, Any, Result]
 
 
-# ---- texts ---------------------------------------------------------------------------------------
+# ---- serialization -------------------------------------------------------------------------------
 
 
-def named(shard: VShard) -> str:
+def shard_name(shard: VShard) -> str:
     return f"{shard[0]}.{shard[1]}"
 
 
@@ -134,18 +136,19 @@ def shard_of(name: str) -> VShard:
 
 
 def dump(**fields: Any) -> bytes:
-    """Floats keep all their bits (repr), also where they are no numbers."""
+    """Encodes fields as JSON. Floats round-trip exactly, including inf and NaN."""
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
 def load(text: bytes) -> dict[str, Any]:
+    """Decodes the output of `dump`. Raises MismatchError for any other input."""
     try:
-        found = json.loads(text)
+        fields = json.loads(text)
     except ValueError as error:
         raise MismatchError(f"another worker sent an unreadable message: {error}") from error
-    if not isinstance(found, dict):
+    if not isinstance(fields, dict):
         raise MismatchError("another worker sent an unreadable message")
-    return found
+    return fields
 
 
 def dump_report(report: Report) -> dict[str, Any]:
@@ -156,13 +159,13 @@ def dump_report(report: Report) -> dict[str, Any]:
         "agreed": None if report.agreed is None else asdict(report.agreed),
         "computed": [
             [each.first, each.last]
-            + [sorted(own) for own in (each.nodes, each.outputs, each.gradients, each.tapes)]
+            + [sorted(items) for items in (each.nodes, each.outputs, each.gradients, each.tapes)]
             for each in report.computed
         ],
-        "owned": _versions(report.owned),
-        "backups": _versions(report.backups),
-        "prepared": {named(shard): found for shard, found in report.prepared.items()},
-        "parameters": _versions(report.parameters),
+        "owned": _dump_versions(report.owned),
+        "backups": _dump_versions(report.backups),
+        "prepared": {shard_name(shard): digest for shard, digest in report.prepared.items()},
+        "parameters": _dump_versions(report.parameters),
     }
 
 
@@ -183,10 +186,10 @@ def load_report(found: Mapping[str, Any]) -> Report:
             )
             for first, last, nodes, outputs, gradients, tapes in found["computed"]
         ),
-        owned=_shards(found["owned"]),
-        backups=_shards(found["backups"]),
+        owned=_load_versions(found["owned"]),
+        backups=_load_versions(found["backups"]),
         prepared={shard_of(name): digest for name, digest in found["prepared"].items()},
-        parameters=_shards(found["parameters"]),
+        parameters=_load_versions(found["parameters"]),
     )
 
 
@@ -195,7 +198,7 @@ _COPY = struct.Struct("<HHqB")
 
 
 def dump_evidence(evidence: Evidence) -> bytes:
-    """Packs evidence: lines of text, then one record for each vshard. Links compress it."""
+    """Packs evidence as lines of text and one record per vshard. `SessionDriver` compresses it."""
     names = next((copy.vectors for copy in evidence.copies.values() if copy.vectors), {})
     lines = (evidence.worker, evidence.spec, evidence.layout, evidence.arithmetic, evidence.step)
     head = "".join(f"{line}\n" for line in (*lines, " ".join(names)))
@@ -209,11 +212,11 @@ def dump_evidence(evidence: Evidence) -> bytes:
 def load_evidence(text: bytes) -> Evidence:
     *head, records = text.split(b"\n", 6)
     worker, spec, layout, arithmetic, step, names = (line.decode() for line in head)
-    copies, at = {}, 0
-    while at < len(records):
-        layer, v, version, count = _COPY.unpack_from(records, at)
-        at += _COPY.size + 8 * count
-        digests = records[at - 8 * count : at].hex(" ", 8).split()
+    copies, offset = {}, 0
+    while offset < len(records):
+        layer, v, version, count = _COPY.unpack_from(records, offset)
+        offset += _COPY.size + 8 * count
+        digests = records[offset - 8 * count : offset].hex(" ", 8).split()
         vectors = dict(zip(names.split(), digests, strict=False))
         copies[layer, v] = Copy(version=version, vectors=vectors)
     return Evidence(
@@ -226,9 +229,9 @@ def load_evidence(text: bytes) -> Evidence:
     )
 
 
-def _versions(versions: Mapping[VShard, int]) -> dict[str, int]:
-    return {named(shard): version for shard, version in versions.items()}
+def _dump_versions(versions: Mapping[VShard, int]) -> dict[str, int]:
+    return {shard_name(shard): version for shard, version in versions.items()}
 
 
-def _shards(versions: Mapping[str, int]) -> dict[VShard, int]:
+def _load_versions(versions: Mapping[str, int]) -> dict[VShard, int]:
     return {shard_of(name): version for name, version in versions.items()}

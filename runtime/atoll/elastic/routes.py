@@ -18,44 +18,44 @@ from atoll.elastic.recovery import Redo, Report
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route:
-    """One worker sends another parts of these vshards, in this order."""
+    """One message from `source` to `target`, with a piece for each of `shards`, in order."""
 
     source: Worker
     target: Worker
     shards: tuple[VShard, ...]
 
 
-def grouped(pairs: Sequence[tuple[Worker, Worker, VShard]]) -> tuple[Route, ...]:
+def group_by_pair(pairs: Sequence[tuple[Worker, Worker, VShard]]) -> tuple[Route, ...]:
     """Groups (source, target, vshard) by pairs of workers, and drops sends to oneself."""
-    found: dict[tuple[Worker, Worker], list[VShard]] = {}
+    by_pair: dict[tuple[Worker, Worker], list[VShard]] = {}
     for source, target, shard in pairs:
         if source != target:
-            found.setdefault((source, target), []).append(shard)
+            by_pair.setdefault((source, target), []).append(shard)
     return tuple(
         Route(source=source, target=target, shards=tuple(shards))
-        for (source, target), shards in found.items()
+        for (source, target), shards in by_pair.items()
     )
 
 
 @lru_cache(maxsize=4)
 def to_owners(layout: Layout, spec: RunSpec) -> tuple[Route, ...]:
     """Routes REDUCE: each worker sends its sums to the owners of the vshards that it uses."""
-    return grouped(
-        [(worker, layout.owner(shard), shard) for worker, shard in _computed_with(layout, spec)]
+    return group_by_pair(
+        [(worker, layout.owner(shard), shard) for worker, shard in _shard_users(layout, spec)]
     )
 
 
 @lru_cache(maxsize=4)
-def _computed_with(layout: Layout, spec: RunSpec) -> tuple[tuple[Worker, VShard], ...]:
+def _shard_users(layout: Layout, spec: RunSpec) -> tuple[tuple[Worker, VShard], ...]:
     """Lists (worker, vshard that it uses) once, even if several of its layers are tied to it."""
-    found = (
+    pairs = (
         (worker, shard)
         for stage in layout.stages
         for used in [[shard for layer in stage.layers for shard in spec.used(layer)]]
         for worker in stage.workers
         for shard in used
     )
-    return tuple(dict.fromkeys(found))
+    return tuple(dict.fromkeys(pairs))
 
 
 @lru_cache(maxsize=256)
@@ -67,13 +67,13 @@ def gradients_in(route: Route, layout: Layout, spec: RunSpec) -> tuple[tuple[VSh
     )
 
 
-Others = Mapping[VShard, Sequence[Worker]]
+ExtraTargets = Mapping[VShard, Sequence[Worker]]
 """The workers that update a vshard besides its owner and its backup."""
 
 
-def to_backups(layout: Layout, spec: RunSpec, also: Others) -> tuple[Route, ...]:
+def to_backups(layout: Layout, spec: RunSpec, also: ExtraTargets) -> tuple[Route, ...]:
     """Routes PREPARE: owners send to backups, and to the targets of a migration."""
-    return grouped(
+    return group_by_pair(
         [
             (layout.owner(shard), target, shard)
             for shard in spec.shards()
@@ -92,23 +92,23 @@ def to_stage(
 ) -> tuple[Route, ...]:
     """Routes parameters from their owners to the workers that use them and lack this step's.
 
-    versions: None after an update, when only the owners have them.
+    Pass no `versions` after an update, when only the owners have the new parameters.
     """
-    return grouped(
+    return group_by_pair(
         [
             (layout.owner(shard), worker, shard)
-            for worker, shard in _computed_with(layout, spec)
+            for worker, shard in _shard_users(layout, spec)
             if versions is None or versions.get(worker, {}).get(shard) != step
         ]
     )
 
 
-def of_moves(made: Sequence[Move]) -> tuple[Route, ...]:
+def for_moves(made: Sequence[Move]) -> tuple[Route, ...]:
     """Routes state layer by layer, so that unpacking a message needs little more memory."""
     by_layer: dict[int, list[tuple[Worker, Worker, VShard]]] = {}
     for move in made:
         by_layer.setdefault(move.shard[0], []).append((move.source, move.target, move.shard))
-    return tuple(route for each in by_layer.values() for route in grouped(each))
+    return tuple(route for each in by_layer.values() for route in group_by_pair(each))
 
 
 def versions_in(layout: Layout, reports: Sequence[Report], spec: RunSpec) -> Versions:
@@ -118,24 +118,27 @@ def versions_in(layout: Layout, reports: Sequence[Report], spec: RunSpec) -> Ver
     for stage in layout.stages:
         for worker in stage.workers:
             layers.setdefault(worker, set()).update(stage.layers)
-    found = {}
+    versions = {}
     for report in reports:
-        had = {layer for each in report.computed for layer in range(each.first, each.last)}
-        has = layers.get(report.worker, set())
-        found[report.worker] = {
+        old_layers = {layer for each in report.computed for layer in range(each.first, each.last)}
+        new_layers = layers.get(report.worker, set())
+        versions[report.worker] = {
             shard: version
             for shard, version in report.parameters.items()
-            if (carriers := spec.carriers(shard, has)) and carriers <= had
+            if (carriers := spec.carriers(shard, new_layers)) and carriers <= old_layers
         }
-    return found
+    return versions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assignment:
     """One worker's share of COMPUTE in one of its stages, by micro-batch.
 
-    inputs, gradients: the workers that it receives them from. outputs_to, gradients_to: the workers
-    that it sends to; a kept result is sent at once, another after its pass.
+    Attributes:
+        forward, backward, leaf: This worker's part of the stage's `Redo`.
+        inputs, gradients: The workers that it receives them from.
+        outputs_to, gradients_to: The workers that it sends to. Results kept from before a loss are
+            sent immediately, the others after their pass.
     """
 
     forward: frozenset[int]
@@ -152,18 +155,22 @@ def assignment(layout: Layout, todo: Sequence[Redo], index: int, worker: Worker)
     worker of a micro-batch also has its kept results."""
     own = frozenset(layout.micro_batches_of(worker))
     forward, backward = todo[index].forward & own, todo[index].backward & own
-    below = layout.stages[index - 1] if index > 0 else None
-    above = layout.stages[index + 1] if index + 1 < len(layout.stages) else None
+    upstream = layout.stages[index - 1] if index > 0 else None
+    downstream = layout.stages[index + 1] if index + 1 < len(layout.stages) else None
     return Assignment(
         forward=forward,
         backward=backward,
         leaf=todo[index].leaf & own,
-        inputs={mb: below.worker_of(mb) for mb in forward} if below else {},
-        gradients={mb: above.worker_of(mb) for mb in backward} if above else {},
+        inputs={mb: upstream.worker_of(mb) for mb in forward} if upstream else {},
+        gradients={mb: downstream.worker_of(mb) for mb in backward} if downstream else {},
         outputs_to=(
-            {mb: above.worker_of(mb) for mb in todo[index + 1].forward & own} if above else {}
+            {mb: downstream.worker_of(mb) for mb in todo[index + 1].forward & own}
+            if downstream
+            else {}
         ),
         gradients_to=(
-            {mb: below.worker_of(mb) for mb in todo[index - 1].backward & own} if below else {}
+            {mb: upstream.worker_of(mb) for mb in todo[index - 1].backward & own}
+            if upstream
+            else {}
         ),
     )

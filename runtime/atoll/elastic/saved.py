@@ -25,56 +25,63 @@ logger = logging.getLogger(__name__)
 
 
 def load_layers(url: str, layers: Sequence[nn.Module]) -> int:
-    """Puts the parameters of an elastic island's newest whole checkpoint into `layers`; returns its
-    step. No island need run, and none is disturbed.
+    """Loads an elastic island's newest complete checkpoint into `layers`, and returns its step.
+
+    The island need not be running, and is not disturbed if it is.
 
         model = LlamaForCausalLM(config)
         step = atoll.load_layers("/shared/run7", atoll.split_layers(model, example))
         model.save_pretrained("out")
 
-    url: the session's `checkpoint_url`. layers: those that `ElasticIsland` was given, which share
-    their parameters with the model that they were made of (not with split_layers(untie=True)).
-    With an outer method they get the outer parameters of the last round.
+    With an outer method the layers get the outer parameters of the last round. A damaged checkpoint
+    is skipped with a warning. On an error, `layers` are left unchanged.
 
-    A damaged checkpoint is passed over with a warning. Raises CheckpointError when there is no
-    whole one, MismatchError when it is of other layers, MisuseError when it is not an elastic
-    island's, ConfigError for a URL that cannot be used. `layers` are then as they were.
+    Args:
+        url: The session's `checkpoint_url`.
+        layers: The layers that `ElasticIsland` was given. They share their parameters with the
+            model that they were split from, except with `split_layers(untie=True)`.
+
+    Raises:
+        CheckpointError: There is no complete checkpoint.
+        MismatchError: The checkpoint has different layers.
+        MisuseError: The checkpoint was not written by an elastic island.
+        ConfigError: The URL is unusable.
     """
     url = url.rstrip("/")
     try:
-        found = catalog.survey(url, _are_elastic)
+        checkpoints = catalog.survey(url, _require_elastic)
     except OSError as error:
         raise CheckpointError(f"{url}: cannot be listed: {error.strerror or error}") from error
-    torn = sum(not one.is_sound for one in found)
+    torn = sum(not checkpoint.is_sound for checkpoint in checkpoints)
     problem = "there is no checkpoint of an elastic island"
     if torn:
         problem = f"of none of {torn} checkpoints all parts are there"
-    for checkpoint in found:
+    for checkpoint in checkpoints:
         step, _ = checkpoint.key
         if not checkpoint.is_sound:
             continue
         try:
-            values = _values(checkpoint.in_order)
+            values = _read_parameters(checkpoint.in_order)
         except CheckpointError as error:
             problem = str(error)
             logger.warning("step %d is passed over: %s", step, problem)
             continue
-        _fill(layers, values, url)
+        _copy_into(layers, values, url)
         return step
     raise CheckpointError(f"{url}: nothing can be loaded: {problem}")
 
 
-def _are_elastic(storage: Storage, entries: list[Entry]) -> None:
+def _require_elastic(storage: Storage, entries: list[Entry]) -> None:
     for entry in entries:
         if entry.manifest is not None and "spine" not in entry.manifest.values:
             raise MisuseError(f"{storage.url}/{entry.name} is not an elastic island's")
 
 
-def _values(parts: Sequence[Located]) -> dict[int, Tensor]:
+def _read_parameters(parts: Sequence[Located]) -> dict[int, Tensor]:
     """Returns each layer's flat parameters [n]. Raises CheckpointError."""
     shards: dict[str, Tensor] = {}
     for part in parts:
-        assert part.entry.manifest is not None  # it is sound
+        assert part.entry.manifest is not None  # the caller has checked every part
         files = part.entry.manifest.files
         shared = any(file.group == "shared" for file in files)
         group = "shared" if shared else "p"
@@ -91,23 +98,24 @@ def _values(parts: Sequence[Located]) -> dict[int, Tensor]:
         layer, v = shard_of(name)
         by_layer.setdefault(layer, []).append((v, tensor))
     return {
-        layer: torch.cat([tensor for _, tensor in sorted(own, key=lambda one: one[0])])
-        for layer, own in by_layer.items()
+        layer: torch.cat([tensor for _, tensor in sorted(pieces, key=lambda piece: piece[0])])
+        for layer, pieces in by_layer.items()
     }
 
 
-def _fill(layers: Sequence[nn.Module], values: Mapping[int, Tensor], url: str) -> None:
-    made = packings(layers)
-    mine = {index: flat.size_of(packing.own) for index, packing in enumerate(made)}
-    there = {index: len(value) for index, value in values.items()}
-    for index in sorted(mine.keys() | there.keys()):
-        if mine.get(index, 0) != there.get(index, 0):
+def _copy_into(layers: Sequence[nn.Module], values: Mapping[int, Tensor], url: str) -> None:
+    layer_packings = packings(layers)
+    sizes = {index: flat.size_of(packing.own) for index, packing in enumerate(layer_packings)}
+    saved_sizes = {index: len(value) for index, value in values.items()}
+    for index in sorted(sizes.keys() | saved_sizes.keys()):
+        size, saved_size = sizes.get(index, 0), saved_sizes.get(index, 0)
+        if size != saved_size:
             raise MismatchError(
-                f"layer {index} has {mine.get(index, 0)} elements here, {there.get(index, 0)} in "
+                f"layer {index} has {size} elements here, {saved_size} in "
                 f"{url}: give the layers that were trained"
             )
     with torch.no_grad():
-        for index, (layer, packing) in enumerate(zip(layers, made, strict=True)):
+        for index, (layer, packing) in enumerate(zip(layers, layer_packings, strict=True)):
             parameters = dict(layer.named_parameters())
             for extent in packing.own:
                 value = values[index][extent.begin : extent.end].view(extent.shape)

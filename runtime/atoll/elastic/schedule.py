@@ -1,9 +1,10 @@
-"""Which pass a worker makes next. Pure; the order changes memory and waiting, and not one bit.
+"""Chooses a worker's next pass. Pure. The order affects memory and stalls, but no result.
 
-GPipe (arXiv 1811.06965): all forward passes, then all backward passes. 1F1B (PipeDream-Flush, arXiv
-2006.09503): backward passes as soon as they can be made, and no more passes under way than keep all
-workers from a stage to the end at work. Interleaved 1F1B (arXiv 2104.04473): the same where workers
-have several stages in turns; the pipeline fills and empties in smaller pieces.
+- GPipe (arXiv 1811.06965) runs all forward passes, then all backward passes.
+- 1F1B (PipeDream-Flush, arXiv 2006.09503) runs backward passes as early as possible, with just
+  enough micro-batches in flight to keep this stage and all later ones busy.
+- Interleaved 1F1B (arXiv 2104.04473) gives each worker several stages, so that the pipeline fills
+  and drains in smaller pieces.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from atoll.errors import MisuseError
 Schedule = Literal["gpipe", "1f1b"]
 
 Pass = tuple[Literal["forward", "backward"], int, int]
-"""(kind, which of the worker's stages, micro-batch)."""
+"""(kind, index among the worker's stages, micro-batch)."""
 
-Able = list[tuple[int, int]]
-"""(which of the worker's stages, micro-batch): passes that can be made now."""
+ReadyPasses = list[tuple[int, int]]
+"""(index among the worker's stages, micro-batch) of each pass that can run now."""
 
 
 def checked(schedule: str) -> Schedule:
@@ -34,11 +35,13 @@ def checked(schedule: str) -> Schedule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Order:
-    """The order in which workers pass micro-batches.
+    """The order in which a group's workers process micro-batches.
 
-    ranks: the priority of each micro-batch, lowest first. turn: how many micro-batches go through
-    one of a worker's stages before the first of them enters its next. most: with 1F1B, how many
-    forward passes of a worker may wait for their backward pass.
+    Attributes:
+        most: With 1F1B, how many of a worker's forward passes may await their backward pass.
+        ranks: The priority of each micro-batch, lowest first.
+        turn: How many micro-batches pass through one of a worker's stages before the first of them
+            enters its next stage.
     """
 
     most: int
@@ -47,44 +50,49 @@ class Order:
 
 
 def order(shares: Sequence[Sequence[Sequence[int]]], group: int, chunks: int) -> Order:
-    """Returns the order for one group. shares: micro-batches by group and worker."""
-    workers = [len(own) for own in shares]
+    """Returns the order for one group. `shares` lists micro-batches by group and worker."""
+    workers = [len(share) for share in shares]
     return Order(
-        most=most_under_way(workers, group, chunks),
+        most=max_in_flight(workers, group, chunks),
         ranks=ranks(shares),
         turn=len(workers) * min(workers),
     )
 
 
 def ranks(shares: Sequence[Sequence[Sequence[int]]]) -> dict[int, int]:
-    """Ranks the micro-batches so that all workers of the smallest group start side by side.
+    """Ranks the micro-batches so that all workers of the smallest group start together.
 
-    shares: micro-batches by group and worker. With unequal groups, the order by number would feed
-    one worker of the next stage while another waits.
+    `shares` lists micro-batches by group and worker. With unequal groups, numerical order would
+    feed one worker of the next stage while another waits.
     """
-    fewest = min(shares, key=len)
-    places = sorted((place, mb) for own in fewest for place, mb in enumerate(own))
-    return {micro_batch: rank for rank, (_, micro_batch) in enumerate(places)}
+    smallest_group = min(shares, key=len)
+    positions = sorted(
+        (position, mb) for share in smallest_group for position, mb in enumerate(share)
+    )
+    return {micro_batch: rank for rank, (_, micro_batch) in enumerate(positions)}
 
 
-def most_under_way(workers: Sequence[int], group: int, chunks: int = 1) -> int:
-    """Returns how many passes a worker needs under way to keep all later workers busy.
+def max_in_flight(workers: Sequence[int], group: int, chunks: int = 1) -> int:
+    """Returns how many passes a worker needs in flight to keep all later workers busy.
 
-    With equal groups that is the number of groups from its own to the last. With chunks it is the
-    warm-up of arXiv 2104.04473, section 2.2, plus one. workers: the size of each group.
+    `workers` gives the size of each group. With equal groups the result is the number of groups
+    from this one to the last. With chunks it is the warm-up of arXiv 2104.04473, section 2.2, plus
+    one.
     """
-    after = sum(workers[group + 1 :])
+    downstream = sum(workers[group + 1 :])
     if chunks == 1:
-        return -(-(workers[group] + after) // workers[group])
-    return -(-(2 * after + (chunks - 1) * sum(workers)) // workers[group]) + 1
+        return -(-(workers[group] + downstream) // workers[group])
+    return -(-(2 * downstream + (chunks - 1) * sum(workers)) // workers[group]) + 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stretch:
-    """A worker's open micro-batches in one of its stages.
+    """A worker's unfinished micro-batches in one of its stages.
 
-    forwards, backwards: passes still to make. inputs, gradients: tensors that have arrived. tapes:
-    forward passes that wait for their backward pass.
+    Attributes:
+        forwards, backwards: Passes still to run.
+        inputs, gradients: Tensors that have arrived.
+        tapes: Forward passes that await their backward pass.
     """
 
     forwards: AbstractSet[int]
@@ -95,41 +103,43 @@ class Stretch:
 
 
 def next_pass(schedule: Schedule, stretches: Sequence[Stretch], order: Order) -> Pass | None:
-    """Returns the next pass of one worker; None while it has to wait, or has nothing left.
+    """Returns a worker's next pass, or None if it must wait or has finished.
 
-    stretches: its stages, the first of the pipeline first. With 1F1B a worker fills up to
-    `order.most` passes under way, and then makes one back and one forth. Beyond that only its first
-    stage waits: what has entered the pipeline goes through to its end and back, whatever else there
-    is, so no order of arrival and no share of the work blocks a pipeline.
+    `stretches` describes its stages in pipeline order. With 1F1B a worker starts up to `order.most`
+    passes, and then alternates backward and forward. The limit blocks only its first stage: a
+    micro-batch that has entered the pipeline can always reach the end and return, so no order of
+    arrival or division of work causes a deadlock.
     """
 
-    def forward(able: Able) -> Pass:
-        return "forward", *min(able, key=lambda one: (turn(one), one[0], rank(one)))
+    def forward(ready: ReadyPasses) -> Pass:
+        return "forward", *min(ready, key=lambda item: (turn(item), item[0], rank(item)))
 
-    def backward(able: Able) -> Pass:
-        return "backward", *min(able, key=lambda one: (turn(one), -one[0], rank(one)))
+    def backward(ready: ReadyPasses) -> Pass:
+        return "backward", *min(ready, key=lambda item: (turn(item), -item[0], rank(item)))
 
-    def rank(one: tuple[int, int]) -> int:
-        return order.ranks[one[1]]
+    def rank(item: tuple[int, int]) -> int:
+        return order.ranks[item[1]]
 
-    def turn(one: tuple[int, int]) -> int:
-        return rank(one) // order.turn
+    def turn(item: tuple[int, int]) -> int:
+        return rank(item) // order.turn
 
-    forth = _able(each.forwards & each.inputs for each in stretches)
-    back = _able(each.backwards & each.gradients & each.tapes for each in stretches)
+    ready_forward = _ready_passes(stage.forwards & stage.inputs for stage in stretches)
+    ready_backward = _ready_passes(
+        stage.backwards & stage.gradients & stage.tapes for stage in stretches
+    )
     match schedule:
         case "gpipe":
-            if any(each.forwards for each in stretches):
-                return forward(forth) if forth else None
+            if any(stage.forwards for stage in stretches):
+                return forward(ready_forward) if ready_forward else None
         case "1f1b":
-            under_way = sum(len(each.tapes & each.backwards) for each in stretches)
-            deeper = [one for one in forth if one[0] > 0]
-            if forth and under_way < order.most:
-                return forward(forth)
-            if not back and deeper:
+            in_flight = sum(len(stage.tapes & stage.backwards) for stage in stretches)
+            deeper = [item for item in ready_forward if item[0] > 0]
+            if ready_forward and in_flight < order.most:
+                return forward(ready_forward)
+            if not ready_backward and deeper:
                 return forward(deeper)
-    return backward(back) if back else None
+    return backward(ready_backward) if ready_backward else None
 
 
-def _able(by_stage: Iterable[AbstractSet[int]]) -> Able:
-    return [(index, mb) for index, able in enumerate(by_stage) for mb in able]
+def _ready_passes(by_stage: Iterable[AbstractSet[int]]) -> ReadyPasses:
+    return [(index, mb) for index, ready in enumerate(by_stage) for mb in ready]

@@ -1,7 +1,8 @@
-"""A whole model as the list of layers that an elastic island trains, with the model's own bits.
+"""Splits a model into the list of layers that an elastic island trains.
 
-What a model's `forward` does cannot be read from its modules, so common shapes are recognised by
-their parts, and the list is compared with the model on an example before anybody trains it.
+A model's `forward` cannot be inferred from its modules. This module therefore recognizes common
+architectures by their submodules, and checks on an example that the layers reproduce the model's
+output bit for bit.
 """
 
 from __future__ import annotations
@@ -38,44 +39,48 @@ def split_layers(
     output: Callable[[nn.Module, Tensor], Tensor] | None = None,
     device: torch.device | str | None = None,
 ) -> list[nn.Module]:
-    """Returns the model as layers that take and return one tensor each; islands train copies of
-    them.
+    """Splits a model into layers that each take and return one tensor.
 
-    A parameter of several layers (a head tied to the embedding, a block used twice) is trained as
-    one.
+    Islands train copies of these layers. A parameter that several layers share (a head tied to the
+    embedding, a block used twice) is trained as one. The supported models are:
 
-    Splits an nn.Sequential (those within it, too); a module whose parts are, in this order, an
-    embedding or two (the second of positions), others, one nn.ModuleList of blocks, others; and
-    causal language models of transformers that are built as GPT-2 or Llama are.
+    - an nn.Sequential, including nested ones;
+    - a module whose children are, in order: one or two embeddings (the second for positions), any
+      modules, one nn.ModuleList of blocks, and any modules;
+    - causal language models from transformers that are built like GPT-2 or Llama.
 
-    example: inputs of one micro-batch, [B, T] tokens or what the model takes. output: what the last
-    layer returns, of the whole model; without it model(example), and its `logits` if it has some.
-    untie: where layers share a parameter each gets its own, equal at first, and trained apart.
-    device: where the layers are compared with the model, which stays where it is. Raises
-    MisuseError for a model that cannot be split.
+    Args:
+        example: The inputs of one micro-batch, such as [B, T] tokens.
+        untie: Gives each layer its own copy of a shared parameter, to be trained separately.
+        output: Computes from the whole model the tensor that the last layer should return. Defaults
+            to `model(example)`, or its `logits` if it has them.
+        device: The device on which layers and model are compared. The model is not moved.
+
+    Raises:
+        MisuseError: The model cannot be split.
     """
-    layers = _layers(model)
+    layers = _split(model)
     _check_parameters(model, layers)
-    with nullcontext() if device is None else _Streamed(model, device):
-        _check_bits(model, layers, example.to(device), output or _output)
-    return _separated(layers) if untie else layers
+    with nullcontext() if device is None else _StreamToDevice(model, device):
+        _check_bits(model, layers, example.to(device), output or _default_output)
+    return _untie(layers) if untie else layers
 
 
 class TokensAndPositions(nn.Module):
-    """[B, T] tokens to the stream [B, T, C]."""
+    """Embeds [B, T] tokens and their positions into the residual stream [B, T, C]."""
 
     def __init__(self, tokens: nn.Module, positions: nn.Module, rest: Sequence[nn.Module]) -> None:
         super().__init__()
         self.tokens, self.positions, self.rest = tokens, positions, nn.Sequential(*rest)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        places = torch.arange(tokens.shape[1], device=tokens.device)
-        out: Tensor = self.rest(self.tokens(tokens) + self.positions(places))
+        position_ids = torch.arange(tokens.shape[1], device=tokens.device)
+        out: Tensor = self.rest(self.tokens(tokens) + self.positions(position_ids))
         return out
 
 
 class Block(nn.Module):
-    """[B, T, C] to [B, T, C]: a block that returns the stream, or a tuple that begins with it."""
+    """Wraps a block that maps [B, T, C] to [B, T, C], or to a tuple that starts with that."""
 
     def __init__(self, block: nn.Module) -> None:
         super().__init__()
@@ -86,43 +91,45 @@ class Block(nn.Module):
 
 
 class RotaryBlock(nn.Module):
-    """[B, T, C] to [B, T, C]: a block that is told the positions' rotations."""
+    """Wraps a block that maps [B, T, C] to [B, T, C] and takes rotary position embeddings."""
 
     def __init__(self, block: nn.Module, rotary: nn.Module) -> None:
         super().__init__()
         self.block, self.rotary = block, rotary
 
     def forward(self, x: Tensor) -> Tensor:
-        places = torch.arange(x.shape[1], device=x.device).unsqueeze(0)
-        angles = self.rotary(x, position_ids=places)
+        position_ids = torch.arange(x.shape[1], device=x.device).unsqueeze(0)
+        angles = self.rotary(x, position_ids=position_ids)
         return _first(
-            self.block(x, attention_mask=None, position_ids=places, position_embeddings=angles)
+            self.block(
+                x, attention_mask=None, position_ids=position_ids, position_embeddings=angles
+            )
         )
 
 
-def _first(found: Any) -> Tensor:
-    out: Tensor = found[0] if isinstance(found, tuple) else found
+def _first(result: Any) -> Tensor:
+    out: Tensor = result[0] if isinstance(result, tuple) else result
     return out
 
 
-def _output(model: nn.Module, example: Tensor) -> Tensor:
-    found = model(example, use_cache=False) if _attention(model) else model(example)
-    out: Tensor = found.logits if hasattr(found, "logits") else found
+def _default_output(model: nn.Module, example: Tensor) -> Tensor:
+    result = model(example, use_cache=False) if _attention(model) else model(example)
+    out: Tensor = result.logits if hasattr(result, "logits") else result
     return out
 
 
 def _attention(model: nn.Module) -> str | None:
-    """Returns how a model of transformers computes attention; None for others."""
-    found: str | None = getattr(getattr(model, "config", None), "_attn_implementation", None)
-    return found
+    """Returns a transformers model's attention implementation, or None for other models."""
+    name: str | None = getattr(getattr(model, "config", None), "_attn_implementation", None)
+    return name
 
 
-# ---- shapes of models ----------------------------------------------------------------------------
+# ---- architectures -------------------------------------------------------------------------------
 
 
-def _layers(model: nn.Module) -> list[nn.Module]:
+def _split(model: nn.Module) -> list[nn.Module]:
     if isinstance(model, nn.Sequential):
-        return _flat(model)
+        return _flatten(model)
     name = type(model).__name__
     if _attention(model) not in (None, "sdpa"):
         raise MisuseError(
@@ -130,35 +137,35 @@ def _layers(model: nn.Module) -> list[nn.Module]:
             'attn_implementation="sdpa"'
         )
     head = getattr(model, "lm_head", None)
-    gpt2 = _parts(model, "transformer", GPT2)
+    gpt2 = _submodules(model, "transformer", GPT2)
     if gpt2 is not None and head is not None:
         wte, wpe, drop, blocks, norm = gpt2
         stream = TokensAndPositions(wte, wpe, [drop])
         return [stream, *map(Block, blocks), nn.Sequential(norm, head)]
-    llama = _parts(model, "model", LLAMA)
+    llama = _submodules(model, "model", LLAMA)
     if llama is not None and head is not None:
         embed, blocks, norm, rotary = llama
         rotated = (RotaryBlock(block, rotary) for block in blocks)
         return [embed, *rotated, nn.Sequential(norm, head)]
-    return _in_order(model)
+    return _split_by_child_order(model)
 
 
-def _flat(model: nn.Sequential) -> list[nn.Module]:
-    found: list[nn.Module] = []
+def _flatten(model: nn.Sequential) -> list[nn.Module]:
+    layers: list[nn.Module] = []
     for part in model:
-        found += _flat(part) if isinstance(part, nn.Sequential) else [part]
-    return found
+        layers += _flatten(part) if isinstance(part, nn.Sequential) else [part]
+    return layers
 
 
-def _parts(model: nn.Module, inner: str, names: Sequence[str]) -> list[Any] | None:
-    """Returns these parts of a model's part; None if it is built otherwise."""
-    found = getattr(model, inner, None)
-    if found is None or not all(hasattr(found, name) for name in names):
+def _submodules(model: nn.Module, inner: str, names: Sequence[str]) -> list[Any] | None:
+    """Returns the named children of submodule `inner`, or None if any is missing."""
+    parent = getattr(model, inner, None)
+    if parent is None or not all(hasattr(parent, name) for name in names):
         return None
-    return [getattr(found, name) for name in names]
+    return [getattr(parent, name) for name in names]
 
 
-def _in_order(model: nn.Module) -> list[nn.Module]:
+def _split_by_child_order(model: nn.Module) -> list[nn.Module]:
     """Splits a module by the order in which its children were assigned."""
     name = type(model).__name__
     parts = list(model.children())
@@ -181,10 +188,10 @@ def _in_order(model: nn.Module) -> list[nn.Module]:
     return [first, *map(Block, blocks), nn.Sequential(*after)]
 
 
-# ---- whether they are the model ------------------------------------------------------------------
+# ---- checks against the model --------------------------------------------------------------------
 
 
-class _Streamed(TorchFunctionMode):
+class _StreamToDevice(TorchFunctionMode):
     """Copies a model's tensors to a device for each operation, so the model need not fit there."""
 
     def __init__(self, model: nn.Module, device: torch.device | str) -> None:
@@ -192,19 +199,19 @@ class _Streamed(TorchFunctionMode):
         self._device = device
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        args, kwargs = tree_map(self._moved, (args, kwargs or {}))
+        args, kwargs = tree_map(self._to_device, (args, kwargs or {}))
         return func(*args, **kwargs)
 
-    def _moved(self, value: Any) -> Any:
+    def _to_device(self, value: Any) -> Any:
         return value.to(self._device) if id(value) in self._ids else value
 
 
 def _check_parameters(model: nn.Module, layers: Sequence[nn.Module]) -> None:
     held = {id(parameter) for layer in layers for parameter in layer.parameters()}
-    left = [name for name, parameter in model.named_parameters() if id(parameter) not in held]
-    if left:
+    missing = [name for name, parameter in model.named_parameters() if id(parameter) not in held]
+    if missing:
         raise MisuseError(
-            f"{left[0]} of {type(model).__name__} would be in none of {len(layers)} layers; "
+            f"{missing[0]} of {type(model).__name__} would be in none of {len(layers)} layers; "
             f"{BY_HAND}"
         )
 
@@ -215,13 +222,14 @@ def _check_bits(
     example: Tensor,
     output: Callable[[nn.Module, Tensor], Tensor],
 ) -> None:
+    """Raises MisuseError unless the layers reproduce the model's output in eval mode."""
     name = type(model).__name__
     modes = {part: part.training for whole in (model, *layers) for part in whole.modules()}
     for part in modes:
         part.training = False
     try:
         with torch.no_grad():
-            right = output(model, example)
+            expected = output(model, example)
             x = example
             for index, layer in enumerate(layers):
                 try:
@@ -235,24 +243,24 @@ def _check_bits(
     finally:
         for part, training in modes.items():
             part.training = training
-    if not isinstance(right, torch.Tensor):
+    if not isinstance(expected, torch.Tensor):
         raise MisuseError(
-            f"{name} returns {type(right).__name__}, not a tensor: say with output= what its last "
-            "layer returns, such as output=lambda model, x: model(x)[0]"
+            f"{name} returns {type(expected).__name__}, not a tensor: say with output= what its "
+            "last layer returns, such as output=lambda model, x: model(x)[0]"
         )
-    if not torch.equal(x, right):
+    if not torch.equal(x, expected):
         raise MisuseError(
             f"{name} computes something else than its {len(layers)} parts one after the other; "
             f"{BY_HAND}"
         )
 
 
-def _separated(layers: Sequence[nn.Module]) -> list[nn.Module]:
+def _untie(layers: Sequence[nn.Module]) -> list[nn.Module]:
     """Copies layers so that no two share a parameter."""
-    known: set[int] = set()
-    found: list[nn.Module] = []
+    seen: set[int] = set()
+    untied: list[nn.Module] = []
     for layer in layers:
         own = {id(parameter) for parameter in layer.parameters()}
-        found.append(copy.deepcopy(layer) if own & known else layer)
-        known |= own
-    return found
+        untied.append(copy.deepcopy(layer) if own & seen else layer)
+        seen |= own
+    return untied

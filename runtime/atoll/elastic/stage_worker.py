@@ -1,6 +1,6 @@
 """The state of one worker of an elastic island: its layers, sums and vshards. No I/O.
 
-Its driver carries tensors between workers. Returned tensors are not copies; callers only read them.
+The caller moves tensors between workers. Returned tensors are not copies and must not be modified.
 """
 
 from __future__ import annotations
@@ -29,10 +29,12 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, kw_only=True)
 class Shard:
-    """A vshard's state, fp32 [n] each. `version` counts the updates that it has seen.
+    """A vshard's state. Every vector is fp32 [n].
 
-    p, m, v: master parameters and moments, on the device. outer: the outer method's vectors, on
-    the host, because no step reads them.
+    Attributes:
+        p, m, v: Master parameters and moments, on the device.
+        version: The number of updates applied.
+        outer: The outer method's vectors. They stay on the host, because no step reads them.
     """
 
     p: Tensor
@@ -43,7 +45,7 @@ class Shard:
 
     @classmethod
     def copy_of(cls, vectors: Mapping[str, Tensor], version: int, device: torch.device) -> Shard:
-        """Copies each vector to where it belongs."""
+        """Copies p, m and v to the device, and all other vectors to the host."""
         p, m, v = (vectors[name].to(device, copy=True) for name in VECTORS)
         outer = {n: each.to(HOST, copy=True) for n, each in vectors.items() if n not in VECTORS}
         return cls(p=p, m=m, v=v, version=version, outer=outer)
@@ -53,7 +55,7 @@ class Shard:
         return {"p": self.p, "m": self.m, "v": self.v, **self.outer}
 
     def copy(self, *, hashed: bool = True) -> Copy:
-        """Returns what the gate compares."""
+        """Returns the version and, if `hashed`, the digests that the gate compares."""
         vectors = self.vectors() if hashed else {}
         return Copy(version=self.version, vectors={n: flat.digest(x) for n, x in vectors.items()})
 
@@ -62,7 +64,7 @@ class Shard:
 
 
 class Update(NamedTuple):
-    """One step of the optimizer, of one vshard; step counts from 1."""
+    """One optimizer step for one vshard. `step` counts from 1."""
 
     state: Shard
     gradient: Tensor
@@ -75,10 +77,13 @@ class Update(NamedTuple):
 
 
 class StageWorker:
-    """Holds one worker's tensors. A call that does not fit them raises MisuseError."""
+    """Holds one worker's tensors. A call that is invalid in its state raises MisuseError.
+
+    Args:
+        borders: The result of `Task.borders`, if it is already known.
+    """
 
     def __init__(self, name: Worker, task: Task, borders: Sequence[Tensor] = ()) -> None:
-        """borders: those of `Task.borders`, if they are known already."""
         self.name = name
         self.task = task
         self.spec = task.spec()
@@ -92,8 +97,8 @@ class StageWorker:
         """Layers [first, last) of each of its stages."""
         self.owned: dict[VShard, Shard] = {}
         self._backups: dict[VShard, Shard] = {}
-        self._late: list[Update] = []
-        """Deferred updates of backups."""
+        self._deferred: list[Update] = []
+        """Updates of backups that `settle` has yet to apply."""
         self._versions: dict[VShard, int] = {}
         self._borders = borders
         self._sums: dict[int, Merger[Tensor]] = {}
@@ -101,7 +106,7 @@ class StageWorker:
 
     @property
     def backups(self) -> dict[VShard, Shard]:
-        """Copies of others' vshards, for which this worker is the backup."""
+        """The vshards that this worker backs up for other owners."""
         self.settle()
         return self._backups
 
@@ -125,16 +130,18 @@ class StageWorker:
         return None if state is None or state.version != self.step else state.digest()
 
     def settle(self) -> None:
-        """Makes the backups' updates that `apply` has deferred. It is called when the worker is
-        idle, and before anybody reads a backup."""
-        late, self._late = self._late, []
-        for update in late:
+        """Applies the updates of backups that `apply` has deferred.
+
+        Runs when the worker is idle, and before any backup is read.
+        """
+        deferred, self._deferred = self._deferred, []
+        for update in deferred:
             update.make()
 
     def _begin_step(self) -> None:
         self.committed = False
         self.agreed: Agreed | None = None
-        self.forget_reduction()  # it may lie in the sums
+        self.forget_reduction()  # its tensors may alias the sums that are freed below
         for index, sums in self._sums.items():
             if index in self.layers:
                 for node in sums.nodes():
@@ -155,7 +162,7 @@ class StageWorker:
         }
 
     def forget_reduction(self) -> None:
-        """Drops what REDUCE and PREPARE have brought; what was computed stays."""
+        """Discards the results of REDUCE and PREPARE, but keeps those of the passes."""
         self._totals: dict[tuple[VShard, int], Merger[Tensor]] = {}
         self._gradients: dict[VShard, Tensor] = {}
         self._prepared: dict[VShard, Tensor] = {}
@@ -171,7 +178,7 @@ class StageWorker:
 
     @property
     def losses(self) -> dict[int, float]:
-        """The losses by micro-batch, if it holds the last layer."""
+        """The losses by micro-batch; empty unless this worker holds the last layer."""
         return {
             mb: float(loss) for each in self._passes.values() for mb, loss in each.losses.items()
         }
@@ -197,8 +204,10 @@ class StageWorker:
     # ---- REDUCE ----------------------------------------------------------------------------------
 
     def nodes(self, shard: VShard, layer: int) -> list[tuple[Node, Tensor]]:
-        """Returns the sums that this worker has of the gradient that a layer makes of a vshard:
-        [n] each, or the tied parameters' part of it for another layer than the vshard's own."""
+        """Returns this worker's partial sums of a layer's gradient for a vshard.
+
+        Each is [n] for the vshard's own layer, and covers only the tied ranges for another.
+        """
         sums = self._sums[layer]
         if layer == shard[0]:
             begin, end = self.spec.bounds(shard)
@@ -206,16 +215,16 @@ class StageWorker:
         return [(node, self._tied_part(sums.value(node), shard, layer)) for node in sums.nodes()]
 
     def _tied_part(self, gradients: Tensor, shard: VShard, layer: int) -> Tensor:
-        found = []
-        for common in self.spec.overlaps(shard, layer):
-            begin = common.tie.at + common.at
-            found.append(gradients[begin : begin + common.end - common.begin])
-        return torch.cat(found)
+        pieces = []
+        for overlap in self.spec.overlaps(shard, layer):
+            begin = overlap.tie.at + overlap.at
+            pieces.append(gradients[begin : begin + overlap.end - overlap.begin])
+        return torch.cat(pieces)
 
     def take_nodes(self, shard: VShard, layer: int, nodes: list[tuple[Node, Tensor]]) -> None:
-        """Gives the owner one worker's sums. Nobody writes to them before `forget_reduction`."""
+        """Adds one worker's sums at the owner. They must not change before `forget_reduction`."""
         merger = self._totals.setdefault(
-            (shard, layer), Merger(self.spec.micro_batches, flat.added)
+            (shard, layer), Merger(self.spec.micro_batches, flat.add_out_of_place)
         )
         for node, value in nodes:
             merger.put(node, value)
@@ -223,25 +232,25 @@ class StageWorker:
     def gradient(self, shard: VShard) -> Tensor:
         """Returns an owned vshard's gradient [n], summed over all layers that use it."""
         if shard not in self._gradients:
-            own, *others = self.spec.users(shard)
-            total = self._totals[shard, own].total()
+            home, *others = self.spec.users(shard)
+            total = self._totals[shard, home].total()
             total = total.clone() if others else total
             for layer in others:
-                tied, at = self._totals[shard, layer].total(), 0
-                for common in self.spec.overlaps(shard, layer):
-                    size = common.end - common.begin
-                    total[common.begin : common.end] += tied[at : at + size]
-                    at += size
+                tied, offset = self._totals[shard, layer].total(), 0
+                for overlap in self.spec.overlaps(shard, layer):
+                    size = overlap.end - overlap.begin
+                    total[overlap.begin : overlap.end] += tied[offset : offset + size]
+                    offset += size
             self._gradients[shard] = total
         return self._gradients[shard]
 
     def squares(self) -> list[float]:
         """Returns a few numbers whose exact sum is the squared norm of all gradients that this
         worker owns."""
-        return flat.exactly(flat.squares(*map(self.gradient, self.owned)))
+        return flat.compact_sum(flat.squares(*map(self.gradient, self.owned)))
 
     def agree(self, agreed: Agreed) -> None:
-        """Notes the step's clip factor and loss."""
+        """Records the step's clip factor and loss."""
         self.agreed = agreed
 
     # ---- PREPARE, COMMIT, APPLY ------------------------------------------------------------------
@@ -259,13 +268,13 @@ class StageWorker:
         return message
 
     def prepare_rest(self) -> None:
-        """Clips the gradients of vshards without a backup, and frees what REDUCE has brought."""
+        """Clips the gradients of vshards without a backup, and frees the buffers of REDUCE."""
         if rest := [shard for shard in self.owned if shard not in self._prepared]:
             self.prepare(rest)
         self._totals, self._gradients = {}, {}
 
     def take_prepared(self, shard: VShard, gradient: Tensor) -> None:
-        """Gives a backup its clipped gradient, which nobody writes to afterwards."""
+        """Stores a backup's clipped gradient, which must not be modified afterwards."""
         self._prepared[shard] = gradient
 
     def prepared_digests(self) -> dict[VShard, str]:
@@ -280,9 +289,9 @@ class StageWorker:
     def apply(self, landed: Mapping[VShard, Shard] | None = None) -> None:
         """Updates all vshards that are held here, and ends the step.
 
-        Owner, backup and the targets of a migration (`landed`) make the same update from the same
-        bits. Nobody waits for a backup, so its update is deferred (`settle`). A state whose
-        gradient never came keeps its old version, and is replaced in the next layout.
+        Owner, backup and the targets of a migration (`landed`) compute the same update from the
+        same bits. Backups are off the critical path, so their update is deferred (`settle`). A copy
+        whose gradient never arrived keeps its old version, and is replaced in the next layout.
         """
         if not self.committed:
             raise MisuseError(f"step {self.step} is not committed")
@@ -295,14 +304,14 @@ class StageWorker:
                     state.version = self.step + 1
                     update = Update(state, gradient, settings, state.version)
                     if table is backups:
-                        self._late.append(update)
+                        self._deferred.append(update)
                     else:
                         update.make()
         self.step += 1
         self._begin_step()
 
     def round_over(self) -> None:
-        """Notes an outer round that has changed the masters: the layers' parameters are stale."""
+        """Records an outer round. It has changed the masters, so the layers are now stale."""
         self._versions = dict.fromkeys(self._versions, -1)
         self.rounds += 1
 
@@ -313,25 +322,25 @@ class StageWorker:
             if index == shard[0]:
                 begin, end = self.spec.bounds(shard)
                 layer.parameters[begin:end].copy_(p)
-            for common in self.spec.overlaps(shard, index):
-                end = common.at + common.end - common.begin
-                layer.tied[common.tie][common.at : end].copy_(p[common.begin : common.end])
+            for overlap in self.spec.overlaps(shard, index):
+                end = overlap.at + overlap.end - overlap.begin
+                layer.tied[overlap.tie][overlap.at : end].copy_(p[overlap.begin : overlap.end])
         self._versions[shard] = version
 
     def rounded(self, shard: VShard) -> Tensor:
-        """Returns an owned vshard's parameters as its layer has them, after `write_parameters`."""
+        """Returns an owned vshard's parameters in the layer's dtype, after `write_parameters`."""
         return self.layers[shard[0]].parameters[slice(*self.spec.bounds(shard))]
 
     def behind(self) -> list[VShard]:
-        """Vshards that its layers compute with, whose parameters are not those of this step yet."""
+        """Returns the vshards whose parameters in this worker's layers are stale."""
         return [shard for shard, version in self._versions.items() if version != self.step]
 
     # ---- layouts ---------------------------------------------------------------------------------
 
     def start(self, layout: Layout) -> None:
-        """Takes its place in the first layout, with the model's initial parameters."""
+        """Sets up this worker's part of the first layout with the model's initial parameters."""
         self.step, self.layers, self.owned, self._backups, self._versions = 0, {}, {}, {}, {}
-        self._late = []
+        self._deferred = []
         self.rounds = LATE if self.task.outer is not None and self.task.outer.is_late else 0
         self._hold_layers(layout)
         for index, layer in self.layers.items():
@@ -350,7 +359,7 @@ class StageWorker:
                     table[shard] = Shard.copy_of(vectors, 0, self.task.device)
 
     def restored(self, step: int, *, rounds: int) -> None:
-        """Notes that all held vshards were filled with the state of this step."""
+        """Records that all held vshards were overwritten with the state of this step."""
         for state in (*self.owned.values(), *self.backups.values()):
             state.version = step
         self.step, self.rounds = step, rounds
@@ -358,24 +367,27 @@ class StageWorker:
         self._begin_step()
 
     def join(self, step: int) -> None:
-        """A worker that has nothing yet goes on with the others at this step."""
+        """Moves a worker that holds no state yet to the other workers' step."""
         self.step = step
         self._begin_step()
 
     def adopt(self, layout: Layout, brought: Mapping[VShard, Shard]) -> None:
-        """Takes its place in the next layout, with the vshards that were brought to it.
+        """Switches to the next layout. `brought` holds the vshards received for it.
 
         Raises MisuseError, before anything changes, if a vshard is missing.
         """
         own = {**self.backups, **self.owned}
-        there = {**brought, **{s: state for s, state in own.items() if state.version == self.step}}
+        available = {
+            **brought,
+            **{s: state for s, state in own.items() if state.version == self.step},
+        }
         owned = [s for s in self.spec.shards() if layout.owner(s) == self.name]
         backups = [s for s in self.spec.shards() if layout.backup(s) == self.name]
-        missing = [shard for shard in (*owned, *backups) if shard not in there]
+        missing = [shard for shard in (*owned, *backups) if shard not in available]
         if missing:
             raise MisuseError(f"{self.name} lacks the vshards {missing} of the next layout")
-        self.owned = {shard: there[shard] for shard in owned}
-        self._backups = {shard: there[shard] for shard in backups}
+        self.owned = {shard: available[shard] for shard in owned}
+        self._backups = {shard: available[shard] for shard in backups}
         if self._stages != _stages_of(layout, self.name):
             self._hold_layers(layout)
 
@@ -386,7 +398,7 @@ class StageWorker:
         arithmetic: str,
         moved: Container[VShard] | None = None,
     ) -> Evidence:
-        """Lists its vshards for the gate, with digests of those in `moved` (None: of all)."""
+        """Describes the held vshards for the gate, hashing those in `moved` (all if None)."""
         held = {**self.backups, **self.owned, **brought}
         return Evidence(
             worker=self.name,
@@ -401,12 +413,14 @@ class StageWorker:
         )
 
     def _hold_layers(self, layout: Layout) -> None:
-        """Keeps the layers that stay; new ones have to be filled by `write_parameters`. What was
-        computed of the step is dropped."""
-        had = self.layers
+        """Keeps or creates the layers that the layout assigns here, and restarts the step.
+
+        New layers must be filled by `write_parameters`.
+        """
+        old_layers = self.layers
         self._stages = _stages_of(layout, self.name)
         self.layers = {
-            index: had.get(index) or self.task.layer(index, filled=False)
+            index: old_layers.get(index) or self.task.layer(index, filled=False)
             for first, last in self._stages
             for index in range(first, last)
         }
@@ -414,7 +428,7 @@ class StageWorker:
         kept = {
             s: version
             for s, version in self._versions.items()
-            if s in used and self.spec.carriers(s, self.layers.keys()) <= had.keys()
+            if s in used and self.spec.carriers(s, self.layers.keys()) <= old_layers.keys()
         }
         self._versions = {shard: kept.get(shard, -1) for shard in used}
         for held in self.layers.values():
@@ -423,6 +437,6 @@ class StageWorker:
 
 
 def _stages_of(layout: Layout, worker: Worker) -> tuple[tuple[int, int], ...]:
-    """Layers [first, last) of each of a worker's stages."""
+    """Returns the layer range [first, last) of each of a worker's stages."""
     stages = (layout.stages[index] for index in layout.stages_of(worker))
     return tuple((stage.first, stage.last) for stage in stages)

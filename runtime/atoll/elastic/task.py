@@ -1,5 +1,4 @@
-"""Defines what an elastic island trains, and how one layer is computed: the same for every
-layout."""
+"""The training task of an elastic island, and the layout-independent computation of a layer."""
 
 from __future__ import annotations
 
@@ -33,11 +32,13 @@ Loss = Callable[["Tensor", "Tensor"], "Tensor"]
 class Task:
     """A model as a list of layers, its data, and its optimizer.
 
-    layers: each takes one tensor and returns one. They stay where they are; workers train copies on
-    `device`. A parameter of several layers is trained as one. tokens: the constant that a step's
-    summed loss is divided by. learning_rate: by step from 0; None: the optimizer's own. outer: the
-    method that joins this island with others. dtype: what the layers compute in; gradient sums,
-    masters and moments are always fp32.
+    Attributes:
+        layers: Each takes one tensor and returns one. They are not moved; workers train copies on
+            `device`. A parameter that several layers share is trained as one.
+        tokens: The constant by which a step's summed loss is divided.
+        learning_rate: Maps the step, from 0, to its learning rate. Defaults to the optimizer's.
+        outer: The method that connects this island to others.
+        dtype: The layers' compute dtype. Gradient sums, masters and moments are always fp32.
     """
 
     seed: int
@@ -74,24 +75,24 @@ class Task:
                 )
 
     def spec(self) -> RunSpec:
-        found = packings(self.layers)
+        layer_packings = packings(self.layers)
         return RunSpec(
             seed=self.seed,
             micro_batches=self.micro_batches,
-            layer_sizes=tuple(flat.size_of(packing.own) for packing in found),
+            layer_sizes=tuple(flat.size_of(packing.own) for packing in layer_packings),
             vshards=self.vshards,
-            ties=tuple(tie for packing in found for tie in packing.ties),
+            ties=tuple(tie for packing in layer_packings for tie in packing.ties),
         )
 
     spine = spec
     """The former name of `spec`."""
 
     def layer(self, index: int, *, filled: bool = True) -> Layer:
-        """Returns a copy of a layer on the device. filled: with its initial parameters."""
-        made = Layer(self, index, flat.packings(self.layers[: index + 1])[index])
+        """Returns a copy of a layer on the device, with its initial parameters if `filled`."""
+        result = Layer(self, index, flat.packings(self.layers[: index + 1])[index])
         if filled:
-            made.fill(self.layers[index])
-        return made
+            result.fill(self.layers[index])
+        return result
 
     def masters(self, index: int) -> Tensor:
         """Returns a layer's initial flat parameters: fp32 [n], on the host."""
@@ -108,14 +109,14 @@ class Task:
     def borders(self) -> list[Tensor]:
         """Returns meta tensors like each layer's input and the last one's output.
 
-        It computes the forward pass of one micro-batch.
+        Finding their shapes costs one forward pass of a micro-batch.
         """
         x, _ = self.micro_batch(0, 0)
-        found = [torch.empty_like(x, device="meta")]
+        shapes = [torch.empty_like(x, device="meta")]
         for index in range(len(self.layers)):
             x = self.layer(index).forward(self.seed, 0, 0, x).y.detach().contiguous()
-            found.append(torch.empty_like(x, device="meta"))
-        return found
+            shapes.append(torch.empty_like(x, device="meta"))
+        return shapes
 
     def settings(self, step: int) -> AdamW:
         """Returns the optimizer's settings in this step, which counts from 0."""
@@ -145,9 +146,9 @@ class Layer:
     def __init__(self, task: Task, index: int, packing: Packing) -> None:
         self.index = index
         self._device, self._dtype = task.device, task.dtype
-        self.module = self._without_values(task.layers[index])
+        self.module = self._empty_copy(task.layers[index])
         self.parameters = self._zeros(flat.size_of(packing.own))
-        """[n], in the task's dtype. The module computes with what is written here."""
+        """The flat parameters [n] in the task's dtype. Writing here updates the module."""
         self.ties = packing.ties
         self.tied: dict[Tie, Tensor] = {}
         """The parameters whose home is another layer, each flat."""
@@ -155,23 +156,27 @@ class Layer:
         """Locates each parameter's gradient in the gradient vector."""
         self._spare: list[Tensor] = []
         self._trained = [self.module.get_parameter(extent.name) for extent in self.extents]
-        # Views are aligned alike everywhere: matrix kernels may round differently otherwise.
+        # Views have the same alignment on every worker, or matrix kernels might round differently.
         for extent, parameter in zip(packing.own, self._trained, strict=False):
             parameter.data = self.parameters[extent.begin : extent.end].view(extent.shape)
         for tie in packing.ties:
-            self._compute_with(tie, self._zeros(tie.end - tie.begin))
+            self._bind_tie(tie, self._zeros(tie.end - tie.begin))
 
     def _zeros(self, count: int) -> Tensor:
         return torch.zeros(count, dtype=self._dtype, device=self._device)
 
-    def _without_values(self, original: nn.Module) -> nn.Module:
+    def _empty_copy(self, original: nn.Module) -> nn.Module:
         """Copies a module to the device, but leaves its trained parameters empty."""
-        moved: dict[int, Any] = {id(b): b.to(self._device, copy=True) for b in original.buffers()}
-        for each in original.parameters():
-            dtype = self._dtype if each.is_floating_point() else each.dtype
-            values = self._zeros(0) if each.requires_grad else each.detach().to(self._device, dtype)
-            moved[id(each)] = torch.nn.Parameter(values, requires_grad=each.requires_grad)
-        module = copy.deepcopy(original, moved)
+        memo: dict[int, Any] = {id(b): b.to(self._device, copy=True) for b in original.buffers()}
+        for parameter in original.parameters():
+            dtype = self._dtype if parameter.is_floating_point() else parameter.dtype
+            values = (
+                self._zeros(0)
+                if parameter.requires_grad
+                else parameter.detach().to(self._device, dtype)
+            )
+            memo[id(parameter)] = torch.nn.Parameter(values, requires_grad=parameter.requires_grad)
+        module = copy.deepcopy(original, memo)
         for part in module.modules():
             if vars(part).get("inplace") is True:  # a layer's input must survive for a recovery
                 vars(part)["inplace"] = False
@@ -182,7 +187,7 @@ class Layer:
         for extent, parameter in zip(self.extents, self._trained, strict=True):
             parameter.data.copy_(original.get_parameter(extent.name).detach())
 
-    def _compute_with(self, tie: Tie, values: Tensor) -> None:
+    def _bind_tie(self, tie: Tie, values: Tensor) -> None:
         self.tied[tie] = values
         number = len(self.extents) - len(self.ties) + self.ties.index(tie)
         self._trained[number].data = values.view(self.extents[number].shape)
@@ -191,7 +196,7 @@ class Layer:
         """Makes tied parameters use their home's memory, where the home is among `layers`."""
         for tie in self.ties:
             if tie.home in layers:
-                self._compute_with(tie, layers[tie.home].parameters[tie.begin : tie.end])
+                self._bind_tie(tie, layers[tie.home].parameters[tie.begin : tie.end])
 
     def call(self, seed: int, step: int, micro_batch: int, x: Tensor) -> Tensor:
         """Calls the module in the task's dtype, with the randomness of this piece of work."""
@@ -207,7 +212,7 @@ class Layer:
         return y
 
     def forward(self, seed: int, step: int, micro_batch: int, x: Tensor) -> Tape:
-        """Makes a pass from a detached input, so that a stage may end after any layer."""
+        """Runs a forward pass from a detached input, so that a stage may end after any layer."""
         x = x.detach().contiguous()
         if x.is_floating_point():
             x.requires_grad_()
@@ -217,14 +222,16 @@ class Layer:
         """Returns the input's gradient (None for integers) and the fp32 gradient vector."""
         inputs = [*([tape.x] if tape.x.requires_grad else []), *self._trained]
         if not inputs:
-            return None, self.room()
-        found = torch.autograd.grad(
+            return None, self.allocate_gradient()
+        grads = torch.autograd.grad(
             tape.y, inputs, gradient.detach().contiguous(), allow_unused=True
         )
         if not tape.x.requires_grad:
-            return None, flat.flatten(self.extents, found, self.room())
-        below = found[0] if found[0] is not None else torch.zeros_like(tape.x)
-        return below.contiguous(), flat.flatten(self.extents, found[1:], self.room())
+            return None, flat.flatten(self.extents, grads, self.allocate_gradient())
+        grad_input = grads[0] if grads[0] is not None else torch.zeros_like(tape.x)
+        return grad_input.contiguous(), flat.flatten(
+            self.extents, grads[1:], self.allocate_gradient()
+        )
 
     def add(self, left: Tensor, right: Tensor) -> Tensor:
         """Adds two gradient vectors into `left`, and frees `right`."""
@@ -239,18 +246,17 @@ class Layer:
         if self._device == HOST:
             self._spare.append(gradient)
 
-    def room(self) -> Tensor:
-        """Returns memory for a gradient vector."""
+    def allocate_gradient(self) -> Tensor:
+        """Returns an uninitialized gradient vector, reusing a freed one if possible."""
         if self._spare:
             return self._spare.pop()
         return torch.empty(flat.size_of(self.extents), dtype=torch.float32, device=self._device)
 
 
 def loss_and_gradient(task: Task, output: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns a micro-batch's part of the step's loss, and its gradient for the last layer's
-    output."""
-    cut = output.detach().contiguous().requires_grad_()
+    """Returns a micro-batch's share of the loss, and its gradient with respect to `output`."""
+    detached = output.detach().contiguous().requires_grad_()
     with torch.enable_grad():
-        loss = task.share_of_loss(cut, targets)
-    (gradient,) = torch.autograd.grad(loss, [cut])
+        loss = task.share_of_loss(detached, targets)
+    (gradient,) = torch.autograd.grad(loss, [detached])
     return loss.detach(), gradient.contiguous()

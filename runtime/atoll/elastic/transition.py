@@ -1,8 +1,8 @@
-"""Derives the next layout from the present one. Pure.
+"""Builds the first layout, and derives each next layout from the current one. Pure.
 
-A loss is answered twice. `repaired` keeps the cuts: survivors take over the dead worker's share, so
-that no state moves before the running step is finished. `improved` then finds the quickest cuts for
-the present workers, and takes effect between two steps.
+A loss is handled in two phases. `repair` keeps the cuts and gives the dead worker's share to the
+survivors, so that no state moves before the running step finishes. `improve` then finds the
+fastest cuts for the remaining workers, which take effect between two steps.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from atoll.elastic.schedule import Schedule
 from atoll.elastic.tree import shares
 from atoll.errors import MisuseError
 
-LEAST_GAIN = 0.01
-"""Layers move only for a step that is shorter by this fraction."""
+MIN_GAIN = 0.01
+"""Layers move only if that shortens the step by at least this fraction."""
 
 
 def first_layout(
@@ -34,14 +34,18 @@ def first_layout(
     costs: Costs | None = None,
     schedule: Schedule = "1f1b",
 ) -> Layout:
-    """Returns the layout of epoch 1. pipeline: groups of workers. chunks: stages of each.
+    """Returns the layout of epoch 1, with `pipeline` groups of `chunks` stages each.
 
     Raises MisuseError if there are more stages than layers, or more groups than workers.
     """
     costs = costs or even_costs(spec)
-    groups, cuts = _dealt(spec, workers, costs, pipeline, chunks)
-    return _best(
-        [cuts], lambda at: place(1, _stages(spec, at, groups), spec), spec, costs, schedule
+    groups, cuts = _initial_split(spec, workers, costs, pipeline, chunks)
+    return _hill_climb(
+        [cuts],
+        lambda candidate: place(1, _stages(spec, candidate, groups), spec),
+        spec,
+        costs,
+        schedule,
     )
 
 
@@ -56,39 +60,42 @@ def require_fit(layout: Layout, spec: RunSpec, costs: Costs, schedule: Schedule)
         )
 
 
-def _best(
+def _hill_climb(
     starts: Sequence[Cuts],
     build: Callable[[Cuts], Layout],
     spec: RunSpec,
     costs: Costs,
     schedule: Schedule,
 ) -> Layout:
-    """Begins at the first of `starts`, and goes on to another one, or shifts one cut, while the
-    forecast improves: memory first, then time. Raises BelowMemoryFloor."""
+    """Searches locally for the cuts with the best forecast: memory first, then time.
+
+    Begins with `starts[0]`. Each move switches to another of `starts` or shifts one cut by a layer.
+    Raises BelowMemoryFloor if the result does not fit.
+    """
     layout_of = cache(build)
 
     @cache
     def score(cuts: Cuts) -> tuple[int, float]:
-        given = (layout_of(cuts), spec, costs, schedule)
-        return forecast.missing_bytes(*given), forecast.step_s(*given)
+        arguments = (layout_of(cuts), spec, costs, schedule)
+        return forecast.missing_bytes(*arguments), forecast.step_s(*arguments)
 
     cuts = starts[0]
     while True:
         shifted = [
-            (*cuts[:at], cut, *cuts[at + 1 :])
-            for at in range(1, len(cuts) - 1)
-            for cut in (cuts[at] - 1, cuts[at] + 1)
-            if cuts[at - 1] < cut < cuts[at + 1]
+            (*cuts[:index], cut, *cuts[index + 1 :])
+            for index in range(1, len(cuts) - 1)
+            for cut in (cuts[index] - 1, cuts[index] + 1)
+            if cuts[index - 1] < cut < cuts[index + 1]
         ]
         best = min([*starts, *shifted], key=score)
         missing, step_s = score(cuts)
-        if score(best) >= (missing, step_s * (1 - LEAST_GAIN)):
+        if score(best) >= (missing, step_s * (1 - MIN_GAIN)):
             require_fit(layout_of(cuts), spec, costs, schedule)
             return layout_of(cuts)
         cuts = best
 
 
-def _dealt(
+def _initial_split(
     spec: RunSpec, workers: Sequence[Worker], costs: Costs, pipeline: int, chunks: int
 ) -> tuple[list[tuple[Worker, ...]], Cuts]:
     counts = spread(len(workers), pipeline)
@@ -110,40 +117,41 @@ def cuts_of(layout: Layout) -> Cuts:
 
 
 def _stages(spec: RunSpec, cuts: Cuts, groups: Sequence[tuple[Worker, ...]]) -> list[Stage]:
-    """Deals the stages out to the groups in turns."""
-    dealt = [shares(spec.micro_batches, len(group)) for group in groups]
+    """Assigns the stages to the groups round-robin."""
+    group_shares = [shares(spec.micro_batches, len(group)) for group in groups]
     return [
         Stage(
             first=first,
             last=last,
             workers=groups[index % len(groups)],
-            micro_batches=dealt[index % len(groups)],
+            micro_batches=group_shares[index % len(groups)],
         )
         for index, (first, last) in enumerate(pairwise(cuts))
     ]
 
 
-def repaired(layout: Layout, survivors: AbstractSet[Worker], spec: RunSpec) -> Layout:
-    """Returns the same split without the dead; what they had is dealt out among the survivors.
+def repair(layout: Layout, survivors: AbstractSet[Worker], spec: RunSpec) -> Layout:
+    """Returns the same split with the dead workers' work divided among the survivors.
 
-    A survivor keeps its micro-batches, so that what it has computed counts. Vshards that lost a
-    copy have no backup until the running step is done: `improved` protects them again. A group that
-    lost all workers borrows one from the largest, if possible one with backups of its layers; if
-    every group is down to one worker, there is a group less. Without survivors: MisuseError.
+    A survivor keeps its micro-batches, so its results stay valid. Vshards that lost a copy have no
+    backup until the running step is done and `improve` assigns one. A group that lost all its
+    workers borrows one from the largest group, preferably one that backs up its layers. If no group
+    can spare a worker, the empty group is dropped. Raises MisuseError without survivors.
     """
     groups = [tuple(w for w in group if w in survivors) for group in layout.groups]
     if not any(groups):
         raise MisuseError("no worker survives: the run goes on from a checkpoint")
     for p, group in enumerate(groups):
         if not group:
-            lender = _lender(layout, groups, p, spec)
+            lender = _find_lender(layout, groups, p, spec)
             if lender is None:
-                return _shrunk(layout, groups, spec)
+                return _drop_empty_groups(layout, groups, spec)
             index, worker = lender
             groups[index] = tuple(w for w in groups[index] if w != worker)
             groups[p] = (worker,)
     stages = [
-        _inherited(stage, groups[index % len(groups)]) for index, stage in enumerate(layout.stages)
+        _reassign_micro_batches(stage, groups[index % len(groups)])
+        for index, stage in enumerate(layout.stages)
     ]
     return place(
         layout.epoch + 1,
@@ -156,7 +164,7 @@ def repaired(layout: Layout, survivors: AbstractSet[Worker], spec: RunSpec) -> L
     )
 
 
-def _lender(
+def _find_lender(
     layout: Layout, groups: Sequence[tuple[Worker, ...]], empty: int, spec: RunSpec
 ) -> tuple[int, Worker] | None:
     """Returns (group, worker) to lend; None if no group has two workers."""
@@ -178,18 +186,21 @@ def _lender(
     return index, worker
 
 
-def _shrunk(layout: Layout, groups: Sequence[tuple[Worker, ...]], spec: RunSpec) -> Layout:
-    left = [group for group in groups if group]
+def _drop_empty_groups(
+    layout: Layout, groups: Sequence[tuple[Worker, ...]], spec: RunSpec
+) -> Layout:
+    """Splits the layers again among the groups that still have workers."""
+    remaining = [group for group in groups if group]
     cuts = split(
         Costs(seconds=tuple(size + 1.0 for size in spec.layer_sizes)),  # evens out memory
-        workers=[len(g) for g in left],
+        workers=[len(g) for g in remaining],
         micro_batches=spec.micro_batches,
-        chunks=_chunks(layout, left),
+        chunks=_chunks(layout, remaining),
     )
-    alive = {worker for group in left for worker in group}
+    alive = {worker for group in remaining for worker in group}
     return place(
         layout.epoch + 1,
-        _stages(spec, cuts, left),
+        _stages(spec, cuts, remaining),
         spec,
         before=layout,
         keep_only=alive,
@@ -199,27 +210,27 @@ def _shrunk(layout: Layout, groups: Sequence[tuple[Worker, ...]], spec: RunSpec)
 
 
 def _chunks(layout: Layout, groups: Sequence[object]) -> int:
-    """Returns the stages of each group; a single group has one."""
+    """Returns the number of stages per group. A single group has one stage."""
     return layout.chunks if len(groups) > 1 else 1
 
 
-def _inherited(stage: Stage, group: tuple[Worker, ...]) -> Stage:
-    """Gives each micro-batch of the dead to the survivor that has the fewest."""
+def _reassign_micro_batches(stage: Stage, group: tuple[Worker, ...]) -> Stage:
+    """Gives each micro-batch of a dead worker to the survivor that has the fewest."""
     kept = dict(zip(stage.workers, stage.micro_batches, strict=True))
-    own = {worker: list(kept.get(worker, ())) for worker in group}
-    orphans = [mb for worker, held in kept.items() if worker not in own for mb in held]
+    assigned = {worker: list(kept.get(worker, ())) for worker in group}
+    orphans = [mb for worker, held in kept.items() if worker not in assigned for mb in held]
     for micro_batch in sorted(orphans):
-        fewest = min(group, key=lambda worker: (len(own[worker]), group.index(worker)))
-        own[fewest].append(micro_batch)
+        fewest = min(group, key=lambda worker: (len(assigned[worker]), group.index(worker)))
+        assigned[fewest].append(micro_batch)
     return Stage(
         first=stage.first,
         last=stage.last,
         workers=group,
-        micro_batches=tuple(tuple(sorted(own[worker])) for worker in group),
+        micro_batches=tuple(tuple(sorted(assigned[worker])) for worker in group),
     )
 
 
-def improved(
+def improve(
     layout: Layout,
     spec: RunSpec,
     costs: Costs,
@@ -228,20 +239,21 @@ def improved(
     left: AbstractSet[Worker] = frozenset(),
     schedule: Schedule = "1f1b",
 ) -> Layout:
-    """Returns the quickest layout for the present workers. Raises BelowMemoryFloor.
+    """Returns the fastest layout for the current workers. Raises BelowMemoryFloor.
 
-    joined: workers without a place; each goes to the smallest group. left: workers that leave
-    politely; their state can still be fetched.
+    Args:
+        joined: New workers. Each goes to the smallest group.
+        left: Workers that leave gracefully. Their state can still be fetched.
     """
     groups = [[w for w in group if w not in left] for group in layout.groups]
     for worker in joined:
         min(groups, key=len).append(worker)
     while not all(groups):
-        most = max(groups, key=len)
-        if len(most) < 2:
+        largest = max(groups, key=len)
+        if len(largest) < 2:
             groups = [group for group in groups if group]
             break
-        min(groups, key=len).append(most.pop())
+        min(groups, key=len).append(largest.pop())
     cuts = split(
         costs,
         workers=[len(group) for group in groups],
@@ -250,9 +262,9 @@ def improved(
         before=cuts_of(layout),
     )
 
-    def build(at: Cuts) -> Layout:
-        stages = _stages(spec, at, [tuple(group) for group in groups])
+    def build(candidate: Cuts) -> Layout:
+        stages = _stages(spec, candidate, [tuple(group) for group in groups])
         return place(layout.epoch + 1, stages, spec, before=layout)
 
     starts = [each for each in (cuts_of(layout), cuts) if len(each) == len(cuts)]
-    return _best(starts, build, spec, costs, schedule)
+    return _hill_climb(starts, build, spec, costs, schedule)

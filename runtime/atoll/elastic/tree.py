@@ -1,12 +1,12 @@
-"""The canonical binary tree over micro-batches: the same additions, whoever makes them.
+"""The canonical binary tree that fixes the order in which micro-batch gradients are added.
 
-Node (k, i) stands for the micro-batches [i * 2^k, (i + 1) * 2^k) of [0, G). Its value is its left
-child's plus its right child's; where nothing of the right half exists (G no power of two), the left
-child's. Only siblings are ever added. A worker merges what it has (a binary counter, where its
-micro-batches come in order), sends the few nodes that are left, and whoever owns a part of the
-gradient finishes the same tree: which worker made an addition does not show in the sum.
+Node (k, i) covers the micro-batches [i * 2^k, (i + 1) * 2^k) of [0, G). Its value is the sum of its
+children, or the left child's value if the right half is empty (G is not a power of two). Only
+siblings are ever added. Each worker merges its own nodes, like a binary counter if its
+micro-batches come in order, and sends the few that remain to the gradient's owners, which finish
+the same tree. The sum is therefore the same whichever worker performs an addition.
 
-Pure, and blind to what a value is: `add(left, right)` may reuse the memory of `left`.
+Pure, and generic in the value type. `add(left, right)` may reuse the memory of `left`.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from typing import Generic, TypeVar
 from atoll.errors import MisuseError
 
 Node = tuple[int, int]
-"""(k, i)."""
+"""(k, i): the node's height, and its index at that height."""
 
 Value = TypeVar("Value")
 
 
 def leaves(node: Node, micro_batches: int) -> range:
-    """Returns the micro-batches that a node stands for."""
+    """Returns the micro-batches that a node covers."""
     k, i = node
     return range(min(i << k, micro_batches), min((i + 1) << k, micro_batches))
 
@@ -35,7 +35,7 @@ def root(micro_batches: int) -> Node:
 
 
 def cover(micro_batches: Iterable[int], total: int) -> tuple[Node, ...]:
-    """Returns the fewest nodes that stand for exactly these micro-batches, in order."""
+    """Returns the fewest nodes that cover exactly these micro-batches, in order."""
     merger: Merger[None] = Merger(total, lambda left, right: None)
     for micro_batch in micro_batches:
         merger.put((0, micro_batch), None)
@@ -55,22 +55,26 @@ class Merger(Generic[Value]):
         self._held: dict[Node, Value] = {}
 
     def put(self, node: Node, value: Value) -> None:
-        """Takes one node. Raises MisuseError if a micro-batch of it is there already."""
-        mine = leaves(node, self._total)
-        if not mine or node[0] > root(self._total)[0]:
+        """Inserts a node. Raises MisuseError if it overlaps one that is already held."""
+        new = leaves(node, self._total)
+        if not new or node[0] > root(self._total)[0]:
             raise MisuseError(f"node {node} is not in a tree of {self._total} micro-batches")
         for other in self._held:
-            theirs = leaves(other, self._total)
-            if mine.start < theirs.stop and theirs.start < mine.stop:
+            held = leaves(other, self._total)
+            if new.start < held.stop and held.start < new.stop:
                 raise MisuseError(f"node {node} comes when {other} is there already")
-        for at, other_node in _path(node, self._total):
-            if other_node is None:
+        for current, sibling in _path(node, self._total):
+            if sibling is None:
                 continue
-            if other_node not in self._held:
-                self._held[at] = value
+            if sibling not in self._held:
+                self._held[current] = value
                 return
-            there = self._held.pop(other_node)
-            value = self._add(value, there) if at < other_node else self._add(there, value)
+            sibling_value = self._held.pop(sibling)
+            value = (
+                self._add(value, sibling_value)
+                if current < sibling
+                else self._add(sibling_value, value)
+            )
         self._held[root(self._total)] = value
 
     def nodes(self) -> tuple[Node, ...]:
@@ -90,8 +94,7 @@ class Merger(Generic[Value]):
 
 
 def _path(node: Node, total: int) -> Iterator[tuple[Node, Node | None]]:
-    """Returns a node and its ancestors below the root, each with its sibling (None: nothing is
-    there)."""
+    """Yields a node and its ancestors below the root, each with its sibling (None if empty)."""
     k, i = node
     while (k, i) != root(total):
         sibling = (k, i ^ 1)
@@ -106,7 +109,7 @@ def shares(total: int, workers: int) -> tuple[tuple[int, ...], ...]:
     It picks the cut with the fewest nodes to send, then the most even one. The search takes
     milliseconds (20 for 64 on 8 workers), so results are cached.
     """
-    most = -(-total // workers)
+    max_size = -(-total // workers)
 
     @cache
     def sent(begin: int, size: int) -> int:
@@ -115,23 +118,23 @@ def shares(total: int, workers: int) -> tuple[tuple[int, ...], ...]:
     # best[begin] after w workers: (nodes, sum of squared sizes, sizes)
     best: dict[int, tuple[int, int, tuple[int, ...]]] = {0: (0, 0, ())}
     for _ in range(workers):
-        after: dict[int, tuple[int, int, tuple[int, ...]]] = {}
+        extended: dict[int, tuple[int, int, tuple[int, ...]]] = {}
         for begin, (nodes, squares, sizes) in best.items():
-            for size in range(min(most, total - begin) + 1):
+            for size in range(min(max_size, total - begin) + 1):
                 candidate = (
                     nodes + sent(begin, size),
                     squares + size * size,
                     (*sizes, size),
                 )
-                if begin + size not in after or candidate < after[begin + size]:
-                    after[begin + size] = candidate
-        best = after
-    return _cut(best[total][2])
+                if begin + size not in extended or candidate < extended[begin + size]:
+                    extended[begin + size] = candidate
+        best = extended
+    return _consecutive_ranges(best[total][2])
 
 
-def _cut(sizes: Sequence[int]) -> tuple[tuple[int, ...], ...]:
-    found, begin = [], 0
+def _consecutive_ranges(sizes: Sequence[int]) -> tuple[tuple[int, ...], ...]:
+    ranges, begin = [], 0
     for size in sizes:
-        found.append(tuple(range(begin, begin + size)))
+        ranges.append(tuple(range(begin, begin + size)))
         begin += size
-    return tuple(found)
+    return tuple(ranges)

@@ -4,7 +4,7 @@ import torch
 
 @pytest.fixture(autouse=True, scope="module")
 def one_thread():
-    """Sums differ between one thread and two."""
+    """Pins torch to one thread, since sums depend on the thread count."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield

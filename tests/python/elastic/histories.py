@@ -1,4 +1,4 @@
-"""Layouts of any shape, and losses at any moment, of islands in one process."""
+"""Random layouts and assignments, and scheduled worker failures for a `LocalIsland`."""
 
 from __future__ import annotations
 
@@ -17,24 +17,23 @@ def names(count: int) -> list[str]:
     return [f"w{i}" for i in range(count)]
 
 
-def drawn_layout(spec: RunSpec, rng: random.Random) -> Layout:
-    """Any split of the layers, any number of workers in a group and of stages that they take turns
-    with, any deal of micro-batches."""
+def random_layout(spec: RunSpec, rng: random.Random) -> Layout:
+    """Returns a layout with random cuts, group sizes, chunks and micro-batch assignment."""
     workers = names(rng.randint(1, 6))
     groups = rng.randint(1, min(len(workers), spec.layers))
     chunks = 1 if groups == 1 else rng.randint(1, spec.layers // groups)
     costs = Costs(seconds=tuple(rng.random() + 0.1 for _ in range(spec.layers)))
     layout = first_layout(spec, workers, pipeline=groups, chunks=chunks, costs=costs)
-    dealt = []
+    shares = []
     for group in layout.groups:
         own: list[list[int]] = [[] for _ in group]
         for micro_batch in range(spec.micro_batches):
             rng.choice(own).append(micro_batch)
-        dealt.append(tuple(map(tuple, own)))
+        shares.append(tuple(map(tuple, own)))
     return place(
         1,
         [
-            replace(stage, micro_batches=dealt[index % groups])
+            replace(stage, micro_batches=shares[index % groups])
             for index, stage in enumerate(layout.stages)
         ],
         spec,
@@ -42,16 +41,16 @@ def drawn_layout(spec: RunSpec, rng: random.Random) -> Layout:
 
 
 class Kills:
-    """Kills workers at the nth time that something has happened."""
+    """Kills the given workers at the nth occurrence of `moment`."""
 
     def __init__(self, moment: Moment, nth: int, *dead: str) -> None:
-        self._moment, self._left, self._dead = moment, nth, frozenset(dead)
+        self._moment, self._remaining, self._dead = moment, nth, frozenset(dead)
         self.happened = False
 
     def __call__(self, moment: Moment) -> frozenset[str]:
         if moment == self._moment:
-            self._left -= 1
-            if self._left == 0:
+            self._remaining -= 1
+            if self._remaining == 0:
                 self.happened = True
                 return self._dead
         return frozenset()
@@ -76,5 +75,14 @@ MOMENTS: list[tuple[Moment, int]] = [
 
 def reshaped(layout, spec, costs, *, pipeline, chunks=1):
     """Returns a layout of the same workers with another number of groups or stages."""
-    anew = first_layout(spec, layout.workers, pipeline=pipeline, chunks=chunks, costs=costs)
-    return place(layout.epoch + 1, anew.stages, spec, before=layout)
+    fresh = first_layout(spec, layout.workers, pipeline=pipeline, chunks=chunks, costs=costs)
+    return place(layout.epoch + 1, fresh.stages, spec, before=layout)
+
+
+def random_assignment(rng: random.Random, total: int, workers: int) -> list[list[int]]:
+    """Assigns the micro-batches to random workers, in random order."""
+    assignment: list[list[int]] = [[] for _ in range(workers)]
+    for micro_batch in rng.sample(range(total), total):
+        rng.choice(assignment).append(micro_batch)
+    rng.shuffle(assignment)
+    return assignment

@@ -1,9 +1,12 @@
-"""A small GPT as a list of layers, and its data: what the tests of bits train.
+"""The small GPT that the elastic tests train, as a list of layers, and its data.
 
 Shapes in comments: B sequences, T positions, C width, H heads, V vocabulary.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cache
 
 import torch
 import torch.nn.functional as F
@@ -13,6 +16,7 @@ from atoll.elastic.adamw import AdamW
 from atoll.elastic.identity import key
 from atoll.elastic.keyed import Dropout, generator
 from atoll.elastic.reference_run import ReferenceRun
+from atoll.elastic.stage_worker import StageWorker
 from atoll.elastic.task import Task
 from local_island import LocalIsland
 
@@ -31,7 +35,7 @@ class Embedding(nn.Module):
 
 
 class Block(nn.Module):
-    """Both kinds of dropout, GELU, and a transposed view that leaves its layer: traps for bits."""
+    """A block built to expose rounding differences: two dropouts, GELU, a transposed output."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +76,7 @@ def loss(logits: Tensor, targets: Tensor) -> Tensor:
 
 
 def task(*, blocks: int = 3, micro_batches: int = 6, vshards: int = 6, tied: bool = False) -> Task:
-    """tied: the head's weight is the embedding's."""
+    """Returns the training task. If `tied`, the head shares the embedding's weight."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(11)
         layers = [Embedding(), *(Block() for _ in range(blocks)), Head()]
@@ -92,25 +96,53 @@ def task(*, blocks: int = 3, micro_batches: int = 6, vshards: int = 6, tied: boo
     )
 
 
-def assert_equal(island: LocalIsland, reference: ReferenceRun) -> None:
-    """Bit for bit: each vshard's owner, its backup, and the parameters of all workers."""
-    assert island.step == reference.step
-    spec = island.spec
-    for shard in spec.shards():
-        layer, moments = reference.layers[shard[0]], reference.moments[shard[0]]
-        begin, end = spec.bounds(shard)
-        backup = island.layout.backup(shard)
-        states = [island.shard(shard)]
-        if backup is not None:
-            states.append(island.workers[backup].backups[shard])
-        for state in states:
+def small_task(*, tied: bool = False) -> Task:
+    return task(blocks=2, micro_batches=4, tied=tied)
+
+
+class Reference(ReferenceRun):
+    """A reference run after `steps` steps, with their losses."""
+
+    def __init__(self, trained: Task, steps: int) -> None:
+        super().__init__(trained)
+        self.spec = trained.spec()
+        self.losses = [self.train_step() for _ in range(steps)]
+
+
+@cache
+def reference_of(make_task, steps: int, **options) -> Reference:
+    """Returns a reference run that tests share and must not train further."""
+    return Reference(make_task(**options), steps)
+
+
+def assert_workers_equal(workers: Iterable[StageWorker], reference: ReferenceRun) -> None:
+    """Compares the workers' vshards and layers with the reference run, bit for bit."""
+    for worker in workers:
+        assert worker.step == reference.step
+        for shard, state in (*worker.owned.items(), *worker.backups.items()):
+            layer, part = shard[0], slice(*worker.spec.bounds(shard))
             assert state.version == reference.step
-            assert torch.equal(state.p, layer.parameters[begin:end])
-            assert torch.equal(state.m, moments.m[begin:end])
-            assert torch.equal(state.v, moments.v[begin:end])
-    for worker in island.workers.values():
+            assert torch.equal(state.p, reference.layers[layer].parameters[part])
+            assert torch.equal(state.m, reference.moments[layer].m[part])
+            assert torch.equal(state.v, reference.moments[layer].v[part])
         for index, held in worker.layers.items():
             assert torch.equal(held.parameters, reference.layers[index].parameters)
             for tie, values in held.tied.items():
                 home = reference.layers[tie.home].parameters
                 assert torch.equal(values, home[tie.begin : tie.end])
+
+
+def assert_equal(island: LocalIsland, reference: ReferenceRun) -> None:
+    """Checks that every owner and backup has its vshards, with the reference run's bits."""
+    for shard in island.spec.shards():
+        backup = island.layout.backup(shard)
+        assert shard in island.workers[island.layout.owner(shard)].owned
+        assert backup is None or shard in island.workers[backup].backups
+    assert_workers_equal(island.workers.values(), reference)
+
+
+def step_and_compare(island: LocalIsland, make_task=task, **options) -> None:
+    """Runs one step, and compares its loss and state with the task's reference run."""
+    reference = reference_of(make_task, island.step + 1, **options)
+    assert island.train_step() == reference.losses[-1]
+    assert_equal(island, reference)

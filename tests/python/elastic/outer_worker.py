@@ -1,4 +1,4 @@
-"""A worker of one of several elastic islands of an outer method, in a process of its own."""
+"""The worker process of tests in which several elastic islands run an outer method."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 from models import SEQUENCES, VOCABULARY, task
-from worker_process import Death, Killer, digests
+from worker_process import Death, Killer, digests, island_arguments
 
 import atoll
 from atoll.elastic.identity import key
@@ -23,22 +23,27 @@ STEPS, EVERY, LR, MOMENTUM = 6, 2, 0.7, 0.9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Where:
-    """Ports of the island's own coordinator and of the outer job's."""
+class IslandConfig:
+    """One island's settings. `inner` and `outer` are the ports of the two coordinators."""
 
     island: str
     inner: int
     outer: int
+    steps: int = STEPS
+    deaths: tuple[Death, ...] = ()
+    drain_at: int | None = None
+    checkpoints: Path | None = None
+    """A folder in which all islands save every step."""
     founders: tuple[str, ...] = ISLANDS
     overlap: str | None = None
     memory_bytes: int | None = None
-    """Each of the four layers counts as 10."""
-    meets: tuple[int, int] = (-1, 0)
-    """(step, workers): it waits before that step until the outer job has more."""
+    """Each of the four layers counts as 10 bytes."""
+    pause_at: tuple[int, int] = (-1, 0)
+    """(step, workers): before that step, wait until the outer job has more than `workers`."""
 
 
 def task_of(island: str) -> Task:
-    """Islands have other data and other draws; the model begins the same."""
+    """Returns an island's task. Islands share the initial model, but not data or dropout."""
     number = ISLANDS.index(island)
 
     def batch(step: int, micro_batch: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -57,65 +62,47 @@ def joining(
     return lambda: atoll.join({**settings, **(more or {})})
 
 
-def run(
-    where: Where,
-    name: str,
-    out: Path,
-    deaths: tuple[Death, ...],
-    leaves_at: int = STEPS,
-    checkpoints: str | None = None,
-    steps: int = STEPS,
-) -> None:
-    """Trains, and writes what it ends with to `out`/`name`.json. leaves_at: told to after so many
-    steps. checkpoints: a folder for all islands' checkpoints, of every step."""
+def run(config: IslandConfig, name: str, out: Path) -> None:
+    """Trains, and writes the final state to `out`/`name`.json."""
     torch.set_num_threads(1)
-    killer = Killer(deaths, out / f"{name}.died")
-    told = task_of(where.island)
+    killer = Killer(config.deaths)
+    trained = task_of(config.island)
     settings: dict[str, object] = {}
-    if checkpoints is not None:
-        settings["checkpoint_url"] = f"{checkpoints}/{where.island}"
+    if config.checkpoints is not None:
+        settings["checkpoint_url"] = f"{config.checkpoints}/{config.island}"
         settings |= {"checkpoint_every": 1, "checkpoint_keep": 1}
-    session = joining(where.inner, name, settings)()
+    session = joining(config.inner, name, settings)()
     island = atoll.ElasticIsland(
         session,
-        layers=told.layers,
-        micro_batches=told.micro_batches,
+        **island_arguments(trained),
         pipeline=2,
-        batch=told.batch,
-        loss=told.loss,
-        tokens=told.tokens,
-        seed=told.seed,
-        optimizer=told.optimizer,
-        learning_rate=told.learning_rate,
-        max_norm=told.max_norm,
-        vshards=told.vshards,
         outer=InterIslandDiLoCo(
-            join=joining(where.outer, name),
-            island=where.island,
-            islands=where.founders,
-            overlap=where.overlap,
+            join=joining(config.outer, name),
+            island=config.island,
+            islands=config.founders,
+            overlap=config.overlap,
             every=EVERY,
             lr=LR,
             momentum=MOMENTUM,
         ),
         observe=killer,
         costs=Costs(seconds=(1.0,) * 4, replicated_bytes=(10,) * 4),
-        memory_bytes=where.memory_bytes,
+        memory_bytes=config.memory_bytes,
     )
     killer.island = island
     losses = {}
-    while island.step < steps and not island.over:
-        if island.step == leaves_at:
+    while island.step < config.steps and not island.over:
+        if island.step == config.drain_at:
             session.drain("the island is needed elsewhere")
-        if island.step == where.meets[0]:
+        if island.step == config.pause_at[0]:
             (out / "waits").touch()
-            client = island._links._outside._session._client
-            client.wait(lambda now: len(now.view.members) > where.meets[1], 100.0)
+            client = island._driver._outer_driver._session._client
+            client.wait(lambda state: len(state.view.members) > config.pause_at[1], 100.0)
         loss = island.train_step()
         losses[island.step] = loss
     island.close()
     worker = island.member.worker
-    found = {
+    result = {
         "losses": losses,
         "step": island.step,
         "shortage": island.shortage,
@@ -123,6 +110,6 @@ def run(
         "owned": digests(worker.owned),
         "backups": digests(worker.backups),
     }
-    (out / f"{name}.json.part").write_text(json.dumps(found))
+    (out / f"{name}.json.part").write_text(json.dumps(result))
     (out / f"{name}.json.part").rename(out / f"{name}.json")
     session.close()

@@ -1,11 +1,10 @@
-"""Members of elastic islands on a simulated network: one seed, one history.
+"""Runs the real programs of elastic members on a simulated network, reproducibly from a seed.
 
-The members' real programs, the real numbers. Messages arrive in any order; a gathering commits by
-the rules of views: when it is done at all members, or, after a loss, at all who survive. Members
-learn of a new view at their next request, each when its turn comes; but who has gathered in the
-view before waits until all of the new one gather for something, and it fails for all of them. With
-an outer method workers of several islands are in one more view, and a loss shows in both, in any
-order.
+Messages arrive in any order. A gather commits when it is complete at all members or, after a loss,
+at all survivors. Members learn of a new view at their next request, each in its own turn. A gather
+left over from the previous view blocks until all members of the new view gather, and then fails for
+all of them. With an outer method, the workers of all islands share a second view, and a loss
+reaches the two views in either order.
 """
 
 from __future__ import annotations
@@ -16,47 +15,47 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from models import assert_workers_equal, reference_of, small_task
 from torch import Tensor
 
 from atoll.elastic.member import Member
 from atoll.elastic.requests import (
-    Expect,
+    EnterOuterView,
     Gather,
     Interrupted,
     Key,
-    Meet,
-    Outside,
-    OutsideChanged,
+    OuterRequest,
+    OuterViewChanged,
+    PostReceive,
     Receive,
     Request,
     Send,
-    Watch,
+    WatchOuterView,
 )
 
-MOST_TURNS = 40_000
+MAX_TURNS = 40_000
 
-Step = Callable[[], None]
-Changed = type[Interrupted] | type[OutsideChanged]
+Action = Callable[[], None]
+Changed = type[Interrupted] | type[OuterViewChanged]
 
 
 class View:
-    """The members of one job, and what is on its way between them."""
+    """The members of one job, and the messages in flight between them."""
 
     def __init__(self, members: tuple[str, ...] = ()) -> None:
         self.number = 1
         self.members = members
         self.sent: dict[tuple[str, Key, str], deque[Tensor]] = {}
-        self.told: dict[str, Gather] = {}
+        self.gathers: dict[str, Gather] = {}
         self.void = False
-        """Some of them in a view before."""
+        """Whether some of the `gathers` began in an earlier view."""
         self.gathered: set[str] = set()
-        """The members that have the result of a gathering that is not committed yet."""
+        """The members that have the result of the gather that is not committed yet."""
         self.results: dict[str, dict[str, str] | None] = {}
-        """The committed result, for each member that has not taken it. It is None if
-        some gathered for something else."""
+        """The committed result for each member that has yet to take it; None if it failed."""
 
     def install(self, members: tuple[str, ...]) -> None:
-        """The next view. Those who are left go on with the gathering if all of them have it."""
+        """Installs the next view. A gather commits first if all survivors have its result."""
         left = set(members) & set(self.members)
         if left and left <= self.gathered and self.complete():
             self._commit(left)
@@ -64,47 +63,47 @@ class View:
         self.members = members
         self.sent.clear()
         waiting = left - set(self.results)
-        self.told = {name: told for name, told in self.told.items() if name in waiting}
-        self.void = bool(self.told)
+        self.gathers = {name: request for name, request in self.gathers.items() if name in waiting}
+        self.void = bool(self.gathers)
         self.gathered.clear()
 
     def complete(self) -> bool:
-        return set(self.told) == set(self.members)
+        return set(self.gathers) == set(self.members)
 
-    def hear(self, name: str) -> None:
+    def complete_at(self, name: str) -> None:
         self.gathered.add(name)
         if self.gathered == set(self.members):
             self._commit(self.gathered)
-            self.told.clear()
+            self.gathers.clear()
             self.void = False
             self.gathered.clear()
 
     def _commit(self, names: set[str]) -> None:
-        alike = not self.void and len({request.what for request in self.told.values()}) == 1
-        result = {name: self.told[name].text for name in self.members} if alike else None
+        matching = not self.void and len({request.what for request in self.gathers.values()}) == 1
+        result = {name: self.gathers[name].text for name in self.members} if matching else None
         self.results.update(dict.fromkeys(names, result))
 
 
 @dataclass(slots=True)
 class Port:
-    """One worker in one view, and the view that it knows."""
+    """One worker's connection to one job. `known` is the last view number that it has seen."""
 
     name: str
     view: View
     known: int
-    expected: dict[tuple[str, Key], Expect] = field(default_factory=dict)
-    alone: bool = False
-    """Its gathering goes on, and nobody waits for it."""
+    expected: dict[tuple[str, Key], PostReceive] = field(default_factory=dict)
+    detached: bool = False
+    """Whether its gather continues in the background after an interruption."""
 
     @property
     def stale(self) -> bool:
         return self.known != self.view.number
 
-    def look(self) -> None:
+    def adopt_view(self) -> None:
         self.known = self.view.number
         self.expected.clear()
 
-    def arrived(self, late: str) -> list[Expect]:
+    def arrived(self, late: str) -> list[PostReceive]:
         return [
             expected
             for (source, key), expected in self.expected.items()
@@ -113,8 +112,8 @@ class Port:
 
 
 @dataclass(slots=True)
-class Seat:
-    """One member: its program, and what it waits for."""
+class Process:
+    """One member, its program, and the request that it is blocked on."""
 
     member: Member
     program: Generator[Request, object, None]
@@ -122,11 +121,11 @@ class Seat:
     outer: Port | None = None
     waits: Request | None = None
     answer: object = None
-    begun: bool = False
+    started: bool = False
 
 
 class Simulation:
-    """All members of an island. `losses`: by step, what each member has returned of it."""
+    """All members of one island. `losses[step][name]` is the loss that a member returned."""
 
     def __init__(
         self,
@@ -143,15 +142,15 @@ class Simulation:
         self.outer = outer
         self.losses: dict[int, dict[str, float]] = {}
         self.ended: list[Member] = []
-        self.spoil: Callable[[Key, Tensor], None] = lambda key, tensor: None
-        """May damage a tensor on its way."""
+        self.corrupt: Callable[[Key, Tensor], None] = lambda key, tensor: None
+        """May corrupt a tensor in transit."""
         self.after_step: Callable[[Member], None] = lambda member: None
         self.at_end: Callable[[Member], None] = lambda member: None
         self.late = ""
-        """Tensors of this kind do not arrive while anybody can go on without them."""
+        """Tensors of this kind are held back for as long as any member can make progress."""
         self.stalled: Callable[[], None] = lambda: None
-        """Called when they have to."""
-        self.seats = {member.name: self._seat(member) for member in members}
+        """Called just before the held-back tensors are released."""
+        self.processes = {member.name: self._spawn(member) for member in members}
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -159,44 +158,62 @@ class Simulation:
 
     @property
     def over(self) -> bool:
-        """All have agreed that nobody needs another any more: who comes now is alone."""
+        """Whether the members have agreed to finish, so that a joiner would be alone."""
         finished = [
             name
-            for name, seat in self.seats.items()
-            if isinstance(seat.waits, Gather) and seat.waits.what == "finish"
+            for name, process in self.processes.items()
+            if isinstance(process.waits, Gather) and process.waits.what == "finish"
         ]
         return bool(self.ended) or any(name in self.view.results for name in finished)
 
     def run(self, between: Callable[[int], None] = lambda turn: None) -> None:
-        """Until all members have made all steps. Nothing may hang."""
-        for turn in range(1, MOST_TURNS):
-            if not self.seats:
+        """Runs all members to their end, calling `between` before each turn. Fails on a hang."""
+        for turn in range(1, MAX_TURNS):
+            if not self.processes:
                 return
             between(turn)
-            able = self.able()
-            if not able and self.late:
+            enabled = self.enabled()
+            if not enabled and self.late:
                 self.late = ""
                 self.stalled()
                 continue
-            assert able, f"everybody waits: {[(n, s.waits) for n, s in self.seats.items()]}"
-            self.rng.choice(able)()
-        raise AssertionError("it goes on and on")
+            assert enabled, f"deadlock: {[(n, s.waits) for n, s in self.processes.items()]}"
+            self.rng.choice(enabled)()
+        raise AssertionError("the simulation does not terminate")
 
-    def able(self) -> list[Step]:
-        """What may happen next, in the order of the view."""
+    @property
+    def protected(self) -> bool:
+        """Whether the island can survive the loss of any one worker now."""
+        alive = set(self.processes)
+        layouts = [process.member.layout for process in self.processes.values()]
+        return alive == set(self.members) and all(
+            layout is not None and set(layout.workers) <= alive and all(map(all, layout.backups))
+            for layout in layouts
+        )
+
+    def check(self, *, resumed_at: int = 0, tied: bool = False) -> None:
+        """Compares all losses and the final state with the reference run of `small_task`."""
+        reference = reference_of(small_task, self.steps, tied=tied)
+        assert set(self.losses) == set(range(resumed_at + 1, self.steps + 1))
+        for step, losses in self.losses.items():
+            assert set(losses.values()) == {reference.losses[step - 1]}
+        assert_workers_equal((member.worker for member in self.ended), reference)
+
+    def enabled(self) -> list[Action]:
+        """Returns the actions that can happen next, in view order."""
         return [
-            step
+            action
             for name in self.members
-            if name in self.seats
-            for step in self._steps(self.seats[name])
+            if name in self.processes
+            for action in self._actions(self.processes[name])
         ]
 
-    def _seat(self, member: Member) -> Seat:
+    def _spawn(self, member: Member) -> Process:
         inner = Port(member.name, self.view, self.view.number)
-        return Seat(member=member, program=self._user(member), inner=inner)
+        return Process(member=member, program=self._training_loop(member), inner=inner)
 
-    def _user(self, member: Member) -> Generator[Request, object, None]:
-        """What the processes of a job do."""
+    def _training_loop(self, member: Member) -> Generator[Request, object, None]:
+        """Plays the user's training loop."""
         yield from member.enter()
         while member.step < self.steps and not (member.released or member.over):
             loss = yield from member.train_step()
@@ -207,196 +224,198 @@ class Simulation:
         self.at_end(member)
 
     def kill(self, *dead: str) -> None:
-        """A new view without them."""
+        """Installs a new view without these members."""
         for name in dead:
-            self.seats.pop(name, None)
+            self.processes.pop(name, None)
         self.view.install(tuple(name for name in self.members if name not in dead))
 
     def join(self, member: Member) -> None:
         self.view.install((*self.members, member.name))
-        self.seats[member.name] = self._seat(member)
+        self.processes[member.name] = self._spawn(member)
 
-    # ---- what may happen to one member -----------------------------------------------------------
+    # ---- actions of one member -------------------------------------------------------------------
 
-    def _steps(self, seat: Seat) -> list[Step]:
-        found: list[Step] = []
-        if seat.outer is not None and seat.outer.alone:
-            found += self._gathering_alone(seat.outer)
-        go = partial(self._go, seat)
-        match seat.waits:
+    def _actions(self, process: Process) -> list[Action]:
+        actions: list[Action] = []
+        if process.outer is not None and process.outer.detached:
+            actions += self._detached_actions(process.outer)
+        advance = partial(self._advance, process)
+        match process.waits:
             case None:
-                found.append(go)
+                actions.append(advance)
             case Receive() | Gather():
-                found += self._awaited(seat, seat.inner, seat.waits, Interrupted)
-            case Outside(request=request, needs=needs):
-                assert seat.outer is not None
-                found += self._awaited(seat, seat.outer, request, OutsideChanged)
+                actions += self._awaited(process, process.inner, process.waits, Interrupted)
+            case OuterRequest(request=request, needs=needs):
+                assert process.outer is not None
+                actions += self._awaited(process, process.outer, request, OuterViewChanged)
                 if isinstance(request, Gather) and self._lacks(needs):
-                    found.append(partial(self._interrupt, seat, alone=True))
-            case Watch(needs=needs):
-                found.append(partial(self._interrupt, seat) if self._lacks(needs) else go)
-            case Meet(needs=needs):
-                waits = seat.outer is not None and seat.outer.alone
+                    actions.append(partial(self._interrupt, process, detached=True))
+            case WatchOuterView(needs=needs):
+                actions.append(partial(self._interrupt, process) if self._lacks(needs) else advance)
+            case EnterOuterView(needs=needs):
+                waits = process.outer is not None and process.outer.detached
                 if not waits:
-                    found.append(partial(self._meet, seat))
-                if self._lacks(needs) and (waits or seat.outer is None):
-                    found.append(partial(self._interrupt, seat))
+                    actions.append(partial(self._meet, process))
+                if self._lacks(needs) and (waits or process.outer is None):
+                    actions.append(partial(self._interrupt, process))
             case _:
-                raise AssertionError(f"{seat.waits} is answered at once")
-        return found
+                raise AssertionError(f"{process.waits} never blocks")
+        return actions
 
     def _lacks(self, needs: Sequence[str]) -> bool:
         return not set(needs) <= set(self.members)
 
-    def _awaited(self, seat: Seat, port: Port, request: Request, changed: Changed) -> list[Step]:
+    def _awaited(
+        self, process: Process, port: Port, request: Request, changed: Changed
+    ) -> list[Action]:
         if port.name in port.view.results:
-            return [partial(self._take_result, seat, port, changed)]
-        if port.stale and port.name not in port.view.told:
-            return [partial(self._change, seat, port, changed)]
+            return [partial(self._take_result, process, port, changed)]
+        if port.stale and port.name not in port.view.gathers:
+            return [partial(self._change, process, port, changed)]
         if isinstance(request, Receive):
-            return [partial(self._deliver, seat, port, each) for each in port.arrived(self.late)]
+            return [partial(self._deliver, process, port, each) for each in port.arrived(self.late)]
         if port.view.complete() and port.name not in port.view.gathered:
-            return [partial(port.view.hear, port.name)]
+            return [partial(port.view.complete_at, port.name)]
         return []
 
-    def _gathering_alone(self, port: Port) -> list[Step]:
-        if port.name in port.view.results or port.name not in port.view.told:
-            return [partial(self._alone_no_more, port)]
+    def _detached_actions(self, port: Port) -> list[Action]:
+        if port.name in port.view.results or port.name not in port.view.gathers:
+            return [partial(self._end_detached, port)]
         if port.view.complete() and port.name not in port.view.gathered:
-            return [partial(port.view.hear, port.name)]
+            return [partial(port.view.complete_at, port.name)]
         return []
 
-    def _alone_no_more(self, port: Port) -> None:
+    def _end_detached(self, port: Port) -> None:
         port.view.results.pop(port.name, None)
-        port.alone = False
+        port.detached = False
 
-    def _go(self, seat: Seat) -> None:
-        answer, seat.answer, seat.waits = seat.answer, None, None
-        begun, seat.begun = seat.begun, True
-        self._resume(seat, (lambda p: p.send(answer)) if begun else next)
+    def _advance(self, process: Process) -> None:
+        answer, process.answer, process.waits = process.answer, None, None
+        started, process.started = process.started, True
+        self._resume(process, (lambda p: p.send(answer)) if started else next)
 
-    def _change(self, seat: Seat, port: Port, changed: Changed) -> None:
-        port.look()
-        seat.waits = None
+    def _change(self, process: Process, port: Port, changed: Changed) -> None:
+        port.adopt_view()
+        process.waits = None
         members = port.view.members
-        self._resume(seat, lambda program: program.throw(changed(members)))
+        self._resume(process, lambda program: program.throw(changed(members)))
 
-    def _interrupt(self, seat: Seat, *, alone: bool = False) -> None:
-        """The island lacks somebody; what was gathered outside goes on by itself."""
-        if alone:
-            assert seat.outer is not None
-            seat.outer.alone = True
-        self._change(seat, seat.inner, Interrupted)
+    def _interrupt(self, process: Process, *, detached: bool = False) -> None:
+        """Reports a loss in the island. A gather in the outer job continues in the background."""
+        if detached:
+            assert process.outer is not None
+            process.outer.detached = True
+        self._change(process, process.inner, Interrupted)
 
-    def _take_result(self, seat: Seat, port: Port, changed: Changed) -> None:
+    def _take_result(self, process: Process, port: Port, changed: Changed) -> None:
         result = port.view.results.pop(port.name)
         if result is None:
-            self._change(seat, port, changed)
+            self._change(process, port, changed)
         else:
-            seat.answer = result
-            self._go(seat)
+            process.answer = result
+            self._advance(process)
 
-    def _deliver(self, seat: Seat, port: Port, chosen: Expect) -> None:
+    def _deliver(self, process: Process, port: Port, chosen: PostReceive) -> None:
         port.expected.pop((chosen.source, chosen.key))
         chosen.target.copy_(port.view.sent[chosen.source, chosen.key, port.name].popleft())
-        seat.answer = chosen.key
-        self._go(seat)
+        process.answer = chosen.key
+        self._advance(process)
 
-    def _meet(self, seat: Seat) -> None:
+    def _meet(self, process: Process) -> None:
         assert self.outer is not None
-        name = f"{seat.member.name}'"
-        if seat.outer is None:
+        name = f"{process.member.name}'"
+        if process.outer is None:
             self.outer.install((*self.outer.members, name))
-            seat.outer = Port(name, self.outer, self.outer.number)
-        seat.outer.look()
-        seat.answer = name
-        self._go(seat)
+            process.outer = Port(name, self.outer, self.outer.number)
+        process.outer.adopt_view()
+        process.answer = name
+        self._advance(process)
 
     def _resume(
-        self, seat: Seat, go: Callable[[Generator[Request, object, None]], Request]
+        self, process: Process, advance: Callable[[Generator[Request, object, None]], Request]
     ) -> None:
         try:
-            request = go(seat.program)
+            request = advance(process.program)
         except StopIteration:
-            self.ended.append(seat.member)
-            self.kill(seat.member.name)
-            if seat.outer is not None:
-                view = seat.outer.view
-                view.install(tuple(name for name in view.members if name != seat.outer.name))
+            self.ended.append(process.member)
+            self.kill(process.member.name)
+            if process.outer is not None:
+                view = process.outer.view
+                view.install(tuple(name for name in view.members if name != process.outer.name))
             return
-        if isinstance(request, Outside):
-            assert seat.outer is not None
-            self._begin(seat, seat.outer, request.request, request)
+        if isinstance(request, OuterRequest):
+            assert process.outer is not None
+            self._post(process, process.outer, request.request, request)
         else:
-            self._begin(seat, seat.inner, request, request)
+            self._post(process, process.inner, request, request)
 
-    def _begin(self, seat: Seat, port: Port, request: Request, whole: Request) -> None:
-        """A worker that does not know of the view yet hears of it when it waits next."""
+    def _post(self, process: Process, port: Port, request: Request, outermost: Request) -> None:
+        """Posts a request. A worker with a stale view learns of the new one when it next waits."""
         current = not port.stale
         match request:
             case Send(target=target, key=key, tensor=tensor):
                 if current:
-                    on_its_way = tensor.clone()
-                    self.spoil(key, on_its_way)
+                    in_transit = tensor.clone()
+                    self.corrupt(key, in_transit)
                     queue = port.view.sent.setdefault((port.name, key, target), deque())
-                    queue.append(on_its_way)
-            case Expect(source=source, key=key):
+                    queue.append(in_transit)
+            case PostReceive(source=source, key=key):
                 if current:
                     port.expected[source, key] = request
             case _:
-                seat.waits = whole
+                process.waits = outermost
                 if isinstance(request, Gather) and current:
-                    port.view.told[port.name] = request
+                    port.view.gathers[port.name] = request
 
 
 class World:
-    """Several islands, and the view that all their workers are in."""
+    """Several islands, and the outer view that spans all their workers."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.outer = View()
         self.islands: dict[str, Simulation] = {}
-        self._leaving: list[Step] = []
-        """Views that do not know of a loss yet."""
+        self._pending_changes: list[Action] = []
+        """Pending changes of view, one for each view that has yet to notice a loss."""
 
     def add(self, island: str, members: Sequence[Member], *, steps: int) -> Simulation:
-        found = Simulation(members, seed=0, steps=steps, outer=self.outer, rng=self.rng)
-        self.islands[island] = found
-        return found
+        simulation = Simulation(members, seed=0, steps=steps, outer=self.outer, rng=self.rng)
+        self.islands[island] = simulation
+        return simulation
 
     def run(self, between: Callable[[int], None] = lambda turn: None) -> None:
-        """Until all members have made all steps. Nothing may hang."""
-        for turn in range(1, MOST_TURNS):
+        """Runs all islands to their end, calling `between` before each turn. Fails on a hang."""
+        for turn in range(1, MAX_TURNS):
             islands = self.islands.values()
-            if not any(island.seats for island in islands):
+            if not any(island.processes for island in islands):
                 return
             between(turn)
-            able = [step for island in islands for step in island.able()]
-            watching = [step for step in able if self._watches(step)]
-            busy = [step for step in able if not self._watches(step)]
-            if self._leaving and (not busy or self.rng.random() < 0.02):
-                self._leaving.pop(self.rng.randrange(len(self._leaving)))()
+            enabled = [action for island in islands for action in island.enabled()]
+            watching = [action for action in enabled if self._is_poll(action)]
+            busy = [action for action in enabled if not self._is_poll(action)]
+            if self._pending_changes and (not busy or self.rng.random() < 0.02):
+                self._pending_changes.pop(self.rng.randrange(len(self._pending_changes)))()
             elif busy and self.rng.random() < 0.98:
                 self.rng.choice(busy)()
             else:
-                waits = [(n, s.waits) for i in islands for n, s in i.seats.items()]
-                assert able, f"everybody waits: {waits}"
+                waits = [(n, s.waits) for i in islands for n, s in i.processes.items()]
+                assert enabled, f"deadlock: {waits}"
                 self.rng.choice(watching or busy)()
-        raise AssertionError("it goes on and on")
+        raise AssertionError("the simulation does not terminate")
 
-    def _watches(self, step: Step) -> bool:
-        """Others have the word while somebody just looks whether anything is new."""
-        assert isinstance(step, partial)
-        seat = step.args[0] if step.args else None
-        return isinstance(seat, Seat) and isinstance(seat.waits, Watch)
+    def _is_poll(self, action: Action) -> bool:
+        """Returns whether an action merely polls the view. Other actions take priority."""
+        assert isinstance(action, partial)
+        process = action.args[0] if action.args else None
+        return isinstance(process, Process) and isinstance(process.waits, WatchOuterView)
 
     def kill(self, island: str, name: str) -> None:
-        """It does nothing any more; each view hears of it in its time."""
+        """Stops a worker. Each view notices at a random later turn."""
         simulation = self.islands[island]
-        outer = simulation.seats.pop(name).outer
-        self._leaving.append(partial(self._gone, simulation.view, name))
+        outer = simulation.processes.pop(name).outer
+        self._pending_changes.append(partial(self._remove, simulation.view, name))
         if outer is not None:
-            self._leaving.append(partial(self._gone, self.outer, outer.name))
+            self._pending_changes.append(partial(self._remove, self.outer, outer.name))
 
-    def _gone(self, view: View, name: str) -> None:
+    def _remove(self, view: View, name: str) -> None:
         view.install(tuple(member for member in view.members if member != name))

@@ -1,6 +1,7 @@
 """Makes "cpu:1" as strict as an accelerator, and counts its memory.
 
-Its tensors say that they are there, do not mix with the host's, and have no NumPy view or address.
+Its tensors report it as their device, do not mix with host tensors, and have no NumPy view or
+address.
 """
 
 import weakref
@@ -8,9 +9,9 @@ import weakref
 import torch
 from torch.overrides import TorchFunctionMode
 
-STAND_IN = torch.device("cpu:1")
+FAKE_DEVICE = torch.device("cpu:1")
 
-DEVICE = torch.device("cuda:0") if torch.cuda.is_available() else STAND_IN
+DEVICE = torch.device("cuda:0") if torch.cuda.is_available() else FAKE_DEVICE
 """Tests of the accelerator's path use a real one where there is one."""
 
 
@@ -22,12 +23,12 @@ def tensors_in(values):
             yield value
 
 
-def is_there(tensor):
-    return hasattr(tensor.untyped_storage(), "is_there")
+def is_on_device(tensor):
+    return hasattr(tensor.untyped_storage(), "is_on_device")
 
 
 class StrictDevice(TorchFunctionMode):
-    """`peak`: the most bytes that each `user` had allocated at one time."""
+    """Enforces the device's rules. `peak` is the highest allocation of each `user`, in bytes."""
 
     def __init__(self):
         self.user, self.used, self.peak = None, {}, {}
@@ -36,26 +37,30 @@ class StrictDevice(TorchFunctionMode):
         kwargs, name = kwargs or {}, func.__name__
         if name == "__get__":
             is_device = func == torch.Tensor.device.__get__
-            return STAND_IN if is_device and is_there(args[0]) else func(*args)
-        given = list(tensors_in([*args, *kwargs.values()]))
-        there = any(map(is_there, given))
-        assert not (there and name in ("numpy", "data_ptr")), f"{name} of a tensor on the device"
+            return FAKE_DEVICE if is_device and is_on_device(args[0]) else func(*args)
+        inputs = list(tensors_in([*args, *kwargs.values()]))
+        on_device = any(map(is_on_device, inputs))
+        assert not (on_device and name in ("numpy", "data_ptr")), (
+            f"{name} of a tensor on the device"
+        )
         if name == "copy_":
             return func(*args, **kwargs)
-        assert not there or all(is_there(x) or x.dim() == 0 for x in given), f"{name} mixes devices"
-        asked = "cpu" if name == "cpu" else kwargs.get("device")
+        assert not on_device or all(is_on_device(x) or x.dim() == 0 for x in inputs), (
+            f"{name} mixes devices"
+        )
+        target = "cpu" if name == "cpu" else kwargs.get("device")
         if name == "to":
-            asked = next((x for x in args if isinstance(x, torch.device | str)), asked)
-        found = func(*args, **kwargs)
-        if asked is not None and (torch.device(asked) == STAND_IN) != there:
-            found, there = found.clone(), not there
-        for tensor in tensors_in([found] if there else []):
-            if not is_there(tensor):
+            target = next((x for x in args if isinstance(x, torch.device | str)), target)
+        result = func(*args, **kwargs)
+        if target is not None and (torch.device(target) == FAKE_DEVICE) != on_device:
+            result, on_device = result.clone(), not on_device
+        for tensor in tensors_in([result] if on_device else []):
+            if not is_on_device(tensor):
                 storage = tensor.untyped_storage()
-                storage.is_there = True
+                storage.is_on_device = True
                 self._count(self.user, storage.nbytes())
                 weakref.finalize(storage, self._count, self.user, -storage.nbytes())
-        return found
+        return result
 
     def _count(self, user, nbytes):
         self.used[user] = self.used.get(user, 0) + nbytes

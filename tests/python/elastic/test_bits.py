@@ -1,4 +1,4 @@
-"""Every layout, and every way from one to another, has the bits of the run without failures."""
+"""Every layout, and every change between layouts, matches the reference run bit for bit."""
 
 from __future__ import annotations
 
@@ -8,16 +8,12 @@ from dataclasses import replace
 
 import pytest
 import torch
-from histories import MOMENTS, Kills, drawn_layout, names, reshaped
-from models import assert_equal, task
+from histories import MOMENTS, Kills, names, random_layout, reshaped
+from models import assert_equal, step_and_compare, task
 
 from atoll.elastic import flat
 from atoll.elastic.reference_run import ReferenceRun
-from atoll.elastic.transition import (
-    even_costs,
-    first_layout,
-    improved,
-)
+from atoll.elastic.transition import even_costs, first_layout, improve
 from atoll.errors import MisuseError, StateUnavailable
 from local_island import LocalIsland, Moment
 
@@ -29,14 +25,14 @@ def test_any_layout_has_the_reference_runs_bits(seed: int, schedule: str) -> Non
     rng = random.Random(seed)
     trained = task(micro_batches=rng.choice([1, 5, 6]), vshards=rng.choice([1, 6]))
     reference = ReferenceRun(trained)
-    island = LocalIsland(trained, drawn_layout(trained.spec(), rng), schedule=schedule)
+    island = LocalIsland(trained, random_layout(trained.spec(), rng), schedule=schedule)
     for _ in range(2):
         assert island.train_step() == reference.train_step()
         assert_equal(island, reference)
 
 
-def test_it_learns() -> None:
-    """Or equality would be that of two runs in which nothing happens."""
+def test_the_reference_run_learns() -> None:
+    """Otherwise the comparisons could pass on two runs that do nothing."""
     one_batch = task()
     same = replace(one_batch, batch=lambda step, mb: one_batch.batch(0, mb))
     reference = ReferenceRun(same)
@@ -45,7 +41,7 @@ def test_it_learns() -> None:
 
 
 def test_sums_in_the_workers_order_would_differ(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The negative control: data parallelism as usual has other bits in another layout."""
+    """A negative control: with ordinary data parallelism the bits depend on the layout."""
     trained = task(micro_batches=6, vshards=2)
     spec = trained.spec()
 
@@ -58,7 +54,7 @@ def test_sums_in_the_workers_order_would_differ(monkeypatch: pytest.MonkeyPatch)
         return torch.cat([layer.parameters for layer in island.workers["w0"].layers.values()])
 
     def naive(worker: object) -> None:
-        """Each worker adds up what it has, in its order; the owner adds up the workers' sums."""
+        """Makes each worker add its own gradients, and the owner add the workers' sums."""
 
         def nodes(shard: tuple[int, int], layer: int) -> list[tuple[tuple[int, int], torch.Tensor]]:
             begin, end = spec.bounds(shard)
@@ -74,54 +70,49 @@ def test_sums_in_the_workers_order_would_differ(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize(
-    ("moment", "nth", "dead"), [(*at, ("w0", "w4")[n % 2]) for n, at in enumerate(MOMENTS)]
+    ("moment", "nth", "dead", "tied"),
+    [(*at, ("w0", "w4")[n % 2], False) for n, at in enumerate(MOMENTS)]
+    + [(*at, dead, True) for at in MOMENTS[4::6] for dead in ("w0", "w4")],
 )
-def test_a_loss_changes_no_bit(moment: Moment, nth: int, dead: str) -> None:
-    trained = task()
+def test_a_loss_changes_no_bit(moment: Moment, nth: int, dead: str, tied: bool) -> None:
+    trained = task(tied=tied)
     spec = trained.spec()
-    reference = ReferenceRun(trained)
     kills = Kills(moment, nth, dead)
     island = LocalIsland(trained, first_layout(spec, names(6), pipeline=2), killer=kills)
-    assert island.train_step() == reference.train_step()
+    step_and_compare(island, tied=tied)
     assert kills.happened
     assert dead not in island.workers
-    assert_equal(island, reference)
     assert not any(move.critical for move in island.moved)
-    island.relayout(improved(island.layout, spec, even_costs(spec)))
+    island.relayout(improve(island.layout, spec, even_costs(spec)))
     assert all(backup for row in island.layout.backups for backup in row)
-    assert island.train_step() == reference.train_step()
-    assert_equal(island, reference)
+    step_and_compare(island, tied=tied)
 
 
 @pytest.mark.parametrize(("moment", "nth"), MOMENTS[1::3])
-def test_a_loss_changes_no_bit_where_workers_have_stages_in_turns(moment: Moment, nth: int) -> None:
+def test_a_loss_changes_no_bit_with_interleaved_stages(moment: Moment, nth: int) -> None:
     trained = task()
     spec = trained.spec()
-    reference = ReferenceRun(trained)
     kills = Kills(moment, nth, "w1")
     layout = first_layout(spec, names(5), pipeline=2, chunks=2)
     assert (len(layout.stages), len(layout.groups), layout.chunks) == (4, 2, 2)
     island = LocalIsland(trained, layout, killer=kills)
-    assert island.train_step() == reference.train_step()
+    step_and_compare(island)
     assert kills.happened
-    assert_equal(island, reference)
     assert not any(move.critical for move in island.moved)
-    island.relayout(improved(island.layout, spec, even_costs(spec), joined=["w9"]))
+    island.relayout(improve(island.layout, spec, even_costs(spec), joined=["w9"]))
     assert (len(island.layout.groups), island.layout.chunks) == (2, 2)
     assert all(backup for row in island.layout.backups for backup in row)
-    assert island.train_step() == reference.train_step()
-    assert_equal(island, reference)
+    step_and_compare(island)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ELASTIC_SEEDS", "12")) // 3))
 def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
-    """Losses one after the other and at once, in recovery, too; joins, leaves, other pipelines,
-    stages in turns and not."""
+    """Mixes losses, joins, leaves, and changes of pipeline depth and interleaving."""
     rng = random.Random(1000 + seed)
     trained = task(vshards=rng.choice([2, 6]))
     spec = trained.spec()
     reference = ReferenceRun(trained)
-    born = 6
+    last_id = 6
     pending: list[Kills] = []
 
     def killer(moment: Moment) -> frozenset[str]:
@@ -129,7 +120,7 @@ def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
 
     pipeline = rng.randint(1, 3)
     chunks = rng.randint(1, 2) if pipeline == 2 else 1
-    layout = first_layout(spec, names(born), pipeline=pipeline, chunks=chunks)
+    layout = first_layout(spec, names(last_id), pipeline=pipeline, chunks=chunks)
     island = LocalIsland(trained, layout, schedule=rng.choice(["gpipe", "1f1b"]), killer=killer)
     costs = even_costs(spec)
     for _ in range(4):
@@ -144,10 +135,10 @@ def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
         workers = list(island.layout.workers)
         pending[:] = []
         if draw < 0.5:
-            born += 1
-            island.relayout(improved(island.layout, spec, costs, joined=[f"w{born}"]))
+            last_id += 1
+            island.relayout(improve(island.layout, spec, costs, joined=[f"w{last_id}"]))
         elif draw < 0.7 and len(workers) > 2:
-            island.relayout(improved(island.layout, spec, costs, left={rng.choice(workers)}))
+            island.relayout(improve(island.layout, spec, costs, left={rng.choice(workers)}))
         else:
             pipeline = rng.randint(1, min(3, len(workers)))
             chunks = rng.randint(1, 2) if pipeline == 2 else 1
@@ -155,42 +146,36 @@ def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
         assert_equal(island, reference)
 
 
-def test_two_at_once_in_different_stages_change_no_bit_and_what_is_beyond_copies_is_refused() -> (
-    None
-):
+def test_one_loss_per_stage_is_survived_but_not_a_second_in_the_same_stage() -> None:
     trained = task()
     spec = trained.spec()
-    reference = ReferenceRun(trained)
-    at_once, again = Kills("backward", 5, "w1", "w4"), Kills("backward", 9, "w0")
+    simultaneous, again = Kills("backward", 5, "w1", "w4"), Kills("backward", 9, "w0")
     island = LocalIsland(
         trained,
         first_layout(spec, names(6), pipeline=2),
-        killer=lambda moment: at_once(moment) | again(moment),
+        killer=lambda moment: simultaneous(moment) | again(moment),
     )
-    # The second loss takes a backup that has just become an owner: beyond what copies can bear
-    # for some vshards, unless they were protected again.
+    # The second loss hits a backup that has just become an owner and has no backup yet.
     with pytest.raises(StateUnavailable, match="checkpoint"):
         island.train_step()
     once = Kills("backward", 5, "w1", "w4")
     island = LocalIsland(trained, first_layout(spec, names(6), pipeline=2), killer=once)
-    assert island.train_step() == reference.train_step()
-    assert_equal(island, reference)
+    step_and_compare(island)
 
 
-def test_nobody_waits_for_the_updates_of_backups() -> None:
-    """They are left for later, and made before anybody sees a backup."""
+def test_backups_are_updated_lazily_before_they_are_read() -> None:
     trained = task()
     island = LocalIsland(trained, first_layout(trained.spec(), names(4), pipeline=2))
     island.train_step()
     for worker in island.workers.values():
-        assert len(worker._late) == len(worker._backups) > 0
+        assert len(worker._deferred) == len(worker._backups) > 0
         before = {shard: state.p.clone() for shard, state in worker._backups.items()}
         held = worker.backups
-        assert worker._late == []
+        assert worker._deferred == []
         assert not any(torch.equal(before[s], state.p) for s, state in held.items() if len(state.p))
 
 
-def test_work_is_redone_only_where_nobody_holds_it() -> None:
+def test_only_lost_work_is_redone() -> None:
     trained = task(micro_batches=8, vshards=2)
     spec = trained.spec()
     layout = first_layout(spec, names(4), pipeline=2)
@@ -201,7 +186,7 @@ def test_work_is_redone_only_where_nobody_holds_it() -> None:
     lost = set(layout.micro_batches_of("w2"))
     assert second.leaf & lost == lost
     assert second.leaf == second.backward
-    # The stage below sends its outputs again; it makes no forward pass twice.
+    # The previous stage resends its outputs and repeats no forward pass.
     assert first.forward == frozenset()
 
 
@@ -214,10 +199,10 @@ def test_bad_layouts_and_schedules_are_refused() -> None:
         LocalIsland(trained, replace(layout, stages=layout.stages[:1]))
     with pytest.raises(MisuseError, match="every stage"):
         first_layout(trained.spec(), names(9), pipeline=9)
-    turns = first_layout(trained.spec(), names(4), pipeline=2, chunks=2)
-    other = replace(turns.stages[3], micro_batches=turns.stages[3].micro_batches[::-1])
+    interleaved = first_layout(trained.spec(), names(4), pipeline=2, chunks=2)
+    other = replace(interleaved.stages[3], micro_batches=interleaved.stages[3].micro_batches[::-1])
     with pytest.raises(MisuseError, match="groups do not take turns"):
-        LocalIsland(trained, replace(turns, stages=(*turns.stages[:3], other)))
+        LocalIsland(trained, replace(interleaved, stages=(*interleaved.stages[:3], other)))
 
 
 def test_batch_statistics_are_refused() -> None:
@@ -227,7 +212,7 @@ def test_batch_statistics_are_refused() -> None:
 
 
 def test_the_trees_order_is_part_of_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If siblings were added with anything else between, the tests above would see it."""
+    """A negative control: the comparisons above notice a slightly different addition."""
     trained = task()
     reference = ReferenceRun(trained)
     island = LocalIsland(trained, first_layout(trained.spec(), names(3), pipeline=1))

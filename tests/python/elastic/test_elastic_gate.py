@@ -1,4 +1,4 @@
-"""The gate: real faults in what is moved, each of them caught, and clean changes passed."""
+"""The gate catches corrupted state transfers and passes clean ones."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ from dataclasses import replace
 
 import pytest
 import torch
-from models import assert_equal, task
+from models import assert_equal, reference_of, small_task, step_and_compare
 
 import local_island
 from atoll.elastic import flat
 from atoll.elastic.fingerprint import fingerprint
 from atoll.elastic.gate import Copy, Evidence, faults
-from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.requests import dump_evidence, load_evidence
 from atoll.elastic.stage_worker import Shard
-from atoll.elastic.transition import even_costs, first_layout, improved
+from atoll.elastic.transition import even_costs, first_layout, improve
 from atoll.elastic.tree import Merger
 from atoll.errors import GateClosed
 from local_island import LocalIsland
@@ -27,17 +26,16 @@ WORKERS = [f"w{i}" for i in range(4)]
 
 
 @pytest.fixture
-def trained() -> tuple[LocalIsland, ReferenceRun]:
-    """After one step, so that all vectors hold something."""
-    what = task(blocks=2, micro_batches=4, vshards=6)
-    island = LocalIsland(what, first_layout(what.spec(), WORKERS, pipeline=2))
-    reference = ReferenceRun(what)
-    assert island.train_step() == reference.train_step()
-    return island, reference
+def island() -> LocalIsland:
+    """Returns an island after one step, so that no vector is all zeros."""
+    trained = small_task()
+    island = LocalIsland(trained, first_layout(trained.spec(), WORKERS, pipeline=2))
+    step_and_compare(island, small_task)
+    return island
 
 
 def flip(state: Shard, vector: str) -> Shard:
-    """The last bit of one number."""
+    """Flips the lowest bit of one element."""
     bits = getattr(state, vector).view(torch.int32)
     bits[3] ^= 1
     return state
@@ -49,12 +47,12 @@ def stale(state: Shard) -> Shard:
 
 
 def reset(state: Shard) -> Shard:
-    """Adam's step count began anew."""
+    """Resets Adam's step count."""
     return replace(state, version=0)
 
 
 def dropped(state: Shard) -> Shard:
-    """The second moment was not sent."""
+    """Drops the second moment."""
     return replace(state, v=torch.zeros_like(state.v))
 
 
@@ -71,60 +69,55 @@ FAULTS: dict[str, Callable[[Shard], Shard]] = {
 def corrupt(
     monkeypatch: pytest.MonkeyPatch, nth: int, fault: Callable[[Shard], Shard]
 ) -> Callable[[], bool]:
-    """The nth vshard that is sent arrives with this fault. Returns whether that has happened."""
-    honest = local_island.sent
+    """Applies `fault` to the nth vshard sent. The result tells whether that has happened."""
+    original = local_island.sent
     sent = 0
 
     def copied(state: Shard) -> Shard:
         nonlocal sent
         sent += 1
-        return fault(honest(state)) if sent == nth else honest(state)
+        return fault(original(state)) if sent == nth else original(state)
 
     monkeypatch.setattr(local_island, "sent", copied)
     return lambda: sent >= nth
 
 
 @pytest.mark.parametrize(("fault", "nth"), list(zip(FAULTS, [1, 4] * 3, strict=True)))
-def test_a_fault_on_the_way_is_caught_and_the_old_state_kept(
+def test_a_corrupted_transfer_is_caught_and_the_old_state_kept(
     fault: str,
     nth: int,
-    trained: tuple[LocalIsland, ReferenceRun],
+    island: LocalIsland,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    island, reference = trained
-    after = improved(island.layout, island.spec, even_costs(island.spec), joined=["w9"])
+    after = improve(island.layout, island.spec, even_costs(island.spec), joined=["w9"])
     with monkeypatch.context() as patched:
         happened = corrupt(patched, nth, FAULTS[fault])
         with pytest.raises(GateClosed, match="vshard"):
             island.relayout(after)
         assert happened()
     assert island.layout.epoch == 1
-    assert island.train_step() == reference.train_step()
+    reference = reference_of(small_task, 2)
+    assert island.train_step() == reference.losses[-1]
     island.relayout(replace(after, epoch=2))
     assert_equal(island, reference)
-    assert island.train_step() == reference.train_step()
-    assert_equal(island, reference)
+    step_and_compare(island, small_task)
 
 
-def test_swapped_vshards_are_caught(
-    trained: tuple[LocalIsland, ReferenceRun], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    island, _ = trained
-    after = improved(island.layout, island.spec, even_costs(island.spec), joined=["w9"])
-    honest = local_island.sent
+def test_swapped_vshards_are_caught(island: LocalIsland, monkeypatch: pytest.MonkeyPatch) -> None:
+    after = improve(island.layout, island.spec, even_costs(island.spec), joined=["w9"])
+    original = local_island.sent
     first: list[Shard] = []
 
     def swapped(state: Shard) -> Shard:
         first.append(state)
-        return honest(first[1] if len(first) == 3 else state)
+        return original(first[1] if len(first) == 3 else state)
 
     monkeypatch.setattr(local_island, "sent", swapped)
     with pytest.raises(GateClosed, match="differ"):
         island.relayout(after)
 
 
-def test_evidence_has_digests_of_what_moved_and_survives_the_wire(trained):
-    island, _ = trained
+def test_evidence_has_digests_of_what_moved_and_survives_the_wire(island):
     worker = island.workers["w0"]
     moved = {next(iter(worker.owned))}
     evidence = worker.evidence(island.layout, {}, "same", moved)
@@ -157,21 +150,17 @@ CHANGES: list[tuple[Callable[[Evidence], Evidence], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("change", "words"), CHANGES)
-def test_what_workers_must_agree_on(
-    change: Callable[[Evidence], Evidence], words: str, trained: tuple[LocalIsland, ReferenceRun]
-) -> None:
-    island, _ = trained
-    honest = evidence_of(island)
-    assert faults(honest, island.layout, island.spec, step=1) == []
-    found = faults([change(honest[0]), *honest[1:]], island.layout, island.spec, step=1)
-    assert any(words in fault for fault in found)
+def test_any_disagreement_between_workers_closes_the_gate(island: LocalIsland) -> None:
+    first, *others = evidence_of(island)
+    assert faults([first, *others], island.layout, island.spec, step=1) == []
+    for change, words in CHANGES:
+        reasons = faults([change(first), *others], island.layout, island.spec, step=1)
+        assert any(words in reason for reason in reasons), words
 
 
 def test_a_layout_that_leaves_out_a_micro_batch_is_caught(
-    trained: tuple[LocalIsland, ReferenceRun],
+    island: LocalIsland,
 ) -> None:
-    island, _ = trained
     stage = replace(island.layout.stages[0], micro_batches=((0, 1), (2,)))
     layout = replace(island.layout, stages=(stage, island.layout.stages[1]))
     evidence = [replace(e, layout=layout.digest()) for e in evidence_of(island)]
@@ -181,25 +170,24 @@ def test_a_layout_that_leaves_out_a_micro_batch_is_caught(
 def test_the_fingerprint_shows_another_order_of_sums_and_other_arithmetic(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    honest = fingerprint()
-    assert fingerprint() == honest
+    original = fingerprint()
+    assert fingerprint() == original
     with monkeypatch.context() as patched:
-        # The swapped order: what comes is added to the running sum, as it comes.
+        # Add values in order of arrival instead of in the tree's order.
         def put(self: Merger[torch.Tensor], node: tuple[int, int], value: torch.Tensor) -> None:
             held = self._held.setdefault((4, 0), torch.zeros_like(value))
             held.add_(value)
 
         patched.setattr(Merger, "put", put)
-        assert fingerprint() != honest
+        assert fingerprint() != original
     with monkeypatch.context() as patched:
         patched.setattr(flat, "NORM_BLOCK", 2048)
-        assert fingerprint() != honest
+        assert fingerprint() != original
 
 
 def test_the_backup_is_the_owners_state_at_every_step(
-    trained: tuple[LocalIsland, ReferenceRun],
+    island: LocalIsland,
 ) -> None:
-    island, _ = trained
     for _ in range(2):
         owned = {s: x.copy() for w in island.workers.values() for s, x in w.owned.items()}
         backups = {s: x.copy() for w in island.workers.values() for s, x in w.backups.items()}

@@ -1,4 +1,4 @@
-"""What cannot be trained is refused in one clear line, before anything is trained."""
+"""An invalid configuration is rejected with a one-line message before training begins."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ pytestmark = pytest.mark.training
 
 
 def island(**changes: Any) -> None:
-    """Up to where the session would be used, which is not there."""
-    told = task()
-    asked: dict[str, Any] = {
-        "layers": told.layers,
-        "micro_batches": told.micro_batches,
+    """Constructs an island without a session, which validation must not reach."""
+    trained = task()
+    defaults: dict[str, Any] = {
+        "layers": trained.layers,
+        "micro_batches": trained.micro_batches,
         "pipeline": 2,
-        "batch": told.batch,
-        "loss": told.loss,
-        "tokens": told.tokens,
+        "batch": trained.batch,
+        "loss": trained.loss,
+        "tokens": trained.tokens,
     }
-    atoll.ElasticIsland(cast(Any, None), **{**asked, **changes})
+    atoll.ElasticIsland(cast(Any, None), **{**defaults, **changes})
 
 
 def one_line(error: pytest.ExceptionInfo[Exception]) -> str:
@@ -43,35 +43,20 @@ def one_line(error: pytest.ExceptionInfo[Exception]) -> str:
     return text
 
 
-def test_more_stages_than_layers() -> None:
+def test_more_stages_than_layers_are_refused() -> None:
     with pytest.raises(MisuseError) as error:
         island(pipeline=6)
     assert one_line(error) == "6 stages for 5 layers: each stage needs a layer at least"
 
 
-def test_more_chunks_than_layers_and_chunks_without_a_pipeline() -> None:
-    with pytest.raises(MisuseError) as error:
-        island(chunks=3)
-    assert "2 stages of 3 chunks for 5 layers: each chunk needs a layer" in one_line(error)
-    with pytest.raises(MisuseError) as error:
-        island(pipeline=1, chunks=2)
-    assert "2 chunks need a pipeline of 2 at least" in one_line(error)
-
-
-def test_micro_batches_that_do_not_divide() -> None:
-    with pytest.raises(MisuseError) as error:
-        island(micro_batches=5)
-    assert "84 tokens does not divide into 5 micro-batches" in one_line(error)
-
-
-def test_too_few_workers_for_the_stages() -> None:
+def test_too_few_workers_for_the_stages_are_refused() -> None:
     with pytest.raises(MisuseError) as error:
         begin([Member("w0", task(), pipeline=2, arithmetic="same")])
     assert one_line(error) == "1 workers are too few for 2 stages"
 
 
-def test_too_few_workers_for_the_memory() -> None:
-    # Two stages of at most three layers: 3 * 10 bytes, and 3 * 60 that are shared.
+def test_too_few_workers_for_the_memory_are_refused() -> None:
+    # Two stages of at most three layers: 3 * 10 replicated bytes and 3 * 60 sharded.
     costs = Costs(
         seconds=(1.0,) * 5,
         replicated_bytes=(10,) * 5,
@@ -86,7 +71,7 @@ def test_too_few_workers_for_the_memory() -> None:
     assert "3 workers are too few" in one_line(error)
     assert "fits in 100 bytes a worker; 5 workers would do" in one_line(error)
     assert memory_floor(costs, 2) == 5
-    split(costs, workers=spread(5, 2), micro_batches=6)  # they do
+    split(costs, workers=spread(5, 2), micro_batches=6)  # fits
     with pytest.raises(MisuseError, match="fits"):
         split(costs, workers=spread(4, 2), micro_batches=6)
     with pytest.raises(MisuseError, match="more workers would not help"):
@@ -98,12 +83,12 @@ def begin(members: list[Member]) -> Simulation:
     try:
         simulation.run()
     finally:
-        assert not simulation.losses, "somebody has trained"
+        assert not simulation.losses, "a worker has trained"
     return simulation
 
 
-def test_workers_that_compute_otherwise() -> None:
-    """Another instruction set is enough, and it is seen before the first step."""
+def test_workers_with_different_arithmetic_are_refused() -> None:
+    """A different instruction set is enough."""
     ours, others = fingerprint(), fingerprint_of("default")
     if ours == others:
         pytest.skip("this torch knows one instruction set on this processor")
@@ -132,6 +117,9 @@ def fingerprint_of(capability: str) -> str:
 @pytest.mark.parametrize(
     ("wrong", "words"),
     [
+        ({"chunks": 3}, "2 stages of 3 chunks for 5 layers: each chunk needs a layer"),
+        ({"pipeline": 1, "chunks": 2}, "2 chunks need a pipeline of 2 at least"),
+        ({"micro_batches": 5}, "84 tokens does not divide into 5 micro-batches"),
         ({"layers": None}, "either a model or layers"),
         ({"device": "gpu"}, "'gpu' is unknown"),
         ({"device": "CUDA:99 "}, "there is no device cuda:99"),

@@ -1,4 +1,4 @@
-"""Names of work: vshards, layouts, keys."""
+"""Vshards, layouts and random keys."""
 
 from __future__ import annotations
 
@@ -53,16 +53,16 @@ def test_the_specs_digest_tells_runs_apart(change: dict[str, object]) -> None:
     assert replace(SPEC, **change).digest() != SPEC.digest()
 
 
-def test_keys_differ_in_every_number_and_are_what_they_were() -> None:
+def test_keys_depend_on_every_argument_and_are_stable() -> None:
     work = (7, 3, 1, 2, 0)
     others = {key(*(n + (i == j) for j, n in enumerate(work))) for i in range(len(work))}
     assert len(others | {key(*work)}) == len(work) + 1
     assert key(1, 2) != key(1, 2, 0)
-    # A changed key would be a changed run: this one is part of the format.
+    # Keys are part of the format: changing them would change every run.
     assert key(*work).hex() == "e1cc77786ee3fa2a2722ed1f4db949a5"
 
 
-def test_a_layout_is_data() -> None:
+def test_a_layout_round_trips_and_answers_lookups() -> None:
     assert problems(LAYOUT, SPEC) == ()
     assert decode(LAYOUT.encode()) == LAYOUT
     assert replace(LAYOUT, epoch=5).digest() != LAYOUT.digest()
@@ -74,7 +74,7 @@ def test_a_layout_is_data() -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"{}", b"[1]", LAYOUT.encode() + b" "])
-def test_other_texts_are_no_layouts(text: bytes) -> None:
+def test_malformed_layouts_are_refused(text: bytes) -> None:
     with pytest.raises(MisuseError):
         decode(text)
 
@@ -99,7 +99,7 @@ def stage(index: int, **change: object) -> Layout:
         (replace(LAYOUT, backups=(("a", "a"), ("a", None))), "owner and backup"),
     ],
 )
-def test_what_is_wrong_with_a_layout_is_said(layout: layouts.Layout, word: str) -> None:
+def test_each_defect_of_a_layout_is_reported(layout: layouts.Layout, word: str) -> None:
     assert any(word in problem for problem in problems(layout, SPEC))
 
 
@@ -111,6 +111,6 @@ def test_what_is_wrong_with_a_layout_is_said(layout: layouts.Layout, word: str) 
         lambda: LAYOUT.stages[0].worker_of(3),
     ],
 )
-def test_what_is_not_there_is_an_error(call: object) -> None:
+def test_a_failed_lookup_raises(call: object) -> None:
     with pytest.raises(MisuseError):
         call()  # type: ignore[operator]

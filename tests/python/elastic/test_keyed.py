@@ -1,4 +1,4 @@
-"""Randomness that belongs to work."""
+"""Randomness that is keyed by the piece of work."""
 
 from __future__ import annotations
 
@@ -21,28 +21,28 @@ def test_masks_have_their_probability_and_belong_to_their_key() -> None:
 
 def masks(dropout: nn.Module, order: list[tuple[int, int]]) -> dict[tuple[int, int], list[bool]]:
     """The masks of (micro-batch, layer), drawn in this order."""
-    found = {}
+    by_work = {}
     for micro_batch, layer in order:
         with work(5, 0, micro_batch, layer):
             twice = torch.stack([dropout(torch.ones(64)), dropout(torch.ones(64))])
-        found[micro_batch, layer] = (twice > 0).flatten().tolist()
-    return found
+        by_work[micro_batch, layer] = (twice > 0).flatten().tolist()
+    return by_work
 
 
 @pytest.mark.parametrize("dropout", [Dropout(0.5), nn.Dropout(0.5)])
-def test_masks_do_not_depend_on_who_draws_them_or_when(dropout: nn.Module) -> None:
+def test_masks_do_not_depend_on_order_or_global_seed(dropout: nn.Module) -> None:
     order = [(mb, layer) for mb in range(3) for layer in range(2)]
     torch.manual_seed(0)
-    forth = masks(dropout, order)
+    in_order = masks(dropout, order)
     torch.manual_seed(1)
     torch.rand(17)
-    assert masks(dropout, order[::-1]) == forth
-    # Every site of every piece of work has a mask of its own.
-    halves = [tuple(mask[i : i + 64]) for mask in forth.values() for i in (0, 64)]
+    assert masks(dropout, order[::-1]) == in_order
+    # Every site of every piece of work has a different mask.
+    halves = [tuple(mask[i : i + 64]) for mask in in_order.values() for i in (0, 64)]
     assert len(set(halves)) == 2 * len(order)
 
 
-def test_the_programs_own_randomness_goes_on_as_it_was() -> None:
+def test_the_global_generator_is_restored() -> None:
     torch.manual_seed(3)
     expected = torch.rand(4)
     torch.manual_seed(3)
@@ -51,7 +51,7 @@ def test_the_programs_own_randomness_goes_on_as_it_was() -> None:
     assert torch.equal(torch.rand(4), expected)
 
 
-def test_dropout_scales_and_is_off_where_it_should_be() -> None:
+def test_dropout_scales_in_training_and_is_off_in_eval() -> None:
     dropout = Dropout(0.75)
     with work(1, 0, 0, 0):
         assert set(dropout(torch.ones(64)).tolist()) == {0.0, 4.0}

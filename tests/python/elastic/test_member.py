@@ -1,5 +1,4 @@
-"""The members' programs on a simulated network: any loss at any moment, and still the
-reference run's bits."""
+"""Members on a simulated network match the reference run, whenever workers fail or join."""
 
 from __future__ import annotations
 
@@ -9,13 +8,12 @@ from dataclasses import replace
 
 import pytest
 import torch
-from models import task
+from models import reference_of, small_task
 from simulated import Simulation
 from torch import Tensor
 
 from atoll.elastic.member import Member
 from atoll.elastic.planner import Costs
-from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.requests import Key
 from atoll.elastic.task import Task
 from atoll.errors import GateClosed, MismatchError, MisuseError, StateUnavailable
@@ -23,22 +21,12 @@ from atoll.errors import GateClosed, MismatchError, MisuseError, StateUnavailabl
 pytestmark = [pytest.mark.training, pytest.mark.simulation]
 
 STEPS = 4
-
-Right = tuple[ReferenceRun, list[float]]
-"""The reference run and its losses."""
+SEEDS = int(os.environ.get("ELASTIC_SEEDS", "8"))
 
 
 @pytest.fixture(scope="module")
 def trained() -> Task:
-    return task(blocks=2, micro_batches=4, vshards=6)
-
-
-@pytest.fixture(scope="module")
-def right(trained: Task) -> Right:
-    """The run without failures."""
-    reference = ReferenceRun(trained)
-    losses = [reference.train_step() for _ in range(STEPS)]
-    return reference, losses
+    return small_task()
 
 
 def members(
@@ -46,85 +34,58 @@ def members(
 ) -> list[Member]:
     return [
         Member(
-            f"w{i}",
-            trained,
-            pipeline=pipeline,
-            chunks=chunks,
-            arithmetic="same",
-            schedule=schedule,
+            f"w{i}", trained, pipeline=pipeline, chunks=chunks, arithmetic="same", schedule=schedule
         )
         for i in range(count)
     ]
 
 
-def check(simulation: Simulation, right: Right, trained: Task) -> None:
-    """Losses of all steps at all members, and all copies of all state at the end."""
-    reference, right_losses = right
-    assert set(simulation.losses) == set(range(1, STEPS + 1))
-    for step, losses in simulation.losses.items():
-        assert set(losses.values()) == {right_losses[step - 1]}
-    spec = trained.spec()
-    for member in simulation.ended:
-        worker = member.worker
-        assert worker.step == STEPS
-        for shard, state in (*worker.owned.items(), *worker.backups.items()):
-            begin, end = spec.bounds(shard)
-            assert torch.equal(state.p, reference.layers[shard[0]].parameters[begin:end])
-            assert torch.equal(state.m, reference.moments[shard[0]].m[begin:end])
-            assert torch.equal(state.v, reference.moments[shard[0]].v[begin:end])
-        for index, layer in worker.layers.items():
-            assert torch.equal(layer.parameters, reference.layers[index].parameters)
-
-
 @pytest.mark.parametrize("chunks", [1, 2])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
-def test_without_failures(trained: Task, right: Right, schedule: str, chunks: int) -> None:
+def test_a_run_without_failures_matches_the_reference(
+    trained: Task, schedule: str, chunks: int
+) -> None:
     simulation = Simulation(members(trained, 4, 2, schedule, chunks), seed=1, steps=STEPS)
     simulation.run()
-    check(simulation, right, trained)
+    simulation.check()
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("ELASTIC_SEEDS", "8"))))
-def test_losses_and_joins_at_any_moment(trained: Task, right: Right, seed: int) -> None:
+@pytest.mark.parametrize(
+    ("seed", "tied"),
+    [(seed, False) for seed in range(SEEDS)] + [(seed, True) for seed in range((SEEDS + 1) // 3)],
+)
+def test_losses_and_joins_at_any_moment(seed: int, tied: bool) -> None:
+    trained = small_task(tied=tied)
     rng = random.Random(seed)
     count, pipeline = rng.randint(3, 6), rng.randint(1, 2)
     chunks = rng.randint(1, 2) if pipeline == 2 else 1
     first = members(trained, count, pipeline, chunks=chunks)
     simulation = Simulation(first, seed=seed, steps=STEPS)
     events = sorted(rng.sample(range(30, 1200), 3))
-    born = count
+    last_id = count
 
     def between(turn: int) -> None:
-        nonlocal born
-        if not events or turn < events[0] or simulation.over:
+        nonlocal last_id
+        if not events or turn < events[0] or simulation.over or not simulation.protected:
             return
-        layouts = {seat.member.layout for seat in simulation.seats.values()}
-        protected = all(
-            layout is not None
-            and set(layout.workers) <= set(simulation.members)
-            and all(backup for row in layout.backups for backup in row)
-            for layout in layouts
-        )
-        if not protected:
-            return  # another loss now may be beyond what copies can bear: the next test
         events.pop(0)
         if rng.random() < 0.3:
-            born += 1
+            last_id += 1
             simulation.join(
-                Member(f"w{born}", trained, pipeline=pipeline, chunks=chunks, arithmetic="same")
+                Member(f"w{last_id}", trained, pipeline=pipeline, chunks=chunks, arithmetic="same")
             )
         elif len(simulation.members) > 2:
             simulation.kill(rng.choice(simulation.members))
 
     simulation.run(between)
-    check(simulation, right, trained)
+    simulation.check(tied=tied)
 
 
-def test_a_loss_beyond_the_copies_is_refused_by_all(trained: Task) -> None:
+def test_losing_both_copies_raises(trained: Task) -> None:
     simulation = Simulation(members(trained, 4, 1), seed=3, steps=STEPS)
 
     def between(turn: int) -> None:
-        layout = simulation.seats["w0"].member.layout if "w0" in simulation.seats else None
+        layout = simulation.processes["w0"].member.layout if "w0" in simulation.processes else None
         if turn > 150 and layout is not None and len(simulation.members) == 4:
             simulation.kill(layout.owner((0, 0)), str(layout.backup((0, 0))))
 
@@ -143,26 +104,26 @@ def test_another_arithmetic_or_task_is_refused(trained: Task) -> None:
 
 
 @pytest.mark.parametrize("what", ["prepared", "state"])
-def test_what_is_damaged_once_is_sent_again(trained: Task, right: Right, what: str) -> None:
+def test_a_message_corrupted_once_is_sent_again(trained: Task, what: str) -> None:
     simulation = Simulation(members(trained, 4, 1), seed=5, steps=STEPS)
     damaged = []
 
-    def spoil(key: Key, tensor: Tensor) -> None:
+    def corrupt(key: Key, tensor: Tensor) -> None:
         if key[0] == what and not damaged:
             damaged.append(key)
             tensor.view(torch.int32)[7] ^= 1 << 12
 
     def between(turn: int) -> None:
         if turn == 300:
-            simulation.kill("w3")  # vshards are protected anew: there is state to be sent
+            simulation.kill("w3")  # the new backups need state
 
-    simulation.spoil = spoil
+    simulation.corrupt = corrupt
     simulation.run(between)
     assert damaged
-    check(simulation, right, trained)
+    simulation.check()
 
 
-def test_state_moves_while_a_step_runs(trained: Task, right: Right) -> None:
+def test_state_moves_while_a_step_runs(trained: Task) -> None:
     simulation = Simulation(members(trained, 4, 2), seed=4, steps=STEPS)
     stalls: list[dict[str, tuple[int, bool]]] = []
 
@@ -172,25 +133,23 @@ def test_state_moves_while_a_step_runs(trained: Task, right: Right) -> None:
             simulation.late = "state"
 
     def stalled() -> None:
-        workers = [seat.member.worker for seat in simulation.seats.values()]
+        workers = [process.member.worker for process in simulation.processes.values()]
         stalls.append({w.name: (w.step, w.agreed is not None) for w in workers})
 
     simulation.stalled = stalled
     simulation.run(between)
     (stall,) = stalls
-    # Nobody has waited for state but those who get it, and these with all else of the step done.
+    # Only the receivers waited for state, and only after the rest of their step.
     assert stall["w4"] == (2, True)
     assert set(stall.values()) == {(2, True), (3, False)}
     for member in simulation.ended:
         assert member.layout is not None
         assert "w4" in member.layout.workers
-    check(simulation, right, trained)
+    simulation.check()
 
 
-def test_a_newcomer_whose_first_step_is_the_last_ends_with_the_others(
-    trained: Task, right: Right
-) -> None:
-    """Its state is on its way when the others have made the step, and one of them is lost."""
+def test_a_newcomer_whose_first_step_is_the_last_ends_with_the_others(trained: Task) -> None:
+    """Its state is still in flight when the others finish the step and one of them dies."""
     simulation = Simulation(members(trained, 4, 2), seed=4, steps=3)
 
     def between(turn: int) -> None:
@@ -199,7 +158,9 @@ def test_a_newcomer_whose_first_step_is_the_last_ends_with_the_others(
             simulation.late = "state"
 
     def stalled() -> None:
-        steps = {seat.member.name: seat.member.step for seat in simulation.seats.values()}
+        steps = {
+            process.member.name: process.member.step for process in simulation.processes.values()
+        }
         assert steps["w4"] == 2
         assert set(steps.values()) == {2, 3}
         simulation.kill("w0")
@@ -208,10 +169,10 @@ def test_a_newcomer_whose_first_step_is_the_last_ends_with_the_others(
     simulation.run(between)
     assert {member.step for member in simulation.ended} == {3}
     assert set(simulation.losses[3]) >= {"w1", "w2", "w3", "w4"}
-    assert set(simulation.losses[3].values()) == {right[1][2]}
+    assert set(simulation.losses[3].values()) == {reference_of(small_task, 3).losses[2]}
 
 
-def test_who_comes_when_the_run_is_over_is_alone(trained: Task) -> None:
+def test_a_joiner_after_the_end_of_the_run_is_alone(trained: Task) -> None:
     simulation = Simulation(members(trained, 4, 2), seed=4, steps=1)
 
     def between(turn: int) -> None:
@@ -223,48 +184,48 @@ def test_who_comes_when_the_run_is_over_is_alone(trained: Task) -> None:
     assert {member.name for member in simulation.ended} == {"w0", "w1", "w2", "w3"}
 
 
-def test_what_is_damaged_every_time_is_refused(trained: Task) -> None:
+def test_persistent_corruption_raises(trained: Task) -> None:
     simulation = Simulation(members(trained, 4, 1), seed=5, steps=STEPS)
-    simulation.spoil = lambda key, tensor: tensor.add_(float(key[0] == "prepared"))
+    simulation.corrupt = lambda key, tensor: tensor.add_(float(key[0] == "prepared"))
     with pytest.raises(MismatchError, match="damaged"):
         simulation.run()
 
 
-def leaving(trained: Task, told: dict[str, int], count: int) -> Simulation:
-    """Members that are told to leave when they have made so many steps, in two stages."""
-    made: list[Member] = []
+def leaving(trained: Task, leave_at: dict[str, int], count: int) -> Simulation:
+    """Returns two stages of members, some of which are asked to leave at the given steps."""
+    group: list[Member] = []
     for number in range(count):
         name = f"w{number}"
-        at = told.get(name, STEPS + 1)
-        made.append(
+        at = leave_at.get(name, STEPS + 1)
+        group.append(
             Member(
                 name,
                 trained,
                 pipeline=2,
                 arithmetic="same",
-                leaving=lambda at=at, number=number: made[number].step >= at,  # type: ignore[misc]
+                leaving=lambda at=at, number=number: group[number].step >= at,  # type: ignore[misc]
             )
         )
-    return Simulation(made, seed=8, steps=STEPS)
+    return Simulation(group, seed=8, steps=STEPS)
 
 
-@pytest.mark.parametrize("who", ["w0", "w3"])
-def test_who_leaves_takes_nothing_along(trained: Task, right: Right, who: str) -> None:
-    simulation = leaving(trained, {who: 0}, 4)
+@pytest.mark.parametrize("leaver", ["w0", "w3"])
+def test_a_leaving_worker_hands_over_its_state(trained: Task, leaver: str) -> None:
+    simulation = leaving(trained, {leaver: 0}, 4)
     simulation.run()
-    assert simulation.ended[0].name == who
+    assert simulation.ended[0].name == leaver
     assert simulation.ended.pop(0).step == 2, "told in the first step, moved out in the second"
-    assert {who in losses for losses in map(simulation.losses.get, (3, 4)) if losses} == {False}
-    check(simulation, right, trained)
+    assert {leaver in losses for losses in map(simulation.losses.get, (3, 4)) if losses} == {False}
+    simulation.check()
     for member in simulation.ended:
         assert member.layout is not None
-        assert who not in member.layout.workers
+        assert leaver not in member.layout.workers
         assert all(backup for row in member.layout.backups for backup in row)
         assert not any(answer.moves for answer in member.recoveries), "nothing was lost with it"
 
 
-def test_all_who_are_told_to_leave_end_after_the_same_step(trained: Task) -> None:
-    # One hears of it a step later: it goes on with what the others have left behind, and ends.
+def test_workers_that_all_leave_end_after_the_same_step(trained: Task) -> None:
+    # w2 is asked one step later. It takes over the others' state, and then ends too.
     simulation = leaving(trained, {"w0": 1, "w1": 1, "w2": 2, "w3": 1}, 4)
     simulation.run()
     assert {member.name: member.step for member in simulation.ended} == dict.fromkeys(
@@ -275,9 +236,9 @@ def test_all_who_are_told_to_leave_end_after_the_same_step(trained: Task) -> Non
     assert {member.step for member in together.ended} == {2}
 
 
-def test_a_gate_that_stays_closed_is_told(trained: Task) -> None:
+def test_a_gate_that_stays_closed_raises(trained: Task) -> None:
     simulation = Simulation(members(trained, 3, 1), seed=5, steps=8)
-    simulation.spoil = lambda key, tensor: tensor.add_(float(key[0] == "state"))
+    simulation.corrupt = lambda key, tensor: tensor.add_(float(key[0] == "state"))
 
     def between(turn: int) -> None:
         if turn == 60:
@@ -287,7 +248,7 @@ def test_a_gate_that_stays_closed_is_told(trained: Task) -> None:
         simulation.run(between)
 
 
-def test_a_copy_that_has_rotted_is_found_when_its_turn_comes(trained: Task) -> None:
+def test_the_audit_detects_a_corrupted_backup(trained: Task) -> None:
     simulation = Simulation(members(trained, 2, 1), seed=1, steps=STEPS)
 
     def rot(member: Member) -> None:
@@ -299,7 +260,7 @@ def test_a_copy_that_has_rotted_is_found_when_its_turn_comes(trained: Task) -> N
         simulation.run()
 
 
-def test_workers_that_have_measured_differently_plan_alike(trained: Task) -> None:
+def test_workers_with_different_measurements_agree_on_a_plan(trained: Task) -> None:
     measured = [Costs(seconds=(9.0, 1, 1, 1)), Costs(seconds=(1.0, 1, 1, 9), memory_bytes=5)]
     group = [Member(f"w{i}", trained, pipeline=2, arithmetic="", costs=measured[i]) for i in (0, 1)]
     Simulation(group, seed=1, steps=1).run()

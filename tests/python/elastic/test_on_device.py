@@ -1,4 +1,4 @@
-"""The accelerator's path: tensors stay on the device, bits are equal, memory is as planned."""
+"""On an accelerator, tensors stay on the device, bits match, and memory is as planned."""
 
 import asyncio
 from collections import defaultdict
@@ -9,15 +9,15 @@ import pytest
 import torch
 from models import task
 from simulated import Simulation
-from strict_device import DEVICE, STAND_IN, StrictDevice
-from test_elastic_checkpoints import life
-from test_outer_rounds import Story, told
+from strict_device import DEVICE, FAKE_DEVICE, StrictDevice
+from test_elastic_checkpoints import checkpointed_run
+from test_outer_rounds import OuterJob, outer_task
 from test_split import Whole
 from torch import nn
 
 import atoll
 from atoll.elastic import device_transfer, forecast
-from atoll.elastic.device import HOST, prepared
+from atoll.elastic.device import HOST, prepare
 from atoll.elastic.device_transfer import Conversation, DeviceTransfer
 from atoll.elastic.member import Member
 from atoll.elastic.profile import measure
@@ -27,42 +27,42 @@ from atoll.errors import PeerLost
 pytestmark = pytest.mark.training
 
 
-def on_device(one):
-    return replace(one, device=prepared(DEVICE), dtype=torch.bfloat16)
+def on_device(trained):
+    return replace(trained, device=prepare(DEVICE), dtype=torch.bfloat16)
 
 
-def test_the_stand_in_refuses_what_an_accelerator_refuses():
+def test_the_fake_device_is_as_strict_as_an_accelerator():
     with StrictDevice():
-        x = torch.ones(2).to(STAND_IN) * 2
-        assert (x.device, x.cpu().device) == (STAND_IN, HOST)
+        x = torch.ones(2).to(FAKE_DEVICE) * 2
+        assert (x.device, x.cpu().device) == (FAKE_DEVICE, HOST)
         for wrong in (x.numpy, lambda: x + torch.ones(2), lambda: torch.cat([x, x.cpu()])):
             with pytest.raises(AssertionError):
                 wrong()
 
 
 def test_bf16_with_dropout_and_ties_keeps_its_bits_through_a_loss_and_a_restart(tmp_path):
-    one = on_device(task(blocks=1, micro_batches=2, vshards=2, tied=True))
+    trained = on_device(task(blocks=1, micro_batches=2, vshards=2, tied=True))
     with StrictDevice():
-        reference = ReferenceRun(one)
+        reference = ReferenceRun(trained)
         losses = [reference.train_step() for _ in range(4)]
-        first = life(one, "abc", tmp_path, steps=3)
+        first = checkpointed_run(trained, "abc", tmp_path, steps=3)
         first.run(lambda turn: turn == 60 and first.kill("a"))
-        second = life(one, "xy", tmp_path, steps=4)
+        second = checkpointed_run(trained, "xy", tmp_path, steps=4)
         second.run()
-        found = first.losses | second.losses
+        by_step = first.losses | second.losses
         assert (len(first.ended), list(second.losses)) == (2, [4])
-        assert [set(found[step].values()) for step in (1, 2, 3, 4)] == [{x} for x in losses]
+        assert [set(by_step[step].values()) for step in (1, 2, 3, 4)] == [{x} for x in losses]
         for member in second.ended:
             for shard, state in member.worker.held.items():
                 assert {(x.device, x.dtype) for x in state.vectors().values()} == {
                     (DEVICE, torch.float32)
                 }
-                master = reference.masters[shard[0]][slice(*one.spec().bounds(shard))]
+                master = reference.masters[shard[0]][slice(*trained.spec().bounds(shard))]
                 assert torch.equal(state.p, master)
                 assert not torch.equal(master, master.bfloat16().float()) or not len(master)
             for layer in member.worker.layers.values():
                 assert {p.dtype for p in layer.module.parameters()} == {torch.bfloat16}
-    exact = ReferenceRun(replace(one, device=DEVICE, dtype=torch.float32))
+    exact = ReferenceRun(replace(trained, device=DEVICE, dtype=torch.float32))
     assert losses == pytest.approx([exact.train_step() for _ in range(4)], rel=0.1)
 
 
@@ -70,24 +70,25 @@ def test_outer_state_stays_on_the_host():
     small = {"layers": task(blocks=0).layers, "micro_batches": 1, "vshards": 2}
     names = ("east", "west")
     tasks = {
-        i: replace(on_device(told(i, islands=("east",), codec="int8")), **small) for i in names
+        i: replace(on_device(outer_task(i, islands=("east",), codec="int8")), **small)
+        for i in names
     }
     with StrictDevice():
-        story = Story(1, {"east": 2, "west": 1}, pipeline=1, tasks=tasks)
-        story.world.run()
-        east, west = (story.world.islands[i].ended[0].worker.held[0, 0] for i in names)
+        job = OuterJob(1, {"east": 2, "west": 1}, pipeline=1, tasks=tasks)
+        job.world.run()
+        east, west = (job.world.islands[i].ended[0].worker.held[0, 0] for i in names)
         assert (west.p.device, west.outer["shared"].device) == (DEVICE, HOST)
         assert torch.equal(east.p, west.p)
 
 
 def test_a_model_on_the_host_is_split_measured_and_trained_on_the_device():
-    one, model = task(), Whole()
+    trained, model = task(), Whole()
     with StrictDevice(), atoll.join({"metrics_port": -1}) as session:
         island = atoll.ElasticIsland(
             session,
             model,
-            batch=one.batch,
-            loss=one.loss,
+            batch=trained.batch,
+            loss=trained.loss,
             micro_batches=1,
             vshards=1,
             device=DEVICE,
@@ -101,16 +102,16 @@ def test_a_model_on_the_host_is_split_measured_and_trained_on_the_device():
 @pytest.mark.parametrize(("workers", "pipeline", "rows"), [(3, 1, 2), (3, 2, 2), (2, 2, 512)])
 def test_memory_is_as_planned(workers, pipeline, rows, monkeypatch):
     monkeypatch.setattr(device_transfer, "CHUNKS", 0)  # the simulation has no outbox
-    one = replace(
+    trained = replace(
         task(micro_batches=6, vshards=6),
         layers=[nn.Linear(64, 64, bias=False) for _ in range(8)],
         batch=lambda step, mb: (torch.ones(rows, 64), torch.ones(1)),
         loss=lambda y, target: y.square().mean(),
-        device=STAND_IN,
+        device=FAKE_DEVICE,
     )
-    costs, borders = measure(one)
+    costs, borders = measure(trained)
     costs = replace(costs, seconds=(1.0,) * 8)
-    given = {"pipeline": pipeline, "arithmetic": "", "costs": costs, "borders": borders}
+    options = {"pipeline": pipeline, "arithmetic": "", "costs": costs, "borders": borders}
     with StrictDevice() as device:
 
         def counted(name, program):
@@ -124,11 +125,13 @@ def test_memory_is_as_planned(workers, pipeline, rows, monkeypatch):
                 device.user = None
                 answer = yield request
 
-        run = Simulation([Member(f"w{i}", one, **given) for i in range(workers)], seed=1, steps=2)
-        for name, seat in run.seats.items():
-            seat.program = counted(name, seat.program)
+        run = Simulation(
+            [Member(f"w{i}", trained, **options) for i in range(workers)], seed=1, steps=2
+        )
+        for name, process in run.processes.items():
+            process.program = counted(name, process.program)
         run.run()
-    for name, planned in forecast.peak_bytes(run.ended[0].layout, one.spec(), costs).items():
+    for name, planned in forecast.peak_bytes(run.ended[0].layout, trained.spec(), costs).items():
         assert (0.85 if rows == 2 else 0.5) * planned <= device.peak[name] <= planned
 
 
@@ -138,7 +141,7 @@ def test_memory_is_as_planned(workers, pipeline, rows, monkeypatch):
 @pytest.fixture
 def pair(monkeypatch):
     monkeypatch.setattr(device_transfer, "CHUNK_BYTES", 64)
-    both = DeviceTransfer(STAND_IN), DeviceTransfer(STAND_IN)
+    both = DeviceTransfer(FAKE_DEVICE), DeviceTransfer(FAKE_DEVICE)
     yield both
     for each in both:
         each.close()
@@ -165,15 +168,15 @@ def no_peer_access(*_):
 
 
 @pytest.mark.parametrize("mapped", [None, no_peer_access, lambda *_: torch.zeros(272).byte()])
-def test_more_than_the_outbox_holds_arrives_in_any_order(pair, mapped, monkeypatch):
+def test_transfers_larger_than_the_outbox_arrive_in_any_order(pair, mapped, monkeypatch):
     if mapped:
-        monkeypatch.setattr(device_transfer.devices, "mapped", mapped)
-    talks, values = [conversations() for _ in range(6)], torch.randn(6, 171).bfloat16()
-    for row, talk in zip(values, talks, strict=True):
-        pair[0].send(row.split([3, 0, 100, 68]), talk[0])
+        monkeypatch.setattr(device_transfer.devices, "map_exported", mapped)
+    transfers, values = [conversations() for _ in range(6)], torch.randn(6, 171).bfloat16()
+    for row, ends in zip(values, transfers, strict=True):
+        pair[0].send(row.split([3, 0, 100, 68]), ends[0])
     for number in reversed(range(6)):
         target = torch.empty_like(values[0])
-        pair[1].receive(target, talks[number][1]).result(60)
+        pair[1].receive(target, transfers[number][1]).result(60)
         assert torch.equal(target, values[number])
     assert pair[1].received_bytes["staged" if mapped else "direct"] == values.nbytes
 

@@ -1,4 +1,4 @@
-"""Every outer method, through losses of workers, equals its paper's loop over whole islands."""
+"""Every outer method matches its paper's algorithm, even while workers fail."""
 
 import os
 from collections import Counter
@@ -8,7 +8,7 @@ import pytest
 import torch
 from models import task
 from outer_worker import STEPS
-from test_outer_rounds import Story, never
+from test_outer_rounds import OuterJob, never
 from torch import nn
 
 from atoll.elastic import outer
@@ -40,7 +40,7 @@ def tasks_of(name, islands, founders=None):
     torch.manual_seed(0)
     layers = [nn.Linear(16, 16), nn.Tanh(), nn.LayerNorm(16), nn.Linear(16, 16)]
 
-    def one(island):
+    def task_for(island):
         return replace(
             base,
             layers=layers,
@@ -51,20 +51,20 @@ def tasks_of(name, islands, founders=None):
             ),
         )
 
-    return {island: one(island) for island in islands}
+    return {island: task_for(island) for island in islands}
 
 
 def paper(name, method, layer, ps):
-    """Is resumed after each step. ps: one vshard's parameters on each island."""
+    """Runs a paper's algorithm, resumed after each step. `ps` has one vshard per island."""
     theta = torch.stack(ps)
     b, e, before = (torch.zeros_like(theta) for _ in range(3))
 
     def rounded(rows):
         return torch.stack([method.decode(method.encode(row), len(row)) for row in rows])
 
-    def nesterov(along, lr):
-        b.copy_(0.9 * b + along)
-        theta.sub_(lr * (along + 0.9 * b))
+    def nesterov(gradient, lr):
+        b.copy_(0.9 * b + gradient)
+        theta.sub_(lr * (gradient + 0.9 * b))
 
     for step in range(1, STEPS + 2):
         yield
@@ -101,45 +101,45 @@ def paper(name, method, layer, ps):
             p.copy_(values)
 
 
-def states(story):
+def states(job):
     """Returns each island's vshards, after comparing all copies."""
-    found = {}
-    for island, simulation in story.world.islands.items():
+    final = {}
+    for island, simulation in job.world.islands.items():
         for member in simulation.ended:
             assert member.step == STEPS
             for shard, state in member.worker.held.items():
-                assert found.setdefault((island, shard), state).digest() == state.digest()
-    return found
+                assert final.setdefault((island, shard), state).digest() == state.digest()
+    return final
 
 
-def havoc(story, events):
-    """Returns a `between` that now and then kills or adds a worker."""
+def churn(job, events):
+    """Returns a `between` hook that occasionally kills or adds a worker."""
 
     def between(turn):
-        name, island = story.rng.choice(sorted(story.world.islands.items()))
-        early = island.seats and all(s.member.step < STEPS for s in island.seats.values())
-        if story.rng.random() < 0.01 and early and story.protected(island):
+        name, island = job.rng.choice(sorted(job.world.islands.items()))
+        early = island.processes and all(s.member.step < STEPS for s in island.processes.values())
+        if job.rng.random() < 0.01 and early and island.protected:
             events.append(turn)
-            if len(island.seats) > 2 or story.rng.random() < 0.5:
-                story.world.kill(name, story.rng.choice(sorted(island.seats)))
+            if len(island.processes) > 2 or job.rng.random() < 0.5:
+                job.world.kill(name, job.rng.choice(sorted(island.processes)))
             else:
-                island.join(story.member(name))
+                island.join(job.member(name))
 
     return between
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", METHODS)
-def test_it_is_the_papers_method_and_no_loss_changes_a_bit(name, seed):
+def test_a_method_matches_its_paper_and_no_loss_changes_a_bit(name, seed):
     tasks = tasks_of(name, {"noloco": "abcd", "diloco": "abc", "delayed": "abc"}.get(name, "ab"))
-    calm = Story(seed, dict.fromkeys(tasks, 1), pipeline=1, tasks=tasks)
-    calm.world.run()
-    found = states(calm)
-    wild, events = Story(seed, dict.fromkeys(tasks, 3), tasks=tasks), []
-    wild.world.run(havoc(wild, events))
+    undisturbed = OuterJob(seed, dict.fromkeys(tasks, 1), pipeline=1, tasks=tasks)
+    undisturbed.world.run()
+    final = states(undisturbed)
+    disturbed, events = OuterJob(seed, dict.fromkeys(tasks, 3), tasks=tasks), []
+    disturbed.world.run(churn(disturbed, events))
     assert events
-    assert {k: s.digest() for k, s in states(wild).items()} == {
-        k: s.digest() for k, s in found.items()
+    assert {k: s.digest() for k, s in states(disturbed).items()} == {
+        k: s.digest() for k, s in final.items()
     }
 
     runs, spec = [ReferenceRun(one) for one in tasks.values()], tasks["a"].spec()
@@ -156,14 +156,14 @@ def test_it_is_the_papers_method_and_no_loss_changes_a_bit(name, seed):
             next(loop)
     for shard, ps in views.items():
         for island, p in zip(tasks, ps, strict=True):
-            torch.testing.assert_close(found[island, shard].p, p, rtol=0, atol=1e-5)
+            torch.testing.assert_close(final[island, shard].p, p, rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", ["delayed", "streaming"])
 def test_messages_travel_during_the_steps_and_only_once(name):
-    story, sent = Story(1, {"a": 2, "b": 2}, tasks=tasks_of(name, "ab")), Counter()
-    story.world.islands["a"].spoil = lambda key, tensor: sent.update([key[0]])
-    story.world.run()
+    job, sent = OuterJob(1, {"a": 2, "b": 2}, tasks=tasks_of(name, "ab")), Counter()
+    job.world.islands["a"].corrupt = lambda key, tensor: sent.update([key[0]])
+    job.world.run()
     assert sent["early"] > 0 == sent["messages"]
 
 
@@ -171,71 +171,77 @@ def test_messages_travel_during_the_steps_and_only_once(name):
 @pytest.mark.parametrize("name", ["int8", "delayed", "streaming", "sparse"])
 def test_an_island_joins_late_while_workers_die(name, seed):
     tasks = tasks_of(name, "abc", founders="bc")
-    story = Story(seed, {"b": 3, "c": 2}, tasks=tasks)
-    islands, disturb = story.world.islands, havoc(story, [])
+    job = OuterJob(seed, {"b": 3, "c": 2}, tasks=tasks)
+    islands, disturb = job.world.islands, churn(job, [])
 
     def between(turn):
         disturb(turn)
         if "a" not in islands and 2 in islands["b"].losses:
-            story.world.add("a", [story.member("a") for _ in range(3)], steps=STEPS)
+            job.world.add("a", [job.member("a") for _ in range(3)], steps=STEPS)
 
-    story.world.run(between)
+    job.world.run(between)
     assert 2 < min(islands["a"].losses) < STEPS
-    found = states(story)
+    final = states(job)
     for shard in tasks["a"].spec().shards():
-        assert torch.equal(found["a", shard].outer["shared"], found["b", shard].outer["shared"])
+        assert torch.equal(final["a", shard].outer["shared"], final["b", shard].outer["shared"])
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("saves", [False, True])
 def test_an_island_that_dies_as_a_whole_comes_back(saves, seed, tmp_path):
     tasks = tasks_of("streaming", "ab")
-    story = Story(seed, {"a": 2, "b": 2}, tasks=tasks, folder=tmp_path if saves else None)
-    world = story.world
+    job = OuterJob(seed, {"a": 2, "b": 2}, tasks=tasks, folder=tmp_path if saves else None)
+    world = job.world
     first = world.islands["a"]
 
     def between(turn):
         if 3 in first.losses:
-            for name in list(first.seats):
+            for name in list(first.processes):
                 world.kill("a", name)
         if world.islands["a"] is first and 4 in world.islands["b"].losses:
-            again = world.add("a", [story.member("a") for _ in range(2)], steps=STEPS)
-            while not any(seat.outer for seat in again.seats.values()):  # before b has finished
-                story.rng.choice(again.able())()
+            again = world.add("a", [job.member("a") for _ in range(2)], steps=STEPS)
+            while not any(
+                process.outer for process in again.processes.values()
+            ):  # before b has finished
+                job.rng.choice(again.enabled())()
 
     world.run(between)
-    found = states(story)
+    final = states(job)
     for shard in tasks["a"].spec().shards():
-        assert torch.equal(found["a", shard].outer["shared"], found["b", shard].outer["shared"])
+        assert torch.equal(final["a", shard].outer["shared"], final["b", shard].outer["shared"])
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", ["eager", "streaming"])
-def test_polite_leaving_and_a_restart_keep_an_exchange_that_is_under_way(name, seed, tmp_path):
+def test_draining_and_restarting_preserve_an_exchange_in_flight(name, seed, tmp_path):
     tasks = tasks_of(name, "ab")
-    calm = Story(seed, {"a": 1, "b": 1}, pipeline=1, tasks=tasks)
-    calm.world.run()
-    first = Story(seed, {"a": 3, "b": 2}, tasks=tasks, folder=tmp_path)
-    members = [s.member for island in first.world.islands.values() for s in island.seats.values()]
+    undisturbed = OuterJob(seed, {"a": 1, "b": 1}, pipeline=1, tasks=tasks)
+    undisturbed.world.run()
+    first = OuterJob(seed, {"a": 3, "b": 2}, tasks=tasks, folder=tmp_path)
+    members = [
+        s.member for island in first.world.islands.values() for s in island.processes.values()
+    ]
     for member, at in zip(members, (seed % 2, 2, 2, 3, 3), strict=True):
-        member._decision._leaving = lambda member=member, at=at: member.step >= at
+        member._committer._leaving = lambda member=member, at=at: member.step >= at
     first.world.run()
     assert [member.step for member in members] == [2 + seed % 2, 4, 4, 4, 4]
-    second = Story(seed, {"a": 2, "b": 2}, tasks=tasks, folder=tmp_path, letter="x")
+    second = OuterJob(seed, {"a": 2, "b": 2}, tasks=tasks, folder=tmp_path, letter="x")
     second.world.run()
     assert min(second.world.islands["a"].losses) == 5
-    ours, right = ({k: s.digest() for k, s in states(each).items()} for each in (second, calm))
-    assert ours == right
+    ours, expected = (
+        {k: s.digest() for k, s in states(each).items()} for each in (second, undisturbed)
+    )
+    assert ours == expected
 
 
-def test_an_island_that_is_not_finite_poisons_nobody_and_is_healed():
+def test_an_island_with_nan_does_not_spread_it_and_is_healed():
     tasks = tasks_of("diloco", "ab")
-    sound = tasks["a"].batch
-    tasks["a"] = replace(tasks["a"], batch=lambda step, mb: sound(step, mb) / (step != 2))
-    story = Story(1, {"a": 2, "b": 2}, tasks=tasks)
-    story.world.run()
-    assert {str(loss) for loss in story.world.islands["a"].losses[4].values()} == {"nan"}
-    assert all(x.isfinite().all() for s in states(story).values() for x in s.vectors().values())
+    finite_batch = tasks["a"].batch
+    tasks["a"] = replace(tasks["a"], batch=lambda step, mb: finite_batch(step, mb) / (step != 2))
+    job = OuterJob(1, {"a": 2, "b": 2}, tasks=tasks)
+    job.world.run()
+    assert {str(loss) for loss in job.world.islands["a"].losses[4].values()} == {"nan"}
+    assert all(x.isfinite().all() for s in states(job).values() for x in s.vectors().values())
 
 
 @pytest.mark.parametrize(

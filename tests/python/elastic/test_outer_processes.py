@@ -1,6 +1,6 @@
-"""Two elastic islands are two members of DiLoCo: who dies inside an island changes no bit outside.
+"""With DiLoCo between two elastic islands, losing a worker changes neither island's results.
 
-Real processes and SIGKILL, against a plain loop over two runs in one process without failures.
+Real processes get SIGKILL. The reference is a plain loop over two runs without failures.
 """
 
 from __future__ import annotations
@@ -11,16 +11,18 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
-from multiprocessing.context import ForkServerContext
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from outer_worker import EVERY, ISLANDS, LR, MOMENTUM, STEPS, Where, run, task_of
+from outer_worker import EVERY, ISLANDS, LR, MOMENTUM, STEPS, IslandConfig, run, task_of
 from test_elastic_processes import full
+from test_saved import all_equal, flat_parameters
 from worker_process import Death
 
 import atoll
@@ -32,15 +34,14 @@ from forked import forkserver
 
 pytestmark = [pytest.mark.processes, pytest.mark.training]
 
-PATIENCE_S = 50.0
-"""Less than the time-out of an op: who waits for that has waited for nothing."""
-WORKERS = 3
+TIMEOUT_S = 50.0
+"""Shorter than an op's timeout, so that a worker that hangs until then fails the test."""
 
 Digests = dict[str, str]
 
 
-class Right:
-    """Two runs and DiLoCo between them: no workers, no vshards, no failures."""
+class DiLoCoReference:
+    """Two reference runs with DiLoCo between them."""
 
     def __init__(self) -> None:
         references = {island: ReferenceRun(task_of(island)) for island in ISLANDS}
@@ -54,9 +55,11 @@ class Right:
                 continue
             for index, theta in enumerate(shared):
                 east, west = (references[island].layers[index].parameters for island in ISLANDS)
-                way = (outer_gradient(theta, east) + outer_gradient(theta, west)) / len(ISLANDS)
+                gradient = (outer_gradient(theta, east) + outer_gradient(theta, west)) / len(
+                    ISLANDS
+                )
                 shared[index], momenta[index] = nesterov_step(
-                    theta, momenta[index], way, lr=LR, mu=MOMENTUM
+                    theta, momenta[index], gradient, lr=LR, mu=MOMENTUM
                 )
                 for reference in references.values():
                     reference.layers[index].parameters.copy_(shared[index])
@@ -67,67 +70,95 @@ class Right:
         begin, end = self.spec.bounds((layer, v))
         moments = self._references[island].moments[layer]
         parameters = self._references[island].layers[layer].parameters
-        every = {
+        vectors_by_name = {
             "p": parameters,
             "m": moments.m,
             "v": moments.v,
             "shared": self.shared[layer],
             "momentum": self._momenta[layer],
         }
-        return {name: flat.digest(whole[begin:end]) for name, whole in every.items()}
+        return {name: flat.digest(whole[begin:end]) for name, whole in vectors_by_name.items()}
 
 
-@pytest.fixture(scope="module")
-def context() -> ForkServerContext:
-    return forkserver()
+@cache
+def diloco_reference() -> DiLoCoReference:
+    return DiLoCoReference()
 
 
-@pytest.fixture(scope="module")
-def right() -> Right:
-    found = Right()
-    return found
-
-
-def check(found: dict[str, Any], island: str, right: Right) -> set[str]:
-    """All that a survivor has; returns the vshards that it owns."""
-    assert found["rounds"] == STEPS // EVERY
-    owned, backups = found["owned"], found["backups"]
-    for step, loss in found["losses"].items():
-        assert loss == right.losses[island][int(step) - 1]
-    for name, (version, vectors) in (*owned.items(), *backups.items()):
-        layer, v = map(int, name.split("."))
-        assert version == STEPS
-        assert vectors == right.vectors(island, layer, v), f"vshard {name} of island {island}"
-    return set(owned)
+def check(results: list[dict[str, Any]], island: str) -> None:
+    """Compares an island's survivors with the reference. Each vshard must have one owner."""
+    reference = diloco_reference()
+    for result in results:
+        assert result["rounds"] == STEPS // EVERY
+        for step, loss in result["losses"].items():
+            assert loss == reference.losses[island][int(step) - 1]
+        for name, (version, vectors) in (*result["owned"].items(), *result["backups"].items()):
+            layer, v = map(int, name.split("."))
+            assert version == STEPS
+            assert vectors == reference.vectors(island, layer, v), f"vshard {name} of {island}"
+    owned = [name for result in results for name in result["owned"]]
+    assert len(owned) == len(set(owned)) == len(reference.spec.shards())
 
 
 @contextmanager
 def coordinator(min_islands: int) -> Iterator[int]:
-    """One in a process of its own; its port."""
+    """Starts a coordinator process and yields its port."""
     command = [sys.executable, "-m", "atoll.coordinator", "--listen", "127.0.0.1:0"]
     command += ["--job", "reef", "--min-islands", str(min_islands)]
     with forked.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stderr is not None
-            said = next(line for line in process.stderr if "listening on port" in line)
-            yield int(said.rsplit(" ", 1)[1])
+            announcement = next(line for line in process.stderr if "listening on port" in line)
+            yield int(announcement.rsplit(" ", 1)[1])
         finally:
             process.kill()
 
 
+class Cluster(ExitStack):
+    """The coordinators and workers of two islands. Kills all of them on exit."""
+
+    def __init__(self, out: Path, **workers: int) -> None:
+        super().__init__()
+        self._out, self._workers = out, workers
+        self.processes: dict[str, BaseProcess] = {}
+        self._outer = self.enter_context(coordinator(1))
+
+    def start(self, island: str, **settings: Any) -> None:
+        inner = self.enter_context(coordinator(self._workers[island]))
+        config = IslandConfig(island=island, inner=inner, outer=self._outer, **settings)
+        for name in self._names(island):
+            process = forkserver().Process(target=run, args=(config, name, self._out))
+            process.start()
+            self.processes[name] = process
+            self.callback(process.join)
+            self.callback(process.kill)
+
+    def results(self, island: str, *, deaths: int = 0) -> list[dict[str, Any]]:
+        """Waits for an island's workers to exit, and returns the survivors' results."""
+        for name in self._names(island):
+            self.processes[name].join(TIMEOUT_S)
+        codes = {name: self.processes[name].exitcode for name in self._names(island)}
+        assert Counter(codes.values()) == Counter({-9: deaths, 0: len(codes) - deaths}), codes
+        survivors = [name for name, code in codes.items() if code == 0]
+        return [json.loads((self._out / f"{name}.json").read_text()) for name in survivors]
+
+    def _names(self, island: str) -> list[str]:
+        return [f"{island}{number}" for number in range(self._workers[island])]
+
+
 Deaths = dict[str, tuple[Death, ...]]
 
-STORIES: dict[str, Deaths] = {
-    # In the first round of one island, while parameters are on their way; in a step of the other.
+QUICK: dict[str, Deaths] = {
+    # One dies in its island's first round, with messages in flight; the other during a step.
     "in a round and in a step": {
         "east": (Death(what="messages", nth=1, stage=0, position=0),),
         "west": (Death(what="nodes", nth=3, stage=0, position=1),),
     },
 }
-MORE: dict[str, Deaths] = {
-    "nobody": {},
-    "before the islands meet": {"east": (Death(what="round", nth=1, stage=0),)},
-    "where they meet": {"west": (Death(what="meeting", nth=1, stage=0, position=1),)},
+FULL: dict[str, Deaths] = {
+    "no death": {},
+    "before the rendezvous": {"east": (Death(what="round", nth=1, stage=0),)},
+    "in the rendezvous": {"west": (Death(what="meeting", nth=1, stage=0, position=1),)},
     "in both islands at once": {
         "east": (Death(what="messages", nth=1, stage=0),),
         "west": (Death(what="messages", nth=1, stage=0, position=1),),
@@ -141,107 +172,64 @@ MORE: dict[str, Deaths] = {
 @pytest.mark.parametrize(
     "deaths",
     [
-        *(pytest.param(deaths, id=name) for name, deaths in STORIES.items()),
-        *(pytest.param(deaths, id=name, marks=full) for name, deaths in MORE.items()),
+        *(pytest.param(deaths, id=name) for name, deaths in QUICK.items()),
+        *(pytest.param(deaths, id=name, marks=full) for name, deaths in FULL.items()),
     ],
 )
-def test_deaths_inside_islands_change_no_bit_outside(
-    deaths: Deaths, context: ForkServerContext, right: Right, tmp_path: Path
-) -> None:
-    processes: dict[tuple[str, str], BaseProcess] = {}
-    with coordinator(WORKERS) as east, coordinator(WORKERS) as west, coordinator(1) as outer:
-        try:
-            for island, inner in zip(ISLANDS, (east, west), strict=True):
-                for number in range(WORKERS):
-                    name = f"{island}{number}"
-                    where = Where(island=island, inner=inner, outer=outer)
-                    process = context.Process(
-                        target=run, args=(where, name, tmp_path, deaths.get(island, ()))
-                    )
-                    processes[island, name] = process
-                    process.start()
-            for process in processes.values():
-                process.join(PATIENCE_S)
-            for island in ISLANDS:
-                codes = {n: p.exitcode for (i, n), p in processes.items() if i == island}
-                killed = [name for name, code in codes.items() if code == -9]
-                assert len(killed) == len(deaths.get(island, ())), codes
-                survivors = [name for name, code in codes.items() if code == 0]
-                assert len(killed) + len(survivors) == WORKERS, codes
-                owned = [
-                    check(json.loads((tmp_path / f"{name}.json").read_text()), island, right)
-                    for name in survivors
-                ]
-                assert sum(map(len, owned)) == len(set().union(*owned))
-                assert len(set().union(*owned)) == len(list(right.spec.shards()))
-        finally:
-            for process in processes.values():
-                process.kill()
-                process.join()
+def test_deaths_inside_islands_change_no_bit_outside(deaths: Deaths, tmp_path: Path) -> None:
+    with Cluster(tmp_path, east=3, west=3) as cluster:
+        for island in ISLANDS:
+            cluster.start(island, deaths=deaths.get(island, ()))
+        for island in ISLANDS:
+            check(cluster.results(island, deaths=len(deaths.get(island, ()))), island)
 
 
 @full
-def test_an_island_that_is_drained_leaves_as_a_whole_after_a_round(
-    context: ForkServerContext, tmp_path: Path
-) -> None:
-    processes: dict[str, BaseProcess] = {}
-    with coordinator(2) as east, coordinator(2) as west, coordinator(1) as outer:
-        try:
-            for island, inner in zip(ISLANDS, (east, west), strict=True):
-                for number in range(2):
-                    where = Where(island=island, inner=inner, outer=outer)
-                    name = f"{island}{number}"
-                    leaves_at = 2 if island == "west" else STEPS
-                    arguments = (where, name, tmp_path, (), leaves_at)
-                    processes[name] = context.Process(target=run, args=arguments)
-                    processes[name].start()
-            for process in processes.values():
-                process.join(PATIENCE_S)
-            assert {process.exitcode for process in processes.values()} == {0}
-            found = {
-                name: json.loads((tmp_path / f"{name}.json").read_text()) for name in processes
-            }
-        finally:
-            for process in processes.values():
-                process.kill()
-                process.join()
-    ends = {name: (own["step"], own["rounds"]) for name, own in found.items()}
-    # Told in the third step, they make the round that the fourth ends; the others go on alone.
-    assert ends == {"west0": (4, 2), "west1": (4, 2), "east0": (6, 3), "east1": (6, 3)}
+def test_an_island_that_is_drained_leaves_as_a_whole_after_a_round(tmp_path: Path) -> None:
+    with Cluster(tmp_path, east=2, west=2) as cluster:
+        cluster.start("east")
+        cluster.start("west", drain_at=2)
+        # West completes the round that ends with step 4, and east continues alone.
+        for island, end in (("west", (4, 2)), ("east", (6, 3))):
+            assert [(each["step"], each["rounds"]) for each in cluster.results(island)] == [end] * 2
 
 
-def test_an_island_joins_late_and_goes_on_when_the_first_runs_out_of_memory(context, tmp_path):
-    processes = {}
-
-    def start(where, deaths=()):
-        for name in (f"{where.island}0", f"{where.island}1"):
-            arguments = (where, name, tmp_path, deaths, 10, str(tmp_path), 10)
-            processes[name] = context.Process(target=run, args=arguments)
-            processes[name].start()
-
-    with coordinator(2) as east, coordinator(2) as west, coordinator(1) as outer:
-        both = {"outer": outer, "founders": ("east",), "overlap": "delayed"}
-        try:
-            in_step_8 = Death(what="input", nth=7 * 4 + 1)
-            start(
-                Where(island="east", inner=east, memory_bytes=30, meets=(3, 2), **both),
-                (in_step_8,),
-            )
-            end_s = time.monotonic() + 2 * PATIENCE_S
-            while not (tmp_path / "waits").exists():
-                assert time.monotonic() < end_s
-                time.sleep(0.05)
-            start(Where(island="west", inner=west, **both))
-            for process in processes.values():
-                process.join(PATIENCE_S)
-            assert Counter(process.exitcode for process in processes.values()) == {-9: 1, 0: 3}
-        finally:
-            for process in processes.values():
-                process.kill()
-                process.join()
-    survivor, *late = (json.loads(path.read_text()) for path in sorted(tmp_path.glob("*.json")))
+def test_a_late_island_continues_when_the_first_runs_out_of_memory(tmp_path: Path) -> None:
+    both = {"founders": ("east",), "overlap": "delayed", "checkpoints": tmp_path, "steps": 10}
+    in_step_8 = Death(what="input", nth=7 * 4 + 1)
+    with Cluster(tmp_path, east=2, west=2) as cluster:
+        cluster.start("east", deaths=(in_step_8,), memory_bytes=30, pause_at=(3, 2), **both)
+        deadline_s = time.monotonic() + 2 * TIMEOUT_S
+        while not (tmp_path / "waits").exists():
+            assert time.monotonic() < deadline_s
+            time.sleep(0.05)
+        cluster.start("west", **both)
+        (survivor,), late = cluster.results("east", deaths=1), cluster.results("west")
     assert "1 workers are too few" in survivor["shortage"]
-    assert (
-        atoll.load_layers(str(tmp_path / "east"), task_of("east").layers) == survivor["step"] == 7
-    )
+    saved_step = atoll.load_layers(str(tmp_path / "east"), task_of("east").layers)
+    assert saved_step == survivor["step"] == 7
     assert [list(map(int, each["losses"])) for each in late] == [[5, 6, 7, 8, 9, 10]] * 2
+
+
+@full
+def test_islands_killed_during_a_round_resume_from_the_same_round(tmp_path: Path) -> None:
+    with Cluster(tmp_path, east=2, west=2) as first:
+        first.start("east", checkpoints=tmp_path, deaths=(Death(what="sums agreed", nth=2),))
+        first.start("west", checkpoints=tmp_path)
+        assert wait([process.sentinel for process in first.processes.values()], TIMEOUT_S)
+        for process in first.processes.values():
+            process.kill()
+    assert {process.exitcode for process in first.processes.values()} == {-9}
+    # New workers, in different numbers, have only the checkpoints to go by.
+    with Cluster(tmp_path, east=3, west=2) as second:
+        for island in ISLANDS:
+            second.start(island, checkpoints=tmp_path)
+        for island in ISLANDS:
+            results = second.results(island)
+            check(results, island)
+            # The second round had not committed, and the checkpoint of step 3 may be incomplete.
+            (steps,) = {frozenset(map(int, each["losses"])) for each in results}
+            assert steps in ({3, 4, 5, 6}, {4, 5, 6})
+            layers = task_of(island).layers
+            assert atoll.load_layers(str(tmp_path / island), layers) == STEPS
+            assert all_equal(flat_parameters(layers), diloco_reference().shared)

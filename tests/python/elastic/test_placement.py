@@ -7,12 +7,12 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from histories import reshaped
+from histories import names, reshaped
 
 from atoll.elastic.identity import RunSpec
 from atoll.elastic.layout import Stage, problems
 from atoll.elastic.placement import elements, holders, moves, place
-from atoll.elastic.transition import even_costs, first_layout, improved, repaired
+from atoll.elastic.transition import even_costs, first_layout, improve, repair
 from atoll.errors import MisuseError
 
 BLOCK = 64
@@ -24,10 +24,6 @@ def spec_of(width: int, layers: int = 4, micro_batches: int = 8) -> RunSpec:
     return RunSpec(
         seed=0, micro_batches=micro_batches, layer_sizes=(BLOCK * v,) * layers, vshards=v
     )
-
-
-def names(count: int) -> list[str]:
-    return [f"w{i}" for i in range(count)]
 
 
 @pytest.mark.parametrize("width", [2, 3, 4, 6])
@@ -47,25 +43,25 @@ def test_after_one_loss_no_state_moves_on_the_critical_path(width: int) -> None:
     layout = first_layout(spec, names(2 * width), pipeline=2)
     for dead in layout.workers:
         alive = set(layout.workers) - {dead}
-        after = repaired(layout, alive, spec)
+        after = repair(layout, alive, spec)
         assert problems(after, spec) == ()
         assert moves(holders(layout, alive, spec), after, spec) == ()
         for row in after.owners:
             assert len(set(Counter(row).values())) == 1
-        # In the background: what the dead owned, and what it backed up, is protected again.
+        # In the background, every vshard that the dead worker held gets a new backup.
         protected = place(3, after.stages, spec, before=after)
-        made = moves(holders(after, alive, spec), protected, spec)
-        assert not any(move.critical for move in made)
+        transfers = moves(holders(after, alive, spec), protected, spec)
+        assert not any(move.critical for move in transfers)
         stage = layout.stages[layout.stage_index(dead)]
-        assert elements(made, spec) == 2 * spec.layer_sizes[0] // width * len(stage.layers)
+        assert elements(transfers, spec) == 2 * spec.layer_sizes[0] // width * len(stage.layers)
 
 
 @pytest.mark.parametrize("width", [3, 4, 6])
-def test_shrinking_moves_what_the_leaver_had_and_nothing_else(width: int) -> None:
-    """D to D - 1: 1.00 times the lower bound, even where backups are not counted as copies."""
+def test_shrinking_moves_only_the_leavers_vshards(width: int) -> None:
+    """Going from D to D - 1 workers meets the lower bound, even without using the backups."""
     spec = spec_of(width, layers=2)
     layout = first_layout(spec, names(width), pipeline=1)
-    after = improved(layout, spec, even_costs(spec), left={"w1"})
+    after = improve(layout, spec, even_costs(spec), left={"w1"})
     owners_alone = {shard: [layout.owner(shard)] for shard in spec.shards()}
     critical = [move for move in moves(owners_alone, after, spec) if move.critical]
     assert elements(critical, spec) == sum(spec.layer_sizes) // width
@@ -77,10 +73,10 @@ def test_a_layer_that_moves_moves_once_and_nothing_else_does() -> None:
     layout = first_layout(spec, names(8), pipeline=2)
     stages = [replace(layout.stages[0], last=1), replace(layout.stages[1], first=1)]
     after = place(2, stages, spec, before=layout)
-    made = moves(holders(layout, set(layout.workers), spec), after, spec)
-    critical = [move for move in made if move.critical]
+    transfers = moves(holders(layout, set(layout.workers), spec), after, spec)
+    critical = [move for move in transfers if move.critical]
     assert elements(critical, spec) == spec.layer_sizes[1]
-    assert {move.shard[0] for move in made} == {1}
+    assert {move.shard[0] for move in transfers} == {1}
     # D disjoint sends of a D-th each.
     assert set(Counter(move.source for move in critical).values()) == {3}
     assert set(Counter(move.target for move in critical).values()) == {3}
@@ -92,21 +88,21 @@ def test_any_history_of_losses_and_joins_gives_usable_layouts(seed: int) -> None
     spec = spec_of(3, layers=rng.randint(3, 6), micro_batches=rng.randint(1, 9))
     layout = first_layout(spec, names(rng.randint(3, 9)), pipeline=rng.randint(1, 3))
     costs = even_costs(spec)
-    born = 100
+    last_id = 100
     for _ in range(12):
         workers = list(layout.workers)
         draw = rng.random()
         if draw < 0.5 and len(workers) > 1:
             dead = set(rng.sample(workers, rng.randint(1, min(2, len(workers) - 1))))
-            after = repaired(layout, set(workers) - dead, spec)
+            after = repair(layout, set(workers) - dead, spec)
             assert problems(after, spec) == ()
-            after = improved(after, spec, costs)
+            after = improve(after, spec, costs)
         elif draw < 0.7:
-            born += 1
-            after = improved(layout, spec, costs, joined=[f"w{born}"])
+            last_id += 1
+            after = improve(layout, spec, costs, joined=[f"w{last_id}"])
         elif draw < 0.85:
             after = (
-                improved(layout, spec, costs, left={rng.choice(workers)})
+                improve(layout, spec, costs, left={rng.choice(workers)})
                 if (len(workers) > 1)
                 else layout
             )
@@ -119,7 +115,7 @@ def test_any_history_of_losses_and_joins_gives_usable_layouts(seed: int) -> None
         layout = after
 
 
-def test_a_stage_that_lost_everybody_borrows_a_worker_with_its_backups() -> None:
+def test_an_emptied_stage_borrows_a_worker_with_its_backups() -> None:
     spec = spec_of(2)
     stages = [
         Stage(first=0, last=2, workers=("a",), micro_batches=(tuple(range(8)),)),
@@ -128,29 +124,29 @@ def test_a_stage_that_lost_everybody_borrows_a_worker_with_its_backups() -> None
         ),
     ]
     layout = place(1, stages, spec)
-    after = repaired(layout, {"b", "c"}, spec)
+    after = repair(layout, {"b", "c"}, spec)
     assert [len(stage.workers) for stage in after.stages] == [1, 1]
     assert problems(after, spec) == ()
 
 
-def test_without_a_worker_to_borrow_there_is_a_stage_less() -> None:
+def test_an_emptied_stage_is_dropped_if_no_worker_can_be_borrowed() -> None:
     spec = spec_of(2)
     layout = first_layout(spec, names(3), pipeline=3)
-    after = repaired(layout, {"w0", "w2"}, spec)
+    after = repair(layout, {"w0", "w2"}, spec)
     assert len(after.stages) == 2
     assert problems(after, spec) == ()
     with pytest.raises(MisuseError, match="checkpoint"):
-        repaired(layout, set(), spec)
+        repair(layout, set(), spec)
 
 
 def test_owners_are_evened_out_by_changing_roles() -> None:
-    """After two losses one owner may have more than its part: its backups take some over."""
+    """After two losses an owner may be overloaded. Its backups then take over some vshards."""
     spec = spec_of(4, layers=1)
     layout = first_layout(spec, names(4), pipeline=1)
-    once = repaired(layout, {"w1", "w2", "w3"}, spec)
-    twice = repaired(once, {"w2", "w3"}, spec)
-    even = improved(twice, spec, even_costs(spec))
+    once = repair(layout, {"w1", "w2", "w3"}, spec)
+    twice = repair(once, {"w2", "w3"}, spec)
+    even = improve(twice, spec, even_costs(spec))
     counts = Counter(even.owners[0])
     assert max(counts.values()) - min(counts.values()) <= 1
-    made = moves(holders(twice, set(twice.workers), spec), even, spec)
-    assert [move for move in made if move.critical] == []
+    transfers = moves(holders(twice, set(twice.workers), spec), even, spec)
+    assert [move for move in transfers if move.critical] == []

@@ -1,4 +1,4 @@
-"""Which stage holds which layers: against trying everything."""
+"""The split of layers into stages, checked against brute force."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from atoll.elastic import forecast
 from atoll.elastic.identity import RunSpec, Tie
 from atoll.elastic.planner import Costs, Cuts, split, spread, step_seconds
-from atoll.elastic.transition import cuts_of, even_costs, first_layout, improved, repaired
+from atoll.elastic.transition import cuts_of, even_costs, first_layout, improve, repair
 from atoll.errors import MisuseError
 
 
@@ -68,22 +68,17 @@ def test_no_other_split_is_quicker_or_as_quick_with_fewer_moves(
     possible = [c for c in all_cuts(len(costs.seconds), len(workers)) if fits(costs, c, workers)]
 
     def planned() -> Cuts:
-        return split(
-            costs,
-            workers=workers,
-            micro_batches=micro_batches,
-            before=before,
-        )
+        return split(costs, workers=workers, micro_batches=micro_batches, before=before)
 
     if not possible:
         with pytest.raises(MisuseError, match="fits"):
             planned()
         return
-    found = planned()
+    chosen = planned()
     best = min(map(seconds, possible))
-    near = [cuts for cuts in possible if seconds(cuts) <= best]
-    assert found in near
-    assert moved_layers(before, found) == min(moved_layers(before, cuts) for cuts in near)
+    optimal = [cuts for cuts in possible if seconds(cuts) <= best]
+    assert chosen in optimal
+    assert moved_layers(before, chosen) == min(moved_layers(before, cuts) for cuts in optimal)
 
 
 @pytest.mark.parametrize(("lost", "cuts"), [(0, (0, 8, 16, 24, 32)), (8, (0, 8, 17, 23, 32))])
@@ -92,14 +87,14 @@ def test_layers_move_after_a_loss_only_where_waiting_does_not_undo_the_gain(lost
     spec = RunSpec(seed=0, micro_batches=48, layer_sizes=(64,) * 32, vshards=4)
     costs, names = even_costs(spec), [f"w{i:02}" for i in range(16)]
     healthy = first_layout(spec, names, pipeline=4)
-    rerouted = repaired(healthy, set(names) - {names[lost]}, spec)
-    better = improved(rerouted, spec, costs)
-    assert cuts_of(better) == cuts == cuts_of(improved(better, spec, costs))
+    rerouted = repair(healthy, set(names) - {names[lost]}, spec)
+    better = improve(rerouted, spec, costs)
+    assert cuts_of(better) == cuts == cuts_of(improve(better, spec, costs))
     assert forecast.step_s(better, spec, costs) < 147 < forecast.step_s(rerouted, spec, costs)
 
 
 @pytest.mark.parametrize(("layers", "workers"), [(1, [1, 1]), (3, [1, 0])])
-def test_what_cannot_be_split_is_refused(layers: int, workers: list[int]) -> None:
+def test_an_impossible_split_is_refused(layers: int, workers: list[int]) -> None:
     with pytest.raises(MisuseError, match="every stage needs"):
         split(Costs(seconds=(1.0,) * layers), workers=workers, micro_batches=4)
 

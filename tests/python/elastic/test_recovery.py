@@ -1,4 +1,4 @@
-"""What follows from the reports of survivors: forward or again, and how much again."""
+"""From the survivors' reports, recovery decides to roll forward, or which passes to redo."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from atoll.elastic.recovery import (
     redo,
     rolls_forward,
 )
-from atoll.elastic.transition import first_layout, repaired
+from atoll.elastic.transition import first_layout, repair
 from atoll.elastic.tree import cover
 from atoll.errors import StateUnavailable
 
@@ -65,9 +65,9 @@ def prepared(given: Report, *, digest: str = "same") -> Report:
 def redone(*dead: str, idle: tuple[str, ...] = ()) -> list[tuple[set[int], set[int], set[int]]]:
     """(forward, backward, leaf) of each stage, when all but `idle` had computed everything."""
     alive = [worker for worker in WORKERS if worker not in dead]
-    after = repaired(LAYOUT, set(alive), SPEC)
-    found = redo([report(worker, done=worker not in idle) for worker in alive], after, SPEC)
-    return [(set(x.forward), set(x.backward), set(x.leaf)) for x in found]
+    after = repair(LAYOUT, set(alive), SPEC)
+    work = redo([report(worker, done=worker not in idle) for worker in alive], after, SPEC)
+    return [(set(x.forward), set(x.backward), set(x.leaf)) for x in work]
 
 
 NONE: tuple[set[int], set[int], set[int]] = (set(), set(), set())
@@ -77,31 +77,31 @@ def test_nothing_is_done_again_if_nothing_is_lost() -> None:
     assert redone() == [NONE, NONE, NONE]
 
 
-def test_a_stage_does_again_what_died_with_its_worker() -> None:
-    mine = set(LAYOUT.micro_batches_of("w2"))
-    assert redone("w2") == [NONE, (mine, mine, mine), NONE]
+def test_a_stage_redoes_the_passes_of_its_dead_worker() -> None:
+    lost = set(LAYOUT.micro_batches_of("w2"))
+    assert redone("w2") == [NONE, (lost, lost, lost), NONE]
 
 
-def test_what_died_with_a_neighbour_is_made_again_for_it() -> None:
-    """Stage 1 lost what it computed, and stage 0 and 2 what they had sent it."""
-    mine = set(LAYOUT.micro_batches_of("w2"))
-    assert {mb for w in ("w0", "w2", "w4") for mb in LAYOUT.micro_batches_of(w)} == mine
-    assert redone("w0", "w2", "w4") == [(mine, mine, mine)] * 3
+def test_results_lost_in_neighbouring_stages_are_recomputed() -> None:
+    """Stage 1 has lost its results, and stages 0 and 2 the tensors that they had sent it."""
+    lost = set(LAYOUT.micro_batches_of("w2"))
+    assert {mb for w in ("w0", "w2", "w4") for mb in LAYOUT.micro_batches_of(w)} == lost
+    assert redone("w0", "w2", "w4") == [(lost, lost, lost)] * 3
 
 
 def test_a_forward_pass_is_made_again_without_a_backward_pass() -> None:
     """A gradient that a survivor holds enters the tree once; only the output is needed again."""
-    mine = frozenset(LAYOUT.micro_batches_of("w2"))
+    lost = frozenset(LAYOUT.micro_batches_of("w2"))
     alive = [w for w in WORKERS if w != "w2"]
     reports = [without(r, "outputs") if r.worker == "w0" else r for r in map(report, alive)]
-    first, second, third = redo(reports, repaired(LAYOUT, set(alive), SPEC), SPEC)
-    assert (first.forward, first.backward, first.leaf) == (mine, NOTHING, NOTHING)
-    assert (second.forward, second.leaf) == (mine, mine)
+    first, second, third = redo(reports, repair(LAYOUT, set(alive), SPEC), SPEC)
+    assert (first.forward, first.backward, first.leaf) == (lost, NOTHING, NOTHING)
+    assert (second.forward, second.leaf) == (lost, lost)
     assert third.forward == NOTHING
-    # Likewise a gradient: a backward pass whose parameters' gradient does not count again.
+    # Likewise, a backward pass can be repeated without its gradient entering the tree again.
     reports = [without(r, "gradients") if r.worker == "w4" else r for r in map(report, alive)]
-    *_, third = redo(reports, repaired(LAYOUT, set(alive), SPEC), SPEC)
-    assert (third.forward, third.backward, third.leaf) == (mine, mine, NOTHING)
+    *_, third = redo(reports, repair(LAYOUT, set(alive), SPEC), SPEC)
+    assert (third.forward, third.backward, third.leaf) == (lost, lost, NOTHING)
 
 
 def test_a_step_that_is_prepared_everywhere_is_rolled_forward() -> None:
@@ -110,22 +110,22 @@ def test_a_step_that_is_prepared_everywhere_is_rolled_forward() -> None:
     everywhere = [prepared(each) for each in alive]
     assert rolls_forward(everywhere, SPEC)
     assert next_step(everywhere, SPEC) == 8
-    answer = recovery(LAYOUT, everywhere, SPEC)
-    assert (answer.step, answer.agreed) == (8, Agreed(factor=1.0, loss=2.0))
-    # One vshard whose owner is dead, and whose backup had nothing yet: again, and not forward.
+    plan = recovery(LAYOUT, everywhere, SPEC)
+    assert (plan.step, plan.agreed) == (8, Agreed(factor=1.0, loss=2.0))
+    # A dead owner's backup lacks the prepared gradient, so the step is redone.
     late = [replace(everywhere[0], prepared={}), *everywhere[1:]]
     assert not rolls_forward(late, SPEC)
     assert recovery(LAYOUT, late, SPEC).step == 7
 
 
 def test_a_step_is_not_rolled_forward_past_a_copy() -> None:
-    """Nobody is dead, one has come: owners have prepared, and backups have not got it yet. If the
-    owners went on alone, the next loss could hit the only copy."""
+    """A join interrupts the step after owners have prepared and before backups have received. If
+    only the owners advanced, the next loss could hit the only current copy."""
     reports = [prepared(report(worker)) for worker in WORKERS]
     owners_only = [replace(each, prepared=dict.fromkeys(each.owned, "same")) for each in reports]
     assert not rolls_forward(owners_only, SPEC)
     assert recovery(LAYOUT, owners_only, SPEC).moves == ()
-    # Where one of the two is dead, the other is enough.
+    # If one of the two is dead, the other is enough.
     (owner,) = (each for each in reports if (0, 0) in each.owned)
     assert rolls_forward([each for each in reports if each is not owner], SPEC)
 
@@ -137,7 +137,7 @@ def test_a_gradient_that_was_damaged_on_its_way_is_not_rolled_forward() -> None:
 
 
 @pytest.mark.parametrize("ahead", ["w3", "w5"])
-def test_who_is_ahead_or_has_seen_the_commit_takes_all_forward(ahead: str) -> None:
+def test_one_worker_past_the_commit_rolls_all_forward(ahead: str) -> None:
     reports = {worker: prepared(report(worker)) for worker in WORKERS[1:]}
     committed = {**reports, ahead: replace(reports[ahead], committed=True)}
     assert next_step(list(committed.values()), SPEC) == 8
@@ -146,13 +146,13 @@ def test_who_is_ahead_or_has_seen_the_commit_takes_all_forward(ahead: str) -> No
         one, step=8, prepared={}, owned=dict.fromkeys(one.owned, 8), agreed=None,
         backups=dict.fromkeys(one.backups, 8), computed=(),
     )  # fmt: skip
-    answer = recovery(LAYOUT, list({**reports, ahead: applied}.values()), SPEC)
-    assert answer.step == 8
-    assert answer.agreed is not None
-    assert all(x.leaf == set(range(4)) for x in answer.redo)
+    plan = recovery(LAYOUT, list({**reports, ahead: applied}.values()), SPEC)
+    assert plan.step == 8
+    assert plan.agreed is not None
+    assert all(x.leaf == set(range(4)) for x in plan.redo)
 
 
-def test_what_has_no_copy_left_is_refused() -> None:
+def test_a_vshard_without_a_copy_raises() -> None:
     owner, backup = LAYOUT.owner((0, 0)), LAYOUT.backup((0, 0))
     alive = [report(worker) for worker in WORKERS if worker not in (owner, backup)]
     with pytest.raises(StateUnavailable, match="checkpoint"):

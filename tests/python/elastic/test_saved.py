@@ -1,4 +1,4 @@
-"""The model of an elastic island, out of its checkpoints."""
+"""Loading an elastic island's model from its checkpoints."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import torch
 from models import task
-from test_elastic_checkpoints import life
-from test_ties import knotted
+from test_elastic_checkpoints import checkpointed_run
+from test_ties import heavily_tied
 from torch import nn
 
 import atoll
@@ -29,78 +29,80 @@ pytestmark = [pytest.mark.training, pytest.mark.simulation]
 STEPS = 3
 
 
-def trained(one: Task) -> list[list[torch.Tensor]]:
-    """After each step, each layer's flat parameters."""
-    reference, found = ReferenceRun(one), []
+def reference_parameters(trained: Task) -> list[list[torch.Tensor]]:
+    """Returns each layer's flat parameters after each step."""
+    reference, history = ReferenceRun(trained), []
     for _ in range(STEPS):
         reference.train_step()
-        found.append([layer.parameters.clone() for layer in reference.layers])
-    return found
+        history.append([layer.parameters.clone() for layer in reference.layers])
+    return history
 
 
-def held(layers: Sequence[nn.Module]) -> list[torch.Tensor]:
-    found = []
-    for layer, plan in zip(layers, packings(layers), strict=True):
+def flat_parameters(layers: Sequence[nn.Module]) -> list[torch.Tensor]:
+    vectors = []
+    for layer, packing in zip(layers, packings(layers), strict=True):
         parameters = dict(layer.named_parameters())
-        found.append(flatten(plan.own, (parameters[p.name].detach() for p in plan.own)))
-    return found
+        vectors.append(flatten(packing.own, (parameters[p.name].detach() for p in packing.own)))
+    return vectors
 
 
-def same(found: list[torch.Tensor], wanted: list[torch.Tensor]) -> bool:
-    return all(map(torch.equal, found, wanted)) and len(found) == len(wanted)
+def all_equal(actual: list[torch.Tensor], expected: list[torch.Tensor]) -> bool:
+    return all(map(torch.equal, actual, expected)) and len(actual) == len(expected)
 
 
-@pytest.mark.parametrize("which", ["plain", "tied", "knotted"])
-def test_the_newest_whole_one_is_what_was_trained(which: str, tmp_path: Path) -> None:
-    one = knotted() if which == "knotted" else task(vshards=6, tied=which == "tied")
-    fresh = copy.deepcopy(list(one.layers))
-    life(one, "abc", tmp_path, steps=STEPS).run()
-    wanted = trained(one)
-    assert not same(held(fresh), wanted[-1])
+@pytest.mark.parametrize("which", ["plain", "tied", "heavily tied"])
+def test_the_newest_checkpoint_holds_the_trained_parameters(which: str, tmp_path: Path) -> None:
+    trained = heavily_tied() if which == "heavily tied" else task(vshards=6, tied=which == "tied")
+    fresh = copy.deepcopy(list(trained.layers))
+    checkpointed_run(trained, "abc", tmp_path, steps=STEPS).run()
+    expected = reference_parameters(trained)
+    assert not all_equal(flat_parameters(fresh), expected[-1])
     assert atoll.load_layers(str(tmp_path), fresh) == STEPS
-    assert same(held(fresh), wanted[-1])
+    assert all_equal(flat_parameters(fresh), expected[-1])
 
 
-def test_what_is_damaged_or_torn_is_passed_over(
+def test_damaged_and_incomplete_checkpoints_are_skipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one = task(vshards=6)
-    fresh = copy.deepcopy(list(one.layers))
-    life(one, "abc", tmp_path, steps=STEPS).run()
-    wanted = trained(one)
+    trained = task(vshards=6)
+    fresh = copy.deepcopy(list(trained.layers))
+    checkpointed_run(trained, "abc", tmp_path, steps=STEPS).run()
+    expected = reference_parameters(trained)
     (newest,) = (tmp_path / "shard-1-of-3").glob(f"round-{STEPS:010}-*")
     shutil.rmtree(newest)
     assert atoll.load_layers(f"{tmp_path}/", fresh) == STEPS - 1
-    assert same(held(fresh), wanted[-2])
+    assert all_equal(flat_parameters(fresh), expected[-2])
 
     (file,) = (tmp_path / "shard-2-of-3").glob(f"round-{STEPS - 1:010}-*/p-*.safetensors")
     file.write_bytes(file.read_bytes()[:-1])
     with caplog.at_level(logging.WARNING):
         assert atoll.load_layers(str(tmp_path), fresh) == STEPS - 2
     assert f"step {STEPS - 1} is passed over" in caplog.text
-    assert same(held(fresh), wanted[-3])
+    assert all_equal(flat_parameters(fresh), expected[-3])
 
 
-def test_what_does_not_fit_changes_nothing(tmp_path: Path) -> None:
-    one = task(vshards=6)
-    life(one, "ab", tmp_path / "run", steps=1).run()
+def test_a_failed_load_leaves_the_layers_unchanged(tmp_path: Path) -> None:
+    trained = task(vshards=6)
+    checkpointed_run(trained, "ab", tmp_path / "run", steps=1).run()
     save(open_storage(str(tmp_path / "diloco")), 10)
     for name in ("run", "diloco"):
-        other = copy.deepcopy(list(one.layers[:-1]))
-        before = held(other)
+        other = copy.deepcopy(list(trained.layers[:-1]))
+        before = flat_parameters(other)
         with pytest.raises((MismatchError, MisuseError)) as raised:
             atoll.load_layers(str(tmp_path / name), other)
         assert "\n" not in str(raised.value)
-        assert same(held(other), before)
+        assert all_equal(flat_parameters(other), before)
     with pytest.raises(CheckpointError, match="no checkpoint of an elastic island"):
-        atoll.load_layers(str(tmp_path / "nothing"), one.layers)
+        atoll.load_layers(str(tmp_path / "nothing"), trained.layers)
     shutil.rmtree(tmp_path / "run" / "shard-1-of-2")
     with pytest.raises(CheckpointError, match="of none of 1 checkpoints all parts are there"):
-        atoll.load_layers(str(tmp_path / "run"), one.layers)
+        atoll.load_layers(str(tmp_path / "run"), trained.layers)
 
 
-def test_the_command_line_shows_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    life(task(vshards=6), "abc", tmp_path, steps=STEPS).run()
+def test_the_command_line_verifies_elastic_checkpoints(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    checkpointed_run(task(vshards=6), "abc", tmp_path, steps=STEPS).run()
 
     def shown(what: str) -> tuple[int, list[list[str]], list[str]]:
         code = command(["checkpoints", what, str(tmp_path)])
@@ -120,11 +122,11 @@ def test_the_command_line_shows_them(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert code == 6
     assert lines[0].split()[:3] == ["3", "in", "part"]
     assert [line.split()[:2] for line in lines[1:3]] == [["2", "DAMAGED"], ["1", "DAMAGED"]]
-    told = "\n".join(lines[3:])
-    assert "no part of worker 1" in told
-    assert f"shard-2-of-3/{file.parent.name}: m-00000.safetensors" in told
-    assert f"shard-0-of-3/{manifest.parent.name}: " in told
-    assert "not JSON" in told
+    details = "\n".join(lines[3:])
+    assert "no part of worker 1" in details
+    assert f"shard-2-of-3/{file.parent.name}: m-00000.safetensors" in details
+    assert f"shard-0-of-3/{manifest.parent.name}: " in details
+    assert "not JSON" in details
 
     assert command(["export", str(tmp_path), "--to", str(tmp_path / "out")]) == 2
     assert "atoll.load_layers puts it into a model" in capsys.readouterr().err

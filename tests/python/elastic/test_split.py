@@ -1,4 +1,4 @@
-"""Models as lists of layers: the same bits, or one clear line."""
+"""`split_layers` reproduces a model bit for bit, or rejects it with a one-line message."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.training
 
 
 class Whole(nn.Module):
-    """Embeddings, a dropout, blocks, a norm and a head, as most write it."""
+    """A typical model: embeddings, dropout, blocks, a norm and a head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,21 +54,21 @@ class Pair(Whole):
 EXAMPLE = batch(0, 0)[0]
 
 
-def made(kind: Any = Whole) -> Any:
+def make_model(kind: Any = Whole) -> Any:
     torch.manual_seed(5)
     return kind()
 
 
 def task_of(layers: list[nn.Module]) -> Task:
-    told = task(micro_batches=4)
+    trained = task(micro_batches=4)
     return Task(
-        seed=told.seed,
+        seed=trained.seed,
         micro_batches=4,
         vshards=6,
         layers=layers,
         batch=batch,
         loss=loss,
-        tokens=told.tokens,
+        tokens=trained.tokens,
     )
 
 
@@ -77,7 +77,7 @@ def gradients(output: Tensor, model: nn.Module) -> list[Tensor]:
 
 
 def test_a_whole_model_and_its_layers_have_the_same_bits() -> None:
-    model = made()
+    model = make_model()
     layers = atoll.split_layers(model, EXAMPLE)
     assert len(layers) == 4
     assert model.training
@@ -92,10 +92,10 @@ def test_a_whole_model_and_its_layers_have_the_same_bits() -> None:
         assert torch.equal(ours, theirs)
 
 
-def test_what_is_split_trains_in_stages_as_in_one_process() -> None:
-    told = task_of(atoll.split_layers(made(), EXAMPLE))
-    reference = ReferenceRun(told)
-    island = LocalIsland(told, first_layout(told.spec(), ["a", "b", "c"], pipeline=2))
+def test_a_split_model_trains_in_stages_as_in_one_process() -> None:
+    trained = task_of(atoll.split_layers(make_model(), EXAMPLE))
+    reference = ReferenceRun(trained)
+    island = LocalIsland(trained, first_layout(trained.spec(), ["a", "b", "c"], pipeline=2))
     assert [island.train_step() for _ in range(2)] == [reference.train_step() for _ in range(2)]
 
 
@@ -106,15 +106,15 @@ def test_a_sequential_is_the_list_of_its_parts() -> None:
     assert atoll.split_layers(model, EXAMPLE) == parts
 
 
-def test_what_the_last_layer_returns_can_be_said() -> None:
+def test_output_selects_the_tensor_to_compare() -> None:
     with pytest.raises(MisuseError, match=r"returns tuple, not a tensor: say with output="):
-        atoll.split_layers(made(Pair), EXAMPLE)
-    layers = atoll.split_layers(made(Pair), EXAMPLE, output=lambda model, x: model(x)[0])
+        atoll.split_layers(make_model(Pair), EXAMPLE)
+    layers = atoll.split_layers(make_model(Pair), EXAMPLE, output=lambda model, x: model(x)[0])
     assert len(layers) == 4
 
 
-def test_a_tied_head_stays_tied_or_gets_its_own() -> None:
-    model = made()
+def test_a_tied_head_stays_tied_unless_untied() -> None:
+    model = make_model()
     model.head.weight = model.tokens.weight
     layers = atoll.split_layers(model, EXAMPLE)
     assert layers[3].get_parameter("1.weight") is model.tokens.weight
@@ -138,7 +138,7 @@ def test_a_block_that_is_used_twice_is_shared_parameters() -> None:
     assert not {*map(id, layers[1].parameters())} & {*map(id, layers[2].parameters())}
 
 
-def lost(model: Any) -> None:
+def stray_parameter(model: Any) -> None:
     model.scale = nn.Parameter(torch.ones(()))
 
 
@@ -159,14 +159,14 @@ def in_another_order(model: Any) -> None:
 @pytest.mark.parametrize(
     ("change", "line"),
     [
-        (lost, "scale of Whole would be in none of 4 layers"),
+        (stray_parameter, "scale of Whole would be in none of 4 layers"),
         (two_lists, r"Whole has 2 lists of blocks \(nn.ModuleList\)"),
         (no_head, "Whole needs parts before its blocks"),
         (in_another_order, r"layer 3 of 4 does not take what the one before returns"),
     ],
 )
-def test_what_cannot_be_split_is_told(change: Any, line: str) -> None:
-    model = made()
+def test_an_unsplittable_model_is_refused_with_the_reason(change: Any, line: str) -> None:
+    model = make_model()
     change(model)
     with pytest.raises(MisuseError, match=line) as error:
         atoll.split_layers(model, EXAMPLE)
@@ -175,10 +175,10 @@ def test_what_cannot_be_split_is_told(change: Any, line: str) -> None:
 
 def test_a_model_that_does_more_than_its_parts_is_refused() -> None:
     with pytest.raises(MisuseError, match="computes something else than its 4 parts"):
-        atoll.split_layers(made(Doubled), EXAMPLE)
+        atoll.split_layers(make_model(Doubled), EXAMPLE)
 
 
-def test_a_model_as_it_is_trains_as_in_torchs_own_loop() -> None:
+def test_an_unmodified_model_trains_as_in_a_plain_torch_loop() -> None:
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(4, 8), nn.ReLU(inplace=True), nn.Linear(8, 8), nn.Linear(8, 2))
     model[2].requires_grad_(False)
@@ -189,9 +189,9 @@ def test_a_model_as_it_is_trains_as_in_torchs_own_loop() -> None:
             session, model, batch=lambda _, n: (x[n], y[n]), loss=F.mse_loss
         )
         for _ in range(3):
-            right = F.mse_loss(plain(x), y)
-            assert island.train_step() == pytest.approx(right.item(), rel=1e-5)
-            right.backward()
+            expected = F.mse_loss(plain(x), y)
+            assert island.train_step() == pytest.approx(expected.item(), rel=1e-5)
+            expected.backward()
             nn.utils.clip_grad_norm_(plain.parameters(), 1.0)
             adamw.step()
             adamw.zero_grad()

@@ -1,4 +1,4 @@
-"""Gradients, norms and losses: the same bits for every assignment, every cut, every order."""
+"""Gradients, norms and losses have the same bits for every assignment, cut and order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fractions import Fraction
 
 import pytest
 import torch
-from assignments import drawn
+from histories import random_assignment
 from models import task
 from torch import Tensor, nn
 
@@ -20,10 +20,10 @@ from atoll.errors import TensorError
 
 
 def leaf_gradients(micro_batches: int, size: int) -> list[Tensor]:
-    """Numbers of very different sizes, so that the order of additions shows."""
-    made = torch.Generator().manual_seed(5)
-    rows = torch.randn(micro_batches, size, generator=made)
-    return list(rows * torch.exp2(torch.randint(-12, 12, rows.shape, generator=made)))
+    """Returns values of very different magnitudes, so that the order of additions matters."""
+    rng = torch.Generator().manual_seed(5)
+    rows = torch.randn(micro_batches, size, generator=rng)
+    return list(rows * torch.exp2(torch.randint(-12, 12, rows.shape, generator=rng)))
 
 
 def summed(gradients: list[Tensor], assignment: list[list[int]]) -> Tensor:
@@ -43,15 +43,15 @@ def test_the_sum_has_the_same_bits_for_every_assignment(micro_batches: int) -> N
     alone = summed(gradients, [list(range(micro_batches))])
     rng = random.Random(9)
     for _ in range(20):
-        assignment = drawn(rng, micro_batches, rng.randint(1, 6))
+        assignment = random_assignment(rng, micro_batches, rng.randint(1, 6))
         assert torch.equal(summed(gradients, assignment), alone)
 
 
-def test_naive_sums_differ_or_the_test_above_is_blind() -> None:
+def test_naive_sums_depend_on_the_assignment() -> None:
     gradients = leaf_gradients(16, 640)
 
     def naive(assignment: list[list[int]]) -> Tensor:
-        """What data parallelism does: each worker adds up its own, then the workers' sums."""
+        """Sums as ordinary data parallelism does: within each worker, then across workers."""
         return sum(sum(gradients[mb] for mb in own) for own in assignment)  # type: ignore[return-value,misc]
 
     halves = naive([list(range(8)), list(range(8, 16))])
@@ -77,7 +77,7 @@ def test_the_norm_has_no_order_and_meets_its_definition() -> None:
     ("blocks", "norm"),
     [([1.0, math.inf], math.inf), ([1.0, math.nan], math.nan), ([math.inf, math.nan], math.nan)],
 )
-def test_a_norm_of_no_number_is_none(blocks: list[float], norm: float) -> None:
+def test_the_norm_propagates_inf_and_nan(blocks: list[float], norm: float) -> None:
     assert str(flat.gradient_norm(blocks)) == str(norm)
 
 
@@ -108,7 +108,7 @@ def test_an_update_of_a_slice_is_the_slice_of_the_update() -> None:
             assert torch.equal(got, expected[begin:end])
 
 
-def test_updates_are_adamws() -> None:
+def test_updates_match_torch_adamw() -> None:
     parameter = nn.Parameter(torch.randn(192, generator=torch.Generator().manual_seed(0)))
     p, m, v = parameter.detach().clone(), torch.zeros(192), torch.zeros(192)
     theirs = torch.optim.AdamW([parameter], lr=1e-2, weight_decay=0.1, foreach=False)
@@ -126,10 +126,10 @@ def test_a_layer_computes_with_its_flat_vector() -> None:
     x = torch.randn(4, 5)
     before = layer(x)
     held = replace(task(), layers=[layer]).layer(0)
-    layer, layer_places, vector = held.module, held.extents, held.parameters
+    layer, layer_extents, vector = held.module, held.extents, held.parameters
     assert torch.equal(layer(x), before)
-    assert [place.begin for place in layer_places] == [0, 64, 128]
-    assert vector.numel() == flat.size_of(layer_places) == 192
+    assert [extent.begin for extent in layer_extents] == [0, 64, 128]
+    assert vector.numel() == flat.size_of(layer_extents) == 192
     vector.zero_()
     assert not layer(x).any()
 
@@ -143,11 +143,11 @@ def test_other_dtypes_than_float32_are_refused() -> None:
 def test_a_few_numbers_have_the_exact_sum_of_many(scale: float) -> None:
     generator = torch.Generator().manual_seed(7)
     many = (torch.randn(5000, generator=generator, dtype=torch.float64).exp() * scale).tolist()
-    few = flat.exactly(many)
+    few = flat.compact_sum(many)
     assert len(few) <= 4
     assert sum(map(Fraction, few)) == sum(map(Fraction, many))
-    assert flat.exactly([1.0, math.inf, math.nan])[0] == math.inf
-    assert flat.gradient_norm(flat.exactly([])) == 0.0
+    assert flat.compact_sum([1.0, math.inf, math.nan])[0] == math.inf
+    assert flat.gradient_norm(flat.compact_sum([])) == 0.0
 
 
 @pytest.mark.parametrize("size", [64, 4096, 4160, 87424])

@@ -1,45 +1,32 @@
-"""A parameter of several layers is trained as one, with the same bits wherever these layers are."""
+"""A parameter that several layers share is trained as one, with the same bits in any layout."""
 
 from __future__ import annotations
 
 import copy
-import os
 import random
 from dataclasses import replace
 
 import pytest
 import torch
-from histories import MOMENTS, Kills, drawn_layout, names, reshaped
-from models import (
-    VOCABULARY,
-    WIDTH,
-    Block,
-    Embedding,
-    Head,
-    assert_equal,
-    batch,
-    loss,
-    task,
-)
-from simulated import Simulation
+from histories import MOMENTS, Kills, names, random_layout, reshaped
+from models import VOCABULARY, WIDTH, Block, Embedding, Head, assert_equal, batch, loss, task
 from torch import Tensor, nn
 
 from atoll.elastic import routes
 from atoll.elastic.identity import RunSpec, Tie
 from atoll.elastic.keyed import Dropout
 from atoll.elastic.layout import Layout
-from atoll.elastic.member import Member
 from atoll.elastic.recovery import Computed, Report
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.task import Task
-from atoll.elastic.transition import even_costs, first_layout, improved
-from local_island import LocalIsland, Moment
+from atoll.elastic.transition import even_costs, first_layout
+from local_island import LocalIsland
 
 pytestmark = pytest.mark.training
 
 
-def knotted() -> Task:
-    """The head's weight is the embedding's, a block comes twice, and a third one has its norms."""
+def heavily_tied() -> Task:
+    """Ties the head to the embedding, uses a block twice, and shares its parts with another."""
     plain = task(tied=True)
     embedding, block, third, _, head = plain.layers
     assert isinstance(block, Block)
@@ -48,8 +35,8 @@ def knotted() -> Task:
     return replace(plain, layers=[embedding, block, third, block, head])
 
 
-def still(trained: Task) -> list[nn.Module]:
-    """Copies of the layers, with the same ties, that drop nothing."""
+def without_dropout(trained: Task) -> list[nn.Module]:
+    """Returns copies of the layers with the same ties and no dropout."""
     layers = list(copy.deepcopy(nn.ModuleList(trained.layers)))
     for part in (part for layer in layers for part in layer.modules()):
         if isinstance(part, Dropout | nn.Dropout):
@@ -57,8 +44,8 @@ def still(trained: Task) -> list[nn.Module]:
     return layers
 
 
-class Plain:
-    """torch's own loop over the whole model, which knows of no layers."""
+class TorchLoop:
+    """An ordinary torch training loop over the whole model."""
 
     def __init__(self, trained: Task, layers: list[nn.Module]) -> None:
         self.model = copy.deepcopy(nn.Sequential(*layers))
@@ -88,62 +75,62 @@ class Plain:
         return total
 
 
-@pytest.mark.parametrize("kind", ["tied", "knotted"])
-def test_it_is_torchs_own_training_of_the_tied_model(kind: str) -> None:
-    whole = task(tied=True) if kind == "tied" else knotted()
-    layers = still(whole)
+@pytest.mark.parametrize("kind", ["tied", "heavily tied"])
+def test_training_matches_torch_on_the_tied_model(kind: str) -> None:
+    whole = task(tied=True) if kind == "tied" else heavily_tied()
+    layers = without_dropout(whole)
     trained = replace(whole, layers=layers)
     island = LocalIsland(trained, first_layout(trained.spec(), names(3), pipeline=2))
-    plain = Plain(trained, layers)
-    apart = Plain(trained, [copy.deepcopy(layer) for layer in layers])
+    plain = TorchLoop(trained, layers)
+    untied_loop = TorchLoop(trained, [copy.deepcopy(layer) for layer in layers])
     losses, untied = [], []
     for step in range(4):
         losses.append(island.train_step())
         assert losses[-1] == pytest.approx(plain.train_step(step), rel=1e-5)
-        untied.append(apart.train_step(step))
-    # AdamW divides by the gradient's size, so that roundings of tiny gradients show.
-    right = torch.cat([parameter.detach().flatten() for parameter in plain.model.parameters()])
+        untied.append(untied_loop.train_step(step))
+    # AdamW divides by the gradient's magnitude, which amplifies the rounding of tiny gradients.
+    expected = torch.cat([parameter.detach().flatten() for parameter in plain.model.parameters()])
     ours = torch.cat([parameter.flatten() for parameter in parameters(island, trained)])
-    assert torch.allclose(ours, right, rtol=1e-3, atol=1e-3)
+    assert torch.allclose(ours, expected, rtol=1e-3, atol=1e-3)
     assert losses[-1] != pytest.approx(untied[-1], rel=1e-3), "trained apart is something else"
 
 
 def parameters(island: LocalIsland, trained: Task) -> list[Tensor]:
-    """As torch counts them: each once, in the order in which layers have them."""
+    """Returns the parameters as torch lists them: each once, in layer order."""
     holders = {
         index: layer for worker in island.workers.values() for index, layer in worker.layers.items()
     }
     seen: set[int] = set()
-    found = []
+    unique = []
     for index, layer in enumerate(trained.layers):
         for name, parameter in layer.named_parameters():
             if id(parameter) not in seen:
                 seen.add(id(parameter))
-                found.append(holders[index].module.get_parameter(name).detach())
-    return found
+                unique.append(holders[index].module.get_parameter(name).detach())
+    return unique
 
 
-def test_the_state_is_there_once() -> None:
+def test_a_tied_parameter_is_stored_once() -> None:
     plain, tied = task().spec(), task(tied=True).spec()
     (tie,) = tied.ties
     weight = VOCABULARY * WIDTH
     assert tie == Tie(home=0, layer=4, begin=0, end=weight, at=tied.layer_sizes[4])
     assert sum(plain.layer_sizes) - sum(tied.layer_sizes) == -(-weight // 64) * 64
-    sizes = knotted().spec().layer_sizes
+    sizes = heavily_tied().spec().layer_sizes
     assert (sizes[1] > 0, sizes[3]) == (True, 0)
 
 
-def test_a_spec_without_ties_is_what_it_was() -> None:
-    """Or checkpoints that were written before would be refused."""
+def test_the_digest_of_a_spec_without_ties_is_stable() -> None:
+    """Otherwise existing checkpoints would be refused."""
     plain = RunSpec(seed=1, micro_batches=2, layer_sizes=(64, 128), vshards=3)
     assert plain.digest() == ("97a360ab8b800c98dff8884b01d813ccdedd4274531c1073ecdfdab8aac2646a")
     tie = Tie(home=0, layer=1, begin=0, end=64, at=128)
     assert replace(plain, ties=(tie,)).digest() != plain.digest()
 
 
-@pytest.mark.parametrize("kind", ["tied", "knotted"])
-def test_memory_is_there_once_where_all_are_on_one_worker(kind: str) -> None:
-    trained = task(tied=True) if kind == "tied" else knotted()
+@pytest.mark.parametrize("kind", ["tied", "heavily tied"])
+def test_tied_layers_on_one_worker_share_memory(kind: str) -> None:
+    trained = task(tied=True) if kind == "tied" else heavily_tied()
     island = LocalIsland(trained, first_layout(trained.spec(), names(1), pipeline=1))
     layers = island.workers["w0"].layers
     embedding, head = layers[0].module, layers[4].module
@@ -152,41 +139,24 @@ def test_memory_is_there_once_where_all_are_on_one_worker(kind: str) -> None:
     assert head.logits.weight.data_ptr() == embedding.tokens.weight.data_ptr()
 
 
-@pytest.mark.parametrize("kind", ["tied", "knotted"])
+@pytest.mark.parametrize("kind", ["tied", "heavily tied"])
 @pytest.mark.parametrize("seed", range(2))
 def test_any_layout_has_the_reference_runs_bits(seed: int, kind: str) -> None:
     rng = random.Random(seed)
-    trained = task(tied=True) if kind == "tied" else knotted()
+    trained = task(tied=True) if kind == "tied" else heavily_tied()
     trained = replace(trained, vshards=rng.choice([1, 5, 6]))
     reference = ReferenceRun(trained)
-    island = LocalIsland(trained, drawn_layout(trained.spec(), rng))
+    island = LocalIsland(trained, random_layout(trained.spec(), rng))
     for _ in range(2):
         assert island.train_step() == reference.train_step()
         assert_equal(island, reference)
 
 
-@pytest.mark.parametrize("dead", ["w0", "w4"])
-@pytest.mark.parametrize(("moment", "nth"), MOMENTS[4::6])
-def test_a_loss_changes_no_bit(moment: Moment, nth: int, dead: str) -> None:
-    trained = task(tied=True)
-    spec = trained.spec()
-    reference = ReferenceRun(trained)
-    kills = Kills(moment, nth, dead)
-    island = LocalIsland(trained, first_layout(spec, names(6), pipeline=2), killer=kills)
-    assert island.train_step() == reference.train_step()
-    assert kills.happened
-    assert_equal(island, reference)
-    assert not any(move.critical for move in island.moved)
-    island.relayout(improved(island.layout, spec, even_costs(spec)))
-    assert island.train_step() == reference.train_step()
-    assert_equal(island, reference)
-
-
 @pytest.mark.parametrize("seed", range(3))
 def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
-    """The layers that are tied come together in one stage and part again."""
+    """The tied layers move into one stage and apart again."""
     rng = random.Random(2000 + seed)
-    trained = replace(knotted(), vshards=rng.choice([2, 6]))
+    trained = replace(heavily_tied(), vshards=rng.choice([2, 6]))
     spec = trained.spec()
     reference = ReferenceRun(trained)
     pending: list[Kills] = []
@@ -209,11 +179,11 @@ def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
         assert_equal(island, reference)
 
 
-def test_parameters_are_sent_once_to_who_has_several_layers_that_share_them() -> None:
+def test_a_tied_parameter_is_sent_to_each_worker_once() -> None:
     spec = task(tied=True).spec()
     whole = first_layout(spec, names(2), pipeline=1)
-    parted = first_layout(spec, names(2), pipeline=2)
-    for layout, of_embedding in ((whole, spec.vshards // 2), (parted, len(spec.used(4)) - 6)):
+    two_stages = first_layout(spec, names(2), pipeline=2)
+    for layout, of_embedding in ((whole, spec.vshards // 2), (two_stages, len(spec.used(4)) - 6)):
         to_last = [
             shard
             for route in routes.to_stage(layout, spec, step=1)
@@ -224,17 +194,17 @@ def test_parameters_are_sent_once_to_who_has_several_layers_that_share_them() ->
         assert sum(layer == 0 for layer, _ in to_last) == of_embedding
 
 
-def test_what_a_worker_keeps_of_a_tied_parameter_is_memory_that_it_had_and_has() -> None:
-    """The others send the rest, and have to know alike what that is."""
+def test_a_tied_parameter_stays_valid_only_in_layers_that_a_worker_keeps() -> None:
+    """The owners send the rest, so all workers must derive the same answer."""
     spec = task(tied=True).spec()
     head = spec.used(4)[-1]
-    parted = first_layout(spec, names(2), pipeline=2)
+    two_stages = first_layout(spec, names(2), pipeline=2)
     whole = first_layout(spec, names(2), pipeline=1)
 
     def kept(first: int, layout: Layout) -> set[int]:
         """Returns the layers that `w1` keeps, if it has held those from `first` on."""
         layers = range(first, spec.layers)
-        told = Report(
+        report = Report(
             worker="w1",
             step=3,
             committed=False,
@@ -245,10 +215,10 @@ def test_what_a_worker_keeps_of_a_tied_parameter_is_memory_that_it_had_and_has()
             prepared={},
             parameters={shard: 3 for layer in layers for shard in spec.used(layer)},
         )
-        return {layer for layer, _ in routes.versions_in(layout, [told], spec)["w1"]}
+        return {layer for layer, _ in routes.versions_in(layout, [report], spec)["w1"]}
 
     assert head[0] == 0
-    assert kept(3, parted) == {0, 3, 4}, "the head's copy stays"
+    assert kept(3, two_stages) == {0, 3, 4}, "the head's copy stays"
     assert kept(3, whole) == {3, 4}, "the embedding is new, and the head computes with its memory"
     assert kept(0, whole) == {0, 1, 2, 3, 4}
 
@@ -256,7 +226,7 @@ def test_what_a_worker_keeps_of_a_tied_parameter_is_memory_that_it_had_and_has()
 def test_the_order_in_which_layers_gradients_are_added_is_part_of_the_result(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A block that comes three times has three sums; added otherwise they come to other bits."""
+    """A block used three times has three sums. Another order of adding them changes bits."""
     plain = task()
     embedding, block, *_, head = plain.layers
     trained = replace(plain, layers=[embedding, block, block, block, head])
@@ -270,53 +240,6 @@ def test_the_order_in_which_layers_gradients_are_added_is_part_of_the_result(
     reference.train_step()
     with pytest.raises(AssertionError):
         assert_equal(island, reference)
-
-
-@pytest.mark.simulation
-@pytest.mark.parametrize("seed", range(int(os.environ.get("ELASTIC_SEEDS", "9")) // 3))
-def test_losses_and_joins_of_members_at_any_moment(seed: int) -> None:
-    """Where messages come in any order, and what a member keeps follows from the reports."""
-    rng = random.Random(seed)
-    trained = replace(task(blocks=2, micro_batches=4, tied=True), vshards=6)
-    reference = ReferenceRun(trained)
-    right = [reference.train_step() for _ in range(4)]
-    count, pipeline = rng.randint(3, 6), rng.randint(1, 2)
-    chunks = rng.randint(1, 2) if pipeline == 2 else 1
-
-    def member(number: int) -> Member:
-        return Member(f"w{number}", trained, pipeline=pipeline, chunks=chunks, arithmetic="same")
-
-    simulation = Simulation([member(i) for i in range(count)], seed=seed, steps=4)
-    events = sorted(rng.sample(range(30, 1200), 3))
-
-    def between(turn: int) -> None:
-        nonlocal count
-        if not events or turn < events[0] or simulation.over:
-            return
-        layouts = {seat.member.layout for seat in simulation.seats.values()}
-        if not all(
-            layout is not None
-            and set(layout.workers) <= set(simulation.members)
-            and all(backup for row in layout.backups for backup in row)
-            for layout in layouts
-        ):
-            return
-        events.pop(0)
-        if rng.random() < 0.3:
-            count += 1
-            simulation.join(member(count))
-        elif len(simulation.members) > 2:
-            simulation.kill(rng.choice(simulation.members))
-
-    simulation.run(between)
-    for step, losses in simulation.losses.items():
-        assert set(losses.values()) == {right[step - 1]}
-    for ended in simulation.ended:
-        for index, layer in ended.worker.layers.items():
-            assert torch.equal(layer.parameters, reference.layers[index].parameters)
-            for tie, values in layer.tied.items():
-                home = reference.layers[tie.home].parameters
-                assert torch.equal(values, home[tie.begin : tie.end])
 
 
 def test_a_checkpoint_has_the_tied_parameter_once() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from assignments import drawn
+from histories import random_assignment
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -13,8 +13,8 @@ from atoll.elastic.tree import Merger, Node, cover, leaves, root, shares
 from atoll.errors import MisuseError
 
 
-def spelled(left: str, right: str) -> str:
-    """An addition that shows how it was made."""
+def symbolic_add(left: str, right: str) -> str:
+    """Adds symbolically, so that the result shows the order."""
     return f"({left}+{right})"
 
 
@@ -25,13 +25,13 @@ def by_definition(node: Node, total: int) -> str:
     left, right = (k - 1, 2 * i), (k - 1, 2 * i + 1)
     if not leaves(right, total):
         return by_definition(left, total)
-    return spelled(by_definition(left, total), by_definition(right, total))
+    return symbolic_add(by_definition(left, total), by_definition(right, total))
 
 
-def finished(assignment: list[list[int]], total: int) -> str:
-    owner = Merger(total, spelled)
+def merge_all(assignment: list[list[int]], total: int) -> str:
+    owner = Merger(total, symbolic_add)
     for own in assignment:
-        worker = Merger(total, spelled)
+        worker = Merger(total, symbolic_add)
         for micro_batch in own:
             worker.put((0, micro_batch), str(micro_batch))
         for node in worker.nodes():
@@ -43,7 +43,9 @@ def finished(assignment: list[list[int]], total: int) -> str:
 def test_every_assignment_makes_the_same_additions(
     total: int, workers: int, rng: random.Random
 ) -> None:
-    assert finished(drawn(rng, total, workers), total) == by_definition(root(total), total)
+    assert merge_all(random_assignment(rng, total, workers), total) == by_definition(
+        root(total), total
+    )
 
 
 @given(st.integers(1, 40), st.data())
@@ -55,7 +57,7 @@ def test_a_cover_is_exact_and_has_no_siblings(total: int, data: st.DataObject) -
 
 
 def test_a_micro_batch_that_comes_twice_is_refused() -> None:
-    merger = Merger(6, spelled)
+    merger = Merger(6, symbolic_add)
     for micro_batch in (0, 1, 2):
         merger.put((0, micro_batch), str(micro_batch))
     for node in ((0, 2), (1, 0), (3, 0), (0, 6), (4, 0)):
@@ -69,13 +71,13 @@ def test_a_micro_batch_that_comes_twice_is_refused() -> None:
 @settings(max_examples=60)
 @given(st.integers(1, 24), st.integers(1, 6))
 def test_shares_are_balanced_and_of_few_nodes(total: int, workers: int) -> None:
-    found = shares(total, workers)
-    assert [mb for own in found for mb in own] == list(range(total))
-    assert max(map(len, found)) == -(-total // workers)
+    assigned = shares(total, workers)
+    assert [mb for own in assigned for mb in own] == list(range(total))
+    assert max(map(len, assigned)) == -(-total // workers)
 
 
 def test_shares_prefer_aligned_blocks() -> None:
-    # Even thirds of 16 cost 7 nodes, 2.33 a worker; these 5.
+    # Even thirds of 16 cost 7 nodes, 2.33 per worker; aligned shares cost 5.
     even = [range(6), range(6, 11), range(11, 16)]
     assert sum(len(cover(own, 16)) for own in even) == 7
     assert sum(len(cover(own, 16)) for own in shares(16, 3)) == 5
