@@ -1,10 +1,10 @@
-"""Three islands train; one is killed, one more joins. What that did is measured and printed.
+"""Train on three islands, kill one, add another, and print the measured effects.
 
     make demo        or        .venv/bin/python examples/demo.py
 
-Everything is a real process that a user could have started. The exit status is 0 only when the
-validation loss fell, all islands' outer parameters stayed equal, every sample was used exactly
-once a pass, and nothing hung.
+All processes are real, and started as a user would start them. The exit status is 0 only if the
+validation loss fell, all islands' outer parameters stayed equal, every sample was used exactly once
+per pass, and nothing hung.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from types import FrameType
 from demo_summary import Event, Run, of_kind, parse_event, summarize, table, validation
 
 HERE = Path(__file__).resolve().parent
-# The program beside this interpreter, whatever the user's PATH says.
+# Use the `atoll` next to this interpreter, regardless of PATH.
 ATOLL = [str(Path(sys.executable).with_name("atoll"))]
 POLL_S = 0.02
 STOP_S = 5.0  # from SIGTERM to SIGKILL
 
-# Nothing may take longer than this: it is fifty rounds, or ten times the start of an island.
+# The longest time without progress: fifty rounds, or ten times an island's start-up.
 STALL_S = 60.0
 
-# A pass of this size is over after about four fifths of the run, so that one is seen whole.
+# A pass over this much data takes about four fifths of the run, so one full pass can be audited.
 MAX_BYTES = 2_500_000
-BLOCK = 64  # the script's own default
+BLOCK = 64  # the default of train_gpt.py
 
 
 class DemoFailed(Exception):
-    """The run cannot go on; the message says why."""
+    """The demo cannot continue."""
 
 
 def arguments() -> argparse.Namespace:
@@ -52,9 +52,9 @@ def arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--rounds", type=int, default=60, help="outer steps (60)")
-    add("--seed", type=int, help="of the moment of the kill and of its victim (any)")
+    add("--seed", type=int, help="seed for the kill's time and victim (random)")
     add("--out", type=Path, default=HERE.parent / "build-demo", help="folder for plot and logs")
-    add("--deadline-s", type=float, default=300.0, help="it failed when it takes longer (300)")
+    add("--deadline-s", type=float, default=300.0, help="fail after this time (300)")
     args = parser.parse_args()
     if args.rounds < 9:
         parser.error(f"--rounds must be at least 9, not {args.rounds}: one is killed, one joins")
@@ -63,7 +63,7 @@ def arguments() -> argparse.Namespace:
 
 @dataclass(slots=True, kw_only=True)
 class Process:
-    """One `atoll run`: its output goes to a file, its events come from another."""
+    """One `atoll run` process, with its output file and its event file."""
 
     command: Sequence[str]
     folder: Path
@@ -76,7 +76,7 @@ class Process:
         self.folder.mkdir(parents=True)
         options = ["--events", str(self._events_path), "--log-dir", str(self.folder), "--plain"]
         _, verb, *rest = self.command
-        # What the user's shell says about other jobs does not concern this one.
+        # Ignore any settings for other jobs in the user's shell.
         env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
         self.began_s = time.time()
         with self.output.open("wb") as output:
@@ -123,7 +123,7 @@ class Process:
         return pids
 
     def stop(self) -> None:
-        """End the launcher, which ends its islands; then whatever is left, by its id."""
+        """Stop the launcher, which stops its islands, and then kill any that remain."""
         if self._popen is None or self._popen.poll() is not None:
             return
         self._popen.terminate()
@@ -139,18 +139,18 @@ class Process:
 
 
 class Demo:
-    """Follows the job and does at each moment what the story wants."""
+    """Follows the job's events, and kills and adds an island at the planned rounds."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.rounds: int = args.rounds
         self.seed: int = secrets.randbelow(10_000) if args.seed is None else args.seed
-        # Each run has its own, for somebody may run the demo twice at once.
+        # A folder per run, since two demos may run at the same time.
         self.out: Path = args.out / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
         self._random = random.Random(self.seed)
         self._deadline_s = time.time() + args.deadline_s
         self._show_every = max(1, args.rounds // 10)
         self._next_shown = 0
-        self._losses: dict[str, float] = {}  # what each island reported last
+        self._losses: dict[str, float] = {}  # each island's last reported loss
         options = {
             "--rounds": args.rounds,
             "--max-bytes": MAX_BYTES,
@@ -163,14 +163,14 @@ class Demo:
         self.killed, self.killed_at_s, self._kill_due_s = "", 0.0, 0.0
 
     def run(self) -> None:
-        """Play the whole story. Raises DemoFailed."""
+        """Run the demo to its end. Raises DemoFailed."""
         print(f"$ {shlex.join(self.job.command)}", flush=True)
         self.job.start()
         while any(process.exit_code is None for process in self._processes()):
-            self._step()
+            self._poll()
             self._check_time(time.time())
             time.sleep(POLL_S)
-        self._step()
+        self._poll()
         for process in self._processes():
             if process.exit_code != 0:
                 raise DemoFailed(f"{process.output}: exit status {process.exit_code}")
@@ -191,7 +191,7 @@ class Demo:
     def _processes(self) -> list[Process]:
         return [self.job] if self.joiner is None else [self.job, self.joiner]
 
-    def _step(self) -> None:
+    def _poll(self) -> None:
         for process in self._processes():
             new = process.read_events()
             if process is self.job:
@@ -207,12 +207,8 @@ class Demo:
         if self.joiner is None and self.killed and done >= 2 * self.rounds // 3:
             self._join()
 
-    def _done(self) -> int:
-        rounds = of_kind(self.job.events, "round")
-        return rounds[-1].fields["round"] if rounds else 0
-
-    def _is_over(self) -> bool:
-        """Whether the last round is done: the islands leave one by one, which is no news."""
+    def _is_finished(self) -> bool:
+        """Whether the last round is done. Later views only show the islands leaving."""
         reports = of_kind(self.job.events, "report")
         return any(report.fields["round"] == self.rounds for report in reports)
 
@@ -225,7 +221,7 @@ class Demo:
         self.killed = self._random.choice(sorted(pids))
         self.killed_at_s = time.time()
         os.kill(pids[self.killed], signal.SIGKILL)
-        self._say(
+        self._print(
             self.killed_at_s,
             f"*** SIGKILL to {self.killed} (process {pids[self.killed]}) in the middle of a round, "
             f"--seed {self.seed}",
@@ -236,50 +232,50 @@ class Demo:
         run = ["atoll", "run", "--join", address, "--threads", "1", "--max-restarts", "0"]
         self.joiner = Process(command=[*run, *self._script], folder=self.out / "joiner")
         self.joiner.start()
-        self._say(self.joiner.began_s, f"*** atoll run --join {address} {self._script[0]} ...")
+        self._print(self.joiner.began_s, f"*** atoll run --join {address} {self._script[0]} ...")
 
-    # --- what is printed ----------------------------------------------------------------------
+    # --- output -------------------------------------------------------------------------------
 
     def _show(self, event: Event) -> None:
         match event.kind:
-            case "view" if not self._is_over():
+            case "view" if not self._is_finished():
                 members = ", ".join(event.fields.get("members", ["(members not known)"]))
-                self._say(event.time_s, f"view {event.fields['epoch']}: {members}")
+                self._print(event.time_s, f"view {event.fields['epoch']}: {members}")
             case "report":
                 number, loss = event.fields["round"], event.fields["validation_loss"]
-                # A report repeats what its island has said before.
+                # Reports repeat the last loss until there is a new one.
                 if loss is not None and loss != self._losses.get(event.island):
                     self._losses[event.island] = loss
                     if number >= self._next_shown:
                         self._next_shown = number - number % self._show_every + self._show_every
-                        self._say(event.time_s, self._round_line(number, loss))
+                        self._print(event.time_s, self._round_line(number, loss))
             case "parity" | "state_lost":
-                self._say(event.time_s, f"{event.kind}: {event.fields.get('message', '')}")
+                self._print(event.time_s, f"{event.kind}: {event.fields.get('message', '')}")
 
     def _round_line(self, number: int, loss: float) -> str:
         text = f"round {number:3}  validation loss {loss:.3f}"
         for event in of_kind(self.job.events, "round"):
             if event.fields["round"] == number and event.fields["loss"] is not None:
                 text += f"  training {event.fields['loss']:.3f}"
-                # Islands that leave after the last round take with them what they reported.
+                # The last round's figures are incomplete, because islands are already leaving.
                 if number < self.rounds:
                     rate = (event.fields["tokens_per_s"] or 0.0) / 1000
                     text += f"  {event.fields['islands']} islands  {rate:.1f}k tokens/s"
         return text
 
-    def _say(self, time_s: float, text: str) -> None:
+    def _print(self, time_s: float, text: str) -> None:
         print(f"{time_s - self.job.began_s:6.1f} s  {text}", flush=True)
 
 
 def observed(demo: Demo) -> Run:
-    """Return what the run has left behind."""
-    # These take seconds to import: not while a user looks at an empty screen.
+    """Collect the events, journals and logs of a finished run."""
+    # Imported late: they take seconds, which would delay the first output.
     import corpus
     from gpt import GPT, Config
 
     from atoll.data import journal
 
-    assert demo.joiner is not None  # Demo.run() has ended well
+    assert demo.joiner is not None  # Demo.run() has succeeded
     model = GPT(Config(block=BLOCK))
     return Run(
         rounds=demo.rounds,
@@ -299,7 +295,7 @@ def observed(demo: Demo) -> Run:
 
 
 def interrupt(number: int, frame: FrameType | None) -> None:
-    """End as Ctrl-C does, so that no process is left behind."""
+    """Treat SIGTERM like Ctrl-C, so that no process is left behind."""
     raise KeyboardInterrupt
 
 

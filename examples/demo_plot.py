@@ -1,4 +1,4 @@
-"""The plot of a run of the demo: losses, members and tokens a second over time."""
+"""Plots a run of the demo: losses, members and throughput over time."""
 
 from __future__ import annotations
 
@@ -16,44 +16,44 @@ BLUE, ORANGE, GREY = "#1f6f8b", "#e07a3f", "#777777"
 
 
 def plot(run: Run, block: int, path: Path) -> None:
-    """Write a PNG. `block`: tokens of a sample."""
-    began_s = min(event.time_s for event in run.events)
+    """Write a PNG. `block` is the number of tokens per sample."""
+    start_s = min(event.time_s for event in run.events)
     figure, axes = plt.subplots(
         3, 1, figsize=(9, 7.5), sharex=True, height_ratios=[3, 1, 1], layout="constrained"
     )
-    _losses(axes[0], run, began_s)
-    _members(axes[1], run, began_s)
-    _rate(axes[2], run, block, began_s)
+    _plot_losses(axes[0], run, start_s)
+    _plot_members(axes[1], run, start_s)
+    _plot_throughput(axes[2], run, block, start_s)
     for axis in axes:
-        axis.axvline(run.killed_at_s - began_s, color=ORANGE, linestyle="--")
+        axis.axvline(run.killed_at_s - start_s, color=ORANGE, linestyle="--")
         if run.joiner_began_s:
-            axis.axvline(run.joiner_began_s - began_s, color=BLUE, linestyle="--")
+            axis.axvline(run.joiner_began_s - start_s, color=BLUE, linestyle="--")
         axis.grid(alpha=0.3)
         axis.spines[["top", "right"]].set_visible(False)
-    _label(axes[0], run.killed_at_s - began_s, f"SIGKILL {run.killed}", ORANGE)
+    _label(axes[0], run.killed_at_s - start_s, f"SIGKILL {run.killed}", ORANGE)
     if run.joiner_began_s:
-        _label(axes[0], run.joiner_began_s - began_s, "one more is started", BLUE)
+        _label(axes[0], run.joiner_began_s - start_s, "one more is started", BLUE)
     axes[-1].set_xlabel("seconds")
     figure.suptitle("Three islands, one is killed, one joins")
     figure.savefig(path, dpi=120)
     plt.close(figure)
 
 
-def _losses(axis: Axes, run: Run, began_s: float) -> None:
+def _plot_losses(axis: Axes, run: Run, start_s: float) -> None:
     rounds = [event for event in of_kind(run.events, "round") if event.fields["loss"] is not None]
     axis.plot(
-        [event.time_s - began_s for event in rounds],
+        [event.time_s - start_s for event in rounds],
         [event.fields["loss"] for event in rounds],
         color=GREY,
         linewidth=1,
         label="training, mean of the islands",
     )
-    # Evaluated right after the round; the first parameters right after the first view.
+    # Validation runs right after each round; for round 0, right after the first view.
     ends_s = {entry.round: entry.time_s for entry in commits(run.journals)}
-    ends_s[0] = min((view.time_s for view in of_kind(run.events, "view")), default=began_s)
+    ends_s[0] = min((view.time_s for view in of_kind(run.events, "view")), default=start_s)
     numbers = sorted(run.validation.keys() & ends_s.keys())
     axis.plot(
-        [ends_s[number] - began_s for number in numbers],
+        [ends_s[number] - start_s for number in numbers],
         [run.validation[number] for number in numbers],
         color=BLUE,
         marker=".",
@@ -63,20 +63,20 @@ def _losses(axis: Axes, run: Run, began_s: float) -> None:
     axis.legend(frameon=False)
 
 
-def _members(axis: Axes, run: Run, began_s: float) -> None:
+def _plot_members(axis: Axes, run: Run, start_s: float) -> None:
     known = views(run.events)
     if known:
-        times = [view.time_s - began_s for view in known]
+        times = [view.time_s - start_s for view in known]
         sizes = [len(view.fields["members"]) for view in known]
-        end = max(event.time_s for event in run.events) - began_s
+        end = max(event.time_s for event in run.events) - start_s
         axis.step([*times, end], [*sizes, sizes[-1]], where="post", color=BLUE)
         axis.set_yticks(range(max(sizes) + 1))
     axis.set_ylabel("members")
 
 
-def _rate(axis: Axes, run: Run, block: int, began_s: float) -> None:
+def _plot_throughput(axis: Axes, run: Run, block: int, start_s: float) -> None:
     points = throughput(commits(run.journals), block)
-    axis.plot([at - began_s for at, _ in points], [rate / 1000 for _, rate in points], color=BLUE)
+    axis.plot([at - start_s for at, _ in points], [rate / 1000 for _, rate in points], color=BLUE)
     axis.set_ylim(bottom=0)
     axis.set_ylabel("1000 tokens/s")
 

@@ -1,8 +1,9 @@
-"""What a run of the demo has shown: from its records to figures, verdicts and a table. No I/O.
+"""Turns the records of a demo run into figures, checks and a table. No I/O.
 
-Three records are used. The *events* are what `atoll run --events` wrote: what the coordinator and
-the launcher saw. The *journals* are what each island wrote at each committed round: whose samples
-are in the sum, and a digest of the state that came of it. The *logs* have what the script printed.
+There are three kinds of record. *Events* come from `atoll run --events`, and show the job as the
+coordinator and the launcher saw it. *Journals* are written by each island after each committed
+round, and list the samples used and a digest of the resulting state. *Logs* hold the script's
+output.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """All that was observed of a run, and what it was asked to do."""
+    """The settings and the records of one run."""
 
     rounds: int
     parameters: int
@@ -50,7 +51,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traffic:
-    """Bytes that one island sent in one round of a view of `islands`: median, and expected."""
+    """The median and the expected bytes sent per island and round, in a view of `islands`."""
 
     islands: int
     sent: float
@@ -59,7 +60,7 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Summary:
-    """Figures; NaN where the run does not show one. `failures` is empty when all went well."""
+    """The figures of a run, NaN where unknown. `failures` is empty if all checks passed."""
 
     losses: tuple[float, float, float, float]  # at the start, before the kill, after it, at the end
     round_s: float
@@ -90,7 +91,7 @@ def of_kind(events: Iterable[Event], kind: str) -> list[Event]:
 
 
 def views(events: Iterable[Event]) -> list[Event]:
-    """Return the views whose members are known; the next view may have come too soon."""
+    """Return the views whose members are known. A very short-lived view may lack them."""
     return [event for event in of_kind(events, "view") if "members" in event.fields]
 
 
@@ -108,7 +109,7 @@ def four_losses(losses: Mapping[int, float], round_: int) -> tuple[float, float,
 
 
 def commits(journals: Journals) -> list[Entry]:
-    """Return the entry of each round, by the island that was first to see it committed."""
+    """Return each round's entry from the island that saw it commit first."""
     first: dict[int, Entry] = {}
     for entry in sorted((e for es in journals.values() for e in es), key=lambda e: e.time_s):
         first.setdefault(entry.round, entry)
@@ -116,7 +117,7 @@ def commits(journals: Journals) -> list[Entry]:
 
 
 def throughput(entries: Sequence[Entry], block: int) -> list[tuple[float, float]]:
-    """Return (Unix time, tokens a second of all islands) at each round's commit."""
+    """Return (Unix time, tokens per second of all islands) at each round's commit."""
     return [
         (after.time_s, block * count(after.spans) / max(1e-9, after.time_s - before.time_s))
         for before, after in pairwise(entries)
@@ -126,7 +127,7 @@ def throughput(entries: Sequence[Entry], block: int) -> list[tuple[float, float]
 def traffic(events: Sequence[Event], parameters: int) -> list[Traffic]:
     """Compare the bytes that islands sent in a round with those that an all-reduce needs.
 
-    With the ring as with the direct plan, each of N sends 2 (N - 1) / N times its vector.
+    With both the ring and the direct plan, each of N islands sends 2 (N - 1) / N times its vector.
     """
     sizes = {view.fields["epoch"]: len(view.fields["members"]) for view in views(events)}
     sent: dict[str, dict[int, tuple[int, int]]] = {}  # island -> round -> (epoch, bytes until then)
@@ -137,7 +138,7 @@ def traffic(events: Sequence[Event], parameters: int) -> list[Traffic]:
     for rounds in sent.values():
         for number, (epoch, total) in rounds.items():
             before_epoch, before = rounds.get(number - 1, (None, 0))
-            # Where the view changed, some was sent twice, or was state for a joiner.
+            # Skip rounds with a change of view: they include retries and state for a joiner.
             if epoch == before_epoch and epoch in sizes:
                 measured.setdefault(sizes[epoch], []).append(total - before)
     return [
@@ -154,7 +155,7 @@ def traffic(events: Sequence[Event], parameters: int) -> list[Traffic]:
 
 
 def parity_failures(journals: Journals) -> list[str]:
-    """Say where islands held different states after the same round."""
+    """Describe each round after which islands held different states."""
     digests: dict[int, dict[str, str]] = {}
     for island, entries in journals.items():
         for entry in entries:
@@ -168,7 +169,7 @@ def parity_failures(journals: Journals) -> list[str]:
 
 
 def unfinished(run: Run) -> list[str]:
-    """Say which islands skipped a round, or did not reach the last one without being killed."""
+    """Describe each island that skipped a round, or stopped early without being killed."""
     failures = []
     for island, entries in sorted(run.journals.items()):
         numbers = [entry.round for entry in entries]
@@ -180,7 +181,7 @@ def unfinished(run: Run) -> list[str]:
 
 
 def summarize(run: Run) -> Summary:
-    """Return the figures of a run, and all that went wrong in it."""
+    """Compute the figures of a run and check it for failures."""
     entries = commits(run.journals)
     early = [entry.time_s for entry in entries if entry.time_s < run.killed_at_s]
     losses = four_losses(run.validation, len(early))
@@ -214,7 +215,7 @@ def summarize(run: Run) -> Summary:
 
 
 def _since(moment_s: float, times_s: Iterable[float]) -> float:
-    """Return the seconds from a moment to the first of the times that is later; NaN: none is."""
+    """Return the seconds from `moment_s` to the next of `times_s`, or NaN if there is none."""
     return min((time_s - moment_s for time_s in times_s if time_s > moment_s), default=math.nan)
 
 

@@ -1,4 +1,4 @@
-"""Train a small network in a loop of one's own with Accelerate, on generated numbers.
+"""Train a small network on synthetic data with a custom Accelerate loop.
 
 Alone:            python examples/train_accelerate.py
 As two islands:   atoll run --standalone --islands 2 examples/train_accelerate.py
@@ -39,7 +39,7 @@ def main() -> None:
     model, inner = accelerator.prepare(model, inner)
 
     with atoll.join() as session:
-        bare = accelerator.unwrap_model(model)  # as it is called in checkpoints
+        bare = accelerator.unwrap_model(model)  # keeps plain parameter names in checkpoints
         outer = atoll.DiLoCo(session, bare, inner, sync_every=args.sync_every)
         for batch in session.batches(dataset, batch_size=16, rounds=args.rounds):
             inputs, labels = (tensor.to(accelerator.device) for tensor in batch)

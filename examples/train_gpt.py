@@ -35,7 +35,7 @@ def arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--method", choices=METHODS, default="diloco", help="docs/methods.md says what each is")
+    add("--method", choices=METHODS, default="diloco", help="see docs/methods.md")
     add("--rounds", type=int, default=100, help="outer steps to train for (100)")
     add("--sync-every", type=int, default=20, help="inner steps between two outer steps (20)")
     add("--batch-size", type=int, default=16, help="sequences in an island's batch (16)")
@@ -43,9 +43,9 @@ def arguments() -> argparse.Namespace:
     add("--layers", type=int, default=3, help="(3)")
     add("--width", type=int, default=96, help="(96)")
     add("--block", type=int, default=64, help="bytes in a sequence (64)")
-    add("--seed", type=int, default=0, help="of the first parameters and the order of data (0)")
+    add("--seed", type=int, default=0, help="seed for initialization and data order (0)")
     add("--eval-every", type=int, default=1, help="rounds between two evaluations (1)")
-    add("--eval-blocks", type=int, default=64, help="held-out sequences in one (64)")
+    add("--eval-blocks", type=int, default=64, help="held-out sequences per evaluation (64)")
     add("--max-bytes", type=int, help="train on a sample of the corpus of this size (all of it)")
     return parser.parse_args()
 
@@ -60,7 +60,7 @@ def held_out(text: corpus.Bytes, block: int, count: int) -> tuple[Tensor, Tensor
 
 @torch.inference_mode()
 def evaluate(model: GPT, x: Tensor, y: Tensor) -> float:
-    """Return the loss on the held-out sample, in nats a byte."""
+    """Return the loss on the held-out sample, in nats per byte."""
     return float(model.loss(x, y))
 
 
@@ -86,7 +86,7 @@ def main() -> None:
         outer = getattr(atoll, kind)(session, model, inner, sync_every=args.sync_every, **options)
 
         def report_validation() -> None:
-            # What counts are the outer parameters; overlapped methods' models hold others.
+            # Evaluate the outer parameters. With overlap, the model's own differ from them.
             with outer.shared_weights():
                 loss = evaluate(model, x_held_out, y_held_out)
             session.report(validation_loss=loss)
@@ -108,7 +108,7 @@ def main() -> None:
             if outer.just_synced and session.rank == 0 and due:
                 report_validation()
         if args.method in ("streaming", "delayed", "eager") and session.rank == 0:
-            report_validation()  # with the exchange that was under way at the end
+            report_validation()  # now including the last overlapped exchange
 
 
 if __name__ == "__main__":

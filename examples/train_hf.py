@@ -1,9 +1,9 @@
-"""Train a tiny Llama of transformers with the library's own Trainer, on generated text.
+"""Train a tiny Llama on synthetic text with the Hugging Face Trainer.
 
 Alone:            python examples/train_hf.py
 As two islands:   atoll run --standalone --islands 2 examples/train_hf.py
 
-Nothing is downloaded: the model is made from a configuration, and the data count.
+Nothing is downloaded: the model is built from a configuration, and the data is generated.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ VOCABULARY = 64
 
 
 class Counting(torch.utils.data.Dataset):
-    """Sample i counts from somewhere by a stride, modulo the vocabulary."""
+    """Each sample is an arithmetic sequence modulo the vocabulary size."""
 
     def __len__(self) -> int:
         return 4096
@@ -53,7 +53,7 @@ def digest_of(model: torch.nn.Module) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--steps", type=int, default=200, help="of the optimizer (200)")
+    parser.add_argument("--steps", type=int, default=200, help="optimizer steps (200)")
     parser.add_argument("--sync-every", type=int, default=10, help="steps in a round (10)")
     parser.add_argument("--accumulate", type=int, default=1, help="micro-batches in a step (1)")
     args = parser.parse_args()

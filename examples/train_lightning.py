@@ -1,4 +1,4 @@
-"""Train a small network with Lightning's Trainer, on generated numbers.
+"""Train a small network on synthetic data with Lightning's Trainer.
 
 Alone:            python examples/train_lightning.py
 As two islands:   atoll run --standalone --islands 2 examples/train_lightning.py
@@ -41,7 +41,7 @@ def digest_of(model: torch.nn.Module) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--steps", type=int, default=400, help="of the optimizer (400)")
+    parser.add_argument("--steps", type=int, default=400, help="optimizer steps (400)")
     parser.add_argument("--sync-every", type=int, default=20, help="steps in a round (20)")
     parser.add_argument("--accumulate", type=int, default=1, help="micro-batches in a step (1)")
     args = parser.parse_args()

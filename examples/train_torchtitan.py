@@ -1,10 +1,10 @@
-"""Train a tiny Llama of torchtitan with the library's own Trainer, on generated text.
+"""Train a tiny Llama on synthetic text with torchtitan's Trainer.
 
 Alone:            atoll run --standalone --islands 1 examples/train_torchtitan.py
 As two islands:   atoll run --standalone --islands 2 examples/train_torchtitan.py
 
 Needs torchtitan 0.2 and an accelerator, which islands may share. Nothing is downloaded: the model
-is made from its own arguments, and the data count.
+is built from a configuration, and the data is generated.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ VOCABULARY = 64
 
 
 class Counting(torch.utils.data.IterableDataset):
-    """Sequences that count from somewhere by a stride, modulo the vocabulary, without end. Each
-    island draws its own, and each of its processes."""
+    """An endless stream of arithmetic sequences modulo the vocabulary size, seeded differently for
+    each island and process."""
 
     def __init__(self, length: int, dp_rank: int) -> None:
         island = os.environ.get("ATOLL_ISLAND", "alone")
@@ -58,7 +58,7 @@ def make_loader(dp_world_size: int, dp_rank: int, job_config: JobConfig, **_: An
 
 
 def configured(steps: int, accumulate: int, folder: str) -> JobConfig:
-    """torchtitan's configuration of it all."""
+    """Register the model and the data with torchtitan, and return the job's configuration."""
     spec = dataclasses.replace(
         get_train_spec(),
         model_args={
@@ -92,7 +92,7 @@ def digest_of(model: torch.nn.Module) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--steps", type=int, default=200, help="of the optimizer (200)")
+    parser.add_argument("--steps", type=int, default=200, help="optimizer steps (200)")
     parser.add_argument("--sync-every", type=int, default=10, help="steps in a round (10)")
     parser.add_argument("--accumulate", type=int, default=1, help="micro-batches in a step (1)")
     args = parser.parse_args()

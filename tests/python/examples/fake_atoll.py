@@ -1,6 +1,7 @@
-"""Plays `atoll run` for the demo: the same files and processes, no training. A round is 50 ms.
+"""A fake `atoll run` for the demo's tests: the same files and processes, but no training.
 
-FAKE_ATOLL says what goes wrong: hang (no round after the kill), fail (exit status 5).
+A round takes 50 ms. FAKE_ATOLL selects a fault: "hang" (no round after the kill) or "fail" (exit
+with an error).
 """
 
 import contextlib
@@ -41,7 +42,7 @@ class Record:
         self.event("started", island, pid=self.islands[island].pid)
 
     def reap(self) -> list[str]:
-        """The islands that died since the last call."""
+        """Returns the islands that died since the last call."""
         dead = [name for name, process in self.islands.items() if process.poll() is not None]
         for name in dead:
             self.event("exited", name, pid=self.islands.pop(name).pid, signal=9)
@@ -54,7 +55,7 @@ class Record:
 
 
 def host(record: Record, rounds: int) -> None:
-    """The launcher of the job: everything but the joiner's process."""
+    """Plays the job's launcher, which does everything except start the joiner's process."""
     record.event("listening", address=str(record.folder))
     samples = int(option("--max-bytes")) // 65
     members = [f"island-{number}" for number in range(3)]
@@ -99,7 +100,7 @@ def host(record: Record, rounds: int) -> None:
 
 
 def join(record: Record) -> None:
-    """The launcher of the joiner, whose journal the other one writes."""
+    """Plays the joiner's launcher. The job's launcher writes its journal."""
     other = Path(option("--join"))
     record.start("island-3")
     time.sleep(0.2)
@@ -108,10 +109,11 @@ def join(record: Record) -> None:
         time.sleep(0.02)
 
 
+assert "ATOLL_COORDINATOR" not in os.environ, "the demo passed on the settings of its shell"
 if os.environ.get("FAKE_ATOLL") == "fail":
     sys.exit("atoll: something is wrong")
-with contextlib.closing(Record()) as mine:
+with contextlib.closing(Record()) as launcher:
     if "--join" in words:
-        join(mine)
+        join(launcher)
     else:
-        host(mine, int(option("--rounds")))
+        host(launcher, int(option("--rounds")))

@@ -1,4 +1,4 @@
-"""Text as tokens: a vocabulary that depends on the text alone, made once by one process."""
+"""The byte-pair vocabulary depends only on the text, and is built once by one process."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ TEXT = b"the cat, the dog and the catalogue of 1234 cats\n    that the dog has 1
 def decoded(text: tokens.Array, merges: dict[tokens.Pair, int]) -> bytes:
     pairs = {token: pair for pair, token in merges.items()}
 
-    def of(token: int) -> bytes:
-        return b"".join(map(of, pairs[token])) if token in pairs else bytes([token])
+    def expand(token: int) -> bytes:
+        return b"".join(map(expand, pairs[token])) if token in pairs else bytes([token])
 
-    return b"".join(of(int(token)) for token in text)
+    return b"".join(expand(int(token)) for token in text)
 
 
-def counted_anew(text: bytes, vocabulary: int) -> dict[tokens.Pair, int]:
-    """What `learn_merges` does, without remembering anything between two merges."""
+def naive_merges(text: bytes, vocabulary: int) -> dict[tokens.Pair, int]:
+    """Computes `learn_merges` naively, recounting all pairs for each merge."""
     words = [(list(match[0])) for match in tokens.CHUNK.finditer(text)]
     merges: dict[tokens.Pair, int] = {}
     while len(merges) < vocabulary - 256:
@@ -47,13 +47,13 @@ def counted_anew(text: bytes, vocabulary: int) -> dict[tokens.Pair, int]:
 
 
 @given(st.lists(st.sampled_from([b"ab", b"aab", b" ba", b"b", b"\n  ", b"aaaa", b"7"])))
-def test_merges_are_those_of_counting_anew(parts: list[bytes]) -> None:
+def test_merges_match_the_naive_algorithm(parts: list[bytes]) -> None:
     text = b"".join(parts)
-    assert tokens.learn_merges(text, 270) == counted_anew(text, 270)
+    assert tokens.learn_merges(text, 270) == naive_merges(text, 270)
 
 
 @given(st.binary())
-def test_any_bytes_come_back(text: bytes) -> None:
+def test_any_bytes_round_trip(text: bytes) -> None:
     merges = tokens.learn_merges(TEXT, 300)
     assert decoded(tokens.encode(text, merges), merges) == text
 
@@ -102,20 +102,20 @@ def test_tokens_of_another_tokenizer_are_taken_as_they_are(tmp_path: Path) -> No
 
 def test_evaluation_is_on_sequences_that_are_spread_evenly(tmp_path: Path) -> None:
     np.save(tmp_path / "mine.npy", np.arange(81, dtype=np.uint16))
-    x, y = tokens.some(load(tmp_path / "mine.npy", 90)[0], 3)
+    x, y = tokens.sample_evenly(load(tmp_path / "mine.npy", 90)[0], 3)
     assert x[:, 0].tolist() == [0, 24, 48]
     assert torch.equal(y, x + 1)
 
 
 def test_another_text_has_another_fingerprint(tmp_path: Path) -> None:
-    prints = set()
+    fingerprints = set()
     for name in ("cat", "dog"):
         (tmp_path / name).write_bytes(TEXT.replace(b"dog", name.encode()) * 20)
-        prints.add(load(tmp_path / name, 300)[0].fingerprint)
-    assert len(prints) == 2
+        fingerprints.add(load(tmp_path / name, 300)[0].fingerprint)
+    assert len(fingerprints) == 2
 
 
-def test_a_text_that_is_too_short_is_one_line(tmp_path: Path) -> None:
+def test_a_text_that_is_too_short_is_refused(tmp_path: Path) -> None:
     (tmp_path / "text").write_bytes(TEXT)
     with pytest.raises(SystemExit, match="the text is too short for one sequence"):
-        tokens.some(load(tmp_path / "text", 300, 1000)[1], 3)
+        tokens.sample_evenly(load(tmp_path / "text", 300, 1000)[1], 3)

@@ -1,4 +1,4 @@
-"""The corpus: the same bytes for the same interpreter, nothing held out is trained on."""
+"""The corpus is the same for the same interpreter, and its two parts are disjoint."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ import torch
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A small standard library: 200 files that are all different, and some that do not count."""
+    """Builds a small standard library: 200 distinct files, and some that must be skipped."""
     root = tmp_path_factory.mktemp("library")
     for number in range(200):
         path = root / ("package" if number % 2 else ".") / f"module_{number}.py"
@@ -43,7 +43,7 @@ def test_no_file_is_in_both_parts_and_none_is_lost(library: Path) -> None:
     assert 2 <= len(held_out) <= 25
 
 
-def test_what_differs_between_machines_is_left_out(library: Path) -> None:
+def test_machine_specific_files_are_skipped(library: Path) -> None:
     text = corpus.load(library)
     assert b"not wanted" not in text.train.tobytes() + text.validation.tobytes()
 

@@ -1,4 +1,4 @@
-"""What the demo concludes from its records: right figures of a good run, a verdict on a bad one."""
+"""The demo's summary computes the figures of a good run and reports the failures of a bad one."""
 
 import math
 from dataclasses import replace
@@ -29,8 +29,8 @@ def entry(number: int, members: str, *, end_s: float, first: int, data_epoch: in
     )
 
 
-# Rounds of 1 s; island-1 dies at 12.5 in round 3; island-3 is started at 13.2, becomes a member at
-# 13.9 and works from round 5 on. One pass of 100 samples is over with round 4.
+# Rounds take 1 s. island-1 dies at 12.5, in round 3. island-3 is started at 13.2, becomes a member
+# at 13.9 and contributes from round 5. The first pass of 100 samples ends with round 4.
 ROUNDS = [
     entry(1, "012", end_s=11.0, first=0),
     entry(2, "012", end_s=12.0, first=30),
@@ -85,12 +85,12 @@ RUN = Run(
 
 
 def with_entry(island: str, changed: Entry) -> Run:
-    """The good run, but for one island's record of one round."""
+    """Returns the good run with one island's entry for one round replaced."""
     entries = [changed if each.round == changed.round else each for each in JOURNALS[island]]
     return replace(RUN, journals={**JOURNALS, island: entries})
 
 
-def test_a_good_run() -> None:
+def test_a_good_run_has_the_expected_figures() -> None:
     summary = summarize(RUN)
     assert summary.failures == []
     assert summary.losses == (5.0, 2.5, 2.4, 2.0)
@@ -201,7 +201,7 @@ def test_the_table_fits_a_terminal() -> None:
     assert any("none twice, none lost" in line for line in lines)
 
 
-def test_a_run_that_shows_nothing_has_no_figures() -> None:
+def test_an_empty_run_has_no_figures() -> None:
     empty = summarize(replace(RUN, events=[], journals={}))
     assert math.isnan(empty.kill_to_round_s)
     assert empty.failures

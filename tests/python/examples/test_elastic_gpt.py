@@ -1,4 +1,4 @@
-"""The example of elastic islands learns, in both precisions."""
+"""The elastic example learns, in both precisions."""
 
 import elastic_gpt
 import pytest
@@ -8,7 +8,7 @@ pytestmark = pytest.mark.training
 
 
 @pytest.mark.parametrize("options", ["--oracle", "--reference-run --bf16 --device cpu:1"])
-def test_its_loss_falls(options, monkeypatch, capsys):
+def test_the_loss_falls(options, monkeypatch, capsys):
     small = "elastic_gpt.py --steps 3 --layers 1 --micro-batches 2 --sequences 1"
     monkeypatch.setattr("sys.argv", f"{small} {options}".split())
     monkeypatch.setenv("ATOLL_METRICS_PORT", "-1")

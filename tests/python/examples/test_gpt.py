@@ -19,7 +19,7 @@ def model() -> gpt.GPT:
     return model
 
 
-def test_it_begins_without_an_opinion() -> None:
+def test_initial_predictions_are_uniform() -> None:
     torch.manual_seed(0)
     model = gpt.GPT(gpt.Config())
     x = torch.randint(0, 256, (4, 64))
@@ -29,7 +29,7 @@ def test_it_begins_without_an_opinion() -> None:
     assert 100_000 < sum(parameter.numel() for parameter in model.parameters()) < 1_000_000
 
 
-def test_a_position_sees_nothing_that_comes_later(model: gpt.GPT) -> None:
+def test_attention_is_causal(model: gpt.GPT) -> None:
     x = torch.randint(0, 16, (3, 12))
     changed = x.clone()
     changed[:, 7] = (changed[:, 7] + 1) % 16

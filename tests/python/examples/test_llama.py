@@ -1,8 +1,9 @@
-"""The decoder: causal, blind to absolute positions, equal to a plain computation of its layers."""
+"""The decoder is causal, uses relative positions, and matches a naive computation."""
 
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import llama
 import pytest
@@ -21,14 +22,14 @@ def model() -> llama.Llama:
     return model
 
 
-def test_it_begins_without_an_opinion() -> None:
+def test_initial_predictions_are_uniform() -> None:
     torch.manual_seed(0)
     model = llama.Llama(llama.SIZES["tiny"])
     x, y = torch.randint(0, 4096, (2, 4, 64))
     assert model(x, y).item() == pytest.approx(math.log(4096), abs=0.2)
 
 
-def test_a_position_sees_nothing_that_comes_later(model: llama.Llama) -> None:
+def test_attention_is_causal(model: llama.Llama) -> None:
     x = torch.randint(0, 16, (3, 12))
     changed = x.clone()
     changed[:, 7] = (changed[:, 7] + 1) % 16
@@ -63,13 +64,11 @@ def test_each_key_head_serves_neighbouring_queries(model: llama.Llama) -> None:
 
 @pytest.mark.parametrize(("tied", "more"), [(True, 0), (False, 4096 * 128)])
 def test_the_head_may_be_the_embedding(tied: bool, more: int) -> None:
-    from dataclasses import replace
-
     model = llama.Llama(replace(llama.SIZES["tiny"], tied=tied))
     assert sum(parameter.numel() for parameter in model.parameters()) == 1_311_872 + more
 
 
-def test_layers_are_handed_out_before_the_next_is_made() -> None:
+def test_each_layer_is_called_back_before_the_next_is_built() -> None:
     seen: list[int] = []
     torch.manual_seed(0)
     llama.Llama(SMALL, lambda layer: seen.append(torch.get_rng_state().sum().item()))

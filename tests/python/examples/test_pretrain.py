@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.training]
 
 @pytest.fixture
 def options(tmp_path: Path) -> list[str]:
-    """For a small model, and a text that is over after a few rounds."""
+    """Returns options for a small model and a text that lasts only a few rounds."""
     text = tmp_path / "text"
     text.write_bytes(Path(argparse.__file__).read_bytes()[:20000])
     shape = f"--vocabulary {VOCABULARY} --layers 2 --width 32 --hidden 64 --length {LENGTH}"
@@ -48,11 +48,11 @@ def launcher(tmp_path: Path, options: list[str]) -> Iterator[Launcher]:
 
 
 def reports(text: str) -> dict[int, tuple[float, float]]:
-    """The validation loss and the learning rate that an island told after each round."""
-    return {int(found[1]): (float(found[2]), float(found[3])) for found in REPORT.finditer(text)}
+    """Returns the validation loss and learning rate that an island printed, by round."""
+    return {int(match[1]): (float(match[2]), float(match[3])) for match in REPORT.finditer(text)}
 
 
-def test_alone_it_trains_and_two_runs_are_equal(options: list[str]) -> None:
+def test_standalone_training_learns_and_is_reproducible(options: list[str]) -> None:
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
     words = [SCRIPT, *options, "--steps=30", "--warm-up=5", "--accumulate=2"]
     runs = [
@@ -100,8 +100,8 @@ def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(
     assert [one[number][1] for number in together] == pytest.approx(
         [RATE * warm_up_and_cosine(steps[n], WARM_UP, STEPS) for n in together], rel=0.01
     )
-    text, made = str(tmp_path / "text"), tmp_path / "made"
-    train, _ = load(text, length=LENGTH, vocabulary=VOCABULARY, cache_dir=made)
+    text, cache = str(tmp_path / "text"), tmp_path / "made"
+    train, _ = load(text, length=LENGTH, vocabulary=VOCABULARY, cache_dir=cache)
     samples = len(train)
     passes = max(entry.data_epoch for entries in journals.values() for entry in entries)
     assert passes > 0

@@ -1,4 +1,4 @@
-"""The training script as a user runs it: a process of its own, alone, no job in the environment."""
+"""Runs train_gpt.py as a user would: in its own process, without a job in the environment."""
 
 import os
 import re
@@ -22,7 +22,7 @@ def train(log_dir: Path, *words: str, **options) -> subprocess.CompletedProcess[
     return forked.run([SCRIPT, *SMALL.split(), *words], env=env, timeout=100, **options)
 
 
-def test_alone_it_trains_and_two_runs_are_equal(tmp_path: Path) -> None:
+def test_standalone_training_learns_and_is_reproducible(tmp_path: Path) -> None:
     runs = [train(tmp_path), train(tmp_path, imported=None)]
     assert [(run.returncode, run.stderr) for run in runs] == [(0, ""), (0, "")]
     losses = [float(text) for text in re.findall(r"validation loss ([\d.]+)", runs[0].stdout)]
