@@ -29,17 +29,17 @@ _ENCODING = {"int8": (8, 4), "fp4": (8, 4), "two_bit": (4, 1)}
 
 def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0) -> None:
     """Encodes weight * x, fp32 [n], into `out`, uint8 [encoded_bytes(n)]."""
-    whole = x.numel() // BLOCK
+    blocks = x.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
     rows, warps = _ENCODING[codec]
     start(
         kernels.encode_blocks,
-        programs_for(whole, rows),
+        programs_for(blocks, rows),
         x.device,
         x,
         out,
         weight,
-        whole,
+        blocks,
         codec=_KINDS[codec],
         rows=rows,
         block_bytes=size,
@@ -48,24 +48,26 @@ def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.
     if x.numel() % BLOCK:
         from atoll import _core
 
-        end = (x[whole * BLOCK :].cpu() * weight).contiguous()
-        there = out[whole * size :].cpu()
-        _core.encode(codec, end, end.numel(), there)
-        out[whole * size :].copy_(there)
+        tail = (x[blocks * BLOCK :].cpu() * weight).contiguous()
+        tail_bytes = out[blocks * size :].cpu()
+        _core.encode(codec, tail, tail.numel(), tail_bytes)
+        out[blocks * size :].copy_(tail_bytes)
 
 
-def decode(codec: str, encoded: torch.Tensor, out: torch.Tensor, *, adds: bool = False) -> None:
+def decode(
+    codec: str, encoded: torch.Tensor, out: torch.Tensor, *, accumulate: bool = False
+) -> None:
     """Decodes into `out`, or adds the decoded values to it if `accumulate` is set."""
-    whole = out.numel() // BLOCK
+    blocks = out.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
     start(
         kernels.decode_blocks,
-        programs_for(whole, _ROWS),
+        programs_for(blocks, _ROWS),
         out.device,
         encoded,
         out,
-        whole,
-        adds=adds,
+        blocks,
+        accumulate=accumulate,
         codec=_KINDS[codec],
         rows=_ROWS,
         block_bytes=size,
@@ -73,10 +75,10 @@ def decode(codec: str, encoded: torch.Tensor, out: torch.Tensor, *, adds: bool =
     if out.numel() % BLOCK:
         from atoll import _core
 
-        there, end = encoded[whole * size :].cpu(), out[whole * BLOCK :].cpu()
-        run = _core.decode_add if adds else _core.decode
-        run(codec, there, end.numel(), end)
-        out[whole * BLOCK :].copy_(end)
+        tail_bytes, tail = encoded[blocks * size :].cpu(), out[blocks * BLOCK :].cpu()
+        run = _core.decode_add if accumulate else _core.decode
+        run(codec, tail_bytes, tail.numel(), tail)
+        out[blocks * BLOCK :].copy_(tail)
 
 
 def feed_back(
@@ -89,32 +91,32 @@ def feed_back(
     weight: float,
 ) -> None:
     """Runs `atoll.methods.vectors.passes.feed_back` on the accelerator."""
-    whole = delta.numel() // BLOCK
-    ends = [one[whole * BLOCK :].cpu() for one in (delta, residual)]
+    blocks = delta.numel() // BLOCK
+    tails = [vector[blocks * BLOCK :].cpu() for vector in (delta, residual)]
     start(
         kernels.feed_back_blocks,
-        programs_for(whole, _ROWS),
+        programs_for(blocks, _ROWS),
         delta.device,
         delta,
         residual,
         message,
         left,
         weight,
-        whole,
+        blocks,
         codec=_KINDS[codec],
         rows=_ROWS,
     )
-    if ends[0].numel():
+    if tails[0].numel():
         from atoll import _core
 
         _core.feed_back(
-            ends[0],
-            ends[1],
-            ends[0],
-            ends[1],
-            ends[0].numel(),
+            tails[0],
+            tails[1],
+            tails[0],
+            tails[1],
+            tails[0].numel(),
             codec=codec,
             weight=weight,
         )
-        message[whole * BLOCK :].copy_(ends[0])
-        left[whole * BLOCK :].copy_(ends[1])
+        message[blocks * BLOCK :].copy_(tails[0])
+        left[blocks * BLOCK :].copy_(tails[1])

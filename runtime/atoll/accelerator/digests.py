@@ -25,11 +25,20 @@ _SECRET = (
     0xC3EBD33483ACC5EA, 0xEB6313FAFFA081C5, 0x49DAF0B751DD0D17, 0x9E68D429265516D3,
     0xFCA1477D58BE162B, 0xCE31D07AD1B8F88F, 0x280416958F3ACB45, 0x7E404BBBCAFBD7AF,
 )  # fmt: skip
-_FIRST, _SECOND, _THIRD = 0x9E3779B185EBCA87, 0xC2B2AE3D27D4EB4F, 0x165667B19E3779F9
-_FOURTH, _FIFTH = 0x85EBCA77C2B2AE63, 0x27D4EB2F165667C5
-_START = (0xC2B2AE3D, _FIRST, _SECOND, _THIRD, _FOURTH, 0x85EBCA77, _FIFTH, 0x9E3779B1)
+_PRIME64_1, _PRIME64_2, _PRIME64_3 = 0x9E3779B185EBCA87, 0xC2B2AE3D27D4EB4F, 0x165667B19E3779F9
+_PRIME64_4, _PRIME64_5 = 0x85EBCA77C2B2AE63, 0x27D4EB2F165667C5
+_START = (
+    0xC2B2AE3D,
+    _PRIME64_1,
+    _PRIME64_2,
+    _PRIME64_3,
+    _PRIME64_4,
+    0x85EBCA77,
+    _PRIME64_5,
+    0x9E3779B1,
+)
 _AVALANCHE = 0x165667919E3779F9
-_STIR, _LAST_STRIPE, _LOW, _HIGH = 128, 121, 11, 117
+_SCRAMBLE, _LAST_STRIPE, _LOW, _HIGH = 128, 121, 11, 117
 """The byte offset at which each stage of XXH3 reads the secret."""
 
 _SLAB_CHUNKS = 1024
@@ -42,16 +51,16 @@ def digests_of(data: torch.Tensor) -> tuple[str, ...]:
 
     raw = data.view(-1).view(torch.uint8)
     whole = raw.numel() // CHUNK_BYTES
-    found = torch.empty((whole, 2), dtype=torch.int64, device=data.device)
+    out = torch.empty((whole, 2), dtype=torch.int64, device=data.device)
     constants = _constants(data.device)
     sums: torch.Tensor | None = None
     for first in range(0, whole, _SLAB_CHUNKS):
         chunks = min(_SLAB_CHUNKS, whole - first)
         if sums is None:
-            sums = found.new_empty(chunks * kernels.BLOCKS * 8)
+            sums = out.new_empty(chunks * kernels.BLOCKS * 8)
         slab = raw[first * CHUNK_BYTES : (first + chunks) * CHUNK_BYTES]
-        _digest(slab.view(torch.int64), chunks, sums, found[first:], constants)
-    digests = found.cpu().numpy().astype(">u8").tobytes().hex(" ", 16).split()
+        _digest(slab.view(torch.int64), chunks, sums, out[first:], constants)
+    digests = out.cpu().numpy().astype(">u8").tobytes().hex(" ", 16).split()
     if raw.numel() > whole * CHUNK_BYTES:
         digests.append(digest(bytes_of(raw[whole * CHUNK_BYTES :].cpu())))
     return tuple(digests)
@@ -61,10 +70,10 @@ def _digest(
     data: torch.Tensor,
     chunks: int,
     sums: torch.Tensor,
-    found: torch.Tensor,
+    out: torch.Tensor,
     constants: tuple[torch.Tensor, ...],
 ) -> None:
-    secrets, begun, stir, merging, begin, avalanche = constants
+    secrets, initial, scramble, merging, begin, avalanche = constants
     device, blocks, rows = data.device, chunks * kernels.BLOCKS, 8
     start(
         kernels.sum_blocks,
@@ -76,13 +85,33 @@ def _digest(
         blocks,
         rows=rows,
     )
-    ended = sums.new_empty(chunks * 8)
+    accumulators = sums.new_empty(chunks * 8)
     programs = programs_for(chunks, 4)
     start(
-        kernels.stir_blocks, programs, device, sums, begun, stir, ended, chunks, rows=4, num_warps=1
+        kernels.scramble_blocks,
+        programs,
+        device,
+        sums,
+        initial,
+        scramble,
+        accumulators,
+        chunks,
+        rows=4,
+        num_warps=1,
     )
     programs = programs_for(chunks, 64)
-    start(kernels.merge, programs, device, ended, merging, begin, avalanche, found, chunks, rows=64)
+    start(
+        kernels.merge,
+        programs,
+        device,
+        accumulators,
+        merging,
+        begin,
+        avalanche,
+        out,
+        chunks,
+        rows=64,
+    )
 
 
 @cache
@@ -98,11 +127,11 @@ def _constants(device: torch.device) -> tuple[torch.Tensor, ...]:
         return np.frombuffer(secret[at : at + 64], dtype=np.uint64)
 
     length, whole = CHUNK_BYTES, 1 << 64
-    begin = [~(length * _SECOND) % whole, length * _FIRST % whole]
+    begin = [~(length * _PRIME64_2) % whole, length * _PRIME64_1 % whole]
     return (
         on_device(np.stack([*(words(8 * stripe) for stripe in range(16)), words(_LAST_STRIPE)])),
         on_device(np.array(_START, dtype=np.uint64)),
-        on_device(words(_STIR).copy()),
+        on_device(words(_SCRAMBLE).copy()),
         on_device(np.stack([words(_HIGH), words(_LOW)])),
         on_device(np.array(begin, dtype=np.uint64)),
         on_device(np.array([_AVALANCHE], dtype=np.uint64)),

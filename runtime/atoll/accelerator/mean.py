@@ -32,26 +32,26 @@ class AcceleratorMean:
         """`numel` is the longest vector's size. See `Session.all_reduce` for the rest."""
         self._session, self._numel, self._channel = session, numel, channel
         self._codec, self._plan = codec, plan
-        self._by_piece = codec in encoded.CODECS and plan in ("auto", "direct")
-        self._room: list[torch.Tensor] = []
+        self._encodes_on_device = codec in encoded.CODECS and plan in ("auto", "direct")
+        self._staging: list[torch.Tensor] = []
 
     def mean(
         self, own: torch.Tensor, total: torch.Tensor, *, weight: float, note: int, memo: bytes
     ) -> _core.Outcome:
         """Writes the weighted mean of the members' `own` to `total`, and waits for the commit."""
-        if not self._by_piece:
+        if not self._encodes_on_device:
             return self._through_host(own, total, weight, note, memo)
         from atoll import _core
 
         codec = str(self._codec)
         size = _core.encoded_bytes(codec, own.numel())
-        sent, got, inbox, there = (room[:size] for room in self._buffers(own.device))
+        sent, received, inbox, scratch = (buffer[:size] for buffer in self._buffers(own.device))
         if weight > 0:
-            encoded.encode(codec, own, there, weight=weight)
-            _copy(there, sent)
+            encoded.encode(codec, own, scratch, weight=weight)
+            _copy(scratch, sent)
         handle = self._session.all_reduce_encoded(
             sent,
-            got,
+            received,
             count=own.numel(),
             codec=codec,
             weight=weight,
@@ -60,10 +60,10 @@ class AcceleratorMean:
             channel=self._channel,
             inbox=inbox,
         )
-        outcome = handle.sum_with(lambda piece: self._sum(piece, own, total, there, weight))
+        outcome = handle.sum_with(lambda piece: self._sum(piece, own, total, scratch, weight))
         if outcome.members > 1:  # a lone member's `total` already holds the exact result
-            _copy(got, there)
-            encoded.decode(codec, there, total)
+            _copy(received, scratch)
+            encoded.decode(codec, scratch, total)
         return outcome
 
     def _sum(
@@ -71,21 +71,21 @@ class AcceleratorMean:
         piece: Piece,
         own: torch.Tensor,
         total: torch.Tensor,
-        there: torch.Tensor,
+        scratch: torch.Tensor,
         weight: float,
     ) -> None:
         """Sums a piece's contributions and encodes their mean, using `total` and `scratch`."""
         codec, part = str(self._codec), slice(piece.begin, piece.end)
-        ours, sums, bytes_ = own[part], total[part], there[: piece.room.numel()]
-        began = False
-        for one in piece.contributions:
-            if one is None:
-                encoded.add_weighted(sums, ours, weight, adds=began)
+        ours, sums, bytes_ = own[part], total[part], scratch[: piece.room.numel()]
+        has_sum = False
+        for contribution in piece.contributions:
+            if contribution is None:
+                encoded.add_weighted(sums, ours, weight, accumulate=has_sum)
             else:
-                _copy(one, bytes_)
-                encoded.decode(codec, bytes_, sums, adds=began)
-            began = True
-        if not began:
+                _copy(contribution, bytes_)
+                encoded.decode(codec, bytes_, sums, accumulate=has_sum)
+            has_sum = True
+        if not has_sum:
             sums.zero_()
         if piece.total_weight > 0 and piece.total_weight != 1:
             encoded.divide(sums, piece.total_weight)
@@ -97,12 +97,12 @@ class AcceleratorMean:
     def _through_host(
         self, own: torch.Tensor, total: torch.Tensor, weight: float, note: int, memo: bytes
     ) -> _core.Outcome:
-        sent, got = (room[: own.numel()] for room in self._buffers(own.device))
+        sent, received = (buffer[: own.numel()] for buffer in self._buffers(own.device))
         if weight > 0:
             _copy(own, sent)
         handle = self._session.all_reduce(
             sent,
-            got,
+            received,
             op="avg",
             weight=weight,
             codec=self._codec,
@@ -112,7 +112,7 @@ class AcceleratorMean:
             channel=self._channel,
         )
         outcome = handle.wait()
-        _copy(got, total)
+        _copy(received, total)
         return outcome
 
     def _buffers(self, device: torch.device) -> list[torch.Tensor]:
@@ -122,16 +122,16 @@ class AcceleratorMean:
 
         from atoll import _core
 
-        if self._room:
-            return self._room
+        if self._staging:
+            return self._staging
         on = device.type == "cuda"
-        if self._by_piece:
+        if self._encodes_on_device:
             size = _core.encoded_bytes(str(self._codec), self._numel)
             on_host = [pinned(size, dtype=torch.uint8, on=on) for _ in range(3)]
-            self._room = [*on_host, torch.empty(size, dtype=torch.uint8, device=device)]
+            self._staging = [*on_host, torch.empty(size, dtype=torch.uint8, device=device)]
         else:
-            self._room = [pinned(self._numel, dtype=torch.float32, on=on) for _ in range(2)]
-        return self._room
+            self._staging = [pinned(self._numel, dtype=torch.float32, on=on) for _ in range(2)]
+        return self._staging
 
 
 def _copy(source: torch.Tensor, target: torch.Tensor) -> None:

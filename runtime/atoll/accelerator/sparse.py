@@ -49,17 +49,17 @@ class SparsePasses:
             at, out = self._first[part.begin], payload[part.begin :]
             _core.pack_sparse(self._places[at:], self._values[at:], part.entries, out)
 
-        layout.each(pack)
+        layout.map_sections(pack)
         return payload
 
     def add_payload(
         self, total: torch.Tensor, payload: Bytes, layout: SparseLayout, factor: float
     ) -> None:
-        there = torch.from_numpy(payload).to(total.device)
-        most = 1 << (layout.k - 1).bit_length()
+        on_device = torch.from_numpy(payload).to(total.device)
+        padded_k = 1 << (layout.k - 1).bit_length()
         for part in layout.parts:
-            section = there, part.begin, part.entries, factor
-            _start(kernels.add, total, part, layout.k, *section, most=most, num_warps=1)
+            section = on_device, part.begin, part.entries, factor
+            _start(kernels.add, total, part, layout.k, *section, padded_k=padded_k, num_warps=1)
 
 
 def _start(

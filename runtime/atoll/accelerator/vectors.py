@@ -41,8 +41,8 @@ def take_delta(
 ) -> torch.Tensor:
     """Runs `passes.take_delta` without digests. Returns a one-element tensor that is 0 if the
     result is finite."""
-    odd = theta.new_zeros(1, dtype=_int32())
-    for (there, precision, alignment), table in _tables(
+    non_finite = theta.new_zeros(1, dtype=_int32())
+    for (stored_dtype, precision, alignment), table in _tables(
         _by_address(parameters), theta.device
     ).items():
         start(
@@ -53,28 +53,30 @@ def take_delta(
             theta,
             out,
             out if residual is None else residual,
-            odd,
+            non_finite,
             decay,
-            feeds=residual is not None,
+            has_residual=residual is not None,
             is_reversed=reversed_,
-            there=_DTYPES[there],
+            stored_dtype=_DTYPES[stored_dtype],
             precision=_DTYPES[precision],
             alignment=alignment,
             tile=_TILE,
         )
-    return odd
+    return non_finite
 
 
 def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
     """Copies theta into the parameters, rounding to each one's dtype."""
-    for (there, _, alignment), table in _tables(_by_address(parameters), theta.device).items():
+    for (stored_dtype, _, alignment), table in _tables(
+        _by_address(parameters), theta.device
+    ).items():
         start(
             kernels.hand_out,
             len(table),
             theta.device,
             table,
             theta,
-            there=_DTYPES[there],
+            stored_dtype=_DTYPES[stored_dtype],
             alignment=alignment,
             tile=_TILE,
         )
@@ -93,7 +95,7 @@ def take_outer_step(
 ) -> torch.Tensor:
     """Runs `passes.take_outer_step` without digests. Returns a one-element tensor that is 0 if
     `total` is finite."""
-    odd = theta.new_zeros(1, dtype=_int32())
+    non_finite = theta.new_zeros(1, dtype=_int32())
     start(
         kernels.take_outer_step,
         programs_for(theta.numel(), _STEP_TILE),
@@ -103,19 +105,19 @@ def take_outer_step(
         total,
         theta_out,
         theta_out if momentum_out is None else momentum_out,
-        odd,
+        non_finite,
         theta.numel(),
         inverse_weight,
         eta,
         mu,
-        moves=momentum is not None,
+        has_momentum=momentum is not None,
         tile=_STEP_TILE,
     )
-    return odd
+    return non_finite
 
 
 def add_weighted(
-    total: torch.Tensor, own: torch.Tensor, weight: float, *, adds: bool = True
+    total: torch.Tensor, own: torch.Tensor, weight: float, *, accumulate: bool = True
 ) -> None:
     """Writes weight * own to `total`, or adds it if `accumulate` is set."""
     programs = programs_for(total.numel(), _TILE)
@@ -127,7 +129,7 @@ def add_weighted(
         own,
         weight,
         total.numel(),
-        adds=adds,
+        accumulate=accumulate,
         tile=_TILE,
     )
 
@@ -159,10 +161,10 @@ def _tables(
     """
     import torch
 
-    kinds, found = defaultdict(list), {}
-    for address, begin, count, there, precision in parameters:
+    kinds, tables = defaultdict(list), {}
+    for address, begin, count, stored_dtype, precision in parameters:
         alignment = 1 if address % 16 or begin % 4 or count % 4 else 4
-        kinds[there, precision, alignment].append((address, begin, count))
+        kinds[stored_dtype, precision, alignment].append((address, begin, count))
     for kind, own in kinds.items():
         addresses, begins, counts = np.array(own, dtype=np.int64).T
         tiles = -(-counts // _TILE)
@@ -177,8 +179,8 @@ def _tables(
             ],
             axis=1,
         )
-        found[kind] = torch.from_numpy(table).to(device)
-    return found
+        tables[kind] = torch.from_numpy(table).to(device)
+    return tables
 
 
 def _int32() -> torch.dtype:

@@ -72,35 +72,35 @@ class AllReduce(Exchange[Mean]):
         residual = self.residuals[staged.fragment] if self.residuals and staged.weight else None
         if residual is not None:
             residual.fed(staged.delta, staged.weight, out=staged.delta)
-        mean, more = staged.spare.theta, self.appended(staged)
-        if more is None:
+        mean, extra = staged.spare.theta, self.extra_payload(staged)
+        if extra is None:
             outcome = self._reduce(staged.delta, mean, staged, vote)
-            exchanged = self.committed(outcome, outcome.weights, result=mean)
+            exchanged = self.describe(outcome, outcome.weights, result=mean)
         else:
             import torch
 
-            message = torch.cat([staged.delta, more])
+            message = torch.cat([staged.delta, extra])
             outcome = self._reduce(message, total := torch.empty_like(message), staged, vote)
-            mean, more = torch.split(total, [mean.numel(), more.numel()])
-            exchanged = self.committed(outcome, outcome.weights, result=mean)
-            self.take_appended(staged, exchanged, mean, more)
+            mean, extra = torch.split(total, [mean.numel(), extra.numel()])
+            exchanged = self.describe(outcome, outcome.weights, result=mean)
+            self.receive_extra(staged, exchanged, mean, extra)
         if residual is not None:
             residual.delivered()
         return exchanged, Mean(total=mean, weight=outcome.total_weight)
 
-    def appended(self, staged: Staged) -> torch.Tensor | None:
+    def extra_payload(self, staged: Staged) -> torch.Tensor | None:
         """Returns a vector to average in the same op as Delta, or None. Its length must be the same
         on every member."""
         if self._adaptive is None:
             return None
         return staged.delta.new_tensor([squared_norm(staged.delta) if staged.weight else 0.0])
 
-    def take_appended(
-        self, staged: Staged, exchanged: Exchanged, mean: torch.Tensor, more: torch.Tensor
+    def receive_extra(
+        self, staged: Staged, exchanged: Exchanged, mean: torch.Tensor, extra: torch.Tensor
     ) -> None:
         """Handles `extra`, the mean of the members' extra payloads."""
         assert self._adaptive is not None  # otherwise there was no extra payload
-        exchanged.batch_size = self._adaptive.decide(self.shared, exchanged, mean, float(more))
+        exchanged.batch_size = self._adaptive.decide(self.shared, exchanged, mean, float(extra))
 
     def _reduce(
         self, message: torch.Tensor, total: torch.Tensor, staged: Staged, vote: Vote
@@ -120,13 +120,13 @@ class AllReduce(Exchange[Mean]):
             channel=self.shared.channel,
         ).wait()
 
-    def own_numbers(self) -> dict[str, torch.Tensor]:
-        return {f"residual.{n}": one.e for n, one in enumerate(self.residuals)}
+    def own_tensors(self) -> dict[str, torch.Tensor]:
+        return {f"residual.{n}": residual.e for n, residual in enumerate(self.residuals)}
 
     def bytes_per_round(self, members: int) -> float:
         from atoll import _core
 
-        name, more = codec_name(self.codec), int(self._adaptive is not None)
+        name, extra = codec_name(self.codec), int(self._adaptive is not None)
         fragments = self.shared.layout.fragments
-        encoded = sum(_core.encoded_bytes(name, each.numel + more) for each in fragments)
+        encoded = sum(_core.encoded_bytes(name, fragment.numel + extra) for fragment in fragments)
         return traffic.all_reduce_bytes(encoded, members)

@@ -75,32 +75,32 @@ def allocate(
     import numpy as np
 
     _check(errors, sizes, total_error, reference)
-    nowhere = np.iinfo(np.int64).max // 2
-    best = np.full(buckets + 1, nowhere, dtype=np.int64)  # exactly b buckets are used
+    unreachable = np.iinfo(np.int64).max // 2
+    best = np.full(buckets + 1, unreachable, dtype=np.int64)  # exactly b buckets are used
     best[0] = 0
     choices = []
     for layer_errors, layer_sizes in zip(errors, sizes, strict=True):
-        after = np.full_like(best, nowhere)
+        after = np.full_like(best, unreachable)
         choice = np.full(buckets + 1, -1, dtype=np.int32)
         for index, (error, size) in enumerate(zip(layer_errors, layer_sizes, strict=True)):
             used = bucketed(error, total_error, buckets=buckets)
             if used > buckets:
                 continue
             candidate = best[:-used] + size
-            better = (candidate < after[used:]) & (best[:-used] < nowhere)
+            better = (candidate < after[used:]) & (best[:-used] < unreachable)
             after[used:][better] = candidate[better]
             choice[used:][better] = index
         best = after
         choices.append(choice)
-    at = int(best.argmin())  # the first minimum has the smallest error
+    bucket = int(best.argmin())  # the first minimum has the smallest error
     reference_size = sum(row[index] for row, index in zip(sizes, reference, strict=True))
-    if best[at] >= reference_size:
+    if best[bucket] >= reference_size:
         return tuple(reference)
     picked: list[int] = []
     for layer in range(len(choices) - 1, -1, -1):
-        index = int(choices[layer][at])
+        index = int(choices[layer][bucket])
         picked.append(index)
-        at -= bucketed(errors[layer][index], total_error, buckets=buckets)
+        bucket -= bucketed(errors[layer][index], total_error, buckets=buckets)
     return tuple(reversed(picked))
 
 
@@ -116,10 +116,11 @@ def _check(
         raise MisuseError("errors must be finite numbers of at least 0")
     if len(reference) != len(errors):
         raise MisuseError(f"{len(reference)} reference settings for {len(errors)} layers")
-    own = math.fsum(row[index] for row, index in zip(errors, reference, strict=True))
-    if own > total_error * (1 + 1e-9):
+    reference_error = math.fsum(row[index] for row, index in zip(errors, reference, strict=True))
+    if reference_error > total_error * (1 + 1e-9):
         raise MisuseError(
-            f"the reference's errors add up to {own:.6g}, more than the budget {total_error:.6g}"
+            f"the reference's errors add up to {reference_error:.6g}, "
+            f"more than the budget {total_error:.6g}"
         )
 
 
@@ -139,7 +140,7 @@ class Layered:
         self.codecs = tuple(codecs)
         self.sizes = tuple(sizes)
         encoded = [_core.encoded_bytes(c, n) for c, n in zip(self.codecs, self.sizes, strict=True)]
-        self._places = list(pairwise(accumulate(encoded, initial=0)))
+        self._byte_ranges = list(pairwise(accumulate(encoded, initial=0)))
         self._parts = [slice(*pair) for pair in pairwise(accumulate(self.sizes, initial=0))]
         self.nbytes = sum(encoded)
 
@@ -177,9 +178,9 @@ class Layered:
 
         total, threads = math.fsum(weight for _, weight in wires), free_threads()
         for codec, encoded, part in self.layers():
-            own = [(wire[encoded], weight) for wire, weight in wires]
+            layer_wires = [(wire[encoded], weight) for wire, weight in wires]
             base, count = None if before is None else before[part], part.stop - part.start
-            _core.decode_mean(codec, own, total, base, out[part], count, threads=threads)
+            _core.decode_mean(codec, layer_wires, total, base, out[part], count, threads=threads)
 
     def through(self, x: Tensor) -> Tensor:
         """Returns C(x), the vector that receivers decode."""
@@ -191,15 +192,17 @@ class Layered:
 
         rows = torch.zeros(len(self.sizes), len(CANDIDATES), dtype=torch.float64, device="cpu")
         for row, part, numel in zip(rows, self._parts, self.sizes, strict=True):
-            for place, codec in enumerate(CANDIDATES):
-                row[place] = compression_error(x[part], Layered([numel], [codec]).through)
+            for column, codec in enumerate(CANDIDATES):
+                row[column] = compression_error(x[part], Layered([numel], [codec]).through)
         return rows
 
     def layers(self) -> Iterator[tuple[str, slice, slice]]:
         """Yields (codec, byte range, element range) for each non-empty layer."""
-        for codec, place, part in zip(self.codecs, self._places, self._parts, strict=True):
+        for codec, byte_range, part in zip(
+            self.codecs, self._byte_ranges, self._parts, strict=True
+        ):
             if part.stop > part.start:
-                yield codec, slice(*place), part
+                yield codec, slice(*byte_range), part
 
 
 def candidate_bytes(sizes: Sequence[int]) -> list[list[int]]:

@@ -58,7 +58,7 @@ class AttachedModel:
             self._watch.check_optimizer(inner)
             self._schedule = UnkeptSchedule(inner, keep)
 
-    def stepped(self, steps: int, *, steps_of_job: int) -> None:
+    def after_step(self, steps: int, *, steps_of_job: int) -> None:
         """Checks the model during this process's first two steps. Raises MisuseError."""
         if steps == 1:
             self._watch.check()
@@ -69,7 +69,7 @@ class AttachedModel:
                     f"{self._method}, which replaces them only if the job has begun already"
                 )
         if steps <= 2 and self._schedule is not None:
-            self._schedule.stepped(steps_of_job)
+            self._schedule.after_step(steps_of_job)
 
     def check(self) -> None:
         """Checks the model before an exchange. Raises MisuseError if parameters were replaced."""
@@ -92,7 +92,7 @@ class AttachedModel:
             part = b""
         staged.memo += part + len(part).to_bytes(_LENGTH_BYTES, "little")
 
-    def received(self, staged: Staged, exchanged: Exchanged) -> None:
+    def merge_buffers(self, staged: Staged, exchanged: Exchanged) -> None:
         """Strips the buffers from the received memos and merges them into the shared state."""
         if not self._is_collective:
             self.buffers.capture()
@@ -106,8 +106,8 @@ class AttachedModel:
     # --- the shared state -------------------------------------------------------------------------
 
     def values(self) -> dict[str, Any]:
-        found: dict[str, Any] = {"frozen": self._frozen} if self._frozen else {}
-        return found | ({"buffers": self.buffers.to_json()} if self.buffers else {})
+        shared: dict[str, Any] = {"frozen": self._frozen} if self._frozen else {}
+        return shared | ({"buffers": self.buffers.to_json()} if self.buffers else {})
 
     def check_values(self, values: Mapping[str, Any]) -> None:
         """Raises MismatchError if the job's frozen parameters differ from this model's."""

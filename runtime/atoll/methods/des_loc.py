@@ -19,7 +19,7 @@ from atoll.methods.method import Method
 from atoll.methods.outer import Nesterov
 from atoll.methods.timing.scheduling import Blocking
 from atoll.methods.vectors.finite import is_finite
-from atoll.methods.vectors.fragment import local_of
+from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -75,21 +75,23 @@ class WithMoments(AllReduce):
         self.identity["moments_every"] = list(every)
         self._inner = inner
         self._every = dict(zip(("exp_avg", "exp_avg_sq"), every, strict=True))
-        self._parameters = [one for group in inner.param_groups for one in group["params"]]
+        self._parameters = [p for group in inner.param_groups for p in group["params"]]
 
-    def appended(self, staged: Staged) -> torch.Tensor | None:
+    def extra_payload(self, staged: Staged) -> torch.Tensor | None:
         import torch
 
         moments = self._due(staged.index)
-        return torch.cat([one.flatten().float().cpu() for one in moments]) if moments else None
+        return (
+            torch.cat([moment.flatten().float().cpu() for moment in moments]) if moments else None
+        )
 
-    def take_appended(
-        self, staged: Staged, exchanged: Exchanged, mean: torch.Tensor, more: torch.Tensor
+    def receive_extra(
+        self, staged: Staged, exchanged: Exchanged, mean: torch.Tensor, extra: torch.Tensor
     ) -> None:
-        if any(exchanged.weights) and is_finite(more):
+        if any(exchanged.weights) and is_finite(extra):
             for moment in self._due(staged.index):
-                moment.copy_(more[: moment.numel()].view(moment.shape))
-                more = more[moment.numel() :]
+                moment.copy_(extra[: moment.numel()].view(moment.shape))
+                extra = extra[moment.numel() :]
 
     def _due(self, round_: int) -> list[torch.Tensor]:
         """Returns the moments to average, with zeros for any that the optimizer has not created."""
@@ -104,6 +106,6 @@ class WithMoments(AllReduce):
         ]
 
     def bytes_per_round(self, members: int) -> float:
-        nbytes = 4 * sum(local_of(one).numel() for one in self._parameters)
+        nbytes = 4 * sum(local_of(p).numel() for p in self._parameters)
         moments = sum(traffic.all_reduce_bytes(nbytes, members) / n for n in self._every.values())
         return super().bytes_per_round(members) + moments

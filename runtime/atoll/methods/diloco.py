@@ -176,10 +176,10 @@ class DiLoCo(Method):
     @property
     def layer_codecs(self) -> dict[str, str]:
         """The current codec of each parameter, by name."""
-        ((part, slot),), exchange = self.rounds.shared.by_fragment(), self.rounds.exchange
+        ((part, state),), exchange = self.rounds.shared.by_fragment(), self.rounds.exchange
         if isinstance(exchange, Gather):
-            return dict(zip(part.named(slot.theta), exchange.form.codecs, strict=True))
-        return dict.fromkeys(part.named(slot.theta), self.codec or "fp32")
+            return dict(zip(part.named(state.theta), exchange.encoding.codecs, strict=True))
+        return dict.fromkeys(part.named(state.theta), self.codec or "fp32")
 
 
 def _kind_of(error_feedback: Kind | bool) -> Kind | None:

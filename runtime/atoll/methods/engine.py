@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.data import ledger as ledgers
-from atoll.methods.exchange import Background, Exchanged, Inline, Launched, Staged
+from atoll.methods.exchange import Exchanged, PendingOp, Staged
+from atoll.methods.exchange_thread import Background, Inline
 from atoll.methods.parity import Guard
 from atoll.methods.schedule import closes, fragment_of, round_of
 from atoll.methods.shared import SharedOuter
-from atoll.methods.vectors.outer_device import BesideTraining
+from atoll.methods.vectors.outer_device import ExchangeStream
 from atoll.methods.work import Tally
 from atoll.model.tensors import parameters_of
 
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from atoll.data.shard_plan import ShardPlan
     from atoll.methods.exchange import Exchange, Result
     from atoll.methods.outer import OuterStep
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.outer_state import StateBuffer
     from atoll.methods.timing.scheduling import Schedule
     from atoll.session.host import MethodHost
 
@@ -72,13 +73,13 @@ class Rounds:
         self.tally = Tally(self.fragments, weights)
         self.guard = Guard(self.shared, inner, parity_every)
         self.shares = exchange.shares()
-        self._beside_training = BesideTraining(self.shared.device)
+        self._exchange_stream = ExchangeStream(self.shared.device)
         self._background = Background() if schedule.overlaps else None
 
         self.staged: Staged | None = None
         self.launched = 0
         """The index of the next op to launch."""
-        self.under_way: deque[Launched] = deque()
+        self.under_way: deque[PendingOp] = deque()
         self.running = 0
         """The round that this island is training in. The previous one may not have committed."""
         self.turn = 0
@@ -94,30 +95,32 @@ class Rounds:
     def join(self, resume_from: Mapping[str, Any] | None, keep: Mapping[str, object]) -> None:
         """Enters the view, loads the job's state into the model, and begins the first round."""
         shared = self.shared
-        shared.follow(keep, self.inner, self.own_numbers)
+        shared.register_own_state(keep, self.inner, self.own_tensors)
         if resume_from is not None:
             shared.resume_from(resume_from)
         self.session.attach(self, shared)
-        self.exchange.joined()
+        self.exchange.on_joined()
         self.reset_model()
         if self.session.restore_own(shared):
-            self.tally.restored(shared.round)
+            self.tally.restore(shared.round)
         self.launched = shared.index
         self.exchange.prepare()
         self.begin_round(shared.round)
         shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep)
-        self.schedule.joined()
+        self.schedule.on_joined()
 
     def step(self, loss: torch.Tensor | float | None) -> None:
         """Counts one inner step and runs the schedule."""
         self.just_synced = False
         self.tally.step(loss)
-        self.shared.attached.stepped(self.tally.steps, steps_of_job=self.running * self.sync_every)
+        self.shared.attached.after_step(
+            self.tally.steps, steps_of_job=self.running * self.sync_every
+        )
         self.schedule.run(self.tally.steps_in_round)
 
     # --- one exchange, from top to bottom ---------------------------------------------------------
 
-    def stage(self, anchor: Slot | None = None) -> Staged:
+    def stage(self, anchor: StateBuffer | None = None) -> Staged:
         """Captures Delta = theta - model for the next op. The model may change afterwards.
 
         Args:
@@ -141,7 +144,7 @@ class Rounds:
                 staged.trained = self.tally.trained(has_data=shared.has_data)
                 if shared.layout.replicas is not None:
                     staged.are_replicas_equal = shared.layout.replicas.begin()
-        self.schedule.merge.staged(shared, staged)
+        self.schedule.merge.on_stage(shared, staged)
         self.staged = staged
         return staged
 
@@ -154,9 +157,9 @@ class Rounds:
         staged, self.staged = self.staged or self._empty_contribution(late=True), None
         self.stood_in += staged.late
         self.launched += 1
-        work = self._beside_training.wrap(lambda: self.combine(staged))
+        work = self._exchange_stream.wrap(lambda: self.combine(staged))
         flight = Inline(work) if self._background is None else self._background.start(work)
-        self.under_way.append(Launched(staged=staged, flight=flight))
+        self.under_way.append(PendingOp(staged=staged, flight=flight))
 
     def combine(self, staged: Staged) -> Exchanged:
         """Exchanges Delta and writes the outer step's result to the spare buffer.
@@ -167,16 +170,16 @@ class Rounds:
         checked = self.guard.check(staged)
         exchanged, result = self.exchange.run(staged, checked.vote)
         exchanged.refused, exchanged.sound = checked.refused, checked.sound
-        now, then = state.now[staged.fragment], staged.spare
-        if self.outer_step.take(now, result, then):
-            state.know(staged.fragment, then, then.digests)
-            exchanged.slot = then
-            exchanged.sound &= self.guard.is_momentum_intact(staged, now)
-        self.exchange.stepped(staged, exchanged)
+        current, out = state.now[staged.fragment], staged.spare
+        if self.outer_step.take(current, result, out):
+            state.set_digests(staged.fragment, out, out.digests)
+            exchanged.slot = out
+            exchanged.sound &= self.guard.is_momentum_intact(staged, current)
+        self.exchange.after_outer_step(staged, exchanged)
         exchanged.seconds = time.monotonic() - began_s
         return exchanged
 
-    def absorb(self, *, behind: bool = False, final: bool = True) -> Exchanged:
+    def absorb(self, *, mid_step: bool = False, final: bool = True) -> Exchanged:
         """Waits for the oldest op, and applies its result to the shared state and the model.
 
         Args:
@@ -185,23 +188,23 @@ class Rounds:
                 and reset the model.
         """
         shared, began_s = self.shared, time.monotonic()
-        staged, exchanged = self._wait()
-        is_wrong, has_stepped = self.guard.judge(exchanged)
-        self.schedule.merge.arriving(shared, staged)
-        shared.advance(staged, exchanged, has_stepped=has_stepped, behind=behind)
-        shared.attached.received(staged, exchanged)
+        staged, exchanged = self._wait_for_oldest()
+        is_corrupt, has_stepped = self.guard.judge(exchanged)
+        self.schedule.merge.before_absorb(shared, staged)
+        shared.advance(staged, exchanged, has_stepped=has_stepped, mid_step=mid_step)
+        shared.attached.merge_buffers(staged, exchanged)
         settled = self.shares.settle(exchanged) if closes(staged.index, self.fragments) else None
         if settled is not None and staged.late:
-            self._enter(self.running + 1)
-        if is_wrong and not behind:
+            self._enter_round(self.running + 1)
+        if is_corrupt and not mid_step:
             self._heal(exchanged)
         elif final:
             self.exchange.publish()
-        if final and not (is_wrong or behind):
+        if final and not (is_corrupt or mid_step):
             self.schedule.merge.apply(shared, staged, exchanged)
         if not staged.late:
             self.guard.count(exchanged.refused)
-        if not behind:
+        if not mid_step:
             self.catch_up()
         if settled is not None:
             self.session.round_over(
@@ -216,20 +219,20 @@ class Rounds:
                 sync_s=time.monotonic() - began_s,
                 healed=self.guard.take_healed(),
             )
-            self.just_synced = not behind
+            self.just_synced = not mid_step
         self.exchange.prepare()
         return exchanged
 
     def begin_round(self, round_: int) -> None:
         """Starts training on this island's data share of a round."""
-        self._enter(round_)
+        self._enter_round(round_)
         self.turn += 1
         self.due = self.sync_every
         self.tally.begin_round()
         self.share, self.data_epoch = self.shares.own(round_)
-        if self.shared.following is not None:
-            self.shared.following.begin(round_, self.shares.holders(round_), trains=self.has_share)
-        self.schedule.round_began()
+        if self.shared.kept_sync is not None:
+            self.shared.kept_sync.begin(round_, self.shares.holders(round_), trains=self.has_share)
+        self.schedule.on_round_begin()
 
     def finish(self) -> None:
         """Absorbs the ops in flight. No new op starts until the island trains again."""
@@ -242,27 +245,27 @@ class Rounds:
 
     def _empty_contribution(self, *, late: bool = False) -> Staged:
         fragment = fragment_of(self.launched, self.fragments)
-        slot = self.shared.state.next(fragment)
-        delta = self.exchange.room_for_delta(fragment, slot)
-        return Staged(index=self.launched, fragment=fragment, delta=delta, slot=slot, late=late)
+        buffer = self.shared.state.next(fragment)
+        delta = self.exchange.delta_buffer(fragment, buffer)
+        return Staged(index=self.launched, fragment=fragment, delta=delta, buffer=buffer, late=late)
 
-    def _enter(self, round_: int) -> None:
-        self.tally.note_share(round_, self.shares.enter(round_))
+    def _enter_round(self, round_: int) -> None:
+        self.tally.record_share(round_, self.shares.enter(round_))
         self.running = round_
 
     # --- failures ---------------------------------------------------------------------------------
 
-    def _wait(self) -> tuple[Staged, Exchanged]:
+    def _wait_for_oldest(self) -> tuple[Staged, Exchanged]:
         oldest = self.under_way.popleft()
         if not oldest.flight.done():
             self.session.report(phase="exchanging")
         try:
             return oldest.staged, oldest.flight.result()
         except (errors.MismatchError, errors.OpAborted, errors.DeadlineExceeded):
-            self._failed(oldest.staged)
+            self._handle_failed_op(oldest.staged)
             raise
 
-    def _failed(self, staged: Staged) -> None:
+    def _handle_failed_op(self, staged: Staged) -> None:
         """Cleans up after an op that failed on all members and left the state unchanged.
 
         A blocking schedule retries the op after the next step. An overlapped one skips it; if the
@@ -270,14 +273,14 @@ class Rounds:
         """
         shared = self.shared
         shared.op_number += 1
-        shared.state.give_back(staged.fragment, staged.slot)
+        shared.state.give_back(staged.fragment, staged.buffer)
         if self.schedule.overlaps:
             shared.index += 1
             if closes(staged.index, self.fragments):
                 self.shares.give_back()
         else:
             self.launched -= 1
-            self.tally.put_back(staged.fragment)
+            self.tally.restore_weight(staged.fragment)
         shared.publish()
 
     def _heal(self, exchanged: Exchanged) -> None:
@@ -287,7 +290,7 @@ class Rounds:
         if self.under_way:
             self.shared.publish()
             self.absorb_all()
-        self.guard.fetch_if_wrong(exchanged)
+        self.guard.fetch_if_corrupt(exchanged)
         if self.staged is not None:  # its Delta was computed from the corrupt state
             self.staged.leave_out()
         self.shared.publish()
@@ -302,8 +305,8 @@ class Rounds:
 
     def reset_model(self) -> None:
         """Writes the shared parameters to the model."""
-        self.shared.into_model()
-        self.schedule.merge.forget()
+        self.shared.write_to_model()
+        self.schedule.merge.on_reset()
 
     # --- called by the session's data loaders and checkpoints -------------------------------------
 
@@ -355,11 +358,15 @@ class Rounds:
         """Ends the running round early because this island has run out of data."""
         self.schedule.run(None)
 
-    def own_numbers(self) -> dict[str, torch.Tensor]:
+    def own_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that checkpoints save and restore in place for this island alone."""
-        numbers = self.exchange.own_numbers()
+        tensors = self.exchange.own_tensors()
         if self.fragments == 1:
-            return numbers
+            return tensors
         # Each fragment has trained for some steps since its last exchange, so save the model too.
-        parameters = {name: one.data for name, one in parameters_of(self.model).items()}
-        return {**parameters, "since their exchange": self.tally.saved(self.round), **numbers}
+        parameters = {name: parameter.data for name, parameter in parameters_of(self.model).items()}
+        return {
+            **parameters,
+            "since their exchange": self.tally.checkpoint_tensor(self.round),
+            **tensors,
+        }

@@ -79,14 +79,14 @@ class Feedback:
             numel if kind in ("ef", "econtrol") else 0, device="cpu", dtype=torch.float32
         )
         self.h = torch.zeros(numel if kind in WITH_MEAN else 0, device="cpu", dtype=torch.float32)
-        self._said: tuple[Layered, Tensor, Tensor] | None = None
+        self._pending: tuple[Layered, Tensor, Tensor] | None = None
 
-    def asked(self, delta: Tensor) -> Tensor:
+    def compressor_input(self, delta: Tensor) -> Tensor:
         """Returns the compressor's input for this Delta, [numel]."""
         x = self.e * self._eta + delta if self.e.numel() else delta
         return x - self.h if self.h.numel() else x
 
-    def message(self, delta: Tensor, form: Layered, wire: Tensor | None = None) -> Tensor:
+    def message(self, delta: Tensor, encoding: Layered, wire: Tensor | None = None) -> Tensor:
         """Encodes the message for `delta` and returns its bytes.
 
         Call `delivered` once the exchange is accepted, and do not modify `delta` until then.
@@ -96,8 +96,8 @@ class Feedback:
         from atoll import _core
 
         if wire is None:
-            wire = torch.empty(form.nbytes, dtype=torch.uint8, device="cpu")
-        self._said = form, wire, delta
+            wire = torch.empty(encoding.nbytes, dtype=torch.uint8, device="cpu")
+        self._pending = encoding, wire, delta
         self._by_layer(partial(_core.encode_fed, eta=self._eta))
         return wire
 
@@ -106,20 +106,20 @@ class Feedback:
         from atoll import _core
 
         self._by_layer(_core.settle_fed)
-        self._said = None
+        self._pending = None
 
     def forget(self) -> None:
         """Resets h to 0, as all members do. The residual e is private and stays."""
         self.h.zero_()
-        self._said = None
+        self._pending = None
 
     def _by_layer(self, kernel: Callable[..., None]) -> None:
         """Runs a core kernel over each layer of the last message. It rounds like the functions
         above."""
-        assert self._said is not None  # set by `message`
-        (form, wire, delta), threads = self._said, passes.free_threads()
-        for codec, encoded, part in form.layers():
-            e, h = (one[part] if one.numel() else None for one in (self.e, self.h))
+        assert self._pending is not None  # set by `message`
+        (encoding, wire, delta), threads = self._pending, passes.free_threads()
+        for codec, encoded, part in encoding.layers():
+            e, h = (vector[part] if vector.numel() else None for vector in (self.e, self.h))
             kernel(codec, delta[part], e, h, part.stop - part.start, wire[encoded], threads=threads)
 
 
@@ -135,7 +135,7 @@ class Residual:
 
         self.e = torch.zeros(numel, device=device or "cpu", dtype=torch.float32)
         self._codec = codec
-        self._left = torch.empty_like(self.e)
+        self._next_e = torch.empty_like(self.e)
 
     def fed(
         self, delta: torch.Tensor, weight: float, *, out: torch.Tensor | None = None
@@ -149,9 +149,9 @@ class Residual:
 
         if out is None:
             out = torch.empty_like(delta)
-        passes.feed_back(delta, self.e, out, self._left, codec=self._codec, weight=weight)
+        passes.feed_back(delta, self.e, out, self._next_e, codec=self._codec, weight=weight)
         return out
 
     def delivered(self) -> None:
         """Adopts the new residual after the exchange has committed."""
-        self.e, self._left = self._left, self.e
+        self.e, self._next_e = self._next_e, self.e

@@ -7,16 +7,14 @@ thread that runs the exchange.
 from __future__ import annotations
 
 import math
-import queue
-import threading
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from atoll.methods.shares import LedgerShares, Shares
-from atoll.methods.vectors.passes import Taken
+from atoll.methods.vectors.passes import DeltaInfo
 from atoll.state.parity import NO_VOTE, Vote
 
 if TYPE_CHECKING:
@@ -24,11 +22,12 @@ if TYPE_CHECKING:
 
     from atoll import _core
     from atoll.membership.messages import PeerId
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.exchange_thread import Flight
+    from atoll.methods.outer_state import StateBuffer
     from atoll.methods.shared import SharedOuter
 
-_LATE = 1 << 31
-_MOST = _LATE - 1
+_LATE_BIT = 1 << 31
+_MAX_TRAINED = _LATE_BIT - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,12 +46,12 @@ class OpMetadata:
 
     def packed(self) -> int:
         """Returns the 64 bits. `trained` saturates at 2^31 - 1."""
-        return self.vote << 32 | (_LATE if self.late else 0) | min(self.trained, _MOST)
+        return self.vote << 32 | (_LATE_BIT if self.late else 0) | min(self.trained, _MAX_TRAINED)
 
     @staticmethod
     def unpacked(bits: int) -> OpMetadata:
         """The inverse of `packed`."""
-        return OpMetadata(vote=bits >> 32, trained=bits & _MOST, late=bool(bits & _LATE))
+        return OpMetadata(vote=bits >> 32, trained=bits & _MAX_TRAINED, late=bool(bits & _LATE_BIT))
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -63,14 +62,14 @@ class Staged:
     fragment: int
     delta: torch.Tensor
     """fp32, [numel]. It may be read once `ready` has returned."""
-    ready: Callable[[], Taken] = Taken
+    ready: Callable[[], DeltaInfo] = DeltaInfo
     weight: float = 0.0
     trained: int = 0
     late: bool = False
-    anchor: Slot | None = None
+    anchor: StateBuffer | None = None
     """The state that Delta was computed from. `lease` keeps it unchanged."""
     lease: object = None
-    slot: Slot | None = None
+    buffer: StateBuffer | None = None
     are_replicas_equal: Callable[[], bool] = lambda: True
     """Returns whether the island's replicas had equal parameters. All its processes must call
     it."""
@@ -79,10 +78,10 @@ class Staged:
     loss: torch.Tensor | float = math.nan
 
     @property
-    def spare(self) -> Slot:
+    def spare(self) -> StateBuffer:
         """The buffer that the outer step fills. Until then it may hold Delta and the result."""
-        assert self.slot is not None  # the engine always provides one
-        return self.slot
+        assert self.buffer is not None  # the engine always provides one
+        return self.buffer
 
     def note(self, vote: Vote) -> int:
         """Returns the op's packed `OpMetadata`."""
@@ -109,7 +108,7 @@ class Exchanged:
     notes: list[OpMetadata]
     weights: Sequence[float]
     memos: Sequence[bytes] = ()
-    slot: Slot | None = None
+    slot: StateBuffer | None = None
     refused: str = ""
     sound: bool = True
     seconds: float = 0.0
@@ -122,7 +121,7 @@ class Exchanged:
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
-class Launched:
+class PendingOp:
     """An op that has been launched but not yet absorbed."""
 
     staged: Staged
@@ -188,7 +187,7 @@ class Exchange(ABC, Generic[Result]):
     def bytes_per_round(self, members: int) -> float:
         """Returns the payload bytes that this island sends per round, given `members` islands."""
 
-    def committed(
+    def describe(
         self, outcome: _core.Outcome, weights: Sequence[float], result: torch.Tensor | None = None
     ) -> Exchanged:
         """Converts a committed op's outcome to an `Exchanged`. Pass the mean as `result` if absent
@@ -209,25 +208,25 @@ class Exchange(ABC, Generic[Result]):
 
     # --- Delta's memory ---------------------------------------------------------------------------
 
-    def room_for_delta(self, fragment: int, spare: Slot) -> torch.Tensor:
+    def delta_buffer(self, fragment: int, spare: StateBuffer) -> torch.Tensor:
         """Returns fp32 [numel] to hold Delta. It reuses the spare momentum if there is one."""
         if "momentum" in spare.tensors:
             return spare.momentum
         free = self._free[fragment]
         return free.pop() if free else self.shared.empty(spare.theta.numel())
 
-    def take_delta(self, staged: Staged, theta: torch.Tensor) -> Callable[[], Taken]:
+    def take_delta(self, staged: Staged, theta: torch.Tensor) -> Callable[[], DeltaInfo]:
         """Starts computing `staged.delta` = theta - model. Returns a function that waits for it."""
         return self.shared.layout.fragments[staged.fragment].subtract_from(theta, staged.delta)
 
-    def stepped(self, staged: Staged, exchanged: Exchanged) -> None:
+    def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
         """Releases Delta and the result, which the outer step no longer needs."""
         if "momentum" not in staged.spare.tensors:
             self._free[staged.fragment].append(staged.delta)
 
     # --- for exchanges with state -----------------------------------------------------------------
 
-    def own_numbers(self) -> dict[str, torch.Tensor]:
+    def own_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that checkpoints save and restore in place for this island alone."""
         return {}
 
@@ -238,7 +237,7 @@ class Exchange(ABC, Generic[Result]):
     def take_values(self, values: Mapping[str, Any]) -> None:
         """Loads `values` from another island or a checkpoint. Raises MismatchError."""
 
-    def repeated(self, result: torch.Tensor, then: Slot) -> None:
+    def replay_into(self, result: torch.Tensor, out: StateBuffer) -> None:
         """Fills the `kinds` vectors of `out` from the result of an op that this island missed."""
 
     # --- for exchanges without a collective -------------------------------------------------------
@@ -247,7 +246,7 @@ class Exchange(ABC, Generic[Result]):
         """Returns the policy that assigns data shares."""
         return LedgerShares(self.shared)
 
-    def joined(self) -> None:
+    def on_joined(self) -> None:
         """Called once this process holds the job's state."""
 
     def prepare(self) -> None:
@@ -263,88 +262,3 @@ class Exchange(ABC, Generic[Result]):
 
     def finish(self) -> None:
         """Cancels any work that `prepare` started."""
-
-
-# --- the exchange thread --------------------------------------------------------------------------
-
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
-_LOOK_S = 0.5
-"""A waiting thread returns to the interpreter this often, so that Ctrl-C is noticed."""
-
-
-class Flight(Protocol[T_co]):
-    """A minimal future: a computation that may not have finished yet."""
-
-    def done(self) -> bool:
-        """Returns whether `result` would return without blocking."""
-
-    def result(self) -> T_co:
-        """Waits for the computation, and returns its value or raises its exception."""
-
-
-class Inline(Generic[T]):
-    """Runs the work in the thread that asks for its result."""
-
-    def __init__(self, work: Callable[[], T]) -> None:
-        self._work = work
-
-    def done(self) -> bool:
-        return False
-
-    def result(self) -> T:
-        return self._work()
-
-
-class _Task(Generic[T]):
-    def __init__(self, work: Callable[[], T]) -> None:
-        self._work = work
-        self._over = threading.Event()
-        self._value: T | None = None
-        self._error: BaseException | None = None
-
-    def run(self) -> None:
-        try:
-            self._value = self._work()
-        except BaseException as error:  # noqa: BLE001 - the thread's top: raised where it is awaited
-            self._error = error
-        self._over.set()
-
-    def done(self) -> bool:
-        return self._over.is_set()
-
-    def result(self) -> T:
-        while not self._over.wait(_LOOK_S):
-            pass
-        if self._error is not None:
-            raise self._error
-        return self._value  # type: ignore[return-value]
-
-
-class Background:
-    """Owns the thread `atoll-exchange`, which runs from the first task until this is collected."""
-
-    def __init__(self) -> None:
-        self._tasks: queue.SimpleQueue[_Task[object] | None] = queue.SimpleQueue()
-        self._thread: threading.Thread | None = None
-
-    def start(self, work: Callable[[], T]) -> Flight[T]:
-        """Queues `work` behind all earlier tasks."""
-        if self._thread is None:
-            self._thread = threading.Thread(
-                target=_run, args=(self._tasks,), name="atoll-exchange", daemon=True
-            )
-            self._thread.start()
-        task = _Task(work)
-        self._tasks.put(task)  # type: ignore[arg-type]
-        return task
-
-    def __del__(self) -> None:
-        self._tasks.put(None)
-
-
-def _run(tasks: queue.SimpleQueue[_Task[object] | None]) -> None:
-    while (task := tasks.get()) is not None:
-        task.run()
-        del task  # frees its buffers while the thread is idle

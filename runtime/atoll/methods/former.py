@@ -21,7 +21,7 @@ from atoll.methods.sparse_loco import SparseLoCo
 from atoll.methods.streaming import StreamingDiLoCo
 from atoll.methods.timing.merge import Merge
 from atoll.methods.timing.scheduling import Blocking, Overlapped, Schedule
-from atoll.methods.vectors.passes import Taken
+from atoll.methods.vectors.passes import DeltaInfo
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from atoll.methods.batch_size import AdaptiveBatchSize
     from atoll.methods.exchange import Exchanged, Staged
     from atoll.methods.layout import Split
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.outer_state import StateBuffer
     from atoll.methods.schedule import Event
     from atoll.methods.shared import SharedOuter
     from atoll.session.host import MethodHost
@@ -81,10 +81,10 @@ class OuterMethod(Method, ABC):
             DeprecationWarning,
             stacklevel=2,
         )
-        schedule: Schedule = _Events(self, sync_every, every)
+        schedule: Schedule = _HookedSchedule(self, sync_every, every)
         if straggler_s is not None:
             schedule = Blocking(sync_every, every=every, straggler_s=straggler_s)
-        schedule.merge, schedule.split = _IntoModel(self), split
+        schedule.merge, schedule.split = _HookedMerge(self), split
         schedule.overlaps = background or lead
         step = Nesterov(1.0 if outer_lr is None else outer_lr, outer_momentum)
         step.kinds = tuple(kinds)
@@ -95,7 +95,9 @@ class OuterMethod(Method, ABC):
         )
         self.codec, self.plan = codec, exchange.plan
         options |= {"schedule": schedule, "exchange": exchange, "step": step}
-        self.rounds = rounds = _Hooked(session, model, inner, name=type(self).__name__, **options)
+        self.rounds = rounds = _HookedRounds(
+            session, model, inner, name=type(self).__name__, **options
+        )
         rounds.method = self
 
     def _attach(self, earlier: Mapping[str, Any] | None = None) -> None:
@@ -121,30 +123,30 @@ for _released in (DiLoCo, StreamingDiLoCo, SparseLoCo, NoLoCo, LocalSGD):
     OuterMethod.register(_released)
 
 
-class _Hooked(Rounds):
+class _HookedRounds(Rounds):
     """An engine that calls the method's `_stage` and `_exchange` hooks."""
 
     method: OuterMethod
 
-    def stage(self, anchor: Slot | None = None) -> Staged:
+    def stage(self, anchor: StateBuffer | None = None) -> Staged:
         ours = super().stage(anchor)
         staged = self.method._stage(ours.index, ours.fragment, ours.weight, ours.trained)
         if staged is not ours:
             ours.ready()
             ready = staged.ready  # a hook's `ready` may return None
-            staged.ready = lambda: ready() or Taken()
-            staged.slot, staged.memo, staged.loss = ours.slot, ours.memo, ours.loss
+            staged.ready = lambda: ready() or DeltaInfo()
+            staged.buffer, staged.memo, staged.loss = ours.buffer, ours.memo, ours.loss
         self.staged = staged
         return staged
 
     def combine(self, staged: Staged) -> Exchanged:
         exchanged = self.method._exchange(staged)
-        if exchanged.slot not in (None, staged.slot):
-            self.shared.state.give_back(staged.fragment, staged.slot)
+        if exchanged.slot not in (None, staged.buffer):
+            self.shared.state.give_back(staged.fragment, staged.buffer)
         return exchanged
 
 
-class _Events(Overlapped):
+class _HookedSchedule(Overlapped):
     """A schedule that calls the method's `_events_of` hook."""
 
     def __init__(self, method: OuterMethod, period: int, every: str | None) -> None:
@@ -160,7 +162,7 @@ class _Events(Overlapped):
         super().run(steps)
 
 
-class _IntoModel(Merge):
+class _HookedMerge(Merge):
     """A merge rule that calls the method's `_into_model` hook."""
 
     def __init__(self, method: OuterMethod) -> None:

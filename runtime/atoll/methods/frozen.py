@@ -23,7 +23,7 @@ _CHUNK_BYTES = 64 << 20
 
 
 def digests_of(
-    model: torch.nn.Module, rows_of: RowsOf = lambda name, one: local_of(one)
+    model: torch.nn.Module, rows_of: RowsOf = lambda name, tensor: local_of(tensor)
 ) -> dict[str, str]:
     """Hashes dtype, shape and bits of each frozen parameter (xxh3, 64 bits, hex), by name.
 
@@ -36,12 +36,12 @@ def digests_of(
     }
 
 
-def check(mine: Mapping[str, str], jobs: object) -> None:
+def check(mine: Mapping[str, str], theirs: object) -> None:
     """Raises MismatchError that names a parameter whose digest differs from the job's. Parameters
     without a digest in the job are not compared."""
-    if not isinstance(jobs, Mapping):
+    if not isinstance(theirs, Mapping):
         return
-    wrong = [name for name, digest in mine.items() if jobs.get(name, digest) != digest]
+    wrong = [name for name, digest in mine.items() if theirs.get(name, digest) != digest]
     if wrong:
         more = f" (and {len(wrong) - 1} more)" if len(wrong) > 1 else ""
         raise MismatchError(
@@ -54,13 +54,13 @@ def _digest(tensor: torch.Tensor) -> str:
     import torch
     import xxhash
 
-    found = xxhash.xxh3_64(f"{tensor.dtype} {list(tensor.shape)}".encode())
+    hasher = xxhash.xxh3_64(f"{tensor.dtype} {list(tensor.shape)}".encode())
     flatten = getattr(tensor, "__tensor_flatten__", None)
     if flatten is not None:  # a subclass that wraps several tensors, as quantized weights do
         for name in flatten()[0]:
-            found.update(_digest(getattr(tensor, name)).encode())
-        return found.hexdigest()
+            hasher.update(_digest(getattr(tensor, name)).encode())
+        return hasher.hexdigest()
     flat = tensor.contiguous().reshape(-1).view(torch.uint8)
     for begin in range(0, len(flat), _CHUNK_BYTES):
-        found.update(bytes_of(flat[begin : begin + _CHUNK_BYTES].cpu()))
-    return found.hexdigest()
+        hasher.update(bytes_of(flat[begin : begin + _CHUNK_BYTES].cpu()))
+    return hasher.hexdigest()

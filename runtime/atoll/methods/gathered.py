@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from atoll.membership.messages import PeerId
     from atoll.methods.batch_size import AdaptiveBatchSize
     from atoll.methods.error_feedback import Kind
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.outer_state import StateBuffer
     from atoll.methods.shared import SharedOuter
 
-Brought = tuple[tuple[str, float], ...]
+Contributors = tuple[tuple[str, float], ...]
 """The peer id (hex) and weight of each contributor, in rank order."""
 
 _HEADER = struct.Struct("<dd")
@@ -78,7 +78,7 @@ class Gather(Exchange[Mean]):
         self._allocation, self._adaptive = allocation, adaptive_batch
         self._shares_mean = feedback in WITH_MEAN
         self.kinds = ("mean",) if self._shares_mean else ()
-        self._known: Brought | None = None  # the members whose h is in H
+        self._contributors: Contributors | None = None  # the members whose h is in H
 
     def open(self, shared: SharedOuter) -> None:
         import torch
@@ -87,7 +87,7 @@ class Gather(Exchange[Mean]):
         shared.keep_past_steps(None)
         (part,) = shared.layout.fragments
         sizes = [math.prod(shape) for shape in part.shapes]
-        self.form = Layered(sizes, [str(self.codec)] * len(sizes))
+        self.encoding = Layered(sizes, [str(self.codec)] * len(sizes))
         self.feedback = Feedback(self._kind, part.numel, eta=self._eta)
         # These are reused, because allocating them every round would cost more than the encoding.
         self._sent = torch.empty(0, dtype=torch.uint8, device="cpu")
@@ -109,27 +109,27 @@ class Gather(Exchange[Mean]):
             with contextlib.suppress(errors.ViewChanged):
                 outcome = handle.wait()
                 weights = [_weight(row) for row in handle.target]
-                brought = _brought(shared.session.members_of(outcome.epoch), weights)
-                if self._known in (None, brought):
+                contributors = _contributors_of(shared.session.members_of(outcome.epoch), weights)
+                if self._contributors in (None, contributors):
                     break
-            vote = self._begin_again(vote)
+            vote = self._reset_feedback(vote)
         if staged.weight > 0:
             self.feedback.delivered()
-        if self._shares_mean and brought:
-            self._known = brought
+        if self._shares_mean and contributors:
+            self._contributors = contributors
         mean = self._mean(handle.target, weights, staged.spare)
-        if self._is_due(staged.index):
-            self._choose(handle.target, weights)
-        exchanged = self.committed(outcome, weights, result=mean)
+        if self._is_allocation_due(staged.index):
+            self._choose_codecs(handle.target, weights)
+        exchanged = self.describe(outcome, weights, result=mean)
         if self._adaptive is not None:
             square = _mean_square(handle.target, weights)
             exchanged.batch_size = self._adaptive.decide(shared, exchanged, mean, square)
         return exchanged, Mean(total=mean, weight=math.fsum(weights))
 
-    def stepped(self, staged: Staged, exchanged: Exchanged) -> None:
-        super().stepped(staged, exchanged)
-        if exchanged.slot is None and self._known is not None:
-            self._known = ()  # h was updated but H was not, so force a reset
+    def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
+        super().after_outer_step(staged, exchanged)
+        if exchanged.slot is None and self._contributors is not None:
+            self._contributors = ()  # h was updated but H was not, so force a reset
 
     def _payload(self, staged: Staged) -> torch.Tensor:
         """Builds the uint8 payload, which has the same size on all members.
@@ -139,53 +139,65 @@ class Gather(Exchange[Mean]):
         """
         import torch
 
-        form, feedback = self.form, self.feedback
-        rows = len(form.sizes) * len(CANDIDATES) * 8 if self._is_due(staged.index) else 0
-        payload = self._sent.resize_(_HEADER.size + form.nbytes + rows)
+        encoding, feedback = self.encoding, self.feedback
+        rows = (
+            len(encoding.sizes) * len(CANDIDATES) * 8
+            if self._is_allocation_due(staged.index)
+            else 0
+        )
+        payload = self._sent.resize_(_HEADER.size + encoding.nbytes + rows)
         if staged.weight <= 0:
             return payload.zero_()
-        feedback.message(staged.delta, form, payload[_HEADER.size : _HEADER.size + form.nbytes])
+        feedback.message(
+            staged.delta, encoding, payload[_HEADER.size : _HEADER.size + encoding.nbytes]
+        )
         if rows:
-            asked = feedback.asked(staged.delta)
-            payload[_HEADER.size + form.nbytes :] = form.errors(asked).flatten().view(torch.uint8)
+            compressor_input = feedback.compressor_input(staged.delta)
+            payload[_HEADER.size + encoding.nbytes :] = (
+                encoding.errors(compressor_input).flatten().view(torch.uint8)
+            )
         square = squared_norm(staged.delta) if self._adaptive is not None else 0.0
         header = bytearray(_HEADER.pack(staged.weight, square))
         payload[: _HEADER.size] = torch.frombuffer(header, dtype=torch.uint8)
         return payload
 
-    def _mean(self, gathered: torch.Tensor, weights: Sequence[float], then: Slot) -> torch.Tensor:
+    def _mean(
+        self, gathered: torch.Tensor, weights: Sequence[float], spare: StateBuffer
+    ) -> torch.Tensor:
         """Returns sum(weight * decoded) / sum(weight), added to H if there is one."""
-        encoded = gathered[:, _HEADER.size : _HEADER.size + self.form.nbytes]
+        encoded = gathered[:, _HEADER.size : _HEADER.size + self.encoding.nbytes]
         wires = [(row, weight) for row, weight in zip(encoded, weights, strict=True) if weight > 0]
-        out = then.tensors.get("mean", then.theta)
+        out = spare.tensors.get("mean", spare.theta)
         if wires:
-            self.form.decode_mean(wires, out, before=self.shared.state.now[0].tensors.get("mean"))
+            self.encoding.decode_mean(
+                wires, out, before=self.shared.state.now[0].tensors.get("mean")
+            )
         return out
 
-    def _begin_again(self, vote: Vote) -> Vote:
+    def _reset_feedback(self, vote: Vote) -> Vote:
         """Resets h and H. Returns the vote on the new state, if there was one on the old."""
         state = self.shared.state
-        self._known = None
+        self._contributors = None
         self.feedback.forget()
         if self._shares_mean:
-            now, then = state.now[0], state.next(0)
-            for kind, tensor in then.tensors.items():
-                tensor.zero_() if kind == "mean" else tensor.copy_(now.tensors[kind])
-            state.advance(0, then)
+            current, spare = state.now[0], state.next(0)
+            for kind, tensor in spare.tensors.items():
+                tensor.zero_() if kind == "mean" else tensor.copy_(current.tensors[kind])
+            state.advance(0, spare)
         self.shared.repeat_op()
         return NO_VOTE if vote == NO_VOTE else Parity(1).examine(state, 0, 0) or NO_VOTE
 
-    def _is_due(self, index: int) -> bool:
+    def _is_allocation_due(self, index: int) -> bool:
         return self._allocation is not None and index % self._allocation == 0
 
-    def _choose(self, gathered: torch.Tensor, weights: Sequence[float]) -> None:
+    def _choose_codecs(self, gathered: torch.Tensor, weights: Sequence[float]) -> None:
         """Chooses the layers' codecs for the next exchanges.
 
         All members add the reported errors in rank order, so they make the same choice.
         """
         import torch
 
-        sizes, begin = self.form.sizes, _HEADER.size + self.form.nbytes
+        sizes, begin = self.encoding.sizes, _HEADER.size + self.encoding.nbytes
         total = torch.zeros(len(sizes), len(CANDIDATES), dtype=torch.float64, device="cpu")
         for row, weight in zip(gathered, weights, strict=True):
             if weight > 0:
@@ -200,36 +212,38 @@ class Gather(Exchange[Mean]):
             total_error=budget([row[uniform] for row in losses]),
             reference=[uniform] * len(sizes),
         )
-        self.form = Layered(sizes, [CANDIDATES[index] for index in choice])
+        self.encoding = Layered(sizes, [CANDIDATES[index] for index in choice])
 
-    def own_numbers(self) -> dict[str, torch.Tensor]:
+    def own_tensors(self) -> dict[str, torch.Tensor]:
         # h is not saved: it is valid only for the current members, and a restart changes them.
         return {"residual": self.feedback.e}
 
     def values(self) -> dict[str, Any]:
-        known = None if self._known is None else [list(pair) for pair in self._known]
-        return {"known": known, "layer_codecs": list(self.form.codecs)}
+        known = None if self._contributors is None else [list(pair) for pair in self._contributors]
+        return {"known": known, "layer_codecs": list(self.encoding.codecs)}
 
     def take_values(self, values: Mapping[str, Any]) -> None:
         try:
             known = values["known"]
-            self._known = None if known is None else tuple((str(p), float(w)) for p, w in known)
+            self._contributors = (
+                None if known is None else tuple((str(p), float(w)) for p, w in known)
+            )
             codecs = [str(codec) for codec in values["layer_codecs"]]
             if not set(codecs) <= {*CANDIDATES, str(self.codec)}:
                 raise ValueError(f"codecs {codecs}")
-            self.form = Layered(self.form.sizes, codecs)
+            self.encoding = Layered(self.encoding.sizes, codecs)
         except (KeyError, TypeError, ValueError) as error:
             raise errors.MismatchError(
                 f"the job's shared state is not that of a gathered exchange: {error!r}"
             ) from None
 
-    def repeated(self, result: torch.Tensor, then: Slot) -> None:
+    def replay_into(self, result: torch.Tensor, out: StateBuffer) -> None:
         if self._shares_mean:
-            then.tensors["mean"].copy_(result)
+            out.tensors["mean"].copy_(result)
 
     def bytes_per_round(self, members: int) -> float:
-        stats = 8 * len(CANDIDATES) * len(self.form.sizes) / (self._allocation or math.inf)
-        own = _HEADER.size + self.form.nbytes
+        stats = 8 * len(CANDIDATES) * len(self.encoding.sizes) / (self._allocation or math.inf)
+        own = _HEADER.size + self.encoding.nbytes
         return traffic.all_gather_bytes(own, members) + (members - 1) * stats
 
 
@@ -258,6 +272,6 @@ def _weight(row: torch.Tensor) -> float:
     return float(weight) if math.isfinite(weight) and weight > 0 else 0.0
 
 
-def _brought(members: Sequence[PeerId], weights: Sequence[float]) -> Brought:
+def _contributors_of(members: Sequence[PeerId], weights: Sequence[float]) -> Contributors:
     pairs = zip(members, weights, strict=True)
     return tuple((peer.hex(), weight) for peer, weight in pairs if weight > 0)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from atoll.checkpoint.pieces import pieces_of, rows_of
 from atoll.methods.island.sliced_vector import SlicedFragment
-from atoll.methods.vectors.fragment import Fragment, Held
+from atoll.methods.vectors.fragment import Fragment, FragmentEntry
 from atoll.model.tensors import local_of, trained_of
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from atoll.methods.island.division import Division, HeldAlike
+    from atoll.methods.island.division import Division, Replication
     from atoll.methods.island.resharding import ReshardedModel
     from atoll.methods.island.sliced_vector import Named
     from atoll.session.siblings import Sibling
@@ -58,27 +58,31 @@ class Layout:
         self.sliced: tuple[SlicedFragment, ...] = ()
         """The fragments, if the processes of the island divide them; otherwise empty."""
         self.names_undivided = self.names
-        held = None if division is None else division.of(trained, self.pieces)
-        self.replicas = None if held is None else held.replicas
-        everybody = () if held is None else max(held.holders.values(), key=len)
-        is_alike = held is not None and set(held.holders.values()) == {everybody}
-        self.alike = everybody if is_alike else ()
+        replication = None if division is None else division.find_replicas(trained, self.pieces)
+        self.replicas = None if replication is None else replication.replicas
+        widest = () if replication is None else max(replication.holders.values(), key=len)
+        is_fully_replicated = replication is not None and set(replication.holders.values()) == {
+            widest
+        }
+        self.replica_shards = widest if is_fully_replicated else ()
         """The shard indices that replicate all of this process's parameters, if any do."""
-        if division is None or held is None:
+        if division is None or replication is None:
             self.fragments = tuple(
-                Fragment([Held(name=name, parameter=trained[name]) for name in names])
+                Fragment([FragmentEntry(name=name, parameter=trained[name]) for name in names])
                 for names in groups
             )
         else:
             named = [[(name, trained[name]) for name in names] for names in groups]
-            self._divide(named, held, division.sibling)
+            self._divide(named, replication, division.sibling)
         if division is not None and self.resharded is not None:
             self.fragments = self.resharded.wrap(self.fragments, groups, division.sibling)
 
-    def _divide(self, groups: Sequence[Sequence[Named]], held: HeldAlike, sibling: Sibling) -> None:
-        memory = held.memory
+    def _divide(
+        self, groups: Sequence[Sequence[Named]], replication: Replication, sibling: Sibling
+    ) -> None:
+        memory = replication.memory
         self.fragments = self.sliced = tuple(
-            SlicedFragment(group, held.holders, memory, number, sibling)
+            SlicedFragment(group, replication.holders, memory, number, sibling)
             for number, group in enumerate(groups)
         )
         memory.lay_out([part.shared for part in self.sliced], [part.table for part in self.sliced])
@@ -92,7 +96,7 @@ class Layout:
 
     def undivided(self) -> dict[str, torch.Tensor]:
         """Allocates a host tensor for each local parameter at its undivided size, by name."""
-        return {name: room for part in self.sliced for name, room in part.empty().items()}
+        return {name: tensor for part in self.sliced for name, tensor in part.empty().items()}
 
     def divide(
         self, undivided: Mapping[str, torch.Tensor], targets: Mapping[str, torch.Tensor]

@@ -124,8 +124,8 @@ class Method:
     def named_outer_parameters(self) -> dict[str, torch.Tensor]:
         """Returns the shared parameters by name, on the host. Do not write to them."""
         named: dict[str, torch.Tensor] = {}
-        for fragment, slot in self.rounds.shared.by_fragment():
-            named |= fragment.whole(slot.theta.cpu())
+        for fragment, state in self.rounds.shared.by_fragment():
+            named |= fragment.whole(state.theta.cpu())
         return self.rounds.shared.attached.as_wrapped(named)
 
     @contextlib.contextmanager
@@ -136,8 +136,8 @@ class Method:
         of an island may use it without the others.
         """
         with contextlib.ExitStack() as stack:
-            for fragment, slot in self.rounds.shared.by_fragment():
-                stack.callback(fragment.show(slot.theta))
+            for fragment, state in self.rounds.shared.by_fragment():
+                stack.callback(fragment.show(state.theta))
             stack.enter_context(self.rounds.shared.attached.buffers.shown())
             yield
 

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.methods import gossip
 from atoll.methods.engine import Rounds
-from atoll.methods.gossip import Group, Pairs
 from atoll.methods.method import Method, forwarded
 from atoll.methods.outer import OuterStep
+from atoll.methods.pairs import GroupData, Pairs
 from atoll.methods.timing.choose_schedule import choose_schedule
 from atoll.methods.vectors import passes
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.outer_state import StateBuffer
     from atoll.session.host import MethodHost
 
 
@@ -103,7 +103,7 @@ class NoLoCo(Method):
         super().__init__(rounds, keep=keep, resume_from=resume_from, earlier=earlier)
 
 
-class Pull(OuterStep[Group]):
+class Pull(OuterStep[GroupData]):
     """Takes `gossip.noloco_step`. The state holds phi as "theta" and delta as "momentum"."""
 
     kinds = ("theta", "momentum")
@@ -114,14 +114,14 @@ class Pull(OuterStep[Group]):
         self.alpha, self.beta, self.gamma = alpha, beta, gamma
         self.identity = {"alpha": alpha, "beta": beta, "gamma": gamma}
 
-    def take(self, now: Slot, result: Group, then: Slot) -> bool:
-        then.digests = passes.take_pull_step(
-            now.theta,
-            now.momentum,
+    def take(self, current: StateBuffer, result: GroupData, out: StateBuffer) -> bool:
+        out.digests = passes.take_pull_step(
+            current.theta,
+            current.momentum,
             result.deltas,
             result.phis,
-            then.theta,
-            then.momentum,
+            out.theta,
+            out.momentum,
             alpha=self.alpha,
             beta=self.beta,
             gamma=self.gamma,

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from atoll.methods.exchange import Staged
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.outer_state import StateBuffer
     from atoll.methods.shared import SharedOuter
 
 logger = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ class OuterStep(ABC, Generic[Result]):
     """Whether equal results give equal states on all members."""
 
     @abstractmethod
-    def take(self, now: Slot, result: Result, then: Slot) -> bool:
+    def take(self, current: StateBuffer, result: Result, out: StateBuffer) -> bool:
         """Takes one outer step. It may run in the exchange thread.
 
         Args:
@@ -92,23 +92,23 @@ class Nesterov(OuterStep[Mean]):
             self.kinds = ("theta", "momentum")
             self.identity = {"outer_lr": lr, "outer_momentum": momentum}
 
-    def take(self, now: Slot, result: Mean, then: Slot) -> bool:
+    def take(self, current: StateBuffer, result: Mean, out: StateBuffer) -> bool:
         if result.weight <= 0:
             return False
-        done = passes.take_outer_step(
-            now.theta,
-            now.tensors.get("momentum"),
+        info = passes.take_outer_step(
+            current.theta,
+            current.tensors.get("momentum"),
             result.total,
-            then.theta,
-            then.tensors.get("momentum"),
+            out.theta,
+            out.tensors.get("momentum"),
             eta=self.lr,
             mu=self.momentum,
             inverse_weight=result.scale,
         )
-        if not done.finite:
+        if not info.finite:
             logger.error("the mean of all members is not finite; no outer step is taken")
-        then.digests, then.momentum_before = done.digests, done.momentum
-        return done.finite
+        out.digests, out.momentum_before = info.digests, info.momentum
+        return info.finite
 
 
 # --- outer gradients that arrive a round late (arXiv 2502.12996) ----------------------------------
@@ -175,15 +175,15 @@ class Eager(OuterStep[Mean]):
             self._first = staged, staged.delta.clone()
             return
         if self._mean is not None:
-            now, then = shared.state.now[0], shared.state.next(0)
-            early = self._note_early(then, staged.weight, staged.delta)
-            along = eager_update(self._mean, early, now.tensors["early"], share=1.0)
-            if self._step.take(now, Mean(total=along), then):
-                shared.state.advance(0, then)
-            shared.state.give_back(0, then)
+            current, out = shared.state.now[0], shared.state.next(0)
+            early = self._store_early(out, staged.weight, staged.delta)
+            gradient = eager_update(self._mean, early, current.tensors["early"], share=1.0)
+            if self._step.take(current, Mean(total=gradient), out):
+                shared.state.advance(0, out)
+            shared.state.give_back(0, out)
         shared.publish()
 
-    def take(self, now: Slot, result: Mean, then: Slot) -> bool:
+    def take(self, current: StateBuffer, result: Mean, out: StateBuffer) -> bool:
         self._total_weight = result.weight
         self._mean = result.total.clone() if is_finite(result.total) else None
         if self._mean is None:
@@ -191,14 +191,14 @@ class Eager(OuterStep[Mean]):
         if self._first is None:
             return False
         (staged, delta), self._first = self._first, None
-        self._note_early(then, staged.weight, delta)
-        return self._step.take(now, result, then)
+        self._store_early(out, staged.weight, delta)
+        return self._step.take(current, result, out)
 
-    def _note_early(self, slot: Slot, weight: float, delta: Tensor) -> Tensor:
+    def _store_early(self, state: StateBuffer, weight: float, delta: Tensor) -> Tensor:
         """Stores and returns share * Delta_m, where share is relative to the last mean's weight."""
         import torch
 
-        early = slot.tensors["early"]
+        early = state.tensors["early"]
         if weight > 0:
             torch.mul(delta, weight / max(self._total_weight, weight), out=early)
         return early if weight > 0 and is_finite(early) else early.zero_()

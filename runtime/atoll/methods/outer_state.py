@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
-class Slot:
+class StateBuffer:
     """Reusable memory that holds one version of one fragment's state.
 
     Attributes:
@@ -60,8 +60,8 @@ class Slot:
 
     def published(self, kind: str) -> Digests:
         """Returns the digests under which a vector was published, or () if it was not."""
-        found = zip(self.tensors, self.entries, strict=False)
-        return next((entry.digests for each, entry in found if each == kind), ())
+        pairs = zip(self.tensors, self.entries, strict=False)
+        return next((entry.digests for name, entry in pairs if name == kind), ())
 
     @property
     def theta(self) -> torch.Tensor:
@@ -74,12 +74,12 @@ class Slot:
         return self.tensors["momentum"]
 
 
-_MOMENT_S = 0.05
-_LOOK_S = 0.001
-_PATIENCE_S = 30.0
+_RELEASE_WAIT_S = 0.05
+_POLL_INTERVAL_S = 0.001
+_OUT_OF_MEMORY_WAIT_S = 30.0
 
 
-def _nobody() -> None:
+def _no_publisher() -> None:
     """Behaves like a dead weak reference until a state is published."""
 
 
@@ -95,7 +95,7 @@ class OuterState:
         *,
         pinned: bool = False,
         held: Path | None = None,
-        apart: torch.device | None = None,
+        device: torch.device | None = None,
     ) -> None:
         """Allocates a zeroed state.
 
@@ -110,92 +110,94 @@ class OuterState:
                 do not outlive the process.
         """
         self._numels, self._kinds = tuple(numels), tuple(kinds)
-        self._pinned, self._apart = pinned, apart
+        self._pinned, self._device = pinned, device
         self._on_demand = OnDemand()
         self._arrival: Arrival | None = None
         self._identity = {**identity, "parameters": _digest_of(names)}
         # Reentrant, because a lease's finalizer can run while this thread holds the lock.
         self._lock = threading.RLock()
-        self._returned_one = threading.Condition(self._lock)
-        self._free: list[list[Slot]] = [[] for _ in self._numels]
+        self._released = threading.Condition(self._lock)
+        self._free: list[list[StateBuffer]] = [[] for _ in self._numels]
         # A weak reference, because the publisher refers to this object through its leases.
-        self._publisher: Callable[[], Publisher | None] = _nobody
-        self._made = [0] * len(self._numels)
+        self._publisher: Callable[[], Publisher | None] = _no_publisher
+        self._allocated = [0] * len(self._numels)
         self._leases: dict[int, int] = {}
         sizes = [4 * len(self._kinds) * numel for numel in self._numels]
-        of = [self._identity, self._kinds]
-        self._memory = None if apart is not None else open_held(held, of, sizes, pinned=pinned)
-        self._left: list[Slot] = []
+        owner = [self._identity, self._kinds]
+        self._memory = None if device is not None else open_held(held, owner, sizes, pinned=pinned)
+        self._inherited: list[StateBuffer] = []
         """The buffers that the previous process left behind, one per fragment."""
-        self._left_digests: list[str] = []
+        self._inherited_digests: list[str] = []
         self._hashes: dict[int, str] = {}  # of inherited buffers, by fragment
         if self._memory is not None:
-            self._take_over(self._memory)
+            self._inherit(self._memory)
         self.now = [self.next(index) for index in range(len(self._numels))]
-        for slot in self.now:
-            for tensor in slot.tensors.values():
+        for buffer in self.now:
+            for tensor in buffer.tensors.values():
                 tensor.zero_()
 
-    def next(self, fragment: int) -> Slot:
+    def next(self, fragment: int) -> StateBuffer:
         """Returns an unused buffer with arbitrary contents."""
-        with self._returned_one:
-            free, end = self._free[fragment], time.monotonic() + _MOMENT_S
+        with self._released:
+            free, deadline = self._free[fragment], time.monotonic() + _RELEASE_WAIT_S
             # The engine releases a served state shortly after it gets the next one, so wait briefly
             # rather than allocate a third buffer.
-            while not free and self._made[fragment] > 1 and time.monotonic() < end:
+            while not free and self._allocated[fragment] > 1 and time.monotonic() < deadline:
                 if (publisher := self._publisher()) is not None:
                     publisher.drop_unread()
-                self._returned_one.wait_for(lambda: free, _LOOK_S)
-            slot = free.pop() if free else self._made_now(fragment)
-        slot.entries, slot.digests, slot.momentum_before = (), {}, ()
-        return slot
+                self._released.wait_for(lambda: free, _POLL_INTERVAL_S)
+            buffer = free.pop() if free else self._allocate_or_wait(fragment)
+        buffer.entries, buffer.digests, buffer.momentum_before = (), {}, ()
+        return buffer
 
-    def _made_now(self, fragment: int) -> Slot:
+    def _allocate_or_wait(self, fragment: int) -> StateBuffer:
         """Allocates a buffer. If the accelerator is out of memory, waits instead for one that is
         being copied to the host."""
         import torch
 
         try:
-            return self._empty(fragment)
+            return self._allocate(fragment)
         except torch.OutOfMemoryError:
             free = self._free[fragment]
-            if not self._returned_one.wait_for(lambda: free, _PATIENCE_S):
+            if not self._released.wait_for(lambda: free, _OUT_OF_MEMORY_WAIT_S):
                 raise
             return free.pop()
 
-    def room_for(self, fragment: int) -> Slot:
+    def receive_buffer(self, fragment: int) -> StateBuffer:
         """Returns a host buffer to receive a state into. Pass it to `move_to_device` afterwards."""
         import torch
 
-        if self._apart is None:
+        if self._device is None:
             return self.next(fragment)
         numel = self._numels[fragment]
-        return Slot(tensors={kind: zeros(numel, dtype=torch.float32) for kind in self._kinds})
+        return StateBuffer(
+            tensors={kind: zeros(numel, dtype=torch.float32) for kind in self._kinds}
+        )
 
-    def taken_in(self, fragment: int, received: Slot) -> Slot:
+    def move_to_device(self, fragment: int, received: StateBuffer) -> StateBuffer:
         """Moves a received buffer to the state's device, so that it can become current."""
-        if self._apart is None:
+        if self._device is None:
             return received
-        slot, first = self.next(fragment), fragment * len(self._kinds)
+        buffer, first = self.next(fragment), fragment * len(self._kinds)
         sources = self.bytes_of([received])
-        for number, target in enumerate(self.bytes_of([slot]), start=first):
+        for number, target in enumerate(self.bytes_of([buffer]), start=first):
             source = sources[number - first]
             if self._arrival is None:
                 target.copy_(source)
             else:
                 self._arrival.put(number, source, target)
-        return slot
+        return buffer
 
-    def arrived(self) -> None:
+    def end_receive(self) -> None:
         """Ends the reception of a state, whether or not it was adopted."""
         self._arrival = None
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         """Implements `atoll.state.transfer.Receiver.finder` for targets from `receive_buffer`."""
-        present = self.bytes_of(self.now)
-        if self._apart is None:
-            return partial(put_here, present, targets)
-        self._arrival = Arrival(present)
+        current_bytes = self.bytes_of(self.now)
+        if self._device is None:
+            return partial(put_here, current_bytes, targets)
+        self._arrival = Arrival(current_bytes)
         return self._arrival.has
 
     @property
@@ -203,7 +205,7 @@ class OuterState:
         """The number of tensors in a manifest."""
         return len(self._numels) * len(self._kinds)
 
-    def advance(self, fragment: int, slot: Slot) -> None:
+    def advance(self, fragment: int, slot: StateBuffer) -> None:
         """Makes a buffer the fragment's current state, and frees the old one unless it is
         leased."""
         with self._lock:
@@ -212,46 +214,49 @@ class OuterState:
             if before is not slot and not self._leases.get(id(before)):
                 self._free[fragment].append(before)
 
-    def give_back(self, fragment: int, slot: Slot | None) -> None:
+    def give_back(self, fragment: int, buffer: StateBuffer | None) -> None:
         """Returns a buffer to the pool, unless it has become the current state."""
         with self._lock:
-            if slot is not None and slot is not self.now[fragment]:
-                self._free[fragment].append(slot)
+            if buffer is not None and buffer is not self.now[fragment]:
+                self._free[fragment].append(buffer)
 
     def take_left(self) -> None:
         """Makes the previous process's buffers current, since they may be nearly up to date. Does
         nothing if there are none or they were already adopted."""
-        left, self._left = self._left, []
-        for fragment, slot in enumerate(left):
-            self.advance(fragment, slot)
-            self._hashes[fragment] = self._left_digests[fragment]
+        inherited, self._inherited = self._inherited, []
+        for fragment, buffer in enumerate(inherited):
+            self.advance(fragment, buffer)
+            self._hashes[fragment] = self._inherited_digests[fragment]
 
     def hash_of(self, fragment: int) -> str:
         """Returns the hash of a fragment's current state, or "" if it has not been computed."""
         entries = self.now[fragment].entries
         return digest_of(entries) if entries else self._hashes.get(fragment, "")
 
-    def is_as_described(self, entries: Sequence[TensorEntry]) -> None:
+    def set_entries(self, entries: Sequence[TensorEntry]) -> None:
         """Records that the current buffers match these manifest entries."""
-        for slot, own in zip(self.now, self._by_fragment(entries), strict=True):
-            slot.entries = own
+        for buffer, own in zip(self.now, self._by_fragment(entries), strict=True):
+            buffer.entries = own
 
     def hashes_in(self, entries: Sequence[TensorEntry]) -> dict[int, str]:
         """Returns each fragment's hash according to a manifest's entries."""
         return {n: digest_of(own) for n, own in enumerate(self._by_fragment(entries))}
 
     def _by_fragment(self, entries: Sequence[TensorEntry]) -> list[tuple[TensorEntry, ...]]:
-        each = len(self._kinds)
-        return [tuple(entries[at : at + each]) for at in range(0, len(entries), each)]
+        count = len(self._kinds)
+        return [tuple(entries[at : at + count]) for at in range(0, len(entries), count)]
 
-    def bytes_of(self, slots: Sequence[Slot]) -> list[torch.Tensor]:
+    def bytes_of(self, slots: Sequence[StateBuffer]) -> list[torch.Tensor]:
         """Returns the buffers' tensors as uint8, in manifest order."""
         import torch
 
-        return [slot.tensors[kind].view(torch.uint8) for slot in slots for kind in self._kinds]
+        return [buffer.tensors[kind].view(torch.uint8) for buffer in slots for kind in self._kinds]
 
     def described(
-        self, fragment: int, slot: Slot, known: Mapping[str, Digests] = MappingProxyType({})
+        self,
+        fragment: int,
+        slot: StateBuffer,
+        known: Mapping[str, Digests] = MappingProxyType({}),
     ) -> tuple[TensorEntry, ...]:
         """Hashes a buffer and returns its manifest entries. Kinds in `known` are not read again."""
         return tuple(
@@ -263,11 +268,13 @@ class OuterState:
             for kind, tensor in slot.tensors.items()
         )
 
-    def know(self, fragment: int, slot: Slot, digests: Mapping[str, Digests]) -> None:
+    def set_digests(
+        self, fragment: int, buffer: StateBuffer, digests: Mapping[str, Digests]
+    ) -> None:
         """Records known digests of a buffer. Those of other kinds are computed on demand."""
-        slot.digests = digests
-        if digests.keys() >= slot.tensors.keys():
-            slot.entries = self.described(fragment, slot, digests)
+        buffer.digests = digests
+        if digests.keys() >= buffer.tensors.keys():
+            buffer.entries = self.described(fragment, buffer, digests)
 
     def values(self, values: dict[str, Any]) -> dict[str, Any]:
         """Returns `values` with the state's identity added."""
@@ -275,13 +282,13 @@ class OuterState:
 
     def manifest(self, op_number: int, values: dict[str, Any]) -> Manifest:
         """Returns the manifest of the current state, computing any missing digests."""
-        for fragment, slot in enumerate(self.now):
-            slot.entries = slot.entries or self.described(fragment, slot, slot.digests)
-        self._hold()
+        for fragment, buffer in enumerate(self.now):
+            buffer.entries = buffer.entries or self.described(fragment, buffer, buffer.digests)
+        self._persist()
         return Manifest(
             op_number=op_number,
             values=self.values(values),
-            tensors=tuple(entry for slot in self.now for entry in slot.entries),
+            tensors=tuple(entry for buffer in self.now for entry in buffer.entries),
         )
 
     def check(self, manifest: Manifest) -> None:
@@ -310,12 +317,12 @@ class OuterState:
                     "start it with the same model and settings"
                 )
 
-    def is_of(self, values: dict[str, Any], names: Sequence[str]) -> bool:
+    def has_parameters(self, values: dict[str, Any], names: Sequence[str]) -> bool:
         """Returns whether a manifest's values describe exactly these parameters."""
         identity = values.get("identity")
         return isinstance(identity, dict) and identity.get("parameters") == _digest_of(names)
 
-    def as_own(self, values: dict[str, Any]) -> dict[str, Any]:
+    def with_own_parameters(self, values: dict[str, Any]) -> dict[str, Any]:
         """Returns the values with this state's digest of the parameter names substituted."""
         own = {**values["identity"], "parameters": self._identity["parameters"]}
         return {**values, "identity": own}
@@ -325,9 +332,9 @@ class OuterState:
         lease = Lease()
         with self._lock:
             lent = list(self.now)
-            for slot in lent:
-                self._leases[id(slot)] = self._leases.get(id(slot), 0) + 1
-        weakref.finalize(lease, self._returned, lent)
+            for buffer in lent:
+                self._leases[id(buffer)] = self._leases.get(id(buffer), 0) + 1
+        weakref.finalize(lease, self._end_lease, lent)
         return lease
 
     def publish(self, engine: Publisher, manifest: Manifest, *, keeps_former: bool = True) -> str:
@@ -342,7 +349,7 @@ class OuterState:
         lease = self.lend()
         header = torch.frombuffer(bytearray(encoded), dtype=torch.uint8)
         tensors = self.bytes_of(self.now)
-        if self._apart is not None:
+        if self._device is not None:
             offer = Offer(
                 engine=engine,
                 op_number=manifest.op_number,
@@ -367,61 +374,61 @@ class OuterState:
     def _name(self, kind: str, fragment: int) -> str:
         return kind if len(self._numels) == 1 else f"{kind}.{fragment}"
 
-    def _returned(self, slots: list[Slot]) -> None:
+    def _end_lease(self, buffers: list[StateBuffer]) -> None:
         # This may also run on the control thread, which drains the engine's events.
         with self._lock:
-            for fragment, slot in enumerate(slots):
-                self._leases[id(slot)] -= 1
-                if not self._leases[id(slot)]:
-                    del self._leases[id(slot)]
-                    if slot is not self.now[fragment]:
-                        self._free[fragment].append(slot)
-            self._returned_one.notify_all()
+            for fragment, buffer in enumerate(buffers):
+                self._leases[id(buffer)] -= 1
+                if not self._leases[id(buffer)]:
+                    del self._leases[id(buffer)]
+                    if buffer is not self.now[fragment]:
+                        self._free[fragment].append(buffer)
+            self._released.notify_all()
 
-    def _take_over(self, memory: HeldMemory) -> None:
+    def _inherit(self, memory: HeldMemory) -> None:
         """Finds the previous process's current buffers, and adds its other buffers to the pool."""
-        taken = {one.region for one in memory.current}
+        taken = {record.region for record in memory.current}
         try:
-            self._left = [self._slot_in(one.region) for one in memory.current]
-            for region, one in enumerate(memory.regions):
+            self._inherited = [self._buffer_in(record.region) for record in memory.current]
+            for region, record in enumerate(memory.regions):
                 if region not in taken:
-                    self._free[one.fragment].append(self._slot_in(region))
+                    self._free[record.fragment].append(self._buffer_in(region))
         except (OSError, RuntimeError) as error:  # an accelerator may refuse such memory
             logger.warning("the state of this process will not outlive it: %s", error)
-            self._left, self._free, self._memory = [], [[] for _ in self._numels], None
+            self._inherited, self._free, self._memory = [], [[] for _ in self._numels], None
         else:
-            self._left_digests = [one.digest for one in memory.current]
+            self._inherited_digests = [record.digest for record in memory.current]
 
-    def _hold(self) -> None:
+    def _persist(self) -> None:
         """Marks the current buffers as the ones that a restarted process inherits."""
-        if self._memory is None or any(slot.region is None for slot in self.now):
+        if self._memory is None or any(buffer.region is None for buffer in self.now):
             return
         self._memory.describe(
             [
-                Current(region=slot.region, digest=digest_of(slot.entries))
-                for slot in self.now
-                if slot.region is not None
+                Current(region=buffer.region, digest=digest_of(buffer.entries))
+                for buffer in self.now
+                if buffer.region is not None
             ]
         )
 
-    def _slot_in(self, region: int) -> Slot:
+    def _buffer_in(self, region: int) -> StateBuffer:
         import torch
 
         assert self._memory is not None  # regions exist only in held memory
         flat = self._memory.tensor(region).view(torch.float32)
         numel = self._numels[self._memory.regions[region].fragment]
         parts = torch.split(flat, numel) if numel else [flat] * len(self._kinds)
-        return Slot(tensors=dict(zip(self._kinds, parts, strict=True)), region=region)
+        return StateBuffer(tensors=dict(zip(self._kinds, parts, strict=True)), region=region)
 
-    def _empty(self, fragment: int) -> Slot:
-        self._made[fragment] += 1
+    def _allocate(self, fragment: int) -> StateBuffer:
+        self._allocated[fragment] += 1
         if self._memory is not None:
             try:
-                return self._slot_in(self._memory.add(fragment))
+                return self._buffer_in(self._memory.add(fragment))
             except (OSError, RuntimeError) as error:
                 logger.warning("the state of this process will not outlive it: %s", error)
                 self._memory = None
-        return Slot(tensors=self._zeros(fragment, self._apart))
+        return StateBuffer(tensors=self._zeros(fragment, self._device))
 
     def _zeros(self, fragment: int, device: torch.device | None) -> dict[str, torch.Tensor]:
         """Allocates a buffer's tensors on `device`, or on the host if that is None."""
@@ -439,7 +446,7 @@ class OuterState:
 
 def digest_of(entries: Sequence[TensorEntry]) -> str:
     """Returns one hash over the contents of a buffer."""
-    return digest(json.dumps([each.digests for each in entries]).encode())
+    return digest(json.dumps([entry.digests for entry in entries]).encode())
 
 
 def _digest_of(names: Sequence[str]) -> str:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from atoll.membership.messages import PeerId
     from atoll.methods.exchange import Exchanged, Staged
-    from atoll.methods.outer_state import OuterState, Slot
+    from atoll.methods.outer_state import OuterState, StateBuffer
     from atoll.methods.shared import SharedOuter
     from atoll.methods.vectors.passes import Digests
     from atoll.state.parity import Vote
@@ -35,16 +35,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_NAMED = 8
+_MAX_LISTED_CHUNKS = 8
 """A message lists at most this many chunks and counts the rest."""
 
 
-MOST_REFUSALS = 3
+MAX_REFUSALS = 3
 """An island leaves after this many consecutive contributions were refused."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Checked:
+class CheckResult:
     """The vote to send with an op; `sound` and `refused` are as in `Exchanged`."""
 
     vote: Vote
@@ -65,43 +65,44 @@ class Guard:
         self._refusals = 0
         self._refused = self._healed = ""
 
-    def check(self, staged: Staged) -> Checked:
+    def check(self, staged: Staged) -> CheckResult:
         """Waits for Delta, and withdraws it from the op if it or the state is invalid."""
         state, island = self._shared.state, self._shared.island
-        round_, taken = round_of(staged.index, len(state.now)), staged.ready()
-        is_present = staged.anchor is state.now[staged.fragment]
-        seen = taken.theta if is_present else ()
+        round_, info = round_of(staged.index, len(state.now)), staged.ready()
+        is_current = staged.anchor is state.now[staged.fragment]
+        seen = info.theta if is_current else ()
         vote = self.parity.examine(state, staged.fragment, round_, theta=seen, later="momentum")
         is_usable = vote is not None and (
-            is_present or self.parity.may_be_anchor(staged, round_, theta=taken.theta)
+            is_current or self.parity.may_be_anchor(staged, round_, theta=info.theta)
         )
-        refused = "" if taken.finite or staged.weight <= 0 else "were not finite"
+        refused = "" if info.finite or staged.weight <= 0 else "were not finite"
         if not staged.are_replicas_equal():
             refused = refused or "differed between processes that must hold the same"
         if refused:
             logger.error("round %d: this island's parameters %s; left out", round_, refused)
-        told = island.gather(Topic.CONTRIBUTION, (refused != "") << 1 | is_usable)
-        if any(one >> 1 for one in told):
+        # Bit 0: the state is usable. Bit 1: the parameters were refused.
+        flags = island.gather(Topic.CONTRIBUTION, (refused != "") << 1 | is_usable)
+        if any(bits >> 1 for bits in flags):
             refused = refused or "were refused in another of its processes"
-        if refused or not all(one & 1 for one in told):
+        if refused or not all(bits & 1 for bits in flags):
             staged.leave_out()
-        return Checked(vote=vote or parity.NO_VOTE, sound=vote is not None, refused=refused)
+        return CheckResult(vote=vote or parity.NO_VOTE, sound=vote is not None, refused=refused)
 
-    def is_momentum_intact(self, staged: Staged, now: Slot) -> bool:
+    def is_momentum_intact(self, staged: Staged, current: StateBuffer) -> bool:
         """Returns whether the momentum that the outer step read matches its published digests."""
         round_ = round_of(staged.index, len(self._shared.state.now))
-        return self.parity.is_unchanged(now, staged.spare, round_)
+        return self.parity.is_unchanged(current, staged.spare, round_)
 
     def judge(self, exchanged: Exchanged) -> tuple[bool, bool]:
         """Returns whether any process of the island has a corrupt state, and whether all of them
         took an outer step."""
-        own = self._is_wrong(exchanged) << 1 | (exchanged.slot is not None)
-        told = self._shared.island.gather(Topic.STATE, own)
-        return any(one >> 1 for one in told), all(one & 1 for one in told)
+        own = self._is_corrupt(exchanged) << 1 | (exchanged.slot is not None)
+        flags = self._shared.island.gather(Topic.STATE, own)
+        return any(bits >> 1 for bits in flags), all(bits & 1 for bits in flags)
 
-    def fetch_if_wrong(self, exchanged: Exchanged) -> None:
+    def fetch_if_corrupt(self, exchanged: Exchanged) -> None:
         """Fetches the state that won the vote, if this process's state is corrupt or outvoted."""
-        if not self._is_wrong(exchanged):
+        if not self._is_corrupt(exchanged):
             return
         shared, votes = self._shared, [note.vote for note in exchanged.notes]
         shared.unpublish()
@@ -131,7 +132,7 @@ class Guard:
         after `MAX_REFUSALS` refusals in a row.
         """
         refused, self._refused = self._refused, ""
-        if refused and self._refusals >= MOST_REFUSALS:
+        if refused and self._refusals >= MAX_REFUSALS:
             raise NotFinite(
                 f"this island's parameters {refused} in {self._refusals} exchanges in a row; "
                 "look at its learning rate, data and hardware, and whether the model that is "
@@ -141,7 +142,7 @@ class Guard:
             logger.error("the inner optimizer's state was not finite; it begins anew")
         return bool(refused)
 
-    def _is_wrong(self, exchanged: Exchanged) -> bool:
+    def _is_corrupt(self, exchanged: Exchanged) -> bool:
         votes, peer = [note.vote for note in exchanged.notes], self._shared.session.peer_id
         return not exchanged.sound or outvoted(votes, exchanged.members, peer)
 
@@ -173,24 +174,26 @@ class Parity:
         """
         if not self._is_due(round_):
             return parity.NO_VOTE
-        slot = state.now[fragment]
-        found = state.described(fragment, slot, {"theta": theta, later: slot.published(later)})
-        if slot.entries and found != slot.entries:
+        current = state.now[fragment]
+        actual = state.described(
+            fragment, current, {"theta": theta, later: current.published(later)}
+        )
+        if current.entries and actual != current.entries:
             logger.error(
                 "round %d: this island's outer state has changed in memory (faulty hardware, or a "
                 "script that writes to it); left out of this round",
                 round_ + 1,
             )
             return None
-        return parity.vote_of(digest("".join(d for e in found for d in e.digests).encode()))
+        return parity.vote_of(digest("".join(d for e in actual for d in e.digests).encode()))
 
     def _is_due(self, round_: int) -> bool:
         return self._every > 0 and round_ % self._every == 0
 
-    def is_unchanged(self, slot: Slot, then: Slot, round_: int) -> bool:
+    def is_unchanged(self, current: StateBuffer, out: StateBuffer, round_: int) -> bool:
         """Returns whether the step into `out` read the momentum that `current` was published
         with."""
-        published, momentum = slot.published("momentum"), then.momentum_before
+        published, momentum = current.published("momentum"), out.momentum_before
         if not published or not momentum or momentum == published or not self._is_due(round_):
             return True
         logger.error(
@@ -232,11 +235,11 @@ def described(fetched: Fetched) -> str:
     """Describes which chunks were corrupt, and how many islands supplied replacements."""
     names = [
         f"{fetched.manifest.tensors[chunk.tensor].name} at byte {chunk.offset}"
-        for chunk in sorted(fetched.chunks, key=lambda one: (one.tensor, one.offset))
+        for chunk in sorted(fetched.chunks, key=lambda c: (c.tensor, c.offset))
     ]
     total = sum(len(entry.digests) for entry in fetched.manifest.tensors)
-    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-    which = f" ({', '.join(names[:_NAMED])}{more})" if names else ""
+    more = f" and {len(names) - _MAX_LISTED_CHUNKS} more" if len(names) > _MAX_LISTED_CHUNKS else ""
+    which = f" ({', '.join(names[:_MAX_LISTED_CHUNKS])}{more})" if names else ""
     holders = sum(1 for count in fetched.bytes_from.values() if count)
     return f"{len(names)} of {total} chunks differed{which}, taken from {holders} islands"
 

@@ -30,15 +30,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PAST = 32
+MAX_STEPS = 32
 """The maximum number of steps served."""
 
 _INDEX = PLACES
 """The place that serves the index. The steps occupy the places after it."""
 
-_LOOK_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
-_PATIENCE_S = 600.0
+_RETURN_TIMEOUT_S = 600.0
 """A lost island is expected back for this long, which covers a reboot."""
 
 
@@ -57,20 +57,20 @@ class PastSteps:
                 on an accelerator.
         """
         self._awaits_lost = awaits_lost
-        self._beside, self._codec, self._most_bytes = beside, codec, most_bytes
+        self._beside, self._codec, self._max_bytes = beside, codec, most_bytes
         self._members: frozenset[PeerId] = frozenset()
         self._wanted_until_s = 0.0
         self._number = 0
         self._lock = threading.Lock()
-        self._links: dict[int, Link] = {}  # by place, the oldest first
+        self._steps: dict[int, Link] = {}  # by place, the oldest first
         self._packing: list[int] = []  # the numbers of the steps still being packed
 
     def are_wanted(self, members: Collection[PeerId], *, is_somebody_coming: bool) -> bool:
         """Returns whether to record the result of an exchange among these members."""
-        now, before = frozenset(members), self._members
-        self._members = now
-        if before - now and self._awaits_lost:
-            self._wanted_until_s = time.monotonic() + _PATIENCE_S
+        current, before = frozenset(members), self._members
+        self._members = current
+        if before - current and self._awaits_lost:
+            self._wanted_until_s = time.monotonic() + _RETURN_TIMEOUT_S
         return is_somebody_coming or time.monotonic() < self._wanted_until_s
 
     def record(
@@ -86,10 +86,10 @@ class PastSteps:
         def pack() -> None:
             try:
                 data = packed(result, codec)
-                link = Link(
+                past = Link(
                     fragment=fragment, before=before, after=after, nbytes=len(data), codec=codec
                 )
-                self._serve(_INDEX + 1 + number % PAST, link, data)
+                self._serve(_INDEX + 1 + number % MAX_STEPS, past, data)
             finally:
                 with self._lock:
                     self._packing.remove(number)
@@ -101,20 +101,20 @@ class PastSteps:
         # A daemon thread would abort the process if the interpreter ended in the middle of this.
         threading.Thread(target=pack, name="atoll-past", daemon=False).start()
 
-    def _serve(self, place: int, link: Link, data: torch.Tensor) -> None:
-        self._beside.put(place, asdict(link), data)  # This hashes the data, so no lock is held.
+    def _serve(self, place: int, past: Link, data: torch.Tensor) -> None:
+        self._beside.put(place, asdict(past), data)  # This hashes the data, so no lock is held.
         with self._lock:
-            self._links.pop(place, None)
-            self._links[place] = link
-            while sum(one.nbytes for one in self._links.values()) > self._most_bytes:
-                oldest = next(iter(self._links))
-                del self._links[oldest]
+            self._steps.pop(place, None)
+            self._steps[place] = past
+            while sum(past.nbytes for past in self._steps.values()) > self._max_bytes:
+                oldest = next(iter(self._steps))
+                del self._steps[oldest]
                 self._beside.clear(oldest)
 
     def _put_index(self) -> None:
         import torch
 
-        served = {str(at): asdict(one) for at, one in self._links.items()}
+        served = {str(at): asdict(past) for at, past in self._steps.items()}
         index = {"steps": served, "packing": list(self._packing)}
         self._beside.put(_INDEX, index, torch.empty(0, dtype=torch.uint8, device="cpu"))
 
@@ -146,23 +146,23 @@ def way(
         there: The job's hash, by fragment.
         sizes: The bytes of each fragment's state.
     """
-    found: list[int] = []
+    path: list[int] = []
     for fragment, wanted in there.items():
-        own: list[int] = []
+        chain: list[int] = []
         at = here.get(fragment, "")
-        while at and at != wanted and len(own) < len(served):
-            following = [
+        while at and at != wanted and len(chain) < len(served):
+            successors = [
                 place
-                for place, link in served.items()
-                if (link.fragment, link.before) == (fragment, at) and place not in own
+                for place, past in served.items()
+                if (past.fragment, past.before) == (fragment, at) and place not in chain
             ]
-            if not following:
+            if not successors:
                 break
-            own.append(following[0])
-            at = served[following[0]].after
-        if at == wanted and sum(served[place].nbytes for place in own) < sizes[fragment]:
-            found += own
-    return found
+            chain.append(successors[0])
+            at = served[successors[0]].after
+        if at == wanted and sum(served[place].nbytes for place in chain) < sizes[fragment]:
+            path += chain
+    return path
 
 
 def taken_again(
@@ -187,37 +187,37 @@ def taken_again(
     Raises:
         AtollError: The session has ended.
     """
-    taken, nbytes = 0, 0
+    replayed, nbytes = 0, 0
     for holder in holders:
-        served = _when_packed(collectives, holder, after, end)
+        served = _read_index(collectives, holder, after, end)
         places = way(served, here, there, sizes)
         for place in places:
-            link = served[place]
-            got = fetch_from(
+            past = served[place]
+            fetched = fetch_from(
                 collectives,
                 holder,
                 after=after,
                 place=place,
-                wanted=asdict(link).__eq__,
-                most_bytes=link.nbytes,
+                wanted=asdict(past).__eq__,
+                most_bytes=past.nbytes,
                 end=end,
             )
-            if got is None:
-                return taken, nbytes
+            if fetched is None:
+                return replayed, nbytes
             try:
-                result = unpacked(got[1], link.codec)
+                result = unpacked(fetched[1], past.codec)
             except (ValueError, RuntimeError) as error:
                 logger.warning("a member serves a step that cannot be taken: %s", error)
-                return taken, nbytes
-            step(link.fragment, result)
-            taken, nbytes = taken + 1, nbytes + link.nbytes
+                return replayed, nbytes
+            step(past.fragment, result)
+            replayed, nbytes = replayed + 1, nbytes + past.nbytes
         if places:
             break  # all members serve the same steps
-    return taken, nbytes
+    return replayed, nbytes
 
 
-def _when_packed(
-    collectives: Collectives, holder: PeerId, after: int, end: float
+def _read_index(
+    collectives: Collectives, holder: PeerId, after: int, deadline: float
 ) -> dict[int, Link]:
     """Returns a member's steps by place, or none if its index is malformed.
 
@@ -226,15 +226,17 @@ def _when_packed(
 
     def index() -> Mapping[str, Any]:
         # A read fails if the member publishes between two of its requests, so retry.
-        looks = (look(collectives, holder, after=after, place=_INDEX, end=end) for _ in range(3))
-        return next(filter(None, looks), {})
+        attempts = (
+            look(collectives, holder, after=after, place=_INDEX, end=deadline) for _ in range(3)
+        )
+        return next(filter(None, attempts), {})
 
     values = index()
     try:
         awaited = set(values.get("packing", ()))
-        while awaited.intersection(values.get("packing", ())) and time.monotonic() < end:
-            time.sleep(_LOOK_S)
+        while awaited.intersection(values.get("packing", ())) and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL_S)
             values = index()
-        return {int(place): Link(**each) for place, each in values["steps"].items()}
+        return {int(place): Link(**fields) for place, fields in values["steps"].items()}
     except (KeyError, TypeError, ValueError, AttributeError):
         return {}

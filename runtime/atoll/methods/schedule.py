@@ -134,9 +134,9 @@ def block_of(name: str) -> tuple[str, int] | None:
     The first number in the name decides: `blocks.3.mlp.0.weight` belongs to ("blocks", 3).
     """
     parts = name.split(".")
-    for place, part in enumerate(parts):
+    for depth, part in enumerate(parts):
         if part.isascii() and part.isdigit():
-            return ".".join(parts[:place]), int(part)
+            return ".".join(parts[:depth]), int(part)
     return None
 
 
@@ -170,12 +170,12 @@ def fragments(
     for index, members in enumerate(blocks.values()):
         match order:
             case "strided":
-                place = index % count
+                fragment = index % count
             case "sequential":
-                place = _sequential(index, len(blocks), count)
+                fragment = _sequential(index, len(blocks), count)
             case _:
                 raise MisuseError(f'order must be "strided" or "sequential", not "{order}"')
-        parts[place] += members
+        parts[fragment] += members
     return tuple(tuple(part) for part in [*parts, rest] if part)
 
 

@@ -21,11 +21,11 @@ from atoll.methods.attached_model import AttachedModel
 from atoll.methods.exchange import Mean
 from atoll.methods.island.division import Division
 from atoll.methods.island.vote import IslandVote
-from atoll.methods.keeping.following import Following
-from atoll.methods.keeping.kept import Keep, Kept, kept_from
+from atoll.methods.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
+from atoll.methods.keeping.kept_sync import KeptSync
 from atoll.methods.keeping.own_state import OwnState
 from atoll.methods.layout import Layout
-from atoll.methods.outer_state import OuterState, Slot
+from atoll.methods.outer_state import OuterState, StateBuffer
 from atoll.methods.past_steps import PastSteps, taken_again
 from atoll.methods.vectors.outer_device import device_for
 from atoll.state.beside import Beside
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from atoll.checkpoint.write import Snapshot
     from atoll.membership.messages import PeerId
     from atoll.methods.exchange import Exchange, Exchanged, Staged
-    from atoll.methods.keeping.own_state import Numbers
+    from atoll.methods.keeping.own_state import OwnTensors
     from atoll.methods.outer import OuterStep
     from atoll.methods.timing.scheduling import Schedule
     from atoll.methods.vectors.fragment import Fragment
@@ -84,7 +84,11 @@ class SharedOuter:
         layout = Layout(model, schedule.split, division)
         kinds = (*step.kinds, *exchange.kinds)
         self.device = device_for(
-            device, layout, kinds=kinds, more_bytes=exchange.own_bytes, why_not=exchange.why_on_host
+            device,
+            layout,
+            kinds=kinds,
+            extra_bytes=exchange.own_bytes,
+            why_not=exchange.why_on_host,
         )
         """The accelerator that holds the state, or None for the host."""
         self.channel = channel
@@ -101,10 +105,10 @@ class SharedOuter:
             {"method": name, **schedule.identity, **step.identity, **exchange.identity},
             pinned=not layout.on_host,
             held=session.settings.held_state,
-            apart=self.device,
+            device=self.device,
         )
-        for fragment, slot in zip(layout.fragments, self.state.now, strict=True):
-            fragment.gather(slot.theta)
+        for fragment, buffer in zip(layout.fragments, self.state.now, strict=True):
+            fragment.gather(buffer.theta)
         self.ledger = ledgers.Ledger(lead=schedule.overlaps)
         self.stream = StreamPosition(lead=schedule.overlaps)
         """The position in the job's data, if that is a stream."""
@@ -113,37 +117,39 @@ class SharedOuter:
         self.attached = AttachedModel(
             model, name, is_collective=exchange.is_collective, rows_of=division.rows_of
         )
-        self._receiving: list[Slot] | None = None
+        self._receiving: list[StateBuffer] | None = None
         self._undivided: Targets | None = None
         self._beside = Beside(lambda: session.engine)
-        self.following: Following | None = None
-        self._restored: Kept | None = None
+        self.kept_sync: KeptSync | None = None
+        self._restored: KeptSnapshot | None = None
         self._own: OwnState | None = None
         self._past: PastSteps | None = None
-        self._is_behind = False  # the last op has not been applied to the model
+        self._is_model_stale = False  # the last op has not been applied to the model
         exchange.open(self)
 
     # --- called by the engine ---------------------------------------------------------------------
 
-    def follow(
-        self, keep: Mapping[str, object], inner: torch.optim.Optimizer, numbers: Numbers
+    def register_own_state(
+        self, keep: Mapping[str, object], inner: torch.optim.Optimizer, own_tensors: OwnTensors
     ) -> None:
         """Registers `keep` for joiners, and the island's own state for checkpoints."""
         if self.layout.resharded is not None:
             self.layout.resharded.check_kept(keep)
         if keep:
             after = 1 + self.state.buffers
-            self.following = Following(self.session, self._beside, Keep(keep, inner), after=after)
+            self.kept_sync = KeptSync(
+                self.session, self._beside, KeptObjects(keep, inner), after=after
+            )
         if self.session.settings.checkpoint_url is not None:
-            alike = self.layout.alike
-            number = alike.index(self.session.shard) if alike else 0
+            replicas = self.layout.replica_shards
+            number = replicas.index(self.session.shard) if replicas else 0
             self._own = OwnState(
                 self._model,
                 inner,
                 keep,
-                numbers,
+                own_tensors,
                 number=number,
-                alike=max(1, len(alike)),
+                replicas=max(1, len(replicas)),
                 sibling=self.session.sibling,
             )
 
@@ -152,7 +158,7 @@ class SharedOuter:
         """Whether the job reads its data through `Session.batches`."""
         return self.ledger.plan is not None or self.stream.is_open
 
-    def by_fragment(self) -> list[tuple[Fragment, Slot]]:
+    def by_fragment(self) -> list[tuple[Fragment, StateBuffer]]:
         """Returns each fragment of the model with its current state."""
         return list(zip(self.layout.fragments, self.state.now, strict=True))
 
@@ -165,7 +171,7 @@ class SharedOuter:
         return pinned(numel, dtype=torch.float32, on=not self.layout.on_host)
 
     def advance(
-        self, staged: Staged, exchanged: Exchanged, *, has_stepped: bool, behind: bool
+        self, staged: Staged, exchanged: Exchanged, *, has_stepped: bool, mid_step: bool
     ) -> None:
         """Absorbs an op. Its buffer becomes current if a step was taken, and is freed otherwise."""
         state, fragment = self.state, staged.fragment
@@ -176,10 +182,10 @@ class SharedOuter:
                 after, alone = state.hash_of(fragment), len(exchanged.members) == 1
                 self._past.record(fragment, before, after, exchanged.result, alone=alone)
         else:
-            state.give_back(fragment, exchanged.slot or staged.slot)
+            state.give_back(fragment, exchanged.slot or staged.buffer)
         self.op_number += self._exchange.is_collective
         self.index += 1
-        self._is_behind = behind
+        self._is_model_stale = mid_step
 
     def repeat_op(self) -> None:
         """Counts an op that all members repeat within one exchange, and publishes again, because a
@@ -187,9 +193,9 @@ class SharedOuter:
         self.op_number += 1
         self.publish()
 
-    def into_model(self) -> None:
-        for fragment, slot in self.by_fragment():
-            fragment.scatter(slot.theta)
+    def write_to_model(self) -> None:
+        for fragment, buffer in self.by_fragment():
+            fragment.scatter(buffer.theta)
         self.session.sibling.once(self.attached.buffers.overwrite_model)
 
     def keep_past_steps(self, codec: str | None) -> None:
@@ -202,10 +208,9 @@ class SharedOuter:
 
     def copy_if_wanted(self, mean: torch.Tensor, members: Sequence[PeerId]) -> torch.Tensor | None:
         """Returns a host copy of the mean if an island is missing or joining, else None."""
-        is_coming = self.session.is_somebody_coming or not set(self.session.view.ids) <= set(
-            members
-        )
-        if self._past is None or not self._past.are_wanted(members, is_somebody_coming=is_coming):
+        new_members = set(self.session.view.ids) - set(members)
+        has_joiner = self.session.is_somebody_coming or bool(new_members)
+        if self._past is None or not self._past.are_wanted(members, is_somebody_coming=has_joiner):
             return None
         return copied(mean)
 
@@ -225,7 +230,7 @@ class SharedOuter:
                 if state[name].shape != tensor.shape:
                     raise ValueError(f"{name} has {state[name].numel()} elements")
                 tensor.copy_(state[name])
-            self._take_position(state)
+            self._load_position(state)
         except (KeyError, ValueError, AttributeError, errors.MismatchError) as error:
             raise errors.MisuseError(
                 f"resume_from is not what state_dict() gave for this model: {error}"
@@ -238,8 +243,8 @@ class SharedOuter:
         ledger = replace(self.ledger, at_once=self._schedule.counts_partial_rounds)
         self.ledger = ledgers.reassigned(ledger, members)
         self.stream.reassign(members)
-        if self.following is not None:
-            self.following.seed(self._restored)
+        if self.kept_sync is not None:
+            self.kept_sync.seed(self._restored)
             self._restored = None
 
     def present(self) -> list[torch.Tensor]:
@@ -257,35 +262,35 @@ class SharedOuter:
         here = {fragment: self.state.hash_of(fragment) for fragment in fragments}
         if self._past is None or not any(here.values()):
             return
-        taken, nbytes = taken_again(
+        replayed, nbytes = taken_again(
             self.session.collectives,
             holders,
             after=1 + self.state.buffers,
             end=end,
             here=here,
             there=self.state.hashes_in(manifest.tensors),
-            sizes=[sum(t.nbytes for t in slot.tensors.values()) for slot in self.state.now],
-            step=self._step_again,
+            sizes=[sum(t.nbytes for t in buffer.tensors.values()) for buffer in self.state.now],
+            step=self._replay_step,
         )
-        if taken:
-            logger.info("took %d steps again that were missed, of %d bytes", taken, nbytes)
+        if replayed:
+            logger.info("took %d steps again that were missed, of %d bytes", replayed, nbytes)
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
         self.state.check(manifest)
         self.attached.check_values(manifest.values)
-        return self.state.bytes_of(self._empty_slots())
+        return self.state.bytes_of(self._receive_buffers())
 
     def adopt(self, manifest: Manifest) -> None:
-        self._take_position(manifest.values, is_live=True)
+        self._load_position(manifest.values, is_live=True)
         self.op_number = manifest.op_number
-        self._received()
-        self.state.is_as_described(manifest.tensors)
+        self._adopt_received()
+        self.state.set_entries(manifest.tensors)
 
     def publish(self) -> None:
         """Serves the current state to joiners, and to members that must be healed."""
         manifest = self.state.manifest(self.op_number, self._values())
-        is_coming = self.session.is_somebody_coming
-        self.digest = self.state.publish(self._beside, manifest, keeps_former=is_coming)
+        has_joiner = self.session.is_somebody_coming
+        self.digest = self.state.publish(self._beside, manifest, keeps_former=has_joiner)
 
     # --- called by checkpoints (atoll.checkpoint) -------------------------------------------------
 
@@ -295,8 +300,8 @@ class SharedOuter:
         from atoll.checkpoint.write import Snapshot
 
         values, groups = self.state.values(self._values()), self._groups(self.state.now)
-        if self.following is not None:
-            kept = self.following.saved(self.round, large=not self.session.settings.checkpoint_own)
+        if self.kept_sync is not None:
+            kept = self.kept_sync.saved(self.round, large=not self.session.settings.checkpoint_own)
             values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
         return Snapshot(
             round=self.round,
@@ -311,39 +316,43 @@ class SharedOuter:
         """Validates a checkpoint's values, and returns the tensors to read it into."""
         # Older checkpoints use the wrappers' names, and each process wrote undivided parameters.
         names, former = self.layout.names_undivided, self.attached.former_label
-        is_wrapped = self.state.is_of(values, [*map(former, names)])
-        is_whole = is_wrapped or self.state.is_of(values, names)
-        is_wrapped = is_wrapped or self.state.is_of(values, [*map(former, self.layout.names)])
+        is_wrapped = self.state.has_parameters(values, [*map(former, names)])
+        is_whole = is_wrapped or self.state.has_parameters(values, names)
+        is_wrapped = is_wrapped or self.state.has_parameters(
+            values, [*map(former, self.layout.names)]
+        )
         is_undivided = is_whole and bool(self.layout.sliced)
-        self.state.check_identity(self.state.as_own(values) if is_whole or is_wrapped else values)
+        self.state.check_identity(
+            self.state.with_own_parameters(values) if is_whole or is_wrapped else values
+        )
         self.attached.check_values(values)
-        self._position(values)
-        self.state.arrived()  # discards anything fetched earlier
-        targets: Targets = self._groups(self._empty_slots())
+        self._parse_position(values)
+        self.state.end_receive()  # discards anything fetched earlier
+        targets: Targets = self._groups(self._receive_buffers())
         undivided = self.layout.undivided
         self._undivided = {group: undivided() for group in targets} if is_undivided else None
         targets = self._undivided or targets
         if is_wrapped:
             targets = {group: self.attached.as_wrapped(named) for group, named in targets.items()}
-        self._restored = kept_from(values[_KEPT]) if _KEPT in values else None
+        self._restored = snapshot_from(values[_KEPT]) if _KEPT in values else None
         if self._restored is not None:
             targets = {**targets, _KEPT: self._restored.tensors()}
         return targets
 
     def restored(self, values: dict[str, Any]) -> None:
         """Adopts the filled targets as the current state. The caller calls `seed` next."""
-        if self.following is not None and self._restored is None:
+        if self.kept_sync is not None and self._restored is None:
             logger.warning("the checkpoint has nothing of what is kept, which begins anew")
         if self._undivided is not None:
-            for group, targets in self._groups(self._empty_slots()).items():
+            for group, targets in self._groups(self._receive_buffers()).items():
                 self.layout.divide(self._undivided[group], targets)
             self._undivided = None
-        self._take_position(values)
-        self._received()
+        self._load_position(values)
+        self._adopt_received()
 
     def own_snapshot(self) -> Snapshot | None:
         """Returns this island's own state; None while the user's thread is inside a step."""
-        if self._own is None or self._is_behind:
+        if self._own is None or self._is_model_stale:
             return None
         island = self.session.island
         return self._own.snapshot(round_=self.round, op_number=self.op_number, island=island)
@@ -360,40 +369,40 @@ class SharedOuter:
         self._own.restored(self.session.island)
         if is_state_own:
             self.attached.buffers.capture()
-            self.into_model()
+            self.write_to_model()
             self.publish()
-        if self.following is not None:
-            self.following.is_complete()
+        if self.kept_sync is not None:
+            self.kept_sync.mark_loaded()
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _step_again(self, fragment: int, result: torch.Tensor) -> None:
+    def _replay_step(self, fragment: int, result: torch.Tensor) -> None:
         """Repeats an outer step that the other members have already taken."""
         if result.numel() != self.layout.fragments[fragment].numel:
             return
-        now, then = self.state.now[fragment], self.state.next(fragment)
-        self._exchange.repeated(result, then)
-        if self._step.take(now, Mean(total=result.to(self.device or "cpu")), then):
-            self.state.know(fragment, then, then.digests)
-            self.state.advance(fragment, then)
-        self.state.give_back(fragment, then)
+        current, out = self.state.now[fragment], self.state.next(fragment)
+        self._exchange.replay_into(result, out)
+        if self._step.take(current, Mean(total=result.to(self.device or "cpu")), out):
+            self.state.set_digests(fragment, out, out.digests)
+            self.state.advance(fragment, out)
+        self.state.give_back(fragment, out)
 
     def _values(self) -> dict[str, Any]:
         """Returns the JSON values that are shared besides tensors."""
-        found = {
+        shared = {
             "round": self.round,
             "index": self.index,
             "ledger": ledgers.to_json(self.ledger),
         }
         if self.stream.is_open:
-            found["stream"] = self.stream.values()
+            shared["stream"] = self.stream.values()
         if self.line:
-            found["line"] = self.line
+            shared["line"] = self.line
         if self.beginning is not None and self.beginning.round == self.round:
-            found["beginning"] = self.beginning.to_json()
-        return found | self.attached.values() | self._exchange.values()
+            shared["beginning"] = self.beginning.to_json()
+        return shared | self.attached.values() | self._exchange.values()
 
-    def _position(self, values: Mapping[str, Any]) -> tuple[ledgers.Ledger, int, int]:
+    def _parse_position(self, values: Mapping[str, Any]) -> tuple[ledgers.Ledger, int, int]:
         """Parses the ledger, round and index from shared values. Raises MismatchError."""
         try:
             round_ = int(values["round"])
@@ -411,37 +420,37 @@ class SharedOuter:
             )
         return ledger, round_, index
 
-    def _take_position(self, values: Mapping[str, Any], *, is_live: bool = False) -> None:
-        self.ledger, self.round, self.index = self._position(values)
+    def _load_position(self, values: Mapping[str, Any], *, is_live: bool = False) -> None:
+        self.ledger, self.round, self.index = self._parse_position(values)
         self._exchange.take_values(values)
         self.attached.take_values(values, is_live=is_live)
         self.stream.take(values.get("stream", ()))
         self.line = str(values.get("line", ""))
-        there = "beginning" in values
-        self.beginning = beginning_from(values["beginning"]) if there else None
+        has_beginning = "beginning" in values
+        self.beginning = beginning_from(values["beginning"]) if has_beginning else None
 
-    def _empty_slots(self) -> list[Slot]:
+    def _receive_buffers(self) -> list[StateBuffer]:
         if self._receiving is None:
             fragments = range(len(self.state.now))
-            self._receiving = [self.state.room_for(index) for index in fragments]
+            self._receiving = [self.state.receive_buffer(index) for index in fragments]
         return self._receiving
 
-    def _received(self) -> None:
+    def _adopt_received(self) -> None:
         """Makes the received buffers the current state."""
         assert self._receiving is not None  # set by `targets` or `restoring`
-        for fragment, slot in enumerate(self._receiving):
-            self.state.advance(fragment, self.state.taken_in(fragment, slot))
-        self.state.arrived()
+        for fragment, buffer in enumerate(self._receiving):
+            self.state.advance(fragment, self.state.move_to_device(fragment, buffer))
+        self.state.end_receive()
         self._receiving = None
 
-    def _named(self, kind: str, slots: Sequence[Slot]) -> dict[str, torch.Tensor]:
+    def _named(self, kind: str, buffers: Sequence[StateBuffer]) -> dict[str, torch.Tensor]:
         named: dict[str, torch.Tensor] = {}
-        for fragment, slot in zip(self.layout.fragments, slots, strict=True):
-            named |= fragment.named(slot.tensors[kind])
+        for fragment, buffer in zip(self.layout.fragments, buffers, strict=True):
+            named |= fragment.named(buffer.tensors[kind])
         return named
 
-    def _groups(self, slots: Sequence[Slot]) -> dict[str, dict[str, torch.Tensor]]:
-        return {_GROUPS.get(kind, kind): self._named(kind, slots) for kind in self._kinds}
+    def _groups(self, buffers: Sequence[StateBuffer]) -> dict[str, dict[str, torch.Tensor]]:
+        return {_GROUPS.get(kind, kind): self._named(kind, buffers) for kind in self._kinds}
 
-    def _tensors(self, slots: Sequence[Slot]) -> list[torch.Tensor]:
-        return [slot.tensors[kind] for slot in slots for kind in self._kinds]
+    def _tensors(self, buffers: Sequence[StateBuffer]) -> list[torch.Tensor]:
+        return [buffer.tensors[kind] for buffer in buffers for kind in self._kinds]

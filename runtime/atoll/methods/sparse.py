@@ -70,7 +70,7 @@ class Grid:
 
 def grids(shapes: Sequence[Sequence[int]]) -> tuple[Grid, ...]:
     """Returns the grids of consecutive tensors in a flat vector."""
-    found = []
+    result = []
     begin = 0
     for shape in shapes:
         rows = shape[0] if len(shape) > 1 else 1
@@ -78,9 +78,9 @@ def grids(shapes: Sequence[Sequence[int]]) -> tuple[Grid, ...]:
         if min(rows, columns) < SIDE:
             rows, columns = 1, rows * columns
         tile = (SIDE, SIDE) if rows > 1 else (1, CHUNK)
-        found.append(Grid(begin=begin, rows=rows, columns=columns, height=tile[0], width=tile[1]))
+        result.append(Grid(begin=begin, rows=rows, columns=columns, height=tile[0], width=tile[1]))
         begin += rows * columns
-    return tuple(found)
+    return tuple(result)
 
 
 def check_k(k: int) -> None:
@@ -88,24 +88,24 @@ def check_k(k: int) -> None:
     if not 1 <= k <= CHUNK:
         raise MisuseError(f"k must be in [1, {CHUNK}], the elements of a chunk, not {k}")
     # A kept element costs 14 bits; the dense 2-bit codec costs 2.125 bits per element.
-    most = int(CHUNK * 2.125 / 14)
-    if k > most:
+    max_k = int(CHUNK * 2.125 / 14)
+    if k > max_k:
         raise MisuseError(
             f"k = {k} of {CHUNK} costs {14 * k / CHUNK:.3g} bits a parameter, more than the dense "
-            f"2-bit codec's 2.125; take k <= {most} or a dense method with that codec"
+            f"2-bit codec's 2.125; take k <= {max_k} or a dense method with that codec"
         )
 
 
 @cache
 def kept(grid: Grid, k: int) -> tuple[int, ...]:
     """Returns how many elements each chunk keeps: k, scaled and rounded up for partial chunks."""
-    found = []
+    counts = []
     for top in range(0, grid.rows, grid.height):
         high = min(grid.height, grid.rows - top)
         for left in range(0, grid.columns, grid.width):
             size = high * min(grid.width, grid.columns - left)
-            found.append(-(-k * size // CHUNK))
-    return tuple(found)
+            counts.append(-(-k * size // CHUNK))
+    return tuple(counts)
 
 
 # --- payloads -------------------------------------------------------------------------------------
@@ -152,7 +152,7 @@ class SparseLayout:
         self.entries = sum(part.entries for part in parts)
         self.payload_bytes = begin
 
-    def each(self, work: Callable[[Section], T]) -> list[T]:
+    def map_sections(self, work: Callable[[Section], T]) -> list[T]:
         """Maps `work` over the sections, using the free threads."""
         if (threads := free_threads()) == 1:
             return list(map(work, self.parts))
@@ -210,13 +210,15 @@ def checked_norm(payload: Bytes, layout: SparseLayout) -> float:
             f"a sparse payload has {payload.size} bytes, this model's have {layout.payload_bytes}"
         )
     square = 0.0
-    for more in layout.each(lambda part: _core.check_sparse(*_section(payload, layout, part))):
-        if more is None:
+    for section_square in layout.map_sections(
+        lambda part: _core.check_sparse(*_section(payload, layout, part))
+    ):
+        if section_square is None:
             raise MisuseError(
                 "a sparse payload names places that its tensor does not have, or twice, or holds "
                 "numbers that are not finite"
             )
-        square += more
+        square += section_square
     return math.sqrt(square)
 
 
@@ -227,7 +229,7 @@ def add_payload(total: Tensor, payload: Bytes, layout: SparseLayout, factor: flo
     def add_section(part: Section) -> None:
         _core.add_sparse(*_section(payload, layout, part), factor, total[part.grid.begin :])
 
-    layout.each(add_section)
+    layout.map_sections(add_section)
 
 
 def decode(payload: Bytes, layout: SparseLayout) -> Decoded:
@@ -281,8 +283,8 @@ def decoded_sum(
     import torch
 
     total = torch.zeros(numel, device="cpu", dtype=torch.float32) if out is None else out.zero_()
-    for one, factor in zip(decoded, factors or [1.0] * len(decoded), strict=True):
-        add(total, one, factor)
+    for hat, factor in zip(decoded, factors or [1.0] * len(decoded), strict=True):
+        add(total, hat, factor)
     return total
 
 

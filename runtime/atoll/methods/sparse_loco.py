@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     import torch
 
     from atoll import _core
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.outer_state import StateBuffer
     from atoll.methods.shared import SharedOuter
     from atoll.methods.timing.quorum import Quorum
-    from atoll.methods.vectors.passes import Taken
+    from atoll.methods.vectors.passes import DeltaInfo
     from atoll.session.host import MethodHost
     from atoll.state.parity import Vote
 
@@ -123,20 +123,20 @@ class SparseGather(Exchange[Mean]):
     def open(self, shared: SharedOuter) -> None:
         super().open(shared)
         (part,) = shared.layout.fragments
-        self._form = sparse.SparseLayout(part.shapes, k=self._k)
+        self._layout = sparse.SparseLayout(part.shapes, k=self._k)
         self.residual = shared.empty(part.numel).zero_()
         self._next_residual = shared.empty(part.numel)
         self._encode, self._add = sparse.encode, sparse.add_payload
         if self.residual.is_cuda:
             from atoll.accelerator.sparse import SparsePasses
 
-            there = SparsePasses(self._form, self.residual.device)
-            self._encode, self._add = there.encode, there.add_payload
+            kernels = SparsePasses(self._layout, self.residual.device)
+            self._encode, self._add = kernels.encode, kernels.add_payload
 
-    def room_for_delta(self, fragment: int, spare: Slot) -> torch.Tensor:
+    def delta_buffer(self, fragment: int, spare: StateBuffer) -> torch.Tensor:
         return self._next_residual
 
-    def take_delta(self, staged: Staged, theta: torch.Tensor) -> Callable[[], Taken]:
+    def take_delta(self, staged: Staged, theta: torch.Tensor) -> Callable[[], DeltaInfo]:
         (part,) = self.shared.layout.fragments
         return part.subtract_from(theta, staged.delta, residual=self.residual, decay=self.decay)
 
@@ -145,32 +145,32 @@ class SparseGather(Exchange[Mean]):
 
         e = staged.delta
         if staged.weight > 0:
-            hat = self._encode(e, self._form)
-            self._add(e, hat, self._form, -1.0)
+            hat = self._encode(e, self._layout)
+            self._add(e, hat, self._layout, -1.0)
             payload, staged.trained = torch.from_numpy(hat), max(1, staged.trained)
         else:
-            payload = torch.zeros(self._form.payload_bytes, dtype=torch.uint8, device="cpu")
-        outcome, gathered = self._gathered(payload, staged.note(vote), staged.memo)
-        hats, weights = self._valid(gathered, list(map(OpMetadata.unpacked, outcome.notes)))
+            payload = torch.zeros(self._layout.payload_bytes, dtype=torch.uint8, device="cpu")
+        outcome, gathered = self._gather(payload, staged.note(vote), staged.memo)
+        hats, weights = self._validate(gathered, list(map(OpMetadata.unpacked, outcome.notes)))
         factors = (1.0,) * len(hats)
         if self.even_norms and hats:
             factors = sparse.median_norm_factors([norm for _, norm in hats])
         total = staged.spare.theta.zero_()
         for (hat, _), factor in zip(hats, factors, strict=True):
-            self._add(total, hat, self._form, factor)
+            self._add(total, hat, self._layout, factor)
         mean = Mean(total=total, scale=1 / max(1, len(hats)), weight=len(hats))
-        return self.committed(outcome, weights), mean
+        return self.describe(outcome, weights), mean
 
     def weight_in(self, begun: _core.Begun) -> float:
         return float(OpMetadata.unpacked(begun.note).trained > 0)  # a gather has no weights
 
-    def stepped(self, staged: Staged, exchanged: Exchanged) -> None:
+    def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
         if staged.weight > 0:
             self.residual, self._next_residual = self._next_residual, self.residual
         elif not staged.ready().finite:
             self.residual.zero_()
 
-    def _gathered(
+    def _gather(
         self, payload: torch.Tensor, note: int, memo: bytes
     ) -> tuple[_core.Outcome, torch.Tensor]:
         """Returns all payloads, [members, bytes]. If the view changes, all members gather again."""
@@ -182,7 +182,7 @@ class SparseGather(Exchange[Mean]):
             except errors.ViewChanged:
                 self.shared.repeat_op()
 
-    def _valid(
+    def _validate(
         self, gathered: torch.Tensor, notes: list[OpMetadata]
     ) -> tuple[list[tuple[sparse.Bytes, float]], list[float]]:
         """Returns the valid payloads with their norms, and each rank's weight (1 or 0).
@@ -198,24 +198,24 @@ class SparseGather(Exchange[Mean]):
             if note.trained:
                 try:
                     hat = gathered[rank].numpy()
-                    hats.append((hat, sparse.checked_norm(hat, self._form)))
+                    hats.append((hat, sparse.checked_norm(hat, self._layout)))
                     weights[rank] = 1.0
                 except errors.MisuseError as error:
                     logger.error("member %d's payload is left out by all: %s", rank, error)
-        most = sparse.break_even_members(self._form.k)
-        if len(notes) > most and not self._warned:
+        break_even = sparse.break_even_members(self._layout.k)
+        if len(notes) > break_even and not self._warned:
             self._warned = True
             logger.warning(
                 "%d members: from %.0f on an int8 ring all-reduce (DiLoCo with codec='int8') sends "
                 "fewer bytes than gathering payloads of k = %d",
                 len(notes),
-                most,
-                self._form.k,
+                break_even,
+                self._layout.k,
             )
         return hats, weights
 
-    def own_numbers(self) -> dict[str, torch.Tensor]:
+    def own_tensors(self) -> dict[str, torch.Tensor]:
         return {"residual": self.residual}
 
     def bytes_per_round(self, members: int) -> float:
-        return traffic.sparseloco_bytes(self._form.payload_bytes, members)
+        return traffic.sparseloco_bytes(self._layout.payload_bytes, members)

@@ -95,7 +95,7 @@ class Tally:
         """Returns the samples trained in the running round, or the steps without a data set."""
         return self._samples - self._at_round.samples if has_data else self.steps_in_round
 
-    def note_share(self, round_: int, has_share: bool) -> None:
+    def record_share(self, round_: int, has_share: bool) -> None:
         self._has_share[round_] = has_share
         self._has_share.pop(round_ - 3, None)
 
@@ -118,11 +118,11 @@ class Tally:
             case _:
                 return float(done.steps)
 
-    def put_back(self, fragment: int) -> None:
+    def restore_weight(self, fragment: int) -> None:
         """Restores the running round's work after its exchange has failed."""
         self._at_exchange[fragment] = self._at_round
 
-    def saved(self, round_: int) -> torch.Tensor:
+    def checkpoint_tensor(self, round_: int) -> torch.Tensor:
         """Returns the work since each fragment's exchange, for a checkpoint to save or
         overwrite."""
         import torch
@@ -131,9 +131,9 @@ class Tally:
         self._saved = torch.tensor([(int(self.has_share(round_ - 1)), 0, 0), *since], device="cpu")
         return self._saved
 
-    def restored(self, round_: int) -> None:
+    def restore(self, round_: int) -> None:
         """Loads the counts that a checkpoint wrote into the last `checkpoint_tensor`."""
         if self._saved is not None:
             had_share, *since = self._saved.tolist()
-            self.note_share(round_ - 1, bool(had_share[0]))
+            self.record_share(round_ - 1, bool(had_share[0]))
             self._at_exchange = [self.now - Work(*done) for done in since]

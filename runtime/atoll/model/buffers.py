@@ -26,11 +26,11 @@ logger = logging.getLogger(__name__)
 WINDOW_BYTES = 48 << 10
 """A memo holds 64 KiB, and others use it too. ResNet-18's statistics fit into one window."""
 
-MOST_BYTES = 1 << 20
+MAX_BYTES = 1 << 20
 """The smallest buffers are shared up to this total. ResNet-152 has 0.6 MB."""
 
 _EXACT = (torch.float64, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool)
-_CARRIERS = {
+_WIRE_DTYPES = {
     **dict.fromkeys((torch.float32, torch.bfloat16, torch.float16), torch.float32),
     **{dtype: dtype for dtype in _EXACT},
 }
@@ -46,9 +46,9 @@ class SharedBuffers:
         self._reported: set[str] = set()
         total, local = 0, []
         for name, buffer in sorted(buffers_of(model).items(), key=lambda item: item[1].numel()):
-            dtype = _carrier(buffer)
+            dtype = _wire_dtype(buffer)
             nbytes = 0 if dtype is None else buffer.numel() * dtype.itemsize
-            if dtype is None or not nbytes or total + nbytes > MOST_BYTES:
+            if dtype is None or not nbytes or total + nbytes > MAX_BYTES:
                 local.append(name)
             else:
                 total += nbytes
@@ -82,12 +82,14 @@ class SharedBuffers:
         changed = [
             number
             for number in range(self._windows)
-            if not all(map(torch.equal, self._cut(local, number), self._cut(self._shared, number)))
+            if not all(
+                map(torch.equal, self._window(local, number), self._window(self._shared, number))
+            )
         ]
         if not changed:
             return b""
         number = changed[turn % len(changed)]
-        parts = [memory_of(part) for part in self._cut(local, number) if part.numel()]
+        parts = [memory_of(part) for part in self._window(local, number) if part.numel()]
         return b"".join([bytes([number]), *parts])
 
     def merge(self, sent: Sequence[bytes], weights: Sequence[float], own: bytes = b"") -> None:
@@ -99,9 +101,11 @@ class SharedBuffers:
         for data, weight in zip(sent, weights, strict=False):
             if weight > 0 and (parts := self._decode(data)) is not None:
                 by_window.setdefault(data[0], []).append((parts, weight))
-        for number, brought in by_window.items():
-            for index, target in enumerate(self._cut(self._shared, number)):
-                target.copy_(_mean([(parts[index], weight) for parts, weight in brought], target))
+        for number, contributions in by_window.items():
+            for index, target in enumerate(self._window(self._shared, number)):
+                target.copy_(
+                    _mean([(parts[index], weight) for parts, weight in contributions], target)
+                )
             self._merged[number] = self._decode(own) if own and own[0] == number else None
 
     def update_model(self) -> None:
@@ -111,9 +115,13 @@ class SharedBuffers:
             return
         local = self._read()
         for number, sent in merged.items():
-            pairs = zip(self._cut(local, number), self._cut(self._shared, number), strict=True)
-            for index, (now, shared) in enumerate(pairs):
-                now.copy_(shared if sent is None else _advanced(shared, sent[index], now))
+            pairs = zip(
+                self._window(local, number), self._window(self._shared, number), strict=True
+            )
+            for index, (current, shared) in enumerate(pairs):
+                current.copy_(
+                    shared if sent is None else _add_local_progress(shared, sent[index], current)
+                )
         self._write(local)
 
     # --- all values at once -----------------------------------------------------------------------
@@ -155,16 +163,21 @@ class SharedBuffers:
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _cut(self, flats: Sequence[torch.Tensor], number: int) -> list[torch.Tensor]:
+    def _window(self, flats: Sequence[torch.Tensor], number: int) -> list[torch.Tensor]:
         """Returns window `number`: an equal share of each vector."""
         count = self._windows
-        return [one[len(one) * number // count : len(one) * (number + 1) // count] for one in flats]
+        return [
+            flat[len(flat) * number // count : len(flat) * (number + 1) // count] for flat in flats
+        ]
 
     def _decode(self, data: bytes) -> list[torch.Tensor] | None:
         """Returns the window in a contribution, or None if it is empty or malformed."""
         if not data or data[0] >= self._windows:
             return None
-        parts, begin = [torch.empty_like(one) for one in self._cut(self._shared, data[0])], 1
+        parts, begin = (
+            [torch.empty_like(tensor) for tensor in self._window(self._shared, data[0])],
+            1,
+        )
         if len(data) != begin + sum(part.nbytes for part in parts):
             return None
         for part in parts:
@@ -177,16 +190,18 @@ class SharedBuffers:
         named: dict[str, torch.Tensor] = {}
         for flat, shapes in zip(flats, self._shapes.values(), strict=True):
             parts = torch.split(flat, [shape.numel() for shape in shapes.values()])
-            named |= {name: one.view(shapes[name]) for name, one in zip(shapes, parts, strict=True)}
+            named |= {
+                name: tensor.view(shapes[name]) for name, tensor in zip(shapes, parts, strict=True)
+            }
         return named
 
     def _in_model(self) -> dict[str, torch.Tensor]:
         """Looks the buffers up on every call, because modules may replace their tensors."""
-        present, found = buffers_of(self._model) if self else {}, {}
+        present, buffers = buffers_of(self._model) if self else {}, {}
         for shapes in self._shapes.values():
             for name, shape in shapes.items():
                 if name in present and present[name].shape == shape:
-                    found[name] = present[name].detach()
+                    buffers[name] = present[name].detach()
                 elif name not in self._reported:
                     self._reported.add(name)
                     logger.warning(
@@ -194,50 +209,52 @@ class SharedBuffers:
                         "forward pass before you hand the model to atoll",
                         name,
                     )
-        return found
+        return buffers
 
     def _read(self) -> list[torch.Tensor]:
         """Copies the model's buffers to the host, with one transfer for each dtype."""
-        found = self._in_model()
-        device = next((one.device for one in found.values()), "cpu")
+        buffers = self._in_model()
+        device = next((tensor.device for tensor in buffers.values()), "cpu")
         if self._reported:
-            found = self._named(self._shared) | found
+            buffers = self._named(self._shared) | buffers
         return [
-            torch.cat([found[name].reshape(-1).to(device, dtype) for name in shapes]).cpu()
+            torch.cat([buffers[name].reshape(-1).to(device, dtype) for name in shapes]).cpu()
             for dtype, shapes in self._shapes.items()
         ]
 
     def _write(self, flats: Sequence[torch.Tensor]) -> None:
-        found = self._in_model()
-        device = next((one.device for one in found.values()), "cpu")
+        buffers = self._in_model()
+        device = next((tensor.device for tensor in buffers.values()), "cpu")
         values = self._named([flat.to(device) for flat in flats])
-        for name, buffer in found.items():
+        for name, buffer in buffers.items():
             # An expanded constant, such as position ids, cannot be written to.
             if buffer.is_contiguous() or 0 not in buffer.stride():
                 buffer.data.copy_(values[name])
 
 
-def _carrier(buffer: torch.Tensor) -> torch.dtype | None:
+def _wire_dtype(buffer: torch.Tensor) -> torch.dtype | None:
     is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided
-    return _CARRIERS.get(buffer.dtype) if is_dense and not buffer.is_meta else None
+    return _WIRE_DTYPES.get(buffer.dtype) if is_dense and not buffer.is_meta else None
 
 
 def _kind(tensors: Mapping[str, torch.Tensor], name: str) -> str:
     return f"{tensors[name].dtype} {list(tensors[name].shape)}" if name in tensors else "missing"
 
 
-def _mean(brought: Sequence[tuple[torch.Tensor, float]], before: torch.Tensor) -> torch.Tensor:
+def _mean(
+    contributions: Sequence[tuple[torch.Tensor, float]], before: torch.Tensor
+) -> torch.Tensor:
     """Averages the finite values of each element, and keeps `before` where there are none.
 
     Integers are counters or indices, so the oldest contributor's values win. Each operation rounds
     once, which gives the same bits on every processor.
     """
-    first = brought[0][0]
+    first = contributions[0][0]
     if not first.is_floating_point():
         return first
     total = torch.zeros_like(first, dtype=torch.float64)
     weights, agree = torch.zeros_like(total), first.isfinite()
-    for values, weight in brought:
+    for values, weight in contributions:
         finite = values.isfinite()
         total += torch.where(finite, values.double() * weight, 0.0)
         weights += finite.double() * weight
@@ -245,10 +262,12 @@ def _mean(brought: Sequence[tuple[torch.Tensor, float]], before: torch.Tensor) -
     return torch.where(agree, first, torch.where(weights > 0, total / weights, before))
 
 
-def _advanced(shared: torch.Tensor, sent: torch.Tensor, now: torch.Tensor) -> torch.Tensor:
+def _add_local_progress(
+    shared: torch.Tensor, sent: torch.Tensor, current: torch.Tensor
+) -> torch.Tensor:
     """Returns the shared values plus the island's changes since it sent its contribution."""
     if not shared.is_floating_point():
-        return torch.where(now == sent, shared, now)
-    moved = shared + (now - sent)
-    turns_negative = (moved < 0) & (shared >= 0) & (now >= 0)  # it may be a variance
+        return torch.where(current == sent, shared, current)
+    moved = shared + (current - sent)
+    turns_negative = (moved < 0) & (shared >= 0) & (current >= 0)  # it may be a variance
     return torch.where(moved.isfinite() & ~turns_negative, moved, shared)

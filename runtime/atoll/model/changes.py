@@ -27,7 +27,7 @@ class ModelWatch:
         # The hook is a plain dictionary's method, so the model can still be copied and pickled.
         self._loaded: dict[torch.nn.Module, object] = {}
         for module in model.modules():
-            is_trained = any(id(one) in self._kinds for one in module._parameters.values())
+            is_trained = any(id(p) in self._kinds for p in module._parameters.values())
             if is_trained and not isinstance(module, torch.jit.ScriptModule):
                 module.register_load_state_dict_post_hook(self._loaded.__setitem__)  # type: ignore[no-untyped-call]
 
@@ -54,9 +54,9 @@ class ModelWatch:
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Warns about tensors that the optimizer trains outside the model."""
-        known = {id(one) for one in self._before.values()}
-        trained = [one for group in optimizer.param_groups for one in group["params"]]
-        outside = [one for one in trained if one.requires_grad and id(one) not in known]
+        known = {id(p) for p in self._before.values()}
+        trained = [p for group in optimizer.param_groups for p in group["params"]]
+        outside = [p for p in trained if p.requires_grad and id(p) not in known]
         if outside:
             logger.warning(
                 "the optimizer trains %d tensors that are not parameters of the model (the first "

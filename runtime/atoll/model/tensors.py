@@ -31,42 +31,44 @@ def modules_of(model: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
     """Returns every module with the prefix of its tensors' names, such as "blocks.0."."""
     from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-    found: dict[str, tuple[str, torch.nn.Module]] = {"": ("", model)}
+    by_path: dict[str, tuple[str, torch.nn.Module]] = {"": ("", model)}
     for path, module in model.named_modules():
         if path:
             above, _, level = path.rpartition(".")
-            prefix, parent = found[above]
+            prefix, parent = by_path[above]
             is_parallel = isinstance(parent, DataParallel | DistributedDataParallel)
             is_wrapped = level in _WRAPPER_LEVELS or (is_parallel and level == "module")
-            found[path] = (prefix if is_wrapped else f"{prefix}{level}.", module)
-    return list(found.values())
+            by_path[path] = (prefix if is_wrapped else f"{prefix}{level}.", module)
+    return list(by_path.values())
 
 
 def parameters_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     """Returns the parameters by name. A tied parameter appears once, under its first name."""
-    found: dict[int, tuple[str, torch.nn.Parameter]] = {}
+    by_id: dict[int, tuple[str, torch.nn.Parameter]] = {}
     for prefix, module in modules_of(model):
         for name, parameter in module._parameters.items():
             if parameter is not None:
-                found.setdefault(id(parameter), (prefix + name, parameter))
-    return dict(found.values())
+                by_id.setdefault(id(parameter), (prefix + name, parameter))
+    return dict(by_id.values())
 
 
 def buffers_of(model: torch.nn.Module, *, transient: bool = False) -> dict[str, torch.Tensor]:
     """Returns the buffers that `state_dict()` holds by name; with `transient`, all buffers."""
-    found: dict[int, tuple[str, torch.Tensor]] = {}
+    by_id: dict[int, tuple[str, torch.Tensor]] = {}
     for prefix, module in modules_of(model):
         for name, buffer in module._buffers.items():
             if buffer is not None and (transient or name not in module._non_persistent_buffers_set):
-                found.setdefault(id(buffer), (prefix + name, buffer))
-    return dict(found.values())
+                by_id.setdefault(id(buffer), (prefix + name, buffer))
+    return dict(by_id.values())
 
 
 def wrapped_names(model: torch.nn.Module) -> dict[str, str]:
     """Maps plain names to torch's names where they differ. Older checkpoints use torch's names."""
-    torchs = {id(one): name for name, one in (*model.named_parameters(), *model.named_buffers())}
+    torch_names = {id(t): name for name, t in (*model.named_parameters(), *model.named_buffers())}
     own = {**parameters_of(model), **buffers_of(model, transient=True)}
-    return {name: torchs[id(one)] for name, one in own.items() if torchs.get(id(one), name) != name}
+    return {
+        name: torch_names[id(t)] for name, t in own.items() if torch_names.get(id(t), name) != name
+    }
 
 
 def trained_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:

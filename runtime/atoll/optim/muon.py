@@ -45,8 +45,8 @@ class MuonAdamW(torch.optim.Optimizer):
             if isinstance(module, torch.nn.Embedding) or name.rpartition(".")[2] in heads
             for parameter in module.parameters(recurse=False)
         }
-        hidden = [one for one in model.parameters() if one.ndim == 2 and one not in outer]
-        rest = [one for one in model.parameters() if one.ndim != 2 or one in outer]
+        hidden = [p for p in model.parameters() if p.ndim == 2 and p not in outer]
+        rest = [p for p in model.parameters() if p.ndim != 2 or p in outer]
         both: dict[str, Any] = {"lr": lr, "weight_decay": weight_decay}
         self._parts = (
             torch.optim.Muon(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from accelerate.data_loader import SeedableRandomSampler
 from transformers import TrainerCallback
 
-from atoll.trainers.rounds import Rounds
+from atoll.trainers.rounds import TrainerRounds
 
 if TYPE_CHECKING:
     import torch
@@ -49,7 +49,7 @@ class AtollCallback(TrainerCallback):
             settings: Passed to `atoll.join`.
             options: Passed to the method, for example `sync_every`.
         """
-        self.rounds = Rounds(method, rounds=rounds, settings=settings, options=options)
+        self.rounds = TrainerRounds(method, rounds=rounds, settings=settings, options=options)
         """Gives access to the job's `method` and `session` during training."""
         self._loss: torch.Tensor | None = None
         self._losses = 0
@@ -61,7 +61,7 @@ class AtollCallback(TrainerCallback):
         model, optimizer = kwargs["model"], kwargs["optimizer"]
         inner = getattr(optimizer, "optimizer", optimizer)  # accelerate wraps it
         self.rounds.begin(model, inner, steps=state.max_steps)
-        self._hook = model.register_forward_hook(self._forwarded, with_kwargs=True)
+        self._hook = model.register_forward_hook(self._record_loss, with_kwargs=True)
         if args.data_seed is None:
             _shuffle_by(kwargs["train_dataloader"], self.rounds.seed(args.seed))
         self.rounds.catch_up(kwargs["lr_scheduler"])
@@ -91,7 +91,7 @@ class AtollCallback(TrainerCallback):
         has_best = args.load_best_model_at_end and state.best_model_checkpoint is not None
         self.rounds.end(kwargs["model"], keeps_model=has_best)
 
-    def _forwarded(self, model: torch.nn.Module, _: Any, kwargs: Any, output: Any) -> None:
+    def _record_loss(self, model: torch.nn.Module, _: Any, kwargs: Any, output: Any) -> None:
         """Records a micro-batch's loss, which the trainer does not pass to callbacks."""
         loss = output.get("loss") if isinstance(output, dict) else None
         if loss is None or not model.training:

@@ -15,7 +15,7 @@ from lightning.pytorch import Callback
 from torch.utils.data import DataLoader, RandomSampler
 
 from atoll import errors
-from atoll.trainers.rounds import Rounds
+from atoll.trainers.rounds import TrainerRounds
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -51,12 +51,12 @@ class AtollCallback(Callback):
             settings: Passed to `atoll.join`.
             options: Passed to the method, for example `sync_every`.
         """
-        self.rounds = Rounds(method, rounds=rounds, settings=settings, options=options)
+        self.rounds = TrainerRounds(method, rounds=rounds, settings=settings, options=options)
         """Gives access to the job's `method` and `session` during training."""
         self._validation = validation
         self._losses: list[torch.Tensor] = []
         self._steps = 0
-        self._trains = False
+        self._is_training = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if len(trainer.optimizers) != 1:
@@ -65,7 +65,7 @@ class AtollCallback(Callback):
             )
         optimizer = getattr(trainer.optimizers[0], "optimizer", trainer.optimizers[0])
         self.rounds.begin(pl_module, optimizer, steps=trainer.estimated_stepping_batches)
-        self._trains = True
+        self._is_training = True
         self._steps = trainer.global_step
         seed = self.rounds.seed(torch.initial_seed())
         for loader in _loaders(trainer.train_dataloader):
@@ -90,27 +90,27 @@ class AtollCallback(Callback):
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         loss = trainer.callback_metrics.get(self._validation)
-        if loss is not None and self._trains:
+        if loss is not None and self._is_training:
             self.rounds.report_validation(float(loss))
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._trains = False
+        self._is_training = False
         self.rounds.end(pl_module)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        self._trains = False
+        self._is_training = False
         self.rounds.end(pl_module, exception)
 
-    def _loss(self, are_parts: bool) -> torch.Tensor | None:
+    def _loss(self, is_scaled: bool) -> torch.Tensor | None:
         """Returns the step's loss. If `is_scaled`, Lightning has already divided each micro-batch's
         loss by their count."""
         if not self._losses:
             return None
         losses = torch.stack(self._losses)
         self._losses.clear()
-        return losses.sum() if are_parts else losses.mean()
+        return losses.sum() if is_scaled else losses.mean()
 
 
 def _loaders(loaders: Any) -> Iterator[DataLoader[Any]]:
@@ -119,8 +119,8 @@ def _loaders(loaders: Any) -> Iterator[DataLoader[Any]]:
         case DataLoader():
             yield loaders
         case Mapping():
-            for one in loaders.values():
-                yield from _loaders(one)
+            for item in loaders.values():
+                yield from _loaders(item)
         case list() | tuple():
-            for one in loaders:
-                yield from _loaders(one)
+            for item in loaders:
+                yield from _loaders(item)

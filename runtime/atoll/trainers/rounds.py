@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from atoll.session import Session
 
 
-class Rounds:
+class TrainerRounds:
     """Drives a method from another library's loop: `begin`, then `step` repeatedly, then `end`."""
 
     def __init__(
@@ -46,14 +46,14 @@ class Rounds:
         """
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
-        self._kind = atoll.DiLoCo if method is None else method
+        self._method_class = atoll.DiLoCo if method is None else method
         self._rounds = rounds
         self._settings = settings
         self._options = dict(options)
         self._method: Method | None = None
         self._session: Session | None = None
         self._leave_decision: LeaveDecision | None = None
-        self._last = 0
+        self._last_round = 0
 
     @property
     def method(self) -> Method:
@@ -73,7 +73,7 @@ class Rounds:
     def over(self) -> bool:
         """Whether the job's last round has ended, or this island has decided to leave."""
         leaves = self._leave_decision is not None and self._leave_decision.decided
-        return self.method.round >= self._last or leaves
+        return self.method.round >= self._last_round or leaves
 
     @property
     def steps_done(self) -> int:
@@ -92,8 +92,8 @@ class Rounds:
         session = self._session = atoll.join(self._settings)
         self._leave_decision = LeaveDecision(session)
         try:
-            self._method = self._kind(self._session, model, optimizer, **self._options)
-            self._last = self._rounds or self._rounds_of(steps, self._method.sync_every)
+            self._method = self._method_class(self._session, model, optimizer, **self._options)
+            self._last_round = self._rounds or self._rounds_of(steps, self._method.sync_every)
         except BaseException as error:
             self._session = None
             session.__exit__(type(error), error, None)
@@ -180,6 +180,6 @@ class Rounds:
 
 def _copy_of(model: torch.nn.Module) -> dict[torch.Tensor, torch.Tensor]:
     """Copies this process's part of the trained parameters and the buffers to the host."""
-    trained = [one for one in model.parameters() if one.requires_grad]
+    trained = [tensor for tensor in model.parameters() if tensor.requires_grad]
     tensors = [*trained, *buffers_of(model).values()]
-    return {one: local_of(one).detach().to("cpu", copy=True) for one in tensors}
+    return {tensor: local_of(tensor).detach().to("cpu", copy=True) for tensor in tensors}

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.trainers.rounds import Rounds
+from atoll.trainers.rounds import TrainerRounds
 
 if TYPE_CHECKING:
     import torch
@@ -51,14 +51,14 @@ def on_island(
     Raises:
         MisuseError: `rounds` is below 1.
     """
-    Rounds(method, rounds=rounds, settings=settings, options=options)  # checks the arguments
+    TrainerRounds(method, rounds=rounds, settings=settings, options=options)  # checks the arguments
 
     class IslandTrainer(_OnIsland, trainer):
-        def __init__(self, *inputs: Any, **named: Any) -> None:
-            self.rounds = Rounds(method, rounds=rounds, settings=settings, options=options)
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            self.rounds = TrainerRounds(method, rounds=rounds, settings=settings, options=options)
             self._losses: list[torch.Tensor] = []
-            self._begun = False
-            super().__init__(*inputs, **named)
+            self._has_joined = False
+            super().__init__(*args, **kwargs)
 
     IslandTrainer.__name__ = IslandTrainer.__qualname__ = trainer.__name__
     return IslandTrainer
@@ -67,14 +67,14 @@ def on_island(
 class _OnIsland:
     """Overrides methods of torchtitan's Trainer, version 0.2 and later."""
 
-    rounds: Rounds
+    rounds: TrainerRounds
     model_parts: list[torch.nn.Module]
     optimizers: Any
     lr_schedulers: Any
     parallel_dims: Any
     step: int
     _losses: list[torch.Tensor]
-    _begun: bool
+    _has_joined: bool
 
     def train(self) -> None:
         trainer: Any = super()
@@ -88,21 +88,21 @@ class _OnIsland:
     def should_continue_training(self) -> bool:
         """Joins the job on the first call, when setup is complete and any checkpoint is loaded."""
         trainer: Any = super()
-        if not self._begun:
+        if not self._has_joined:
             self._begin()
-            self._begun = True
+            self._has_joined = True
         return bool(trainer.should_continue_training()) and not self.rounds.over
 
-    def forward_backward_step(self, *inputs: Any, **named: Any) -> Any:
+    def forward_backward_step(self, *args: Any, **kwargs: Any) -> Any:
         trainer: Any = super()
-        loss = trainer.forward_backward_step(*inputs, **named)
+        loss = trainer.forward_backward_step(*args, **kwargs)
         self._losses.append(loss.detach().clone())  # a CUDA graph reuses the loss's memory
         return loss
 
-    def train_step(self, *inputs: Any, **named: Any) -> None:
+    def train_step(self, *args: Any, **kwargs: Any) -> None:
         trainer: Any = super()
         self._losses.clear()
-        trainer.train_step(*inputs, **named)
+        trainer.train_step(*args, **kwargs)
         # torchtitan scales each loss to this process's part of the island's mean.
         loss = sum(self._losses[1:], self._losses[0]) * self._processes_with_data
         self.rounds.step(loss)
@@ -115,13 +115,13 @@ class _OnIsland:
                 "outer method takes one of each: leave out pipeline_parallel_degree and "
                 "early_step_in_backward"
             )
-        steps = self._settings_of_training.steps - self.step
+        steps = self._training_config.steps - self.step
         self.rounds.begin(self.model_parts[0], inners[0], steps=steps)
         for schedule in self.lr_schedulers:
             self.rounds.catch_up(schedule)
 
     @property
-    def _settings_of_training(self) -> Any:
+    def _training_config(self) -> Any:
         own: Any = self
         return (own.job_config if hasattr(own, "job_config") else own.config).training
 

@@ -52,7 +52,7 @@ def test_codecs(codec, count, weight):
     _core.decode_add(codec, want.data_ptr(), count, summed.data_ptr())
     out, total = to_device(torch.zeros(count), before)
     codecs.decode(codec, got, out)
-    codecs.decode(codec, got, total, adds=True)
+    codecs.decode(codec, got, total, accumulate=True)
     assert same_bits(out, decoded)
     assert same_bits(total, summed)
 

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from atoll.methods.timing.quorum import UNDER_WAY, Attendance, Quorum
+from atoll.methods.timing.quorum import MAX_IN_FLIGHT, Attendance, Quorum
 
 FRAGMENTS = 4
 BETWEEN = 5
@@ -89,7 +89,7 @@ class World:
         attendance = island.attendance
         is_due = island.steps - island.since >= (1 if attendance.is_called else BETWEEN)
         is_late = attendance.is_last_chance(self.now, own_step_s=island.step_s)
-        has_room = attendance.op - self.op < UNDER_WAY
+        has_room = attendance.op - self.op < MAX_IN_FLIGHT
         if island.staged is None and has_room and (is_due or is_late):
             fragment = attendance.op % FRAGMENTS
             island.staged = (island.marks[fragment], island.steps)
@@ -101,7 +101,7 @@ class World:
     def _take_part(self, island: Island) -> None:
         island.plans[island.attendance.op], island.staged = island.staged or (0, 0), None
         island.since = island.steps
-        island.attendance.took_part(self.now)
+        island.attendance.record_launch(self.now)
         self._begin_ops()
         self._check_deadline(island)
 
@@ -136,7 +136,7 @@ class World:
 
                 def receive(other: Island = other) -> None:
                     if other.runs:
-                        other.attendance.begun(
+                        other.attendance.record_begun(
                             op, name, weight, epoch=epoch, members=members, now_s=self.now
                         )
                         self._check_deadline(other)
@@ -155,7 +155,7 @@ class World:
         waited_s = max(self.begun.values()) - quorum_s
         self.exchanges.append(None if self.is_disturbed else waited_s)
         for island in self.members:
-            island.attendance.over(self.transfer_s)
+            island.attendance.record_duration(self.transfer_s)
         self.op, self.begun, self.is_transferring, self.is_disturbed = self.op + 1, {}, False, False
         self._begin_ops()
 

@@ -53,7 +53,7 @@ def main() -> None:
     fault = sys.argv[4] if len(sys.argv) > 4 else ""
     is_late = fault == "late"
     if fault == "apart":
-        island_memory._file_of = lambda place, secret: None  # type: ignore[assignment]
+        island_memory._open_remote = lambda place, secret: None  # type: ignore[assignment]
     island = os.environ["ATOLL_ISLAND"]
     dist.init_process_group("gloo")
     rank = dist.get_rank()

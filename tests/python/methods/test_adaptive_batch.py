@@ -85,9 +85,9 @@ def test_the_size_matches_the_formula(monkeypatch: pytest.MonkeyPatch) -> None:
         mean = (first + second) / 2
         variance = ((first - mean) ** 2 + (second - mean) ** 2).sum()
         assert job.islands[0].sums
-        wanted = 4 * float(variance) / (0.02**2 * float((mean**2).sum()))
-        assert 4 < wanted < 10_000
-        assert size_of(job.islands[0]) == pytest.approx(wanted, rel=1e-3, abs=1)
+        expected = 4 * float(variance) / (0.02**2 * float((mean**2).sum()))
+        assert 4 < expected < 10_000
+        assert size_of(job.islands[0]) == pytest.approx(expected, rel=1e-3, abs=1)
 
 
 def test_the_norm_is_summed_in_order() -> None:

@@ -20,8 +20,8 @@ def test_the_variance_is_that_of_the_members_gradients(
     actual = variance_l1(
         float((rows**2).sum()), float((mean**2).sum()), members=members, samples=samples
     )
-    wanted = samples * np.abs(rows.var(axis=0, ddof=1)).sum()
-    assert math.isclose(actual, wanted, rel_tol=1e-9)
+    expected = samples * np.abs(rows.var(axis=0, ddof=1)).sum()
+    assert math.isclose(actual, expected, rel_tol=1e-9)
 
 
 def test_means_of_samples_estimate_one_samples_variance() -> None:

@@ -51,6 +51,6 @@ def outer_after_rounds(method: str, dtype: torch.dtype) -> torch.Tensor:
 @pytest.mark.usefixtures("default_dtype")
 @pytest.mark.parametrize("method", METHODS)
 def test_the_default_dtype_does_not_affect_results(method: str) -> None:
-    wanted = outer_after_rounds(method, torch.float32)
+    expected = outer_after_rounds(method, torch.float32)
     for dtype in (torch.float64, torch.bfloat16):
-        assert torch.equal(outer_after_rounds(method, dtype), wanted)
+        assert torch.equal(outer_after_rounds(method, dtype), expected)

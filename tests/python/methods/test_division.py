@@ -29,7 +29,7 @@ def test_the_first_process_warns_without_a_process_group(
         settings=SessionSettings(),
         sibling=Sibling(process=shard, processes=shards),
     )
-    assert Division(cast(Any, session), cast(Any, None)).of({}, {}) is None
+    assert Division(cast(Any, session), cast(Any, None)).find_replicas({}, {}) is None
     assert [message[: len(warnings[0])] for message in caplog.messages] == warnings
 
 

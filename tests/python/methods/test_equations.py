@@ -59,8 +59,8 @@ def local_of(island: Island) -> Vector:
     return flat({n: p.detach().numpy() for n, p in island.model.named_parameters()})
 
 
-def close(actual: Vector, wanted: Vector) -> None:
-    np.testing.assert_allclose(actual, wanted, rtol=2e-5, atol=2e-6)
+def assert_close(actual: Vector, expected: Vector) -> None:
+    np.testing.assert_allclose(actual, expected, rtol=2e-5, atol=2e-6)
 
 
 def inner_steps(theta: Vector, island: Island, round_: int) -> Vector:
@@ -85,8 +85,8 @@ def test_diloco() -> None:
         deltas = [theta - inner_steps(theta, one, round_) for one in islands]
         theta = outer.step(theta, np.mean(deltas, axis=0))
     for one in islands:
-        close(outer_of(one), theta)
-        close(local_of(one), theta)
+        assert_close(outer_of(one), theta)
+        assert_close(local_of(one), theta)
 
 
 def test_local_sgd() -> None:
@@ -95,7 +95,7 @@ def test_local_sgd() -> None:
     for round_ in range(ROUNDS):
         theta = np.mean([inner_steps(theta, one, round_) for one in islands], axis=0)
     for one in islands:
-        close(outer_of(one), theta)
+        assert_close(outer_of(one), theta)
 
 
 def test_delayed() -> None:
@@ -109,8 +109,8 @@ def test_delayed() -> None:
         before = mean
     theta = outer.step(theta, before)  # the op still in flight at the end
     for one in islands:
-        close(outer_of(one), theta)
-        close(local_of(one), theta)
+        assert_close(outer_of(one), theta)
+        assert_close(local_of(one), theta)
 
 
 def test_eager() -> None:
@@ -130,7 +130,7 @@ def test_eager() -> None:
             thetas[m] = outers[m].step(thetas[m], np.mean(parts, axis=0))
         before = deltas
     for one, theta in zip(islands, thetas, strict=True):
-        close(outer_of(one), theta)
+        assert_close(outer_of(one), theta)
     assert np.abs(thetas[0] - thetas[1]).max() > 1e-4  # they do differ
 
 
@@ -181,8 +181,8 @@ def test_streaming(delay_steps: int, mixing: float) -> None:
     for p in sorted(under_way):
         apply(p)
     for island, one in zip(islands, local, strict=True):
-        close(outer_of(island), flat(theta))
-        close(local_of(island), flat(one))
+        assert_close(outer_of(island), flat(theta))
+        assert_close(local_of(island), flat(one))
 
 
 def test_sparseloco_without_decay_loses_no_update() -> None:
@@ -200,7 +200,7 @@ def test_sparseloco_without_decay_loses_no_update() -> None:
     shared = outer_of(islands[0])
     moved = theta - shared
     deltas = replayed(islands, theta)
-    close(moved, deltas - total / ISLANDS)
+    assert_close(moved, deltas - total / ISLANDS)
     assert np.abs(moved).max() > 1e-3
     for one in islands:
         assert np.array_equal(outer_of(one), shared)
@@ -248,7 +248,7 @@ def test_noloco() -> None:
                 deltas[rank] = 0.5 * deltas[rank] + 0.7 * dbar + 0.6 * (pbar - before[rank])
                 phis[rank] = before[rank] + deltas[rank]
     for one, phi in zip(islands, phis, strict=True):
-        close(outer_of(one), phi)
+        assert_close(outer_of(one), phi)
         assert one.method.unpaired == 0  # type: ignore[union-attr]
 
 

@@ -106,23 +106,23 @@ def test_everything_is_sent_in_the_end() -> None:
 def test_the_fused_kernels_have_the_bits_of_the_equations(kind, threads, monkeypatch):
     for module in ("vectors.passes", "allocation"):
         monkeypatch.setattr(f"atoll.methods.{module}.free_threads", lambda: threads)
-    form = Layered([600_011, 0, 77, 3000], ["int8", "fp4", "two_bit", "int4"])
-    numel, random = sum(form.sizes), torch.Generator().manual_seed(1)
+    encoding = Layered([600_011, 0, 77, 3000], ["int8", "fp4", "two_bit", "int4"])
+    numel, random = sum(encoding.sizes), torch.Generator().manual_seed(1)
     feedback, wires = Feedback(kind, numel, eta=0.3), []
     e, h = feedback.e.clone(), feedback.h.clone()
     for weight in (3.0, 0.7):
         delta = torch.randn(numel, generator=random)
         if kind == "ef":
-            said, e = ef_step(e, delta, form.through)
+            decoded, e = ef_step(e, delta, encoding.through)
         elif kind == "ef21":
-            said, h = ef21_step(h, delta, form.through)
+            decoded, h = ef21_step(h, delta, encoding.through)
         else:
-            said, e, h = econtrol_step(e, h, delta, form.through, eta=0.3)
-        wires.append((feedback.message(delta, form), weight))
+            decoded, e, h = econtrol_step(e, h, delta, encoding.through, eta=0.3)
+        wires.append((feedback.message(delta, encoding), weight))
         feedback.delivered()
-        assert torch.equal(form.decode(wires[-1][0]), said)
+        assert torch.equal(encoding.decode(wires[-1][0]), decoded)
         assert torch.equal(torch.cat([feedback.e, feedback.h]), torch.cat([e, h]))
-    form.decode_mean(wires, mean := torch.empty(numel), before=delta)
+    encoding.decode_mean(wires, mean := torch.empty(numel), before=delta)
     assert torch.equal(
-        mean, sum(form.decode(wire) * weight for wire, weight in wires) / 3.7 + delta
+        mean, sum(encoding.decode(wire) * weight for wire, weight in wires) / 3.7 + delta
     )

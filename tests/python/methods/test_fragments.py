@@ -137,7 +137,9 @@ def test_without_delay_an_exchange_is_applied_immediately() -> None:
 def test_mixing_against_numpy() -> None:
     generator = torch.Generator().manual_seed(1)
     local, new = (torch.randn(257, generator=generator) for _ in range(2))
-    wanted = 0.25 * local.double().numpy() + 0.75 * new.double().numpy()
-    np.testing.assert_allclose(mixed(local, new, alpha=0.25).numpy(), wanted, rtol=1e-5, atol=1e-6)
+    expected = 0.25 * local.double().numpy() + 0.75 * new.double().numpy()
+    np.testing.assert_allclose(
+        mixed(local, new, alpha=0.25).numpy(), expected, rtol=1e-5, atol=1e-6
+    )
     torch.testing.assert_close(mixed(local, new, alpha=1.0), local)
     torch.testing.assert_close(mixed(local, new, alpha=0.0), new)

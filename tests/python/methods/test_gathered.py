@@ -87,9 +87,9 @@ def test_each_layer_gets_its_own_codec(kind: Any) -> None:
     assert all(method_of(island).layer_codecs == chosen for island in islands)
     assert set(chosen.values()) <= set(CANDIDATES)
     assert set(chosen.values()) != {"int8"}
-    form = method_of(islands[0]).rounds.exchange.form
-    assert form is not None
-    assert form.nbytes < Layered(form.sizes, ["int8"] * len(form.sizes)).nbytes
+    encoding = method_of(islands[0]).rounds.exchange.encoding
+    assert encoding is not None
+    assert encoding.nbytes < Layered(encoding.sizes, ["int8"] * len(encoding.sizes)).nbytes
 
 
 class Uneven(Model):
@@ -144,10 +144,10 @@ def test_a_change_of_members_resets_h(kind: str) -> None:
 def test_layers_travel_each_in_its_codec() -> None:
     generator = torch.Generator().manual_seed(3)
     x = torch.randn(700, generator=generator)
-    form = Layered([300, 0, 400], ["two_bit", "int8", "bf16"])
+    encoding = Layered([300, 0, 400], ["two_bit", "int8", "bf16"])
     alone = [Layered([300], ["two_bit"]).through(x[:300]), x[300:].bfloat16().float()]
-    assert torch.equal(form.through(x), torch.cat(alone))
-    losses = form.errors(x)
+    assert torch.equal(encoding.through(x), torch.cat(alone))
+    losses = encoding.errors(x)
     assert losses.shape == (3, len(CANDIDATES))
     torch.testing.assert_close(losses[0, 0], (x[:300] - alone[0]).double().norm())
     assert float(losses[1].abs().max()) == 0.0
@@ -156,10 +156,10 @@ def test_layers_travel_each_in_its_codec() -> None:
 def test_feedback_changes_only_on_delivery() -> None:
     generator = torch.Generator().manual_seed(4)
     delta = torch.randn(512, generator=generator)
-    form = Layered([512], ["two_bit"])
+    encoding = Layered([512], ["two_bit"])
     feedback = Feedback("econtrol", 512, eta=0.5)
-    first = form.decode(feedback.message(delta, form))
-    assert torch.equal(form.decode(feedback.message(delta, form)), first)
+    first = encoding.decode(feedback.message(delta, encoding))
+    assert torch.equal(encoding.decode(feedback.message(delta, encoding)), first)
     feedback.delivered()
     assert torch.equal(feedback.h, first)
     left = feedback.e.clone()

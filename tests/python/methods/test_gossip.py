@@ -14,15 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.errors import DeadlineExceeded, MisuseError
-from atoll.methods.gossip import (
-    Meeting,
-    Rooms,
-    check_stable,
-    gamma_bound,
-    groups,
-    noloco_step,
-    partners,
-)
+from atoll.methods.gossip import check_stable, gamma_bound, groups, noloco_step, partners
+from atoll.methods.pairs import BufferPool, PairSwap
 
 
 @given(st.integers(1, 65), st.integers(0, 2**63), st.integers(0, 9), st.integers(0, 10_000))
@@ -64,9 +57,9 @@ def test_the_step_against_numpy() -> None:
     phi, delta, dbar, pbar = (torch.randn(101, generator=generator) for _ in range(4))
     actual = noloco_step(phi, delta, dbar, pbar, alpha=0.5, beta=0.7, gamma=0.3)
     p, d, g, m = (x.double().numpy() for x in (phi, delta, dbar, pbar))
-    wanted = 0.5 * d + 0.7 * g + 0.3 * (m - p)
-    np.testing.assert_allclose(actual[1].numpy(), wanted, rtol=1e-5, atol=1e-6)
-    np.testing.assert_allclose(actual[0].numpy(), p + wanted, rtol=1e-5, atol=1e-6)
+    expected = 0.5 * d + 0.7 * g + 0.3 * (m - p)
+    np.testing.assert_allclose(actual[1].numpy(), expected, rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(actual[0].numpy(), p + expected, rtol=1e-5, atol=1e-6)
 
 
 def test_alone_without_momentum_it_follows_its_own_fast_weights() -> None:
@@ -135,8 +128,8 @@ def test_a_transfer_that_completes_just_after_a_poll_counts() -> None:
     handle = session.exchange.return_value
     handle.target, handle.done.return_value = vector, True
     handle.wait.side_effect = [DeadlineExceeded("the poll timed out"), None, None]
-    swap = Meeting(session=session, channel=1, epoch=1, nth=0, lease=None, rooms=Rooms())
-    swap.send_phi(b"partner", vector, place=0)
+    swap = PairSwap(session=session, channel=1, epoch=1, nth=0, lease=None, pool=BufferPool())
+    swap.send_phi(b"partner", vector, index=0)
     swap.send_delta(vector)
     arrived, _ = swap.results(time.monotonic() + 60)
     assert list(arrived) == [0]

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import atoll
-from atoll.methods.keeping.kept import LARGE_BYTES, Keep, Kept, kept_from
+from atoll.methods.keeping.kept import LARGE_BYTES, KeptObjects, KeptSnapshot, snapshot_from
 from atoll.methods.keeping.packed import Packed, Unsendable, unpacked
 
 S = torch.optim.lr_scheduler
@@ -41,8 +41,8 @@ def round_trip(value: Any) -> Any:
     return unpacked(json.loads(json.dumps(packed.json, allow_nan=False)), flat)
 
 
-def sent(kept: Kept) -> Kept:
-    return kept_from(json.loads(json.dumps(kept.values(), allow_nan=False)), kept.data.clone())
+def sent(kept: KeptSnapshot) -> KeptSnapshot:
+    return snapshot_from(json.loads(json.dumps(kept.values(), allow_nan=False)), kept.data.clone())
 
 
 def optimizer(lr: float = 0.1) -> torch.optim.SGD:
@@ -114,9 +114,9 @@ def test_every_schedule_resumes_exactly(name: str) -> None:
     inner, other = optimizer(), optimizer()
     schedule, fresh = SCHEDULES[name](inner), SCHEDULES[name](other)
     steps(inner, schedule, 7)
-    keep = Keep({"schedule": schedule}, inner)
+    keep = KeptObjects({"schedule": schedule}, inner)
     kept = sent(keep.capture(3, "island-0", large=False))
-    Keep({"schedule": fresh}, other).load(kept, "island-1")
+    KeptObjects({"schedule": fresh}, other).load(kept, "island-1")
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert steps(inner, schedule, 9) == steps(other, fresh, 9)
@@ -126,18 +126,18 @@ def test_a_scaler_is_copied_but_machine_specific_switches_are_not() -> None:
     scaler, other = (torch.amp.GradScaler("cpu", init_scale=scale) for scale in (8.0, 2.0))
     inner = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(3))], lr=0.1, foreach=True)
     mine = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(3))], lr=0.2, foreach=False)
-    kept = sent(Keep({"scaler": scaler}, inner).capture(1, "a", large=False))
-    Keep({"scaler": other}, mine).load(kept, "b")
+    kept = sent(KeptObjects({"scaler": scaler}, inner).capture(1, "a", large=False))
+    KeptObjects({"scaler": other}, mine).load(kept, "b")
     assert other.get_scale() == 8.0
     assert mine.param_groups[0]["lr"] == 0.2  # the rate is copied only along with a schedule
     schedule = S.StepLR(inner, 5)
-    kept = sent(Keep({"schedule": schedule}, inner).capture(1, "a", large=False))
-    Keep({"schedule": S.StepLR(mine, 5)}, mine).load(kept, "b")
+    kept = sent(KeptObjects({"schedule": schedule}, inner).capture(1, "a", large=False))
+    KeptObjects({"schedule": S.StepLR(mine, 5)}, mine).load(kept, "b")
     assert mine.param_groups[0]["lr"] == 0.1
     assert mine.param_groups[0]["foreach"] is False
     off = torch.amp.GradScaler("cpu", enabled=False)
-    Keep({"scaler": other}, mine).load(
-        Keep({"scaler": off}, inner).capture(1, "a", large=False), "b"
+    KeptObjects({"scaler": other}, mine).load(
+        KeptObjects({"scaler": off}, inner).capture(1, "a", large=False), "b"
     )
     assert other.get_scale() == 8.0
 
@@ -159,12 +159,12 @@ def test_other_islands_reseed_their_generators(name: str) -> None:
     inner = optimizer()
     generator, draw = GENERATORS[name]()
     draw()
-    kept = sent(Keep({"random": generator}, inner).capture(4, "island-0", large=False))
+    kept = sent(KeptObjects({"random": generator}, inner).capture(4, "island-0", large=False))
     expected = draw()
     drawn = {}
     for island in ("island-0", "island-1", "island-2", "island-1 again"):
         other, draw_other = GENERATORS[name]()
-        Keep({"random": other}, inner).load(kept, island.removesuffix(" again"))
+        KeptObjects({"random": other}, inner).load(kept, island.removesuffix(" again"))
         drawn[island] = draw_other()
     assert drawn["island-0"] == expected
     assert drawn["island-1"] == drawn["island-1 again"]
@@ -174,7 +174,9 @@ def test_other_islands_reseed_their_generators(name: str) -> None:
 def test_large_objects_are_captured_only_on_demand() -> None:
     model = torch.nn.Linear(LARGE_BYTES // 4, 1)
     inner = torch.optim.AdamW([torch.nn.Parameter(torch.ones(3))])
-    keep = Keep({"average": model, "optimizer": inner, "schedule": S.StepLR(inner, 2)}, inner)
+    keep = KeptObjects(
+        {"average": model, "optimizer": inner, "schedule": S.StepLR(inner, 2)}, inner
+    )
     small = keep.capture(1, "a", large=False)
     assert small.left_out == ("average", "optimizer")
     assert small.data.numel() < 1000
@@ -184,7 +186,9 @@ def test_large_objects_are_captured_only_on_demand() -> None:
     assert kept.left_out == ()
     other = torch.nn.Linear(LARGE_BYTES // 4, 1)
     mine = torch.optim.AdamW([torch.nn.Parameter(torch.ones(3))])
-    Keep({"average": other, "optimizer": mine, "schedule": S.StepLR(mine, 2)}, mine).load(kept, "b")
+    KeptObjects({"average": other, "optimizer": mine, "schedule": S.StepLR(mine, 2)}, mine).load(
+        kept, "b"
+    )
     assert torch.equal(other.weight, model.weight)
     (state,), (wanted,) = mine.state.values(), inner.state.values()
     assert state.keys() == wanted.keys()
@@ -194,17 +198,17 @@ def test_large_objects_are_captured_only_on_demand() -> None:
 def test_the_size_limit_allows_for_future_optimizer_moments() -> None:
     parameter = torch.nn.Parameter(torch.empty(1 << 25))
     inner = torch.optim.AdamW([parameter])
-    assert Keep({"optimizer": inner}, inner).most_bytes > 2 * parameter.nbytes
+    assert KeptObjects({"optimizer": inner}, inner).most_bytes > 2 * parameter.nbytes
 
 
 def test_bad_objects_are_refused_by_name() -> None:
     inner = optimizer()
     with pytest.raises(atoll.errors.MisuseError, match="keep: data is a list, which has no state"):
-        Keep({"data": [1]}, inner)
+        KeptObjects({"data": [1]}, inner)
     with pytest.raises(atoll.errors.MisuseError, match="name what is kept"):
-        Keep({"": inner}, inner)
+        KeptObjects({"": inner}, inner)
     with pytest.raises(atoll.errors.MisuseError, match="keep is a list; give each object a name"):
-        Keep(cast(Any, [inner]), inner)
+        KeptObjects(cast(Any, [inner]), inner)
 
     class Odd:
         def state_dict(self) -> dict[str, Any]:
@@ -213,14 +217,14 @@ def test_bad_objects_are_refused_by_name() -> None:
         def load_state_dict(self, state: dict[str, Any]) -> None: ...
 
     with pytest.raises(atoll.errors.MisuseError, match=r"keep: odd cannot be sent.*: file is a"):
-        Keep({"odd": Odd()}, inner)
+        KeptObjects({"odd": Odd()}, inner)
 
 
 def test_a_state_that_does_not_fit_is_refused_by_name(caplog: pytest.LogCaptureFixture) -> None:
     inner = optimizer()
     two = [torch.nn.Linear(3, 2), torch.nn.Linear(4, 2)]
-    kept = Keep({"average": two[0]}, inner).capture(1, "a", large=False)
+    kept = KeptObjects({"average": two[0]}, inner).capture(1, "a", large=False)
     with pytest.raises(atoll.errors.MismatchError, match="keep: average does not take the state"):
-        Keep({"average": two[1]}, inner).load(kept, "b")
-    Keep({"mean": two[1]}, inner).load(kept, "b")
+        KeptObjects({"average": two[1]}, inner).load(kept, "b")
+    KeptObjects({"mean": two[1]}, inner).load(kept, "b")
     assert "the job keeps nothing by the name of mean" in caplog.text

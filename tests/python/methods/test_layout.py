@@ -49,16 +49,16 @@ def test_delta_is_captured_when_it_is_staged(device: str) -> None:
     pinned = device != "cpu"
     theta = torch.arange(float(part.numel))
     deltas = [torch.empty(part.numel, pin_memory=pinned) for _ in range(3)]
-    wanted, waits = [], []
+    expected, waits = [], []
     for delta in deltas:
-        wanted.append(theta - flat_of(net))
+        expected.append(theta - flat_of(net))
         waits.append(part.subtract_from(theta, delta))
         with torch.no_grad():
             for parameter in net.parameters():
                 parameter.mul_(1.5)
     for wait in (*waits, *waits):
         wait()
-    for delta, right in zip(deltas, wanted, strict=True):
+    for delta, right in zip(deltas, expected, strict=True):
         assert torch.equal(delta, right)
 
 

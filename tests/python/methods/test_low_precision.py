@@ -121,14 +121,14 @@ def test_checkpoints_and_exports_keep_full_precision(tmp_path: Path) -> None:
                 outer.step()
             return model, {k: v.clone() for k, v in outer.named_outer_parameters().items()}
 
-    _, wanted = train(tmp_path / "at once", 12)
+    _, expected = train(tmp_path / "at once", 12)
     train(tmp_path / "run", 7)
     model, actual = train(tmp_path / "run", 12)
-    assert all(torch.equal(value, actual[name]) for name, value in wanted.items())
+    assert all(torch.equal(value, actual[name]) for name, value in expected.items())
 
     export(str(tmp_path / "run"), tmp_path / "out", model=None, on_damaged=lambda *_: None)
     weights = safetensors.torch.load_file(tmp_path / "out" / "model.safetensors")
-    assert all(torch.equal(value, weights[name]) for name, value in wanted.items())
+    assert all(torch.equal(value, weights[name]) for name, value in expected.items())
     loaded = Blocks(torch.bfloat16)
     loaded.load_state_dict(weights)
     assert all(map(torch.equal, loaded.parameters(), model.parameters()))

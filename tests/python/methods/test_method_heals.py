@@ -34,7 +34,7 @@ def watch_heals(island: Island, healed: list[str]) -> None:
     session.round_over = round_over_hook  # type: ignore[method-assign]
 
 
-def check_whole(job: Job, rounds: int) -> None:
+def check_healed(job: Job, rounds: int) -> None:
     job.wait()
     states = [one.method.outer_parameters() for one in job.islands]  # type: ignore[union-attr]
     assert all(torch.equal(state, states[0]) for state in states)
@@ -56,7 +56,7 @@ def test_corrupt_state_is_healed(name: str) -> None:
             flip(island.method.rounds.shared.state)
 
     with Job(METHODS[name], rounds=7, founders=3, on_step=on_step) as job:
-        check_whole(job, 7)
+        check_healed(job, 7)
         (report,) = healed
         assert "1 of" in report or "2 of" in report
         assert STEPS == 6
@@ -81,7 +81,7 @@ def test_state_corrupted_as_an_exchange_begins_is_healed() -> None:
             parity.examine = late  # type: ignore[method-assign]
 
     with Job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step) as job:
-        check_whole(job, 7)
+        check_healed(job, 7)
         (report,) = healed
         assert "1 of" in report or "2 of" in report
 
@@ -104,7 +104,7 @@ def test_a_delta_from_a_corrupt_anchor_is_left_out(
             flip(island.method.rounds.shared.state)
 
     with Job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step) as job:
-        check_whole(job, 7)
+        check_healed(job, 7)
         assert healed == []  # the corrupt state was replaced anyway
         assert [number for number, did in job.islands[1].contributed if not did] == [3]
     messages = [record.getMessage() for record in caplog.records]

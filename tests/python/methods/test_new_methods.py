@@ -66,8 +66,8 @@ def test_des_loc_averages_each_moment_at_its_own_period():
     with Job(make, rounds=4, founders=2, on_step=on_step) as job:
         job.wait()
         assert job.unequal() == []
-    wanted = {"a": [(1, 0.1), (2, 0.1), (2, 0.5)], "b": [(3, 0.9), (2, 0.9), (2, 0.5)]}
-    for name, moments in wanted.items():
+    expected = {"a": [(1, 0.1), (2, 0.1), (2, 0.5)], "b": [(3, 0.9), (2, 0.9), (2, 0.5)]}
+    for name, moments in expected.items():
         assert [seen[name, n] for n in (1, 2, 3)] == [pytest.approx(one) for one in moments]
 
 
@@ -120,7 +120,7 @@ def test_subclasses_of_release_0_1_still_work():
                 slot=slot,
             )
 
-    wanted = trained(atoll.LocalSGD, sync_every=3)
-    assert torch.equal(trained(ByMean), wanted)
-    torch.testing.assert_close(trained(ByHand), wanted)
+    expected = trained(atoll.LocalSGD, sync_every=3)
+    assert torch.equal(trained(ByMean), expected)
+    torch.testing.assert_close(trained(ByHand), expected)
     assert issubclass(atoll.DiLoCo, OuterMethod)

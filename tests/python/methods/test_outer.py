@@ -35,8 +35,8 @@ def test_against_numpy(vectors: dict[str, torch.Tensor]) -> None:
     theta, momentum, local = vectors["theta"], vectors["momentum"], vectors["local"]
     actual = nesterov_step(theta, momentum, outer_gradient(theta, local), lr=0.7, mu=0.9)
     deltas = [(theta - local).double().numpy()]
-    wanted = numpy_diloco(theta.double().numpy(), momentum.double().numpy(), deltas, 0.7, 0.9)
-    for ours, theirs in zip(actual, wanted, strict=True):
+    expected = numpy_diloco(theta.double().numpy(), momentum.double().numpy(), deltas, 0.7, 0.9)
+    for ours, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(ours.numpy(), theirs, rtol=1e-5, atol=1e-6)
 
 
@@ -65,9 +65,9 @@ def test_the_kernel_matches_the_function(vectors: dict[str, torch.Tensor]) -> No
         0.7,
         0.9,
     )
-    wanted = nesterov_step(theta, momentum, total * 0.25, lr=0.7, mu=0.9)
-    torch.testing.assert_close(theta_out, wanted[0])
-    torch.testing.assert_close(momentum_out, wanted[1])
+    expected = nesterov_step(theta, momentum, total * 0.25, lr=0.7, mu=0.9)
+    torch.testing.assert_close(theta_out, expected[0])
+    torch.testing.assert_close(momentum_out, expected[1])
 
 
 class Points:

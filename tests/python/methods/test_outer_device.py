@@ -12,7 +12,7 @@ import pytest
 import torch
 from churn import Island, Job, Model
 from test_churn import check_equal
-from test_method_heals import check_whole, flip, watch_heals
+from test_method_heals import check_healed, flip, watch_heals
 
 import atoll
 from atoll.methods.all_reduce import AllReduce
@@ -115,7 +115,7 @@ def test_the_host_is_chosen_without_room_or_kernels(
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 0)
     device, exchange = torch.device("cuda", 0), AllReduce(codec, error_feedback=True)
     layout = SimpleNamespace(numel=1000, fragments=[SimpleNamespace(device=device)])
-    needs = {"more_bytes": exchange.own_bytes, "why_not": exchange.why_on_host}
+    needs = {"extra_bytes": exchange.own_bytes, "why_not": exchange.why_on_host}
     chosen = outer_device.device_for("cuda", layout, kinds=("theta", "momentum"), **needs)
     assert chosen == (None if warning else device)
     assert warning in caplog.text
@@ -147,5 +147,5 @@ def test_corrupt_state_is_healed() -> None:
 
     make = maker("diloco int8", "abc")
     with Job(make, rounds=7, founders=3, on_step=on_step, model=model) as job:
-        check_whole(job, 7)
+        check_healed(job, 7)
     assert len(healed) == 1

@@ -22,8 +22,8 @@ def test_the_two_forms_of_eager_agree(members: int, seed: int) -> None:
     for member in range(members):
         ours = eager_update(mean, now[member], before[member], share=1 / members)
         others = [d.double().numpy() for j, d in enumerate(before) if j != member]
-        wanted = (now[member].double().numpy() + np.sum(others, axis=0)) / members
-        np.testing.assert_allclose(ours.numpy(), wanted, rtol=1e-4, atol=1e-5)
+        expected = (now[member].double().numpy() + np.sum(others, axis=0)) / members
+        np.testing.assert_allclose(ours.numpy(), expected, rtol=1e-4, atol=1e-5)
         paper = eager_sum(before, now[member], member=member)
         torch.testing.assert_close(ours, paper, rtol=1e-4, atol=1e-5)
 
@@ -33,8 +33,8 @@ def test_eager_with_weights_replaces_the_own_term_of_the_weighted_mean() -> None
     weights = [1.0, 2.0, 5.0]
     mean = sum(w * d for w, d in zip(weights, before, strict=True)) / 8.0
     actual = eager_update(mean, now[1], before[1], share=2.0 / 8.0)
-    wanted = (1.0 * before[0] + 2.0 * now[1] + 5.0 * before[2]) / 8.0
-    torch.testing.assert_close(actual, wanted)
+    expected = (1.0 * before[0] + 2.0 * now[1] + 5.0 * before[2]) / 8.0
+    torch.testing.assert_close(actual, expected)
 
 
 def test_eager_alone_is_the_fresh_gradient() -> None:
@@ -45,11 +45,11 @@ def test_eager_alone_is_the_fresh_gradient() -> None:
 def test_delayed_takes_each_mean_once_one_round_late() -> None:
     theta, momentum = deltas(2, 3)
     means = deltas(4, 9)
-    wanted = theta, momentum
+    expected = theta, momentum
     for mean in means[:-1]:
-        wanted = nesterov_step(*wanted, mean, lr=0.7, mu=0.9)
+        expected = nesterov_step(*expected, mean, lr=0.7, mu=0.9)
     actual = theta, momentum
     for late in [None, *means[:-1]]:
         actual = delayed_update(*actual, late, lr=0.7, mu=0.9)
-    for ours, theirs in zip(actual, wanted, strict=True):
+    for ours, theirs in zip(actual, expected, strict=True):
         torch.testing.assert_close(ours, theirs, rtol=0, atol=0)

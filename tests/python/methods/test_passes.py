@@ -21,11 +21,11 @@ def vector(numel: int, seed: int) -> torch.Tensor:
 def test_digests_match_xxhash(numel: int) -> None:
     x = vector(numel, 1)
     data = x.numpy().tobytes()
-    wanted = [
+    expected = [
         xxhash.xxh3_128_hexdigest(data[at : at + CHUNK_BYTES])
         for at in range(0, len(data), CHUNK_BYTES)
     ]
-    assert list(passes.digests_of(x)) == wanted
+    assert list(passes.digests_of(x)) == expected
 
 
 @pytest.mark.parametrize("numel", SIZES)

@@ -66,11 +66,11 @@ def test_stories(name: str) -> None:
         now, what, *more = line.split("  ")[0].split()
         if what == "begins":
             weight = float(more[1])
-            island.begun(
+            island.record_begun(
                 7, more[0].encode(), weight, epoch=epoch, members=members, now_s=float(now)
             )
         elif what == "takes":
-            island.took_part(float(now))
+            island.record_launch(float(now))
         else:
             epoch, members = epoch + 1, members - 1
         late_s = island.late_s(own_step_s=1.0)
@@ -93,11 +93,11 @@ def test_progress_weight_is_tokens_squared_over_steps() -> None:
 def test_the_step_time_is_estimated_from_past_exchanges() -> None:
     island = Attendance(Quorum(gamma=1), delay_steps=2, steps_between=5, op=0)
     for op, now_s in enumerate((1.0, 11.0, 40.0, 50.0)):
-        island.begun(op, b"a", 1.0, epoch=1, members=2, now_s=now_s)
-        island.took_part(now_s + 3)
-        island.over(0.5)
+        island.record_begun(op, b"a", 1.0, epoch=1, members=2, now_s=now_s)
+        island.record_launch(now_s + 3)
+        island.record_duration(0.5)
     assert island.step_s == 2.0
-    island.begun(4, b"a", 1.0, epoch=1, members=2, now_s=60.0)
+    island.record_begun(4, b"a", 1.0, epoch=1, members=2, now_s=60.0)
     assert island.late_s(own_step_s=100.0) == 60 + 2 * 2.0 - 0.5
 
 

@@ -50,11 +50,11 @@ def test_each_process_exchanges_within_its_shard_group(
     monkeypatch.setenv("WORKER_DEVICE", device)
     run_islands(tmp_path, SCRIPT, how, str(tmp_path))
     first, second = (torch.load(tmp_path / f"{island}.pt") for island in ISLANDS)
-    wanted = reference()
-    for name, value in wanted.items():
+    expected = reference()
+    for name, value in expected.items():
         assert torch.equal(first[name], second[name])
         torch.testing.assert_close(first[name], value, rtol=1e-4, atol=1e-5)
-    assert not torch.equal(wanted["0.weight"], model()[0].weight)
+    assert not torch.equal(expected["0.weight"], model()[0].weight)
 
 
 def test_shards_leave_after_the_same_round(tmp_path: Path) -> None:

@@ -79,14 +79,14 @@ def test_a_payload_matches_the_reference() -> None:
     layout = sparse.SparseLayout(SHAPES)
     e = vector(layout.numel)
     actual = sparse.encode(e, layout)
-    wanted, hat = naive_encode(e.numpy(), SHAPES, 64)
-    assert len(actual) == len(wanted) == layout.payload_bytes
+    expected, hat = naive_encode(e.numpy(), SHAPES, 64)
+    assert len(actual) == len(expected) == layout.payload_bytes
     decoded = sparse.decode(actual, layout)
     dense = sparse.decoded_sum([decoded], layout.numel)
     # Bin means are sums in another order; places and codes are exact.
     np.testing.assert_allclose(dense.numpy(), hat, rtol=1e-6)
     part = layout.parts[0]
-    assert actual[part.begin + 16 : part.end].tobytes() == wanted[part.begin + 16 : part.end]
+    assert actual[part.begin + 16 : part.end].tobytes() == expected[part.begin + 16 : part.end]
     assert math.isclose(decoded.norm, float(np.linalg.norm(hat.astype(np.float64))), rel_tol=1e-6)
 
 
@@ -211,14 +211,14 @@ def test_sum_and_step_are_numpys_fp32_to_the_bit() -> None:
     factors = sparse.median_norm_factors([one.norm for one in decoded])
     for scaled in (None, factors):
         total = sparse.decoded_sum(decoded, layout.numel, factors=scaled)
-        wanted = np.zeros(layout.numel, np.float32)
+        expected = np.zeros(layout.numel, np.float32)
         for one, factor in zip(decoded, scaled or [1.0] * 5, strict=True):
             dense = np.zeros(layout.numel, np.float32)
             dense[one.positions.numpy()] = np.float32(factor) * one.values.numpy()
-            wanted = wanted + dense
-        np.testing.assert_array_equal(total.numpy(), wanted)
+            expected = expected + dense
+        np.testing.assert_array_equal(total.numpy(), expected)
         actual = sparse.sparseloco_step(theta, total, alpha=0.9, members=5)
-        step = np.float32(0.9) * (wanted * np.float32(1 / 5))
+        step = np.float32(0.9) * (expected * np.float32(1 / 5))
         np.testing.assert_array_equal(actual.numpy(), theta.numpy() - step)
 
 

@@ -61,14 +61,14 @@ def test_wrappers_change_no_name(wrap):
 
 
 def test_a_wrapped_model_resumes_and_exports_unwrapped(tmp_path):
-    wanted, resumed, exported, url = net(), net(), net(), tmp_path / "run"
-    train(wanted, 4)
+    expected, resumed, exported, url = net(), net(), net(), tmp_path / "run"
+    train(expected, 4)
     train(net(), 2, url=url, wrap=wrapped)
     assert train(resumed, 4, url=url).steps_taken == 6
     export(str(url), tmp_path / "out", model=None, on_damaged=pytest.fail)
     load_model(exported, tmp_path / "out/model.safetensors")
     for actual in (resumed, exported):
-        torch.testing.assert_close(actual.state_dict(), wanted.state_dict(), rtol=0, atol=0)
+        torch.testing.assert_close(actual.state_dict(), expected.state_dict(), rtol=0, atol=0)
 
 
 def test_a_former_checkpoint_with_wrapped_names_opens(tmp_path, monkeypatch):
@@ -138,8 +138,10 @@ def test_a_schedule_that_is_not_kept_follows_the_job_or_is_reported(tmp_path, ca
 
     train(net(), 5, url=tmp_path, schedule=cosine)
     assert "keep=" not in caplog.text
-    resumed, wanted = (train(net(), 7, url=url, schedule=cosine) for url in (tmp_path, None))
-    assert resumed.inner.param_groups[0]["lr"] == pytest.approx(wanted.inner.param_groups[0]["lr"])
+    resumed, expected = (train(net(), 7, url=url, schedule=cosine) for url in (tmp_path, None))
+    assert resumed.inner.param_groups[0]["lr"] == pytest.approx(
+        expected.inner.param_groups[0]["lr"]
+    )
     train(net(), 8, url=tmp_path, schedule=lambda inner: lr_scheduler.LambdaLR(inner, float))
     assert "LambdaLR begins anew" in caplog.text
 

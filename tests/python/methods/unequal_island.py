@@ -24,7 +24,7 @@ from atoll.data import batches
 from atoll.methods.island import memory as island_memory
 
 SAMPLES, STEPS, BATCH = 211, 4, 4
-FILE_OF = island_memory._file_of
+OPEN_REMOTE = island_memory._open_remote
 
 
 def make_model(dtype="float32", frozen=False):
@@ -98,7 +98,7 @@ def run_job(
     diverges=False,
 ):
     """Trains one job. `inside` is "ddp", "fsdp", or "apart" for DDP over several machines."""
-    island_memory._file_of = (lambda place, secret: None) if inside == "apart" else FILE_OF
+    island_memory._open_remote = (lambda place, secret: None) if inside == "apart" else OPEN_REMOTE
     plain = make_model(**model or {})
     if inside == "fsdp":
         wrapped = fully_shard(plain)

@@ -53,7 +53,7 @@ def test_lamb_is_exported() -> None:
 
 def test_against_numpy() -> None:
     parameters = [torch.nn.Parameter(w) for w in tensors(0)]
-    wanted = numpy_lamb(
+    expected = numpy_lamb(
         [w.numpy() for w in tensors(0)], [[g.numpy() for g in tensors(s)] for s in (1, 2, 3)]
     )
     optimizer = lamb(parameters)
@@ -61,7 +61,7 @@ def test_against_numpy() -> None:
         for parameter, gradient in zip(parameters, tensors(seed), strict=True):
             parameter.grad = gradient
         optimizer.step()
-    for parameter, one in zip(parameters, wanted, strict=True):
+    for parameter, one in zip(parameters, expected, strict=True):
         # Norms are taken in fp32.
         np.testing.assert_allclose(parameter.detach().numpy(), one, rtol=1e-5)
 

@@ -48,7 +48,7 @@ def _nearest(y: tl.tensor) -> tl.tensor:
 
 
 @triton.jit
-def _added_up(lanes: tl.tensor, rows: tl.constexpr) -> tl.tensor:
+def _sum_lanes(lanes: tl.tensor, rows: tl.constexpr) -> tl.tensor:
     """Adds up 16 lanes: j and j + 8, then j and j + 4, and so on."""
     lanes = tl.sum(tl.reshape(lanes, (rows, 2, 8)), 1)
     lanes = tl.sum(tl.reshape(lanes, (rows, 2, 4)), 1)
@@ -57,13 +57,13 @@ def _added_up(lanes: tl.tensor, rows: tl.constexpr) -> tl.tensor:
 
 
 @triton.jit
-def sum_of_sizes(
+def sum_magnitudes(
     x: tl.tensor,
-    more: tl.tensor,
+    residual: tl.tensor,
     weight: tl.tensor,
     blocks: tl.tensor,
     codec: tl.constexpr,
-    feeds: tl.constexpr,
+    has_residual: tl.constexpr,
     rows: tl.constexpr,
 ) -> tl.tensor:
     """Sums the scaled-down magnitudes in each block of weight * x, or of weight * (residual + x).
@@ -73,21 +73,21 @@ def sum_of_sizes(
     time, but they are still cached and no data moves between threads.
     """
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
-    there = (row < blocks)[:, None]
+    in_range = (row < blocks)[:, None]
     lanes = tl.zeros((rows, 16), tl.float32)
     if codec == _TWO_BIT:
         at = row[:, None] * 256 + tl.arange(0, 16)[None, :]
         for i in tl.static_range(16):
-            numbers = tl.load(x + at + i * 16, mask=there, other=0.0)
-            if feeds:
-                numbers = tl.load(more + at + i * 16, mask=there, other=0.0) + numbers
+            numbers = tl.load(x + at + i * 16, mask=in_range, other=0.0)
+            if has_residual:
+                numbers = tl.load(residual + at + i * 16, mask=in_range, other=0.0) + numbers
             magnitudes = _bits(numbers * weight) & _MAGNITUDE
             lanes += _float(tl.where(magnitudes < _INFINITE, magnitudes, 0)) * _SHRINK
-    return _added_up(lanes, rows)
+    return _sum_lanes(lanes, rows)
 
 
 @triton.jit
-def coded(x: tl.tensor, sums: tl.tensor, codec: tl.constexpr) -> tl.tensor:
+def quantize(x: tl.tensor, sums: tl.tensor, codec: tl.constexpr) -> tl.tensor:
     """Quantizes x [rows, 256] into (headers [rows], codes [rows, 256]). `sums` comes from
     `sum_magnitudes`."""
     magnitudes = _bits(x) & _MAGNITUDE
@@ -107,22 +107,22 @@ def coded(x: tl.tensor, sums: tl.tensor, codec: tl.constexpr) -> tl.tensor:
         codes = tl.where((codes != 0) & (_bits(x) < 0), codes | 8, codes)
         codes = tl.where(is_finite, codes, 8)
     else:
-        is_sound = tl.min(is_finite.to(tl.int32), 1) != 0
+        is_valid = tl.min(is_finite.to(tl.int32), 1) != 0
         of_mean = tl.div_rn(largest * 0 + _OUTER_OF_MEAN, largest * 0 + 256.0)
         outer = _bounded(tl.minimum(sums * of_mean, largest))
         outer = tl.where(largest > 0, outer, 0.0)
         inverse = tl.where(outer > 0, tl.div_rn(outer * 0 + 1.5, outer), 0.0)
         codes = _nearest(tl.where(is_finite, x, 0.0) * inverse[:, None] + 1.5)
-        codes = tl.where(is_sound[:, None], tl.minimum(tl.maximum(codes, 0), 3), 0)
-        headers = tl.where(is_sound, outer, _float(largest.to(tl.int32) * 0 + _NAN))
+        codes = tl.where(is_valid[:, None], tl.minimum(tl.maximum(codes, 0), 3), 0)
+        headers = tl.where(is_valid, outer, _float(largest.to(tl.int32) * 0 + _NAN))
     return headers, codes
 
 
 @triton.jit
-def meant(headers: tl.tensor, codes: tl.tensor, codec: tl.constexpr) -> tl.tensor:
+def dequantize(headers: tl.tensor, codes: tl.tensor, codec: tl.constexpr) -> tl.tensor:
     """Returns the values of the codes. `headers` and `codes` must broadcast."""
-    is_sound = (_bits(headers) & _MAGNITUDE) < _INFINITE
-    scale = tl.where(is_sound, headers, _float(_bits(headers) * 0 + _NAN))
+    is_valid = (_bits(headers) & _MAGNITUDE) < _INFINITE
+    scale = tl.where(is_valid, headers, _float(_bits(headers) * 0 + _NAN))
     if codec == _INT8:
         values = codes.to(tl.float32) * scale
         values = tl.where(codes == -128, _float(codes * 0 + _NAN), values)
@@ -149,26 +149,26 @@ def encode_blocks(
 ) -> None:
     """Encodes the whole blocks of weight * x into `out`."""
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
-    there = row < blocks
+    in_range = row < blocks
     at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
-    sums = sum_of_sizes(x, x, weight, blocks, codec, False, rows)
-    numbers = tl.load(x + at, mask=there[:, None], other=0.0) * weight
-    headers, codes = coded(numbers, sums, codec)
+    sums = sum_magnitudes(x, x, weight, blocks, codec, False, rows)
+    numbers = tl.load(x + at, mask=in_range[:, None], other=0.0) * weight
+    headers, codes = quantize(numbers, sums, codec)
     begin = row * block_bytes
-    tl.store((out + begin).to(tl.pointer_type(tl.float32)), headers, mask=there)
+    tl.store((out + begin).to(tl.pointer_type(tl.float32)), headers, mask=in_range)
     if codec == _INT8:
-        place = begin[:, None] + 4 + tl.arange(0, 256)[None, :]
-        tl.store(out + place, codes.to(tl.uint8), mask=there[:, None])
+        byte_offsets = begin[:, None] + 4 + tl.arange(0, 256)[None, :]
+        tl.store(out + byte_offsets, codes.to(tl.uint8), mask=in_range[:, None])
     else:
         # Byte j of a group of 16 has the codes of elements j, 16 + j, ..., from the lowest bits up.
         width: tl.constexpr = 4 if codec == _FP4 else 2
-        each: tl.constexpr = 8 // width
-        groups: tl.constexpr = 16 // each
-        shifts = (tl.arange(0, each) * width)[None, None, :, None]
-        packed = tl.sum(tl.reshape(codes, (rows, groups, each, 16)) << shifts, 2)
+        per_byte: tl.constexpr = 8 // width
+        groups: tl.constexpr = 16 // per_byte
+        shifts = (tl.arange(0, per_byte) * width)[None, None, :, None]
+        packed = tl.sum(tl.reshape(codes, (rows, groups, per_byte, 16)) << shifts, 2)
         packed = tl.reshape(packed, (rows, groups * 16))
-        place = begin[:, None] + 4 + tl.arange(0, groups * 16)[None, :]
-        tl.store(out + place, packed.to(tl.uint8), mask=there[:, None])
+        byte_offsets = begin[:, None] + 4 + tl.arange(0, groups * 16)[None, :]
+        tl.store(out + byte_offsets, packed.to(tl.uint8), mask=in_range[:, None])
 
 
 @triton.jit
@@ -176,16 +176,16 @@ def decode_blocks(
     encoded: tl.tensor,
     out: tl.tensor,
     blocks: tl.tensor,
-    adds: tl.constexpr,
+    accumulate: tl.constexpr,
     codec: tl.constexpr,
     rows: tl.constexpr,
     block_bytes: tl.constexpr,
 ) -> None:
     """Decodes whole blocks into `out`, or adds them to it if `accumulate` is set."""
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
-    there = row < blocks
+    in_range = row < blocks
     begin = row * block_bytes
-    headers = tl.load((encoded + begin).to(tl.pointer_type(tl.float32)), mask=there, other=0.0)
+    headers = tl.load((encoded + begin).to(tl.pointer_type(tl.float32)), mask=in_range, other=0.0)
     element = tl.arange(0, 256)
     if codec == _INT8:
         byte = element
@@ -193,17 +193,17 @@ def decode_blocks(
         width: tl.constexpr = 4 if codec == _FP4 else 2
         group: tl.constexpr = 128 // width
         byte = element // group * 16 + element % 16
-    codes = tl.load(encoded + (begin[:, None] + 4 + byte[None, :]), mask=there[:, None], other=0)
+    codes = tl.load(encoded + (begin[:, None] + 4 + byte[None, :]), mask=in_range[:, None], other=0)
     codes = codes.to(tl.int32)
     if codec == _INT8:
         codes = (codes << 24) >> 24
     else:
         codes = (codes >> (element % group // 16 * width)[None, :]) & ((1 << width) - 1)
-    values = meant(headers[:, None], codes, codec)
+    values = dequantize(headers[:, None], codes, codec)
     at = row[:, None] * 256 + element[None, :]
-    if adds:
-        values = tl.load(out + at, mask=there[:, None], other=0.0) + values
-    tl.store(out + at, values, mask=there[:, None])
+    if accumulate:
+        values = tl.load(out + at, mask=in_range[:, None], other=0.0) + values
+    tl.store(out + at, values, mask=in_range[:, None])
 
 
 @triton.jit
@@ -219,12 +219,14 @@ def feed_back_blocks(
 ) -> None:
     """Computes x = residual + delta, message = C(weight * x) / weight, and left = x - message."""
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
-    there = (row < blocks)[:, None]
+    in_range = (row < blocks)[:, None]
     at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
-    sums = sum_of_sizes(delta, residual, weight, blocks, codec, True, rows)
-    x = tl.load(residual + at, mask=there, other=0.0) + tl.load(delta + at, mask=there, other=0.0)
-    headers, codes = coded(x * weight, sums, codec)
-    sent = meant(headers[:, None], codes, codec)
+    sums = sum_magnitudes(delta, residual, weight, blocks, codec, True, rows)
+    x = tl.load(residual + at, mask=in_range, other=0.0) + tl.load(
+        delta + at, mask=in_range, other=0.0
+    )
+    headers, codes = quantize(x * weight, sums, codec)
+    sent = dequantize(headers[:, None], codes, codec)
     sent = tl.div_rn(sent, sent * 0 + weight)
-    tl.store(message + at, sent, mask=there)
-    tl.store(left + at, x - sent, mask=there)
+    tl.store(message + at, sent, mask=in_range)
+    tl.store(left + at, x - sent, mask=in_range)

@@ -25,11 +25,11 @@ def sum_blocks(
     """
     block = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     stripe, lane = tl.arange(0, 16), tl.arange(0, 8)
-    there = (block < blocks)[:, None, None]
+    in_range = (block < blocks)[:, None, None]
     base = data.to(tl.pointer_type(tl.uint64)) + block[:, None, None] * 128
     base += (stripe * 8)[None, :, None]
-    words = tl.load(base + lane[None, None, :], mask=there, other=0)
-    crossed = tl.load(base + (lane ^ 1)[None, None, :], mask=there, other=0)
+    words = tl.load(base + lane[None, None, :], mask=in_range, other=0)
+    crossed = tl.load(base + (lane ^ 1)[None, None, :], mask=in_range, other=0)
     is_last = (block % 1024 == _LAST)[:, None] & (stripe == 15)[None, :]
     row = tl.where(is_last, 16, stripe[None, :])
     secret = secrets.to(tl.pointer_type(tl.uint64)) + (row[:, :, None] * 8 + lane[None, None, :])
@@ -41,7 +41,7 @@ def sum_blocks(
 
 
 @triton.jit
-def stir_blocks(
+def scramble_blocks(
     sums: tl.tensor,
     start: tl.tensor,
     secret: tl.tensor,
@@ -52,18 +52,18 @@ def stir_blocks(
     """Folds each chunk's block sums into out [chunks, 8], starting from `start` [8]."""
     chunk = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     lane = tl.arange(0, 8)
-    there = (chunk < chunks)[:, None]
+    in_range = (chunk < chunks)[:, None]
     key = tl.load(secret.to(tl.pointer_type(tl.uint64)) + lane)[None, :]
-    begun = tl.load(start.to(tl.pointer_type(tl.uint64)) + lane)[None, :]
-    total = begun + tl.zeros((rows, 8), tl.uint64)
+    initial = tl.load(start.to(tl.pointer_type(tl.uint64)) + lane)[None, :]
+    total = initial + tl.zeros((rows, 8), tl.uint64)
     at = sums.to(tl.pointer_type(tl.uint64)) + (chunk[:, None] * 8192 + lane[None, :])
     prime = tl.full((1, 1), _PRIME32, tl.uint64)
     for block in tl.range(1023, loop_unroll_factor=31):  # keeps many loads in flight
-        total += tl.load(at + block * 8, mask=there, other=0)
+        total += tl.load(at + block * 8, mask=in_range, other=0)
         total = (total ^ (total >> 47) ^ key) * prime
-    total += tl.load(at + 8184, mask=there, other=0)
+    total += tl.load(at + 8184, mask=in_range, other=0)
     to = out.to(tl.pointer_type(tl.uint64)) + (chunk[:, None] * 8 + lane[None, :])
-    tl.store(to, total, mask=there)
+    tl.store(to, total, mask=in_range)
 
 
 @triton.jit
@@ -81,7 +81,7 @@ def merge(
     `secret` [2, 8] and `begin` [2] have an entry per half. `avalanche` is [1].
     """
     chunk = tl.program_id(0) * rows + tl.arange(0, rows)
-    there = chunk < chunks
+    in_range = chunk < chunks
     from_ = sums.to(tl.pointer_type(tl.uint64)) + chunk * 8
     to = out.to(tl.pointer_type(tl.uint64)) + chunk * 2
     keys = secret.to(tl.pointer_type(tl.uint64))
@@ -89,8 +89,8 @@ def merge(
         total = tl.load(begin.to(tl.pointer_type(tl.uint64)) + half)
         total = total + tl.zeros((rows,), tl.uint64)
         for i in tl.static_range(0, 8, 2):
-            a = tl.load(from_ + i, mask=there, other=0) ^ tl.load(keys + half * 8 + i)
-            b = tl.load(from_ + i + 1, mask=there, other=0) ^ tl.load(keys + half * 8 + i + 1)
+            a = tl.load(from_ + i, mask=in_range, other=0) ^ tl.load(keys + half * 8 + i)
+            b = tl.load(from_ + i + 1, mask=in_range, other=0) ^ tl.load(keys + half * 8 + i + 1)
             total += (a * b) ^ tl.umulhi(a, b)
         total = (total ^ (total >> 37)) * tl.load(avalanche.to(tl.pointer_type(tl.uint64)))
-        tl.store(to + half, total ^ (total >> 32), mask=there)
+        tl.store(to + half, total ^ (total >> 32), mask=in_range)

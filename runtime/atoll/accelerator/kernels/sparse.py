@@ -78,21 +78,21 @@ def add(
     factor: tl.tensor,
     k: tl.constexpr,
     width: tl.constexpr,
-    most: tl.constexpr,
+    padded_k: tl.constexpr,
 ) -> None:
     """Adds factor times the valid section at byte `begin`. `padded_k` is a power of 2, at least
     k."""
     corner, high, wide, first = _chunk(rows, columns, k, width)
-    entry = first + tl.arange(0, most)
-    there = entry < first + _kept(high * wide, k)
+    entry = first + tl.arange(0, padded_k)
+    in_range = entry < first + _kept(high * wide, k)
     table = payload + begin
     pair = table + _TABLE_BYTES + entry * 3 // 2
-    place = ((_byte(pair, there) | (_byte(pair + 1, there) << 8)) >> (entry % 2 * 4)) & 4095
+    place = ((_byte(pair, in_range) | (_byte(pair + 1, in_range) << 8)) >> (entry % 2 * 4)) & 4095
     codes = table + _TABLE_BYTES + (entries.to(tl.int64) * 3 + 1) // 2
-    code = (_byte(codes + entry // 4, there) >> (entry % 4 * 2)) & 3
-    bits = tl.zeros((most,), tl.int32)
+    code = (_byte(codes + entry // 4, in_range) >> (entry % 4 * 2)) & 3
+    bits = tl.zeros((padded_k,), tl.int32)
     for i in tl.static_range(4):  # The table need not be aligned.
-        bits |= _byte(table + code * 4 + i, there) << (8 * i)
+        bits |= _byte(table + code * 4 + i, in_range) << (8 * i)
     at = matrix + corner + (place // width * columns + place % width)
     added = factor * bits.to(tl.float32, bitcast=True)
-    tl.store(at, tl.load(at, mask=there, other=0.0) + added, mask=there)
+    tl.store(at, tl.load(at, mask=in_range, other=0.0) + added, mask=in_range)

@@ -16,9 +16,9 @@ _BF16, _FP16 = tl.constexpr(BF16), tl.constexpr(FP16)
 
 
 @triton.jit
-def _look(x: tl.tensor, odd: tl.tensor) -> None:
-    found = tl.max(((x.to(tl.int32, bitcast=True) & _MAGNITUDE) >= _INFINITE).to(tl.int32), 0)
-    tl.atomic_max(odd, found, mask=found > 0)
+def _flag_non_finite(x: tl.tensor, non_finite: tl.tensor) -> None:
+    flag = tl.max(((x.to(tl.int32, bitcast=True) & _MAGNITUDE) >= _INFINITE).to(tl.int32), 0)
+    tl.atomic_max(non_finite, flag, mask=flag > 0)
 
 
 @triton.jit
@@ -43,11 +43,11 @@ def take_delta(
     theta: tl.tensor,
     out: tl.tensor,
     residual: tl.tensor,
-    odd: tl.tensor,
+    non_finite: tl.tensor,
     decay: tl.tensor,
-    feeds: tl.constexpr,
+    has_residual: tl.constexpr,
     is_reversed: tl.constexpr,
-    there: tl.constexpr,
+    stored_dtype: tl.constexpr,
     precision: tl.constexpr,
     alignment: tl.constexpr,
     tile: tl.constexpr,
@@ -60,34 +60,34 @@ def take_delta(
     row = table + tl.program_id(0) * 3
     begin = tl.multiple_of(tl.load(row + 1), alignment)
     count = tl.multiple_of(tl.load(row + 2), alignment)
-    place = tl.arange(0, tile)
-    mask = place < count
-    if there == _BF16:
+    offsets = tl.arange(0, tile)
+    mask = offsets < count
+    if stored_dtype == _BF16:
         halves = tl.load(row).to(tl.pointer_type(tl.uint16))
         halves = tl.multiple_of(halves, 2 * alignment)
-        bits = tl.load(halves + place, mask=mask, other=0).to(tl.int32) << 16
-        held = bits.to(tl.float32, bitcast=True)
-    elif there == _FP16:
+        bits = tl.load(halves + offsets, mask=mask, other=0).to(tl.int32) << 16
+        local = bits.to(tl.float32, bitcast=True)
+    elif stored_dtype == _FP16:
         halves = tl.multiple_of(tl.load(row).to(tl.pointer_type(tl.float16)), 2 * alignment)
-        held = tl.load(halves + place, mask=mask, other=0.0).to(tl.float32)
+        local = tl.load(halves + offsets, mask=mask, other=0.0).to(tl.float32)
     else:
         floats = tl.multiple_of(tl.load(row).to(tl.pointer_type(tl.float32)), 4 * alignment)
-        held = tl.load(floats + place, mask=mask, other=0.0)
-    was = _rounded(tl.load(theta + begin + place, mask=mask, other=0.0), precision)
-    delta = was - held
+        local = tl.load(floats + offsets, mask=mask, other=0.0)
+    old = _rounded(tl.load(theta + begin + offsets, mask=mask, other=0.0), precision)
+    delta = old - local
     if is_reversed:
         delta = delta * -1.0
-    if feeds:
-        delta = tl.load(residual + begin + place, mask=mask, other=0.0) * decay + delta
-    _look(delta, odd)
-    tl.store(out + begin + place, delta, mask=mask)
+    if has_residual:
+        delta = tl.load(residual + begin + offsets, mask=mask, other=0.0) * decay + delta
+    _flag_non_finite(delta, non_finite)
+    tl.store(out + begin + offsets, delta, mask=mask)
 
 
 @triton.jit
 def hand_out(
     table: tl.tensor,
     theta: tl.tensor,
-    there: tl.constexpr,
+    stored_dtype: tl.constexpr,
     alignment: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
@@ -95,19 +95,19 @@ def hand_out(
     row = table + tl.program_id(0) * 3
     begin = tl.multiple_of(tl.load(row + 1), alignment)
     count = tl.multiple_of(tl.load(row + 2), alignment)
-    place = tl.arange(0, tile)
-    mask = place < count
-    x = tl.load(theta + begin + place, mask=mask, other=0.0)
-    if there == _BF16:
+    offsets = tl.arange(0, tile)
+    mask = offsets < count
+    x = tl.load(theta + begin + offsets, mask=mask, other=0.0)
+    if stored_dtype == _BF16:
         halves = tl.load(row).to(tl.pointer_type(tl.uint16))
         halves = tl.multiple_of(halves, 2 * alignment)
-        tl.store(halves + place, _bf16_bits(x).to(tl.uint16), mask=mask)
-    elif there == _FP16:
+        tl.store(halves + offsets, _bf16_bits(x).to(tl.uint16), mask=mask)
+    elif stored_dtype == _FP16:
         halves = tl.multiple_of(tl.load(row).to(tl.pointer_type(tl.float16)), 2 * alignment)
-        tl.store(halves + place, x.to(tl.float16), mask=mask)
+        tl.store(halves + offsets, x.to(tl.float16), mask=mask)
     else:
         floats = tl.multiple_of(tl.load(row).to(tl.pointer_type(tl.float32)), 4 * alignment)
-        tl.store(floats + place, x, mask=mask)
+        tl.store(floats + offsets, x, mask=mask)
 
 
 @triton.jit
@@ -117,27 +117,27 @@ def take_outer_step(
     total: tl.tensor,
     theta_out: tl.tensor,
     momentum_out: tl.tensor,
-    odd: tl.tensor,
+    non_finite: tl.tensor,
     numel: tl.tensor,
     inverse_weight: tl.tensor,
     eta: tl.tensor,
     mu: tl.tensor,
-    moves: tl.constexpr,
+    has_momentum: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
     """Takes a Nesterov step along total * inverse_weight, or a plain step without momentum."""
     at = tl.program_id(0).to(tl.int64) * tile + tl.arange(0, tile)
     mask = at < numel
     summed = tl.load(total + at, mask=mask, other=0.0)
-    _look(summed, odd)
+    _flag_non_finite(summed, non_finite)
     step = summed * inverse_weight
-    if moves:
+    if has_momentum:
         velocity = mu * tl.load(momentum + at, mask=mask, other=0.0) + step
         step = step + mu * velocity
-    was = tl.load(theta + at, mask=mask, other=0.0)
-    if moves:
+    old = tl.load(theta + at, mask=mask, other=0.0)
+    if has_momentum:
         tl.store(momentum_out + at, velocity, mask=mask)
-    tl.store(theta_out + at, was - eta * step, mask=mask)
+    tl.store(theta_out + at, old - eta * step, mask=mask)
 
 
 @triton.jit
@@ -146,14 +146,14 @@ def add_weighted(
     own: tl.tensor,
     weight: tl.tensor,
     numel: tl.tensor,
-    adds: tl.constexpr,
+    accumulate: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
     """Writes weight * own to `total`, or adds it if `accumulate` is set."""
     at = tl.program_id(0).to(tl.int64) * tile + tl.arange(0, tile)
     mask = at < numel
     x = weight * tl.load(own + at, mask=mask, other=0.0)
-    if adds:
+    if accumulate:
         x = tl.load(total + at, mask=mask, other=0.0) + x
     tl.store(total + at, x, mask=mask)
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from atoll.methods.keeping.packed import Packed, unpacked
-from atoll.methods.keeping.stateful import MISFITS, stateful_of
+from atoll.methods.keeping.stateful import LOAD_ERRORS, stateful_of
 
 if TYPE_CHECKING:
     import torch
 
-    from atoll.methods.keeping.kept import Room
+    from atoll.methods.keeping.kept import Allocator
 
 _ALIGNMENT = 64
 
@@ -30,11 +30,11 @@ class DividedState:
         self._all: torch.Tensor | None = None
         self._json: Any = None
 
-    def slice(self, room: Room) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+    def slice(self, allocate: Allocator) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         """Returns a JSON description of the whole state, and a copy of this process's slice."""
         packed = Packed(self._inner.state())
         begin, end = self._range(self._number, packed.nbytes)
-        data = room(end - begin)
+        data = allocate(end - begin)
         packed.copy_into(data, begin)
         values = {"nbytes": packed.nbytes, "state": packed.json}
         return values, {str(self._number): data}
@@ -54,15 +54,15 @@ class DividedState:
 
     def load(self) -> None:
         """Loads the filled targets. Raises ValueError if they belong to a different optimizer."""
-        found, self._all = self._all, None
-        assert found is not None  # set by `targets`
+        filled, self._all = self._all, None
+        assert filled is not None  # set by `targets`
         try:
-            self._inner.load(unpacked(self._json, found), None)
-        except MISFITS as error:
+            self._inner.load(unpacked(self._json, filled), None)
+        except LOAD_ERRORS as error:
             raise ValueError(
                 f"the optimizer does not take the state that was saved: {error}"
             ) from None
 
     def _range(self, number: int, nbytes: int) -> tuple[int, int]:
-        each = -(-nbytes // self._count // _ALIGNMENT) * _ALIGNMENT
-        return min(nbytes, number * each), min(nbytes, (number + 1) * each)
+        size = -(-nbytes // self._count // _ALIGNMENT) * _ALIGNMENT
+        return min(nbytes, number * size), min(nbytes, (number + 1) * size)

@@ -36,15 +36,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Holders = dict[str, tuple[int, ...]]
+ReplicaMap = dict[str, tuple[int, ...]]
 """Maps a parameter's name to the shard groups that hold the same part of it as this peer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HeldAlike:
+class Replication:
     """The parameters that several peers replicate, and the memory in which they share slices."""
 
-    holders: Holders
+    holders: ReplicaMap
     memory: IslandMemory | SentSlices
     replicas: ReplicaCheck
 
@@ -82,16 +82,16 @@ class Division:
 
         model = self.sibling.once(lambda: ReshardedModel(parameters, self._island))
         group = self._session.shard
-        chunks = {name: GroupChunk(one, group) for name, one in model.parameters.items()}
-        return {**parameters, **chunks}, {name: one.piece for name, one in chunks.items()}, model
+        chunks = {name: GroupChunk(part, group) for name, part in model.parameters.items()}
+        return {**parameters, **chunks}, {name: part.piece for name, part in chunks.items()}, model
 
     def rows_of(self, name: str, parameter: torch.Tensor) -> torch.Tensor:
         """Returns the current values of this shard group's part of one parameter."""
         return local_of(self.reshard({name: parameter})[0][name] if self._is_small else parameter)
 
-    def of(
+    def find_replicas(
         self, trained: Mapping[str, torch.Tensor], pieces: Mapping[str, Piece]
-    ) -> HeldAlike | None:
+    ) -> Replication | None:
         """Compares the results of `reshard` across peers. Returns None if nothing is replicated.
 
         Raises MisuseError, or the error that ended the session.
@@ -108,14 +108,14 @@ class Division:
                     shards,
                 )
             return None
-        holders: Holders = {}
+        holders: ReplicaMap = {}
         groups = []
         plain = [name for name in trained if name not in pieces]
         for names in (plain, [name for name in trained if name in pieces]):
-            told = self._gather(
+            digests = self._gather(
                 _digest_of((name, trained[name], pieces.get(name)) for name in names)
             )
-            same = tuple(n for n, one in enumerate(told) if one == told[shard])
+            same = tuple(n for n, digest in enumerate(digests) if digest == digests[shard])
             if self._is_small and names is plain and len(same) < shards:
                 raise MisuseError(
                     "the processes of this island hold different parameters; unequal islands need "
@@ -128,9 +128,9 @@ class Division:
         if not groups:
             return None
         readers = {group for same in holders.values() for group in same}
-        return HeldAlike(
+        return Replication(
             holders=holders,
-            memory=IslandMemory.opened(self._gather, self._vote.meet, shard)
+            memory=IslandMemory.open(self._gather, self._vote.barrier, shard)
             or SentSlices(self._island, self.sibling, readers),
             replicas=ReplicaCheck(self._vote, groups, self.sibling),
         )
@@ -143,10 +143,10 @@ def _digest_of(parameters: Iterable[tuple[str, torch.Tensor, Piece | None]]) -> 
     """Hashes names, shapes, offsets and values into 62 bits."""
     import torch
 
-    found = xxhash.xxh3_64()
+    hasher = xxhash.xxh3_64()
     for name, parameter, piece in parameters:
         local = local_of(parameter).detach()
         offsets = None if piece is None else piece.offsets
-        found.update(f"{name} {tuple(local.shape)} {local.dtype} {offsets};".encode())
-        found.update(bytes_of(local.cpu().contiguous().view(-1).view(torch.uint8)))
-    return found.intdigest() >> 2
+        hasher.update(f"{name} {tuple(local.shape)} {local.dtype} {offsets};".encode())
+        hasher.update(bytes_of(local.cpu().contiguous().view(-1).view(torch.uint8)))
+    return hasher.intdigest() >> 2

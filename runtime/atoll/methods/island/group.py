@@ -31,7 +31,9 @@ class IslandGroup:
     def __init__(self, process: int, processes: int, groups: int, *, timeout_s: float) -> None:
         self.process, self.processes, self.groups = process, processes, groups
         self.served = groups_of(process, processes, groups)
-        self.server = [one for one in range(processes) for _ in groups_of(one, processes, groups)]
+        self.server = [
+            index for index in range(processes) for _ in groups_of(index, processes, groups)
+        ]
         """Maps a shard group to the process that serves it."""
         self._timeout = timedelta(seconds=timeout_s)
         self._gloo: Any = None
@@ -54,7 +56,7 @@ class IslandGroup:
         text = json.dumps(values).encode()
         longest = max(map(int.from_bytes, self._gather_bytes(len(text).to_bytes(8))))
         texts = self._gather_bytes(text.ljust(longest))
-        return tuple(value for one in texts for value in json.loads(one))
+        return tuple(value for part in texts for value in json.loads(part))
 
     def _gather_bytes(self, data: bytes) -> list[bytes]:
         import torch
@@ -62,9 +64,9 @@ class IslandGroup:
 
         device = "cuda" if dist.get_backend() == "nccl" else "cpu"
         own = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(device)
-        found = [torch.empty_like(own) for _ in range(self.processes)]
-        dist.all_gather(found, own)
-        return [one.cpu().numpy().tobytes() for one in found]
+        gathered = [torch.empty_like(own) for _ in range(self.processes)]
+        dist.all_gather(gathered, own)
+        return [part.cpu().numpy().tobytes() for part in gathered]
 
     def connect(self) -> None:
         """Creates the gloo group that `transfer` needs."""
@@ -82,7 +84,7 @@ class IslandGroup:
         import torch.distributed as dist
 
         sources = [tensor.cpu().contiguous() for _, tensor in sends]
-        rooms = [
+        buffers = [
             tensor
             if tensor.is_cpu and tensor.is_contiguous()
             else torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
@@ -90,8 +92,8 @@ class IslandGroup:
         ]
         try:
             works = [
-                dist.irecv(room, process, self._gloo)
-                for (process, _), room in zip(receives, rooms, strict=True)
+                dist.irecv(buffer, process, self._gloo)
+                for (process, _), buffer in zip(receives, buffers, strict=True)
             ]
             works += [
                 dist.isend(source, process, self._gloo)
@@ -101,6 +103,6 @@ class IslandGroup:
                 work.wait()
         except RuntimeError as error:
             raise SessionClosed(f"a process of this island does not answer: {error}") from None
-        for (_, tensor), room in zip(receives, rooms, strict=True):
-            if room is not tensor:
-                tensor.copy_(room)
+        for (_, tensor), buffer in zip(receives, buffers, strict=True):
+            if buffer is not tensor:
+                tensor.copy_(buffer)

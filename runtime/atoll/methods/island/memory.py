@@ -29,28 +29,28 @@ Table = list[list[int]]
 """Describes one part with a row of numbers for each tensor; the caller gives them meaning."""
 
 _NAME = "atoll-island"
-_HEAD = 16  # a random token that identifies the file, and the size of the tables
-_PAGE = 4096
+_HEADER_BYTES = 16  # a random token that identifies the file, and the size of the tables
+_PAGE_BYTES = 4096
 
 
 class IslandMemory:
     """Maps this peer's memory and that of the island's other peers."""
 
     def __init__(
-        self, gather: Gather, meet: Callable[[], None], shard: int, files: list[int]
+        self, gather: Gather, barrier: Callable[[], None], shard: int, files: list[int]
     ) -> None:
         """Use `open` instead. `files` holds the memory files' descriptors, by shard."""
-        self._meet, self.shard = meet, shard
+        self._barrier, self.shard = barrier, shard
         self._gather = gather
         self._files = files
         self._maps: list[mmap.mmap] = []
-        self._begins: list[list[int]] = []
+        self._offsets: list[list[int]] = []
         self._sizes: list[list[int]] = []
         self.tables: list[list[Table]] = []
         """The tables are indexed by shard, then by part."""
 
     @classmethod
-    def opened(cls, gather: Gather, meet: Callable[[], None], shard: int) -> IslandMemory | None:
+    def open(cls, gather: Gather, barrier: Callable[[], None], shard: int) -> IslandMemory | None:
         """Creates this peer's memory file and opens those of the others.
 
         Args:
@@ -62,16 +62,16 @@ class IslandMemory:
             None if any process cannot open another's file, as when they are on different machines.
         """
         own = os.memfd_create(_NAME)
-        secret = os.urandom(7)
-        os.write(own, secret)
-        places = gather(os.getpid() << 32 | own)
-        secrets = gather(int.from_bytes(secret, "little"))
+        token = os.urandom(7)
+        os.write(own, token)
+        locations = gather(os.getpid() << 32 | own)
+        tokens = gather(int.from_bytes(token, "little"))
         files = [
-            own if number == shard else _file_of(place, wanted)
-            for number, (place, wanted) in enumerate(zip(places, secrets, strict=True))
+            own if number == shard else _open_remote(location, expected)
+            for number, (location, expected) in enumerate(zip(locations, tokens, strict=True))
         ]
         if all(gather(int(None not in files))):
-            return cls(gather, meet, shard, [file for file in files if file is not None])
+            return cls(gather, barrier, shard, [file for file in files if file is not None])
         for file in files:
             if file is not None:
                 os.close(file)
@@ -80,23 +80,23 @@ class IslandMemory:
     def lay_out(self, sizes: Sequence[int], tables: Sequence[Table]) -> None:
         """Allocates parts of `sizes` fp32 elements. Every peer calls it once."""
         text = json.dumps([list(sizes), list(tables)]).encode()
-        nbytes = _begins(len(text), sizes)[-1]
+        nbytes = _offsets(len(text), sizes)[-1]
         own = self._files[self.shard]
         os.ftruncate(own, nbytes)
-        os.pwrite(own, len(text).to_bytes(8, "little") + text, _HEAD - 8)
+        os.pwrite(own, len(text).to_bytes(8, "little") + text, _HEADER_BYTES - 8)
         for file, length in zip(self._files, self._gather(nbytes), strict=True):
             memory = mmap.mmap(file, length)
             os.close(file)
-            size = int.from_bytes(memory[_HEAD - 8 : _HEAD], "little")
-            parts, told = json.loads(memory[_HEAD : _HEAD + size])
+            size = int.from_bytes(memory[_HEADER_BYTES - 8 : _HEADER_BYTES], "little")
+            parts, peer_tables = json.loads(memory[_HEADER_BYTES : _HEADER_BYTES + size])
             self._maps.append(memory)
             self._sizes.append(parts)
-            self._begins.append(_begins(size, parts))
-            self.tables.append(told)
+            self._offsets.append(_offsets(size, parts))
+            self.tables.append(peer_tables)
 
     def share(self, number: int) -> None:
         """Waits until every peer has written its part `number`."""
-        self._meet()
+        self._barrier()
 
     def part(self, shard: int, number: int, turn: int) -> torch.Tensor:
         """Returns the fp32 buffer in which `shard` writes part `number` on the given turn."""
@@ -105,43 +105,43 @@ class IslandMemory:
         count = self._sizes[shard][number]
         if not count:
             return torch.empty(0, dtype=torch.float32, device="cpu")
-        begin = self._begins[shard][2 * number + turn % 2]
+        begin = self._offsets[shard][2 * number + turn % 2]
         return torch.frombuffer(self._maps[shard], dtype=torch.float32, count=count, offset=begin)
 
 
-def _file_of(place: int, secret: int) -> int | None:
+def _open_remote(location: int, token: int) -> int | None:
     """Opens another process's memory file, given pid << 32 | fd. Returns None on failure."""
-    path = f"/proc/{place >> 32}/fd/{place & 0xFFFFFFFF}"
+    path = f"/proc/{location >> 32}/fd/{location & 0xFFFFFFFF}"
     try:
         if _NAME not in os.readlink(path):  # the pid belongs to another machine
             return None
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except OSError:
         return None
-    if os.pread(file, 7, 0) == secret.to_bytes(7, "little"):
+    if os.pread(file, 7, 0) == token.to_bytes(7, "little"):
         return file
     os.close(file)
     return None
 
 
-def _begins(tables: int, sizes: Sequence[int]) -> list[int]:
+def _offsets(tables: int, sizes: Sequence[int]) -> list[int]:
     """Returns the byte offsets of both copies of each part, followed by the total size."""
-    begins = [-(-(_HEAD + tables) // _PAGE) * _PAGE]
+    offsets = [-(-(_HEADER_BYTES + tables) // _PAGE_BYTES) * _PAGE_BYTES]
     for size in sizes:
         for _ in range(2):
-            begins.append(begins[-1] + -(-4 * size // _PAGE) * _PAGE)
-    return begins
+            offsets.append(offsets[-1] + -(-4 * size // _PAGE_BYTES) * _PAGE_BYTES)
+    return offsets
 
 
 class SentSlices:
     """Replaces `IslandMemory` in an island that spans machines, by sending the slices."""
 
-    def __init__(self, island: IslandGroup, sibling: Sibling, alike: Collection[int]) -> None:
+    def __init__(self, island: IslandGroup, sibling: Sibling, replicas: Collection[int]) -> None:
         """`replicas` are the shard groups that replicate some of this peer's parameters."""
         self.shard = island.served[sibling.index]
         self.tables: list[list[Table]] = []
         self._island, self._sibling = island, sibling
-        self._remote = sorted(set(alike) - set(island.served))
+        self._remote = sorted(set(replicas) - set(island.served))
         self._parts: list[list[torch.Tensor]] = []
 
     def lay_out(self, sizes: Sequence[int], tables: Sequence[Table]) -> None:
@@ -161,9 +161,9 @@ class SentSlices:
         import torch
 
         self._island.connect()
-        told = self._island.gather(own)
+        layouts = self._island.gather(own)
         parts = [
             [torch.empty(size, dtype=torch.float32, device="cpu") for size in sizes]
-            for sizes, _ in told
+            for sizes, _ in layouts
         ]
-        return parts, [tables for _, tables in told]
+        return parts, [tables for _, tables in layouts]

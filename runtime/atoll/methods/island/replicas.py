@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from atoll.methods.island.vote import Topic
-from atoll.methods.vectors.fragment import local_of
+from atoll.model.tensors import local_of
 from atoll.state.manifest import bytes_of
 
 if TYPE_CHECKING:
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from atoll.methods.island.vote import IslandVote
     from atoll.session.siblings import Sibling
 
-    Group = tuple[tuple[int, ...], Sequence[torch.Tensor]]
+    ReplicaGroup = tuple[tuple[int, ...], Sequence[torch.Tensor]]
     """The shard indices of some processes, and the parameters that they replicate."""
 
 
 class ReplicaCheck:
     """Compares this process's parameters with those of the processes that hold the same ones."""
 
-    def __init__(self, vote: IslandVote, groups: Sequence[Group], sibling: Sibling) -> None:
+    def __init__(self, vote: IslandVote, groups: Sequence[ReplicaGroup], sibling: Sibling) -> None:
         """Every process must pass the same number of `groups`, even if it is alone in some."""
         self._vote, self._groups, self._sibling = vote, groups, sibling
 
@@ -45,8 +45,8 @@ class ReplicaCheck:
         def are_equal() -> bool:
             equal = True
             for (holders, _), checksum in zip(self._groups, sums, strict=True):
-                told = self._vote.gather(Topic.REPLICAS, checksum())
-                equal &= len({told[shard] for shard in holders}) == 1
+                checksums = self._vote.gather(Topic.REPLICAS, checksum())
+                equal &= len({checksums[shard] for shard in holders}) == 1
             return not self._vote.any(Topic.REPLICAS, not equal)
 
         return are_equal
@@ -58,19 +58,19 @@ def _checksum(parameters: Sequence[torch.Tensor]) -> Callable[[], int]:
     import torch
 
     with torch.no_grad():
-        locals_ = [local_of(one).detach() for one in parameters]
-        if all(one.device.type == "cpu" for one in locals_):
-            found = xxhash.xxh3_64()
-            for one in locals_:
-                found.update(bytes_of(one.contiguous().view(-1).view(torch.uint8)))
-            digest = found.intdigest() >> 1
+        locals_ = [local_of(tensor).detach() for tensor in parameters]
+        if all(tensor.device.type == "cpu" for tensor in locals_):
+            hasher = xxhash.xxh3_64()
+            for tensor in locals_:
+                hasher.update(bytes_of(tensor.contiguous().view(-1).view(torch.uint8)))
+            digest = hasher.intdigest() >> 1
             return lambda: digest
         # Integer sums do not depend on their order. The odd factors distinguish the parameters.
         words = {2: torch.int16, 4: torch.int32}
         total = torch.stack(
             [
-                one.view(words[one.element_size()]).sum(dtype=torch.int64) * (2 * place + 1)
-                for place, one in enumerate(locals_)
+                tensor.view(words[tensor.element_size()]).sum(dtype=torch.int64) * (2 * index + 1)
+                for index, tensor in enumerate(locals_)
             ]
         ).sum()
         on_host = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)

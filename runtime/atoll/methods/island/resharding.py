@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from atoll.methods.island.group import IslandGroup, Transfer
     from atoll.methods.vectors.fragment import Fragment
-    from atoll.methods.vectors.passes import Taken
+    from atoll.methods.vectors.passes import DeltaInfo
     from atoll.session.siblings import Sibling
 
     Tensors = Mapping[str, torch.Tensor]
@@ -49,14 +49,14 @@ class ReshardedParameter:
         self.chunks = [chunk(rows, group, island.groups) for group in range(island.groups)]
         self._overlaps = overlaps(rows, island.processes, island.groups)
         split = {group for process, group, _ in self._overlaps if island.server[group] != process}
-        self.travels = bool(split)
+        self.needs_transfer = bool(split)
         self.copies = {
             group: self.local.new_empty(self._shape(self.chunks[group]))
             for group in split.intersection(island.served)
         }
         self.theta = {
             group: torch.empty(self._shape(rows), dtype=torch.float32, device="cpu")
-            for group, rows in self.held()
+            for group, rows in self.local_rows()
             if group not in island.served
         }
         """The shared values of the local rows that other processes exchange."""
@@ -65,14 +65,14 @@ class ReshardedParameter:
     def local(self) -> torch.Tensor:
         return local_of(self.parameter).detach()
 
-    def held(self) -> list[tuple[int, range]]:
+    def local_rows(self) -> list[tuple[int, range]]:
         """Returns this process's rows, as (shard group, rows)."""
         return [(group, rows) for at, group, rows in self._overlaps if at == self._island.process]
 
-    def borrowed(self) -> list[tuple[int, int, range]]:
+    def remote_rows(self) -> list[tuple[int, int, range]]:
         """Returns the rows of `copies` that other processes own, as (process, group, rows)."""
         mine = self._island.process
-        return [one for one in self._overlaps if one[0] != mine and one[1] in self.copies]
+        return [run for run in self._overlaps if run[0] != mine and run[1] in self.copies]
 
     def in_model(self, rows: range) -> torch.Tensor:
         """Returns a view of rows that this process holds."""
@@ -89,15 +89,17 @@ class ReshardedParameter:
 class GroupChunk:
     """Mimics the DTensor that process `group` would have in a full-size island."""
 
-    def __init__(self, of: ReshardedParameter, group: int) -> None:
-        self._of, self._group = of, group
-        self.shape = of.parameter.shape
-        offsets = tuple(of.chunks[group].start * (n == of.dim) for n in range(len(self.shape)))
+    def __init__(self, source: ReshardedParameter, group: int) -> None:
+        self._source, self._group = source, group
+        self.shape = source.parameter.shape
+        offsets = tuple(
+            source.chunks[group].start * (n == source.dim) for n in range(len(self.shape))
+        )
         self.piece = Piece(shape=tuple(self.shape), offsets=offsets)
 
     def to_local(self) -> torch.Tensor:
-        copy = self._of.copies.get(self._group)
-        return self._of.in_model(self._of.chunks[self._group]) if copy is None else copy
+        copy = self._source.copies.get(self._group)
+        return self._source.in_model(self._source.chunks[self._group]) if copy is None else copy
 
 
 class ReshardedModel:
@@ -111,10 +113,12 @@ class ReshardedModel:
             for name, parameter in parameters.items()
             if hasattr(parameter, "to_local")
         }
-        self.travelling = {name: one for name, one in self.parameters.items() if one.travels}
-        if self.travelling:
+        self.transferred = {
+            name: param for name, param in self.parameters.items() if param.needs_transfer
+        }
+        if self.transferred:
             island.connect()
-            self.fill(self.travelling)
+            self.fill(self.transferred)
 
     def wrap(
         self, fragments: Sequence[Fragment], names: Sequence[Sequence[str]], sibling: Sibling
@@ -129,42 +133,42 @@ class ReshardedModel:
         """Copies the current values of these parameters into the groups' copies."""
         self._move(names, back=False)
 
-    def hand_back(self, names: Sequence[str], thetas: Sequence[Tensors], *, mixed: bool) -> None:
+    def write_back(self, names: Sequence[str], thetas: Sequence[Tensors], *, mixed: bool) -> None:
         """Writes the groups' copies to the model. `thetas` holds each sibling's shared values,
         which the copies equal, after rounding, unless they were `mixed`."""
         island = self._island
         sends: list[Transfer] = []
         receives: list[Transfer] = []
         for name in names:
-            one = self.parameters[name]
-            for process, group, rows in one.borrowed():
+            param = self.parameters[name]
+            for process, group, rows in param.remote_rows():
                 theta = thetas[island.served.index(group)][name]
-                sends.append((process, one.in_chunk(theta, group, rows)))
-            receives += [(island.server[group], room) for group, room in one.theta.items()]
+                sends.append((process, param.in_chunk(theta, group, rows)))
+            receives += [(island.server[group], buffer) for group, buffer in param.theta.items()]
         island.transfer(sends, receives)
         if mixed:
             self._move(names, back=True)
             return
-        for one in map(self.parameters.__getitem__, names):
-            for group, rows in one.held():
-                if group in one.theta:
-                    one.in_model(rows).copy_(one.theta[group])
-                elif group in one.copies:
-                    one.in_model(rows).copy_(one.in_chunk(one.copies[group], group, rows))
+        for param in map(self.parameters.__getitem__, names):
+            for group, rows in param.local_rows():
+                if group in param.theta:
+                    param.in_model(rows).copy_(param.theta[group])
+                elif group in param.copies:
+                    param.in_model(rows).copy_(param.in_chunk(param.copies[group], group, rows))
 
-    def assembled(self, thetas: Sequence[Tensors]) -> dict[str, torch.Tensor]:
+    def assemble(self, thetas: Sequence[Tensors]) -> dict[str, torch.Tensor]:
         """Assembles the shared values of this process's parameters from those of its siblings,
         without communicating."""
-        found, served = dict(thetas[0]), self._island.served
-        for name, one in self.parameters.items():
+        result, served = dict(thetas[0]), self._island.served
+        for name, param in self.parameters.items():
             parts = [
-                one.theta[group]
-                if group in one.theta
-                else one.in_chunk(thetas[served.index(group)][name], group, rows)
-                for group, rows in one.held()
+                param.theta[group]
+                if group in param.theta
+                else param.in_chunk(thetas[served.index(group)][name], group, rows)
+                for group, rows in param.local_rows()
             ]
-            found[name] = torch.cat(parts or [found[name].narrow(one.dim, 0, 0)], one.dim)
-        return found
+            result[name] = torch.cat(parts or [result[name].narrow(param.dim, 0, 0)], param.dim)
+        return result
 
     def check_kept(self, keep: Mapping[str, Any]) -> None:
         """Raises MisuseError for a kept object that is sharded: it would fit no other island."""
@@ -183,14 +187,14 @@ class ReshardedModel:
         """Copies rows from the model to the groups' copies, or the other way if `back`."""
         in_model: list[Transfer] = []
         in_copies: list[Transfer] = []
-        for one in map(self.parameters.__getitem__, names):
-            for process, group, rows in one.borrowed():
-                in_copies.append((process, one.in_chunk(one.copies[group], group, rows)))
-            for group, rows in one.held():
-                if group in one.theta:
-                    in_model.append((self._island.server[group], one.in_model(rows)))
-                elif group in one.copies:
-                    pair = one.in_model(rows), one.in_chunk(one.copies[group], group, rows)
+        for param in map(self.parameters.__getitem__, names):
+            for process, group, rows in param.remote_rows():
+                in_copies.append((process, param.in_chunk(param.copies[group], group, rows)))
+            for group, rows in param.local_rows():
+                if group in param.theta:
+                    in_model.append((self._island.server[group], param.in_model(rows)))
+                elif group in param.copies:
+                    pair = param.in_model(rows), param.in_chunk(param.copies[group], group, rows)
                     target, source = pair if back else pair[::-1]
                     target.copy_(source)
         self._island.transfer(*((in_copies, in_model) if back else (in_model, in_copies)))
@@ -204,7 +208,7 @@ class ReshardedFragment:
     ) -> None:
         """`names` are the fragment's parameters."""
         self._fragment, self._model, self._sibling = fragment, model, sibling
-        self._names = [name for name in names if name in model.travelling]
+        self._names = [name for name in names if name in model.transferred]
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._fragment, name)
@@ -213,27 +217,27 @@ class ReshardedFragment:
         self._fill()
         self._fragment.gather(flat)
 
-    def subtract_from(self, *vectors: torch.Tensor, **options: Any) -> Callable[[], Taken]:
+    def subtract_from(self, *vectors: torch.Tensor, **options: Any) -> Callable[[], DeltaInfo]:
         self._fill()
         return self._fragment.subtract_from(*vectors, **options)
 
     def scatter(self, flat: torch.Tensor) -> None:
         self._fragment.scatter(flat)
-        self._hand_back(flat, mixed=False)
+        self._write_back(flat, mixed=False)
 
     def mix(self, flat: torch.Tensor, alpha: float) -> None:
         if alpha:
             self._fill()
         self._fragment.mix(flat, alpha)
-        self._hand_back(flat, mixed=bool(alpha))
+        self._write_back(flat, mixed=bool(alpha))
 
     def _fill(self) -> None:
         self._sibling.once(lambda: self._model.fill(self._names))
 
-    def _hand_back(self, flat: torch.Tensor, *, mixed: bool) -> None:
+    def _write_back(self, flat: torch.Tensor, *, mixed: bool) -> None:
         self._sibling.together(
             self._fragment.named(flat),
-            lambda thetas: self._model.hand_back(self._names, thetas, mixed=mixed),
+            lambda thetas: self._model.write_back(self._names, thetas, mixed=mixed),
         )
 
 
@@ -241,8 +245,12 @@ def _sharded_dim(name: str, parameter: Any, processes: int) -> int:
     from torch.distributed.tensor import Shard
 
     mesh = parameter.device_mesh.mesh
-    cuts = [one for one, size in zip(parameter.placements, mesh.shape, strict=True) if size > 1]
-    cuts = cuts or [one for one in parameter.placements if not one.is_replicate()]
+    cuts = [
+        placement
+        for placement, size in zip(parameter.placements, mesh.shape, strict=True)
+        if size > 1
+    ]
+    cuts = cuts or [placement for placement in parameter.placements if not placement.is_replicate()]
     if [*map(type, cuts)] != [Shard] or mesh.flatten().tolist() != [*range(processes)]:
         raise MisuseError(
             f"parameter {name} is placed as {parameter.placements} on a mesh of "

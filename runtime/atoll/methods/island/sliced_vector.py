@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from atoll.methods.island.slices import Band, cut, whole
 from atoll.methods.vectors.device_copy import DeviceCopy
-from atoll.methods.vectors.fragment import Fragment, Held, local_of
+from atoll.methods.vectors.fragment import Fragment, FragmentEntry
+from atoll.model.tensors import local_of
 from atoll.session.siblings import groups_of
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from atoll.methods.island.division import Holders
+    from atoll.methods.island.division import ReplicaMap
     from atoll.methods.island.memory import IslandMemory, SentSlices, Table
     from atoll.session.siblings import Sibling
 
@@ -36,7 +37,7 @@ class SlicedFragment(Fragment):
     def __init__(
         self,
         parameters: Sequence[Named],
-        holders: Holders,
+        holders: ReplicaMap,
         memory: IslandMemory | SentSlices,
         number: int,
         sibling: Sibling,
@@ -49,13 +50,13 @@ class SlicedFragment(Fragment):
         bands, divided = _bands(parameters, holders, memory.shard)
         self._undivided = [
             parameter
-            for place, (name, parameter) in enumerate(parameters)
-            if place not in divided and len(holders[name]) > 1
+            for index, (name, parameter) in enumerate(parameters)
+            if index not in divided and len(holders[name]) > 1
         ]
         super().__init__(
             [
-                Held(name=parameters[place][0], parameter=parameters[place][1], band=band)
-                for place, band in bands.items()
+                FragmentEntry(name=parameters[index][0], parameter=parameters[index][1], band=band)
+                for index, band in bands.items()
             ]
         )
         self.table: Table = []
@@ -65,22 +66,22 @@ class SlicedFragment(Fragment):
         """The number of elements that the other processes read."""
         self.divided: list[tuple[str, torch.nn.Parameter, Band]] = []
         """The parameters and rows that the other processes read."""
-        self._said: list[slice] = []
-        for (place, band), (_, _, part) in zip(bands.items(), self._parts, strict=True):
-            if place in divided:
-                self.divided.append((*parameters[place], band))
-                self.table.append([place, band.dim, band.begin, band.length, self.shared])
+        self._shared_ranges: list[slice] = []
+        for (index, band), (_, _, part) in zip(bands.items(), self._parts, strict=True):
+            if index in divided:
+                self.divided.append((*parameters[index], band))
+                self.table.append([index, band.dim, band.begin, band.length, self.shared])
                 self.shared += part.stop - part.start
-                if self._said and self._said[-1].stop == part.start:
-                    part = slice(self._said.pop().start, part.stop)
-                self._said.append(part)
+                if self._shared_ranges and self._shared_ranges[-1].stop == part.start:
+                    part = slice(self._shared_ranges.pop().start, part.stop)
+                self._shared_ranges.append(part)
 
     @property
     def labels(self) -> list[str]:
         """The name, first row and shape of each parameter in the vector."""
         return [
-            f"{one.name}@{0 if one.band is None else one.band.begin}:{'x'.join(map(str, shape))}"
-            for one, shape in zip(self._held, self.shapes, strict=True)
+            f"{entry.name}@{entry.band.begin if entry.band else 0}:{'x'.join(map(str, shape))}"
+            for entry, shape in zip(self._entries, self.shapes, strict=True)
         ]
 
     def connect(self) -> None:
@@ -91,16 +92,16 @@ class SlicedFragment(Fragment):
         }
         if not self.on_host:
             longest = max(self._part_of(shard).numel() for shard in rows)
-            self._copies = DeviceCopy(max(self.numel, longest), self._held[0].local.device)
+            self._copies = DeviceCopy(max(self.numel, longest), self._entries[0].local.device)
         for shard, own in rows.items():
             if own:
-                self._others[shard] = self._other(shard, own)
+                self._others[shard] = self._reader_for(shard, own)
 
     def mix(self, flat: torch.Tensor, alpha: float) -> None:
         if not self.on_host:
             self._copy.wait()  # The next turn may overwrite what the last one has read.
         self._turn += 1
-        self._say(flat)
+        self._write_slice(flat)
         self._memory.share(self._number)
         sibling, mix_own = self._sibling, partial(super().mix, flat, alpha)
         if self._undivided:
@@ -116,25 +117,25 @@ class SlicedFragment(Fragment):
     def _mix_in_turn(self, mixes: Sequence[Callable[[], None]]) -> None:
         """Runs all siblings' mixes, but lets only one change the undivided parameters, which are in
         every sibling's vector."""
-        undivided = [local_of(one).detach() for one in self._undivided]
+        undivided = [local_of(tensor).detach() for tensor in self._undivided]
         for mix in mixes[1:]:
-            before = [one.clone() for one in undivided]
+            before = [tensor.clone() for tensor in undivided]
             mix()
-            for one, value in zip(undivided, before, strict=True):
-                one.copy_(value)
+            for tensor, value in zip(undivided, before, strict=True):
+                tensor.copy_(value)
         mixes[0]()
 
     def whole(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
         """Assembles the shared parameters by name, fp32 on the host, from this process's vector and
         the others' last slices. It does not communicate."""
-        found = self.empty()
+        result = self.empty()
         own: list[tuple[Fragment, torch.Tensor]] = [(self, flat)]
         others = ((other, self._part_of(shard)) for shard, other in self._others.items())
         for part, vector in (*own, *others):
-            rows = part.rows_of(found)
+            rows = part.rows_of(result)
             for name, view in part.named(vector).items():
                 rows[name].copy_(view)
-        return found
+        return result
 
     def empty(self) -> dict[str, torch.Tensor]:
         """Allocates an fp32 host tensor for each whole parameter."""
@@ -168,40 +169,40 @@ class SlicedFragment(Fragment):
     def _part_of(self, shard: int) -> torch.Tensor:
         return self._memory.part(shard, self._number, self._turn)
 
-    def _say(self, flat: torch.Tensor) -> None:
+    def _write_slice(self, flat: torch.Tensor) -> None:
         own, begin = self._part_of(self._memory.shard), 0
-        for part in self._said:
+        for part in self._shared_ranges:
             end = begin + part.stop - part.start
             own[begin:end].copy_(flat[part])
             begin = end
 
-    def _other(self, shard: int, rows: Sequence[Sequence[int]]) -> Fragment:
+    def _reader_for(self, shard: int, rows: Sequence[Sequence[int]]) -> Fragment:
         """Returns the fragment through which this process reads another's slice."""
-        held = []
-        for place, dim, first, length, begin in rows:
-            name, parameter = self._parameters[place]
+        entries = []
+        for index, dim, first, length, begin in rows:
+            name, parameter = self._parameters[index]
             band = Band(dim=dim, begin=first, length=length)
-            held.append(Held(name=name, parameter=parameter, band=band, begin=begin))
-        return Fragment(held, numel=self._part_of(shard).numel(), copy=self._copies)
+            entries.append(FragmentEntry(name=name, parameter=parameter, band=band, begin=begin))
+        return Fragment(entries, numel=self._part_of(shard).numel(), copy=self._copies)
 
 
 def _bands(
-    parameters: Sequence[Named], holders: Holders, shard: int
+    parameters: Sequence[Named], holders: ReplicaMap, shard: int
 ) -> tuple[dict[int, Band], set[int]]:
     """Returns the rows in this peer's vector, by parameter index, and the indices of the divided
     parameters. Parameters with too few rows for all holders stay undivided."""
-    places: dict[tuple[int, ...], list[int]] = {}
-    for place, (name, _) in enumerate(parameters):
-        places.setdefault(holders[name], []).append(place)
-    found: dict[int, Band] = {}
+    by_replicas: dict[tuple[int, ...], list[int]] = {}
+    for index, (name, _) in enumerate(parameters):
+        by_replicas.setdefault(holders[name], []).append(index)
+    result: dict[int, Band] = {}
     divided: set[int] = set()
-    for holding, own in places.items():
-        shapes = [tuple(local_of(parameters[place][1]).shape) for place in own]
-        slices = cut(shapes, len(holding))
-        if len(holding) > 1 and all(any(slice_) for slice_ in slices):
+    for replicas, own in by_replicas.items():
+        shapes = [tuple(local_of(parameters[index][1]).shape) for index in own]
+        slices = cut(shapes, len(replicas))
+        if len(replicas) > 1 and all(any(slice_) for slice_ in slices):
             divided.update(own)
-            bands = slices[holding.index(shard)]
+            bands = slices[replicas.index(shard)]
         else:
             bands = list(map(whole, shapes))
-        found |= {place: band for place, band in zip(own, bands, strict=True) if band is not None}
-    return dict(sorted(found.items())), divided
+        result |= {index: band for index, band in zip(own, bands, strict=True) if band is not None}
+    return dict(sorted(result.items())), divided

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 Shape = tuple[int, ...]
 
-_UNEVEN = 8
+_MIN_CHUNKS_PER_SLICE = 8
 """A cut may move by up to 1/16 of a slice to fall on a boundary of SparseLoCo's chunks."""
 
 
@@ -53,15 +53,15 @@ def cut(shapes: Sequence[Shape], count: int) -> list[list[Band | None]]:
     ends = [(0, 0), *(_cut_at(shapes, begins, n, count) for n in range(1, count))]
     ends.append((len(shapes), 0))
     return [
-        [_between(shape, place, first, last) for place, shape in enumerate(shapes)]
+        [_between(shape, index, first, last) for index, shape in enumerate(shapes)]
         for first, last in pairwise(ends)
     ]
 
 
 def chunk(rows: int, index: int, count: int) -> range:
     """Returns the rows, possibly none, that `fully_shard` gives to process `index` of `count`."""
-    each = -(-rows // count)
-    return range(min(rows, index * each), min(rows, (index + 1) * each))
+    size = -(-rows // count)
+    return range(min(rows, index * size), min(rows, (index + 1) * size))
 
 
 def overlaps(rows: int, processes: int, groups: int) -> list[tuple[int, int, range]]:
@@ -69,9 +69,9 @@ def overlaps(rows: int, processes: int, groups: int) -> list[tuple[int, int, ran
     order, as (process, shard group, rows)."""
     if not rows:
         return []
-    of_process, of_group = -(-rows // processes), -(-rows // groups)
-    cuts = sorted({*range(0, rows, of_process), *range(0, rows, of_group), rows})
-    return [(at // of_process, at // of_group, range(at, end)) for at, end in pairwise(cuts)]
+    per_process, per_group = -(-rows // processes), -(-rows // groups)
+    cuts = sorted({*range(0, rows, per_process), *range(0, rows, per_group), rows})
+    return [(at // per_process, at // per_group, range(at, end)) for at, end in pairwise(cuts)]
 
 
 def _cut_at(
@@ -79,26 +79,26 @@ def _cut_at(
 ) -> tuple[int, int]:
     """Returns where slice `number` begins: (tensor, row)."""
     at = begins[-1] * number // count
-    place = bisect_right(begins, at) - 1
-    if place == len(shapes):
-        return place, 0
-    _, rows = _rows(shapes[place])
-    width = math.prod(shapes[place]) // rows
+    index = bisect_right(begins, at) - 1
+    if index == len(shapes):
+        return index, 0
+    _, rows = _rows(shapes[index])
+    width = math.prod(shapes[index]) // rows
     # Align to tiles of SIDE rows or runs of CHUNK elements, unless that is too coarse.
     step = SIDE if min(rows, width) >= SIDE else CHUNK // math.gcd(CHUNK, width)
-    if step * width * _UNEVEN > begins[-1] // count:
+    if step * width * _MIN_CHUNKS_PER_SLICE > begins[-1] // count:
         step = 1
-    row = round((at - begins[place]) / width / step) * step
-    return (place, row) if row < rows else (place + 1, 0)
+    row = round((at - begins[index]) / width / step) * step
+    return (index, row) if row < rows else (index + 1, 0)
 
 
 def _between(
-    shape: Shape, place: int, first: tuple[int, int], last: tuple[int, int]
+    shape: Shape, index: int, first: tuple[int, int], last: tuple[int, int]
 ) -> Band | None:
     """Returns the rows of tensor `index` between two cuts, each given as (tensor, row)."""
     dim, rows = _rows(shape)
-    begin = 0 if first < (place, 0) else first[1] if first[0] == place else rows
-    end = rows if last >= (place + 1, 0) else last[1] if last[0] == place else 0
+    begin = 0 if first < (index, 0) else first[1] if first[0] == index else rows
+    end = rows if last >= (index + 1, 0) else last[1] if last[0] == index else 0
     return Band(dim=dim, begin=begin, length=end - begin) if begin < end else None
 
 

@@ -43,12 +43,12 @@ class SmallIslandMethod:
     ) -> None:
         """Calls `kind(sibling, *arguments, **options)` for every sibling of the session."""
 
-        def make(one: Session) -> Method:
+        def make(sibling: Session) -> Method:
             own = dict(options)
             for name in ("resume_from", "earlier"):
                 if own.get(name) is not None:
-                    own[name] = _state_of(one.shard, own[name])
-            return kind(one, *arguments, **own)
+                    own[name] = _state_of(sibling.shard, own[name])
+            return kind(sibling, *arguments, **own)
 
         vars(self).update(_session=session, _methods=session.threads.run(make, session.siblings))
         session.attach(cast("Any", self))
@@ -57,19 +57,19 @@ class SmallIslandMethod:
         return getattr(self._methods[0], name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        for one in self._methods:
-            setattr(one, name, value)
+        for method in self._methods:
+            setattr(method, name, value)
 
     # --- the training loop's calls ----------------------------------------------------------------
 
     def step(self, loss: torch.Tensor | float | None = None) -> None:
-        self._all(lambda one: one.step(loss))
+        self._run_on_all(lambda method: method.step(loss))
 
     def finish(self) -> None:
-        self._all(lambda one: one.finish())
+        self._run_on_all(lambda method: method.finish())
 
     def bytes_per_round(self, members: int) -> float:
-        return sum(one.bytes_per_round(members) for one in self._methods)
+        return sum(method.bytes_per_round(members) for method in self._methods)
 
     def named_outer_parameters(self) -> dict[str, torch.Tensor]:
         return self._methods[0].rounds.shared.attached.as_wrapped(self._theta())
@@ -89,31 +89,31 @@ class SmallIslandMethod:
             yield
 
     def state_dict(self) -> dict[str, Any]:
-        states = {str(one.rounds.session.shard): one.state_dict() for one in self._methods}
+        states = {str(method.rounds.session.shard): method.state_dict() for method in self._methods}
         return {"round": self.round, _GROUPS: states}
 
     # --- the data loaders' calls ------------------------------------------------------------------
 
     def open_ledger(self, plan: Plan) -> None:
-        self._all(lambda one: one.rounds.open_ledger(plan))
+        self._run_on_all(lambda method: method.rounds.open_ledger(plan))
 
     def open_stream(self, plans: Sequence[ShardPlan]) -> None:
-        self._all(lambda one: one.rounds.open_stream(plans))
+        self._run_on_all(lambda method: method.rounds.open_stream(plans))
 
     def begin_share(self, batches: int) -> None:
-        for one in self._methods:
-            one.rounds.begin_share(batches)
+        for method in self._methods:
+            method.rounds.begin_share(batches)
 
     def drew(self, samples: int, tokens: int) -> None:
-        for one in self._methods:
-            one.rounds.drew(samples, tokens)
+        for method in self._methods:
+            method.rounds.drew(samples, tokens)
 
     def end_round(self) -> None:
-        self._all(lambda one: one.rounds.end_round())
+        self._run_on_all(lambda method: method.rounds.end_round())
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _all(self, call: Callable[[Method], None]) -> None:
+    def _run_on_all(self, call: Callable[[Method], None]) -> None:
         self._session.threads.run(call, self._methods)
 
     def _theta(self) -> dict[str, torch.Tensor]:
@@ -121,13 +121,13 @@ class SmallIslandMethod:
         resharded = self._methods[0].rounds.shared.layout.resharded
         if resharded is None:
             return _theta_of(self._methods[0])
-        return resharded.assembled([_theta_of(one) for one in self._methods])
+        return resharded.assemble([_theta_of(method) for method in self._methods])
 
 
 def _theta_of(method: Method) -> dict[str, torch.Tensor]:
     named: dict[str, torch.Tensor] = {}
-    for fragment, slot in method.rounds.shared.by_fragment():
-        named |= fragment.whole(slot.theta.cpu())
+    for fragment, state in method.rounds.shared.by_fragment():
+        named |= fragment.whole(state.theta.cpu())
     return named
 
 

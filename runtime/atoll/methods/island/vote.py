@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
     from atoll.session.host import MethodHost
 
-_TOPICS = 16  # an upper bound; tag = sequence number * _MAX_TOPICS + topic
+_MAX_TOPICS = 16  # an upper bound; tag = sequence number * _MAX_TOPICS + topic
 
 
 class Topic(enum.IntEnum):
     """An ordered sequence of votes. All processes must vote on a topic in the same order."""
 
-    MEETING = 0
+    BARRIER = 0
     """Carries no value; only waits for all processes."""
     CONTRIBUTION = 1
     """Whether this island's contribution to an exchange is valid."""
@@ -49,14 +49,14 @@ class IslandVote:
     def __init__(self, session: MethodHost, channel: int) -> None:
         """`channel` is the method's channel, which keeps the methods of one session apart."""
         self._session, self._channel = session, channel
-        self._asked: Counter[Topic] = Counter()
+        self._sequence: Counter[Topic] = Counter()
         self.is_alone = session.shards == 1
 
     def gather(self, topic: Topic, value: int) -> tuple[int, ...]:
         """Returns the 64-bit values of all processes, by shard index."""
         if self.is_alone:
             return (value,)
-        return tuple(self.tell(topic, value).wait().notes)
+        return tuple(self.begin_gather(topic, value).wait().notes)
 
     def any(self, topic: Topic, value: bool) -> bool:
         """Returns whether `value` is true in any process."""
@@ -66,15 +66,15 @@ class IslandVote:
         """Returns the sum over all processes, with the same bits in each."""
         if self.is_alone:
             return value
-        told = self.gather(topic, *struct.unpack("<Q", struct.pack("<d", value)))
-        return math.fsum(struct.unpack("<d", struct.pack("<Q", one))[0] for one in told)
+        values = self.gather(topic, *struct.unpack("<Q", struct.pack("<d", value)))
+        return math.fsum(struct.unpack("<d", struct.pack("<Q", bits))[0] for bits in values)
 
-    def tell(self, topic: Topic, value: int) -> Handle[None]:
+    def begin_gather(self, topic: Topic, value: int) -> Handle[None]:
         """Starts a `gather` without waiting. The values are the `notes` of its outcome."""
-        self._asked[topic] += 1
-        tag = self._asked[topic] * _TOPICS + topic
+        self._sequence[topic] += 1
+        tag = self._sequence[topic] * _MAX_TOPICS + topic
         return self._session.begin_gather_in_island(value, tag=tag, channel=self._channel)
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Returns when all processes have called it."""
-        self.gather(Topic.MEETING, 0)
+        self.gather(Topic.BARRIER, 0)

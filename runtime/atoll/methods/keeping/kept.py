@@ -9,7 +9,6 @@ Thread: the user's, between two steps.
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -17,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 from atoll import errors
 from atoll.accelerator import host_memory
 from atoll.methods.keeping.packed import Packed, Unsendable, unpacked
-from atoll.methods.keeping.stateful import MISFITS, local_shape, stateful_of
+from atoll.methods.keeping.stateful import LOAD_ERRORS, stateful_of
+from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
     import torch
@@ -27,16 +27,16 @@ logger = logging.getLogger(__name__)
 LARGE_BYTES = 1 << 20
 """Larger objects are copied only on demand. At 5 GB/s this size costs 0.2 ms per round."""
 
-_MOST_BYTES = 64 << 20
+_BASE_LIMIT_BYTES = 64 << 20
 """The constant part of the limit on what another island may send."""
 
 
-Room = Callable[[int], "torch.Tensor"]
+Allocator = Callable[[int], "torch.Tensor"]
 """Allocates the given number of bytes: [nbytes] uint8, on the host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Kept:
+class KeptSnapshot:
     """The state of an island's kept objects before its first step of `round`.
 
     Attributes:
@@ -65,11 +65,11 @@ class Kept:
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Returns the bytes of each object that has tensors."""
-        parts = {name: _part(found, self.data) for name, found in self.objects.items()}
+        parts = {name: _part(entry, self.data) for name, entry in self.objects.items()}
         return {name: part for name, part in parts.items() if part.numel()}
 
 
-def kept_from(values: Mapping[str, Any], data: torch.Tensor | None = None) -> Kept:
+def snapshot_from(values: Mapping[str, Any], data: torch.Tensor | None = None) -> KeptSnapshot:
     """Rebuilds a snapshot from its `values()`, allocating `data` if it is not given. Raises
     MismatchError if the values are malformed."""
     import torch
@@ -78,10 +78,10 @@ def kept_from(values: Mapping[str, Any], data: torch.Tensor | None = None) -> Ke
         objects = dict(values["objects"])
         if data is None:
             nbytes = max(
-                (int(one["at"]) + int(one["nbytes"]) for one in objects.values()), default=0
+                (int(entry["at"]) + int(entry["nbytes"]) for entry in objects.values()), default=0
             )
             data = host_memory.zeros(nbytes, dtype=torch.uint8)
-        return Kept(
+        return KeptSnapshot(
             round=int(values["round"]),
             island=str(values["island"]),
             objects=objects,
@@ -93,7 +93,7 @@ def kept_from(values: Mapping[str, Any], data: torch.Tensor | None = None) -> Ke
         raise errors.MismatchError(f"this is not what an island keeps: {error!r}") from None
 
 
-class Keep:
+class KeptObjects:
     """The named objects of one island."""
 
     def __init__(self, objects: Mapping[str, object], inner: torch.optim.Optimizer) -> None:
@@ -107,14 +107,14 @@ class Keep:
                 'keep={"schedule": schedule}'
             )
         self._inner = inner
-        self._objects = {name: stateful_of(name, each) for name, each in objects.items()}
+        self._objects = {name: stateful_of(name, obj) for name, obj in objects.items()}
         sizes = {name: self._pack(name).nbytes for name in self._objects}
-        self._large = {name for name, each in self._objects.items() if each.grows}
+        self._large = {name for name, obj in self._objects.items() if obj.grows}
         self._large |= {name for name, nbytes in sizes.items() if nbytes > LARGE_BYTES}
         self._unsendable: set[str] = set()
-        parameters = [one for group in inner.param_groups for one in group["params"]]
-        numel = sum(math.prod(local_shape(one)) for one in parameters)
-        self.most_bytes = _MOST_BYTES + 2 * sum(sizes.values()) + 16 * numel
+        parameters = [p for group in inner.param_groups for p in group["params"]]
+        numel = sum(local_of(p).numel() for p in parameters)
+        self.most_bytes = _BASE_LIMIT_BYTES + 2 * sum(sizes.values()) + 16 * numel
         """The largest snapshot accepted from another island. It allows for twice the initial size,
         plus an optimizer state of four fp32 values per local parameter."""
 
@@ -128,9 +128,9 @@ class Keep:
         island: str,
         *,
         large: bool,
-        before: Kept | None = None,
-        room: Room | None = None,
-    ) -> Kept:
+        before: KeptSnapshot | None = None,
+        allocate: Allocator | None = None,
+    ) -> KeptSnapshot:
         """Copies the objects' states, including large ones only if `large` is set.
 
         States already in `before` are reused. `allocate` supplies the memory.
@@ -141,24 +141,24 @@ class Keep:
                 parts[name] = _Copied(before, name)
             elif large or name not in self._large:
                 self._add(parts, name)
-        data = (room or _new)(sum(map(_room, parts.values())))
+        data = (allocate or _allocate)(sum(map(_padded_size, parts.values())))
         begin = 0
-        found = {}
+        entries = {}
         for name, part in parts.items():
             part.copy_into(data[begin : begin + part.nbytes])
-            found[name] = {"at": begin, "nbytes": part.nbytes, "state": part.json}
-            begin += _room(part)
+            entries[name] = {"at": begin, "nbytes": part.nbytes, "state": part.json}
+            begin += _padded_size(part)
         numbers = Packed([_numbers(group) for group in self._inner.param_groups]).json
-        return Kept(
+        return KeptSnapshot(
             round=round_,
             island=island,
-            objects=found,
+            objects=entries,
             numbers=numbers if before is None else before.numbers,
-            left_out=tuple(name for name in self._objects if name not in found),
+            left_out=tuple(name for name in self._objects if name not in entries),
             data=data,
         )
 
-    def load(self, kept: Kept, island: str, names: Collection[str] | None = None) -> None:
+    def load(self, kept: KeptSnapshot, island: str, names: Collection[str] | None = None) -> None:
         """Loads a snapshot into the objects in `names`, or into all objects.
 
         Random generators are reseeded unless the snapshot comes from `island` itself. Raises
@@ -177,7 +177,7 @@ class Keep:
                     state = _unpacked(kept.objects[name], kept.data)
                     stream = None if kept.island == island else f"{island} {kept.round}"
                     self._objects[name].load(state, stream)
-                except MISFITS as error:
+                except LOAD_ERRORS as error:
                     raise errors.MismatchError(
                         f"keep: {name} does not take the state that the job has of it ({error}); "
                         "make it with the same settings on all islands"
@@ -185,7 +185,7 @@ class Keep:
         if any(self._objects[name].sets_rate and name in kept.objects for name in chosen):
             numbers = unpacked(kept.numbers, kept.data)
             for group, own in zip(self._inner.param_groups, numbers, strict=False):
-                _take_numbers(group, own)
+                _load_numbers(group, own)
 
     def _add(self, parts: dict[str, Packed | _Copied], name: str) -> None:
         """Packs an object into `parts`. If it is no longer serializable, logs that once and skips
@@ -210,32 +210,32 @@ class Keep:
 class _Copied:
     """An object's state in an earlier snapshot, with the interface of `Packed`."""
 
-    def __init__(self, kept: Kept, name: str) -> None:
-        found = kept.objects[name]
-        self.json: Any = found["state"]
-        self._data = _part(found, kept.data)
+    def __init__(self, kept: KeptSnapshot, name: str) -> None:
+        entry = kept.objects[name]
+        self.json: Any = entry["state"]
+        self._data = _part(entry, kept.data)
         self.nbytes = self._data.numel()
 
     def copy_into(self, flat: torch.Tensor) -> None:
         flat.copy_(self._data)
 
 
-def _new(nbytes: int) -> torch.Tensor:
+def _allocate(nbytes: int) -> torch.Tensor:
     import torch
 
     return host_memory.zeros(nbytes, dtype=torch.uint8)
 
 
-def _unpacked(found: Mapping[str, Any], data: torch.Tensor) -> Any:
-    return unpacked(found["state"], _part(found, data))
+def _unpacked(entry: Mapping[str, Any], data: torch.Tensor) -> Any:
+    return unpacked(entry["state"], _part(entry, data))
 
 
-def _part(found: Mapping[str, Any], data: torch.Tensor) -> torch.Tensor:
-    begin, nbytes = int(found["at"]), int(found["nbytes"])
+def _part(entry: Mapping[str, Any], data: torch.Tensor) -> torch.Tensor:
+    begin, nbytes = int(entry["at"]), int(entry["nbytes"])
     return data[begin : begin + nbytes]
 
 
-def _room(part: Packed | _Copied) -> int:
+def _padded_size(part: Packed | _Copied) -> int:
     """Returns the part's size, padded to align the next part."""
     return -(-part.nbytes // 64) * 64
 
@@ -243,7 +243,7 @@ def _room(part: Packed | _Copied) -> int:
 def _numbers(group: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a group's numeric settings, without machine-specific switches such as `fused`."""
     return {
-        key: _plain(each) for key, each in group.items() if key != "params" and _is_number(each)
+        key: _plain(value) for key, value in group.items() if key != "params" and _is_number(value)
     }
 
 
@@ -265,7 +265,7 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _take_numbers(group: dict[str, Any], numbers: Mapping[str, Any]) -> None:
+def _load_numbers(group: dict[str, Any], numbers: Mapping[str, Any]) -> None:
     import torch
 
     for key, value in numbers.items():

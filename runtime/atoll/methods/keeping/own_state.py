@@ -18,7 +18,7 @@ from atoll.accelerator import host_memory
 from atoll.checkpoint.write import Snapshot
 from atoll.errors import MismatchError, MisuseError
 from atoll.methods.island.divided_state import DividedState
-from atoll.methods.keeping.kept import Keep, Kept, kept_from
+from atoll.methods.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
 from atoll.methods.keeping.stateful import Stateful
 from atoll.model.tensors import buffers_of, local_of
 from atoll.state.lease import Lease
@@ -43,7 +43,7 @@ _OPTIMIZER = "optimizer"
 _PROCESSES = "processes"
 """A small island saves its number of processes under this key."""
 
-Numbers = Callable[[], Mapping[str, "torch.Tensor"]]
+OwnTensors = Callable[[], Mapping[str, "torch.Tensor"]]
 """Returns tensors of this process that are saved, and restored in place."""
 
 
@@ -55,10 +55,10 @@ class OwnState:
         model: torch.nn.Module,
         inner: torch.optim.Optimizer,
         kept: Mapping[str, object],
-        numbers: Numbers,
+        own_tensors: OwnTensors,
         *,
         number: int = 0,
-        alike: int = 1,
+        replicas: int = 1,
         is_optimizer_shared: bool = False,
         sibling: Sibling | None = None,
     ) -> None:
@@ -76,35 +76,38 @@ class OwnState:
         is_small = sibling is not None and sibling.threads is not None
         self._processes = sibling.processes if sibling and is_small else None
         self._model = model
-        self._room_of_buffers: dict[str, torch.Tensor] = {}
-        self._divided = DividedState(inner, number, alike) if alike > 1 else None
+        self._buffer_targets: dict[str, torch.Tensor] = {}
+        self._divided = DividedState(inner, number, replicas) if replicas > 1 else None
         objects: dict[str, object] = {
             **(
                 {"inner": inner}
-                if alike == 1 and self._is_first and not is_optimizer_shared
+                if replicas == 1 and self._is_first and not is_optimizer_shared
                 else {}
             ),
-            **{f"keep.{name}": each for name, each in kept.items() if each is not inner},
+            **{f"keep.{name}": obj for name, obj in kept.items() if obj is not inner},
             **_generators(model),
-            "method": _Tensors(numbers),
+            "method": _Tensors(own_tensors),
         }
-        self._keep = Keep(_sendable(objects, inner), inner)
-        self._room, self._slice = _Room(), _Room()
-        self._receiving: Kept | None = None
+        self._keep = KeptObjects(_sendable(objects, inner), inner)
+        self._objects_memory, self._slice_memory = _ReusableBuffer(), _ReusableBuffer()
+        self._receiving: KeptSnapshot | None = None
 
     def snapshot(self, *, round_: int, op_number: int, island: str) -> Snapshot:
         """Copies the state."""
         lease = Lease()
         kept = self._keep.capture(
-            round_, island, large=True, room=lambda nbytes: self._room.take(nbytes, lease)
+            round_,
+            island,
+            large=True,
+            allocate=lambda nbytes: self._objects_memory.take(nbytes, lease),
         )
         values, groups = kept.values(), {_GROUP: kept.tensors()}
         if self._processes is not None:
             values[_PROCESSES] = self._processes
-        groups[BUFFERS] = {name: one.detach().cpu().clone() for name, one in self._buffers()}
+        groups[BUFFERS] = {name: buffer.detach().cpu().clone() for name, buffer in self._buffers()}
         if self._divided is not None:
             values[_OPTIMIZER], groups[_OPTIMIZER] = self._divided.slice(
-                lambda nbytes: self._slice.take(nbytes, lease)
+                lambda nbytes: self._slice_memory.take(nbytes, lease)
             )
         return Snapshot(
             round=round_, op_number=op_number, values=values, groups=groups, lease=lease
@@ -119,13 +122,13 @@ class OwnState:
         before = values.get(_PROCESSES)
         if before != self._processes and (before is not None or self._divided is None):
             raise MismatchError("it was saved by another number of processes")
-        self._receiving = kept_from(values)
-        self._room_of_buffers = {
-            name: torch.empty_like(one, device="cpu") for name, one in self._buffers()
+        self._receiving = snapshot_from(values)
+        self._buffer_targets = {
+            name: torch.empty_like(buffer, device="cpu") for name, buffer in self._buffers()
         }
         targets: dict[str, dict[str, torch.Tensor]] = {
             _GROUP: self._receiving.tensors(),
-            BUFFERS: self._room_of_buffers,
+            BUFFERS: self._buffer_targets,
         }
         if (self._divided is None) != (_OPTIMIZER not in values):
             raise MismatchError(
@@ -156,27 +159,27 @@ class OwnState:
                 raise MismatchError(str(error)) from None
         self._keep.load(kept, island)
         with torch.no_grad():
-            for name, one in self._buffers():
-                one.copy_(self._room_of_buffers[name])
-        self._room_of_buffers = {}
+            for name, buffer in self._buffers():
+                buffer.copy_(self._buffer_targets[name])
+        self._buffer_targets = {}
 
     def _buffers(self) -> Iterable[tuple[str, torch.Tensor]]:
-        return [(name, local_of(one)) for name, one in buffers_of(self._model).items()]
+        return [(name, local_of(buffer)) for name, buffer in buffers_of(self._model).items()]
 
 
 class _Tensors(Stateful):
     """Tensors that are loaded in place."""
 
-    def __init__(self, of: Numbers) -> None:
-        self._of = of
+    def __init__(self, get_tensors: OwnTensors) -> None:
+        self._get_tensors = get_tensors
 
     def state(self) -> Any:
-        return dict(self._of())
+        return dict(self._get_tensors())
 
     def load(self, state: Any, stream: str | None) -> None:
         import torch
 
-        mine = self._of()
+        mine = self._get_tensors()
         if mine.keys() != state.keys():
             raise ValueError(f"other tensors: {', '.join(sorted(mine.keys() ^ state.keys()))}")
         with torch.no_grad():
@@ -184,7 +187,7 @@ class _Tensors(Stateful):
                 local_of(tensor).copy_(state[name])
 
 
-class _Room:
+class _ReusableBuffer:
     """A buffer that is reused once its lease ends, because faulting in new pages costs more than
     the copy."""
 
@@ -207,26 +210,26 @@ def _generators(model: torch.nn.Module) -> dict[str, object]:
     import numpy as np
     import torch
 
-    found: dict[str, object] = {
+    on_host: dict[str, object] = {
         "python": random,
         "numpy": np.random,
         "torch": torch.default_generator,
     }
-    device = next((one.device for one in model.parameters()), torch.device("cpu"))
+    device = next((p.device for p in model.parameters()), torch.device("cpu"))
     module = None if device.type == "cpu" else torch.get_device_module(device)
     generators = getattr(module, "default_generators", ())
     index = 0 if device.index is None else device.index
-    return found | ({"device": generators[index]} if index < len(generators) else {})
+    return on_host | ({"device": generators[index]} if index < len(generators) else {})
 
 
 def _sendable(objects: Mapping[str, object], inner: torch.optim.Optimizer) -> dict[str, object]:
     """Returns the objects that can be serialized, and warns about the rest."""
-    found = {}
-    for name, each in objects.items():
+    sendable = {}
+    for name, obj in objects.items():
         try:
-            Keep({name: each}, inner)
+            KeptObjects({name: obj}, inner)
         except MisuseError as error:
             logger.warning("checkpoints leave out what cannot be saved: %s", error)
         else:
-            found[name] = each
-    return found
+            sendable[name] = obj
+    return sendable

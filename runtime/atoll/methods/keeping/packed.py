@@ -51,7 +51,7 @@ class Packed:
                 own = tensor.reshape(-1).view(torch.uint8)
                 flat[first - begin : last - begin].copy_(own[first - at : last - at])
 
-    def _pack(self, value: Any, where: str) -> Any:
+    def _pack(self, value: Any, path: str) -> Any:
         import numpy as np
         import torch
 
@@ -59,7 +59,7 @@ class Packed:
             case None | bool() | str():
                 return value
             case np.generic():
-                return self._pack(value.item(), where)
+                return self._pack(value.item(), path)
             case int():
                 return int(value)
             case float():
@@ -67,44 +67,46 @@ class Packed:
             case bytes():
                 return _marked("bytes", value.hex())
             case torch.Tensor():
-                return self._tensor(value, where)
+                return self._tensor(value, path)
             case np.ndarray() if value.dtype.kind in "biuf":
-                return _marked("array", self._tensor(torch.from_numpy(value.copy()), where))
+                return _marked("array", self._tensor(torch.from_numpy(value.copy()), path))
             case Mapping():
-                return self._mapping(value, where)
+                return self._mapping(value, path)
             case list():
-                return self._items(value, where)
+                return self._items(value, path)
             case tuple() | set() | frozenset() | deque():
-                found = next(name for name, kind in _SEQUENCES.items() if isinstance(value, kind))
-                return _marked(found, self._items(value, where))
+                type_name = next(
+                    name for name, kind in _SEQUENCES.items() if isinstance(value, kind)
+                )
+                return _marked(type_name, self._items(value, path))
             case torch.dtype():
                 return _marked("dtype", str(value).removeprefix("torch."))
             case _:
                 kind = type(value)
-                raise Unsendable(f"{where or 'it'} is a {kind.__module__}.{kind.__qualname__}")
+                raise Unsendable(f"{path or 'it'} is a {kind.__module__}.{kind.__qualname__}")
 
-    def _items(self, values: Any, where: str) -> list[Any]:
-        return [self._pack(one, f"{where}[{index}]") for index, one in enumerate(values)]
+    def _items(self, values: Any, path: str) -> list[Any]:
+        return [self._pack(item, f"{path}[{index}]") for index, item in enumerate(values)]
 
-    def _mapping(self, value: Mapping[Any, Any], where: str) -> Any:
+    def _mapping(self, value: Mapping[Any, Any], path: str) -> Any:
         kind = "counter" if isinstance(value, Counter) else "pairs"
         if kind == "pairs" and all(isinstance(key, str) for key in value) and _MARK not in value:
             return {
-                str(key): self._pack(one, f"{where}.{key}" if where else str(key))
-                for key, one in value.items()
+                str(key): self._pack(item, f"{path}.{key}" if path else str(key))
+                for key, item in value.items()
             }
         pairs = [
-            [self._pack(key, f"{where}'s key"), self._pack(one, f"{where}[{key!r}]")]
-            for key, one in value.items()
+            [self._pack(key, f"{path}'s key"), self._pack(item, f"{path}[{key!r}]")]
+            for key, item in value.items()
         ]
         return _marked(kind, pairs)
 
-    def _tensor(self, value: torch.Tensor, where: str) -> dict[str, Any]:
+    def _tensor(self, value: torch.Tensor, path: str) -> dict[str, Any]:
         import torch
 
         tensor = local_of(value).detach()
         if tensor.layout != torch.strided or hasattr(tensor, "__tensor_flatten__"):
-            raise Unsendable(f"{where or 'it'} is a tensor that is not made of plain numbers")
+            raise Unsendable(f"{path or 'it'} is a tensor that is not made of plain numbers")
         at = -(-self.nbytes // _ALIGNMENT) * _ALIGNMENT
         self.nbytes = at + tensor.nbytes
         self._tensors.append((at, tensor))
@@ -116,29 +118,29 @@ def unpacked(json: Any, flat: torch.Tensor) -> Any:
     """Decodes a packed value, whose tensors become views of `flat`. Raises ValueError, TypeError,
     KeyError or RuntimeError for malformed input."""
     if isinstance(json, list):
-        return [unpacked(one, flat) for one in json]
+        return [unpacked(item, flat) for item in json]
     if not isinstance(json, dict):
         return json
     if _MARK not in json:
-        return {key: unpacked(one, flat) for key, one in json.items()}
-    of: Any = json.get("of")
+        return {key: unpacked(item, flat) for key, item in json.items()}
+    content: Any = json.get("of")
     match json[_MARK]:
         case "tensor":
             return _view(json, flat)
         case "array":
-            return _view(of, flat).numpy()
+            return _view(content, flat).numpy()
         case "float":
-            return float(of)
+            return float(content)
         case "bytes":
-            return bytes.fromhex(of)
+            return bytes.fromhex(content)
         case "dtype":
-            return dtype_of(of)
+            return dtype_of(content)
         case "pairs":
-            return {unpacked(key, flat): unpacked(one, flat) for key, one in of}
+            return {unpacked(key, flat): unpacked(item, flat) for key, item in content}
         case "counter":
-            return Counter({unpacked(key, flat): unpacked(one, flat) for key, one in of})
+            return Counter({unpacked(key, flat): unpacked(item, flat) for key, item in content})
         case kind:
-            return _SEQUENCES[kind](unpacked(of, flat))
+            return _SEQUENCES[kind](unpacked(content, flat))
 
 
 _SEQUENCES: dict[str, type[Any]] = {
@@ -149,7 +151,7 @@ _SEQUENCES: dict[str, type[Any]] = {
 }
 
 
-def like(value: Any, own: Any) -> Any:
+def shard_like(value: Any, own: Any) -> Any:
     """Turns the tensors in `value` into DTensors wherever the current state `own` has DTensors."""
     import torch
 
@@ -160,14 +162,14 @@ def like(value: Any, own: Any) -> Any:
             value, own.device_mesh, own.placements, shape=own.shape, stride=own.stride()
         )
     if isinstance(value, dict) and isinstance(own, Mapping):
-        return {key: like(one, own.get(key)) for key, one in value.items()}
+        return {key: shard_like(item, own.get(key)) for key, item in value.items()}
     if isinstance(value, list) and isinstance(own, list) and len(own) == len(value):
-        return [like(one, before) for one, before in zip(value, own, strict=True)]
+        return [shard_like(item, before) for item, before in zip(value, own, strict=True)]
     return value
 
 
-def _marked(kind: str, of: Any) -> dict[str, Any]:
-    return {_MARK: kind, "of": of}
+def _marked(kind: str, content: Any) -> dict[str, Any]:
+    return {_MARK: kind, "of": content}
 
 
 def dtype_of(name: object) -> torch.dtype:

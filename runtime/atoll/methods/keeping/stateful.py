@@ -12,12 +12,13 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.methods.keeping.packed import Packed, like
+from atoll.methods.keeping.packed import Packed, shard_like
+from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
     import torch
 
-MISFITS = (KeyError, TypeError, ValueError, AttributeError, IndexError, RuntimeError)
+LOAD_ERRORS = (KeyError, TypeError, ValueError, AttributeError, IndexError, RuntimeError)
 """The errors that objects raise when given a state that does not fit them."""
 
 
@@ -46,33 +47,33 @@ class Stateful(ABC):
 
 
 class _WithStateDict(Stateful):
-    def __init__(self, of: Any) -> None:
-        self._of = of
+    def __init__(self, obj: Any) -> None:
+        self._obj = obj
         # These attributes mark a schedule or a container of schedules.
-        self.sets_rate = hasattr(of, "get_last_lr") or hasattr(of, "schedulers")
+        self.sets_rate = hasattr(obj, "get_last_lr") or hasattr(obj, "schedulers")
 
     def state(self) -> Any:
-        return self._of.state_dict()
+        return self._obj.state_dict()
 
     def load(self, state: Any, stream: str | None) -> None:
         if state:  # a disabled gradient scaler has no state
-            self._of.load_state_dict(like(state, self._of.state_dict()))
+            self._obj.load_state_dict(shard_like(state, self._obj.state_dict()))
 
 
 class _Optimizer(_WithStateDict):
     grows = True
 
     def load(self, state: Any, stream: str | None) -> None:
-        parameters = [one for group in self._of.param_groups for one in group["params"]]
+        parameters = [p for group in self._obj.param_groups for p in group["params"]]
         for index, entries in state["state"].items():
             for key, value in entries.items():
-                if getattr(value, "shape", None) == local_shape(parameters[index]):
-                    entries[key] = like(value, parameters[index])
-        groups = self._of.param_groups
+                if getattr(value, "shape", None) == local_of(parameters[index]).shape:
+                    entries[key] = shard_like(value, parameters[index])
+        groups = self._obj.param_groups
         # Switches like `fused` and `foreach` depend on the machine, so they keep their values.
-        choices = [{k: v for k, v in one.items() if v is None or v is bool(v)} for one in groups]
-        self._of.load_state_dict(state)
-        for group, before in zip(self._of.param_groups, choices, strict=True):
+        switches = [{k: v for k, v in g.items() if v is None or v is bool(v)} for g in groups]
+        self._obj.load_state_dict(state)
+        for group, before in zip(self._obj.param_groups, switches, strict=True):
             group.update(before)
 
 
@@ -81,77 +82,77 @@ class _Generator(Stateful):
 
     def load(self, state: Any, stream: str | None) -> None:
         if stream is None:
-            self.go_on(state)
+            self.resume(state)
         else:
-            self.begin(_seed_of(state, stream))
+            self.reseed(_seed_of(state, stream))
 
     @abstractmethod
-    def go_on(self, state: Any) -> None: ...
+    def resume(self, state: Any) -> None: ...
     @abstractmethod
-    def begin(self, seed: int) -> None: ...
+    def reseed(self, seed: int) -> None: ...
 
 
 class _TorchGenerator(_Generator):
-    def __init__(self, of: torch.Generator) -> None:
-        self._of = of
+    def __init__(self, obj: torch.Generator) -> None:
+        self._obj = obj
 
     def state(self) -> Any:
-        return self._of.get_state()
+        return self._obj.get_state()
 
-    def go_on(self, state: Any) -> None:
-        self._of.set_state(state.clone())
+    def resume(self, state: Any) -> None:
+        self._obj.set_state(state.clone())
 
-    def begin(self, seed: int) -> None:
-        self._of.manual_seed(seed)
+    def reseed(self, seed: int) -> None:
+        self._obj.manual_seed(seed)
 
 
 class _NumpyGenerator(_Generator):
-    def __init__(self, of: Any) -> None:
-        self._bits = of.bit_generator
+    def __init__(self, obj: Any) -> None:
+        self._bits = obj.bit_generator
 
     def state(self) -> Any:
         return self._bits.state
 
-    def go_on(self, state: Any) -> None:
+    def resume(self, state: Any) -> None:
         self._bits.state = state
 
-    def begin(self, seed: int) -> None:
+    def reseed(self, seed: int) -> None:
         self._bits.state = type(self._bits)(seed).state
 
 
 class _PythonRandom(_Generator):
     """`random.Random`, or the module itself."""
 
-    def __init__(self, of: Any) -> None:
-        self._of = of
+    def __init__(self, obj: Any) -> None:
+        self._obj = obj
 
     def state(self) -> Any:
-        return self._of.getstate()
+        return self._obj.getstate()
 
-    def go_on(self, state: Any) -> None:
-        self._of.setstate(state)
+    def resume(self, state: Any) -> None:
+        self._obj.setstate(state)
 
-    def begin(self, seed: int) -> None:
-        self._of.seed(seed)
+    def reseed(self, seed: int) -> None:
+        self._obj.seed(seed)
 
 
 class _NumpyRandomState(_Generator):
     """`numpy.random.RandomState`, or the module `numpy.random` itself."""
 
-    def __init__(self, of: Any) -> None:
-        self._of = of
+    def __init__(self, obj: Any) -> None:
+        self._obj = obj
 
     def state(self) -> Any:
-        return self._of.get_state(legacy=False)
+        return self._obj.get_state(legacy=False)
 
-    def go_on(self, state: Any) -> None:
-        self._of.set_state(state)
+    def resume(self, state: Any) -> None:
+        self._obj.set_state(state)
 
-    def begin(self, seed: int) -> None:
-        self._of.seed([seed >> 32, seed & 0xFFFFFFFF])
+    def reseed(self, seed: int) -> None:
+        self._obj.seed([seed >> 32, seed & 0xFFFFFFFF])
 
 
-def stateful_of(name: object, each: Any) -> Stateful:
+def stateful_of(name: object, obj: Any) -> Stateful:
     """Returns the adapter for an object. Raises MisuseError if there is none."""
     import numpy as np
     import torch
@@ -160,32 +161,26 @@ def stateful_of(name: object, each: Any) -> Stateful:
         raise errors.MisuseError(
             f'keep: name what is kept, as in {{"schedule": ...}}, not {name!r}'
         )
-    if isinstance(each, Stateful):
-        return each
-    if isinstance(each, torch.optim.Optimizer):
-        return _Optimizer(each)
-    if callable(getattr(each, "state_dict", None)) and callable(
-        getattr(each, "load_state_dict", None)
+    if isinstance(obj, Stateful):
+        return obj
+    if isinstance(obj, torch.optim.Optimizer):
+        return _Optimizer(obj)
+    if callable(getattr(obj, "state_dict", None)) and callable(
+        getattr(obj, "load_state_dict", None)
     ):
-        return _WithStateDict(each)
-    if isinstance(each, torch.Generator):
-        return _TorchGenerator(each)
-    if isinstance(each, np.random.Generator):
-        return _NumpyGenerator(each)
-    if isinstance(each, np.random.RandomState) or each is np.random:
-        return _NumpyRandomState(each)
-    if isinstance(each, random.Random) or each is random:
-        return _PythonRandom(each)
+        return _WithStateDict(obj)
+    if isinstance(obj, torch.Generator):
+        return _TorchGenerator(obj)
+    if isinstance(obj, np.random.Generator):
+        return _NumpyGenerator(obj)
+    if isinstance(obj, np.random.RandomState) or obj is np.random:
+        return _NumpyRandomState(obj)
+    if isinstance(obj, random.Random) or obj is random:
+        return _PythonRandom(obj)
     raise errors.MisuseError(
-        f"keep: {name} is a {type(each).__name__}, which has no state_dict() and "
+        f"keep: {name} is a {type(obj).__name__}, which has no state_dict() and "
         "load_state_dict(), and is no random generator"
     )
-
-
-def local_shape(parameter: torch.Tensor) -> Any:
-    """Returns the shape of this process's part."""
-    local = getattr(parameter, "to_local", None)
-    return parameter.shape if local is None else local().shape
 
 
 def _seed_of(state: Any, stream: str) -> int:
@@ -195,6 +190,6 @@ def _seed_of(state: Any, stream: str) -> int:
     packed = Packed(state)
     data = torch.empty(packed.nbytes, dtype=torch.uint8, device="cpu")
     packed.copy_into(data)
-    found = hashlib.sha256(json.dumps([packed.json, stream]).encode())
-    found.update(data.numpy().tobytes())
-    return int.from_bytes(found.digest()[:8], "little") >> 1
+    hasher = hashlib.sha256(json.dumps([packed.json, stream]).encode())
+    hasher.update(data.numpy().tobytes())
+    return int.from_bytes(hasher.digest()[:8], "little") >> 1

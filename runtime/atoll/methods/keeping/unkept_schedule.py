@@ -24,12 +24,12 @@ class UnkeptSchedule:
     def __init__(self, inner: torch.optim.Optimizer, keep: Mapping[str, object]) -> None:
         self._inner = inner
         self._is_done = any(
-            hasattr(one, "get_last_lr") or hasattr(one, "schedulers") for one in keep.values()
+            hasattr(obj, "get_last_lr") or hasattr(obj, "schedulers") for obj in keep.values()
         )
         self._counts: dict[Any, int] = {}
         self._missed = 0
 
-    def stepped(self, steps_of_job: int) -> None:
+    def after_step(self, steps_of_job: int) -> None:
         """Runs after each of the first two steps. `steps_of_job` counts the job's earlier steps."""
         if self._is_done:
             return
@@ -39,9 +39,9 @@ class UnkeptSchedule:
             return
         if steps_of_job and any("initial_lr" in group for group in self._inner.param_groups):
             # An optimizer has no reference to its schedules, so search the heap once.
-            found = [one for one in gc.get_objects() if issubclass(type(one), LRScheduler)]
-            own = [one for one in found if getattr(one, "optimizer", None) is self._inner]
-            self._counts = {one: getattr(one, "last_epoch", 0) for one in own}
+            schedules = [obj for obj in gc.get_objects() if issubclass(type(obj), LRScheduler)]
+            own = [obj for obj in schedules if getattr(obj, "optimizer", None) is self._inner]
+            self._counts = {obj: getattr(obj, "last_epoch", 0) for obj in own}
         self._missed = steps_of_job
         # There is nothing to do if no schedule exists or the script has resumed it.
         self._is_done = max(self._counts.values(), default=2) > 1
@@ -51,17 +51,17 @@ class UnkeptSchedule:
         (schedule, before), *others = self._counts.items()
         # A subclass or a lambda may already add the job's round to its own count.
         has_formula = "_get_closed_form_lr" in vars(type(schedule))
-        what = "begins anew"
+        outcome = "begins anew"
         if has_formula and not others and schedule.last_epoch == before + 1:
             schedule.last_epoch += self._missed
             schedule._last_lr = rates = schedule._get_closed_form_lr()
             for group, rate in zip(self._inner.param_groups, rates, strict=True):
                 group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
-            what = "was moved there after two steps"
+            outcome = "was moved there after two steps"
         logger.warning(
             "the job is at about step %d, and this island's %s %s; make it before the method and "
             'pass keep={"schedule": schedule}, so that it follows the job exactly',
             self._missed,
             type(schedule).__name__,
-            what,
+            outcome,
         )

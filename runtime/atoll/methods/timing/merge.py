@@ -26,21 +26,21 @@ class Merge:
             raise MisuseError(f"mixing must be in [0, 1], not {mixing}")
         self.mixing = mixing
 
-    def staged(self, shared: SharedOuter, staged: Staged) -> None:
+    def on_stage(self, shared: SharedOuter, staged: Staged) -> None:
         """Called after the model's work so far has been captured in a contribution."""
 
-    def arriving(self, shared: SharedOuter, staged: Staged) -> None:
+    def before_absorb(self, shared: SharedOuter, staged: Staged) -> None:
         """Called just before the shared state absorbs the op."""
 
     def apply(self, shared: SharedOuter, staged: Staged, exchanged: Exchanged) -> None:
         """Writes the fragment of an op that was absorbed to the model."""
-        part, slot = shared.by_fragment()[staged.fragment]
+        part, current = shared.by_fragment()[staged.fragment]
         if self.mixing is None or staged.weight <= 0:
-            part.scatter(slot.theta)
+            part.scatter(current.theta)
         elif exchanged.slot is not None:
-            part.mix(slot.theta, self.mixing)
+            part.mix(current.theta, self.mixing)
 
-    def forget(self) -> None:
+    def on_reset(self) -> None:
         """Called after the model was reset to the shared parameters."""
 
 
@@ -63,16 +63,16 @@ class KeepWork(Merge):
         super().__init__(mixing)
         self._as_staged: dict[int, torch.Tensor] = {}
         self._pending: dict[int, _Base | None] = {}  # by fragment; None means mix
-        self._room: torch.Tensor | None = None
+        self._scratch: torch.Tensor | None = None
 
-    def staged(self, shared: SharedOuter, staged: Staged) -> None:
+    def on_stage(self, shared: SharedOuter, staged: Staged) -> None:
         if self.mixing is None:
             part = shared.layout.fragments[staged.fragment]
             if staged.fragment not in self._as_staged:
                 self._as_staged[staged.fragment] = shared.empty(part.numel)
             part.gather(self._as_staged[staged.fragment])
 
-    def arriving(self, shared: SharedOuter, staged: Staged) -> None:
+    def before_absorb(self, shared: SharedOuter, staged: Staged) -> None:
         fragment = staged.fragment
         if self.mixing is not None and staged.weight > 0:
             self._pending[fragment] = None
@@ -90,19 +90,19 @@ class KeepWork(Merge):
 
         while self._pending:
             fragment, base = self._pending.popitem()
-            part, slot = shared.by_fragment()[fragment]
+            part, current = shared.by_fragment()[fragment]
             if base is None:
-                part.mix(slot.theta, self.mixing or 0.0)
-            elif base.parameters is not slot.theta:
-                if self._room is None:
-                    self._room = shared.empty(max(one.numel for one in shared.layout.fragments))
-                own = self._room[: part.numel]
-                part.subtract_from(base.parameters, own)()
-                part.scatter(torch.sub(slot.theta, own, out=own))
+                part.mix(current.theta, self.mixing or 0.0)
+            elif base.parameters is not current.theta:
+                if self._scratch is None:
+                    self._scratch = shared.empty(max(f.numel for f in shared.layout.fragments))
+                unsent = self._scratch[: part.numel]
+                part.subtract_from(base.parameters, unsent)()
+                part.scatter(torch.sub(current.theta, unsent, out=unsent))
                 if shared.layout.sliced or shared.layout.resharded:
                     # The island's other processes treat the last slice written as theta.
-                    part.mix(slot.theta, 1.0)
+                    part.mix(current.theta, 1.0)
 
-    def forget(self) -> None:
+    def on_reset(self) -> None:
         self._pending.clear()
         self._as_staged.clear()

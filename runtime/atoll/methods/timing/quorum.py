@@ -22,10 +22,10 @@ from itertools import pairwise
 
 from atoll.errors import MisuseError
 
-UNDER_WAY = 2
+MAX_IN_FLIGHT = 2
 """An island may have two ops in flight: one transferring, and one waiting for contributions."""
 
-_REMEMBERED = 4
+_HISTORY_LENGTH = 4
 """The number of recent exchanges from which timings are estimated."""
 
 
@@ -70,7 +70,7 @@ def progress_weight(tokens: int, steps: int) -> float:
 
 
 @dataclass(slots=True)
-class _Heard:
+class _OpProgress:
     """The other islands that have begun one op, in the newest view."""
 
     epoch: int = 0
@@ -78,7 +78,7 @@ class _Heard:
     opened_s: float = math.inf
     """The time at which the first contribution was reported."""
     quorum_s: float = math.inf
-    are_all_here: bool = False
+    all_have_begun: bool = False
     """Whether all other islands have begun the op, with or without a contribution."""
 
 
@@ -95,45 +95,45 @@ class Attendance:
         self._delay_steps = delay_steps
         self._steps_between = steps_between
         self.op = op
-        self._heard: dict[int, _Heard] = {}
-        self._opened: deque[float] = deque(maxlen=_REMEMBERED + 1)
-        self._took_s: deque[float] = deque(maxlen=_REMEMBERED)
+        self._progress: dict[int, _OpProgress] = {}
+        self._opened: deque[float] = deque(maxlen=_HISTORY_LENGTH + 1)
+        self._durations_s: deque[float] = deque(maxlen=_HISTORY_LENGTH)
 
-    def begun(
+    def record_begun(
         self, op: int, peer: bytes, weight: float, *, epoch: int, members: int, now_s: float
     ) -> None:
         """Records that `peer` has begun `op` in view `epoch`, which has `members` members."""
         if op < self.op:
             return
-        heard = self._heard.setdefault(op, _Heard())
-        if epoch < heard.epoch:
+        progress = self._progress.setdefault(op, _OpProgress())
+        if epoch < progress.epoch:
             return
-        if epoch > heard.epoch:  # the op is retried without the lost members
-            heard.epoch, heard.weights = epoch, {}
-        heard.weights[peer] = weight
+        if epoch > progress.epoch:  # the op is retried without the lost members
+            progress.epoch, progress.weights = epoch, {}
+        progress.weights[peer] = weight
         if weight > 0:
-            heard.opened_s = min(heard.opened_s, now_s)
-        heard.are_all_here = len(heard.weights) >= members - 1
-        if sum(each > 0 for each in heard.weights.values()) >= self._rules.least:
-            heard.quorum_s = min(heard.quorum_s, now_s)
+            progress.opened_s = min(progress.opened_s, now_s)
+        progress.all_have_begun = len(progress.weights) >= members - 1
+        if sum(w > 0 for w in progress.weights.values()) >= self._rules.least:
+            progress.quorum_s = min(progress.quorum_s, now_s)
 
     @property
     def is_called(self) -> bool:
         """Whether to contribute after the current step, because the next op has a quorum or waits
         only for this island."""
-        heard = self._heard.get(self.op)
-        return heard is not None and (heard.quorum_s < math.inf or heard.are_all_here)
+        progress = self._progress.get(self.op)
+        return progress is not None and (progress.quorum_s < math.inf or progress.all_have_begun)
 
     def late_s(self, *, own_step_s: float) -> float:
         """Returns the time at which to enter the next op without contributing, or inf if unknown.
 
         This island's step time `own_step_s` is used until that of the others is known.
         """
-        heard = self._heard.get(self.op)
-        if heard is None or heard.quorum_s == math.inf:
+        progress = self._progress.get(self.op)
+        if progress is None or progress.quorum_s == math.inf:
             return math.inf
-        to_quorum_s = heard.quorum_s - heard.opened_s
-        return heard.quorum_s + self._grace_s(self.step_s or own_step_s, to_quorum_s)
+        to_quorum_s = progress.quorum_s - progress.opened_s
+        return progress.quorum_s + self._grace_s(self.step_s or own_step_s, to_quorum_s)
 
     def is_last_chance(self, now_s: float, *, own_step_s: float) -> bool:
         """Returns whether one more step would probably make this island late for the next op."""
@@ -152,7 +152,7 @@ class Attendance:
             delay_steps=self._delay_steps,
             step_s=step_s,
             to_quorum_s=to_quorum_s,
-            exchange_s=min(self._took_s, default=0.0),
+            exchange_s=min(self._durations_s, default=0.0),
         )
 
     @property
@@ -165,17 +165,19 @@ class Attendance:
     def _gaps_s(self) -> list[float]:
         return [after - before for before, after in pairwise(self._opened)]
 
-    def took_part(self, now_s: float) -> None:
+    def record_launch(self, now_s: float) -> None:
         """Records that this island has begun the next op, with or without a contribution."""
-        heard = self._heard.pop(self.op, _Heard())
-        self._opened.append(min(heard.opened_s, now_s))
+        progress = self._progress.pop(self.op, _OpProgress())
+        self._opened.append(min(progress.opened_s, now_s))
         self.op += 1
 
     def skip_to(self, op: int) -> None:
         """Records that this island has taken part in all ops before `op`."""
         self.op = op
-        self._heard = {number: heard for number, heard in self._heard.items() if number >= op}
+        self._progress = {
+            number: progress for number, progress in self._progress.items() if number >= op
+        }
 
-    def over(self, seconds: float) -> None:
+    def record_duration(self, seconds: float) -> None:
         """Records the time from launching an exchange to its commit."""
-        self._took_s.append(seconds)
+        self._durations_s.append(seconds)

@@ -19,7 +19,7 @@ from atoll.saved_text import decoded
 logger = logging.getLogger(__name__)
 
 
-class Did(enum.StrEnum):
+class Action(enum.StrEnum):
     """An action of the schedule."""
 
     CONTRIBUTE = "contribute"
@@ -30,13 +30,13 @@ class Did(enum.StrEnum):
     """The island launched the op without its work."""
     ABSORB = "absorb"
     """The result was applied to the shared state and the model."""
-    PASS = "pass"
+    ABSORB_MID_STEP = "pass"
     """The result was applied to the shared state; the model followed after the current step."""
     BEGIN = "begin"
     """The island began its next data share."""
 
 
-Entry = tuple[int, Did, int]
+Entry = tuple[int, Action, int]
 
 
 class Writer:
@@ -52,13 +52,13 @@ class Writer:
         except OSError as error:
             raise MisuseError(f"the record of exchanges cannot be written: {error}") from None
 
-    def add(self, moment: int, did: Did, op: int) -> None:
+    def add(self, moment: int, action: Action, op: int) -> None:
         """Appends a line. A full disk ends the record, not the training."""
         if self._is_broken:
             return
         try:
             with self._path.open("a", encoding="utf-8") as file:
-                file.write(json.dumps([moment, did.value, op]) + "\n")
+                file.write(json.dumps([moment, action.value, op]) + "\n")
         except OSError as error:
             self._is_broken = True
             logger.warning("the record of exchanges ends at op %d: %s", op, error)
@@ -68,8 +68,8 @@ def read(path: str, island: str) -> deque[Entry]:
     """Returns the entries of a record. Raises MisuseError if it is unreadable or malformed."""
     file = _path_of(path, island)
     try:
-        found = map(json.loads, filter(str.strip, decoded(file.read_bytes()).splitlines()))
-        return deque((int(moment), Did(did), int(op)) for moment, did, op in found)
+        lines = map(json.loads, filter(str.strip, decoded(file.read_bytes()).splitlines()))
+        return deque((int(moment), Action(action), int(op)) for moment, action, op in lines)
     except (OSError, ValueError, TypeError) as error:
         raise MisuseError(f"{file} is no record of exchanges: {error}") from None
 

@@ -25,8 +25,8 @@ from atoll.methods import schedule
 from atoll.methods.island.vote import Topic
 from atoll.methods.timing import quorum_record
 from atoll.methods.timing.merge import KeepWork
-from atoll.methods.timing.quorum import UNDER_WAY, Attendance, Quorum
-from atoll.methods.timing.quorum_record import Did
+from atoll.methods.timing.quorum import MAX_IN_FLIGHT, Attendance, Quorum
+from atoll.methods.timing.quorum_record import Action
 from atoll.methods.timing.scheduling import Schedule
 
 if TYPE_CHECKING:
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_STEPS = 4
+_STEP_HISTORY = 4
 """The next step's duration is estimated as the longest of this many recent steps."""
 
 
-class Seen(enum.Flag):
+class Status(enum.Flag):
     """A flag is set if it holds in at least one process of the island."""
 
     OVERDUE = enum.auto()
@@ -75,11 +75,11 @@ class QuorumRounds(Schedule):
         self._round_of_share = 0  # the round in which the current data share was assigned
         self._steps = 0  # as of the user's last turn, which is the same in all processes
         self._steps_at_launch = 0
-        self._is_behind = False
+        self._is_model_stale = False
         self._moment = 0  # odd during the user's turns, even between them
         self._stepped_s = 0.0
         self._changed = threading.Condition()  # guards the fields below
-        self._steps_s: deque[float] = deque(maxlen=_STEPS)
+        self._steps_s: deque[float] = deque(maxlen=_STEP_HISTORY)
         self._watcher: threading.Thread | None = None
 
     def open(self, rounds: Rounds) -> None:
@@ -91,7 +91,7 @@ class QuorumRounds(Schedule):
         if rules.record is not None and rounds.session.shard == 0:
             self._record = quorum_record.Writer(rules.record, island)
 
-    def joined(self) -> None:
+    def on_joined(self) -> None:
         shared = self.rounds.shared
         self._attendance = Attendance(
             self._rules,
@@ -99,96 +99,96 @@ class QuorumRounds(Schedule):
             steps_between=self.period / self.rounds.fragments,
             op=shared.op_number,
         )
-        shared.session.follow(shared.channel, self._heard)
+        shared.session.follow(shared.channel, self._on_begun)
         # In a new job, each island must open its data before the first exchange, so the watcher
         # starts later, in `run`.
         if shared.has_data:
-            self._watch()
+            self._start_watcher()
 
-    def round_began(self) -> None:
+    def on_round_begin(self) -> None:
         self._round_of_share = self.rounds.running
 
     # --- the user's thread ------------------------------------------------------------------------
 
     def run(self, steps: int | None) -> None:
-        self._watch()
+        self._start_watcher()
         if self._stepped_s and steps is not None:
             with self._changed:
                 self._steps_s.append(time.monotonic() - self._stepped_s)
         with self._lock:
-            seen = self._begin_turn()
+            status = self._begin_turn()
             try:
                 self._catch_up()
                 if self._replay is not None:
-                    self._repeat(self._replay, must_act=steps is None)
+                    self._replay_actions(self._replay, must_act=steps is None)
                 elif steps is None and not self.rounds.tally.steps_in_round:
-                    self._sit_out()
+                    self._skip_round()
                 else:
-                    while self._act(seen, is_over=steps is None or steps >= self.rounds.due):
-                        seen = self._look()
+                    while self._act(status, is_over=steps is None or steps >= self.rounds.due):
+                        status = self._agree_on_status()
             finally:
                 self._moment += 1
         self._stepped_s = time.monotonic()
 
-    def _begin_turn(self) -> Seen:
+    def _begin_turn(self) -> Status:
         if self._replay is not None:
-            self._repeat(self._replay)
-        while Seen.OVERDUE in (seen := self._look()):
-            self._stand_in()
+            self._replay_actions(self._replay)
+        while Status.OVERDUE in (status := self._agree_on_status()):
+            self._advance_overdue_op()
         self._moment += 1
         self._steps = self.rounds.tally.steps
-        return seen
+        return status
 
     def _catch_up(self) -> None:
         """Applies to the model the results that were absorbed during the last step."""
-        if self._is_behind:
-            self._is_behind = False
+        if self._is_model_stale:
+            self._is_model_stale = False
             self.merge.catch_up(self.rounds.shared)
             self.rounds.catch_up()
 
-    def _act(self, seen: Seen, *, is_over: bool) -> bool:
+    def _act(self, status: Status, *, is_over: bool) -> bool:
         """Performs the next action that is due, and returns whether another may follow. `is_over`
         means that the island has used up its data share."""
         rounds = self.rounds
         if self._is_share_void():
             self._absorb_all()
-            self._do(Did.BEGIN)
+            self._perform(Action.BEGIN)
             return False
         since = self._steps - self._steps_at_launch
-        is_due = is_over or since >= (1 if Seen.CALLED in seen else self._gap())
-        if Seen.NO_RESULT not in seen:
-            self._do(Did.ABSORB)
+        is_due = is_over or since >= (1 if Status.CALLED in status else self._steps_between_ops())
+        if Status.NO_RESULT not in status:
+            self._perform(Action.ABSORB)
         elif rounds.staged is not None:
             if not is_due:
                 return False
-            self._do(Did.LAUNCH)
-        elif len(rounds.under_way) >= min(UNDER_WAY, rounds.fragments):
+            self._perform(Action.LAUNCH)
+        elif len(rounds.under_way) >= min(MAX_IN_FLIGHT, rounds.fragments):
             if not is_over:
                 return False
-            self._do(Did.ABSORB)  # the result assigns the next data share
-        elif is_due or Seen.LAST_CHANCE in seen:
+            self._perform(Action.ABSORB)  # the result assigns the next data share
+        elif is_due or Status.LAST_CHANCE in status:
             ends_round = schedule.closes(rounds.launched, rounds.fragments)
-            self._do(Did.CONTRIBUTE)
+            self._perform(Action.CONTRIBUTE)
             if is_due:
-                self._do(Did.LAUNCH)
+                self._perform(Action.LAUNCH)
             if ends_round:
-                self._do(Did.BEGIN)
+                self._perform(Action.BEGIN)
                 return False
         else:
             return False
         return True
 
-    def _sit_out(self) -> None:
+    def _skip_round(self) -> None:
         """Advances to the next round because the island has no samples in this one. Its earlier
         unsent work still counts."""
         rounds = self.rounds
         self._absorb_all()
         while rounds.round <= self._round_of_share:
             if rounds.staged is None:
-                self._do(Did.CONTRIBUTE)
-            self._do(Did.LAUNCH)
+                self._perform(Action.CONTRIBUTE)
+            self._perform(Action.LAUNCH)
             self._absorb_all()
-        self._do(Did.BEGIN)
+        self._perform(Action.BEGIN)
 
     def _is_share_void(self) -> bool:
         """Returns whether no exchange will carry a late island's samples, because the op that
@@ -202,7 +202,7 @@ class QuorumRounds(Schedule):
         rounds = self.rounds
         return math.ceil((rounds.launched + (rounds.staged is not None)) / rounds.fragments)
 
-    def _gap(self) -> int:
+    def _steps_between_ops(self) -> int:
         """Returns the inner steps between the last op and the next."""
         index, count = self.rounds.launched, self.rounds.fragments
         if not index:
@@ -211,21 +211,23 @@ class QuorumRounds(Schedule):
 
     def _absorb_all(self) -> None:
         while self.rounds.under_way:
-            self._do(Did.ABSORB)
+            self._perform(Action.ABSORB)
 
-    def _repeat(self, entries: deque[quorum_record.Entry], *, must_act: bool = False) -> None:
+    def _replay_actions(
+        self, entries: deque[quorum_record.Entry], *, must_act: bool = False
+    ) -> None:
         """Replays the actions recorded up to this moment. Raises MisuseError if the record has
         ended or belongs to a different run."""
         if must_act and not (entries and entries[0][0] <= self._moment):
             raise errors.MisuseError(f"{self._rules.replay} has ended, or records another run")
         while entries and entries[0][0] <= self._moment:
-            self._do(entries.popleft()[1])
+            self._perform(entries.popleft()[1])
 
     def finish(self) -> None:
         rounds = self.rounds
         with self._changed:  # an early contribution must not cut the others' last round short
-            left_s = self._attendance.opens_s - time.monotonic() if self._watcher else 0.0
-            self._changed.wait_for(lambda: rounds.staged is None, max(0.0, left_s))
+            remaining_s = self._attendance.opens_s - time.monotonic() if self._watcher else 0.0
+            self._changed.wait_for(lambda: rounds.staged is None, max(0.0, remaining_s))
         with self._lock:
             self._begin_turn()
             self._moment += 1
@@ -235,67 +237,67 @@ class QuorumRounds(Schedule):
                 self._changed.notify_all()
             self._catch_up()
             if rounds.staged is not None:
-                self._call(Did.LAUNCH)
+                self._execute(Action.LAUNCH)
             while rounds.under_way:
-                self._call(Did.ABSORB)
+                self._execute(Action.ABSORB)
 
     # --- either thread, with the lock -------------------------------------------------------------
 
-    def _look(self, *, overdue: bool = False) -> Seen:
+    def _agree_on_status(self, *, overdue: bool = False) -> Status:
         """Returns the union of the status flags of all processes of the island."""
         under_way = self.rounds.under_way
-        seen = Seen.OVERDUE if overdue else Seen(0)
+        status = Status.OVERDUE if overdue else Status(0)
         if not (under_way and under_way[0].flight.done()):
-            seen |= Seen.NO_RESULT
+            status |= Status.NO_RESULT
         with self._changed:
             if self._attendance.is_called:
-                seen |= Seen.CALLED
+                status |= Status.CALLED
             if self._attendance.is_last_chance(time.monotonic(), own_step_s=self._own_step_s):
-                seen |= Seen.LAST_CHANCE
-        return Seen(reduce(or_, self.rounds.shared.island.gather(Topic.LATE, seen.value)))
+                status |= Status.LAST_CHANCE
+        return Status(reduce(or_, self.rounds.shared.island.gather(Topic.LATE, status.value)))
 
-    def _stand_in(self) -> None:
+    def _advance_overdue_op(self) -> None:
         """Takes one action towards launching an overdue op, without touching the model."""
         rounds = self.rounds
         if rounds.staged is not None:
-            self._do(Did.LAUNCH)
+            self._perform(Action.LAUNCH)
         elif len(rounds.under_way) < rounds.fragments:
-            self._do(Did.LATE)
+            self._perform(Action.LATE)
         else:  # the fragment's previous op must be absorbed first
             try:
-                self._do(Did.PASS)
+                self._perform(Action.ABSORB_MID_STEP)
             except (errors.DeadlineExceeded, errors.OpAborted) as error:
                 logger.warning("an exchange that this island was late for failed: %s", error)
 
-    def _do(self, did: Did) -> None:
+    def _perform(self, action: Action) -> None:
         """Records an action and executes it."""
         if self._record is not None:
-            is_oldest = did in (Did.ABSORB, Did.PASS)
+            is_oldest = action in (Action.ABSORB, Action.ABSORB_MID_STEP)
             op = self.rounds.shared.index if is_oldest else self.rounds.launched
-            self._record.add(self._moment, did, op)
-        self._call(did)
+            self._record.add(self._moment, action, op)
+        self._execute(action)
 
-    def _call(self, did: Did) -> None:
+    def _execute(self, action: Action) -> None:
         rounds = self.rounds
-        match did:
-            case Did.CONTRIBUTE:
+        match action:
+            case Action.CONTRIBUTE:
                 rounds.stage()
-            case Did.LAUNCH | Did.LATE:
+            case Action.LAUNCH | Action.LATE:
                 rounds.launch()
                 self._steps_at_launch = self._steps
                 with self._changed:
-                    self._attendance.took_part(time.monotonic())
-            case Did.ABSORB | Did.PASS:
-                self._is_behind |= did is Did.PASS
-                seconds = rounds.absorb(behind=did is Did.PASS).seconds
+                    self._attendance.record_launch(time.monotonic())
+            case Action.ABSORB | Action.ABSORB_MID_STEP:
+                self._is_model_stale |= action is Action.ABSORB_MID_STEP
+                seconds = rounds.absorb(mid_step=action is Action.ABSORB_MID_STEP).seconds
                 with self._changed:
-                    self._attendance.over(seconds)
+                    self._attendance.record_duration(seconds)
                     # A gather that a new view has interrupted takes several op numbers.
                     self._attendance.skip_to(rounds.shared.op_number + len(rounds.under_way))
-            case Did.BEGIN:
+            case Action.BEGIN:
                 rounds.begin_round(self._next_round())
             case _:
-                assert_never(did)
+                assert_never(action)
         with self._changed:
             self._changed.notify_all()
 
@@ -305,10 +307,10 @@ class QuorumRounds(Schedule):
 
     # --- the control thread -----------------------------------------------------------------------
 
-    def _heard(self, event: Begun) -> None:
+    def _on_begun(self, event: Begun) -> None:
         members = len(self.rounds.session.view.ids)
         with self._changed:
-            self._attendance.begun(
+            self._attendance.record_begun(
                 event.sequence,
                 event.peer,
                 self.rounds.exchange.weight_in(event),
@@ -320,33 +322,37 @@ class QuorumRounds(Schedule):
 
     # --- the thread `atoll-quorum` ----------------------------------------------------------------
 
-    def _watch(self) -> None:
+    def _start_watcher(self) -> None:
         with self._changed:
             if self._watcher is None and self._replay is None:
                 self._watcher = threading.Thread(
-                    target=self._stand_by, name="atoll-quorum", daemon=True
+                    target=self._run_watcher, name="atoll-quorum", daemon=True
                 )
                 self._watcher.start()
 
-    def _stand_by(self) -> None:
-        while (op := self._overdue()) is not None:
+    def _run_watcher(self) -> None:
+        while (op := self._wait_until_overdue()) is not None:
             with self._lock:
                 if self._watcher is not threading.current_thread() or self._attendance.op != op:
                     continue
                 try:
-                    self._look(overdue=True)
-                    self._stand_in()
+                    self._agree_on_status(overdue=True)
+                    self._advance_overdue_op()
                 except errors.AtollError as error:
                     # The user's thread gets the same error at its next exchange.
                     logger.warning("this island takes part in no exchange any more: %s", error)
                     return
 
-    def _overdue(self) -> int | None:
+    def _wait_until_overdue(self) -> int | None:
         """Waits until an op is overdue and returns it, or None once training has stopped."""
         with self._changed:
             while self._watcher is threading.current_thread():
-                left_s = self._attendance.late_s(own_step_s=self._own_step_s) - time.monotonic()
-                if left_s <= 0 or (self.rounds.staged is not None and self._attendance.is_called):
+                remaining_s = (
+                    self._attendance.late_s(own_step_s=self._own_step_s) - time.monotonic()
+                )
+                if remaining_s <= 0 or (
+                    self.rounds.staged is not None and self._attendance.is_called
+                ):
                     return self._attendance.op
-                self._changed.wait(None if left_s == math.inf else left_s)
+                self._changed.wait(None if remaining_s == math.inf else remaining_s)
         return None

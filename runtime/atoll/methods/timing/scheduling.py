@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from atoll.methods.engine import Rounds
     from atoll.methods.layout import Split
     from atoll.methods.outer import Eager
-    from atoll.methods.outer_state import Slot
+    from atoll.methods.outer_state import StateBuffer
 
 
 class Schedule(ABC):
@@ -69,10 +69,10 @@ class Schedule(ABC):
         """Binds the schedule to its engine. Raises MisuseError if it does not fit the model."""
         self.rounds = rounds
 
-    def joined(self) -> None:  # noqa: B027 - optional
+    def on_joined(self) -> None:  # noqa: B027 - optional
         """Called once the island is a member and has begun its first round."""
 
-    def round_began(self) -> None:
+    def on_round_begin(self) -> None:
         """Called when the island begins another data share."""
         self._began_s = time.monotonic()
 
@@ -94,7 +94,7 @@ class Schedule(ABC):
 
 
 class Blocking(Schedule):
-    """Exchanges the whole model at the end of a round, and waits for the result."""
+    """Exchanges the whole model at the end of a round, and waits for the result, as in DiLoCo."""
 
     def __init__(
         self, period: int, *, every: str | None = None, straggler_s: float | None = None
@@ -104,7 +104,7 @@ class Blocking(Schedule):
         self._straggler_s = straggler_s
         self._proxy: StragglerProxy | None = None
         self._lock = threading.RLock()
-        self._anchor: Slot | None = None  # the state that a late island's work began from
+        self._anchor: StateBuffer | None = None  # the state that a late island's work began from
         self._lease: object = None
 
     def run(self, steps: int | None) -> None:
@@ -112,8 +112,8 @@ class Blocking(Schedule):
             return
         rounds = self.rounds
         with self._lock:
-            while self._proxy is not None and self._proxy.has_let(rounds.launched):
-                self._stand_in(rounds.launched)
+            while self._proxy is not None and self._proxy.is_voted_late(rounds.launched):
+                self._exchange_as_straggler(rounds.launched)
             rounds.stage(self._anchor)
             rounds.launch()
             rounds.absorb()
@@ -124,10 +124,12 @@ class Blocking(Schedule):
         super().open(rounds)
         if self._straggler_s is not None:
             island = rounds.shared.island
-            self._proxy = StragglerProxy(self._stand_in, after_s=self._straggler_s, vote=island)
+            self._proxy = StragglerProxy(
+                self._exchange_as_straggler, after_s=self._straggler_s, vote=island
+            )
 
-    def round_began(self) -> None:
-        super().round_began()
+    def on_round_begin(self) -> None:
+        super().on_round_begin()
         if self._proxy is not None:
             self._proxy.watch(self.rounds.launched)
 
@@ -135,7 +137,7 @@ class Blocking(Schedule):
         if self._proxy is not None:
             self._proxy.stop()
 
-    def _stand_in(self, index: int) -> int | None:
+    def _exchange_as_straggler(self, index: int) -> int | None:
         """Takes part in an overdue op with weight 0, from any thread. Returns the next op to watch,
         or None if the user's thread has already launched this one."""
         rounds, state = self.rounds, self.rounds.shared.state
@@ -145,7 +147,7 @@ class Blocking(Schedule):
             if self._anchor is None:
                 self._anchor, self._lease = state.now[0], state.lend()
             rounds.launch()
-            rounds.absorb(behind=True)
+            rounds.absorb(mid_step=True)
             return rounds.launched
 
 
@@ -205,8 +207,8 @@ class Overlapped(Schedule):
         offsets = schedule.offsets(self.rounds.fragments, self.period)
         return schedule.streaming(round_, offsets, period=self.period, delay_steps=self.delay_steps)
 
-    def round_began(self) -> None:
-        super().round_began()
+    def on_round_begin(self) -> None:
+        super().on_round_begin()
         self._events = deque(self.events_of(self.rounds.running))
 
     def run(self, steps: int | None) -> None:

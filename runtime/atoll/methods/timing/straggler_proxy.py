@@ -42,8 +42,8 @@ class StragglerProxy:
         self._take_part = take_part
         self._after_s = after_s
         self._vote = vote
-        self._asking = threading.Lock()
-        self._asked: tuple[int, Handle[None]] | None = None  # (op, the island's votes on it)
+        self._vote_lock = threading.Lock()
+        self._last_vote: tuple[int, Handle[None]] | None = None  # (op, the island's votes on it)
         self._changed = threading.Condition()
         self._watched: tuple[int, float] | None = None  # (op, deadline)
         self._thread: threading.Thread | None = None
@@ -59,7 +59,7 @@ class StragglerProxy:
                 )
                 self._thread.start()
 
-    def has_let(self, op: int) -> bool:
+    def is_voted_late(self, op: int) -> bool:
         """Votes that the user's thread has reached `op`. Returns True if the island has already
         been voted late, in which case this process must take part as late too."""
         return not self._vote.is_alone and self._is_late(op, late=False)
@@ -75,10 +75,10 @@ class StragglerProxy:
         return self._thread is not threading.current_thread()
 
     def _run(self) -> None:
-        while (op := self._overdue()) is not None:
+        while (op := self._wait_until_overdue()) is not None:
             try:
                 is_late = self._vote.is_alone or self._is_late(op, late=True)
-                following = self._take_part(op) if is_late else None
+                next_op = self._take_part(op) if is_late else None
             except errors.AtollError as error:
                 if self._stopped:
                     return
@@ -87,31 +87,31 @@ class StragglerProxy:
                 return
             with self._changed:
                 if self._watched is not None and self._watched[0] == op:
-                    due = time.monotonic() + self._after_s
-                    self._watched = None if following is None else (following, due)
+                    deadline = time.monotonic() + self._after_s
+                    self._watched = None if next_op is None else (next_op, deadline)
 
     def _is_late(self, op: int, *, late: bool) -> bool:
         """Votes `late` on `op` unless this process has voted, and returns whether all are late."""
-        with self._asking:
-            is_new = self._asked is None or self._asked[0] != op
+        with self._vote_lock:
+            is_new = self._last_vote is None or self._last_vote[0] != op
             if is_new:
-                self._asked = (op, self._vote.tell(Topic.LATE, int(late)))
-            assert self._asked is not None
-            votes = self._asked[1]
+                self._last_vote = (op, self._vote.begin_gather(Topic.LATE, int(late)))
+            assert self._last_vote is not None
+            votes = self._last_vote[1]
         if is_new and not late:
             return False
         return all(votes.wait().notes)
 
-    def _overdue(self) -> int | None:
+    def _wait_until_overdue(self) -> int | None:
         """Waits until an op is overdue and returns it, or None after `stop`."""
         with self._changed:
             while not self._stopped:
                 if self._watched is None:
                     self._changed.wait()
                     continue
-                op, due = self._watched
-                left = due - time.monotonic()
-                if left <= 0:
+                op, deadline = self._watched
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
                     return op
-                self._changed.wait(left)
+                self._changed.wait(remaining_s)
         return None

@@ -36,7 +36,7 @@ class DeviceCopy:
         views: Views,
         parameters: Sequence[torch.Tensor],
         flat: torch.Tensor,
-        more: Sequence[torch.Tensor] | None = None,
+        addends: Sequence[torch.Tensor] | None = None,
     ) -> Callable[[], None]:
         """Starts copying the current parameters, plus `addends`, into `flat` (ideally pinned).
 
@@ -47,15 +47,15 @@ class DeviceCopy:
         if self._last is not None:
             self._last.synchronize()  # the previous copy must finish before `_flat` is reused
         self._on_device.synchronize()
-        now = torch.cuda.current_stream(self._device)
-        now.wait_stream(self._stream)
-        ours = self._flat[: flat.numel()]
-        torch._foreach_copy_(views(ours), list(parameters))
-        if more is not None:
-            torch._foreach_add_(views(ours), list(more))
-        self._stream.wait_stream(now)
+        current = torch.cuda.current_stream(self._device)
+        current.wait_stream(self._stream)
+        staging = self._flat[: flat.numel()]
+        torch._foreach_copy_(views(staging), list(parameters))
+        if addends is not None:
+            torch._foreach_add_(views(staging), list(addends))
+        self._stream.wait_stream(current)
         with torch.cuda.stream(self._stream):
-            flat.copy_(ours, non_blocking=True)
+            flat.copy_(staging, non_blocking=True)
             copied = torch.cuda.Event()  # type: ignore[no-untyped-call]
             copied.record(self._stream)
         self._last = copied
@@ -69,14 +69,14 @@ class DeviceCopy:
         """
         import torch
 
-        now = torch.cuda.current_stream(self._device)
-        self._stream.wait_stream(now)
+        current = torch.cuda.current_stream(self._device)
+        self._stream.wait_stream(current)
         with torch.cuda.stream(self._stream):
-            ours = self._flat[: flat.numel()]
-            ours.copy_(flat, non_blocking=True)
+            staging = self._flat[: flat.numel()]
+            staging.copy_(flat, non_blocking=True)
             self._on_device.record(self._stream)
-        now.wait_event(self._on_device)
-        return ours
+        current.wait_event(self._on_device)
+        return staging
 
     def wait(self) -> None:
         """Waits until the last `to_device` has read its source."""

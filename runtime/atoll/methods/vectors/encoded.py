@@ -29,26 +29,30 @@ def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.
     _core.encode(codec, numbers, numbers.numel(), out)
 
 
-def decode(codec: str, encoded: torch.Tensor, out: torch.Tensor, *, adds: bool = False) -> None:
+def decode(
+    codec: str, encoded: torch.Tensor, out: torch.Tensor, *, accumulate: bool = False
+) -> None:
     """Decodes into `out`, or adds the decoded values to it if `accumulate` is set."""
     if out.is_cuda:
         from atoll.accelerator import codecs
 
-        codecs.decode(codec, encoded, out, adds=adds)
+        codecs.decode(codec, encoded, out, accumulate=accumulate)
         return
     from atoll import _core
 
-    run = _core.decode_add if adds else _core.decode
+    run = _core.decode_add if accumulate else _core.decode
     run(codec, encoded, out.numel(), out)
 
 
-def add_weighted(total: torch.Tensor, own: torch.Tensor, weight: float, *, adds: bool) -> None:
+def add_weighted(
+    total: torch.Tensor, own: torch.Tensor, weight: float, *, accumulate: bool
+) -> None:
     """Writes weight * own to `total`, or adds it if `accumulate` is set."""
     if total.is_cuda:
         from atoll.accelerator import vectors
 
-        vectors.add_weighted(total, own, weight, adds=adds)
-    elif adds:
+        vectors.add_weighted(total, own, weight, accumulate=accumulate)
+    elif accumulate:
         total += own * weight
     else:
         total.copy_(own * weight)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from atoll.errors import TensorError
 from atoll.methods.vectors import passes
 from atoll.methods.vectors.device_copy import DeviceCopy
-from atoll.model.tensors import local_of as local_of
+from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Held:
+class FragmentEntry:
     """One parameter of a fragment.
 
     Attributes:
@@ -60,17 +60,17 @@ class Fragment:
     """
 
     def __init__(
-        self, held: Sequence[Held], *, numel: int = 0, copy: DeviceCopy | None = None
+        self, entries: Sequence[FragmentEntry], *, numel: int = 0, copy: DeviceCopy | None = None
     ) -> None:
         """`numel` makes the vector longer than its parameters. `copy` shares the staging memory of
         another fragment. Raises TensorError for parameters on different devices."""
-        self._held = tuple(held)
+        self._entries = tuple(entries)
         self._parts: list[tuple[str, tuple[int, ...], slice]] = []
         end = 0
-        for one, local in zip(held, self._locals(), strict=True):
-            begin = end if one.begin is None else one.begin
+        for entry, local in zip(entries, self._locals(), strict=True):
+            begin = end if entry.begin is None else entry.begin
             end = begin + local.numel()
-            self._parts.append((one.name, tuple(local.shape), slice(begin, end)))
+            self._parts.append((entry.name, tuple(local.shape), slice(begin, end)))
         self.numel = max(end, numel)
         devices = {local.device for local in self._locals()}
         if len(devices) > 1:
@@ -91,7 +91,7 @@ class Fragment:
             self._copies = DeviceCopy(self.numel, self.device)
         return self._copies
 
-    def _is_here(self, flat: torch.Tensor) -> bool:
+    def _is_on_same_device(self, flat: torch.Tensor) -> bool:
         return self.on_host or flat.is_cuda
 
     @property
@@ -107,8 +107,10 @@ class Fragment:
         """Returns the rows that this fragment covers, of tensors named and shaped like the
         parameters."""
         return {
-            one.name: tensors[one.name] if one.band is None else one.band.of(tensors[one.name])
-            for one in self._held
+            entry.name: tensors[entry.name]
+            if entry.band is None
+            else entry.band.of(tensors[entry.name])
+            for entry in self._entries
         }
 
     def gather(self, flat: torch.Tensor) -> None:
@@ -120,7 +122,7 @@ class Fragment:
 
         self._gathered = (weakref.ref(flat), self._remainders)
         with torch.no_grad():
-            if self._is_here(flat):
+            if self._is_on_same_device(flat):
                 torch._foreach_copy_(self._views(flat), self._locals())
             else:
                 self._copy.to_host(self._views, self._locals(), flat)()
@@ -133,7 +135,7 @@ class Fragment:
         residual: torch.Tensor | None = None,
         decay: float = 1.0,
         reversed_: bool = False,
-    ) -> Callable[[], passes.Taken]:
+    ) -> Callable[[], passes.DeltaInfo]:
         """Starts computing out = start - parameters + decay * residual.
 
         `start` is `flat` rounded to each parameter's dtype, as `scatter` or `mix` left it. With
@@ -147,11 +149,11 @@ class Fragment:
         import torch
 
         remainders, locals_ = self._remainders, self._locals()
-        precisions = [one.dtype if remainders is None else torch.float32 for one in locals_]
+        precisions = [local.dtype if remainders is None else torch.float32 for local in locals_]
 
-        if self._is_here(flat):
+        if self._is_on_same_device(flat):
             with torch.no_grad():
-                together = [one.contiguous() for one in locals_]
+                contiguous = [local.contiguous() for local in locals_]
 
                 def subtract_remainders() -> None:
                     if remainders is not None:
@@ -159,7 +161,7 @@ class Fragment:
 
                 return passes.begin_delta(
                     flat,
-                    self._places(together, precisions),
+                    self._placements(contiguous, precisions),
                     out,
                     residual=residual,
                     decay=decay,
@@ -168,22 +170,22 @@ class Fragment:
                 )
         with torch.no_grad():
             copied = self._copy.to_host(self._views, locals_, out, remainders)
-        once, seen = threading.Lock(), list[passes.Taken]()
+        once, result = threading.Lock(), list[passes.DeltaInfo]()
 
-        def subtract() -> passes.Taken:
+        def subtract() -> passes.DeltaInfo:
             with once:
-                if not seen:
+                if not result:
                     copied()
-                    taken = passes.take_delta(
+                    info = passes.take_delta(
                         flat,
-                        self._places(self._views(out), precisions),
+                        self._placements(self._views(out), precisions),
                         out,
                         residual=residual,
                         decay=decay,
                         reversed_=reversed_,
                     )
-                    seen.append(taken)
-            return seen[0]
+                    result.append(info)
+            return result[0]
 
         return subtract
 
@@ -200,13 +202,13 @@ class Fragment:
         """
         import torch
 
-        is_here = self._is_here(flat)
-        if alpha == 0 and is_here and all(one.is_contiguous() for one in self._locals()):
-            passes.hand_out(flat, self._places(self._locals()))
+        same_device = self._is_on_same_device(flat)
+        if alpha == 0 and same_device and all(local.is_contiguous() for local in self._locals()):
+            passes.hand_out(flat, self._placements(self._locals()))
             self._remainders = None
             return
         with torch.no_grad():
-            new = self._views(flat if is_here else self._copy.to_device(flat))
+            new = self._views(flat if same_device else self._copy.to_device(flat))
             if alpha == 0:
                 torch._foreach_copy_(self._locals(), new)
                 self._remainders = None
@@ -217,8 +219,8 @@ class Fragment:
                 return
             remainders = self._remainders
             self._remainders = [
-                _mixed(local, 0.0 if remainders is None else remainders[place], new[place], alpha)
-                for place, local in enumerate(self._locals())
+                _mixed(local, 0.0 if remainders is None else remainders[i], new[i], alpha)
+                for i, local in enumerate(self._locals())
             ]
 
     def whole(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
@@ -244,17 +246,17 @@ class Fragment:
         return runs
 
     def _locals(self) -> list[torch.Tensor]:
-        return [one.local for one in self._held]
+        return [entry.local for entry in self._entries]
 
-    def _places(
+    def _placements(
         self, values: Sequence[torch.Tensor], precisions: Sequence[torch.dtype] | None = None
     ) -> list[passes.Placement]:
         """Describes `values` to the kernels. `precisions` are the model's dtypes if they differ
         from those of the values."""
-        in_model = precisions or [one.dtype for one in values]
+        in_model = precisions or [value.dtype for value in values]
         return [
-            passes.place(one, part.start, precision)
-            for one, (_, _, part), precision in zip(values, self._parts, in_model, strict=True)
+            passes.place(value, part.start, precision)
+            for value, (_, _, part), precision in zip(values, self._parts, in_model, strict=True)
         ]
 
     def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:

@@ -24,7 +24,7 @@ _BLOCK = 256
 _AT_ONCE = 1 << 20
 """Packing takes this many elements at a time, which keeps the temporaries small."""
 
-_HEAD = struct.Struct("<QQ")
+_HEADER = struct.Struct("<QQ")
 _SCALED = ("int8", "int4")
 """The codecs whose blocks start with an fp32 scale that results from a division."""
 
@@ -35,26 +35,26 @@ def packed(values: torch.Tensor, codec: str | None) -> torch.Tensor:
 
     numel = values.numel()
     if codec is None or not numel:
-        return _joined(numel, 0, [values])
-    wires, numbers, blocks = [], [], []
+        return _join(numel, 0, [values])
+    wires, indices, blocks = [], [], []
     for at in range(0, numel, _AT_ONCE):
         part = values[at : at + _AT_ONCE]
         wires.append(wire := _encoded(part, codec))
-        wrong = _differing(part, wire, codec)
+        wrong = _differing_blocks(part, wire, codec)
         if codec in _SCALED and len(wrong):
-            wrong = _rescaled(part, wire, wrong, codec)
+            wrong = _rescale(part, wire, wrong, codec)
         if short := len(part) % _BLOCK:
             part = torch.nn.functional.pad(part, (0, _BLOCK - short))
-        numbers.append(wrong + at // _BLOCK)
+        indices.append(wrong + at // _BLOCK)
         blocks.append(part.view(-1, _BLOCK)[wrong].view(-1))
-    return _joined(numel, sum(map(len, numbers)), [*numbers, *blocks, *wires])
+    return _join(numel, sum(map(len, indices)), [*indices, *blocks, *wires])
 
 
-def _joined(numel: int, count: int, parts: list[torch.Tensor]) -> torch.Tensor:
+def _join(numel: int, count: int, parts: list[torch.Tensor]) -> torch.Tensor:
     """Returns the header and the parts' bytes."""
     import torch
 
-    head = torch.frombuffer(bytearray(_HEAD.pack(numel, count)), dtype=torch.uint8)
+    head = torch.frombuffer(bytearray(_HEADER.pack(numel, count)), dtype=torch.uint8)
     parts = [head, *(part.view(torch.uint8) for part in parts if len(part))]
     return torch.cat(parts, out=host_memory.zeros(sum(map(len, parts)), dtype=torch.uint8))
 
@@ -65,10 +65,10 @@ def unpacked(data: torch.Tensor, codec: str | None) -> torch.Tensor:
 
     from atoll import _core
 
-    if data.numel() < _HEAD.size:
+    if data.numel() < _HEADER.size:
         raise ValueError("a packed vector is cut off")
-    numel, count = _HEAD.unpack(bytes(data[: _HEAD.size].numpy()))
-    rest = data[_HEAD.size :]
+    numel, count = _HEADER.unpack(bytes(data[: _HEADER.size].numpy()))
+    rest = data[_HEADER.size :]
     if codec is None or not numel:
         if rest.numel() != 4 * numel:
             raise ValueError("a packed vector has another length")
@@ -76,27 +76,27 @@ def unpacked(data: torch.Tensor, codec: str | None) -> torch.Tensor:
     sizes = [8 * count, 4 * _BLOCK * count, _wire_bytes(numel, codec)]
     if rest.numel() != sum(sizes):
         raise ValueError("a packed vector has another length")
-    numbers, whole, wire = rest.split(sizes)  # type: ignore[no-untyped-call]
+    indices, whole, wire = rest.split(sizes)  # type: ignore[no-untyped-call]
     rows = host_memory.zeros(-(-numel // _BLOCK), _BLOCK, dtype=torch.float32)
     _core.decode(codec, wire, numel, rows)
     if count:
-        blocks = numbers.clone().view(torch.int64)
+        blocks = indices.clone().view(torch.int64)
         if not 0 <= blocks.min() <= blocks.max() < len(rows):
             raise ValueError("a packed vector names a block that it does not have")
         rows[blocks] = whole.clone().view(torch.float32).view(-1, _BLOCK)
     return rows.view(-1)[:numel]
 
 
-def _rescaled(
+def _rescale(
     values: torch.Tensor, wire: torch.Tensor, wrong: torch.Tensor, codec: str
 ) -> torch.Tensor:
     """Retries the `wrong` blocks with adjacent scales. Returns those that are still wrong."""
     import torch
 
-    each = _wire_bytes(_BLOCK, codec)
+    block_bytes = _wire_bytes(_BLOCK, codec)
     wrong = wrong[wrong < values.numel() // _BLOCK]  # the last block may be short
     short = torch.arange(values.numel() // _BLOCK, -(-values.numel() // _BLOCK), device="cpu")
-    rows = wire[: values.numel() // _BLOCK * each].view(-1, each)
+    rows = wire[: values.numel() // _BLOCK * block_bytes].view(-1, block_bytes)
     for step in (1, -2):  # one ulp above the original scale, then one below
         if not len(wrong):
             break
@@ -111,7 +111,7 @@ def _rescaled(
     return torch.cat([wrong, short])
 
 
-def _differing(values: torch.Tensor, wire: torch.Tensor, codec: str) -> torch.Tensor:
+def _differing_blocks(values: torch.Tensor, wire: torch.Tensor, codec: str) -> torch.Tensor:
     """Returns the int64 indices of the blocks that do not decode to the same bits."""
     import numpy as np
     import torch

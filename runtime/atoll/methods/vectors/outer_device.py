@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_SLOTS = 2
+_STATE_BUFFERS = 2
 """The outer state has a current buffer, and a spare one for the next step."""
 
 _TRAINING_BYTES = 12
@@ -32,7 +32,7 @@ def device_for(
     layout: Layout,
     *,
     kinds: Sequence[str],
-    more_bytes: float,
+    extra_bytes: float,
     why_not: str = "",
 ) -> torch.device | None:
     """Returns the accelerator for the outer state, or None for the host.
@@ -62,8 +62,8 @@ def device_for(
         logger.warning("the outer state stays on the host: %s", why_not)
         return None
     # Delta reuses the spare momentum, if there is one.
-    vectors = len(kinds) * _SLOTS + ("momentum" not in kinds)
-    needed = (4 * vectors + more_bytes + _TRAINING_BYTES) * layout.numel
+    vectors = len(kinds) * _STATE_BUFFERS + ("momentum" not in kinds)
+    needed = (4 * vectors + extra_bytes + _TRAINING_BYTES) * layout.numel
     free, _ = torch.cuda.mem_get_info(device)
     free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     if needed > free:
@@ -78,7 +78,7 @@ def device_for(
     return device
 
 
-class BesideTraining:
+class ExchangeStream:
     """A CUDA stream for exchanges, so that they and training do not wait for each other.
 
     One stream serves all exchanges, because torch caches freed memory per stream.

@@ -32,7 +32,7 @@ _SHORT_BYTES = 240
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Taken:
+class DeltaInfo:
     """Whether a Delta is finite, and the digests of the theta that it was computed from."""
 
     finite: bool = True
@@ -56,8 +56,8 @@ def free_threads() -> int:
 def place(values: torch.Tensor, begin: int, precision: torch.dtype) -> Placement:
     """Describes a contiguous parameter, or a copy of one, whose dtype in the model is
     `precision`."""
-    there, in_model = (str(dtype).removeprefix("torch.") for dtype in (values.dtype, precision))
-    return values, begin, values.numel(), there, in_model
+    stored, in_model = (str(dtype).removeprefix("torch.") for dtype in (values.dtype, precision))
+    return values, begin, values.numel(), stored, in_model
 
 
 def take_delta(
@@ -68,7 +68,7 @@ def take_delta(
     residual: torch.Tensor | None = None,
     decay: float = 1.0,
     reversed_: bool = False,
-) -> Taken:
+) -> DeltaInfo:
     """Computes out = theta - parameters + decay * residual.
 
     theta is first rounded to each parameter's dtype. `reversed_` negates the difference.
@@ -89,7 +89,7 @@ def take_delta(
         reversed=reversed_,
         threads=free_threads(),
     )
-    return Taken(finite=finite, theta=_digests(raw, theta))
+    return DeltaInfo(finite=finite, theta=_digests(raw, theta))
 
 
 def begin_delta(
@@ -101,33 +101,33 @@ def begin_delta(
     decay: float = 1.0,
     reversed_: bool = False,
     then: Callable[[], None] = lambda: None,
-) -> Callable[[], Taken]:
+) -> Callable[[], DeltaInfo]:
     """Runs `take_delta` followed by `then`, asynchronously on an accelerator's current stream.
 
     Returns a function that any thread may call to wait for `out`.
     """
     if not theta.is_cuda:
-        taken = take_delta(
+        info = take_delta(
             theta, parameters, out, residual=residual, decay=decay, reversed_=reversed_
         )
         then()
-        return lambda: taken
+        return lambda: info
     import torch
 
     from atoll.accelerator import digests, vectors
 
-    odd = vectors.take_delta(
+    non_finite = vectors.take_delta(
         theta, parameters, out, residual=residual, decay=decay, reversed_=reversed_
     )
     then()
-    there = torch.cuda.Event()  # type: ignore[no-untyped-call]
-    there.record(torch.cuda.current_stream(theta.device))
+    event = torch.cuda.Event()  # type: ignore[no-untyped-call]
+    event.record(torch.cuda.current_stream(theta.device))
 
-    def taken_there() -> Taken:
-        there.wait(torch.cuda.current_stream(theta.device))
-        return Taken(finite=not int(odd), theta=digests.digests_of(theta))
+    def wait_for_delta() -> DeltaInfo:
+        event.wait(torch.cuda.current_stream(theta.device))
+        return DeltaInfo(finite=not int(non_finite), theta=digests.digests_of(theta))
 
-    return taken_there
+    return wait_for_delta
 
 
 def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
@@ -143,7 +143,7 @@ def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stepped:
+class StepInfo:
     """The by-products of an outer step.
 
     Attributes:
@@ -167,7 +167,7 @@ def take_outer_step(
     eta: float,
     mu: float = 0.0,
     inverse_weight: float = 1.0,
-) -> Stepped:
+) -> StepInfo:
     """Takes a Nesterov step, or a plain one without `momentum`. An output may alias `total`.
 
     delta        = total * inverse_weight
@@ -194,9 +194,9 @@ def take_outer_step(
     )
     digests = {"theta": _digests(new_theta, theta_out)}
     if momentum is None or momentum_out is None:
-        return Stepped(finite=finite, digests=digests)
+        return StepInfo(finite=finite, digests=digests)
     digests["momentum"] = _digests(new_momentum, momentum_out)
-    return Stepped(finite=finite, digests=digests, momentum=_digests(old_momentum, momentum))
+    return StepInfo(finite=finite, digests=digests, momentum=_digests(old_momentum, momentum))
 
 
 def _step_on_accelerator(
@@ -208,11 +208,11 @@ def _step_on_accelerator(
     eta: float,
     mu: float,
     inverse_weight: float,
-) -> Stepped:
+) -> StepInfo:
     from atoll.accelerator import digests, vectors
 
     before = () if momentum is None else digests.digests_of(momentum)
-    odd = vectors.take_outer_step(
+    non_finite = vectors.take_outer_step(
         theta,
         momentum,
         total,
@@ -222,10 +222,10 @@ def _step_on_accelerator(
         mu=mu,
         inverse_weight=inverse_weight,
     )
-    found = {"theta": digests.digests_of(theta_out)}
+    result = {"theta": digests.digests_of(theta_out)}
     if momentum_out is not None:
-        found["momentum"] = digests.digests_of(momentum_out)
-    return Stepped(finite=not int(odd), digests=found, momentum=before)
+        result["momentum"] = digests.digests_of(momentum_out)
+    return StepInfo(finite=not int(non_finite), digests=result, momentum=before)
 
 
 def feed_back(
@@ -308,9 +308,9 @@ def digests_of(data: torch.Tensor) -> Digests:
 
 
 def _digests(raw: bytes, data: torch.Tensor) -> Digests:
-    found = raw.hex(" ", _DIGEST_BYTES).split()
-    if found:
+    result = raw.hex(" ", _DIGEST_BYTES).split()
+    if result:
         begin, length = chunks(data.nbytes)[-1]
         if length <= _SHORT_BYTES:
-            found[-1] = digest(bytes_of(data)[begin:])
-    return tuple(found)
+            result[-1] = digest(bytes_of(data)[begin:])
+    return tuple(result)

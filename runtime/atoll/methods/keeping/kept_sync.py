@@ -19,23 +19,23 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from atoll.methods.keeping.kept import Kept, kept_from
+from atoll.methods.keeping.kept import KeptSnapshot, snapshot_from
 from atoll.state.beside import PLACES, fetch_from
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from atoll.membership.messages import PeerId
-    from atoll.methods.keeping.kept import Keep
+    from atoll.methods.keeping.kept import KeptObjects
     from atoll.session.host import MethodHost
     from atoll.state.beside import Beside
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.02
+_POLL_INTERVAL_S = 0.02
 """How often a joiner polls a holder that has not begun the round yet."""
 
-_PATIENCE_S = 10.0
+_UNSERVED_TIMEOUT_S = 10.0
 """How long a joiner waits if no member serves a snapshot, because they have no `keep` or have just
 started. If a member serves earlier rounds, the op timeout applies instead."""
 
@@ -44,29 +44,31 @@ _CHANNEL = 5
 """The processes of an island compare what they fetched on this channel
 (`atoll.data.agreement` lists the others)."""
 
-_TRIES = 5
+_MAX_ATTEMPTS = 5
 """A holder may die after serving only some of a joiner's processes, which forces a retry."""
 
 
-class Following:
+class KeptSync:
     """Captures, serves and fetches the kept objects of one method."""
 
-    def __init__(self, session: MethodHost, beside: Beside, keep: Keep, *, after: int) -> None:
+    def __init__(
+        self, session: MethodHost, beside: Beside, keep: KeptObjects, *, after: int
+    ) -> None:
         """`after` is the number of published buffers that belong to the shared state."""
         self._session, self._beside, self._keep = session, beside, keep
         self._after = after
-        self._wanted = keep.names  # not yet loaded from the job
+        self._missing = keep.names  # not yet loaded from the job
         self._is_second_try = False
-        self._latest: Kept | None = None  # a fallback in case all other islands are lost
-        self._captured: tuple[Kept, ...] = ()
+        self._latest: KeptSnapshot | None = None  # a fallback in case all other islands are lost
+        self._captured: tuple[KeptSnapshot, ...] = ()
         self._members: frozenset[PeerId] = frozenset()
-        self._asked = 0  # within the island; used as the tag
+        self._comparisons = 0  # within the island; used as the tag
 
-    def seed(self, kept: Kept | None) -> None:
+    def seed(self, kept: KeptSnapshot | None) -> None:
         """Makes this island's objects the job's, after loading a checkpoint's snapshot if given."""
         if kept is not None and self._session.sibling.is_first:
             self._keep.load(kept, self._session.island)
-        self._wanted = ()
+        self._missing = ()
 
     def begin(self, round_: int, members: Sequence[PeerId], *, trains: bool) -> None:
         """Fetches any objects still missing, then captures and serves the round's snapshot.
@@ -80,13 +82,13 @@ class Following:
             MismatchError: The job's state does not fit an object.
             AtollError: The session has ended.
         """
-        if self._wanted and round_ > 0:
+        if self._missing and round_ > 0:
             if trains:
-                self._take(round_)
+                self._load_from_job(round_)
             else:
                 self._latest = self._newest() or self._latest
         elif trains:
-            self._wanted = ()
+            self._missing = ()
         mine = self._session.peer_id
         new = frozenset(members) - self._members - {mine}
         self._members = frozenset(members)
@@ -96,11 +98,11 @@ class Following:
         self._captured = (*self._captured[1 - PLACES :], kept)
         self._beside.put(round_ % PLACES, kept.values(), kept.data)
 
-    def is_complete(self) -> None:
+    def mark_loaded(self) -> None:
         """Records that all objects already hold the job's state, so none is fetched."""
-        self._wanted = ()
+        self._missing = ()
 
-    def saved(self, round_: int, *, large: bool) -> Kept:
+    def saved(self, round_: int, *, large: bool) -> KeptSnapshot:
         """Returns the snapshot for a checkpoint before `round_`. Large objects are guaranteed only
         if `large` is set."""
         before = next((kept for kept in self._captured if kept.round == round_), None)
@@ -110,49 +112,51 @@ class Following:
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _take(self, round_: int) -> None:
-        kept = self._common(round_)
-        left: tuple[str, ...] = ()
+    def _load_from_job(self, round_: int) -> None:
+        kept = self._fetch_agreed(round_)
+        still_missing: tuple[str, ...] = ()
         if kept is None:
             logger.warning(
                 "no other island has what the job keeps; here it begins anew in round %d: %s",
                 round_,
-                ", ".join(self._wanted),
+                ", ".join(self._missing),
             )
         else:
-            load = partial(self._keep.load, kept, self._session.island, self._wanted)
+            load = partial(self._keep.load, kept, self._session.island, self._missing)
             self._session.sibling.once(load)
             logger.info("round %d: goes on with what %s keeps", round_, kept.island)
-            left = tuple(name for name in self._wanted if name in kept.left_out)
-        if left and self._is_second_try:
-            logger.warning("no other island served %s, which begins anew here", ", ".join(left))
-            left = ()
-        self._wanted, self._is_second_try = left, True
+            still_missing = tuple(name for name in self._missing if name in kept.left_out)
+        if still_missing and self._is_second_try:
+            logger.warning(
+                "no other island served %s, which begins anew here", ", ".join(still_missing)
+            )
+            still_missing = ()
+        self._missing, self._is_second_try = still_missing, True
 
-    def _common(self, round_: int) -> Kept | None:
+    def _fetch_agreed(self, round_: int) -> KeptSnapshot | None:
         """Fetches a snapshot that has the same origin and round in all processes of this island."""
-        for _ in range(_TRIES):
+        for _ in range(_MAX_ATTEMPTS):
             kept = self._wait_for(round_) or self._newest() or self._latest
-            if self._is_common(kept):
+            if self._processes_agree(kept):
                 return kept
         logger.warning("the processes of this island found nothing that one other island keeps")
         return None
 
-    def _is_common(self, kept: Kept | None) -> bool:
+    def _processes_agree(self, kept: KeptSnapshot | None) -> bool:
         if self._session.shards == 1:
             return True
-        self._asked += 1
-        what = None if kept is None else [kept.island, kept.round, kept.left_out]
-        digest = hashlib.sha256(json.dumps(what).encode()).digest()
-        told = self._session.gather_in_island(
+        self._comparisons += 1
+        origin = None if kept is None else [kept.island, kept.round, kept.left_out]
+        digest = hashlib.sha256(json.dumps(origin).encode()).digest()
+        digests = self._session.gather_in_island(
             int.from_bytes(digest[:7], "little"),
-            tag=self._asked,
+            tag=self._comparisons,
             channel=_CHANNEL,
-            timeout_s=_PATIENCE_S + 2 * self._session.settings.op_timeout_s,
+            timeout_s=_UNSERVED_TIMEOUT_S + 2 * self._session.settings.op_timeout_s,
         )
-        return len(set(told)) == 1
+        return len(set(digests)) == 1
 
-    def _wait_for(self, round_: int) -> Kept | None:
+    def _wait_for(self, round_: int) -> KeptSnapshot | None:
         """Waits for a member's snapshot of this round or a later one. Returns None on timeout."""
         began = time.monotonic()
         serves = False
@@ -164,35 +168,35 @@ class Following:
 
         while others := self._others():
             for holder in others:
-                here, other = round_ % PLACES, (round_ + 1) % PLACES
-                found = self._fetch(holder, here, wanted)
-                if found is None:
-                    found = self._fetch(holder, other, wanted)
-                    if found is not None:  # the holder may have begun both rounds meanwhile
-                        found = self._fetch(holder, here, wanted) or found
-                if found is not None:
-                    return found
-            patience_s = self._session.settings.op_timeout_s if serves else _PATIENCE_S
-            if time.monotonic() > began + patience_s:
+                expected, other = round_ % PLACES, (round_ + 1) % PLACES
+                fetched = self._fetch(holder, expected, wanted)
+                if fetched is None:
+                    fetched = self._fetch(holder, other, wanted)
+                    if fetched is not None:  # the holder may have begun both rounds meanwhile
+                        fetched = self._fetch(holder, expected, wanted) or fetched
+                if fetched is not None:
+                    return fetched
+            timeout_s = self._session.settings.op_timeout_s if serves else _UNSERVED_TIMEOUT_S
+            if time.monotonic() > began + timeout_s:
                 break
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_INTERVAL_S)
         return None
 
-    def _newest(self) -> Kept | None:
+    def _newest(self) -> KeptSnapshot | None:
         """Returns the latest snapshot of the oldest member that serves one."""
         for holder in self._others():
-            found = [self._fetch(holder, place, lambda values: True) for place in range(PLACES)]
-            there = [kept for kept in found if kept is not None]
-            if there:
-                return max(there, key=lambda kept: kept.round)
+            fetched = [self._fetch(holder, place, lambda values: True) for place in range(PLACES)]
+            available = [kept for kept in fetched if kept is not None]
+            if available:
+                return max(available, key=lambda kept: kept.round)
         return None
 
     def _others(self) -> list[PeerId]:
         mine = self._session.peer_id
         return [peer for peer in self._session.view.ids if peer != mine]
 
-    def _fetch(self, holder: PeerId, place: int, wanted: Any) -> Kept | None:
-        found = fetch_from(
+    def _fetch(self, holder: PeerId, place: int, wanted: Any) -> KeptSnapshot | None:
+        fetched = fetch_from(
             self._session.collectives,
             holder,
             after=self._after,
@@ -201,4 +205,4 @@ class Following:
             most_bytes=self._keep.most_bytes,
             end=time.monotonic() + self._session.settings.op_timeout_s,
         )
-        return None if found is None else kept_from(*found)
+        return None if fetched is None else snapshot_from(*fetched)

@@ -14,8 +14,8 @@ import torch
 from churn import Island, Job
 from test_churn import DIVERGENT, METHODS
 
-from atoll.methods.keeping.following import Following
-from atoll.methods.keeping.kept import LARGE_BYTES, Kept
+from atoll.methods.keeping.kept import LARGE_BYTES, KeptSnapshot
+from atoll.methods.keeping.kept_sync import KeptSync
 from atoll.methods.method import Method
 from atoll.session import Session
 
@@ -132,13 +132,13 @@ def test_keep_may_change_between_runs(tmp_path: Path, caplog: pytest.LogCaptureF
 def test_all_processes_copy_from_the_same_island() -> None:
     """The first process has copied from an island that died before the second could."""
     dead, alive = (
-        Kept(round=5, island=name, objects={}, numbers=[], left_out=(), data=torch.empty(0))
+        KeptSnapshot(round=5, island=name, objects={}, numbers=[], left_out=(), data=torch.empty(0))
         for name in ("dead", "alive")
     )
     votes: list[dict[int, int]] = [{} for _ in range(3)]
     both = threading.Barrier(2, timeout=20)
 
-    def process(shard: int, finds: list[Kept]) -> Kept | None:
+    def process(shard: int, finds: list[KeptSnapshot]) -> KeptSnapshot | None:
         def gather(value: int, *, tag: int, **_: object) -> tuple[int, ...]:
             votes[tag][shard] = value
             both.wait()
@@ -148,10 +148,10 @@ def test_all_processes_copy_from_the_same_island() -> None:
             shards=2, gather_in_island=gather, settings=SimpleNamespace(op_timeout_s=1.0)
         )
         nothing: Any = SimpleNamespace(names=())
-        following = Following(cast("Any", session), nothing, nothing, after=1)
+        sync = KeptSync(cast("Any", session), nothing, nothing, after=1)
         snapshots = iter(finds)
-        following._wait_for = lambda round_: next(snapshots)  # type: ignore[method-assign]
-        return following._common(5)
+        sync._wait_for = lambda round_: next(snapshots)  # type: ignore[method-assign]
+        return sync._fetch_agreed(5)
 
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(process, 0, [dead, alive])

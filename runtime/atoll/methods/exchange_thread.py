@@ -1,0 +1,93 @@
+"""Runs an exchange in the caller's thread (`Inline`) or alongside training (`Background`).
+
+The background thread holds the interpreter lock only between calls into torch and the core.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable
+from typing import Generic, Protocol, TypeVar
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+_POLL_INTERVAL_S = 0.5
+"""A waiting thread returns to the interpreter this often, so that Ctrl-C is noticed."""
+
+
+class Flight(Protocol[T_co]):
+    """A minimal future: a computation that may not have finished yet."""
+
+    def done(self) -> bool:
+        """Returns whether `result` would return without blocking."""
+
+    def result(self) -> T_co:
+        """Waits for the computation, and returns its value or raises its exception."""
+
+
+class Inline(Generic[T]):
+    """Runs the work in the thread that asks for its result."""
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        self._work = work
+
+    def done(self) -> bool:
+        return False
+
+    def result(self) -> T:
+        return self._work()
+
+
+class _Task(Generic[T]):
+    def __init__(self, work: Callable[[], T]) -> None:
+        self._work = work
+        self._finished = threading.Event()
+        self._value: T | None = None
+        self._error: BaseException | None = None
+
+    def run(self) -> None:
+        try:
+            self._value = self._work()
+        except BaseException as error:  # noqa: BLE001 - the thread's top: raised where it is awaited
+            self._error = error
+        self._finished.set()
+
+    def done(self) -> bool:
+        return self._finished.is_set()
+
+    def result(self) -> T:
+        while not self._finished.wait(_POLL_INTERVAL_S):
+            pass
+        if self._error is not None:
+            raise self._error
+        return self._value  # type: ignore[return-value]
+
+
+class Background:
+    """Owns the thread `atoll-exchange`, which runs from the first task until this is collected."""
+
+    def __init__(self) -> None:
+        self._tasks: queue.SimpleQueue[_Task[object] | None] = queue.SimpleQueue()
+        self._thread: threading.Thread | None = None
+
+    def start(self, work: Callable[[], T]) -> Flight[T]:
+        """Queues `work` behind all earlier tasks."""
+        if self._thread is None:
+            self._thread = threading.Thread(
+                target=_run, args=(self._tasks,), name="atoll-exchange", daemon=True
+            )
+            self._thread.start()
+        task = _Task(work)
+        self._tasks.put(task)  # type: ignore[arg-type]
+        return task
+
+    def __del__(self) -> None:
+        self._tasks.put(None)
+
+
+def _run(tasks: queue.SimpleQueue[_Task[object] | None]) -> None:
+    while (task := tasks.get()) is not None:
+        task.run()
+        del task  # frees its buffers while the thread is idle
