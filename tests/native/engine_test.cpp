@@ -224,6 +224,14 @@ TEST_P(EngineOps, ADeadlineFailsTheOpEverywhere) {
   EXPECT_EQ(atoll[1].code(b), Code::deadline);
 }
 
+// Without a link there are no heartbeats, so only the gather's own timer can wake the reactor.
+TEST(IslandGathers, TimeOutWhileTheReactorIsIdle) {
+  Island process(1);
+  process.install(View{1, {process.id}, {process.id, id_of(2)}});
+  const OpId op = process.engine->gather_in_island(0, 1, 7, 50 * kMillisecond).value();
+  EXPECT_EQ(process.code(op), Code::deadline);
+}
+
 TEST_P(EngineOps, AnAbortFailsTheOpEverywhere) {
   Atoll atoll(2);
   const OpId a = atoll[0].barrier();

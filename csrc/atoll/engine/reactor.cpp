@@ -162,8 +162,8 @@ Nanos Reactor::tick(Nanos now) {
   const Nanos local = local_dialer_ ? local_dialer_->tick(now) : kNever;
   const Nanos local_accepting = local_acceptor_ ? local_acceptor_->tick(now) : kNever;
   settle();
-  return std::min({core_due_, fetcher_due_, prober_due_, links_due_, pace_due_, dialing, accepting,
-                   relaying, local, local_accepting});
+  return std::min({core_due_, fetcher_due_, prober_due_, gather_due_, links_due_, pace_due_,
+                   dialing, accepting, relaying, local, local_accepting});
 }
 
 Nanos Reactor::tick_links(Nanos now) {
