@@ -1,12 +1,10 @@
-// Speed of the codecs' kernels on one core, in GB of fp32 per second, next to memcpy's.
+// Measures the codec kernels on one core, in GB of fp32 per second, and compares them with memcpy.
 //
 //   codec_bench [--json] [--mib 256] [--repeats 9] [--codec int8]
 //
-// Each buffer is far larger than the caches. Rounds go over all kernels in turn, so that a busy
-// moment of the machine hits one sample of each and not all samples of one; the median of the
-// rounds counts. Time is the thread's CPU time: what other programs take from the core is left out,
-// what they take from the memory is not. memcpy moves the same fp32 bytes: it reads and writes
-// them.
+// Each buffer is far larger than the caches. Every round runs all kernels in turn, so that a load
+// spike affects one sample of each, and the median is reported. Times are thread CPU times, which
+// exclude competition for the core but not for memory bandwidth. memcpy copies the same fp32 bytes.
 #include <sys/mman.h>
 
 #include <algorithm>
@@ -45,21 +43,21 @@ struct Case {
   }
 };
 
-// Memory that has been touched, so that no page fault is measured.
+// Allocates and touches memory, so that page faults are not measured.
 template <typename T>
-std::span<T> touched(std::size_t count) {
+std::span<T> allocate_touched(std::size_t count) {
   const std::size_t bytes = count * sizeof(T);
-  void* at = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-  if (at == MAP_FAILED) {
+  void* memory = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  if (memory == MAP_FAILED) {
     std::perror("mmap");
     std::exit(1);
   }
-  madvise(at, bytes, MADV_HUGEPAGE);
-  std::memset(at, 1, bytes);
-  return {static_cast<T*>(at), count};
+  madvise(memory, bytes, MADV_HUGEPAGE);
+  std::memset(memory, 1, bytes);
+  return {static_cast<T*>(memory), count};
 }
 
-// Roughly Gaussian: the sum of four uniform numbers.
+// Fills `x` with roughly Gaussian values, each the sum of four uniform numbers.
 void fill(std::span<float> x) {
   std::uint64_t state = 1;
   for (float& value : x) {
@@ -76,7 +74,7 @@ struct Buffers {
   std::vector<std::span<std::byte>> encoded;  // by codec
 };
 
-std::vector<Case> cases_of(const Buffers& buffers, const Settings& settings) {
+std::vector<Case> make_cases(const Buffers& buffers, const Settings& settings) {
   const std::span<float> x = buffers.x, y = buffers.y;
   std::vector<Case> cases;
   const auto memcpy_case = [=] { std::memcpy(y.data(), x.data(), x.size_bytes()); };
@@ -114,34 +112,34 @@ double cpu_seconds() {
 }
 
 void measure(std::vector<Case>& cases, int repeats) {
-  for (int round = -1; round < repeats; ++round) {  // the first is for warming up
+  for (int round = -1; round < repeats; ++round) {  // round -1 is a warm-up
     for (Case& c : cases) {
       const double start = cpu_seconds();
       c.run();
-      const double took = cpu_seconds() - start;
-      if (round >= 0) c.seconds.push_back(took);
+      const double elapsed = cpu_seconds() - start;
+      if (round >= 0) c.seconds.push_back(elapsed);
     }
   }
 }
 
-std::string first_line_with(const char* path, const char* key) {
-  std::string found;
+std::string read_field(const char* path, const char* key) {
+  std::string field;
   if (std::FILE* file = std::fopen(path, "r")) {
     char line[512];
-    while (found.empty() && std::fgets(line, sizeof line, file) != nullptr) {
+    while (field.empty() && std::fgets(line, sizeof line, file) != nullptr) {
       const char* colon = std::strchr(line, ':');
-      if (std::strncmp(line, key, std::strlen(key)) == 0 && colon != nullptr) found = colon + 2;
+      if (std::strncmp(line, key, std::strlen(key)) == 0 && colon != nullptr) field = colon + 2;
     }
     std::fclose(file);
   }
-  while (!found.empty() && found.back() == '\n') found.pop_back();
-  return found;
+  while (!field.empty() && field.back() == '\n') field.pop_back();
+  return field;
 }
 
 void print(const std::vector<Case>& cases, const Settings& settings, std::size_t bytes) {
   double load[1] = {0};
   if (getloadavg(load, 1) != 1) load[0] = -1;
-  const std::string processor = first_line_with("/proc/cpuinfo", "model name");
+  const std::string processor = read_field("/proc/cpuinfo", "model name");
   const double copy = cases.front().rate(bytes);
   if (settings.json) {
     std::printf(
@@ -202,17 +200,18 @@ Settings parse(int argc, char** argv) {
 int main(int argc, char** argv) {
   const Settings settings = parse(argc, argv);
   const std::size_t count = (settings.mib << 20) / sizeof(float);
-  Buffers buffers{touched<float>(count), touched<float>(count), {}};
+  Buffers buffers{allocate_touched<float>(count), allocate_touched<float>(count), {}};
   fill(buffers.x);
   fill(buffers.y);
   for (std::size_t i = 0; i < kCodecs; ++i) {
     const auto id = static_cast<CodecId>(i);
-    const bool wanted = settings.codec.empty() || settings.codec == codec_name(id);
-    const std::size_t size = wanted ? encoded_bytes(id, count) : 0;
-    buffers.encoded.push_back(wanted ? touched<std::byte>(size) : std::span<std::byte>());
-    if (wanted) (void)encode({id, Rounding::nearest, 0}, buffers.x, buffers.encoded.back());
+    const bool selected = settings.codec.empty() || settings.codec == codec_name(id);
+    const std::size_t size = selected ? encoded_bytes(id, count) : 0;
+    buffers.encoded.push_back(selected ? allocate_touched<std::byte>(size)
+                                       : std::span<std::byte>());
+    if (selected) (void)encode({id, Rounding::nearest, 0}, buffers.x, buffers.encoded.back());
   }
-  std::vector<Case> cases = cases_of(buffers, settings);
+  std::vector<Case> cases = make_cases(buffers, settings);
   measure(cases, settings.repeats);
   print(cases, settings, count * sizeof(float));
   return 0;

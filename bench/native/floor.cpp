@@ -1,16 +1,16 @@
-// What the kernel's loopback allows: the bytes of an all-reduce between N processes over TCP, and
-// nothing else. No frames, no sums, no notices: the floor under any all-reduce over these sockets.
+// Measures a lower bound for any all-reduce over loopback TCP. It moves an all-reduce's bytes
+// between N processes, without framing, sums or control messages.
 //
 //   floor --members 4 --bytes 16777216 [--connections 2] [--iterations 9] [--warm-up 3]
 //         [--slice 1048576] [--spin-us 0] [--send-buffer 0] [--timeout-s 120]
 //
-// The pattern is the direct plan's. Each process owns one part of the vector: it sends every other
-// process's part to it (phase 1), and its own part to all (phase 2), 2 (N-1)/N of the vector in
-// all. A byte of phase 2 may leave when that byte of phase 1 has come from everybody. Prints one
-// line of JSON; an error is one line on stderr and exit code 1, wrong usage 2.
+// The traffic follows the direct plan. Each process sends every part of the vector to its owner
+// (phase 1), then its own part to all others (phase 2), 2 (N-1)/N of the vector in total. A byte is
+// sent in phase 2 only after it has arrived from all peers in phase 1. The result is one line of
+// JSON. Errors go to stderr with exit code 1, or 2 for wrong usage.
 //
-// Each process is one thread around an edge-triggered epoll. The parent only starts, watches and
-// counts; every child ends with it or by its own alarm clock.
+// Each process runs one thread with edge-triggered epoll. The parent only starts the children and
+// collects their results. A child dies with its parent or at its timeout.
 #include <arpa/inet.h>
 #include <netinet/tcp.h>
 #include <sys/epoll.h>
@@ -43,23 +43,23 @@ double seconds_now() {
   return std::chrono::duration<double>(now).count();
 }
 
-// Memory that has been written, so that no page fault is measured; huge pages where they are had.
-char* touched(std::uint64_t bytes, int flags = MAP_PRIVATE) {
+// Allocates and touches memory, so that page faults are not measured. Uses huge pages if available.
+char* allocate_touched(std::uint64_t bytes, int flags = MAP_PRIVATE) {
   const std::uint64_t size = std::max<std::uint64_t>(bytes, 1);
-  void* at = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags | MAP_ANONYMOUS, -1, 0);
-  if (at == MAP_FAILED) die_of_errno("no memory for " + std::to_string(bytes) + " bytes");
-  if (flags == MAP_PRIVATE) madvise(at, size, MADV_HUGEPAGE);
-  std::memset(at, 1, size);
-  return static_cast<char*>(at);
+  void* cursor = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags | MAP_ANONYMOUS, -1, 0);
+  if (cursor == MAP_FAILED) die_with_errno("no memory for " + std::to_string(bytes) + " bytes");
+  if (flags == MAP_PRIVATE) madvise(cursor, size, MADV_HUGEPAGE);
+  std::memset(cursor, 1, size);
+  return static_cast<char*>(cursor);
 }
 
-// What a process found out, in memory that it shares with the parent.
+// One process's measurements, in memory shared with the parent.
 struct Report {
   double cpu_s;
   std::int64_t sent_bytes;
-  std::int64_t calls;     // send, recv and epoll_wait, in the measured iterations
-  std::int64_t sleeps;    // voluntary context switches in them
-  double times_s[];       // one an iteration
+  std::int64_t calls;   // send, recv and epoll_wait, in the measured iterations
+  std::int64_t sleeps;  // voluntary context switches, in the measured iterations
+  double times_s[];     // one per iteration
 };
 
 // ---- sockets ------------------------------------------------------------------------------------
@@ -79,30 +79,30 @@ Listener listen_on_loopback(std::uint64_t backlog) {
   if (listener.fd < 0 || bind(listener.fd, address, length) != 0 ||
       listen(listener.fd, static_cast<int>(backlog)) != 0 ||
       getsockname(listener.fd, address, &length) != 0) {
-    die_of_errno("cannot listen on 127.0.0.1");
+    die_with_errno("cannot listen on 127.0.0.1");
   }
   return listener;
 }
 
-struct Name {
+struct Hello {
   std::uint32_t rank;
   std::uint32_t lane;
 };
 
-// One direction pair between this process and another, on one connection.
+// One connection to a peer. It carries one lane, which is an equal slice of each part.
 struct Stream {
   int fd = -1;
   std::uint64_t peer = 0;
   std::uint64_t lane = 0;
   bool readable = true;
   bool writable = true;
-  // Where this lane's bytes lie: own part as it comes from the peer (phase 1), the peer's part.
+  // The lane's send and receive buffers in phase 1 and phase 2.
   char* out_first = nullptr;
   char* out_second = nullptr;
   char* in_first = nullptr;
   char* in_second = nullptr;
-  std::uint64_t own_bytes = 0;   // of the lane in the own part
-  std::uint64_t peer_bytes = 0;  // of the lane in the peer's part
+  std::uint64_t own_bytes = 0;   // the lane's size in this process's part
+  std::uint64_t peer_bytes = 0;  // the lane's size in the peer's part
   std::uint64_t sent = 0;
   std::uint64_t received = 0;
 };
@@ -110,11 +110,11 @@ struct Stream {
 class Process {
  public:
   Process(const Settings& settings, std::uint64_t rank, const std::vector<Listener>& listeners)
-      : settings_(settings), rank_(rank), used_(settings.connections) {
+      : settings_(settings), rank_(rank), lanes_(settings.connections) {
     const std::uint64_t part = settings.bytes / settings.members;
-    used_ = std::clamp<std::uint64_t>(part / kLaneBytes, 1, settings.connections);
+    lanes_ = std::clamp<std::uint64_t>(part / kLaneBytes, 1, settings.connections);
     connect_all(listeners);
-    lay_out();
+    assign_buffers();
   }
 
   void run(Report& report) {
@@ -146,44 +146,45 @@ class Process {
     return settings_.bytes * part / settings_.members;
   }
   [[nodiscard]] std::uint64_t lane_begin(std::uint64_t part, std::uint64_t lane) const {
-    return begin(part) + (begin(part + 1) - begin(part)) * lane / used_;
+    return begin(part) + (begin(part + 1) - begin(part)) * lane / lanes_;
   }
 
   void connect_all(const std::vector<Listener>& listeners) {
     epoll_ = epoll_create1(EPOLL_CLOEXEC);
-    if (epoll_ < 0) die_of_errno("epoll_create1");
+    if (epoll_ < 0) die_with_errno("epoll_create1");
     for (std::uint64_t peer = 0; peer < rank_; ++peer) {
       for (std::uint64_t lane = 0; lane < settings_.connections; ++lane) {
         const int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
         const auto* to = reinterpret_cast<const sockaddr*>(&listeners[peer].address);
-        const Name name{static_cast<std::uint32_t>(rank_), static_cast<std::uint32_t>(lane)};
+        const Hello hello{static_cast<std::uint32_t>(rank_), static_cast<std::uint32_t>(lane)};
         if (fd < 0 || ::connect(fd, to, sizeof(sockaddr_in)) != 0 ||
-            send(fd, &name, sizeof name, MSG_NOSIGNAL) != sizeof name) {
-          die_of_errno("cannot connect on loopback");
+            send(fd, &hello, sizeof hello, MSG_NOSIGNAL) != sizeof hello) {
+          die_with_errno("cannot connect on loopback");
         }
         adopt(fd, peer, lane);
       }
     }
-    const std::uint64_t younger = settings_.members - 1 - rank_;
-    for (std::uint64_t i = 0; i < younger * settings_.connections; ++i) {
+    const std::uint64_t higher_ranks = settings_.members - 1 - rank_;
+    for (std::uint64_t i = 0; i < higher_ranks * settings_.connections; ++i) {
       const int fd = accept4(listeners[rank_].fd, nullptr, nullptr, SOCK_CLOEXEC);
-      Name name{};
-      if (fd < 0 || recv(fd, &name, sizeof name, MSG_WAITALL) != sizeof name) {
-        die_of_errno("cannot accept on loopback");
+      Hello hello{};
+      if (fd < 0 || recv(fd, &hello, sizeof hello, MSG_WAITALL) != sizeof hello) {
+        die_with_errno("cannot accept on loopback");
       }
-      adopt(fd, name.rank, name.lane);
+      adopt(fd, hello.rank, hello.lane);
     }
     for (std::size_t i = 0; i < streams_.size(); ++i) {
       epoll_event event{};
       event.events = EPOLLIN | EPOLLOUT | EPOLLET;
       event.data.u64 = i;
-      if (epoll_ctl(epoll_, EPOLL_CTL_ADD, streams_[i].fd, &event) != 0) die_of_errno("epoll_ctl");
+      if (epoll_ctl(epoll_, EPOLL_CTL_ADD, streams_[i].fd, &event) != 0)
+        die_with_errno("epoll_ctl");
     }
   }
 
-  // Connections beyond the lanes in use stay open and idle, as in a runtime.
+  // Connections beyond the lanes in use stay open and idle, as they would in a real job.
   void adopt(int fd, std::uint64_t peer, std::uint64_t lane) {
-    if (lane >= used_) return;
+    if (lane >= lanes_) return;
     const int on = 1;
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
     if (const int bytes = static_cast<int>(settings_.send_buffer); bytes > 0) {
@@ -196,33 +197,32 @@ class Process {
     streams_.push_back(stream);
   }
 
-  void lay_out() {
-    char* source = touched(settings_.bytes);
-    char* result = touched(settings_.bytes);
+  void assign_buffers() {
+    char* source = allocate_touched(settings_.bytes);
+    char* result = allocate_touched(settings_.bytes);
     const std::uint64_t own = begin(rank_ + 1) - begin(rank_);
-    char* landing = touched(own * (settings_.members - 1));
-    std::sort(streams_.begin(), streams_.end(), [this](const Stream& a, const Stream& b) {
-      return order(a) < order(b);
-    });
+    char* contributions = allocate_touched(own * (settings_.members - 1));
+    std::sort(streams_.begin(), streams_.end(),
+              [this](const Stream& a, const Stream& b) { return order(a) < order(b); });
     epoll_event event{};
     for (std::size_t i = 0; i < streams_.size(); ++i) {
       Stream& stream = streams_[i];
-      const std::uint64_t slot = stream.peer < rank_ ? stream.peer : stream.peer - 1;
+      const std::uint64_t peer_index = stream.peer < rank_ ? stream.peer : stream.peer - 1;
       const std::uint64_t own_at = lane_begin(rank_, stream.lane);
       const std::uint64_t peer_at = lane_begin(stream.peer, stream.lane);
       stream.own_bytes = lane_begin(rank_, stream.lane + 1) - own_at;
       stream.peer_bytes = lane_begin(stream.peer, stream.lane + 1) - peer_at;
       stream.out_first = source + peer_at;
       stream.out_second = result + own_at;
-      stream.in_first = landing + slot * own + (own_at - begin(rank_));
+      stream.in_first = contributions + peer_index * own + (own_at - begin(rank_));
       stream.in_second = result + peer_at;
       event.events = EPOLLIN | EPOLLOUT | EPOLLET;
       event.data.u64 = i;
-      if (epoll_ctl(epoll_, EPOLL_CTL_MOD, stream.fd, &event) != 0) die_of_errno("epoll_ctl");
+      if (epoll_ctl(epoll_, EPOLL_CTL_MOD, stream.fd, &event) != 0) die_with_errno("epoll_ctl");
     }
   }
 
-  // Each process begins with another one, so that all are received from at once.
+  // Each process starts with a different peer, so that all of them receive concurrently.
   [[nodiscard]] std::uint64_t order(const Stream& stream) const {
     const std::uint64_t step = (stream.peer + settings_.members - rank_) % settings_.members;
     return step * settings_.connections + stream.lane;
@@ -256,59 +256,60 @@ class Process {
     const bool first = stream.received < stream.own_bytes;
     const std::uint64_t end = first ? stream.own_bytes : stream.own_bytes + stream.peer_bytes;
     if (!stream.readable || stream.received == end) return false;
-    char* at = first ? stream.in_first + stream.received
-                     : stream.in_second + (stream.received - stream.own_bytes);
-    const std::uint64_t wanted = std::min(settings_.slice, end - stream.received);
+    char* cursor = first ? stream.in_first + stream.received
+                         : stream.in_second + (stream.received - stream.own_bytes);
+    const std::uint64_t chunk = std::min(settings_.slice, end - stream.received);
     ++calls_;
-    const ssize_t got = recv(stream.fd, at, wanted, MSG_DONTWAIT);
+    const ssize_t got = recv(stream.fd, cursor, chunk, MSG_DONTWAIT);
     if (got == 0) die("another process has ended");
-    if (got < 0 && errno != EAGAIN) die_of_errno("receiving failed");
-    stream.readable = got == static_cast<ssize_t>(wanted);
+    if (got < 0 && errno != EAGAIN) die_with_errno("receiving failed");
+    stream.readable = got == static_cast<ssize_t>(chunk);
     if (got > 0) stream.received += static_cast<std::uint64_t>(got);
     return got > 0;
   }
 
-  // How far phase 2 has come on a lane: what everybody's phase 1 has brought.
-  [[nodiscard]] std::uint64_t complete(std::uint64_t lane) const {
-    std::uint64_t least = UINT64_MAX;
+  // Returns how many bytes of a lane have arrived from all peers, and so may be sent in phase 2.
+  [[nodiscard]] std::uint64_t ready_bytes(std::uint64_t lane) const {
+    std::uint64_t bytes_ready = UINT64_MAX;
     for (const Stream& stream : streams_) {
-      if (stream.lane == lane) least = std::min({least, stream.received, stream.own_bytes});
+      if (stream.lane == lane)
+        bytes_ready = std::min({bytes_ready, stream.received, stream.own_bytes});
     }
-    return least;
+    return bytes_ready;
   }
 
   bool transmit(Stream& stream) {
     const bool first = stream.sent < stream.peer_bytes;
     const std::uint64_t end =
-        first ? stream.peer_bytes : stream.peer_bytes + complete(stream.lane);
+        first ? stream.peer_bytes : stream.peer_bytes + ready_bytes(stream.lane);
     if (!stream.writable || stream.sent >= end) return false;
-    const char* at = first ? stream.out_first + stream.sent
-                           : stream.out_second + (stream.sent - stream.peer_bytes);
-    const std::uint64_t wanted = std::min(settings_.slice, end - stream.sent);
+    const char* cursor = first ? stream.out_first + stream.sent
+                               : stream.out_second + (stream.sent - stream.peer_bytes);
+    const std::uint64_t chunk = std::min(settings_.slice, end - stream.sent);
     ++calls_;
-    const ssize_t put = send(stream.fd, at, wanted, MSG_DONTWAIT | MSG_NOSIGNAL);
-    if (put < 0 && errno != EAGAIN) die_of_errno("sending failed");
-    stream.writable = put == static_cast<ssize_t>(wanted);
-    if (put > 0) stream.sent += static_cast<std::uint64_t>(put);
-    return put > 0;
+    const ssize_t written = send(stream.fd, cursor, chunk, MSG_DONTWAIT | MSG_NOSIGNAL);
+    if (written < 0 && errno != EAGAIN) die_with_errno("sending failed");
+    stream.writable = written == static_cast<ssize_t>(chunk);
+    if (written > 0) stream.sent += static_cast<std::uint64_t>(written);
+    return written > 0;
   }
 
   void poll(int timeout_ms) {
     epoll_event events[64];
     ++calls_;
     const int count = epoll_wait(epoll_, events, 64, timeout_ms);
-    if (count < 0 && errno != EINTR) die_of_errno("epoll_wait");
+    if (count < 0 && errno != EINTR) die_with_errno("epoll_wait");
     for (int i = 0; i < count; ++i) {
       Stream& stream = streams_[events[i].data.u64];
-      const std::uint32_t what = events[i].events;
-      if ((what & (EPOLLIN | EPOLLHUP | EPOLLERR)) != 0) stream.readable = true;
-      if ((what & (EPOLLOUT | EPOLLERR)) != 0) stream.writable = true;
+      const std::uint32_t ready = events[i].events;
+      if ((ready & (EPOLLIN | EPOLLHUP | EPOLLERR)) != 0) stream.readable = true;
+      if ((ready & (EPOLLOUT | EPOLLERR)) != 0) stream.writable = true;
     }
   }
 
   Settings settings_;
   std::uint64_t rank_;
-  std::uint64_t used_;  // lanes
+  std::uint64_t lanes_;
   int epoll_ = -1;
   std::vector<Stream> streams_;
   std::int64_t calls_ = 0;
@@ -341,19 +342,19 @@ void print(const Settings& settings, const std::vector<Report*>& reports) {
       static_cast<unsigned long long>(settings.bytes),
       static_cast<unsigned long long>(settings.connections),
       static_cast<unsigned long long>(settings.iterations), median, all.front(), all.back(),
-      cpu_s / ops, static_cast<long long>(reports[0]->sent_bytes),
-      static_cast<double>(calls) / ops, static_cast<double>(sleeps) / ops);
+      cpu_s / ops, static_cast<long long>(reports[0]->sent_bytes), static_cast<double>(calls) / ops,
+      static_cast<double>(sleeps) / ops);
   for (std::size_t i = 0; i < raw.size(); ++i) std::printf("%s%.9f", i == 0 ? "" : ", ", raw[i]);
   std::printf("]}\n");
 }
 
-// Waits for all; the first that fails takes the others with it.
+// Waits for all children. If one fails, kills the others and exits.
 void wait_for_all(std::vector<pid_t> children, const Settings& settings) {
   while (!children.empty()) {
     int status = 0;
     const pid_t ended = waitpid(-1, &status, 0);
     if (ended < 0 && errno == EINTR) continue;
-    if (ended < 0) die_of_errno("waitpid");
+    if (ended < 0) die_with_errno("waitpid");
     std::erase(children, ended);
     if (WIFEXITED(status) && WEXITSTATUS(status) == 0) continue;
     for (const pid_t child : children) kill(child, SIGKILL);
@@ -373,7 +374,7 @@ int main(int argc, char** argv) {
   for (std::uint64_t rank = 0; rank < settings.members; ++rank) {
     listeners.push_back(listen_on_loopback(settings.members * settings.connections));
     const std::uint64_t size = sizeof(Report) + settings.iterations * sizeof(double);
-    char* memory = touched(size, MAP_SHARED);
+    char* memory = allocate_touched(size, MAP_SHARED);
     std::memset(memory, 0, size);
     reports.push_back(reinterpret_cast<Report*>(memory));
   }

@@ -1,9 +1,9 @@
-// What packing makes of the payloads of a file, and how fast, on one core.
+// Measures the compression ratio and speed of payload packing on one core.
 //
 //   packing_bench FILE... [--frame-kib 256] [--repeats 9]
 //
-// Each file is cut into frames as a link sends them. GB/s are of the payload, CPU time of the thread, the median of the
-// repeats.
+// Each file is split into frames as a link would send them. Rates are payload bytes per second of
+// thread CPU time, and the median of the repeats.
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
@@ -36,15 +36,15 @@ void measure(const std::string& path, std::size_t frame, int repeats) {
   std::memcpy(data.data(), read.data(), read.size());
   std::vector<double> packing;
   std::vector<double> unpacking;
-  std::size_t left = 0;
+  std::size_t packed_bytes = 0;
   for (int repeat = 0; repeat < repeats; ++repeat) {
-    left = 0;
+    packed_bytes = 0;
     std::vector<atoll_core::Packed> frames;
     double begin = cpu_seconds();
-    for (std::size_t at = 0; at < data.size(); at += frame) {
-      const auto part = std::span(data).subspan(at, std::min(frame, data.size() - at));
+    for (std::size_t offset = 0; offset < data.size(); offset += frame) {
+      const auto part = std::span(data).subspan(offset, std::min(frame, data.size() - offset));
       frames.push_back(atoll_core::pack(part, 0.0));
-      left += frames.back().bytes.empty() ? part.size() : frames.back().bytes.size();
+      packed_bytes += frames.back().bytes.empty() ? part.size() : frames.back().bytes.size();
     }
     packing.push_back(cpu_seconds() - begin);
     std::vector<std::byte> out(frame);
@@ -63,7 +63,7 @@ void measure(const std::string& path, std::size_t frame, int repeats) {
   const auto bytes = static_cast<double>(data.size());
   std::printf("%-28s %9.2f MB  left %5.1f %%  packs %5.2f GB/s  unpacks %5.2f GB/s\n",
               path.substr(path.rfind('/') + 1).c_str(), bytes / 1e6,
-              100 * static_cast<double>(left) / bytes, bytes / median(packing) / 1e9,
+              100 * static_cast<double>(packed_bytes) / bytes, bytes / median(packing) / 1e9,
               bytes / median(unpacking) / 1e9);
 }
 
@@ -74,13 +74,13 @@ int main(int argc, char** argv) {
   int repeats = 9;
   std::vector<std::string> paths;
   for (int i = 1; i < argc; ++i) {
-    const std::string word = argv[i];
-    if (word == "--frame-kib" && i + 1 < argc) {
+    const std::string argument = argv[i];
+    if (argument == "--frame-kib" && i + 1 < argc) {
       frame = std::strtoul(argv[++i], nullptr, 10);
-    } else if (word == "--repeats" && i + 1 < argc) {
+    } else if (argument == "--repeats" && i + 1 < argc) {
       repeats = static_cast<int>(std::strtol(argv[++i], nullptr, 10));
     } else {
-      paths.push_back(word);
+      paths.push_back(argument);
     }
   }
   for (const std::string& path : paths) measure(path, frame << 10, repeats);

@@ -1,15 +1,16 @@
-// The emulator's commands, one a line; every setting of a network is made by one. Pure; one thread.
+// The emulator's commands, one per line. They are the only way to configure a network. No I/O.
 //
-//   host I up MBIT down MBIT queue MS       any of the three; MBIT: 0.001 to 100000, MS: 1 to 10000
-//   link I J delay MS jitter MS loss P rate MBIT    both ways; MS one way, 0 to 60000; P: 0 to 1;
-//                                           rate 0: no other than the lines'
-//   path I J ...                            the same, from I to J alone
-//   cut I J, heal I J                       nothing passes between I and J
-//   isolate I, rejoin I                     nothing passes to or from I
-//   mark                                    begins to count anew: lateness, bytes, drops
-//   report                                  what was counted since, as a line of JSON
+//   host I up MBIT down MBIT queue MS
+//       Sets any of the three. MBIT is 0.001 to 100000, and MS 1 to 10000.
+//   link I J delay MS jitter MS loss P rate MBIT
+//       Sets both directions. MS is one-way, 0 to 60000; P is 0 to 1; rate 0 means no limit.
+//   path I J ...          Like link, but only from I to J.
+//   cut I J, heal I J     Blocks or restores traffic between I and J.
+//   isolate I, rejoin I   Blocks or restores all traffic of I.
+//   mark                  Resets the counters of lateness, bytes and drops.
+//   report                Returns the counters as one line of JSON.
 //
-// I and J are hosts from 0, or * for all.
+// I and J are host numbers from 0, or * for all hosts.
 #pragma once
 
 #include <string>
@@ -19,8 +20,10 @@
 
 namespace wan {
 
-// The answer: "ok", the report, or "error: " and what is wrong; then nothing was changed.
-[[nodiscard]] std::string obey(const std::string& line, Network& network, Lateness& lateness);
+// Runs a command and returns "ok", the report, or "error: " and a message. An error changes
+// nothing.
+[[nodiscard]] std::string run_command(const std::string& line, Network& network,
+                                      Lateness& lateness);
 [[nodiscard]] std::string report(const Network& network, const Lateness& lateness);
 
 }  // namespace wan

@@ -22,8 +22,8 @@ void watch(int epoll, int fd) {
 
 }  // namespace
 
-ControlSocket::ControlSocket(const std::string& path, int epoll, Obey obey)
-    : path_(path), epoll_(epoll), obey_(std::move(obey)) {
+ControlSocket::ControlSocket(const std::string& path, int epoll, Handler handler)
+    : path_(path), epoll_(epoll), handler_(std::move(handler)) {
   sockaddr_un address{};
   address.sun_family = AF_UNIX;
   if (path.empty() || path.size() >= sizeof address.sun_path) {
@@ -43,39 +43,40 @@ ControlSocket::ControlSocket(const std::string& path, int epoll, Obey obey)
 }
 
 ControlSocket::~ControlSocket() {
-  for (const auto& [fd, said] : callers_) ::close(fd);
+  for (const auto& [fd, pending] : clients_) ::close(fd);
   ::close(listener_);
   ::unlink(path_.c_str());
 }
 
 void ControlSocket::on_ready(int fd) {
   if (fd == listener_) {
-    greet();
-  } else if (!listen_to(fd)) {
-    callers_.erase(fd);
+    accept_client();
+  } else if (!serve_client(fd)) {
+    clients_.erase(fd);
     ::close(fd);
   }
 }
 
-void ControlSocket::greet() {
+void ControlSocket::accept_client() {
   const int fd = ::accept4(listener_, nullptr, nullptr, SOCK_CLOEXEC | SOCK_NONBLOCK);
   if (fd < 0) return;
-  callers_[fd];
+  clients_[fd];
   watch(epoll_, fd);
 }
 
-bool ControlSocket::listen_to(int fd) {
-  std::string& said = callers_.at(fd);
+bool ControlSocket::serve_client(int fd) {
+  std::string& pending = clients_.at(fd);
   char bytes[1'024];
   const ssize_t got = ::recv(fd, bytes, sizeof bytes, 0);
   if (got <= 0) return got < 0 && (errno == EAGAIN || errno == EINTR);
-  said.append(bytes, static_cast<std::size_t>(got));
-  for (std::size_t end = 0; (end = said.find('\n')) != said.npos; said.erase(0, end + 1)) {
-    const std::string answer = obey_(said.substr(0, end)) + "\n";
-    if (::send(fd, answer.data(), answer.size(), MSG_NOSIGNAL) != static_cast<ssize_t>(answer.size()))
+  pending.append(bytes, static_cast<std::size_t>(got));
+  for (std::size_t end = 0; (end = pending.find('\n')) != pending.npos; pending.erase(0, end + 1)) {
+    const std::string answer = handler_(pending.substr(0, end)) + "\n";
+    if (::send(fd, answer.data(), answer.size(), MSG_NOSIGNAL) !=
+        static_cast<ssize_t>(answer.size()))
       return false;
   }
-  return said.size() <= kMostLine;
+  return pending.size() <= kMaxLineBytes;
 }
 
 }  // namespace wan

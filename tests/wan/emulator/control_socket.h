@@ -1,4 +1,4 @@
-// Takes commands from a Unix socket, a line each, and gives a line in answer to each. One thread.
+// Reads commands from a Unix socket and answers each with one line. Single-threaded.
 #pragma once
 
 #include <functional>
@@ -9,28 +9,28 @@ namespace wan {
 
 class ControlSocket {
  public:
-  using Obey = std::function<std::string(const std::string&)>;
-  // Throws std::runtime_error. Whatever was at `path` is replaced.
-  ControlSocket(const std::string& path, int epoll, Obey obey);
+  using Handler = std::function<std::string(const std::string&)>;
+  // Listens at `path`, replacing any existing file. Throws std::runtime_error on failure.
+  ControlSocket(const std::string& path, int epoll, Handler handler);
   ~ControlSocket();
   ControlSocket(const ControlSocket&) = delete;
   ControlSocket& operator=(const ControlSocket&) = delete;
 
-  [[nodiscard]] bool owns(int fd) const { return fd == listener_ || callers_.contains(fd); }
+  [[nodiscard]] bool owns(int fd) const { return fd == listener_ || clients_.contains(fd); }
   void on_ready(int fd);
 
  private:
-  // A caller that says more without a line's end is not one of ours.
-  static constexpr std::size_t kMostLine = 4'096;
+  // A client that sends a longer line is disconnected.
+  static constexpr std::size_t kMaxLineBytes = 4'096;
 
-  void greet();
-  bool listen_to(int fd);
+  void accept_client();
+  bool serve_client(int fd);
 
   std::string path_;
   int epoll_;
   int listener_ = -1;
-  Obey obey_;
-  std::map<int, std::string> callers_;  // and what each has said of a line
+  Handler handler_;
+  std::map<int, std::string> clients_;  // each client's incomplete line, by descriptor
 };
 
 }  // namespace wan

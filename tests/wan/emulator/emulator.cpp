@@ -3,12 +3,12 @@
 //   wan_emulator --name NAME --hosts N --control SOCKET [--mtu 1500] [--seed 1] [--offload on|off]
 //                [--congestion NAME]
 //
-// Host I is the network namespace NAME-I with the address 10.77.0.(I+1); all of its traffic to other
-// hosts passes through this process. Lines have 1 Gbit/s and paths no delay until commands say
-// otherwise (control.h), which are taken from the Unix socket SOCKET. Says one line of JSON on
-// standard output when all hosts are there, and ends on SIGTERM, SIGINT or when its parent dies.
+// Host I is the network namespace NAME-I with the address 10.77.0.(I+1). All its traffic to other
+// hosts passes through this process. Lines start at 1 Gbit/s and paths without delay; commands on
+// the Unix socket SOCKET change that (control.h). The emulator prints one line of JSON when all
+// hosts are ready, and exits on SIGTERM, on SIGINT, or when its parent dies.
 //
-// Exit codes: 0; 2: wrong usage; 3: this machine does not allow it (no root, no TUN).
+// The exit code is 2 for wrong usage, and 3 if the machine cannot run it (no root, no TUN).
 #include <sched.h>
 #include <signal.h>
 #include <sys/epoll.h>
@@ -39,7 +39,7 @@ namespace wan {
 
 namespace {
 
-// Read from one host before others get their turn and what is due is handed over.
+// The number of packets read from one host before other hosts and due deliveries get a turn.
 constexpr int kPacketsPerTurn = 32;
 constexpr int kPriority = 50;
 
@@ -61,19 +61,20 @@ class Emulator {
       : epoll_(::epoll_create1(EPOLL_CLOEXEC)),
         network_(options.hosts.hosts, options.seed),
         hosts_(options.hosts),
-        control_(options.control, epoll_,
-                 [this](const std::string& line) { return obey(line, network_, lateness_); }),
-        buffer_(kMostPacketBytes) {
+        control_(
+            options.control, epoll_,
+            [this](const std::string& line) { return run_command(line, network_, lateness_); }),
+        buffer_(kMaxPacketBytes) {
     for (Host host = 0; host < network_.hosts(); ++host) {
       watch(hosts_.device(host));
       host_of_[hosts_.device(host)] = host;
     }
-    sigset_t ends{};
-    sigemptyset(&ends);
-    sigaddset(&ends, SIGTERM);
-    sigaddset(&ends, SIGINT);
-    sigprocmask(SIG_BLOCK, &ends, nullptr);
-    signals_ = ::signalfd(-1, &ends, SFD_CLOEXEC | SFD_NONBLOCK);
+    sigset_t stop_signals{};
+    sigemptyset(&stop_signals);
+    sigaddset(&stop_signals, SIGTERM);
+    sigaddset(&stop_signals, SIGINT);
+    sigprocmask(SIG_BLOCK, &stop_signals, nullptr);
+    signals_ = ::signalfd(-1, &stop_signals, SFD_CLOEXEC | SFD_NONBLOCK);
     watch(signals_);
   }
   ~Emulator() {
@@ -87,19 +88,19 @@ class Emulator {
     std::vector<epoll_event> events(64);
     while (true) {
       const timespec wait = until_due();
-      const int ready = ::epoll_pwait2(epoll_, events.data(), static_cast<int>(events.size()),
-                                       &wait, nullptr);
+      const int ready =
+          ::epoll_pwait2(epoll_, events.data(), static_cast<int>(events.size()), &wait, nullptr);
       for (int i = 0; i < ready; ++i) {
         const int fd = events[static_cast<std::size_t>(i)].data.fd;
         if (fd == signals_) return;
         if (control_.owns(fd)) {
           control_.on_ready(fd);
         } else {
-          take_from(host_of_.at(fd));
-          hand_over();
+          read_from(host_of_.at(fd));
+          deliver_due();
         }
       }
-      hand_over();
+      deliver_due();
     }
   }
 
@@ -117,41 +118,41 @@ class Emulator {
     return timespec{wait / kSecond, wait % kSecond};
   }
 
-  void take_from(Host host) {
+  void read_from(Host host) {
     for (int i = 0; i < kPacketsPerTurn; ++i) {
       const ssize_t got = ::read(hosts_.device(host), buffer_.data(), buffer_.size());
       if (got <= 0) return;
       const auto packet = std::span<const std::byte>(buffer_).first(static_cast<std::size_t>(got));
-      const std::optional<PacketView> view = look_at(packet);
+      const std::optional<PacketView> view = parse_packet(packet);
       if (!view) continue;
       const std::uint32_t to = view->to - address_bits(0);
       if (to >= network_.hosts() || to == host) continue;
       const Burst burst{host, to, view->segments(), view->segment_bytes(), view->last_bytes()};
       network_.send(burst, monotonic_now(), pieces_);
       for (const Piece& piece : pieces_) {
-        under_way_.emplace(++tickets_, slice(packet, *view, piece.first, piece.count));
-        network_.carry(burst, piece, tickets_);
+        in_flight_.emplace(++tickets_, slice(packet, *view, piece.first, piece.count));
+        network_.schedule(burst, piece, tickets_);
       }
     }
   }
 
-  void hand_over() {
+  void deliver_due() {
     Delivery delivery;
     while (true) {
       const Nanos now = monotonic_now();
       if (!network_.take(now, delivery)) return;
-      const auto at = under_way_.find(delivery.ticket);
+      const auto at = in_flight_.find(delivery.ticket);
       if (delivery.count > 0) {
         lateness_.add(now - delivery.due);
         write_to(hosts_.device(delivery.to), at->second, delivery.count);
       }
-      under_way_.erase(at);
+      in_flight_.erase(at);
     }
   }
 
-  // The device takes what it gets or drops it, as a network card would.
+  // Writes a packet's first `count` segments. Errors count as drops, as on a network card.
   static void write_to(int device, const std::vector<std::byte>& packet, std::uint32_t count) {
-    const std::optional<PacketView> view = look_at(packet);
+    const std::optional<PacketView> view = parse_packet(packet);
     const bool whole = !view || view->segments() == count;
     const std::vector<std::byte> shorter =
         whole ? std::vector<std::byte>{} : slice(packet, *view, 0, count);
@@ -168,17 +169,18 @@ class Emulator {
   std::map<int, Host> host_of_;
   std::vector<std::byte> buffer_;
   std::vector<Piece> pieces_;
-  std::unordered_map<std::uint64_t, std::vector<std::byte>> under_way_;
+  std::unordered_map<std::uint64_t, std::vector<std::byte>> in_flight_;
   std::uint64_t tickets_ = 0;
 };
 
-long whole_number(const std::string& key, const std::string& word, long least, long most) {
+long parse_integer(const std::string& key, const std::string& word, long min_value,
+                   long max_value) {
   char* end = nullptr;
   errno = 0;
   const long value = std::strtol(word.c_str(), &end, 10);
-  if (word.empty() || *end != '\0' || errno != 0 || value < least || value > most) {
-    throw std::invalid_argument(key + " takes a whole number from " + std::to_string(least) +
-                                " to " + std::to_string(most) + ", not '" + word + "'");
+  if (word.empty() || *end != '\0' || errno != 0 || value < min_value || value > max_value) {
+    throw std::invalid_argument(key + " takes a whole number from " + std::to_string(min_value) +
+                                " to " + std::to_string(max_value) + ", not '" + word + "'");
   }
   return value;
 }
@@ -192,11 +194,11 @@ Options parse(const std::vector<std::string>& words) {
     if (key == "--name") {
       options.hosts.name = word;
     } else if (key == "--hosts") {
-      options.hosts.hosts = static_cast<Host>(whole_number(key, word, 2, kMostHosts));
+      options.hosts.hosts = static_cast<Host>(parse_integer(key, word, 2, kMaxHosts));
     } else if (key == "--mtu") {
-      options.hosts.mtu = static_cast<int>(whole_number(key, word, 576, 65'000));
+      options.hosts.mtu = static_cast<int>(parse_integer(key, word, 576, 65'000));
     } else if (key == "--seed") {
-      options.seed = static_cast<std::uint64_t>(whole_number(key, word, 0, INT64_MAX));
+      options.seed = static_cast<std::uint64_t>(parse_integer(key, word, 0, INT64_MAX));
     } else if (key == "--control") {
       options.control = word;
     } else if (key == "--congestion") {
@@ -238,8 +240,8 @@ int run(const std::vector<std::string>& words) {
     std::printf("{\"ready\": true, \"hosts\": %u}\n", options.hosts.hosts);
     std::fflush(stdout);
     emulator.run();
-  } catch (const std::invalid_argument& wrong) {
-    std::fprintf(stderr, "wan_emulator: %s\n", wrong.what());
+  } catch (const std::invalid_argument& error) {
+    std::fprintf(stderr, "wan_emulator: %s\n", error.what());
     return 2;
   } catch (const std::runtime_error& error) {
     std::fprintf(stderr, "wan_emulator: %s\n", error.what());

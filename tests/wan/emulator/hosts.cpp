@@ -38,7 +38,7 @@ constexpr std::uint32_t kFirstAddress = (10u << 24) | (77u << 16) | 1u;
   throw std::runtime_error(what + (reason != 0 ? std::string(": ") + std::strerror(reason) : ""));
 }
 
-// Closed when it goes.
+// Owns a file descriptor.
 class File {
  public:
   explicit File(int fd) : fd_(fd) {}
@@ -54,20 +54,21 @@ class File {
   int fd_;
 };
 
-// While it lives this thread is in a new network namespace.
-class Elsewhere {
+// Moves this thread into a new network namespace for the object's lifetime.
+class ScopedNamespace {
  public:
-  Elsewhere() : here_(::open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC)) {
-    if (here_.get() < 0 || ::unshare(CLONE_NEWNET) != 0) fail("no new network namespace");
+  ScopedNamespace() : original_(::open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC)) {
+    if (original_.get() < 0 || ::unshare(CLONE_NEWNET) != 0) fail("no new network namespace");
   }
-  ~Elsewhere() {
-    if (::setns(here_.get(), CLONE_NEWNET) != 0) std::abort();  // nothing would be right any more
+  ~ScopedNamespace() {
+    // cannot continue in the wrong namespace
+    if (::setns(original_.get(), CLONE_NEWNET) != 0) std::abort();
   }
-  Elsewhere(const Elsewhere&) = delete;
-  Elsewhere& operator=(const Elsewhere&) = delete;
+  ScopedNamespace(const ScopedNamespace&) = delete;
+  ScopedNamespace& operator=(const ScopedNamespace&) = delete;
 
  private:
-  File here_;
+  File original_;
 };
 
 void write_setting(const std::string& name, const std::string& value) {
@@ -87,7 +88,7 @@ bool has_word(const std::string& text, const std::string& word) {
   return (" " + text + " ").find(" " + word + " ") != std::string::npos;
 }
 
-// A namespace takes as its own only what the machine lets everybody choose.
+// A namespace can default only to a congestion control that the machine allows for all users.
 void allow_congestion(const std::string& name) {
   if (!has_word(read_setting("tcp_available_congestion_control"), name)) {
     errno = 0;
@@ -106,11 +107,11 @@ ifreq request_for(const char* device) {
   return request;
 }
 
-void ask(int socket, unsigned long what, ifreq& request) {
+void device_ioctl(int socket, unsigned long what, ifreq& request) {
   if (::ioctl(socket, what, &request) != 0) fail(std::string("cannot set up ") + request.ifr_name);
 }
 
-sockaddr internet(std::uint32_t bits) {
+sockaddr ipv4_address(std::uint32_t bits) {
   sockaddr_in address{};
   address.sin_family = AF_INET;
   address.sin_addr.s_addr = htonl(bits);
@@ -121,26 +122,26 @@ sockaddr internet(std::uint32_t bits) {
 
 void bring_up(int socket, const char* device) {
   ifreq request = request_for(device);
-  ask(socket, SIOCGIFFLAGS, request);
+  device_ioctl(socket, SIOCGIFFLAGS, request);
   request.ifr_flags = static_cast<short>(request.ifr_flags | IFF_UP | IFF_RUNNING);
-  ask(socket, SIOCSIFFLAGS, request);
+  device_ioctl(socket, SIOCSIFFLAGS, request);
 }
 
 void set_up_device(Host host, int mtu) {
   const File socket(::socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0));
   if (socket.get() < 0) fail("no socket in the new namespace");
   ifreq request = request_for(kDevice);
-  request.ifr_addr = internet(address_bits(host));
-  ask(socket.get(), SIOCSIFADDR, request);
+  request.ifr_addr = ipv4_address(address_bits(host));
+  device_ioctl(socket.get(), SIOCSIFADDR, request);
   request = request_for(kDevice);
-  request.ifr_netmask = internet(0xffffff00);
-  ask(socket.get(), SIOCSIFNETMASK, request);
+  request.ifr_netmask = ipv4_address(0xffffff00);
+  device_ioctl(socket.get(), SIOCSIFNETMASK, request);
   request = request_for(kDevice);
   request.ifr_mtu = mtu;
-  ask(socket.get(), SIOCSIFMTU, request);
+  device_ioctl(socket.get(), SIOCSIFMTU, request);
   request = request_for(kDevice);
   request.ifr_qlen = kDeviceQueue;
-  ask(socket.get(), SIOCSIFTXQLEN, request);
+  device_ioctl(socket.get(), SIOCSIFTXQLEN, request);
   bring_up(socket.get(), kDevice);
   bring_up(socket.get(), "lo");
 }
@@ -159,20 +160,22 @@ int open_device(bool offload) {
 }
 
 void remove_namespaces(const std::string& lab) {
-  for (Host host = 0; host < kMostHosts; ++host) {
+  for (Host host = 0; host < kMaxHosts; ++host) {
     const std::string path = std::string(kNamespaces) + "/" + namespace_of(lab, host);
     ::umount2(path.c_str(), MNT_DETACH);
     ::unlink(path.c_str());
   }
 }
 
-std::string lock_path(const std::string& lab) { return std::string(kLocks) + "/" + lab; }
+std::string lock_path(const std::string& lab) {
+  return std::string(kLocks) + "/" + lab;
+}
 
 }  // namespace
 
-std::uint32_t address_bits(Host host) { return kFirstAddress + host; }
-
-std::string address_of(Host host) { return "10.77.0." + std::to_string(host + 1); }
+std::uint32_t address_bits(Host host) {
+  return kFirstAddress + host;
+}
 
 std::string namespace_of(const std::string& lab, Host host) {
   return lab + "-" + std::to_string(host);
@@ -198,7 +201,9 @@ Hosts::Hosts(const HostOptions& options) : options_(options) {
   }
 }
 
-Hosts::~Hosts() { remove(); }
+Hosts::~Hosts() {
+  remove();
+}
 
 void Hosts::remove() {
   for (const int device : devices_) ::close(device);
@@ -210,9 +215,9 @@ void Hosts::remove() {
 
 void Hosts::make(Host host) {
   const std::string path = std::string(kNamespaces) + "/" + namespace_of(options_.name, host);
-  const File place(::open(path.c_str(), O_CREAT | O_EXCL | O_RDONLY | O_CLOEXEC, 0));
-  if (place.get() < 0) fail("cannot make " + path);
-  const Elsewhere elsewhere;
+  const File mount_point(::open(path.c_str(), O_CREAT | O_EXCL | O_RDONLY | O_CLOEXEC, 0));
+  if (mount_point.get() < 0) fail("cannot make " + path);
+  const ScopedNamespace scoped_namespace;
   if (::mount("/proc/self/ns/net", path.c_str(), "none", MS_BIND, nullptr) != 0) {
     fail("cannot name the namespace " + path);
   }
@@ -223,8 +228,8 @@ void Hosts::make(Host host) {
 
 std::vector<std::string> Hosts::remove_leftovers() {
   std::vector<std::string> removed;
-  std::error_code none;
-  for (const fs::directory_entry& entry : fs::directory_iterator(kLocks, none)) {
+  std::error_code ignored;
+  for (const fs::directory_entry& entry : fs::directory_iterator(kLocks, ignored)) {
     const std::string lab = entry.path().filename();
     const File lock(::open(entry.path().c_str(), O_RDWR | O_CLOEXEC));
     if (lock.get() < 0 || ::flock(lock.get(), LOCK_EX | LOCK_NB) != 0) continue;

@@ -1,10 +1,11 @@
-// Hosts of an emulated network: network namespaces, each with one TUN device. Needs root. One
-// thread, which is the process's only one: namespaces are entered for a moment to make them.
+// The hosts of an emulated network: network namespaces with one TUN device each. It needs root and
+// a single-threaded process, because it briefly enters each namespace to set it up.
 //
-// Namespaces have names (NAME-0, NAME-1, ... under /run/netns), so that others can start processes
-// in them, and a name outlives its maker. A lab therefore holds a lock, which the kernel lets go
-// when the process ends, however it ends; whoever makes a lab first removes what labs without one
-// have left. That can be wrong in no case: locks are taken before the first namespace is made.
+// The namespaces are named (NAME-0, NAME-1, ... under /run/netns) so that other programs can start
+// processes in them, which means that they outlive a crashed emulator. Each lab therefore holds a
+// file lock, which the kernel releases when the process exits, and a new lab first removes the
+// namespaces of unlocked labs. This is safe because a lab takes its lock before creating any
+// namespace.
 #pragma once
 
 #include <string>
@@ -15,21 +16,21 @@
 namespace wan {
 
 struct HostOptions {
-  std::string name;  // of the lab
+  std::string name;  // the lab's name
   Host hosts = 2;
   int mtu = 1500;
-  bool offload = true;     // the kernel hands over many segments at once
-  std::string congestion;  // of the hosts' TCP; empty: the machine's own
+  bool offload = true;     // enables TCP segmentation offload
+  std::string congestion;  // TCP congestion control; the machine's default if empty
 };
 
 // Addresses are 10.77.0.1, 10.77.0.2, ...
-[[nodiscard]] std::string address_of(Host host);
 [[nodiscard]] std::uint32_t address_bits(Host host);
 [[nodiscard]] std::string namespace_of(const std::string& lab, Host host);
 
 class Hosts {
  public:
-  // Throws std::runtime_error with one line that says what is missing; nothing is left then.
+  // Creates the hosts. On failure it cleans up and throws std::runtime_error with a one-line
+  // reason.
   explicit Hosts(const HostOptions& options);
   ~Hosts();  // removes the namespaces; processes in them lose their network
   Hosts(const Hosts&) = delete;
@@ -37,7 +38,7 @@ class Hosts {
 
   [[nodiscard]] int device(Host host) const { return devices_[host]; }
 
-  // Labs whose makers are gone; returns their names.
+  // Removes the labs of emulators that have died, and returns their names.
   static std::vector<std::string> remove_leftovers();
 
  private:

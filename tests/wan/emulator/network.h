@@ -1,15 +1,13 @@
-// What lines and paths do to packets: rates, queues, delays, jitter, loss, cuts. Pure: time is an
-// argument, chance is seeded, nothing is read or written. One thread.
+// The emulator's network model: rates, queues, delays, jitter, loss and cuts. It does no I/O, takes
+// time as an argument, and uses seeded randomness. Single-threaded.
 //
-// A packet leaves its host through the host's uplink, crosses the path to the other host and comes
-// in through that host's downlink. Uplink, path and downlink are queues of bounded length that
-// serve in order at a rate; what finds a queue full is dropped. On the path a packet is lost with
-// some probability, and takes its delay plus a random part of the jitter; packets of one path never
-// overtake one another.
+// A packet passes through the sender's uplink, the path between the hosts, and the receiver's
+// downlink. Each is a bounded, rate-limited FIFO queue with tail drop. The path also adds random
+// loss, delay and jitter, but never reorders packets.
 //
-// Packets come in bursts, because a kernel hands out and takes in many segments of a stream at
-// once. Rates, losses and queues count every segment; what is left of a burst travels on in pieces
-// of neighbouring segments, delivered when the last of them is through.
+// Packets come in bursts, because the kernel passes many segments of a stream together. Rates,
+// losses and queues apply to each segment. The survivors continue as pieces of consecutive
+// segments, and a piece is delivered when its last segment has arrived.
 #pragma once
 
 #include <cstdint>
@@ -25,25 +23,25 @@ using Host = std::uint32_t;
 inline constexpr Nanos kMillisecond = 1'000'000;
 inline constexpr Nanos kSecond = 1'000'000'000;
 inline constexpr Nanos kNever = INT64_MAX;
-inline constexpr Host kMostHosts = 64;
+inline constexpr Host kMaxHosts = 64;
 
-// A host's line. Settings may change at any time; what is already in a queue keeps its time.
+// A host's uplink and downlink. Changed settings do not affect packets that are already queued.
 struct Line {
   double up_bits_per_s = 1e9;
   double down_bits_per_s = 1e9;
-  Nanos queue = 100 * kMillisecond;  // what the queue at either end holds at most
-  bool isolated = false;             // nothing goes out or comes in
+  Nanos queue = 100 * kMillisecond;  // maximum queueing delay in each direction
+  bool isolated = false;             // drops all traffic
 };
-// From one host to another, one way.
+// The one-way path from one host to another.
 struct Path {
-  double bits_per_s = 0;  // 0: as the lines
+  double bits_per_s = 0;  // 0 means that only the lines limit the rate
   Nanos delay = 0;
   Nanos jitter = 0;
   double loss = 0;
   bool cut = false;
 };
 
-// Segments of one stream that a host sends at once, all of `segment_bytes` on the wire but the last.
+// Segments of one stream that are sent together. All but the last have `segment_bytes` on the wire.
 struct Burst {
   Host from = 0;
   Host to = 0;
@@ -55,14 +53,15 @@ struct Burst {
     return segment + 1 == segments ? last_bytes : segment_bytes;
   }
 };
-// Neighbouring segments that got through: when the first and the last of them reach the downlink.
+// Consecutive surviving segments, with the times at which the first and last reach the downlink.
 struct Piece {
   std::uint32_t first = 0;
   std::uint32_t count = 0;
   Nanos first_at = 0;
   Nanos last_at = 0;
 };
-// `count` first segments of the piece that was carried under this ticket. None: all were dropped.
+// Delivers the first `count` segments of the piece with this ticket. `count` is 0 if all were
+// dropped.
 struct Delivery {
   std::uint64_t ticket = 0;
   Host to = 0;
@@ -70,10 +69,10 @@ struct Delivery {
   Nanos due = 0;
 };
 
-struct Tally {
+struct HostCounters {
   std::uint64_t sent_bytes = 0;       // by this host, into its uplink
   std::uint64_t delivered_bytes = 0;  // to this host
-  std::uint64_t dropped_full = 0;     // segments that this host sent
+  std::uint64_t dropped_full = 0;     // drops count segments, at their sender
   std::uint64_t dropped_lost = 0;
   std::uint64_t dropped_cut = 0;
 };
@@ -85,24 +84,24 @@ class Network {
   [[nodiscard]] Host hosts() const { return static_cast<Host>(lines_.size()); }
   [[nodiscard]] Line& line(Host host) { return lines_[host]; }
   [[nodiscard]] Path& path(Host from, Host to) { return paths_[index(from, to)]; }
-  [[nodiscard]] const Tally& tally(Host host) const { return tallies_[host]; }
-  void reset_tallies() { tallies_.assign(tallies_.size(), Tally{}); }
+  [[nodiscard]] const HostCounters& counters(Host host) const { return counters_[host]; }
+  void reset_counters() { counters_.assign(counters_.size(), HostCounters{}); }
 
-  // What of the burst reaches the other host's downlink; `pieces` is overwritten. Between two hosts
-  // of this network that are not the same.
+  // Sends a burst between two different hosts. Overwrites `pieces` with the parts that reach the
+  // downlink.
   void send(const Burst& burst, Nanos now, std::vector<Piece>& pieces);
-  // The caller keeps the piece's bytes, and hears of the ticket when they are due.
-  void carry(const Burst& burst, const Piece& piece, std::uint64_t ticket);
-  // When take() has something to do next.
+  // Schedules a piece for delivery. The caller keeps its bytes until take() returns the ticket.
+  void schedule(const Burst& burst, const Piece& piece, std::uint64_t ticket);
+  // Returns when take() should be called next.
   [[nodiscard]] Nanos next_due() const;
   bool take(Nanos now, Delivery& delivery);
 
  private:
   struct Event {
     Nanos at = 0;
-    std::uint64_t number = 0;  // ties in the order in which they came
+    std::uint64_t number = 0;  // breaks ties in insertion order
     bool at_downlink = false;
-    Burst segments;  // those of the piece
+    Burst segments;  // the piece's segments
     Nanos last_at = 0;
     std::uint64_t ticket = 0;
     std::uint32_t count = 0;
@@ -116,12 +115,12 @@ class Network {
   [[nodiscard]] std::size_t index(Host from, Host to) const {
     return static_cast<std::size_t>(from) * lines_.size() + to;
   }
-  bool leaves(const Burst& burst, std::uint32_t segment, Nanos now, Nanos& at);
-  void come_in(Event& event);
+  bool pass_uplink(const Burst& burst, std::uint32_t segment, Nanos now, Nanos& at);
+  void pass_downlink(Event& event);
 
   std::vector<Line> lines_;
   std::vector<Path> paths_;
-  std::vector<Tally> tallies_;
+  std::vector<HostCounters> counters_;
   std::vector<Nanos> up_free_;
   std::vector<Nanos> down_free_;
   std::vector<Nanos> path_free_;

@@ -7,13 +7,13 @@ namespace wan {
 
 namespace {
 
-constexpr std::size_t kLeastIp = 20;
-constexpr std::size_t kLeastTcp = 20;
+constexpr std::size_t kMinIpHeader = 20;
+constexpr std::size_t kMinTcpHeader = 20;
 constexpr std::uint8_t kTcp = 6;
 constexpr std::uint8_t kFin = 0x01;
 constexpr std::uint8_t kPush = 0x08;
 
-// virtio_net_hdr of linux/virtio_net.h, which is not C++; in the machine's byte order.
+// Mirrors virtio_net_hdr, because linux/virtio_net.h is not valid C++. Native byte order.
 struct VirtioHeader {
   std::uint8_t flags;
   std::uint8_t gso_type;
@@ -27,7 +27,9 @@ constexpr std::uint8_t kGsoNone = 0;
 constexpr std::uint8_t kGsoTcp4 = 1;
 constexpr std::uint8_t kGsoEcn = 0x80;
 
-std::uint8_t u8(const std::byte* at) { return std::to_integer<std::uint8_t>(*at); }
+std::uint8_t u8(const std::byte* at) {
+  return std::to_integer<std::uint8_t>(*at);
+}
 std::uint16_t u16(const std::byte* at) {
   return static_cast<std::uint16_t>((u8(at) << 8) | u8(at + 1));
 }
@@ -43,7 +45,7 @@ void put32(std::byte* at, std::uint32_t value) {
   put16(at + 2, value & 0xffff);
 }
 
-// Of an IP header (RFC 1071).
+// Recomputes the checksum of an IP header (RFC 1071).
 void put_checksum(std::byte* ip, std::size_t bytes) {
   put16(ip + 10, 0);
   std::uint32_t sum = 0;
@@ -60,22 +62,22 @@ VirtioHeader virtio_of(std::span<const std::byte> packet) {
 
 }  // namespace
 
-std::optional<PacketView> look_at(std::span<const std::byte> packet) {
-  if (packet.size() < kVirtioBytes + kLeastIp) return std::nullopt;
+std::optional<PacketView> parse_packet(std::span<const std::byte> packet) {
+  if (packet.size() < kVirtioBytes + kMinIpHeader) return std::nullopt;
   const VirtioHeader virtio = virtio_of(packet);
   const std::byte* ip = packet.data() + kVirtioBytes;
   const std::size_t bytes = packet.size() - kVirtioBytes;
   const std::size_t ip_bytes = (u8(ip) & 0x0fu) * 4u;
-  if (u8(ip) >> 4 != 4 || ip_bytes < kLeastIp || ip_bytes > bytes || u16(ip + 2) != bytes) {
+  if (u8(ip) >> 4 != 4 || ip_bytes < kMinIpHeader || ip_bytes > bytes || u16(ip + 2) != bytes) {
     return std::nullopt;
   }
   PacketView view;
   view.from = u32(ip + 12);
   view.to = u32(ip + 16);
   std::size_t header = ip_bytes;
-  const bool many = (virtio.gso_type & ~kGsoEcn) == kGsoTcp4;
-  if (many) {
-    if (u8(ip + 9) != kTcp || bytes < ip_bytes + kLeastTcp || virtio.gso_size == 0) {
+  const bool is_gso = (virtio.gso_type & ~kGsoEcn) == kGsoTcp4;
+  if (is_gso) {
+    if (u8(ip + 9) != kTcp || bytes < ip_bytes + kMinTcpHeader || virtio.gso_size == 0) {
       return std::nullopt;
     }
     header += (u8(ip + ip_bytes + 12) >> 4) * 4u;
@@ -85,7 +87,7 @@ std::optional<PacketView> look_at(std::span<const std::byte> packet) {
   }
   view.header_bytes = static_cast<std::uint32_t>(header);
   view.payload_bytes = static_cast<std::uint32_t>(bytes - header);
-  view.segment_payload = many ? virtio.gso_size : view.payload_bytes;
+  view.segment_payload = is_gso ? virtio.gso_size : view.payload_bytes;
   return view;
 }
 
