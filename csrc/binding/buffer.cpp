@@ -18,42 +18,50 @@ struct Region {
 
 struct DTypeNames {
   std::string_view in_torch;
-  std::string_view formats;  // the buffer protocol's letters
+  std::string_view formats;  // format characters in the buffer protocol
 };
 
 DTypeNames names_of(DType dtype) {
   switch (dtype) {
-    case DType::f32: return {"torch.float32", "f"};
-    case DType::f64: return {"torch.float64", "d"};
-    case DType::f16: return {"torch.float16", "e"};
-    case DType::bf16: return {"torch.bfloat16", ""};
-    case DType::i8: return {"torch.int8", "b"};
-    case DType::i32: return {"torch.int32", "i"};
-    case DType::i64: return {"torch.int64", "lq"};
-    case DType::u8: break;
+    case DType::f32:
+      return {"torch.float32", "f"};
+    case DType::f64:
+      return {"torch.float64", "d"};
+    case DType::f16:
+      return {"torch.float16", "e"};
+    case DType::bf16:
+      return {"torch.bfloat16", ""};
+    case DType::i8:
+      return {"torch.int8", "b"};
+    case DType::i32:
+      return {"torch.int32", "i"};
+    case DType::i64:
+      return {"torch.int64", "lq"};
+    case DType::u8:
+      break;
   }
   return {"torch.uint8", "B"};
 }
 
-CoreFailure wrong_dtype(const std::string& found, DType wanted) {
-  return invalid("a buffer holds " + found + ", not " + std::string(names_of(wanted).in_torch));
+CoreFailure wrong_dtype(const std::string& actual, DType expected) {
+  return invalid("a buffer holds " + actual + ", not " + std::string(names_of(expected).in_torch));
 }
 
 // A tensor is inspected through its Python attributes, so that the core need not link with torch.
 Region region_of_tensor(Buffer tensor, DType dtype) {
-  const auto number = [](py::handle of, const char* method) {
-    return of.attr(method)().cast<std::uint64_t>();
+  const auto call_int = [](py::handle owner, const char* method) {
+    return owner.attr(method)().cast<std::uint64_t>();
   };
   if (!tensor.attr("is_cpu").cast<bool>()) throw invalid("a buffer is not in the host's memory");
   if (!tensor.attr("is_contiguous")().cast<bool>()) throw invalid("a buffer is not contiguous");
   if (dtype != DType::u8) {
-    const std::string found = py::str(tensor.attr("dtype"));
-    if (found != names_of(dtype).in_torch) throw wrong_dtype(found, dtype);
+    const std::string actual = py::str(tensor.attr("dtype"));
+    if (actual != names_of(dtype).in_torch) throw wrong_dtype(actual, dtype);
   }
   // A tensor keeps its shape when its storage is freed, as FSDP does between uses.
   const py::object storage = tensor.attr("untyped_storage")();
-  const std::uint64_t end = number(storage, "data_ptr") + number(storage, "nbytes");
-  const std::uint64_t address = number(tensor, "data_ptr");
+  const std::uint64_t end = call_int(storage, "data_ptr") + call_int(storage, "nbytes");
+  const std::uint64_t address = call_int(tensor, "data_ptr");
   const auto bytes = tensor.attr("nbytes").cast<std::uint64_t>();
   return {address, std::min(bytes, end - std::min(end, address))};
 }
@@ -64,10 +72,10 @@ Region region_of_array(Buffer array, DType dtype, bool writable) {
   if (writable && info.readonly) throw invalid("a buffer is read-only");
   std::string_view format = info.format;
   if (format.find_first_of("@=<") == 0) format.remove_prefix(1);
-  const bool same = format.size() == 1 &&
-                    names_of(dtype).formats.find(format) != std::string_view::npos &&
-                    static_cast<std::size_t>(info.itemsize) == dtype_bytes(dtype);
-  if (dtype != DType::u8 && !same) throw wrong_dtype("format '" + info.format + "'", dtype);
+  const bool matches = format.size() == 1 &&
+                       names_of(dtype).formats.find(format) != std::string_view::npos &&
+                       static_cast<std::size_t>(info.itemsize) == dtype_bytes(dtype);
+  if (dtype != DType::u8 && !matches) throw wrong_dtype("format '" + info.format + "'", dtype);
   return {reinterpret_cast<std::uintptr_t>(info.ptr), static_cast<std::uint64_t>(info.view()->len)};
 }
 
@@ -86,7 +94,7 @@ Region region_of(Buffer buffer, DType dtype, bool writable) {
 
 }  // namespace
 
-bool absent(Buffer buffer) {
+bool is_omitted(Buffer buffer) {
   return buffer.is_none() || (PyLong_Check(buffer.ptr()) && PyObject_Not(buffer.ptr()) == 1);
 }
 
@@ -107,8 +115,8 @@ std::span<std::byte> checked_memory(Buffer buffer, std::uint64_t count, DType dt
     throw invalid("the address of " + std::to_string(bytes) + " bytes must not be 0");
   }
   if (region.address % width != 0) {
-    throw invalid("a vector of such elements must begin at a multiple of " +
-                  std::to_string(width) + " bytes");
+    throw invalid("a vector of such elements must begin at a multiple of " + std::to_string(width) +
+                  " bytes");
   }
   return {reinterpret_cast<std::byte*>(region.address), bytes};
 }

@@ -1,11 +1,13 @@
-// Memory that Python hands to the core: a torch tensor, or an object with the buffer protocol (a NumPy
-// array, bytes). Every span that the binding makes comes from here, after a check of device, dtype,
-// length, contiguity and alignment. A buffer may be longer than needed, and any dtype passes as bytes.
+// Converts Python buffers to spans. A buffer is a torch tensor or an object with the buffer
+// protocol, such as a NumPy array. Every span in the binding is made here, after checking device,
+// dtype, length, contiguity and alignment. A buffer may be longer than needed, and any dtype is
+// accepted as bytes.
 //
-// An int is taken as a raw address, which only its caller can vouch for. The runtime passes none.
+// An int is taken as a raw, unchecked address. The runtime never passes one.
 //
-// Threads: the caller holds the interpreter lock. Ownership: Python keeps the memory alive.
-// Failure: CoreFailure with the code `invalid`.
+// Thread: the caller holds the GIL.
+// Ownership: Python keeps the memory alive.
+// Failure: throws CoreFailure with Code::invalid.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -20,14 +22,14 @@ namespace atoll_core::binding {
 
 using Buffer = pybind11::handle;
 
-// None and 0 stand for an optional buffer that is left out.
-[[nodiscard]] bool absent(Buffer buffer);
+// Returns whether an optional buffer was omitted, by passing None or 0.
+[[nodiscard]] bool is_omitted(Buffer buffer);
 
 // Returns the memory of the first `count` elements.
 [[nodiscard]] std::span<std::byte> checked_memory(Buffer buffer, std::uint64_t count, DType dtype,
                                                   bool writable);
 
-// Does the same for elements of type T. The buffer must be writable unless T is const.
+// Returns the first `count` elements as T. The buffer must be writable unless T is const.
 template <typename T>
 [[nodiscard]] std::span<T> span_of(Buffer buffer, std::uint64_t count) {
   constexpr bool kFloats = std::is_same_v<const T, const float>;
@@ -40,7 +42,7 @@ template <typename T>
 
 template <typename T>
 [[nodiscard]] std::span<T> span_if_given(Buffer buffer, std::uint64_t count) {
-  return span_of<T>(buffer, absent(buffer) ? 0 : count);
+  return span_of<T>(buffer, is_omitted(buffer) ? 0 : count);
 }
 
 }  // namespace atoll_core::binding

@@ -24,16 +24,16 @@ std::array<std::uint8_t, N> to_array(const py::bytes& bytes, const char* name) {
   return array;
 }
 
-// The value with this name; a refusal lists them all.
+// Returns the value with this name, or throws an error that lists the valid names.
 template <typename T>
-T named(const char* what, const std::string& name,
-        std::initializer_list<std::pair<const char*, T>> values) {
+T parse_enum(const char* what, const std::string& name,
+             std::initializer_list<std::pair<const char*, T>> values) {
   std::string known;
-  for (const auto& [each, value] : values) {
-    if (name == each) {
+  for (const auto& [candidate, value] : values) {
+    if (name == candidate) {
       return value;
     }
-    known += (known.empty() ? "" : ", ") + std::string(each);
+    known += (known.empty() ? "" : ", ") + std::string(candidate);
   }
   throw invalid(std::string(what) + " must be one of " + known + ", got \"" + name + "\"");
 }
@@ -50,7 +50,9 @@ std::vector<std::byte> to_bytes(const py::bytes& bytes) {
   return {data, data + view.size()};
 }
 
-PeerId to_peer(const py::bytes& bytes) { return PeerId{to_array<16>(bytes, "peer id")}; }
+PeerId to_peer(const py::bytes& bytes) {
+  return PeerId{to_array<16>(bytes, "peer id")};
+}
 
 std::array<std::uint8_t, 32> to_secret(const py::bytes& bytes) {
   return to_array<32>(bytes, "secret");
@@ -75,43 +77,43 @@ Change to_change(const std::string& kind) {
 }
 
 Plan to_plan(const std::string& name) {
-  return named<Plan>("plan", name,
-                     {{"auto", Plan::none},
-                      {"ring", Plan::ring},
-                      {"direct", Plan::direct},
-                      {"doubling", Plan::doubling},
-                      {"mesh", Plan::mesh},
-                      {"grouped", Plan::grouped}});
+  return parse_enum<Plan>("plan", name,
+                          {{"auto", Plan::none},
+                           {"ring", Plan::ring},
+                           {"direct", Plan::direct},
+                           {"doubling", Plan::doubling},
+                           {"mesh", Plan::mesh},
+                           {"grouped", Plan::grouped}});
 }
 
 DType to_dtype(const std::string& name) {
-  return named<DType>("dtype", name,
-                      {{"float32", DType::f32},
-                       {"float64", DType::f64},
-                       {"float16", DType::f16},
-                       {"bfloat16", DType::bf16},
-                       {"int8", DType::i8},
-                       {"uint8", DType::u8},
-                       {"int32", DType::i32},
-                       {"int64", DType::i64}});
+  return parse_enum<DType>("dtype", name,
+                           {{"float32", DType::f32},
+                            {"float64", DType::f64},
+                            {"float16", DType::f16},
+                            {"bfloat16", DType::bf16},
+                            {"int8", DType::i8},
+                            {"uint8", DType::u8},
+                            {"int32", DType::i32},
+                            {"int64", DType::i64}});
 }
 
 Reduction to_reduction(const std::string& name) {
-  return named<Reduction>("reduction", name,
-                          {{"sum", Reduction::sum},
-                           {"avg", Reduction::avg},
-                           {"min", Reduction::min},
-                           {"max", Reduction::max},
-                           {"product", Reduction::product}});
+  return parse_enum<Reduction>("reduction", name,
+                               {{"sum", Reduction::sum},
+                                {"avg", Reduction::avg},
+                                {"min", Reduction::min},
+                                {"max", Reduction::max},
+                                {"product", Reduction::product}});
 }
 
 Rounding to_rounding(const std::string& name) {
-  return named<Rounding>("rounding", name,
-                         {{"nearest", Rounding::nearest}, {"stochastic", Rounding::stochastic}});
+  return parse_enum<Rounding>(
+      "rounding", name, {{"nearest", Rounding::nearest}, {"stochastic", Rounding::stochastic}});
 }
 
 CodecId to_codec(const std::string& name) {
-  // Python's names are words: int8_minmax, two_bit.
+  // Python spells codec names as identifiers: int8_minmax, two_bit.
   std::string plain = name == "two_bit" ? "2bit" : name;
   std::replace(plain.begin(), plain.end(), '_', '-');
   if (const auto codec = codec_named(plain)) {
@@ -121,8 +123,8 @@ CodecId to_codec(const std::string& name) {
 }
 
 Nanos to_nanos(double seconds, const char* name) {
-  constexpr double kLongest = 1e9;  // some thirty years: far from the end of the clock
-  if (!std::isfinite(seconds) || seconds <= 0 || seconds > kLongest) {
+  constexpr double kMaxSeconds = 1e9;  // about thirty years, so the clock cannot overflow
+  if (!std::isfinite(seconds) || seconds <= 0 || seconds > kMaxSeconds) {
     throw invalid(std::string(name) + " must be a positive number of seconds");
   }
   return std::max<Nanos>(1, static_cast<Nanos>(seconds * static_cast<double>(kSecond)));

@@ -1,4 +1,4 @@
-// Converts between Python's values and the core's. The caller holds the interpreter lock.
+// Converts between Python values and the core's types. The caller holds the GIL.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -18,20 +18,20 @@ namespace atoll_core::binding {
 
 namespace py = pybind11;
 
-// Lets go of the interpreter lock for as long as it lives. Where a thread comes back while the
-// interpreter ends, Python ends the thread: by unwinding it, which must get out of this destructor.
-class Unlocked {
+// Releases the GIL for its lifetime. The destructor is noexcept(false) because Python terminates a
+// thread that reacquires the GIL during interpreter shutdown by unwinding its stack.
+class GilRelease {
  public:
-  Unlocked() : state_(PyEval_SaveThread()) {}
-  ~Unlocked() noexcept(false) { PyEval_RestoreThread(state_); }
-  Unlocked(const Unlocked&) = delete;
-  Unlocked& operator=(const Unlocked&) = delete;
+  GilRelease() : state_(PyEval_SaveThread()) {}
+  ~GilRelease() noexcept(false) { PyEval_RestoreThread(state_); }
+  GilRelease(const GilRelease&) = delete;
+  GilRelease& operator=(const GilRelease&) = delete;
 
  private:
   PyThreadState* state_;
 };
 
-// Every refusal is thrown as this, and translated to atoll._core.CoreError.
+// Carries an Error to the translator, which raises atoll._core.CoreError.
 struct CoreFailure {
   Error error;
 };
@@ -57,8 +57,8 @@ T take_or_throw(Result<T> result) {
 [[nodiscard]] CodecId to_codec(const std::string& name);
 [[nodiscard]] Nanos to_nanos(double seconds, const char* name);
 [[nodiscard]] Nanos to_deadline(Nanos timeout);
-// Parses the topology of a view with `members` members; empty bytes give null. Releases the
-// interpreter lock while it computes.
+
+// Parses the topology of a view of `members`, or returns null for empty bytes. Releases the GIL.
 [[nodiscard]] std::shared_ptr<const Topology> to_topology(const py::bytes& bytes, Rank members);
 [[nodiscard]] py::bytes from_peer(const PeerId& peer);
 

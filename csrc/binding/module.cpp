@@ -1,7 +1,7 @@
-// The extension module atoll._core; runtime/atoll/_core.pyi says what it holds.
+// The extension module atoll._core. runtime/atoll/_core.pyi documents its contents.
 //
-// Threads: Python's. Every call that may wait releases the interpreter lock; no thread of the core
-// ever takes it. Only here are errors exceptions.
+// Every call that may block releases the GIL, and the core's threads never acquire it. The binding
+// is the only C++ code that reports errors as exceptions.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -13,7 +13,7 @@ namespace atoll_core::binding {
 
 namespace {
 
-// The bounds of a reduce-scatter's parts.
+// Returns the bounds of a reduce-scatter's parts.
 std::vector<std::uint64_t> part_bounds(std::uint64_t count, Rank members,
                                        const std::string& codec) {
   if (members < 1 || members > limits::kMaxMembers) {

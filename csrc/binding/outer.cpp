@@ -1,6 +1,5 @@
-// Binds the kernels of an outer round (atoll/kernels/outer.h).
-//
-// Threads: Python's, and as many more as the caller says; the interpreter lock is released meanwhile.
+// Binds the kernels of an outer round: outer.h, feedback.h and sparse.h in atoll/kernels. The GIL
+// is released while a kernel runs.
 #include <pybind11/stl.h>
 
 #include <algorithm>
@@ -17,7 +16,7 @@ namespace atoll_core::binding {
 
 namespace {
 
-py::bytes told(const std::vector<Digest>& digests) {
+py::bytes from_digests(const std::vector<Digest>& digests) {
   return {reinterpret_cast<const char*>(digests.data()), digests.size() * sizeof(Digest)};
 }
 
@@ -29,10 +28,11 @@ DType to_precision(const std::string& name) {
   return dtype;
 }
 
-// (values, first element in the vector, elements, dtype there, dtype in the model)
+// (values, offset in the vector, element count, dtype of `values`, dtype in the model)
 using PyParameter = std::tuple<Buffer, std::uint64_t, std::uint64_t, std::string, std::string>;
 
-// Parameters that are read must be the `whole` vector; those that are written may be part of it.
+// With `whole`, the parameters are read and must cover the vector. Otherwise they are written and
+// may have gaps.
 std::vector<Parameter> to_parameters(const std::vector<PyParameter>& given, std::uint64_t count,
                                      bool whole) {
   std::vector<Parameter> parameters;
@@ -43,9 +43,9 @@ std::vector<Parameter> to_parameters(const std::vector<PyParameter>& given, std:
       throw invalid("parameters do not lie one behind the other in their vector");
     }
     end = begin + elements;
-    const DType held = to_precision(dtype);
-    parameters.push_back({.values = checked_memory(values, elements, held, !whole).data(),
-                          .dtype = held,
+    const DType buffer_dtype = to_precision(dtype);
+    parameters.push_back({.values = checked_memory(values, elements, buffer_dtype, !whole).data(),
+                          .dtype = buffer_dtype,
                           .begin = begin,
                           .count = elements,
                           .precision = to_precision(precision)});
@@ -54,45 +54,45 @@ std::vector<Parameter> to_parameters(const std::vector<PyParameter>& given, std:
   return parameters;
 }
 
-std::pair<bool, py::bytes> delta_of(Buffer theta, const std::vector<PyParameter>& parameters,
-                                    Buffer delta, std::uint64_t count, Buffer residual,
-                                    float decay, bool reversed, unsigned threads) {
+std::pair<bool, py::bytes> py_take_delta(Buffer theta, const std::vector<PyParameter>& parameters,
+                                         Buffer delta, std::uint64_t count, Buffer residual,
+                                         float decay, bool reversed, unsigned threads) {
   const std::vector<Parameter> from = to_parameters(parameters, count, true);
-  if (reversed && !absent(residual)) throw invalid("a residual goes with theta - parameters");
-  std::vector<Digest> of_theta(digests_of(count));
+  if (reversed && !is_omitted(residual)) throw invalid("a residual goes with theta - parameters");
+  std::vector<Digest> theta_digests(digest_count(count));
   const DeltaStep step{.theta = span_of<const float>(theta, count),
                        .parameters = from,
                        .delta = span_of<float>(delta, count),
                        .residual = span_if_given<const float>(residual, count),
                        .decay = decay,
                        .reversed = reversed,
-                       .of_theta = of_theta};
+                       .theta_digests = theta_digests};
   bool finite = false;
   {
-    const Unlocked unlocked;
+    const GilRelease no_gil;
     finite = take_delta(step, threads);
   }
-  return {finite, told(of_theta)};
+  return {finite, from_digests(theta_digests)};
 }
 
-void into_parameters(Buffer theta, const std::vector<PyParameter>& parameters,
-                     std::uint64_t count, unsigned threads) {
+void py_hand_out(Buffer theta, const std::vector<PyParameter>& parameters, std::uint64_t count,
+                 unsigned threads) {
   const std::vector<Parameter> to = to_parameters(parameters, count, false);
   const auto from = span_of<const float>(theta, count);
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   hand_out(from, to, threads);
 }
 
-std::tuple<bool, py::bytes, py::bytes, py::bytes> outer_step(
+std::tuple<bool, py::bytes, py::bytes, py::bytes> py_take_outer_step(
     Buffer theta, Buffer momentum, Buffer total, Buffer theta_out, Buffer momentum_out,
     std::uint64_t count, float inverse_weight, float eta, float mu, unsigned threads) {
-  if (absent(momentum) != absent(momentum_out)) {
+  if (is_omitted(momentum) != is_omitted(momentum_out)) {
     throw invalid("a step has a momentum before and after, or none");
   }
-  const std::size_t chunks = digests_of(count);
-  const bool moves = !absent(momentum);
-  std::vector<Digest> new_theta(chunks), new_momentum(moves ? chunks : 0);
-  std::vector<Digest> old_momentum(moves ? chunks : 0);
+  const std::size_t chunks = digest_count(count);
+  const bool has_momentum = !is_omitted(momentum);
+  std::vector<Digest> new_theta(chunks), new_momentum(has_momentum ? chunks : 0);
+  std::vector<Digest> old_momentum(has_momentum ? chunks : 0);
   const OuterStep step{.theta = span_of<const float>(theta, count),
                        .momentum = span_if_given<const float>(momentum, count),
                        .sum = span_of<const float>(total, count),
@@ -101,52 +101,53 @@ std::tuple<bool, py::bytes, py::bytes, py::bytes> outer_step(
                        .inverse_weight = inverse_weight,
                        .eta = eta,
                        .mu = mu,
-                       .of_theta_out = new_theta,
-                       .of_momentum_out = new_momentum,
-                       .of_momentum = old_momentum};
+                       .theta_out_digests = new_theta,
+                       .momentum_out_digests = new_momentum,
+                       .momentum_digests = old_momentum};
   bool finite = false;
   {
-    const Unlocked unlocked;
+    const GilRelease no_gil;
     finite = take_outer_step(step, threads);
   }
-  return {finite, told(new_theta), told(new_momentum), told(old_momentum)};
+  return {finite, from_digests(new_theta), from_digests(new_momentum), from_digests(old_momentum)};
 }
 
-void feedback(Buffer delta, Buffer residual, Buffer message, Buffer left, std::uint64_t count,
-              const std::string& codec, float weight, unsigned threads) {
+void py_feed_back(Buffer delta, Buffer residual, Buffer message, Buffer left, std::uint64_t count,
+                  const std::string& codec, float weight, unsigned threads) {
   const FeedbackStep step{.delta = span_of<const float>(delta, count),
                           .residual = span_of<const float>(residual, count),
                           .message = span_of<float>(message, count),
                           .left = span_of<float>(left, count),
                           .codec = to_codec(codec),
                           .weight = weight};
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   feed_back(step, threads);
 }
 
-FedLayer to_layer(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count) {
+FeedbackLayer to_layer(const std::string& codec, Buffer delta, Buffer e, Buffer h,
+                       std::uint64_t count) {
   return {span_of<const float>(delta, count), span_if_given<float>(e, count),
           span_if_given<float>(h, count), to_codec(codec)};
 }
 
-void fed_encoded(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count,
-                 Buffer wire, float eta, unsigned threads) {
-  const FedLayer layer = to_layer(codec, delta, e, h, count);
+void py_encode_fed(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count,
+                   Buffer wire, float eta, unsigned threads) {
+  const FeedbackLayer layer = to_layer(codec, delta, e, h, count);
   const auto to = span_of<std::byte>(wire, encoded_bytes(layer.codec, count));
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   encode_fed(layer, eta, to, threads);
 }
 
-void fed_settled(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count,
-                 Buffer wire, unsigned threads) {
-  const FedLayer layer = to_layer(codec, delta, e, h, count);
+void py_settle_fed(const std::string& codec, Buffer delta, Buffer e, Buffer h, std::uint64_t count,
+                   Buffer wire, unsigned threads) {
+  const FeedbackLayer layer = to_layer(codec, delta, e, h, count);
   const auto from = span_of<const std::byte>(wire, encoded_bytes(layer.codec, count));
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   settle_fed(layer, from, threads);
 }
 
-void mean_decoded(const std::string& codec, const std::vector<std::pair<Buffer, float>>& wires,
-                  float total, Buffer before, Buffer out, std::uint64_t count, unsigned threads) {
+void py_decode_mean(const std::string& codec, const std::vector<std::pair<Buffer, float>>& wires,
+                    float total, Buffer before, Buffer out, std::uint64_t count, unsigned threads) {
   const CodecId id = to_codec(codec);
   const auto to = span_of<float>(out, count);
   const auto base = span_if_given<const float>(before, count);
@@ -154,40 +155,42 @@ void mean_decoded(const std::string& codec, const std::vector<std::pair<Buffer, 
   for (const auto& [wire, weight] : wires) {
     from.push_back({span_of<const std::byte>(wire, encoded_bytes(id, count)), weight});
   }
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   decode_mean(id, from, total, base, to, threads);
 }
 
-std::pair<py::bytes, py::bytes> pull_step(
-    Buffer phi, Buffer momentum, const std::vector<Buffer>& deltas,
-    const std::vector<Buffer>& phis, Buffer phi_out, Buffer momentum_out,
-    std::uint64_t count, float alpha, float beta, float gamma, unsigned threads) {
+std::pair<py::bytes, py::bytes> py_take_pull_step(Buffer phi, Buffer momentum,
+                                                  const std::vector<Buffer>& deltas,
+                                                  const std::vector<Buffer>& phis, Buffer phi_out,
+                                                  Buffer momentum_out, std::uint64_t count,
+                                                  float alpha, float beta, float gamma,
+                                                  unsigned threads) {
   if (deltas.empty() || phis.empty()) throw invalid("a meeting has members");
-  std::vector<std::span<const float>> brought, held;
-  for (const Buffer& one : deltas) brought.emplace_back(span_of<const float>(one, count));
-  for (const Buffer& one : phis) held.emplace_back(span_of<const float>(one, count));
-  std::vector<Digest> new_phi(digests_of(count)), new_momentum(digests_of(count));
+  std::vector<std::span<const float>> delta_spans, phi_spans;
+  for (const Buffer& buffer : deltas) delta_spans.emplace_back(span_of<const float>(buffer, count));
+  for (const Buffer& buffer : phis) phi_spans.emplace_back(span_of<const float>(buffer, count));
+  std::vector<Digest> new_phi(digest_count(count)), new_momentum(digest_count(count));
   const PullStep step{.phi = span_of<const float>(phi, count),
                       .momentum = span_of<const float>(momentum, count),
-                      .deltas = brought,
-                      .phis = held,
+                      .deltas = delta_spans,
+                      .phis = phi_spans,
                       .phi_out = span_of<float>(phi_out, count),
                       .momentum_out = span_of<float>(momentum_out, count),
                       .alpha = alpha,
                       .beta = beta,
                       .gamma = gamma,
-                      .of_phi_out = new_phi,
-                      .of_momentum_out = new_momentum};
+                      .phi_out_digests = new_phi,
+                      .momentum_out_digests = new_momentum};
   {
-    const Unlocked unlocked;
+    const GilRelease no_gil;
     take_pull_step(step, threads);
   }
-  return {told(new_phi), told(new_momentum)};
+  return {from_digests(new_phi), from_digests(new_momentum)};
 }
 
-bool is_finite(Buffer buffer, std::uint64_t count, unsigned threads) {
+bool py_is_finite(Buffer buffer, std::uint64_t count, unsigned threads) {
   const auto vector = span_of<const float>(buffer, count);
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   return all_finite(vector, threads);
 }
 
@@ -211,105 +214,104 @@ ChunkGrid to_grid(const PyGrid& given, std::uint64_t k, std::uint64_t entries) {
   return grid;
 }
 
-void to_sparse(Buffer tensor, const PyGrid& of, std::uint64_t k, std::uint64_t entries,
-               Buffer target, unsigned threads) {
-  const ChunkGrid grid = to_grid(of, k, entries);
+void py_encode_sparse(Buffer tensor, const PyGrid& shape, std::uint64_t k, std::uint64_t entries,
+                      Buffer target, unsigned threads) {
+  const ChunkGrid grid = to_grid(shape, k, entries);
   const auto from = span_of<const float>(tensor, grid.rows * grid.columns);
   const auto to = span_of<std::byte>(target, sparse_bytes(entries));
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   encode_sparse(from, grid, k, to, threads);
 }
 
-std::optional<double> from_sparse(Buffer source, const PyGrid& of, std::uint64_t k,
-                                  std::uint64_t entries, std::int64_t begin, Buffer positions,
-                                  Buffer values) {
-  const ChunkGrid grid = to_grid(of, k, entries);
+std::optional<double> py_decode_sparse(Buffer source, const PyGrid& shape, std::uint64_t k,
+                                       std::uint64_t entries, std::int64_t begin, Buffer positions,
+                                       Buffer values) {
+  const ChunkGrid grid = to_grid(shape, k, entries);
   const auto from = span_of<const std::byte>(source, sparse_bytes(entries));
   const auto to = span_of<std::int64_t>(positions, entries);
   const auto numbers = span_of<float>(values, entries);
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   return decode_sparse(from, grid, k, begin, to, numbers);
 }
 
-void sparse_packed(Buffer places, Buffer values, std::uint64_t entries, Buffer target) {
+void py_pack_sparse(Buffer indices, Buffer values, std::uint64_t entries, Buffer target) {
   const auto numbers = span_of<const float>(values, entries);
-  const auto bytes = span_of<const std::byte>(places, entries * sizeof(std::uint16_t));
+  const auto bytes = span_of<const std::byte>(indices, entries * sizeof(std::uint16_t));
   const auto to = span_of<std::byte>(target, sparse_bytes(entries));
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   std::vector<std::uint16_t> aligned(entries);
   std::ranges::copy(bytes, std::as_writable_bytes(std::span(aligned)).begin());
   pack_sparse(aligned, numbers, to);
 }
 
-std::optional<double> sparse_checked(Buffer source, const PyGrid& of, std::uint64_t k,
-                                     std::uint64_t entries) {
-  const ChunkGrid grid = to_grid(of, k, entries);
+std::optional<double> py_check_sparse(Buffer source, const PyGrid& shape, std::uint64_t k,
+                                      std::uint64_t entries) {
+  const ChunkGrid grid = to_grid(shape, k, entries);
   const auto from = span_of<const std::byte>(source, sparse_bytes(entries));
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   return check_sparse(from, grid, k);
 }
 
-void sparse_added(Buffer source, const PyGrid& of, std::uint64_t k, std::uint64_t entries,
-                  float factor, Buffer tensor) {
-  const ChunkGrid grid = to_grid(of, k, entries);
+void py_add_sparse(Buffer source, const PyGrid& shape, std::uint64_t k, std::uint64_t entries,
+                   float factor, Buffer tensor) {
+  const ChunkGrid grid = to_grid(shape, k, entries);
   const auto from = span_of<const std::byte>(source, sparse_bytes(entries));
   const auto to = span_of<float>(tensor, grid.rows * grid.columns);
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   add_sparse(from, grid, k, factor, to);
 }
 
-py::bytes digests(Buffer buffer, std::uint64_t nbytes, unsigned threads) {
+py::bytes py_digests(Buffer buffer, std::uint64_t nbytes, unsigned threads) {
   const auto bytes = span_of<const std::byte>(buffer, nbytes);
-  std::vector<Digest> found((nbytes + kDigestChunk - 1) / kDigestChunk);
+  std::vector<Digest> result((nbytes + kDigestChunk - 1) / kDigestChunk);
   {
-    const Unlocked unlocked;
-    digest_chunks(bytes, found, threads);
+    const GilRelease no_gil;
+    digest_chunks(bytes, result, threads);
   }
-  return told(found);
+  return from_digests(result);
 }
 
 }  // namespace
 
 void define_outer(py::module_& module) {
-  module.def("take_delta", &delta_of, py::arg("theta"), py::arg("parameters"), py::arg("delta"),
-             py::arg("count"), py::kw_only(), py::arg("residual") = py::none(),
-             py::arg("decay") = 1.0F,
-             py::arg("reversed") = false, py::arg("threads") = 1);
-  module.def("hand_out", &into_parameters, py::arg("theta"), py::arg("parameters"),
-             py::arg("count"), py::kw_only(), py::arg("threads") = 1);
-  module.def("take_outer_step", &outer_step, py::arg("theta"), py::arg("momentum"),
+  module.def("take_delta", &py_take_delta, py::arg("theta"), py::arg("parameters"),
+             py::arg("delta"), py::arg("count"), py::kw_only(), py::arg("residual") = py::none(),
+             py::arg("decay") = 1.0F, py::arg("reversed") = false, py::arg("threads") = 1);
+  module.def("hand_out", &py_hand_out, py::arg("theta"), py::arg("parameters"), py::arg("count"),
+             py::kw_only(), py::arg("threads") = 1);
+  module.def("take_outer_step", &py_take_outer_step, py::arg("theta"), py::arg("momentum"),
              py::arg("total"), py::arg("theta_out"), py::arg("momentum_out"), py::arg("count"),
              py::kw_only(), py::arg("inverse_weight") = 1.0F, py::arg("eta"), py::arg("mu") = 0.0F,
              py::arg("threads") = 1);
-  module.def("feed_back", &feedback, py::arg("delta"), py::arg("residual"), py::arg("message"),
+  module.def("feed_back", &py_feed_back, py::arg("delta"), py::arg("residual"), py::arg("message"),
              py::arg("left"), py::arg("count"), py::kw_only(), py::arg("codec"),
              py::arg("weight") = 1.0F, py::arg("threads") = 1);
-  module.def("encode_fed", &fed_encoded, py::arg("codec"), py::arg("delta"), py::arg("e"),
+  module.def("encode_fed", &py_encode_fed, py::arg("codec"), py::arg("delta"), py::arg("e"),
              py::arg("h"), py::arg("count"), py::arg("wire"), py::kw_only(), py::arg("eta") = 1.0F,
              py::arg("threads") = 1);
-  module.def("settle_fed", &fed_settled, py::arg("codec"), py::arg("delta"), py::arg("e"),
+  module.def("settle_fed", &py_settle_fed, py::arg("codec"), py::arg("delta"), py::arg("e"),
              py::arg("h"), py::arg("count"), py::arg("wire"), py::kw_only(),
              py::arg("threads") = 1);
-  module.def("decode_mean", &mean_decoded, py::arg("codec"), py::arg("wires"), py::arg("total"),
+  module.def("decode_mean", &py_decode_mean, py::arg("codec"), py::arg("wires"), py::arg("total"),
              py::arg("before"), py::arg("out"), py::arg("count"), py::kw_only(),
              py::arg("threads") = 1);
-  module.def("take_pull_step", &pull_step, py::arg("phi"), py::arg("momentum"), py::arg("deltas"),
-             py::arg("phis"), py::arg("phi_out"), py::arg("momentum_out"), py::arg("count"),
-             py::kw_only(), py::arg("alpha"), py::arg("beta"), py::arg("gamma"),
+  module.def("take_pull_step", &py_take_pull_step, py::arg("phi"), py::arg("momentum"),
+             py::arg("deltas"), py::arg("phis"), py::arg("phi_out"), py::arg("momentum_out"),
+             py::arg("count"), py::kw_only(), py::arg("alpha"), py::arg("beta"), py::arg("gamma"),
              py::arg("threads") = 1);
-  module.def("is_finite", &is_finite, py::arg("buffer"), py::arg("count"), py::kw_only(),
+  module.def("is_finite", &py_is_finite, py::arg("buffer"), py::arg("count"), py::kw_only(),
              py::arg("threads") = 1);
-  module.def("encode_sparse", &to_sparse, py::arg("tensor"), py::arg("grid"), py::arg("k"),
+  module.def("encode_sparse", &py_encode_sparse, py::arg("tensor"), py::arg("grid"), py::arg("k"),
              py::arg("entries"), py::arg("target"), py::kw_only(), py::arg("threads") = 1);
-  module.def("decode_sparse", &from_sparse, py::arg("source"), py::arg("grid"), py::arg("k"),
+  module.def("decode_sparse", &py_decode_sparse, py::arg("source"), py::arg("grid"), py::arg("k"),
              py::arg("entries"), py::arg("begin"), py::arg("positions"), py::arg("values"));
-  module.def("pack_sparse", &sparse_packed, py::arg("places"), py::arg("values"),
+  module.def("pack_sparse", &py_pack_sparse, py::arg("places"), py::arg("values"),
              py::arg("entries"), py::arg("target"));
-  module.def("check_sparse", &sparse_checked, py::arg("source"), py::arg("grid"), py::arg("k"),
+  module.def("check_sparse", &py_check_sparse, py::arg("source"), py::arg("grid"), py::arg("k"),
              py::arg("entries"));
-  module.def("add_sparse", &sparse_added, py::arg("source"), py::arg("grid"), py::arg("k"),
+  module.def("add_sparse", &py_add_sparse, py::arg("source"), py::arg("grid"), py::arg("k"),
              py::arg("entries"), py::arg("factor"), py::arg("tensor"));
-  module.def("digests", &digests, py::arg("buffer"), py::arg("nbytes"), py::kw_only(),
+  module.def("digests", &py_digests, py::arg("buffer"), py::arg("nbytes"), py::kw_only(),
              py::arg("threads") = 1);
 }
 

@@ -1,6 +1,5 @@
-// All-reduces whose caller makes the sums: the call, the pieces, and the sum on the host.
-//
-// Threads: Python's; the interpreter lock is released while one waits or sums.
+// Binds the all-reduce whose caller computes the sums (collective/piece_queue.h). The GIL is
+// released while waiting or summing.
 #include <pybind11/stl.h>
 
 #include <string>
@@ -17,18 +16,18 @@ namespace {
 
 using SharedPiece = std::shared_ptr<const Piece>;
 
-// Encoded bytes that Python reads in place; they live as long as it holds this.
+// Exposes a contribution to Python without a copy, and keeps its bytes alive.
 struct ContributionBytes {
-  Contribution one;
+  Contribution contribution;
 };
 
 py::list contributions_of(const Piece& piece) {
   py::list list;
-  for (const Contribution& one : piece.contributions) {
-    if (one.from == piece.self) {
+  for (const Contribution& contribution : piece.contributions) {
+    if (contribution.from == piece.self) {
       list.append(py::none());
     } else {
-      list.append(py::cast(ContributionBytes{one}));
+      list.append(py::cast(ContributionBytes{contribution}));
     }
   }
   return list;
@@ -39,18 +38,17 @@ struct PyPiece {
   SharedPiece piece;
 };
 
-std::pair<std::uint64_t, std::uint64_t> sum_piece(const PyPiece& of, const std::string& codec,
-                                                  Buffer own, Buffer sum,
-                                                  Buffer room) {
-  const Piece& piece = *of.piece;
+std::pair<std::uint64_t, std::uint64_t> sum_piece(const PyPiece& handle, const std::string& codec,
+                                                  Buffer own, Buffer sum, Buffer room) {
+  const Piece& piece = *handle.piece;
   const CodecId id = to_codec(codec);
   const std::uint64_t count = piece.end - piece.begin;
   const auto in = span_of<const float>(own, count);
   const auto out = span_of<float>(sum, count);
   const auto encoded = span_of<std::byte>(room, encoded_bytes(id, count));
-  const Unlocked unlocked;
-  const EncodeReport met = sum_on_host(piece, id, in, out, encoded);
-  return {met.non_finite, met.saturated};
+  const GilRelease no_gil;
+  const EncodeReport report = sum_on_host(piece, id, in, out, encoded);
+  return {report.non_finite, report.saturated};
 }
 
 }  // namespace
@@ -58,10 +56,10 @@ std::pair<std::uint64_t, std::uint64_t> sum_piece(const PyPiece& of, const std::
 void define_pieces(py::module_& module) {
   py::class_<ContributionBytes>(module, "Contribution", py::is_final(), py::buffer_protocol())
       .def_buffer([](ContributionBytes& self) {
-        // Not marked as read-only, for torch would warn of that.
-        auto* bytes = const_cast<std::byte*>(self.one.bytes.data());
+        // The buffer is not marked read-only, because torch would warn about that.
+        auto* bytes = const_cast<std::byte*>(self.contribution.bytes.data());
         return py::buffer_info(reinterpret_cast<std::uint8_t*>(bytes),
-                               static_cast<py::ssize_t>(self.one.bytes.size()));
+                               static_cast<py::ssize_t>(self.contribution.bytes.size()));
       });
   py::class_<PyPiece>(module, "Piece", py::is_final())
       .def_property_readonly("number", [](const PyPiece& self) { return self.piece->number; })
@@ -75,22 +73,23 @@ void define_pieces(py::module_& module) {
                              [](const PyPiece& self) { return contributions_of(*self.piece); });
   py::class_<PieceQueue, std::shared_ptr<PieceQueue>>(module, "PieceQueue", py::is_final())
       .def(py::init([](std::uint64_t piece_bytes, Buffer inbox) {
-             const auto memory = span_of<std::byte>(inbox, absent(inbox) ? 0 : py::len(inbox));
+             const auto memory = span_of<std::byte>(inbox, is_omitted(inbox) ? 0 : py::len(inbox));
              return std::make_shared<PieceQueue>(piece_bytes, memory);
            }),
            py::kw_only(), py::arg("piece_bytes") = PieceQueue::kPieceBytes,
            py::arg("inbox") = py::none())
-      .def("next",
-           [](PieceQueue& self, Nanos timeout) -> std::optional<PyPiece> {
-             SharedPiece piece;
-             {
-               const Unlocked unlocked;
-               piece = self.next(timeout);
-             }
-             if (!piece) return std::nullopt;
-             return PyPiece{std::move(piece)};
-           },
-           py::arg("timeout_ns"))
+      .def(
+          "next",
+          [](PieceQueue& self, Nanos timeout) -> std::optional<PyPiece> {
+            SharedPiece piece;
+            {
+              const GilRelease no_gil;
+              piece = self.next(timeout);
+            }
+            if (!piece) return std::nullopt;
+            return PyPiece{std::move(piece)};
+          },
+          py::arg("timeout_ns"))
       .def("put", &PieceQueue::put, py::arg("number"));
   module.def("sum_piece", &sum_piece, py::arg("piece"), py::arg("codec"), py::arg("own"),
              py::arg("sum"), py::arg("room"));
@@ -99,9 +98,9 @@ void define_pieces(py::module_& module) {
 void define_encoded(PyClass& engine) {
   engine.def(
       "all_reduce_encoded",
-      [](PyEngine& self, Channel channel, Buffer source, Buffer target,
-         std::uint64_t count, const std::string& codec, std::shared_ptr<PieceQueue> pieces,
-         double weight, std::int32_t priority, Nanos timeout, bool quiet, std::uint64_t note,
+      [](PyEngine& self, Channel channel, Buffer source, Buffer target, std::uint64_t count,
+         const std::string& codec, std::shared_ptr<PieceQueue> pieces, double weight,
+         std::int32_t priority, Nanos timeout, bool quiet, std::uint64_t note,
          const py::bytes& memo) {
         OpRequest request;
         request.kind = OpKind::all_reduce;
@@ -125,10 +124,10 @@ void define_encoded(PyClass& engine) {
         request.out = span_of<std::byte>(target, bytes);
         return take_or_throw(self.engine().submit(std::move(request)));
       },
-      py::arg("channel"), py::arg("source"), py::arg("target"), py::arg("count"),
-      py::arg("codec"), py::arg("pieces"), py::kw_only(), py::arg("weight") = 1.0,
-      py::arg("priority") = 0, py::arg("timeout_ns") = kNever, py::arg("quiet") = false,
-      py::arg("note") = 0, py::arg("memo") = py::bytes());
+      py::arg("channel"), py::arg("source"), py::arg("target"), py::arg("count"), py::arg("codec"),
+      py::arg("pieces"), py::kw_only(), py::arg("weight") = 1.0, py::arg("priority") = 0,
+      py::arg("timeout_ns") = kNever, py::arg("quiet") = false, py::arg("note") = 0,
+      py::arg("memo") = py::bytes());
 }
 
 }  // namespace atoll_core::binding

@@ -1,7 +1,7 @@
-// atoll._core.Engine holds the engine, and the Python objects that it borrows.
+// The C++ side of atoll._core.Engine. It owns the engine and the Python objects that the engine
+// borrows.
 //
-// Threads: Python's; methods are called with the interpreter lock held, and release it where they
-// may wait.
+// Thread: methods are called with the GIL held, and release it when they may block.
 #pragma once
 
 #include <unistd.h>
@@ -16,15 +16,15 @@
 
 namespace atoll_core::binding {
 
-// Python objects that the reactor has let go of. The reactor must not take the interpreter lock, so
-// it only puts them here; a thread that holds the lock drops them.
-class Attic {
+// Python references that the reactor has released. The reactor must not acquire the GIL, so it
+// queues them here for a Python thread to drop.
+class DeferredDecrefs {
  public:
   void put(PyObject* object) {
     const std::lock_guard lock(mutex_);
     objects_.push_back(object);
   }
-  void clear() {  // with the interpreter lock held
+  void clear() {  // requires the GIL
     std::vector<PyObject*> objects;
     {
       const std::lock_guard lock(mutex_);
@@ -43,7 +43,7 @@ class Attic {
 class PyEngine {
  public:
   explicit PyEngine(const EngineOptions& options) {
-    const Unlocked unlocked;
+    const GilRelease no_gil;
     engine_ = take_or_throw(Engine::create(options));
   }
   ~PyEngine() {
@@ -52,10 +52,10 @@ class PyEngine {
       return;
     }
     {
-      const Unlocked unlocked;
+      const GilRelease no_gil;
       engine_.reset();
     }
-    attic_->clear();
+    decrefs_->clear();
   }
   PyEngine(const PyEngine&) = delete;
   PyEngine& operator=(const PyEngine&) = delete;
@@ -64,32 +64,33 @@ class PyEngine {
     if (forked()) throw invalid("a forked process cannot use its parent's session or group");
     return *engine_;
   }
-  void drop_unread() { attic_->clear(); }
+  void drop_unread() { decrefs_->clear(); }
 
   std::optional<Outcome> wait(OpId op, Nanos timeout);
-  void publish(std::uint64_t op_number, const std::vector<std::pair<Buffer, std::uint64_t>>&
-                                           buffers, py::object keep_alive, bool keeps_former);
+  void publish(std::uint64_t op_number,
+               const std::vector<std::pair<Buffer, std::uint64_t>>& buffers, py::object keep_alive,
+               bool keeps_former);
   std::vector<Event> take_events() {
     std::vector<Event> events = engine().take_events();
-    attic_->clear();
+    decrefs_->clear();
     return events;
   }
   void close() {
     if (forked()) return;
     {
-      const Unlocked unlocked;
+      const GilRelease no_gil;
       engine_->close();
     }
-    attic_->clear();
+    decrefs_->clear();
   }
 
  private:
-  // A forked child has the engine's memory without its threads, and would wait for them for ever.
+  // A forked child has the engine's memory but not its threads, and would wait for them forever.
   [[nodiscard]] bool forked() const { return ::getpid() != process_; }
 
   pid_t process_ = ::getpid();
   std::unique_ptr<Engine> engine_;
-  std::shared_ptr<Attic> attic_ = std::make_shared<Attic>();
+  std::shared_ptr<DeferredDecrefs> decrefs_ = std::make_shared<DeferredDecrefs>();
 };
 
 using PyClass = py::class_<PyEngine>;

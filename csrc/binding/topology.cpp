@@ -1,4 +1,4 @@
-// atoll._core.Topology: what the core makes of a view's measured links, for tests and for people.
+// Binds atoll._core.Topology and the cost model, for planning, diagnostics and tests.
 #include "atoll/topology/topology.h"
 
 #include <pybind11/stl.h>
@@ -21,11 +21,12 @@ constexpr const char* kPlanNames[kPlanKinds] = {"ring", "direct", "doubling", "g
 std::shared_ptr<const Topology> parse(const py::bytes& bytes) {
   const std::string_view view = bytes;
   const auto span = std::as_bytes(std::span(view.data(), view.size()));
-  const Unlocked unlocked;
+  const GilRelease no_gil;
   return take_or_throw(parse_topology(span));
 }
 
-PlanChoice chosen(const Topology& topology, std::uint64_t wire_bytes, std::uint64_t chunk_bytes) {
+PlanChoice choose_plan(const Topology& topology, std::uint64_t wire_bytes,
+                       std::uint64_t chunk_bytes) {
   return choose(&topology, PlanRequest::of(topology.members, wire_bytes, chunk_bytes), {});
 }
 
@@ -48,9 +49,9 @@ py::tuple plan_all_reduce(std::uint64_t count, Rank members, const std::string& 
   return py::make_tuple(plan_name(choice.plan), choice.chunk_bytes);
 }
 
-py::dict unmeasured(Rank members, std::uint64_t wire_bytes, std::uint64_t chunk_bytes,
-                    double slowest_bytes_per_s, double latency_s, double ring_latency_s,
-                    double ring_s_per_byte) {
+py::dict py_unmeasured_seconds(Rank members, std::uint64_t wire_bytes, std::uint64_t chunk_bytes,
+                               double slowest_bytes_per_s, double latency_s, double ring_latency_s,
+                               double ring_s_per_byte) {
   if (members < 2) throw invalid("nobody exchanges in a view of one");
   const Bounds bounds{latency_s, {slowest_bytes_per_s, ring_latency_s, ring_s_per_byte}};
   const PlanRequest request = PlanRequest::of(members, wire_bytes, chunk_bytes);
@@ -95,7 +96,7 @@ void define_topology(py::module_& module) {
       .def(
           "predict",
           [](const Topology& self, std::uint64_t wire_bytes, std::uint64_t chunk_bytes) {
-            const PlanChoice choice = chosen(self, wire_bytes, chunk_bytes);
+            const PlanChoice choice = choose_plan(self, wire_bytes, chunk_bytes);
             py::dict seconds;
             for (std::size_t i = 0; i < kPlanKinds; ++i) {
               seconds[kPlanNames[i]] = choice.seconds[i];
@@ -106,15 +107,15 @@ void define_topology(py::module_& module) {
       .def(
           "choose",
           [](const Topology& self, std::uint64_t wire_bytes) {
-            const PlanChoice choice = chosen(self, wire_bytes, limits::kMostChunkBytes);
+            const PlanChoice choice = choose_plan(self, wire_bytes, limits::kMostChunkBytes);
             return kPlanNames[static_cast<std::size_t>(choice.plan)];
           },
           py::arg("wire_bytes"));
   module.def("plan_all_reduce", &plan_all_reduce, py::arg("count"), py::arg("members"),
              py::arg("codec") = "fp32", py::arg("topology") = nullptr);
-  module.def("unmeasured_seconds", &unmeasured, py::arg("members"), py::arg("wire_bytes"),
-             py::arg("chunk_bytes"), py::arg("slowest_bytes_per_s"), py::arg("latency_s"),
-             py::arg("ring_latency_s"), py::arg("ring_s_per_byte"));
+  module.def("unmeasured_seconds", &py_unmeasured_seconds, py::arg("members"),
+             py::arg("wire_bytes"), py::arg("chunk_bytes"), py::arg("slowest_bytes_per_s"),
+             py::arg("latency_s"), py::arg("ring_latency_s"), py::arg("ring_s_per_byte"));
 }
 
 }  // namespace atoll_core::binding

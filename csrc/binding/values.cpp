@@ -1,4 +1,4 @@
-// The exception and the plain values of atoll._core.
+// Binds CoreError and the plain value types of atoll._core: events, outcomes and statistics.
 #include <pybind11/stl.h>
 
 #include <string>
@@ -9,7 +9,7 @@ namespace atoll_core::binding {
 
 namespace {
 
-PyObject* core_error = nullptr;  // the type CoreError; the module holds it, too
+PyObject* core_error = nullptr;  // the CoreError type, kept alive by the module
 
 void translate(std::exception_ptr failure) {
   try {
@@ -28,78 +28,87 @@ void translate(std::exception_ptr failure) {
 py::dict from_progress(const Progress& progress) {
   py::dict dict;
   for (const auto& [channel, counters] : progress) {
-    dict[py::int_(channel)] =
-        py::make_tuple(counters.started, counters.done, counters.committed);
+    dict[py::int_(channel)] = py::make_tuple(counters.started, counters.done, counters.committed);
   }
   return dict;
 }
 
 void define_events(py::module_& module) {
-  const auto link_up = py::class_<LinkUp>(module, "LinkUp", py::is_final())
-      .def_property_readonly("peer", [](const LinkUp& event) { return from_peer(event.peer); })
-      .def("__repr__",
-           [](const LinkUp& event) { return "LinkUp(peer=" + event.peer.shorthand() + ")"; });
-  const auto link_down = py::class_<LinkDown>(module, "LinkDown", py::is_final())
-      .def_property_readonly("peer", [](const LinkDown& event) { return from_peer(event.peer); })
-      .def_property_readonly("reason",
-                             [](const LinkDown& event) { return link_end_name(event.reason); })
-      .def_readonly("message", &LinkDown::message)
-      .def("__repr__", [](const LinkDown& event) {
-        return "LinkDown(peer=" + event.peer.shorthand() +
-               ", reason=" + link_end_name(event.reason) + ", message=" + event.message + ")";
-      });
+  const auto link_up =
+      py::class_<LinkUp>(module, "LinkUp", py::is_final())
+          .def_property_readonly("peer", [](const LinkUp& event) { return from_peer(event.peer); })
+          .def("__repr__",
+               [](const LinkUp& event) { return "LinkUp(peer=" + event.peer.shorthand() + ")"; });
+  const auto link_down =
+      py::class_<LinkDown>(module, "LinkDown", py::is_final())
+          .def_property_readonly("peer",
+                                 [](const LinkDown& event) { return from_peer(event.peer); })
+          .def_property_readonly("reason",
+                                 [](const LinkDown& event) { return link_end_name(event.reason); })
+          .def_readonly("message", &LinkDown::message)
+          .def("__repr__", [](const LinkDown& event) {
+            return "LinkDown(peer=" + event.peer.shorthand() +
+                   ", reason=" + link_end_name(event.reason) + ", message=" + event.message + ")";
+          });
   const auto refused = py::class_<Refused>(module, "Refused", py::is_final())
-      .def_readonly("message", &Refused::message)
-      .def("__repr__",
-           [](const Refused& event) { return "Refused(message=" + event.message + ")"; });
-  const auto not_local = py::class_<NotLocal>(module, "NotLocal", py::is_final())
-      .def_property_readonly("peer", [](const NotLocal& event) { return from_peer(event.peer); })
-      .def_readonly("message", &NotLocal::message)
-      .def("__repr__",
-           [](const NotLocal& event) { return "NotLocal(message=" + event.message + ")"; });
-  const auto fenced = py::class_<Fenced>(module, "Fenced", py::is_final())
-      .def_readonly("attempt", &Fenced::attempt)
-      .def_readonly("epoch", &Fenced::epoch)
-      .def_property_readonly("progress",
-                             [](const Fenced& event) { return from_progress(event.progress); })
-      .def("__repr__", [](const Fenced& event) {
-        return "Fenced(attempt=" + std::to_string(event.attempt) +
-               ", epoch=" + std::to_string(event.epoch) + ")";
-      });
+                           .def_readonly("message", &Refused::message)
+                           .def("__repr__", [](const Refused& event) {
+                             return "Refused(message=" + event.message + ")";
+                           });
+  const auto not_local =
+      py::class_<NotLocal>(module, "NotLocal", py::is_final())
+          .def_property_readonly("peer",
+                                 [](const NotLocal& event) { return from_peer(event.peer); })
+          .def_readonly("message", &NotLocal::message)
+          .def("__repr__",
+               [](const NotLocal& event) { return "NotLocal(message=" + event.message + ")"; });
+  const auto fenced =
+      py::class_<Fenced>(module, "Fenced", py::is_final())
+          .def_readonly("attempt", &Fenced::attempt)
+          .def_readonly("epoch", &Fenced::epoch)
+          .def_property_readonly("progress",
+                                 [](const Fenced& event) { return from_progress(event.progress); })
+          .def("__repr__", [](const Fenced& event) {
+            return "Fenced(attempt=" + std::to_string(event.attempt) +
+                   ", epoch=" + std::to_string(event.epoch) + ")";
+          });
   const auto installed = py::class_<Installed>(module, "Installed", py::is_final())
-      .def_readonly("epoch", &Installed::epoch)
-      .def_readonly("member", &Installed::member)
-      .def("__repr__", [](const Installed& event) {
-        return "Installed(epoch=" + std::to_string(event.epoch) +
-               ", member=" + (event.member ? "True" : "False") + ")";
-      });
-  const auto offered = py::class_<Offered>(module, "Offered", py::is_final())
-      .def_property_readonly("peer", [](const Offered& event) { return from_peer(event.peer); })
-      .def_readonly("channel", &Offered::channel)
-      .def_readonly("tag", &Offered::tag)
-      .def("__repr__", [](const Offered& event) {
-        return "Offered(peer=" + event.peer.shorthand() +
-               ", channel=" + std::to_string(event.channel) +
-               ", tag=" + std::to_string(event.tag) + ")";
-      });
-  const auto begun = py::class_<Begun>(module, "Begun", py::is_final())
-      .def_property_readonly("peer", [](const Begun& event) { return from_peer(event.peer); })
-      .def_readonly("channel", &Begun::channel)
-      .def_readonly("epoch", &Begun::epoch)
-      .def_readonly("sequence", &Begun::sequence)
-      .def_readonly("weight", &Begun::weight)
-      .def_readonly("note", &Begun::note)
-      .def("__repr__", [](const Begun& event) {
-        return "Begun(peer=" + event.peer.shorthand() +
-               ", channel=" + std::to_string(event.channel) +
-               ", sequence=" + std::to_string(event.sequence) + ")";
-      });
+                             .def_readonly("epoch", &Installed::epoch)
+                             .def_readonly("member", &Installed::member)
+                             .def("__repr__", [](const Installed& event) {
+                               return "Installed(epoch=" + std::to_string(event.epoch) +
+                                      ", member=" + (event.member ? "True" : "False") + ")";
+                             });
+  const auto offered =
+      py::class_<Offered>(module, "Offered", py::is_final())
+          .def_property_readonly("peer", [](const Offered& event) { return from_peer(event.peer); })
+          .def_readonly("channel", &Offered::channel)
+          .def_readonly("tag", &Offered::tag)
+          .def("__repr__", [](const Offered& event) {
+            return "Offered(peer=" + event.peer.shorthand() +
+                   ", channel=" + std::to_string(event.channel) +
+                   ", tag=" + std::to_string(event.tag) + ")";
+          });
+  const auto begun =
+      py::class_<Begun>(module, "Begun", py::is_final())
+          .def_property_readonly("peer", [](const Begun& event) { return from_peer(event.peer); })
+          .def_readonly("channel", &Begun::channel)
+          .def_readonly("epoch", &Begun::epoch)
+          .def_readonly("sequence", &Begun::sequence)
+          .def_readonly("weight", &Begun::weight)
+          .def_readonly("note", &Begun::note)
+          .def("__repr__", [](const Begun& event) {
+            return "Begun(peer=" + event.peer.shorthand() +
+                   ", channel=" + std::to_string(event.channel) +
+                   ", sequence=" + std::to_string(event.sequence) + ")";
+          });
   const auto op_ended = py::class_<OpEnded>(module, "OpEnded", py::is_final())
-      .def_readonly("op", &OpEnded::op)
-      .def("__repr__",
-           [](const OpEnded& event) { return "OpEnded(op=" + std::to_string(event.op) + ")"; });
-  module.attr("Event") = link_up | link_down | refused | not_local | fenced | installed | offered |
-                         begun | op_ended;
+                            .def_readonly("op", &OpEnded::op)
+                            .def("__repr__", [](const OpEnded& event) {
+                              return "OpEnded(op=" + std::to_string(event.op) + ")";
+                            });
+  module.attr("Event") =
+      link_up | link_down | refused | not_local | fenced | installed | offered | begun | op_ended;
 }
 
 }  // namespace
@@ -107,7 +116,8 @@ void define_events(py::module_& module) {
 void define_exception(py::module_& module) {
   core_error = PyErr_NewExceptionWithDoc(
       "atoll._core.CoreError",
-      "A native call was refused. `code` is one of the names of atoll_core::Code.", nullptr, nullptr);
+      "A native call was refused. `code` is one of the names of atoll_core::Code.", nullptr,
+      nullptr);
   if (core_error == nullptr) {
     throw py::error_already_set();
   }
@@ -144,17 +154,16 @@ void define_values(py::module_& module) {
                              [](const Outcome& outcome) { return outcome.summary.total_weight; })
       .def_property_readonly("weights",
                              [](const Outcome& outcome) { return outcome.summary.weights; })
-      .def_property_readonly("notes",
-                             [](const Outcome& outcome) { return outcome.summary.notes; })
-      .def_property_readonly("memos",
-                             [](const Outcome& outcome) {
-                               py::list memos;
-                               for (const auto& memo : outcome.summary.memos) {
-                                 memos.append(py::bytes(reinterpret_cast<const char*>(memo.data()),
-                                                        memo.size()));
-                               }
-                               return memos;
-                             })
+      .def_property_readonly("notes", [](const Outcome& outcome) { return outcome.summary.notes; })
+      .def_property_readonly(
+          "memos",
+          [](const Outcome& outcome) {
+            py::list memos;
+            for (const auto& memo : outcome.summary.memos) {
+              memos.append(py::bytes(reinterpret_cast<const char*>(memo.data()), memo.size()));
+            }
+            return memos;
+          })
       .def_property_readonly(
           "non_finite", [](const Outcome& outcome) { return outcome.summary.encoded.non_finite; })
       .def_property_readonly(
@@ -170,8 +179,8 @@ void define_values(py::module_& module) {
                              [](const LinkStats& stats) {
                                return stats.relay ? from_peer(*stats.relay) : py::bytes();
                              })
-      .def_property_readonly(
-          "transport", [](const LinkStats& stats) { return transport_name(stats.transport); })
+      .def_property_readonly("transport",
+                             [](const LinkStats& stats) { return transport_name(stats.transport); })
       .def_readonly("connections", &LinkStats::connections)
       .def_readonly("expected_bytes_per_s", &LinkStats::expected_bytes_per_s)
       .def_readonly("delivered_bytes_per_s", &LinkStats::delivered_bytes_per_s)
@@ -197,28 +206,28 @@ void define_values(py::module_& module) {
       .def_readonly("donated_bytes", &EngineStats::donated_bytes)
       .def_readonly("withheld", &EngineStats::withheld)
       .def_readonly("shared_memory_failures", &EngineStats::shared_memory_failures);
-  const auto relay = [&stats](const char* name, std::uint64_t RelayTally::*field) {
+  const auto relay = [&stats](const char* name, std::uint64_t RelayStats::* field) {
     stats.def_property_readonly(name,
-                                [field](const EngineStats& of) { return of.relay.*field; });
+                                [field](const EngineStats& self) { return self.relay.*field; });
   };
-  relay("relay_pairs", &RelayTally::pairs);
-  relay("relay_connections", &RelayTally::connections);
-  relay("relay_connections_made", &RelayTally::total);
-  relay("relay_bytes", &RelayTally::bytes);
-  relay("relay_refused", &RelayTally::refused);
-  const auto tally = [&stats](const char* name, std::uint64_t Core::Tally::*field) {
+  relay("relay_pairs", &RelayStats::pairs);
+  relay("relay_connections", &RelayStats::connections);
+  relay("relay_connections_made", &RelayStats::total);
+  relay("relay_bytes", &RelayStats::bytes);
+  relay("relay_refused", &RelayStats::refused);
+  const auto tally = [&stats](const char* name, std::uint64_t Core::Tally::* field) {
     stats.def_property_readonly(name,
-                                [field](const EngineStats& of) { return of.core.*field; });
+                                [field](const EngineStats& self) { return self.core.*field; });
   };
   tally("stale_frames", &Core::Tally::stale_frames);
   tally("early_frames", &Core::Tally::early_frames);
   tally("ops_committed", &Core::Tally::ops_committed);
   tally("ops_failed", &Core::Tally::ops_failed);
   tally("ops_rerun", &Core::Tally::ops_rerun);
-  stats.def_property_readonly("payload_bytes", [](const EngineStats& of) {
+  stats.def_property_readonly("payload_bytes", [](const EngineStats& self) {
     py::dict bytes;
     for (std::size_t id = 0; id < kCodecs; ++id) {
-      bytes[codec_name(static_cast<CodecId>(id))] = of.core.payload_bytes[id];
+      bytes[codec_name(static_cast<CodecId>(id))] = self.core.payload_bytes[id];
     }
     return bytes;
   });

@@ -1,9 +1,10 @@
 """The native core: links, collectives, state transfer. See csrc/atoll/engine/engine.h.
 
-Every call releases the interpreter lock while it may wait. A buffer is a torch tensor on the host
-or has the buffer protocol. It must be contiguous, long enough and of the dtype that the call names
-(any dtype passes as bytes), or the call raises CoreError. The caller keeps it alive until the op's
-`OpEnded` event (atoll.collectives does).
+Every call that may block releases the GIL. A buffer is a CPU torch tensor or an object with the
+buffer protocol. It must be contiguous, long enough and of the dtype that the call names (any dtype
+is accepted as bytes), or the call raises CoreError. Methods that start an op return its id for
+`Engine.wait`. The caller must keep the op's buffers alive until its `OpEnded` event, which
+atoll.collectives takes care of.
 """
 
 from collections.abc import Sequence
@@ -14,11 +15,11 @@ import numpy as np
 class _Tensor(Protocol):
     def data_ptr(self) -> int: ...
 
-# An int would pass as an unchecked address. It is left out here, so that mypy refuses one.
+# The binding also accepts an int as an unchecked address. It is omitted so that mypy rejects it.
 _Buffer = _Tensor | np.ndarray[Any, Any] | bytes | bytearray | memoryview | None
-_Ends = Sequence[tuple[str, int]]
+_Endpoints = Sequence[tuple[str, int]]
 _Names = Sequence[str]
-NEVER_NS: int  # a timeout that never passes
+NEVER_NS: int  # an infinite timeout
 
 class CoreError(Exception):
     """A native call was refused. `code` is one of the names of atoll_core::Code."""
@@ -28,47 +29,49 @@ class CoreError(Exception):
 
 @final
 class Outcome:
+    """The result of a finished op, fetch, gather or probe."""
+
     code: str
     message: str
     epoch: int
     sequence: int
     op_number: int
-    elapsed_ns: int  # from submit to the end
+    elapsed_ns: int  # from submission to completion
     bytes_per_s: float  # probes only
     round_trip_ns: int  # probes only
     plan: str  # the plan that an all-reduce used; otherwise empty
-    chunk_bytes: int  # the most bytes of the vector that one frame carried
+    chunk_bytes: int  # maximum bytes of the vector per frame
     members: int
-    """Size of the view in which the op committed. This and the rest are 0 if it failed."""
+    """Size of the view in which the op committed. This and later fields are 0 if it failed."""
     contributors: int  # reductions: members whose weight is not 0
     total_weight: float  # reductions: the sum of the members' weights
     weights: list[float]  # reductions: the members' weights, by rank
     notes: list[int]
     """The members' notes, by rank. Pair ops have none."""
     memos: list[bytes]
-    """The members' memos, by rank; empty if nobody had any."""
+    """The members' memos, by rank; empty if no member sent one."""
     non_finite: int
-    """NaNs and infinities that this member's encoders met, sums that it owns included."""
-    saturated: int  # finite numbers beyond the codec's format (bf16, fp16), likewise
+    """NaNs and infinities that this member encoded, including those in the sums that it owns."""
+    saturated: int  # finite values that it clamped to the codec's range (bf16, fp16)
 
 @final
 class LinkStats:
     peer: bytes
     up: bool
-    relay: bytes  # the peer through which the link that is up goes; empty: none
+    relay: bytes  # the relaying peer; empty if the link is direct or down
     transport: str  # "tcp", "tls" or "shm"; empty while it is down
-    connections: int  # that live now
+    connections: int  # currently open
     expected_bytes_per_s: float
     delivered_bytes_per_s: float
     pace_bytes_per_s: float
-    repairs: int  # connections that took the place of lost ones
+    repairs: int  # lost connections that were replaced
     damaged_frames: int
     saved_bytes: int
     sent_bytes: int
     received_bytes: int
     sending_ns: int
     receiving_ns: int
-    round_trip_ns: int  # as the kernel smooths it, of the best connection; 0: down, or no TCP
+    round_trip_ns: int  # lowest smoothed RTT of its connections; 0 if down or not TCP
     retransmitted: int  # TCP segments
 
 @final
@@ -91,7 +94,7 @@ class EngineStats:
     withheld: int  # requests for state that was published without its bytes
     shared_memory_failures: int
     relay_pairs: int  # pairs of peers that this one may connect
-    relay_connections: int  # that it carries now
+    relay_connections: int  # connections currently relayed
     relay_connections_made: int
     relay_bytes: int
     relay_refused: int
@@ -108,13 +111,13 @@ class LinkDown:
 
 @final
 class Refused:
-    """A stranger was refused, and an operator can mend it. At most one in ten seconds."""
+    """A connection was refused for a reason that an operator can fix. At most one per 10 s."""
 
     message: str
 
 @final
 class NotLocal:
-    """Shared memory with a peer of this host failed. At most one in ten seconds."""
+    """Shared memory with a peer on this host failed. At most one per 10 s."""
 
     peer: bytes
     message: str
@@ -137,7 +140,7 @@ class Offered:  # a send has arrived before its recv; see Engine.listen
     tag: int
 
 @final
-class Begun:  # another member has begun an op first; see Engine.follow
+class Begun:  # another member has started an op first; see Engine.follow
     peer: bytes
     channel: int
     epoch: int
@@ -153,11 +156,11 @@ Event = LinkUp | LinkDown | Refused | NotLocal | Fenced | Installed | Offered | 
 
 @final
 class Contribution:
-    """Encoded bytes of another member, by the buffer protocol. Not to be written."""
+    """Another member's encoded bytes, exposed through the buffer protocol. Do not modify them."""
 
 @final
 class Piece:
-    """What a caller is to sum up; see atoll.collectives.pieces.Piece."""
+    """A range of elements for the caller to sum; see atoll.collectives.pieces.Piece."""
 
     number: int
     begin: int
@@ -173,9 +176,9 @@ class PieceQueue:
 
     def __init__(self, *, piece_bytes: int = 67108864, inbox: _Buffer | None = None) -> None: ...
     def next(self, timeout_ns: int) -> Piece | None:
-        """Waits for a piece. Returns None after the timeout, or when the op is over."""
+        """Waits for a piece. Returns None on timeout, or when the op has ended."""
     def put(self, number: int) -> None:
-        """The encoded sum of a piece that was taken is in its place in the target."""
+        """Reports that the piece's encoded sum has been written to the target."""
 
 @final
 class Engine:
@@ -202,31 +205,46 @@ class Engine:
         threads: int = 1,
         compress: str = "auto",
     ) -> None:
-        """connections: 0: of a new link as many as its path needs, 2 at least. tls_*: PEM
-        text, all three or none. checksums: CRC-32C on every frame of a socket; either side of a
-        link may ask for it. keepalive_s: 0: the kernel probes no idle connections. congestion: of
-        links' sockets: auto, empty for the system's, or a name. threads: that work on sockets,
-        TLS, sums and codecs, 1 to 64. compress: auto, always, never."""
+        """Starts the engine's threads and listens for links.
+
+        Args:
+            connections: Connections per link. 0 adapts to each path, with a minimum of 2.
+            keepalive_s: TCP keepalive time for idle connections; 0 disables keepalive.
+            checksums: Adds a CRC-32C to every frame on a socket. Either side may request it.
+            tls_certificate, tls_key, tls_authorities: PEM text. Pass all three or none.
+            congestion: TCP congestion control: "auto", a name, or "" for the system default.
+            threads: Threads for sockets, TLS, sums and codecs, from 1 to 64.
+            compress: "auto", "always" or "never".
+        """
     @property
     def port(self) -> int: ...
     @property
-    def event_fd(self) -> int: ...
-    def expect(self, peer: bytes, endpoints: _Ends = ..., *, names: _Names = ...) -> None:
+    def event_fd(self) -> int:
+        """A file descriptor that is readable while events are pending."""
+    def expect(self, peer: bytes, endpoints: _Endpoints = ..., *, names: _Names = ...) -> None:
         """Accepts a link from `peer`, and redials it at `endpoints`. With TLS its certificate must
         carry one of `names`, if any are given."""
     @overload
     def dial(self, peer: bytes, host: str, port: int) -> None: ...
     @overload
-    def dial(self, peer: bytes, endpoints: _Ends, *, names: _Names = ...) -> None: ...
+    def dial(self, peer: bytes, endpoints: _Endpoints, *, names: _Names = ...) -> None: ...
     @overload
     def dial(
-        self, peer: bytes, endpoints: _Ends, relay: bytes, ticket: bytes, *, names: _Names = ...
+        self,
+        peer: bytes,
+        endpoints: _Endpoints,
+        relay: bytes,
+        ticket: bytes,
+        *,
+        names: _Names = ...,
     ) -> None: ...
-    def carry(self, one: bytes, other: bytes, ticket: bytes) -> None: ...
+    def carry(self, one: bytes, other: bytes, ticket: bytes) -> None:
+        """Acts as the relay between two peers, until `uncarry` is called or either is dropped."""
     def uncarry(self, one: bytes, other: bytes) -> None: ...
-    def drop(self, peer: bytes) -> None: ...
+    def drop(self, peer: bytes) -> None:
+        """Closes the link to `peer` and forgets the peer."""
     def fence(self, attempt: int, kind: str) -> None:
-        """kind: "drain" or "abort"."""
+        """Blocks new ops until the next `install`. `kind` is "drain" or "abort"."""
     def install(
         self,
         epoch: int,
@@ -237,10 +255,18 @@ class Engine:
         topology: bytes = b"",
         island: Sequence[bytes] = (),
     ) -> None:
-        """topology: what was measured of the members' links, as csrc/atoll/topology/topology.h
-        encodes it; empty: nothing. Refused when it is malformed or of another number of members.
-        island: all processes of this one's island, by shard; an op commits only when they all hold
-        its result. None: it is the only one."""
+        """Installs a view.
+
+        Args:
+            first_ops: The number of each channel's first op in the view.
+            kind: "drain" or "abort".
+            topology: The measured links (csrc/atoll/topology/topology.h), or empty if unmeasured.
+            island: All processes of this island by shard, or empty if it has only one. An op
+                commits only when all of them hold its result.
+
+        Raises:
+            CoreError: The topology is malformed or has a different number of members.
+        """
     def all_reduce(
         self,
         channel: int,
@@ -264,16 +290,23 @@ class Engine:
         overwrite: bool = False,
         memo: bytes = b"",
     ) -> int:
-        """Reduces `count` elements from `source` to `target`; equal: in place.
+        """Reduces `count` elements from `source` into `target`, which may be the same buffer.
 
-        dtype: float32 float64 float16 bfloat16 int8 uint8 int32 int64. reduction: sum avg min max
-        product. plan: auto ring direct doubling mesh grouped. codec: as in docs/codecs.md, with _
-        for -, two_bit for 2bit. rounding: nearest stochastic. epoch: of the view that the op is
-        for (0: any). Of ops to one member the one with the largest priority sends first.
-        chunk_bytes: 0 for the default. quiet: its OpEnded need not wake who waits for events, and
-        comes with the next one (unless the op is `watch`ed later). note: 64 bits for the other
-        members' callers, who find them in `Outcome.notes`; memo: up to 64 KiB, in `Outcome.memos`.
-        overwrite: in place, without a copy: an op that fails leaves anything, and does not rerun.
+        Args:
+            dtype: float32, float64, float16, bfloat16, int8, uint8, int32 or int64.
+            reduction: sum, avg, min, max or product.
+            plan: auto, ring, direct, doubling, mesh or grouped.
+            codec: A codec name; see `encoded_bytes`.
+            rounding: nearest or stochastic.
+            epoch: The view that the op was prepared for, or 0 for any.
+            priority: Among ops with data for the same member, the highest sends first.
+            chunk_bytes: 0 selects the default.
+            quiet: Delivers the op's `OpEnded` with the next event instead of waking the reader,
+                unless `watch` is called.
+            note: 64 bits that all members receive in `Outcome.notes`.
+            overwrite: Runs in place without copying the input. The op then cannot rerun, and a
+                failure leaves the buffer undefined.
+            memo: Up to 64 KiB that all members receive in `Outcome.memos`.
         """
     def all_reduce_encoded(
         self,
@@ -291,10 +324,12 @@ class Engine:
         note: int = 0,
         memo: bytes = b"",
     ) -> int:
-        """An `all_reduce` (avg, direct) of `count` fp32 that the caller encodes and sums up.
+        """Averages `count` fp32 values with the direct plan; the caller encodes and sums them.
 
-        source, target: `encoded_bytes(codec, count)` bytes. pieces: a new queue, which
-        asks for the sums."""
+        Args:
+            source, target: Buffers of `encoded_bytes(codec, count)` bytes.
+            pieces: A new queue, through which the op requests the sums.
+        """
     def reduce_scatter(
         self,
         channel: int,
@@ -315,7 +350,7 @@ class Engine:
         timeout_ns: int = ...,
         quiet: bool = False,
     ) -> int:
-        """`target_count` is the size of this member's part; see `part_bounds`."""
+        """Reduces `count` elements and keeps this member's `target_count` (see `part_bounds`)."""
     def all_gather(
         self,
         channel: int,
@@ -334,7 +369,7 @@ class Engine:
         note: int = 0,
         memo: bytes = b"",
     ) -> int:
-        """counts: elements of each member by rank; empty: `count` of each."""
+        """Gathers `counts[rank]` elements from each member, or `count` if `counts` is empty."""
     def all_to_all(
         self,
         channel: int,
@@ -350,7 +385,7 @@ class Engine:
         timeout_ns: int = ...,
         quiet: bool = False,
     ) -> int:
-        """`count` elements for each member, `total_count` for all of them."""
+        """Exchanges `count` elements with each member. Both buffers hold `total_count`."""
     def broadcast(
         self,
         channel: int,
@@ -367,7 +402,7 @@ class Engine:
         quiet: bool = False,
         overwrite: bool = False,
     ) -> int:
-        """Only the root needs a source."""
+        """Copies the root's `source` to every member's `target`. Only the root needs a source."""
     def barrier(
         self, channel: int, *, epoch: int = 0, timeout_ns: int = ..., quiet: bool = False
     ) -> int: ...
@@ -415,21 +450,27 @@ class Engine:
         quiet: bool = False,
     ) -> int: ...
     def watch(self, op: int) -> None:
-        """Makes the OpEnded of a quiet op wake the reader of events after all."""
+        """Makes the `OpEnded` of a quiet op wake the reader of events."""
     def gather_in_island(self, channel: int, tag: int, value: int, timeout_ns: int) -> int:
-        """Tells the other processes of this island 64 bits; the outcome's `notes` are those of all,
-        by shard. Each calls it with the same channel and tag."""
-    def probe(self, peer: bytes, *, duration_s: float = 0.1, timeout_s: float = 5.0) -> int:
-        """Measures the link to `peer` with a burst of filler; the outcome has rate and round trip.
+        """All-gathers a 64-bit value among the processes of this island.
 
-        One at a time on a link. duration_s: of the burst, at most 0.5."""
+        All of them must pass the same channel and tag. `Outcome.notes` holds the values by shard.
+        """
+    def probe(self, peer: bytes, *, duration_s: float = 0.1, timeout_s: float = 5.0) -> int:
+        """Measures the rate and round trip to `peer` with a burst of filler.
+
+        The burst lasts `duration_s`, at most 0.5 s. A link allows one probe at a time.
+        """
     def abort(self, op: int) -> None: ...
     def listen(self, channel: int) -> None:
-        """`Offered` events tell of sends on this channel before their recv, and that wait now."""
+        """Enables `Offered` events for unmatched sends on this channel, including waiting ones."""
     def follow(self, channel: int) -> None:
-        """`Begun` events tell of ops on this channel that other members begin first, and of those
-        that they have begun; again in each view in which such an op runs."""
-    def wait(self, op: int, timeout_ns: int) -> Outcome | None: ...
+        """Enables `Begun` events for ops on this channel that other members start first.
+
+        This includes ops that have already started. An op that reruns is reported again.
+        """
+    def wait(self, op: int, timeout_ns: int) -> Outcome | None:
+        """Waits for the op's outcome, which is kept until `release`. Returns None on timeout."""
     def release(self, op: int) -> None: ...
     def publish(
         self,
@@ -438,10 +479,16 @@ class Engine:
         keep_alive: Any,
         keeps_former: bool = True,
     ) -> None:
-        """buffers: (buffer, bytes) each. `keep_alive` is dropped in take_events(), publish() or
-        drop_unread(), by a thread that holds the interpreter lock, once no transfer reads the old
-        buffers. keeps_former: the last revision is served, too, while somebody asks for it."""
-    def drop_unread(self) -> None: ...
+        """Publishes shared state for other peers to fetch, replacing the previous state.
+
+        Args:
+            buffers: Pairs of a buffer and its size in bytes.
+            keep_alive: Held until the state is replaced and no transfer reads it. The next
+                `take_events`, `publish` or `drop_unread` then drops it.
+            keeps_former: Keeps serving the previous state while a peer is requesting it.
+        """
+    def drop_unread(self) -> None:
+        """Drops the `keep_alive` objects of replaced states that are no longer being read."""
     def unpublish(self) -> None: ...
     def fetch(
         self,
@@ -452,37 +499,37 @@ class Engine:
         target: _Buffer,
         length: int,
         timeout_ns: int,
-    ) -> int: ...
+    ) -> int:
+        """Fetches `length` bytes at `offset` of a buffer that `holder` has published."""
     def take_events(self) -> list[Event]: ...
     def stats(self) -> EngineStats: ...
     def close(self) -> None: ...
 
 class Topology:
-    """Measured links as they come with a view, and what the core makes of them."""
+    """A view's measured links, and the figures that the core derives from them."""
     def __init__(self, encoded: bytes) -> None: ...
     @property
     def members(self) -> int: ...
     @property
     def ring(self) -> list[int]:
-        """The ring's order, by rank."""
+        """The ranks in ring order."""
     @property
     def sites(self) -> list[int]:
-        """By member, the number of its site."""
+        """Each member's site number."""
     @property
     def part_weights(self) -> list[int]:
-        """By member, how much of a vector it owns in the direct plan, in 65,536ths."""
+        """Each member's part of a vector in the direct plan, in units of 1/65,536."""
     def link(self, sender: int, receiver: int) -> tuple[float, float]:
         """Returns bytes per second and the round trip in seconds."""
     def predict(self, wire_bytes: int, chunk_bytes: int = 524288) -> dict[str, float]:
-        """Returns seconds that an all-reduce of a vector of so many bytes would take, by plan."""
+        """Returns each plan's predicted seconds for an all-reduce of `wire_bytes`."""
     def choose(self, wire_bytes: int) -> str:
         """Returns the plan that an all-reduce of this size would use."""
 
 def plan_all_reduce(
     count: int, members: int, codec: str = "fp32", topology: Topology | None = None
 ) -> tuple[str, int]:
-    """Returns the plan of an all-reduce of `count` floats, and its chunks in bytes of the
-    vector."""
+    """Returns the plan and the unencoded chunk size for an all-reduce of `count` floats."""
 
 def unmeasured_seconds(
     members: int,
@@ -493,8 +540,7 @@ def unmeasured_seconds(
     ring_latency_s: float,
     ring_s_per_byte: float,
 ) -> dict[str, float]:
-    """Returns seconds of an all-reduce, by plan, without a topology, over links that the caller
-    knows."""
+    """Returns each plan's predicted seconds without a topology, given bounds on the links."""
 
 def nesterov_step(
     theta_out: _Buffer,
@@ -507,7 +553,7 @@ def nesterov_step(
     eta: float,
     mu: float,
 ) -> None:
-    """Takes fp32 vectors of `count` elements; see csrc/atoll/kernels/kernels.h."""
+    """Applies DiLoCo's outer step to `count` fp32 values; see csrc/atoll/kernels/kernels.h."""
 
 def descend(
     theta_out: _Buffer,
@@ -517,14 +563,15 @@ def descend(
     inverse_weight: float,
     alpha: float,
 ) -> None:
-    """theta_out = theta - alpha * (total * inverse_weight), fp32; theta_out may be theta."""
+    """Sets theta_out = theta - alpha * (total * inverse_weight). theta_out may be theta."""
 
 def scatter_add(
     acc: _Buffer, count: int, positions: _Buffer, values: _Buffer, entries: int, factor: float
 ) -> None:
-    """acc[positions[j]] += factor * values[j] in fp32, for j = 0, 1, ... in turn.
+    """Applies acc[positions[j]] += factor * values[j] in fp32, in the order of j.
 
-    acc: `count` fp32; positions: `entries` int64; values: as many fp32. Refused: others' positions.
+    `acc` has `count` elements. `positions` (int64) and `values` have `entries`. A position outside
+    `acc` raises CoreError.
     """
 
 def take_delta(
@@ -538,14 +585,16 @@ def take_delta(
     reversed: bool = False,
     threads: int = 1,
 ) -> tuple[bool, bytes]:
-    """delta = theta - parameters, fp32; with a residual decay * residual more. reversed: delta =
-    parameters - theta.
+    """Computes delta = decay * residual + (theta - parameters) in fp32.
 
-    parameters: (buffer, first element in the vector, elements, dtype there, dtype in the model),
-    float32, bfloat16 or float16, all of the vector in its order; theta counts as rounded to the
-    latter dtype.
-    Returns whether all of delta is finite, and theta's digests: xxh3, 16 bytes for each MiB. A last
-    chunk of at most 240 bytes has zeros instead.
+    Args:
+        parameters: Tuples (buffer, offset in the vector, element count, buffer dtype, model dtype)
+            that cover the vector in order. The dtypes are float32, bfloat16 or float16. theta is
+            rounded to the model dtype before the subtraction.
+        reversed: Computes parameters - theta instead, without a residual.
+
+    Returns:
+        Whether delta is finite, and the `digests` of theta.
     """
 
 def hand_out(
@@ -555,7 +604,7 @@ def hand_out(
     *,
     threads: int = 1,
 ) -> None:
-    """parameters = theta, rounded to the dtype in which they lie there."""
+    """Copies theta into the parameters, rounding to each buffer's dtype."""
 
 def take_outer_step(
     theta: _Buffer,
@@ -570,10 +619,10 @@ def take_outer_step(
     mu: float = 0.0,
     threads: int = 1,
 ) -> tuple[bool, bytes, bytes, bytes]:
-    """`nesterov_step`, or `descend` by eta where both momenta are None; the results may be `total`.
+    """Applies `nesterov_step`, or `descend` with alpha = eta if both momenta are None.
 
-    Returns whether all of `total` was finite, and the digests of theta_out, momentum_out and
-    momentum.
+    An output may alias `total`. Returns whether `total` was finite, and the digests of theta_out,
+    momentum_out and momentum.
     """
 
 def feed_back(
@@ -587,8 +636,10 @@ def feed_back(
     weight: float = 1.0,
     threads: int = 1,
 ) -> None:
-    """x = residual + delta; message = what the codec makes of weight * x, by weight; left = x -
-    message. message may be delta, left may be residual."""
+    """Applies one step of error feedback. `message` may alias `delta`, and `left` `residual`.
+
+    x = residual + delta; message = decode(encode(weight * x)) / weight; left = x - message.
+    """
 
 def encode_fed(
     codec: str,
@@ -601,7 +652,7 @@ def encode_fed(
     eta: float = 1.0,
     threads: int = 1,
 ) -> None:
-    """wire = the encoding of eta * e + delta - h."""
+    """Encodes eta * e + delta - h into `wire`."""
 
 def settle_fed(
     codec: str,
@@ -613,7 +664,7 @@ def settle_fed(
     *,
     threads: int = 1,
 ) -> None:
-    """With c the decoded wire: e = e + delta - h - c; h = h + c."""
+    """Updates error feedback with c = decode(wire): e = e + delta - h - c, then h = h + c."""
 
 def decode_mean(
     codec: str,
@@ -625,7 +676,7 @@ def decode_mean(
     *,
     threads: int = 1,
 ) -> None:
-    """out = the sum of weight * decoded over (wire, weight) in their order, / total + before."""
+    """Sets out = sum(weight * decode(wire) for wire, weight in wires) / total + before."""
 
 def take_pull_step(
     phi: _Buffer,
@@ -641,8 +692,11 @@ def take_pull_step(
     gamma: float,
     threads: int = 1,
 ) -> tuple[bytes, bytes]:
-    """momentum_out = alpha * momentum + beta * mean(deltas) + gamma * (mean(phis) - phi); phi_out =
-    phi + momentum_out. The results may be among the deltas and phis. Returns their digests."""
+    """Applies NoLoCo's outer step and returns the digests of phi_out and momentum_out.
+
+    momentum_out = alpha * momentum + beta * mean(deltas) + gamma * (mean(phis) - phi), and phi_out
+    = phi + momentum_out. The outputs may alias elements of `deltas` and `phis`.
+    """
 
 def encode_sparse(
     tensor: _Buffer,
@@ -653,8 +707,12 @@ def encode_sparse(
     *,
     threads: int = 1,
 ) -> None:
-    """Encodes a tensor's share of a sparse payload (csrc/atoll/kernels/sparse.h). grid: rows,
-    columns, height and width of a chunk. entries: how many the chunks keep."""
+    """Encodes the largest values of each chunk of a tensor; see csrc/atoll/kernels/sparse.h.
+
+    Args:
+        grid: The tensor's rows and columns, and a chunk's height and width.
+        entries: The total number of values that the chunks keep.
+    """
 
 def decode_sparse(
     source: _Buffer,
@@ -665,16 +723,18 @@ def decode_sparse(
     positions: _Buffer,
     values: _Buffer,
 ) -> float | None:
-    """Decodes the entries of such a share: `begin` + position, int64, and number, fp32. Returns the
-    sum of the numbers' squares; None for bytes that are not one."""
+    """Decodes a sparse tensor into int64 positions, offset by `begin`, and fp32 values.
+
+    Returns the sum of the squared values, or None if the bytes are malformed.
+    """
 
 def pack_sparse(places: _Buffer, values: _Buffer, entries: int, target: _Buffer) -> None:
-    """Writes such a share from entries that are picked already: int16 places and fp32 values."""
+    """Encodes entries that are already selected: int16 indices in their chunks, fp32 values."""
 
 def check_sparse(
     source: _Buffer, grid: tuple[int, int, int, int], k: int, entries: int
 ) -> float | None:
-    """Returns what `decode_sparse` does, and writes nothing."""
+    """Validates a sparse tensor and returns the same as `decode_sparse`, without decoding it."""
 
 def add_sparse(
     source: _Buffer,
@@ -684,24 +744,25 @@ def add_sparse(
     factor: float,
     tensor: _Buffer,
 ) -> None:
-    """Adds factor times the entries of a checked share to the tensor."""
+    """Adds `factor` times a sparse tensor, which must have passed `check_sparse`, to `tensor`."""
 
 def is_finite(buffer: _Buffer, count: int, *, threads: int = 1) -> bool:
     """Returns whether all `count` fp32 values are finite."""
 
 def digests(buffer: _Buffer, nbytes: int, *, threads: int = 1) -> bytes:
-    """Returns a buffer's digests, as `take_delta` computes them."""
+    """Returns a 16-byte XXH3 digest per MiB. A last chunk of at most 240 bytes gets zeros."""
 
 def split_planes(numbers: _Buffer, nbytes: int, width: int, planes: _Buffer) -> None:
-    """Groups the bytes of numbers of `width` (2, 4 or 8), by their place in the number: first the
-    lowest of all, then the next."""
+    """Splits numbers of `width` bytes (2, 4 or 8) into byte planes, lowest byte first."""
 
 def join_planes(planes: _Buffer, nbytes: int, width: int, numbers: _Buffer) -> None:
-    """The inverse of `split_planes`."""
+    """Reverses `split_planes`."""
 
 def encoded_bytes(codec: str, count: int) -> int:
-    """Returns the encoded size of `count` elements. codec: as in docs/codecs.md, with _ for -,
-    two_bit for 2bit."""
+    """Returns the encoded size of `count` elements.
+
+    Codec names are those of docs/codecs.md, with "_" for "-" and "two_bit" for "2bit".
+    """
 
 def encode(
     codec: str,
@@ -712,24 +773,27 @@ def encode(
     rounding: str = "nearest",
     seed: int = 0,
 ) -> tuple[int, int]:
-    """Encodes `count` fp32 at `source` to `encoded_bytes` bytes at `target`; no overlap.
+    """Encodes `count` fp32 values into `encoded_bytes` bytes. The buffers must not overlap.
 
-    Returns how many were NaN or infinite, and how many saturated (bf16, fp16).
+    Returns the numbers of non-finite values and of saturated values (bf16, fp16).
     """
 
 def decode(codec: str, source: _Buffer, count: int, target: _Buffer) -> None:
-    """Decodes the bytes at `source` to `count` fp32 at `target`. Any bytes decode."""
+    """Decodes `source` into `count` fp32 values. Any bytes are valid input."""
 
 def decode_add(codec: str, source: _Buffer, count: int, acc: _Buffer) -> None:
-    """acc[i] = acc[i] + decoded[i] in fp32."""
+    """Adds the decoded values to `acc` in fp32."""
 
 def sum_piece(
     piece: Piece, codec: str, own: _Buffer, sum: _Buffer, room: _Buffer
 ) -> tuple[int, int]:
-    """Makes the sum of a piece as the core would.
+    """Sums a piece exactly as the core would, and returns the same counts as `encode`.
 
-    own, sum: end - begin fp32 each: this member's, not weighted, and the result. room:
-    of the encoded result. Returns how many numbers were not finite, and saturated."""
+    Args:
+        own: This member's unweighted values: piece.end - piece.begin fp32.
+        sum: Receives the result, of the same size.
+        room: Receives the encoded result.
+    """
 
 def part_bounds(count: int, members: int, codec: str) -> list[int]:
     """Returns the bounds of a reduce-scatter's parts, in elements: members + 1 numbers."""

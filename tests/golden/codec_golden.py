@@ -2,7 +2,8 @@
 
     python tests/golden/codec_golden.py > tests/native/codec_golden.h
 
-Written to be obvious, with NumPy, in float64 where that is exact. Shares nothing with the C++.
+This NumPy implementation favours clarity, uses float64 where that is exact, and shares no code with
+the C++ codecs.
 """
 
 from collections.abc import Callable
@@ -20,7 +21,7 @@ SEED = 20240229
 
 
 def sample() -> F32:
-    """Return stretches of many kinds; NaN and infinities are in the last block."""
+    """Returns an input with ranges of many kinds. NaN and infinities are in the last block."""
     random = np.random.default_rng(7)
     x = random.normal(0, 0.02, COUNT).astype(np.float32)
     x[40:80] *= np.exp2(random.integers(-20, 1, 40)).astype(np.float32)
@@ -34,7 +35,7 @@ def sample() -> F32:
 
 
 def noise(count: int) -> U32:
-    """32 random bits per element: SplitMix64 of (seed, block of 256), then a 32-bit mixer."""
+    """Returns 32 random bits per element: SplitMix64 of (seed, block), then a 32-bit mixer."""
     mask = 2**64 - 1
     bits = np.zeros(count, np.uint32)
     for i in range(count):
@@ -50,8 +51,8 @@ def noise(count: int) -> U32:
     return bits
 
 
-def packed(codes: npt.NDArray[np.int64], width: int) -> bytes:
-    """Byte j of 16: the codes of elements j, 16 + j, ... of its group, lowest bits first."""
+def pack_codes(codes: npt.NDArray[np.int64], width: int) -> bytes:
+    """Packs codes in groups of 16 bytes. Byte j holds elements j, 16 + j, ..., low bits first."""
     out = bytearray()
     group = 128 // width
     for start in range(0, len(codes), group):
@@ -64,9 +65,10 @@ def packed(codes: npt.NDArray[np.int64], width: int) -> bytes:
 
 
 def to_levels(y: F64, levels: F64, random: U32 | None, bits: int) -> npt.NDArray[np.int64]:
-    """Index of the nearest of ascending levels, ties to even; or the one below, or above at random.
+    """Returns the index of the nearest of the ascending levels, with ties to even.
 
-    The chance of the one above is the share of the gap that lies below y, truncated to `bits` bits.
+    With `random`, it rounds up with probability equal to y's relative position between its two
+    neighbouring levels, truncated to `bits` bits.
     """
     below = np.clip(np.searchsorted(levels, y, side="right") - 1, 0, len(levels) - 2)
     share = (y - levels[below]) / (levels[below + 1] - levels[below])
@@ -79,7 +81,7 @@ def to_levels(y: F64, levels: F64, random: U32 | None, bits: int) -> npt.NDArray
 
 
 def small_levels(bias: int, mantissa: int, codes: int) -> F64:
-    """Return the values of the codes 0, 1, ... of a small float, denormals included."""
+    """Returns the values of the codes 0, 1, ... of a small float, denormals included."""
     code = np.arange(codes)
     exponent, fraction = code >> mantissa, code & (1 << mantissa) - 1
     significand = fraction + np.where(exponent > 0, 1 << mantissa, 0)
@@ -113,7 +115,7 @@ def fp16(x: F32, random: U32 | None) -> bytes:
 
 
 def exponent_of(amax: float, up: bool) -> int:
-    """floor or ceil of log2, exactly."""
+    """Returns the exact floor of log2(amax), or the ceiling with `up`."""
     fraction, exponent = np.frexp(max(amax, float(TINY)))
     return int(exponent) - (0 if up and fraction > 0.5 else 1)
 
@@ -123,7 +125,7 @@ def fp8(x: F32, random: U32 | None) -> bytes:
     scale = 2.0 ** (exponent_of(np.abs(finite).max(), False) - 7)
     code = to_levels(np.abs(finite) / scale, small_levels(7, 3, 0x7F), random, 20)
     code = np.where(np.isfinite(x), code | np.signbit(x) * 0x80, 0x7F)
-    return np.float32(scale).tobytes() + packed(code, 8)
+    return np.float32(scale).tobytes() + pack_codes(code, 8)
 
 
 def fp4(x: F32, random: U32 | None) -> bytes:
@@ -138,17 +140,17 @@ def fp4(x: F32, random: U32 | None) -> bytes:
         level = to_levels(y, np.append([0.0], np.exp2(np.arange(-6.0, 2.0))), random, 23)
         level = np.minimum(level, 7)
     code = np.where((level > 0) & np.signbit(x), level + 8, level)
-    return np.float32(scale).tobytes() + packed(np.where(np.isfinite(x), code, 8), 4)
+    return np.float32(scale).tobytes() + pack_codes(np.where(np.isfinite(x), code, 8), 4)
 
 
-def integer(largest: int, width: int, minmax: bool) -> Callable[[F32, U32 | None], bytes]:
+def integer_codec(largest: int, width: int, minmax: bool) -> Callable[[F32, U32 | None], bytes]:
     def encode(x: F32, random: U32 | None) -> bytes:
-        top, half_of = np.float32(largest), np.float32(0.5)
+        top, one_half = np.float32(largest), np.float32(0.5)
         finite = np.where(np.isfinite(x), x, np.float32(0))
         middle, half = np.float32(0), np.abs(finite).max()
         if minmax:
             low, high = (np.clip(f(x[np.isfinite(x)]), -HUGE, HUGE) for f in (np.min, np.max))
-            half = half_of * high - half_of * low
+            half = one_half * high - one_half * low
             middle = low + half
         scale, inverse = np.float32(0), np.float32(0)
         if half > 0:
@@ -161,14 +163,14 @@ def integer(largest: int, width: int, minmax: bool) -> Callable[[F32, U32 | None
             code = np.floor(y + (random >> 8).astype(np.float32) * np.float32(2.0**-24))
         code = np.where(np.isfinite(x), np.clip(code, -largest, largest), -largest - 1)
         header = scale.tobytes() + (middle.tobytes() if minmax else b"")
-        return header + packed(code.astype(np.int64), width)
+        return header + pack_codes(code.astype(np.int64), width)
 
     return encode
 
 
 def two_bit(x: F32, random: U32 | None) -> bytes:
     if not np.isfinite(x).all():
-        return np.uint32(0x7FC00000).tobytes() + packed(np.zeros(len(x), np.int64), 2)
+        return np.uint32(0x7FC00000).tobytes() + pack_codes(np.zeros(len(x), np.int64), 2)
     outer = np.abs(x).max()
     if random is None:
         lanes = np.zeros(16, np.float32)
@@ -184,17 +186,17 @@ def two_bit(x: F32, random: U32 | None) -> bytes:
         code = np.rint(y)
     else:
         code = np.floor(y + (random >> 8).astype(np.float32) * np.float32(2.0**-24))
-    return outer.tobytes() + packed(np.clip(code, 0, 3).astype(np.int64), 2)
+    return outer.tobytes() + pack_codes(np.clip(code, 0, 3).astype(np.int64), 2)
 
 
 CODECS: list[tuple[str, int, Callable[[F32, U32 | None], bytes]]] = [
     ("bf16", 256, bf16),
     ("fp16", 256, fp16),
     ("fp8", 256, fp8),
-    ("int8", 256, integer(127, 8, False)),
-    ("int8_minmax", 256, integer(127, 8, True)),
-    ("int4", 64, integer(7, 4, False)),
-    ("int4_minmax", 64, integer(7, 4, True)),
+    ("int8", 256, integer_codec(127, 8, False)),
+    ("int8_minmax", 256, integer_codec(127, 8, True)),
+    ("int4", 64, integer_codec(7, 4, False)),
+    ("int4_minmax", 64, integer_codec(7, 4, True)),
     ("fp4", 256, fp4),
     ("two_bit", 256, two_bit),
 ]

@@ -1,14 +1,13 @@
-// All-reduces whose sums are made by their callers, beside members that leave them to the core: the
-// same bits as without such callers, whatever is lost, and however long a caller takes.
+// Tests all-reduces in which some callers compute their own sums. The bits must match the core's,
+// despite lost members and slow callers.
 
-#include <cstring>
 #include <cstdlib>
-#include <numeric>
+#include <map>
 #include <random>
 
 #include "atoll/collective/host_sum.h"
 #include "atoll/collective/piece_queue.h"
-#include "loopback.h"
+#include "op_samples.h"
 
 namespace atoll_core::testing {
 namespace caller_sums_test {
@@ -19,8 +18,8 @@ constexpr OpId kOp = 1;
 struct Job {
   CodecId codec = CodecId::int8;
   std::size_t count = 3'000;
-  std::vector<double> weights;  // by peer; none: 1
-  std::vector<bool> outside;    // by peer: whose caller makes the sums
+  std::vector<double> weights;    // by peer; all 1 if empty
+  std::vector<bool> caller_sums;  // by peer
   std::uint32_t chunk_bytes = 2'048;
   std::uint64_t piece_bytes = 4'096;
 };
@@ -33,26 +32,35 @@ struct Member {
   std::shared_ptr<PieceQueue> pieces;
 };
 
-// The peers of one op, and what their callers do.
+// Returns a peer's input. It is cached, because drawing it takes longer than an all-reduce.
+const std::vector<float>& input_of(std::size_t peer, std::size_t count) {
+  static std::map<std::pair<std::size_t, std::size_t>, std::vector<float>> cache;
+  const auto [it, added] = cache.try_emplace({peer, count}, count);
+  if (added) {
+    std::mt19937_64 random(peer);
+    std::uniform_real_distribution<float> uniform(-10, 10);
+    for (float& value : it->second) value = uniform(random);
+  }
+  return it->second;
+}
+
+// The peers of one op, together with their callers.
 class Callers {
  public:
   Callers(const Job& job, std::size_t peers, std::uint64_t seed)
       : net(peers), job_(job), members_(peers) {
     net.shuffle(seed);
     for (std::size_t peer = 0; peer < peers; ++peer) {
-      std::mt19937_64 random(peer);  // the same numbers in every run
-      std::uniform_real_distribution<float> numbers(-10, 10);
       Member& member = members_[peer];
-      member.numbers.resize(job.count);
-      for (float& number : member.numbers) number = numbers(random);
+      member.numbers = input_of(peer, job.count);
       member.result.assign(job.count, -77.0F);
     }
   }
   [[nodiscard]] double weight(std::size_t peer) const {
     return job_.weights.empty() ? 1 : job_.weights[peer];
   }
-  [[nodiscard]] bool outside(std::size_t peer) const {
-    return !job_.outside.empty() && job_.outside[peer];
+  [[nodiscard]] bool caller_sums(std::size_t peer) const {
+    return !job_.caller_sums.empty() && job_.caller_sums[peer];
   }
 
   void submit(std::size_t peer) {
@@ -68,7 +76,7 @@ class Callers {
     request.weight = weight(peer);
     request.in = std::as_bytes(std::span(member.numbers));
     request.out = std::as_writable_bytes(std::span(member.result));
-    if (outside(peer)) {
+    if (caller_sums(peer)) {
       member.encoded.resize(encoded_bytes(job_.codec, job_.count));
       member.encoded_result.assign(member.encoded.size(), std::byte{0x5a});
       std::vector<float> weighted = member.numbers;
@@ -83,7 +91,7 @@ class Callers {
   }
 
   std::shared_ptr<const Piece> take(std::size_t peer) {
-    return outside(peer) ? members_[peer].pieces->next(0) : nullptr;
+    return caller_sums(peer) ? members_[peer].pieces->next(0) : nullptr;
   }
   void put(std::size_t peer, const Piece& piece) {
     Member& member = members_[peer];
@@ -97,7 +105,7 @@ class Callers {
     net.core(peer).answered(kOp, 0);
     net.collect();
   }
-  // Puts all pieces that there are. False: none.
+  // Sums and puts all available pieces. Returns whether there were any.
   bool answer(const Peers& peers) {
     bool any = false;
     for (const std::size_t peer : peers) {
@@ -113,10 +121,10 @@ class Callers {
     while (answer(peers));
   }
 
-  // What the peer has in the end, as fp32.
+  // Returns the peer's result as fp32.
   std::vector<float> result(std::size_t peer) {
     Member& member = members_[peer];
-    if (outside(peer) && net.completed(peer, kOp)->summary.members > 1) {
+    if (caller_sums(peer) && net.completed(peer, kOp)->summary.members > 1) {
       decode(job_.codec, member.encoded_result, member.result);
     }
     return member.result;
@@ -129,46 +137,35 @@ class Callers {
   std::vector<Member> members_;
 };
 
-Peers first(std::size_t count) {
-  Peers peers(count);
-  std::iota(peers.begin(), peers.end(), 0);
-  return peers;
-}
-
-bool same_bits(const std::vector<float>& a, const std::vector<float>& b) {
-  return a.size() == b.size() && (a.empty() || std::memcmp(a.data(), b.data(), 4 * a.size()) == 0);
-}
-
-// The core's own sums of the same members.
+// Returns the result when the core computes all sums.
 std::vector<float> reference(Job job, std::size_t peers, const Peers& members) {
-  job.outside.clear();
+  job.caller_sums.clear();
   Callers callers(job, peers, 1);
-  for (const std::size_t peer : members) {
-    callers.net.core(peer).install(Loopback::view_of(1, members), {}, Change::abort, 0);
-  }
-  callers.net.collect();
+  install_view(callers.net, 1, members);
   for (const std::size_t peer : members) callers.submit(peer);
   callers.net.run();
   EXPECT_TRUE(callers.net.ended_with(members[0], kOp, Code::ok));
   return callers.result(members[0]);
 }
 
-TEST(CallerSums, AreTheCoresBitForBit) {
+TEST(CallerSums, MatchTheCoreBitForBit) {
   std::uint64_t seed = 1;
   for (std::size_t codec = 1; codec < kCodecs; ++codec) {
     for (std::size_t peers = 1; peers <= 5; ++peers) {
       for (const std::size_t count : {0u, 1u, 256u, 700u, 5'000u}) {
-        for (const std::vector<double>& weights :
-             std::vector<std::vector<double>>{{}, {3, 0.1, 0, 7, 1}, {0, 0, 0, 0, 0}, {0, 2, 5, 0, 0}}) {
-          Job job{static_cast<CodecId>(codec), count, weights, {}, 2'048, seed % 2 == 0 ? 4'096u : 1u << 20};
-          const std::vector<float> expected = reference(job, peers, first(peers));
-          job.outside.resize(peers);
-          for (std::size_t peer = 0; peer < peers; ++peer) job.outside[peer] = (seed >> peer & 1u) != 0;
-          job.outside[seed % peers] = true;
+        for (const std::vector<double>& weights : std::vector<std::vector<double>>{
+                 {}, {3, 0.1, 0, 7, 1}, {0, 0, 0, 0, 0}, {0, 2, 5, 0, 0}}) {
+          Job job{static_cast<CodecId>(codec),      count, weights, {}, 2'048,
+                  seed % 2 == 0 ? 4'096u : 1u << 20};
+          const std::vector<float> expected = reference(job, peers, first_peers(peers));
+          job.caller_sums.resize(peers);
+          for (std::size_t peer = 0; peer < peers; ++peer)
+            job.caller_sums[peer] = (seed >> peer & 1u) != 0;
+          job.caller_sums[seed % peers] = true;
           Callers callers(job, peers, ++seed);
           callers.net.install_all();
           for (std::size_t peer = 0; peer < peers; ++peer) callers.submit(peer);
-          callers.run(first(peers));
+          callers.run(first_peers(peers));
           for (std::size_t peer = 0; peer < peers; ++peer) {
             ASSERT_TRUE(callers.net.ended_with(peer, kOp, Code::ok));
             ASSERT_TRUE(same_bits(callers.result(peer), expected))
@@ -181,14 +178,15 @@ TEST(CallerSums, AreTheCoresBitForBit) {
   }
 }
 
-// A peer is lost at any moment; the others go on without it, or with one that has just come. A caller
-// may keep a piece over the change, and write into its room whenever it likes until it puts it.
+// A peer is lost at a random moment, and the others continue, sometimes with a joiner. A caller may
+// hold a piece across the view change and write its sum at any time before putting it.
 TEST(CallerSums, SurviveALossAtAnyMoment) {
-  std::size_t kept_over = 0;
+  std::size_t held_across_change = 0;
   std::size_t rerun = 0;
   std::size_t committed = 0;
-  const char* wanted = std::getenv("ATOLL_SEEDS");
-  const std::uint64_t seeds = wanted == nullptr ? 3'000 : std::strtoull(wanted, nullptr, 10);
+  const char* seeds_text = std::getenv("ATOLL_SEEDS");
+  const std::uint64_t seeds =
+      seeds_text == nullptr ? 3'000 : std::strtoull(seeds_text, nullptr, 10);
   for (std::uint64_t seed = 1; seed <= seeds; ++seed) {
     std::mt19937_64 random(seed);
     const std::size_t old_members = 2 + random() % 4;
@@ -196,27 +194,24 @@ TEST(CallerSums, SurviveALossAtAnyMoment) {
     Job job;
     job.codec = static_cast<CodecId>(1 + random() % (kCodecs - 1));
     for (std::size_t peer = 0; peer < peers; ++peer) {
-      job.outside.push_back(random() % 3 != 0);
+      job.caller_sums.push_back(random() % 3 != 0);
       job.weights.push_back(static_cast<double>(random() % 4));
     }
     Callers callers(job, peers, seed);
-    const Peers before = first(old_members);
-    for (const std::size_t peer : before) {
-      callers.net.core(peer).install(Loopback::view_of(1, before), {}, Change::abort, 0);
-    }
-    callers.net.collect();
+    const Peers before = first_peers(old_members);
+    install_view(callers.net, 1, before);
     for (const std::size_t peer : before) callers.submit(peer);
-    std::vector<std::pair<std::size_t, std::shared_ptr<const Piece>>> kept;
+    std::vector<std::pair<std::size_t, std::shared_ptr<const Piece>>> held;
     const std::size_t moments = random() % 120;
     for (std::size_t moment = 0; moment < moments; ++moment) {
       if (random() % 4 != 0) {
-        callers.net.step([](const Frame&) { return true; });
+        callers.net.step(any_frame);
         continue;
       }
       const std::size_t peer = random() % old_members;
       if (const auto piece = callers.take(peer)) {
         if (random() % 3 == 0) {
-          kept.emplace_back(peer, piece);
+          held.emplace_back(peer, piece);
         } else {
           callers.put(peer, *piece);
         }
@@ -225,45 +220,46 @@ TEST(CallerSums, SurviveALossAtAnyMoment) {
 
     const std::size_t lost = random() % old_members;
     Peers after;
-    Sequence start = 1;
+    Sequence first_op = 1;
     for (const std::size_t peer : before) {
       if (peer == lost) continue;
       after.push_back(peer);
       callers.net.core(peer).fence(1, Change::abort, 0);
       callers.net.collect();
-      start = std::min(start, callers.net.fenced(peer).back().progress.at(0).done);
+      first_op = std::min(first_op, callers.net.fenced(peer).back().progress.at(0).done);
     }
     std::erase_if(callers.net.under_way, [&](const Frame& frame) { return frame.to == lost; });
-    if (start == 0 && random() % 2 == 0) after.push_back(old_members);
+    if (first_op == 0 && random() % 2 == 0) after.push_back(old_members);
     for (const std::size_t peer : after) {
-      callers.net.core(peer).install(Loopback::view_of(2, after), {{0, start}}, Change::abort, 0);
+      callers.net.core(peer).install(Loopback::view_of(2, after), {{0, first_op}}, Change::abort,
+                                     0);
       callers.net.collect();
       if (peer == old_members) callers.submit(peer);
     }
     if (random() % 2 == 0) callers.run(after);
-    for (const auto& [peer, piece] : kept) {
+    for (const auto& [peer, piece] : held) {
       if (peer == lost) continue;
-      kept_over += start == 0 ? 1 : 0;
+      held_across_change += first_op == 0 ? 1 : 0;
       callers.put(peer, *piece);
     }
     callers.run(after);
 
-    (start == 0 ? rerun : committed) += 1;
-    const std::vector<float> expected = reference(job, peers, start == 0 ? after : before);
+    (first_op == 0 ? rerun : committed) += 1;
+    const std::vector<float> expected = reference(job, peers, first_op == 0 ? after : before);
     for (const std::size_t peer : after) {
       ASSERT_TRUE(callers.net.ended_with(peer, kOp, Code::ok)) << "seed " << seed;
       ASSERT_TRUE(same_bits(callers.result(peer), expected)) << "seed " << seed << " peer " << peer;
     }
     EXPECT_TRUE(callers.net.blamed().empty());
   }
-  EXPECT_GT(kept_over, 100 * seeds / 3'000);
+  EXPECT_GT(held_across_change, 100 * seeds / 3'000);
   EXPECT_GT(rerun, 100 * seeds / 3'000);
   EXPECT_GT(committed, 20 * seeds / 3'000);
 }
 
-TEST(CallerSums, AskForNothingMoreWhenTheOpHasFailed) {
+TEST(CallerSums, RequestNoPiecesAfterAFailure) {
   Job job;
-  job.outside = {true, true};
+  job.caller_sums = {true, true};
   Callers callers(job, 2, 1);
   callers.net.install_all();
   callers.submit(0);
@@ -278,10 +274,10 @@ TEST(CallerSums, AskForNothingMoreWhenTheOpHasFailed) {
   EXPECT_TRUE(callers.net.ended_with(1, kOp, Code::aborted));
   EXPECT_FALSE(callers.take(0));
   EXPECT_FALSE(callers.take(1));
-  callers.put(0, *taken);  // counts for nothing, and harms nobody
+  callers.put(0, *taken);  // must be ignored
 }
 
-TEST(CallerSums, AreRefusedWhereTheyCannotBe) {
+TEST(CallerSums, RejectUnsupportedRequests) {
   Loopback net(1);
   net.install_all();
   std::vector<std::byte> in(encoded_bytes(CodecId::int8, 300));

@@ -1,4 +1,4 @@
-// Encodings computed by a NumPy script from the description of the formats, byte for byte.
+// Compares encodings byte for byte with those of tests/golden/codec_golden.py.
 #include <gtest/gtest.h>
 
 #include <string>
@@ -19,7 +19,7 @@ std::string hex_of(const std::vector<std::byte>& bytes) {
   return hex;
 }
 
-TEST(CodecGolden, EncodingsAreThoseOfTheScript) {
+TEST(CodecGolden, MatchesTheNumPyReference) {
   std::vector<float> x;
   for (const std::uint32_t bits : golden::kInput) x.push_back(std::bit_cast<float>(bits));
   for (const Isa isa : kIsas) {
@@ -37,8 +37,8 @@ TEST(CodecGolden, EncodingsAreThoseOfTheScript) {
   }
 }
 
-// A few numbers by hand, so that the formats can be followed without running anything.
-TEST(CodecGolden, ByHand) {
+// These examples are small enough to verify by hand.
+TEST(CodecGolden, MatchesHandComputedExamples) {
   const auto encoded = [](CodecId id, const std::vector<float>& x) {
     std::vector<std::byte> bytes(encoded_bytes(id, x.size()));
     (void)encode({id, Rounding::nearest, 0}, x, bytes);
@@ -56,7 +56,7 @@ TEST(CodecGolden, ByHand) {
   EXPECT_EQ(encoded(CodecId::fp8, x),
             "0000003f"
             "40b80078");  // s = 1/2; 127 / s = 254 -> 256
-  // Codes come of x * (127 / amax); x * (1 / scale) would give 0 and 1.
+  // Codes are computed as x * (127 / amax). x * (1 / scale) would give 0 and 1.
   EXPECT_EQ(encoded(CodecId::int8, {2.75f, 0x1.62c58cp-7f, 0x1.0a1428p-5f}),
             "c662b13c"
             "7f0102");

@@ -1,4 +1,4 @@
-// Every instruction set that this machine has gives the bits of the portable kernels.
+// Tests that every available instruction set produces the same bits as the portable kernels.
 #include <gtest/gtest.h>
 
 #include <string>
@@ -18,7 +18,7 @@ struct Encoded {
 
 constexpr std::byte kGuard{0xa5};
 
-// Encodes to an address off by `skew` bytes; checks that nothing around the output is written.
+// Encodes to an address misaligned by `skew` bytes, and checks the guard bytes around the output.
 Encoded run_encode(Isa isa, const Codec& codec, const float* x, std::size_t count,
                    std::uint64_t first_element, std::size_t skew) {
   const std::size_t size = encoded_bytes(codec.id, count);
@@ -35,7 +35,7 @@ Encoded run_encode(Isa isa, const Codec& codec, const float* x, std::size_t coun
   return encoded;
 }
 
-// What lies behind the bytes is the end of the allocation, so that ASan sees any over-read.
+// The input ends exactly at the end of its allocation, so that ASan detects over-reads.
 std::vector<std::uint32_t> run_decode(Isa isa, CodecId id, const std::vector<std::byte>& bytes,
                                       std::vector<float> acc, bool add, std::size_t skew) {
   std::vector<std::byte> moved(skew, kGuard);
@@ -53,17 +53,17 @@ class CodecIsa : public ::testing::TestWithParam<std::tuple<Isa, CodecId>> {
   static Isa isa() { return std::get<0>(GetParam()); }
   static CodecId id() { return std::get<1>(GetParam()); }
 
-  // All three functions on x, against the portable ones. Returns false on the first difference.
-  static bool same(const std::vector<float>& x, const Codec& codec, std::size_t skew) {
+  // Returns whether encode, decode and decode_add of `x` match the portable kernels.
+  static bool matches_portable(const std::vector<float>& x, const Codec& codec, std::size_t skew) {
     const std::uint64_t first = 7 * kCodecBlock;
     const Encoded want = run_encode(Isa::portable, codec, x.data(), x.size(), first, 0);
     const Encoded got = run_encode(isa(), codec, x.data(), x.size(), first, skew);
     EXPECT_EQ(got.bytes, want.bytes);
     EXPECT_EQ(got.report, want.report);
-    return same_decoded(want.bytes, x.size(), skew) && !::testing::Test::HasFailure();
+    return decodes_like_portable(want.bytes, x.size(), skew) && !::testing::Test::HasFailure();
   }
-  static bool same_decoded(const std::vector<std::byte>& bytes, std::size_t count,
-                           std::size_t skew) {
+  static bool decodes_like_portable(const std::vector<std::byte>& bytes, std::size_t count,
+                                    std::size_t skew) {
     const std::vector<float> acc = mixture(count, 99, 0, true);
     for (const bool add : {false, true}) {
       EXPECT_EQ(run_decode(isa(), id(), bytes, acc, add, skew),
@@ -74,25 +74,27 @@ class CodecIsa : public ::testing::TestWithParam<std::tuple<Isa, CodecId>> {
   }
 };
 
-TEST_P(CodecIsa, EveryLengthNearestAndStochastic) {
+TEST_P(CodecIsa, MatchesPortableForEveryLength) {
   for (std::size_t count = 0; count <= 2 * kCodecBlock + 3; ++count) {
     const std::vector<float> x = mixture(count, count, count);
-    ASSERT_TRUE(same(x, {id(), Rounding::nearest, 0}, count % 5)) << count << " elements";
-    ASSERT_TRUE(same(x, {id(), Rounding::stochastic, count}, count % 3)) << count << " elements";
+    ASSERT_TRUE(matches_portable(x, {id(), Rounding::nearest, 0}, count % 5))
+        << count << " elements";
+    ASSERT_TRUE(matches_portable(x, {id(), Rounding::stochastic, count}, count % 3))
+        << count << " elements";
   }
 }
 
-TEST_P(CodecIsa, EveryKindOfBlock) {
+TEST_P(CodecIsa, MatchesPortableForEveryKindOfBlock) {
   for (std::uint64_t kind = 0; kind < samples::kKinds; ++kind) {
     for (std::uint64_t seed = 0; seed < 8; ++seed) {
       const std::vector<float> x = mixture(8 * kCodecBlock + 17, seed, kind, true);
-      ASSERT_TRUE(same(x, {id(), Rounding::nearest, 0}, 0)) << "kind " << kind;
-      ASSERT_TRUE(same(x, {id(), Rounding::stochastic, seed}, 1)) << "kind " << kind;
+      ASSERT_TRUE(matches_portable(x, {id(), Rounding::nearest, 0}, 0)) << "kind " << kind;
+      ASSERT_TRUE(matches_portable(x, {id(), Rounding::stochastic, seed}, 1)) << "kind " << kind;
     }
   }
 }
 
-TEST_P(CodecIsa, UnalignedFloats) {
+TEST_P(CodecIsa, HandlesUnalignedFloats) {
   const std::vector<float> x = mixture(4 * kCodecBlock + 16, 5);
   for (std::size_t offset = 0; offset < 16; ++offset) {
     const std::vector<float> part(x.begin() + static_cast<std::ptrdiff_t>(offset), x.end());
@@ -107,18 +109,18 @@ TEST_P(CodecIsa, UnalignedFloats) {
   }
 }
 
-// Bytes from strangers: any header, any code.
-TEST_P(CodecIsa, AnyBytesDecodeAlike) {
+// Untrusted input may contain any header and any code.
+TEST_P(CodecIsa, MatchesPortableOnRandomBytes) {
   std::mt19937_64 random(3);
   for (int round = 0; round < 300; ++round) {
     const std::size_t count = 1 + random() % (3 * kCodecBlock);
     std::vector<std::byte> bytes(encoded_bytes(id(), count));
     for (std::byte& b : bytes) b = static_cast<std::byte>(random());
-    ASSERT_TRUE(same_decoded(bytes, count, round % 4)) << "round " << round;
+    ASSERT_TRUE(decodes_like_portable(bytes, count, round % 4)) << "round " << round;
   }
 }
 
-TEST_P(CodecIsa, ChunksGiveTheBytesOfTheWhole) {
+TEST_P(CodecIsa, ChunkEncodingsConcatenate) {
   const std::size_t count = 9 * kCodecBlock + 100;
   const std::vector<float> x = mixture(count, 11);
   for (const Rounding rounding : {Rounding::nearest, Rounding::stochastic}) {
@@ -154,7 +156,7 @@ std::string name_of(const ::testing::TestParamInfo<CodecIsa::ParamType>& info) {
 }
 INSTANTIATE_TEST_SUITE_P(All, CodecIsa,
                          ::testing::Combine(::testing::ValuesIn(available_isas()),
-                                          ::testing::ValuesIn(samples::all_codecs())),
+                                            ::testing::ValuesIn(samples::all_codecs())),
                          name_of);
 
 TEST(CodecDispatch, TheBestIsAvailable) {

@@ -1,4 +1,5 @@
-// Vectors to encode: each block of another kind, so that all paths of the kernels meet.
+// Test vectors whose blocks follow different distributions, to reach every path of the codec
+// kernels.
 #pragma once
 
 #include <bit>
@@ -17,7 +18,7 @@ namespace atoll_core::samples {
 inline constexpr float kInf = std::numeric_limits<float>::infinity();
 inline constexpr float kNan = std::numeric_limits<float>::quiet_NaN();
 inline constexpr float kMax = std::numeric_limits<float>::max();
-inline constexpr float kLeastDenormal = std::numeric_limits<float>::denorm_min();
+inline constexpr float kMinDenormal = std::numeric_limits<float>::denorm_min();
 
 inline float gaussian(std::mt19937_64& random, float scale) {
   return std::normal_distribution<float>(0.f, 1.f)(random) * scale;
@@ -30,11 +31,11 @@ inline float finite_bits(std::mt19937_64& random) {
   }
 }
 
-// Values on and beside what the formats can tell apart.
+// Returns a value at or next to a rounding boundary of some format.
 inline float edge(std::mt19937_64& random) {
   // clang-format off
   static const float kEdges[] = {
-      0.f, -0.f, kLeastDenormal, 0x1.fffffcp-127f, 0x1p-126f, kMax, 0x1.fep127f, 0x1p127f,
+      0.f, -0.f, kMinDenormal, 0x1.fffffcp-127f, 0x1p-126f, kMax, 0x1.fep127f, 0x1p127f,
       0x1.ffffp127f, 65504.f, 65519.996f, 65520.f, 0x1p-14f, 0x1.ffcp-15f, 0x1p-24f, 0x1p-25f,
       0x1.8p-24f, 0x1p-118f, 0x1p-119f, 1.f, 127.f, 63.5f, 64.5f, 7.f, 3.5f, 448.f, 256.f, 0x1p-9f,
       0x1p-10f, 0x1.6a09e6p0f, 0x1.6a09e8p0f, 0x1.6a09e6p-7f, 0x1.6a09e8p-7f, 0x1.008p0f,
@@ -92,7 +93,8 @@ inline float value(std::mt19937_64& random, std::uint64_t kind, std::size_t i) {
   }
 }
 
-// `kind` for all blocks, or another one for each block from `kind` on.
+// Returns values of the given `kind`. Unless `one_kind` is set, the kind advances every 64
+// elements.
 inline std::vector<float> mixture(std::size_t count, std::uint64_t seed, std::uint64_t kind = 0,
                                   bool one_kind = false) {
   std::mt19937_64 random(seed);
@@ -109,9 +111,9 @@ inline std::vector<CodecId> all_codecs() {
   return ids;
 }
 
-// Encoded and decoded by what the processor is best at.
-inline std::vector<float> through(const Codec& codec, const std::vector<float>& x,
-                                  EncodeReport* report = nullptr) {
+// Encodes and decodes `x` with the best available instruction set.
+inline std::vector<float> round_trip(const Codec& codec, const std::vector<float>& x,
+                                     EncodeReport* report = nullptr) {
   std::vector<std::byte> bytes(encoded_bytes(codec.id, x.size()));
   const EncodeReport got = encode(codec, x, bytes);
   if (report != nullptr) *report = got;

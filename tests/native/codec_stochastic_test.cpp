@@ -1,5 +1,4 @@
-// Stochastic rounding: the mean of many encodings is the value, and nothing but the seed and the
-// element's index decides.
+// Tests that stochastic rounding is unbiased and depends only on the seed and the element's index.
 #include <gtest/gtest.h>
 
 #include <set>
@@ -9,7 +8,7 @@
 namespace atoll_core {
 namespace codec_stochastic_test {
 
-using samples::through;
+using samples::round_trip;
 
 Codec stochastic(CodecId id, std::uint64_t seed) {
   return {id, Rounding::stochastic, seed};
@@ -17,9 +16,8 @@ Codec stochastic(CodecId id, std::uint64_t seed) {
 
 class Stochastic : public ::testing::TestWithParam<CodecId> {};
 
-// 4,000 seeds: the mean's standard error is at most half a step / sqrt(4000); 6 of them are
-// allowed.
-TEST_P(Stochastic, TheMeanIsTheValue) {
+// The mean over 4,000 seeds must be within six standard errors of the value.
+TEST_P(Stochastic, IsUnbiased) {
   constexpr int kSeeds = 4000;
   std::mt19937_64 random(1);
   std::vector<float> x(kCodecBlock);
@@ -29,7 +27,7 @@ TEST_P(Stochastic, TheMeanIsTheValue) {
   std::vector<double> sum(x.size()), squares(x.size());
   for (int seed = 0; seed < kSeeds; ++seed) {
     const std::vector<float> y =
-        through(stochastic(GetParam(), static_cast<std::uint64_t>(seed)), x);
+        round_trip(stochastic(GetParam(), static_cast<std::uint64_t>(seed)), x);
     for (std::size_t i = 0; i < x.size(); ++i) {
       sum[i] += y[i];
       squares[i] += double{y[i]} * y[i];
@@ -38,7 +36,7 @@ TEST_P(Stochastic, TheMeanIsTheValue) {
   for (std::size_t i = 0; i < x.size(); ++i) {
     const double mean = sum[i] / kSeeds;
     const double variance = std::max(0.0, squares[i] / kSeeds - mean * mean);
-    // A step that is hardly ever taken has too few samples for its variance: hence the second term.
+    // The second term covers roundings that are too rare for their variance to be estimated.
     const double allowed = 6 * std::sqrt(variance / kSeeds) + 0.7 * 0.002 + std::abs(x[i]) * 1e-6;
     EXPECT_NEAR(mean, x[i], allowed) << "element " << i;
   }
@@ -48,8 +46,8 @@ TEST_P(Stochastic, ErrorsOfElementsAndSeedsAreIndependent) {
   const std::vector<float> x(64 * kCodecBlock, 0.34567f);
   std::vector<float> with_scale = x;
   for (std::size_t i = 0; i < x.size(); i += 64) with_scale[i] = 1.f, with_scale[i + 1] = -1.f;
-  const std::vector<float> a = through(stochastic(GetParam(), 1), with_scale);
-  const std::vector<float> b = through(stochastic(GetParam(), 2), with_scale);
+  const std::vector<float> a = round_trip(stochastic(GetParam(), 1), with_scale);
+  const std::vector<float> b = round_trip(stochastic(GetParam(), 2), with_scale);
   const auto correlation = [&](const std::vector<float>& u, const std::vector<float>& v,
                                std::size_t lag) {
     double product = 0, first = 0, second = 0;

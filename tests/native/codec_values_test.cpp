@@ -1,4 +1,4 @@
-// What the codecs make of values: against dumb searches through all codes, and at the edges.
+// Tests decoded values against brute-force searches over all codes, and at the formats' limits.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -14,11 +14,11 @@ namespace atoll_core {
 namespace codec_values_test {
 
 using samples::kInf;
-using samples::kLeastDenormal;
 using samples::kMax;
+using samples::kMinDenormal;
 using samples::kNan;
 using samples::mixture;
-using samples::through;
+using samples::round_trip;
 
 std::uint32_t bits_of(float x) {
   return std::bit_cast<std::uint32_t>(x);
@@ -27,7 +27,7 @@ Codec nearest(CodecId id) {
   return {id, Rounding::nearest, 0};
 }
 
-// Nearest of `levels` (ascending, >= 0) by distance, ties to the even index.
+// Returns the nearest of the ascending, non-negative `levels`. Ties go to the even index.
 float nearest_level(const std::vector<double>& levels, double x) {
   std::size_t best = 0;
   for (std::size_t i = 1; i < levels.size(); ++i) {
@@ -37,7 +37,7 @@ float nearest_level(const std::vector<double>& levels, double x) {
   return static_cast<float>(levels[best]);
 }
 
-// All finite values >= 0 of a format with these exponent and mantissa bits.
+// Returns all finite non-negative values of a small floating-point format.
 std::vector<double> small_float_levels(int bias, int mantissa, int codes) {
   std::vector<double> levels;
   for (int code = 0; code < codes; ++code) {
@@ -48,13 +48,13 @@ std::vector<double> small_float_levels(int bias, int mantissa, int codes) {
   return levels;
 }
 
-TEST(CodecValues, Bf16IsTheNearest) {
+TEST(CodecValues, Bf16RoundsToNearest) {
   std::mt19937_64 random(1);
   std::vector<float> x;
   for (int i = 0; i < 100'000; ++i) x.push_back(samples::finite_bits(random));
   for (int i = 0; i < 1000; ++i)
     x.push_back(std::bit_cast<float>(0x3f80'8000u + 0x10000u * static_cast<std::uint32_t>(i)));
-  const std::vector<float> y = through(nearest(CodecId::bf16), x);
+  const std::vector<float> y = round_trip(nearest(CodecId::bf16), x);
   for (std::size_t i = 0; i < x.size(); ++i) {
     const std::uint32_t down = bits_of(x[i]) & 0xffff'0000u, up = down + 0x1'0000u;
     const double below = std::bit_cast<float>(down), above = std::bit_cast<float>(up);
@@ -67,7 +67,7 @@ TEST(CodecValues, Bf16IsTheNearest) {
   }
 }
 
-TEST(CodecValues, Fp16IsTheNearest) {
+TEST(CodecValues, Fp16RoundsToNearest) {
   const std::vector<double> levels = small_float_levels(15, 10, 0x7c00);
   std::mt19937_64 random(2);
   std::vector<float> x;
@@ -75,7 +75,7 @@ TEST(CodecValues, Fp16IsTheNearest) {
     x.push_back(std::ldexp(samples::gaussian(random, 1.f), static_cast<int>(random() % 44) - 28));
   for (std::size_t i = 0; i + 1 < 0x7c00; i += 37)
     x.push_back(static_cast<float>((levels[i] + levels[i + 1]) / 2));
-  const std::vector<float> y = through(nearest(CodecId::fp16), x);
+  const std::vector<float> y = round_trip(nearest(CodecId::fp16), x);
   for (std::size_t i = 0; i < x.size(); ++i) {
     ASSERT_EQ(y[i], std::copysign(nearest_level(levels, std::abs(x[i])), x[i])) << x[i];
   }
@@ -102,7 +102,7 @@ TEST(CodecValues, Fp16DecodesEveryCode) {
 }
 
 // The block's first element fixes the scale at 2^-7 * amax; the rest are compared with all codes.
-TEST(CodecValues, Fp8IsTheNearest) {
+TEST(CodecValues, Fp8RoundsToNearest) {
   const std::vector<double> levels = small_float_levels(7, 3, 0x7f);
   ASSERT_EQ(levels.back(), 448.0);
   for (const float amax : {128.f, 255.9f}) {
@@ -115,7 +115,7 @@ TEST(CodecValues, Fp8IsTheNearest) {
                                      -static_cast<int>(random() % 18));
       if (i % kCodecBlock == 0 || std::abs(x[i]) > amax) x[i] = amax;
     }
-    const std::vector<float> y = through(nearest(CodecId::fp8), x);
+    const std::vector<float> y = round_trip(nearest(CodecId::fp8), x);
     for (std::size_t i = 0; i < x.size(); ++i) {
       const float want = nearest_level(levels, std::abs(x[i]));
       ASSERT_EQ(bits_of(y[i]), bits_of(std::copysign(want, x[i]))) << x[i];
@@ -123,7 +123,7 @@ TEST(CodecValues, Fp8IsTheNearest) {
   }
 }
 
-TEST(CodecValues, Fp4IsTheNearestByLogarithm) {
+TEST(CodecValues, Fp4RoundsLogarithmically) {
   std::mt19937_64 random(4);
   for (int exponent = -118; exponent <= 127; exponent += 5) {
     const double scale = std::ldexp(1.0, exponent);
@@ -134,7 +134,7 @@ TEST(CodecValues, Fp4IsTheNearestByLogarithm) {
       if (random() % 2 == 0) value = -value;
     }
     x[0] = static_cast<float>(scale * 1.9);
-    const std::vector<float> y = through(nearest(CodecId::fp4), x);
+    const std::vector<float> y = round_trip(nearest(CodecId::fp4), x);
     for (std::size_t i = 0; i < x.size(); ++i) {
       const double power = std::floor(std::log2(std::abs(double{x[i]}) / scale) + 0.5);
       const double level = power < -6 ? 0.0 : std::exp2(std::min(power, 0.0));
@@ -149,7 +149,7 @@ TEST(CodecValues, Fp4RoundsAtTheSquareRootOfTwo) {
     const float below = std::ldexp(0x1.6a09e6p0f, -k - 1),
                 above = std::ldexp(0x1.6a09e8p0f, -k - 1);
     const std::vector<float> y =
-        through(nearest(CodecId::fp4), {1.f, below, above, -below, -above});
+        round_trip(nearest(CodecId::fp4), {1.f, below, above, -below, -above});
     const float low = k == 6 ? 0.f : std::ldexp(1.f, -k - 1), high = std::ldexp(1.f, -k);
     EXPECT_EQ(y, (std::vector<float>{1.f, low, high, -low, -high})) << k;
   }
@@ -170,7 +170,7 @@ TEST(CodecValues, IntegersAreOffByHalfAStepAtMost) {
   for (const GridCase& grid : kGrids) {
     for (const std::uint64_t kind : {0, 1, 2, 6, 8, 11}) {
       const std::vector<float> x = mixture(16 * kCodecBlock, 5, kind, true);
-      const std::vector<float> y = through(nearest(grid.id), x);
+      const std::vector<float> y = round_trip(nearest(grid.id), x);
       for (std::size_t at = 0; at < x.size(); at += grid.block) {
         const auto first = x.begin() + static_cast<std::ptrdiff_t>(at);
         const auto [low, high] =
@@ -188,14 +188,14 @@ TEST(CodecValues, IntegersAreOffByHalfAStepAtMost) {
   }
 }
 
-TEST(CodecValues, TwoBitKnowsFourLevels) {
-  const std::vector<float> flat{-2.f, 2.f, 2.f, -2.f};  // amax is below 1.87 means
-  EXPECT_EQ(through(nearest(CodecId::two_bit), flat), flat);
+TEST(CodecValues, TwoBitUsesFourLevels) {
+  const std::vector<float> flat{-2.f, 2.f, 2.f, -2.f};  // amax is below 1.87 * mean |x|
+  EXPECT_EQ(round_trip(nearest(CodecId::two_bit), flat), flat);
   const std::vector<float> x = mixture(kCodecBlock, 6, 0, true);
   double sum = 0, error = 0, power = 0;
   for (const float value : x) sum += std::abs(value);
   const double outer = 1.8719 * sum / static_cast<double>(x.size());
-  const std::vector<float> y = through(nearest(CodecId::two_bit), x);
+  const std::vector<float> y = round_trip(nearest(CodecId::two_bit), x);
   for (std::size_t i = 0; i < x.size(); ++i) {
     const double level = std::abs(x[i]) < outer * 2 / 3 ? outer / 3 : outer;
     ASSERT_NEAR(std::abs(y[i]), level, 1e-4) << x[i];
@@ -203,21 +203,20 @@ TEST(CodecValues, TwoBitKnowsFourLevels) {
     error += (x[i] - y[i]) * (x[i] - y[i]);
     power += x[i] * x[i];
   }
-  EXPECT_LT(error / power, 0.14);  // a Gaussian's least for four equal steps is 0.1188
+  EXPECT_LT(error / power, 0.14);  // the optimum for a Gaussian is 0.1188
 }
 
-TEST(CodecValues, NonFiniteValuesStayWhereTheyAreAndAreCounted) {
+TEST(CodecValues, NonFiniteValuesAreContainedAndCounted) {
   for (const CodecId id : samples::all_codecs()) {
     for (const Rounding rounding : {Rounding::nearest, Rounding::stochastic}) {
       std::vector<float> x = mixture(2 * kCodecBlock + 40, 7, 0, true);
-      const std::vector<float> clean = through({id, rounding, 9}, x);
+      const std::vector<float> clean = round_trip({id, rounding, 9}, x);
       const std::vector<std::size_t> bad{3, kCodecBlock + 70, 2 * kCodecBlock + 39};
       x[bad[0]] = kNan, x[bad[1]] = kInf, x[bad[2]] = -kInf;
-      // Without them the scales are others only if one of them was an extreme; make sure it was
-      // not.
+      // The replaced values must not be their blocks' extremes, or the scales would change.
       for (const std::size_t i : bad) ASSERT_LT(std::abs(clean[i]), 2.5f);
       EncodeReport report;
-      const std::vector<float> y = through({id, rounding, 9}, x, &report);
+      const std::vector<float> y = round_trip({id, rounding, 9}, x, &report);
       EXPECT_EQ(report, (EncodeReport{3, 0})) << codec_name(id);
       const bool has_infinity = id <= CodecId::fp16;
       for (std::size_t i = 0; i < x.size(); ++i) {
@@ -236,10 +235,10 @@ TEST(CodecValues, NonFiniteValuesStayWhereTheyAreAndAreCounted) {
   }
 }
 
-TEST(CodecValues, BlocksOfNothingButNanAreNan) {
+TEST(CodecValues, AllNanBlocksDecodeToNan) {
   for (const CodecId id : samples::all_codecs()) {
     EncodeReport report;
-    for (const float value : through(nearest(id), std::vector<float>(300, kNan), &report)) {
+    for (const float value : round_trip(nearest(id), std::vector<float>(300, kNan), &report)) {
       ASSERT_TRUE(std::isnan(value)) << codec_name(id);
     }
     EXPECT_EQ(report.non_finite, 300u);
@@ -251,10 +250,10 @@ TEST(CodecValues, ZeroStaysZero) {
     for (const Rounding rounding : {Rounding::nearest, Rounding::stochastic}) {
       const bool signed_zero = id <= CodecId::fp8;
       const bool has_zero = id != CodecId::two_bit;
-      for (const float other : {0.f, 1.f}) {  // alone, and beside something
+      for (const float other : {0.f, 1.f}) {  // all zeros, and zeros next to a non-zero value
         std::vector<float> x(kCodecBlock + 5, -0.f);
         x[9] = other;
-        const std::vector<float> y = through({id, rounding, 1}, x);
+        const std::vector<float> y = round_trip({id, rounding, 1}, x);
         const std::uint32_t want = signed_zero ? 0x8000'0000u : 0u;
         if (has_zero) {
           ASSERT_EQ(bits_of(y[8]), want) << codec_name(id);
@@ -273,56 +272,55 @@ TEST(CodecValues, TheLargestFloatsStayFinite) {
         std::vector<float> x(kCodecBlock + 9, kMax);
         for (std::size_t i = 0; i < x.size(); i += 2) x[i] = other;
         EncodeReport report;
-        const std::vector<float> y = through({id, rounding, 2}, x, &report);
+        const std::vector<float> y = round_trip({id, rounding, 2}, x, &report);
         EXPECT_EQ(report.non_finite, 0u);
         EXPECT_EQ(report.saturated != 0, id == CodecId::bf16 || id == CodecId::fp16);
         for (const float value : y) ASSERT_TRUE(std::isfinite(value)) << codec_name(id);
-        const float least = id == CodecId::fp16  ? 65504.f
-                            : id == CodecId::fp8 ? 0x1.ep127f
-                            : id == CodecId::fp4 ? 0x1p127f
-                                                 : 0x1.fcp127f;
+        const float lower_bound = id == CodecId::fp16  ? 65504.f
+                                  : id == CodecId::fp8 ? 0x1.ep127f
+                                  : id == CodecId::fp4 ? 0x1p127f
+                                                       : 0x1.fcp127f;
         if (rounding == Rounding::nearest && id != CodecId::two_bit) {
-          ASSERT_GE(y[1], least) << codec_name(id);
+          ASSERT_GE(y[1], lower_bound) << codec_name(id);
         }
       }
     }
   }
 }
 
-TEST(CodecValues, DenormalBlocks) {
+TEST(CodecValues, DenormalBlocksHaveBoundedError) {
   for (const CodecId id : samples::all_codecs()) {
-    std::vector<float> x(kCodecBlock, kLeastDenormal);
+    std::vector<float> x(kCodecBlock, kMinDenormal);
     x[3] = -0x1p-127f;
-    const std::vector<float> y = through(nearest(id), x);
+    const std::vector<float> y = round_trip(nearest(id), x);
     for (std::size_t i = 0; i < x.size(); ++i) {
-      // Below kTiny = 2^-118 there is no scale of its own: off by at most a step of that.
+      // Scales are clamped at kTiny = 2^-118, so the error is at most one step of that scale.
       const double allowed = id <= CodecId::bf16 ? 0x1p-134 : 0x1p-117;
       ASSERT_LE(std::abs(double{y[i]} - double{x[i]}), allowed) << codec_name(id);
     }
   }
 }
 
-TEST(CodecValues, Fp16SaturatesAndSaysSo) {
+TEST(CodecValues, Fp16ReportsSaturation) {
   EncodeReport report;
   const std::vector<float> x{65504.f, 65519.f, 65520.f, -1e30f, 1.f};
-  EXPECT_EQ(through(nearest(CodecId::fp16), x, &report),
+  EXPECT_EQ(round_trip(nearest(CodecId::fp16), x, &report),
             (std::vector<float>{65504.f, 65504.f, 65504.f, -65504.f, 1.f}));
   EXPECT_EQ(report, (EncodeReport{0, 2}));
 }
 
-// The calling thread's floating-point environment does not matter.
 TEST(CodecValues, RoundingModeAndFlushToZeroDoNotMatter) {
   const std::vector<float> x = mixture(4 * kCodecBlock + 50, 8, 0);
   for (const CodecId id : samples::all_codecs()) {
     for (const Rounding rounding : {Rounding::nearest, Rounding::stochastic}) {
-      const std::vector<float> want = through({id, rounding, 3}, x);
+      const std::vector<float> want = round_trip({id, rounding, 3}, x);
       const int mode = std::fegetround();
       std::fesetround(FE_UPWARD);
 #if defined(__x86_64__)
       const unsigned before = _mm_getcsr();
       _mm_setcsr(before | 0x8040u);  // flush to zero, denormals are zero
 #endif
-      const std::vector<float> got = through({id, rounding, 3}, x);
+      const std::vector<float> got = round_trip({id, rounding, 3}, x);
 #if defined(__x86_64__)
       EXPECT_EQ(_mm_getcsr() & 0x8040u, 0x8040u) << "the caller's setting is put back";
       _mm_setcsr(before);
@@ -333,7 +331,7 @@ TEST(CodecValues, RoundingModeAndFlushToZeroDoNotMatter) {
   }
 }
 
-TEST(CodecNames, AreReadBack) {
+TEST(CodecNames, RoundTrip) {
   for (const CodecId id : samples::all_codecs()) EXPECT_EQ(codec_named(codec_name(id)), id);
   EXPECT_FALSE(codec_named("int7").has_value());
 }

@@ -1,4 +1,4 @@
-// The choice of a plan.
+// Tests the cost model's predictions and its choice of plan.
 #include "atoll/topology/cost_model.h"
 
 #include <gtest/gtest.h>
@@ -25,11 +25,11 @@ Topology derived(Topology topology) {
   return topology;
 }
 
-PlanChoice chosen(const Topology& topology, std::uint64_t bytes) {
+PlanChoice choose_plan(const Topology& topology, std::uint64_t bytes) {
   return choose(&topology, PlanRequest::of(topology.members, bytes, kChunk), {});
 }
 
-TEST(CostModel, WithoutFiguresSmallVectorsDoubleAndOthersGoDirect) {
+TEST(CostModel, ChoosesBySizeWithoutMeasurements) {
   const PlanDefaults defaults{.small_max_bytes = 1'000};
   EXPECT_EQ(choose(nullptr, PlanRequest::of(5, 1'000, kChunk), defaults).plan, PlanKind::doubling);
   EXPECT_EQ(choose(nullptr, PlanRequest::of(5, 1'001, kChunk), defaults).plan, PlanKind::direct);
@@ -38,50 +38,52 @@ TEST(CostModel, WithoutFiguresSmallVectorsDoubleAndOthersGoDirect) {
   EXPECT_EQ(choose(nullptr, request, defaults).plan, PlanKind::direct);
   request.allowed[static_cast<std::size_t>(PlanKind::direct)] = false;
   EXPECT_EQ(choose(nullptr, request, defaults).plan, PlanKind::ring);
-  // Figures of another number of members are no figures.
+  // A topology of a different size is ignored.
   const Topology other = derived(uniform_topology(3, 1e8, 0.1));
   EXPECT_EQ(choose(&other, PlanRequest::of(5, 1'001, kChunk), defaults).plan, PlanKind::direct);
   EXPECT_EQ(seconds(choose(&other, PlanRequest::of(5, 1'001, kChunk), defaults), PlanKind::ring),
             0);
 }
 
-TEST(CostModel, EqualLinesHaveTheTextbooksTimes) {
+TEST(CostModel, MatchesTextbookTimesOnUniformLinks) {
   const double rate = 1e8;
   const double latency = 0.02;
   const Topology topology = derived(uniform_topology(8, rate, 2 * latency));
   const double bytes = 64.0 * kMiB;
   const double chunk = kChunk;
-  const PlanChoice choice = chosen(topology, 64 * kMiB);
+  const PlanChoice choice = choose_plan(topology, 64 * kMiB);
   const double all = 2 * 7.0 / 8 * bytes / rate;
   EXPECT_NEAR(seconds(choice, PlanKind::direct), all + latency + chunk / rate, 1e-3 * all);
-  // Where the way is longer than a line is busy with contributions, it is waited for twice.
+  // When the latency exceeds the time to send the contributions, it is paid twice.
   const double small = 2 * 7.0 / 8 * 80'000 / rate;
-  EXPECT_NEAR(seconds(chosen(topology, 80'000), PlanKind::direct),
+  EXPECT_NEAR(seconds(choose_plan(topology, 80'000), PlanKind::direct),
               small / 2 + 2 * (latency + 10'000 / rate), 1e-3 * small);
   EXPECT_NEAR(seconds(choice, PlanKind::ring), all + latency + chunk / rate, 1e-3 * all);
   EXPECT_NEAR(seconds(choice, PlanKind::doubling), 3 * (bytes / rate + latency), 1e-9);
   EXPECT_EQ(seconds(choice, PlanKind::grouped), INFINITY);
-  // Six members: four double, two fold in and out.
+  // Of six members, four run the doubling steps and two are folded in.
   const Topology six = derived(uniform_topology(6, rate, 2 * latency));
-  EXPECT_NEAR(seconds(chosen(six, 4'000), PlanKind::doubling), 4 * (4'000 / rate + latency), 1e-9);
+  EXPECT_NEAR(seconds(choose_plan(six, 4'000), PlanKind::doubling), 4 * (4'000 / rate + latency),
+              1e-9);
 }
 
-// A view too large for figures goes by the same formulas: equal lines take the same time.
-TEST(CostModel, WithoutFiguresEqualLinesTakeAsLongAsWithThem) {
+// Views that are too large to measure use the same formulas.
+TEST(CostModel, UnmeasuredMatchesMeasuredOnUniformLinks) {
   for (const Rank members : {2u, 3u, 8u, 11u}) {
     for (const std::uint64_t bytes : {std::uint64_t{400}, 64 * kMiB}) {
       const Topology topology = derived(uniform_topology(members, 1e8, 0.04));
-      const PlanChoice known = chosen(topology, bytes);
+      const PlanChoice measured = choose_plan(topology, bytes);
       const Bounds bounds{0.02, {1e8, members * 0.02, members / 1e8}};
       const PlanRequest request = PlanRequest::of(members, bytes, kChunk);
       for (std::size_t plan = 0; plan < kPlanKinds; ++plan) {
-        const double told = unmeasured_seconds(static_cast<PlanKind>(plan), bounds, request);
-        if (std::isinf(known.seconds[plan])) {
-          EXPECT_TRUE(std::isinf(told));
+        const double unmeasured = unmeasured_seconds(static_cast<PlanKind>(plan), bounds, request);
+        if (std::isinf(measured.seconds[plan])) {
+          EXPECT_TRUE(std::isinf(unmeasured));
           continue;
         }
-        // Weights of parts are rounded to 65,536ths.
-        EXPECT_NEAR(told, known.seconds[plan], 1e-3 * told) << members << " " << plan;
+        // Part weights are rounded to 1/65,536.
+        EXPECT_NEAR(unmeasured, measured.seconds[plan], 1e-3 * unmeasured)
+            << members << " " << plan;
       }
     }
   }
@@ -89,21 +91,21 @@ TEST(CostModel, WithoutFiguresEqualLinesTakeAsLongAsWithThem) {
 
 TEST(CostModel, SmallVectorsTakeFewStepsAndLargeOnesFewBytes) {
   const Topology topology = derived(uniform_topology(8, 1e8, 0.04));
-  const PlanChoice small = chosen(topology, 400);
+  const PlanChoice small = choose_plan(topology, 400);
   EXPECT_EQ(small.plan, PlanKind::mesh);  // one latency
   EXPECT_NEAR(seconds(small, PlanKind::mesh), 7 * 400 / 1e8 + 0.02, 1e-9);
-  EXPECT_NEAR(seconds(small, PlanKind::direct), 0.04, 1e-4);  // two, against three
+  EXPECT_NEAR(seconds(small, PlanKind::direct), 0.04, 1e-4);  // two latencies
   EXPECT_NEAR(seconds(small, PlanKind::doubling), 0.06, 1e-4);
   EXPECT_LT(seconds(small, PlanKind::doubling), seconds(small, PlanKind::ring));
   const Topology four = derived(uniform_topology(4, 1e8, 0.04));
-  EXPECT_NEAR(seconds(chosen(four, 400), PlanKind::doubling), 0.04, 1e-4);
-  EXPECT_EQ(chosen(topology, 256 * kMiB).plan, PlanKind::direct);
+  EXPECT_NEAR(seconds(choose_plan(four, 400), PlanKind::doubling), 0.04, 1e-4);
+  EXPECT_EQ(choose_plan(topology, 256 * kMiB).plan, PlanKind::direct);
 }
 
-TEST(CostModel, AlmostEqualIsNotBetter) {
-  // Two chunks' time more than the ring's: 0.2 % of a large vector.
+TEST(CostModel, PrefersTheDirectPlanOnANearTie) {
+  // The direct plan takes two chunks longer than the ring, which is 0.2 % of a large vector.
   const Topology topology = derived(uniform_topology(6, 1e8, 0.001));
-  const PlanChoice choice = chosen(topology, 256 * kMiB);
+  const PlanChoice choice = choose_plan(topology, 256 * kMiB);
   EXPECT_LT(seconds(choice, PlanKind::ring), seconds(choice, PlanKind::direct));
   EXPECT_EQ(choice.plan, PlanKind::direct);
 }
@@ -113,7 +115,7 @@ TEST(CostModel, TheRingGoesAroundASlowLink) {
   link_of(topology, 1, 4).bytes_per_s = 1e6;
   link_of(topology, 4, 1).bytes_per_s = 1e6;
   topology = derived(topology);
-  EXPECT_EQ(chosen(topology, 64 * kMiB).plan, PlanKind::ring);
+  EXPECT_EQ(choose_plan(topology, 64 * kMiB).plan, PlanKind::ring);
 }
 
 TEST(CostModel, ASlowMemberMakesTheDirectPlanBetterThanTheRing) {
@@ -125,29 +127,29 @@ TEST(CostModel, ASlowMemberMakesTheDirectPlanBetterThanTheRing) {
   }
   lines_from_links(topology);
   topology = derived(topology);
-  const PlanChoice choice = chosen(topology, 64 * kMiB);
+  const PlanChoice choice = choose_plan(topology, 64 * kMiB);
   EXPECT_EQ(choice.plan, PlanKind::direct);
   EXPECT_EQ(topology.derived.part_weights[2], 0u);
-  // It sends its vector once and receives the result once; on the ring 5/3 of it.
+  // The slow member sends and receives the vector once, but 5/3 times on the ring.
   EXPECT_NEAR(seconds(choice, PlanKind::direct), 64.0 * kMiB / 1e7, 0.2);
   EXPECT_NEAR(seconds(choice, PlanKind::ring), 64.0 * kMiB / 1e7 * 10 / 6, 0.2);
 }
 
-TEST(CostModel, SitesWithASharedWayOutAreGrouped) {
+TEST(CostModel, GroupsSitesThatShareAnUplink) {
   const Topology topology = derived(sites_topology({0, 0, 0, 0, 1, 1, 1, 1}, 2));
   EXPECT_EQ(topology.derived.sites, 2u);
-  const PlanChoice choice = chosen(topology, 64 * kMiB);
+  const PlanChoice choice = choose_plan(topology, 64 * kMiB);
   EXPECT_EQ(choice.plan, PlanKind::grouped);
-  // Over the border: the site's sums of the other's parts, and the results of its own.
+  // A site sends its sums of the other site's parts, and the results of its own parts.
   EXPECT_NEAR(seconds(choice, PlanKind::grouped), 64.0 * kMiB / 30e6, 0.5);
-  // Direct, every member's own contributions would cross it.
+  // In the direct plan, every member's contributions cross the border.
   EXPECT_NEAR(seconds(choice, PlanKind::direct) / seconds(choice, PlanKind::grouped), 4, 0.6);
   PlanRequest request = PlanRequest::of(8, 64 * kMiB, kChunk);
   request.allowed[static_cast<std::size_t>(PlanKind::grouped)] = false;
   EXPECT_EQ(choose(&topology, request, {}).plan, PlanKind::ring);
 }
 
-// Two in one site and four in the other: two slices, each led by one member of either site.
+// Sites of two and four members give two slices, each with one leader per site.
 TEST(CostModel, LeadersOfALargeSiteCarryMore) {
   const std::vector<std::uint32_t> site = {0, 0, 1, 1, 1, 1};
   Topology topology = uniform_topology(6, 1e9, 1e-3);
@@ -158,22 +160,22 @@ TEST(CostModel, LeadersOfALargeSiteCarryMore) {
   }
   topology = derived(topology);
   ASSERT_EQ(topology.derived.site, site);
-  // A leader of the large site: contributions of one slice to the other leader, results of its own
-  // to three members, and its half of what crosses the border (1/2 + 1/2 of the vector).
+  // A leader of the large site sends one slice to the other leader, its own slice's results to
+  // three members, and half of the traffic that crosses the border (1/2 + 1/2 of the vector).
   EXPECT_NEAR(topology.derived.grouped_s_per_byte, (0.5 + 1.5 + 0.5) / 1e9, 1e-13);
 }
 
-TEST(CostModel, APlansOwnBytesCount) {
+TEST(CostModel, UsesEachPlansOwnWireSize) {
   const Topology topology = derived(uniform_topology(4, 1e8, 0.01));
   PlanRequest request = PlanRequest::of(4, 64 * kMiB, kChunk);
-  // The ring must carry sums in fp32, the direct plan codes: a quarter.
+  // Suppose that the ring sends fp32 and the direct plan 8-bit codes.
   request.wire_bytes[static_cast<std::size_t>(PlanKind::direct)] = 16 * kMiB;
   EXPECT_EQ(choose(&topology, request, {}).plan, PlanKind::direct);
   request.wire_bytes[static_cast<std::size_t>(PlanKind::direct)] = 256 * kMiB;
   EXPECT_EQ(choose(&topology, request, {}).plan, PlanKind::ring);
 }
 
-TEST(CostModel, OneAllowedPlanIsTaken) {
+TEST(CostModel, ChoosesTheOnlyAllowedPlan) {
   const Topology topology = derived(sites_topology({0, 0, 1}, 1));
   for (std::size_t plan = 0; plan < kPlanKinds; ++plan) {
     PlanRequest request = PlanRequest::of(3, kMiB, kChunk);
@@ -181,7 +183,7 @@ TEST(CostModel, OneAllowedPlanIsTaken) {
     request.allowed[plan] = true;
     EXPECT_EQ(choose(&topology, request, {}).plan, static_cast<PlanKind>(plan));
   }
-  // Grouped alone, where there are no sites: still that, for somebody asked for it.
+  // If only the grouped plan is allowed, it is chosen even without sites.
   const Topology flat = derived(uniform_topology(3, 1e8, 0.01));
   PlanRequest request = PlanRequest::of(3, kMiB, kChunk);
   request.allowed.fill(false);
@@ -199,8 +201,8 @@ TEST(CostModel, AllMembersChooseTheSame) {
     EXPECT_EQ(one.value()->derived.ring, other.value()->derived.ring);
     EXPECT_EQ(one.value()->derived.part_weights, other.value()->derived.part_weights);
     for (std::uint64_t size = 4; size <= 256 * kMiB; size *= 8) {
-      const PlanChoice a = chosen(*one.value(), size);
-      const PlanChoice b = chosen(*other.value(), size);
+      const PlanChoice a = choose_plan(*one.value(), size);
+      const PlanChoice b = choose_plan(*other.value(), size);
       EXPECT_EQ(a.plan, b.plan);
       EXPECT_EQ(a.seconds, b.seconds);
       for (const PlanKind plan : {PlanKind::ring, PlanKind::direct, PlanKind::doubling}) {

@@ -1,20 +1,16 @@
-// Pair exchanges: best effort, apart from the channel's order, and over with the link or the view.
+// Tests pair ops (exchange, send and recv), and the Offered and Begun notifications.
 
-#include "loopback.h"
+#include "op_samples.h"
 
 namespace atoll_core::testing {
 namespace exchange_test {
 
-Buffers numbers(std::size_t count, float value) {
-  return {std::vector<float>(count, value), std::vector<float>(count, -1.0F)};
-}
-
-TEST(Exchange, EndsWithTheLink) {
+TEST(Exchange, FailsWhenTheLinkIsLost) {
   Loopback net(3);
   net.install_all();
-  Buffers one = numbers(8, 1);
-  Buffers two = numbers(8, 2);
-  Buffers vector = numbers(8, 3);
+  Buffers one = filled(8, 1);
+  Buffers two = filled(8, 2);
+  Buffers vector = filled(8, 3);
   const OpId with_one = net.submit(0, net.exchange(one, 1, 5));
   const OpId with_two = net.submit(0, net.exchange(two, 2, 5));
   const OpId op = net.submit(0, net.all_reduce(vector));
@@ -22,14 +18,14 @@ TEST(Exchange, EndsWithTheLink) {
   net.collect();
   EXPECT_TRUE(net.ended_with(0, with_one, Code::peer_lost));
   EXPECT_FALSE(net.completed(0, with_two));
-  EXPECT_FALSE(net.completed(0, op));  // waits for the coordinator's verdict
+  EXPECT_FALSE(net.completed(0, op));  // collectives wait for the coordinator
 }
 
 TEST(Exchange, ADeadlineEndsItOnBothSides) {
   Loopback net(2);
   net.install_all();
-  Buffers one = numbers(8, 1);
-  Buffers two = numbers(8, 2);
+  Buffers one = filled(8, 1);
+  Buffers two = filled(8, 2);
   OpRequest request = net.exchange(one, 1, 5);
   request.deadline = 10;
   const OpId first = net.submit(0, request);
@@ -41,7 +37,7 @@ TEST(Exchange, ADeadlineEndsItOnBothSides) {
   const OpId second = net.submit(1, net.exchange(two, 0, 5));
   EXPECT_TRUE(net.ended_with(1, second, Code::deadline));
   net.run();
-  // A later one with another tag is not disturbed.
+  // A later exchange with another tag is unaffected.
   const OpId third = net.submit(0, net.exchange(one, 1, 6));
   net.submit(1, net.exchange(two, 0, 6));
   net.run();
@@ -50,7 +46,7 @@ TEST(Exchange, ADeadlineEndsItOnBothSides) {
 
 TEST(Exchange, NeedsAPartnerInTheView) {
   Loopback net(3);
-  Buffers buffers = numbers(8, 1);
+  Buffers buffers = filled(8, 1);
   EXPECT_TRUE(net.ended_with(0, net.submit(0, net.exchange(buffers, 1, 1)), Code::not_member));
   net.core(0).install(Loopback::view_of(1, {0, 1}), {}, Change::abort, 0);
   EXPECT_TRUE(net.ended_with(0, net.submit(0, net.exchange(buffers, 2, 1)), Code::peer_lost));
@@ -68,8 +64,8 @@ TEST(Exchange, DisagreementFailsBoth) {
     Loopback net(2, options);
     net.shuffle(seed);
     net.install_all();
-    Buffers one = numbers(40, 1);
-    Buffers two = numbers(41, 2);
+    Buffers one = filled(40, 1);
+    Buffers two = filled(41, 2);
     const OpId first = net.submit(0, net.exchange(one, 1, 5));
     const OpId second = net.submit(1, net.exchange(two, 0, 5));
     net.run();
@@ -79,66 +75,67 @@ TEST(Exchange, DisagreementFailsBoth) {
   }
 }
 
-OpRequest send_of(Loopback& net, Buffers& buffers, std::size_t to, Sequence tag, Channel channel) {
+OpRequest make_send_request(Loopback& net, Buffers& buffers, std::size_t to, Sequence tag,
+                            Channel channel) {
   OpRequest request = net.exchange(buffers, to, tag, channel);
   request.kind = OpKind::send;
   request.out = {};
   return request;
 }
 
-OpRequest recv_of(Loopback& net, Buffers& buffers, std::size_t from, Sequence tag) {
+OpRequest make_recv_request(Loopback& net, Buffers& buffers, std::size_t from, Sequence tag) {
   OpRequest request = net.exchange(buffers, from, tag);
   request.kind = OpKind::recv;
   request.in = {};
   return request;
 }
 
-TEST(Send, IsOverForTheReceiverWhenItHasEverything) {
+TEST(Send, CompletesAtTheReceiverFirst) {
   Loopback net(2);
   net.install_all();
-  Buffers sent = numbers(8, 1);
-  Buffers got = numbers(8, 0);
-  const OpId send = net.submit(0, send_of(net, sent, 1, 5, 0));
+  Buffers sent = filled(8, 1);
+  Buffers got = filled(8, 0);
+  const OpId send = net.submit(0, make_send_request(net, sent, 1, 5, 0));
   net.run();
   EXPECT_FALSE(net.completed(0, send));
-  const OpId recv = net.submit(1, recv_of(net, got, 0, 5));
-  EXPECT_TRUE(net.ended_with(1, recv, Code::ok));  // without a word from the sender
+  const OpId recv = net.submit(1, make_recv_request(net, got, 0, 5));
+  EXPECT_TRUE(net.ended_with(1, recv, Code::ok));  // needs no confirmation from the sender
   EXPECT_EQ(got.out, sent.in);
   EXPECT_FALSE(net.completed(0, send));
   net.run();
   EXPECT_TRUE(net.ended_with(0, send, Code::ok));
 }
 
-TEST(Send, ThatIsGivenUpWhenItHasArrivedDisturbsNoneWithItsTag) {
+TEST(Send, ATimeoutAfterDeliveryDoesNotAffectTheNextSend) {
   Loopback net(2);
   net.install_all();
-  Buffers sent = numbers(8, 1);
-  Buffers got = numbers(8, 0);
-  OpRequest request = send_of(net, sent, 1, 5, 0);
+  Buffers sent = filled(8, 1);
+  Buffers got = filled(8, 0);
+  OpRequest request = make_send_request(net, sent, 1, 5, 0);
   request.deadline = 10;
   const OpId late = net.submit(0, request);
   net.run();
-  EXPECT_TRUE(net.ended_with(1, net.submit(1, recv_of(net, got, 0, 5)), Code::ok));
+  EXPECT_TRUE(net.ended_with(1, net.submit(1, make_recv_request(net, got, 0, 5)), Code::ok));
   net.core(0).tick(10);
   net.collect();
   EXPECT_TRUE(net.ended_with(0, late, Code::deadline));
   net.run();
-  Buffers more = numbers(8, 2);
-  const OpId send = net.submit(0, send_of(net, more, 1, 5, 0));
+  Buffers more = filled(8, 2);
+  const OpId send = net.submit(0, make_send_request(net, more, 1, 5, 0));
   net.run();
-  const OpId recv = net.submit(1, recv_of(net, got, 0, 5));
+  const OpId recv = net.submit(1, make_recv_request(net, got, 0, 5));
   net.run();
   EXPECT_TRUE(net.ended_with(1, recv, Code::ok));
   EXPECT_TRUE(net.ended_with(0, send, Code::ok));
   EXPECT_EQ(got.out, more.in);
 }
 
-TEST(Listening, TellsOfSendsThatNobodyReceivesYetAndOfThoseThatWait) {
+TEST(Listening, ReportsNewAndWaitingUnmatchedSends) {
   Loopback net(3);
   net.install_all();
-  Buffers one = numbers(8, 1);
-  Buffers two = numbers(8, 2);
-  net.submit(0, send_of(net, one, 1, 5, 3));
+  Buffers one = filled(8, 1);
+  Buffers two = filled(8, 2);
+  net.submit(0, make_send_request(net, one, 1, 5, 3));
   net.run();
   EXPECT_TRUE(net.offered().empty());
   net.core(1).listen(3);
@@ -149,22 +146,22 @@ TEST(Listening, TellsOfSendsThatNobodyReceivesYetAndOfThoseThatWait) {
   EXPECT_EQ(net.offered()[0].channel, 3u);
   EXPECT_EQ(net.offered()[0].tag, 5u);
 
-  net.submit(2, send_of(net, two, 1, 6, 3));
-  net.submit(2, send_of(net, two, 1, 6, 4));  // of another channel
-  net.submit(2, net.exchange(two, 1, 7, 3));  // no send
+  net.submit(2, make_send_request(net, two, 1, 6, 3));
+  net.submit(2, make_send_request(net, two, 1, 6, 4));  // a different channel
+  net.submit(2, net.exchange(two, 1, 7, 3));            // not a send
   net.run();
   ASSERT_EQ(net.offered().size(), 2u);
   EXPECT_EQ(net.offered()[1].peer, peer_id(2));
   EXPECT_EQ(net.offered()[1].tag, 6u);
 
-  // What was offered is received as ever; what is expected is no offer.
+  // An offered send is received normally. A send whose recv is already waiting is not offered.
   for (const auto& [from, tag] : {std::pair<std::size_t, Sequence>{2, 6}, {0, 8}}) {
-    Buffers got = numbers(8, 0);
+    Buffers got = filled(8, 0);
     OpRequest request = net.exchange(got, from, tag, 3);
     request.kind = OpKind::recv;
     request.in = {};
     const OpId op = net.submit(1, request);
-    if (tag == 8) net.submit(0, send_of(net, one, 1, 8, 3));
+    if (tag == 8) net.submit(0, make_send_request(net, one, 1, 8, 3));
     net.run();
     EXPECT_TRUE(net.ended_with(1, op, Code::ok));
     EXPECT_EQ(got.out, tag == 6 ? two.in : one.in);
@@ -172,11 +169,11 @@ TEST(Listening, TellsOfSendsThatNobodyReceivesYetAndOfThoseThatWait) {
   EXPECT_EQ(net.offered().size(), 2u);
 }
 
-TEST(Following, TellsOfOpsThatOthersBeginFirstAndAgainInANewView) {
+TEST(Following, ReportsOpsStartedElsewhereOncePerView) {
   Loopback net(3);
   net.install_all();
   net.core(2).follow(0);
-  Buffers one = numbers(8, 1);
+  Buffers one = filled(8, 1);
   OpRequest request = net.all_reduce(one);
   request.reduction = Reduction::avg;
   request.weight = 2.5;
@@ -187,7 +184,7 @@ TEST(Following, TellsOfOpsThatOthersBeginFirstAndAgainInANewView) {
   EXPECT_EQ(net.begun()[0].sequence, 0u);
   EXPECT_EQ(net.begun()[0].weight, 2.5);
 
-  net.core(1).follow(0);  // of what has begun already
+  net.core(1).follow(0);  // reports the op that has already started
   net.collect();
   EXPECT_EQ(net.begun().size(), 2u);
 
@@ -199,7 +196,7 @@ TEST(Following, TellsOfOpsThatOthersBeginFirstAndAgainInANewView) {
   ASSERT_EQ(net.begun().size(), 3u);
   EXPECT_EQ(net.begun()[2].epoch, 2u);
 
-  Buffers other = numbers(8, 2);
+  Buffers other = filled(8, 2);
   OpRequest same = net.all_reduce(other);
   same.reduction = Reduction::avg;
   const OpId op = net.submit(2, same);

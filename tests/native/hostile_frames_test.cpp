@@ -1,6 +1,6 @@
-// A member, or a stranger, that sends anything at all: the core refuses, keeps within its bounds,
-// and never writes outside the op's output (AddressSanitizer watches; the outputs have guards
-// besides).
+// Feeds the core arbitrary frames from members and non-members. It must reject bad ones, respect
+// its memory limits, and never write outside an op's output. Guard values and ASan check the last
+// point.
 
 #include <cstring>
 #include <random>
@@ -14,9 +14,9 @@ namespace hostile_frames_test {
 constexpr float kGuard = -98765.0F;
 constexpr std::size_t kGuards = 64;
 
-// A vector with guards around what the core may write.
-struct Guarded {
-  explicit Guarded(std::size_t elements)
+// An op's buffers, with guard values around the output.
+struct GuardedBuffers {
+  explicit GuardedBuffers(std::size_t elements)
       : in(elements, 1.0F), memory(elements + 2 * kGuards, kGuard), count(elements) {}
   std::span<std::byte> out() {
     return std::as_writable_bytes(std::span(memory).subspan(kGuards, count));
@@ -32,21 +32,21 @@ struct Guarded {
   std::size_t count;
 };
 
-class Hostile {
+class FrameFuzzer {
  public:
-  explicit Hostile(std::uint64_t seed) : random_(seed), core_(peer_id(0), options()) {
+  explicit FrameFuzzer(std::uint64_t seed) : random_(seed), core_(peer_id(0), options()) {
     members_ = 2 + random_() % 3;
     View view;
     view.epoch = 5;
     for (std::size_t i = 0; i < members_; ++i) view.members.push_back(peer_id(i));
     core_.install(view, {}, Change::abort, 0);
     for (Channel channel = 0; channel < 3; ++channel) {
-      vectors_.push_back(std::make_unique<Guarded>(random_() % 200));
+      vectors_.push_back(std::make_unique<GuardedBuffers>(random_() % 200));
       submit(channel, random_() % 4 == 0);
     }
   }
-  // One frame that is nearly right, or not at all.
-  void attack() {
+  // Delivers one random frame, which is often almost valid.
+  void send_random_frame() {
     FrameHeader header;
     header.type = one_of<FrameType>({FrameType::start, FrameType::data, FrameType::data,
                                      FrameType::data, FrameType::done, FrameType::hello});
@@ -55,8 +55,8 @@ class Hostile {
     header.sequence = random_() % 8 == 0 ? random_() : random_() % 3;
     header.phase = static_cast<std::uint16_t>(random_() % 16 == 0 ? random_() : random_() % 8);
     header.offset = random_() % 16 == 0 ? random_() : 4 * (random_() % 220);
-    header.length = static_cast<std::uint32_t>(random_() % 16 == 0 ? random_() % 9'000
-                                                                   : 4 * (random_() % 34));
+    header.length =
+        static_cast<std::uint32_t>(random_() % 16 == 0 ? random_() % 9'000 : 4 * (random_() % 34));
     if (header.type == FrameType::done) header.length = 0;
     if (random_() % 2 == 0) align(header);
     const std::size_t from = random_() % 16 == 0 ? random_() % 9 : 1 + random_() % (members_ - 1);
@@ -70,7 +70,7 @@ class Hostile {
     return std::all_of(vectors_.begin(), vectors_.end(),
                        [](const auto& each) { return each->intact(); });
   }
-  [[nodiscard]] std::size_t taken() const { return taken_; }
+  [[nodiscard]] std::size_t accepted() const { return accepted_; }
   [[nodiscard]] std::size_t refused() const { return refused_; }
 
  private:
@@ -84,15 +84,15 @@ class Hostile {
     return *(choices.begin() + static_cast<std::ptrdiff_t>(random_() % choices.size()));
   }
   void submit(Channel channel, bool exchange) {
-    Guarded& vector = *vectors_[channel];
+    GuardedBuffers& vector = *vectors_[channel];
     OpRequest request;
     request.id = channel + 1;
     request.channel = channel;
-    request.kind = exchange ? OpKind::exchange
-                            : one_of<OpKind>({OpKind::all_reduce, OpKind::broadcast});
+    request.kind =
+        exchange ? OpKind::exchange : one_of<OpKind>({OpKind::all_reduce, OpKind::broadcast});
     if (request.kind == OpKind::all_reduce) {
-      request.plan = one_of<Plan>(
-          {Plan::ring, Plan::direct, Plan::mesh, Plan::doubling, Plan::grouped});
+      request.plan =
+          one_of<Plan>({Plan::ring, Plan::direct, Plan::mesh, Plan::doubling, Plan::grouped});
     }
     request.root = peer_id(random_() % members_);
     request.partner = peer_id(1);
@@ -103,7 +103,7 @@ class Hostile {
     requests_.push_back(request);
     ASSERT_TRUE(core_.submit(request, 0).ok());
   }
-  // To a chunk that may exist.
+  // Moves a data frame's offset and length to a plausible chunk.
   void align(FrameHeader& header) {
     if (header.type != FrameType::data) return;
     const std::uint64_t bytes = 4 * vectors_[header.channel % 3]->count;
@@ -116,17 +116,17 @@ class Hostile {
         end > header.offset ? std::min<std::uint64_t>(64, end - header.offset) : 64);
   }
   std::vector<std::byte> description(FrameHeader& header) {
-    OpDescription said;
+    OpDescription claimed;
     const OpRequest& request = requests_[header.channel % 3];
-    said.kind = request.kind;
-    said.count = request.count;
-    said.chunk_bytes = 64;
+    claimed.kind = request.kind;
+    claimed.count = request.count;
+    claimed.chunk_bytes = 64;
     if (request.kind == OpKind::all_reduce) {
-      said.plan = request.plan;
-      said.reduction = Reduction::sum;
+      claimed.plan = request.plan;
+      claimed.reduction = Reduction::sum;
     }
-    if (random_() % 8 == 0) said.root = static_cast<Rank>(random_());
-    DescriptionBytes bytes = encode_description(said);
+    if (random_() % 8 == 0) claimed.root = static_cast<Rank>(random_());
+    DescriptionBytes bytes = encode_description(claimed);
     if (random_() % 8 == 0) bytes[random_() % bytes.size()] = static_cast<std::byte>(random_());
     std::vector<std::byte> payload(bytes.begin(), bytes.end());
     if (random_() % 16 == 0) payload.resize(random_() % 60);
@@ -142,7 +142,7 @@ class Hostile {
       std::memcpy(place.data(), payload.data(), payload.size());
       if (random_() % 4 != 0) where = place;
     }
-    (core_.deliver(from, header, where, 0).ok() ? taken_ : refused_) += 1;
+    (core_.deliver(from, header, where, 0).ok() ? accepted_ : refused_) += 1;
     Action action;
     while (core_.next(action)) {
     }
@@ -151,27 +151,27 @@ class Hostile {
   std::mt19937_64 random_;
   Core core_;
   std::size_t members_ = 0;
-  std::vector<std::unique_ptr<Guarded>> vectors_;
+  std::vector<std::unique_ptr<GuardedBuffers>> vectors_;
   std::vector<OpRequest> requests_;
-  std::size_t taken_ = 0;
+  std::size_t accepted_ = 0;
   std::size_t refused_ = 0;
 };
 
 TEST(HostileFrames, NeverCrashOrWriteOutside) {
-  std::size_t taken = 0;
+  std::size_t accepted = 0;
   std::size_t refused = 0;
   for (std::uint64_t seed = 1; seed <= 400; ++seed) {
-    Hostile world(seed);
-    for (int i = 0; i < 300; ++i) world.attack();
-    ASSERT_TRUE(world.intact()) << seed;
-    taken += world.taken();
-    refused += world.refused();
+    FrameFuzzer fuzzer(seed);
+    for (int i = 0; i < 300; ++i) fuzzer.send_random_frame();
+    ASSERT_TRUE(fuzzer.intact()) << seed;
+    accepted += fuzzer.accepted();
+    refused += fuzzer.refused();
   }
-  EXPECT_GT(taken, 10'000u);
+  EXPECT_GT(accepted, 10'000u);
   EXPECT_GT(refused, 10'000u);
 }
 
-// A member that does not keep to its allowance is refused before it fills this one's memory.
+// A member that exceeds its allowance is rejected before it exhausts the receiver's memory.
 TEST(HostileFrames, AFloodIsRefused) {
   Loopback net(2);
   net.install_all();
@@ -189,9 +189,9 @@ TEST(HostileFrames, AFloodIsRefused) {
   EXPECT_EQ(kept, limits::kMaxEarlyBytesPerPeer >> 20);
 }
 
-class Refusals : public ::testing::Test {
+class InvalidFrames : public ::testing::Test {
  protected:
-  Refusals() : net(3) {
+  InvalidFrames() : net(3) {
     net.install_all();
     for (Buffers& each : buffers) each = {std::vector<float>(48, 1), std::vector<float>(48, 0)};
     OpRequest request = net.all_reduce(buffers[0], 0, Plan::ring);
@@ -200,7 +200,7 @@ class Refusals : public ::testing::Test {
     net.submit(1, request);
     request = net.all_reduce(buffers[2], 0, Plan::ring);
     net.submit(2, request);
-    // All STARTs, no DATA: from here on, what does not fit is wrong.
+    // Deliver all STARTs but no data, so that unexpected frames are rejected instead of deferred.
     net.run_only([](const Frame& f) { return f.header.type == FrameType::start; });
     const auto data = std::find_if(net.under_way.begin(), net.under_way.end(), [](const Frame& f) {
       return f.to == 0 && f.header.type == FrameType::data;
@@ -213,8 +213,8 @@ class Refusals : public ::testing::Test {
     changed.payload.resize(64, std::byte{1});
     change(changed);
     changed.payload.resize(changed.header.length);
-    const Status status = net.core(0).deliver(peer_id(changed.from), changed.header,
-                                              changed.payload, 0);
+    const Status status =
+        net.core(0).deliver(peer_id(changed.from), changed.header, changed.payload, 0);
     return !status.ok() && status.error().code == Code::protocol;
   }
   Loopback net;
@@ -222,7 +222,7 @@ class Refusals : public ::testing::Test {
   Frame frame;
 };
 
-TEST_F(Refusals, OfAChunkThatIsNotExactlyDue) {
+TEST_F(InvalidFrames, AreRejectedWithoutSideEffects) {
   EXPECT_TRUE(refused([](Frame& f) { f.header.phase = 1; }));
   EXPECT_TRUE(refused([](Frame& f) { f.header.phase = 2; }));  // a gather hop before its reduce hop
   EXPECT_TRUE(refused([](Frame& f) { f.header.phase = 4; }));
@@ -230,10 +230,16 @@ TEST_F(Refusals, OfAChunkThatIsNotExactlyDue) {
   EXPECT_TRUE(refused([](Frame& f) { f.header.offset = 1ull << 60; }));
   EXPECT_TRUE(refused([](Frame& f) { f.header.length -= 4; }));
   EXPECT_TRUE(refused([](Frame& f) { f.header.length = 0; }));
-  EXPECT_TRUE(refused([](Frame& f) { f.from = 1; f.header.sender_rank = 1; }));  // not my neighbour
+  EXPECT_TRUE(refused([](Frame& f) {
+    f.from = 1;
+    f.header.sender_rank = 1;
+  }));  // not a neighbour
   EXPECT_TRUE(refused([](Frame& f) { f.header.sender_rank = 1; }));
   EXPECT_TRUE(refused([](Frame& f) { f.from = 7; }));
-  EXPECT_TRUE(refused([](Frame& f) { f.from = 0; f.header.sender_rank = 0; }));
+  EXPECT_TRUE(refused([](Frame& f) {
+    f.from = 0;
+    f.header.sender_rank = 0;
+  }));
   EXPECT_TRUE(refused([](Frame& f) { f.header.epoch = 0; }));
   EXPECT_TRUE(refused([](Frame& f) { f.header.sequence = 2; }));
   EXPECT_TRUE(refused([](Frame& f) { f.header.type = FrameType::state_data; }));
@@ -243,20 +249,20 @@ TEST_F(Refusals, OfAChunkThatIsNotExactlyDue) {
     f.header.phase = kLastReason + 1;
     f.header.length = 0;
   }));
-  // None of it has left a trace: the chunk itself is still welcome, once.
+  // The rejected frames changed nothing, so the real chunk is still accepted, once.
   EXPECT_FALSE(refused([](Frame&) {}));
   EXPECT_TRUE(refused([](Frame&) {}));
 }
 
-TEST_F(Refusals, OfEarlyFramesComeWhenAllHaveStarted) {
+TEST_F(InvalidFrames, ThatArriveEarlyAreBlamedOnceAllHaveStarted) {
   Buffers next[3];
-  Frame lie = frame;
-  lie.header.sequence = 1;
-  lie.header.offset += 4;
-  EXPECT_TRUE(net.core(0).deliver(peer_id(2), lie.header, lie.payload, 0).ok());
+  Frame forged = frame;
+  forged.header.sequence = 1;
+  forged.header.offset += 4;
+  EXPECT_TRUE(net.core(0).deliver(peer_id(2), forged.header, forged.payload, 0).ok());
   net.run();
   for (std::size_t peer = 0; peer < 3; ++peer) {
-    EXPECT_TRUE(net.blamed().empty());  // it may still be a disagreement
+    EXPECT_TRUE(net.blamed().empty());  // it could still be a mismatch
     next[peer] = {std::vector<float>(48, 1), std::vector<float>(48, 0)};
     net.submit(peer, net.all_reduce(next[peer], 0, Plan::ring));
   }

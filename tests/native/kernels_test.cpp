@@ -1,4 +1,5 @@
-// Kernels against references that round after every step and cannot be contracted or vectorised.
+// Compares kernels with references that round after every step and cannot be contracted or
+// vectorized.
 
 #include "atoll/kernels/kernels.h"
 
@@ -13,9 +14,9 @@
 namespace atoll_core {
 namespace kernels_test {
 
-// All of float's kinds: ordinary, tiny, subnormal, infinite; no NaN, whose payload is nobody's
-// promise.
-std::vector<float> numbers(std::size_t count, std::uint64_t seed) {
+// Returns floats of all magnitudes, including subnormals. NaN is excluded, because its payload is
+// unspecified.
+std::vector<float> random_floats(std::size_t count, std::uint64_t seed) {
   std::mt19937_64 random(seed);
   std::vector<float> out(count);
   for (float& number : out) {
@@ -37,42 +38,11 @@ bool same_bits(const std::vector<float>& a, const std::vector<float>& b) {
 
 const std::size_t kCounts[] = {0, 1, 3, 4, 5, 15, 16, 17, 63, 1'000, 4'099};
 
-TEST(Kernels, AddInPlaceRoundsLikeTheScalarLoop) {
-  for (std::size_t count : kCounts) {
-    std::vector<float> acc = numbers(count, 1);
-    const std::vector<float> x = numbers(count, 2);
-    std::vector<float> expected(count);
-    for (std::size_t i = 0; i < count; ++i) {
-      volatile float sum = acc[i];
-      sum = sum + x[i];
-      expected[i] = sum;
-    }
-    add(acc, x);
-    EXPECT_TRUE(same_bits(acc, expected)) << count;
-  }
-}
-
-TEST(Kernels, AddOutOfPlaceRoundsLikeTheScalarLoop) {
-  for (std::size_t count : kCounts) {
-    const std::vector<float> a = numbers(count, 3);
-    const std::vector<float> b = numbers(count, 4);
-    std::vector<float> out(count, 9.0F);
-    std::vector<float> expected(count);
-    for (std::size_t i = 0; i < count; ++i) {
-      volatile float sum = a[i];
-      sum = sum + b[i];
-      expected[i] = sum;
-    }
-    add(out, a, b);
-    EXPECT_TRUE(same_bits(out, expected)) << count;
-  }
-}
-
 TEST(Kernels, NesterovRoundsAfterEveryStep) {
   for (std::size_t count : kCounts) {
-    const std::vector<float> theta = numbers(count, 5);
-    const std::vector<float> momentum = numbers(count, 6);
-    const std::vector<float> sum = numbers(count, 7);
+    const std::vector<float> theta = random_floats(count, 5);
+    const std::vector<float> momentum = random_floats(count, 6);
+    const std::vector<float> sum = random_floats(count, 7);
     const float inverse_weight = 1.0F / 3.0F;
     const float eta = 0.7F;
     const float mu = 0.9F;
@@ -97,7 +67,7 @@ TEST(Kernels, NesterovRoundsAfterEveryStep) {
   }
 }
 
-// The textbook's two steps, by hand: theta 1, momentum 0, delta 1, eta 0.5, mu 0.5.
+// Two steps computed by hand, from theta 1, momentum 0, delta 1, eta 0.5 and mu 0.5.
 TEST(Kernels, NesterovFollowsTheFormula) {
   const std::vector<float> theta{1.0F};
   const std::vector<float> momentum{0.0F};
@@ -116,8 +86,8 @@ TEST(Kernels, NesterovFollowsTheFormula) {
 
 TEST(Kernels, DescentRoundsAfterEveryStepInPlaceToo) {
   for (std::size_t count : kCounts) {
-    std::vector<float> theta = numbers(count, 8);
-    const std::vector<float> sum = numbers(count, 9);
+    std::vector<float> theta = random_floats(count, 8);
+    const std::vector<float> sum = random_floats(count, 9);
     std::vector<float> expected(count);
     for (std::size_t i = 0; i < count; ++i) {
       volatile float mean = sum[i] * (1.0F / 3.0F);
@@ -133,10 +103,10 @@ TEST(Kernels, DescentRoundsAfterEveryStepInPlaceToo) {
   }
 }
 
-TEST(Kernels, ScatterAddsInTurnAndNothingOutside) {
-  std::vector<float> acc = numbers(50, 10);
+TEST(Kernels, ScatterAddsInOrderAndRejectsBadPositions) {
+  std::vector<float> acc = random_floats(50, 10);
   const std::vector<float> before = acc;
-  const std::vector<float> values = numbers(4, 11);
+  const std::vector<float> values = random_floats(4, 11);
   const std::vector<std::int64_t> positions{49, 0, 7, 7};
   std::vector<float> expected = acc;
   for (std::size_t j = 0; j < positions.size(); ++j) {
@@ -154,10 +124,10 @@ TEST(Kernels, ScatterAddsInTurnAndNothingOutside) {
   }
 }
 
-TEST(KernelsDeathTest, DifferentLengthsAreABug) {
+TEST(KernelsDeathTest, DifferentLengthsAbort) {
   std::vector<float> three(3);
   std::vector<float> four(4);
-  EXPECT_DEATH(add(three, four), "length");
+  EXPECT_DEATH(descend(three, three, four, 1, 1), "length");
 }
 
 }  // namespace kernels_test

@@ -1,16 +1,15 @@
-// Plans over a measured topology: sites, unequal parts, a ring that is not by rank. Bits equal on all
-// members, sums exact, bytes where they belong.
+// Tests plans on measured topologies, which have sites, unequal parts and a reordered ring.
 
 #include <memory>
 #include <vector>
 
 #include "atoll/topology/topology.h"
-#include "loopback.h"
+#include "op_samples.h"
 
 namespace atoll_core::testing {
 namespace measured_plans_test {
 
-// Members of one site are close; `slow` reaches nobody fast.
+// Links within a site are fast, and all links of member `slow` are four times slower.
 std::shared_ptr<const Topology> topology_of(const std::vector<int>& sites, std::size_t slow) {
   Topology topology;
   topology.members = static_cast<Rank>(sites.size());
@@ -18,8 +17,9 @@ std::shared_ptr<const Topology> topology_of(const std::vector<int>& sites, std::
     for (std::size_t to = 0; to < sites.size(); ++to) {
       LinkFigures figures;
       if (from != to) {
-        const bool near = sites[from] == sites[to];
-        figures = {near ? 1e9 : 1e7 * (1 + double((3 * from + to) % 5)), near ? 1e-4 : 5e-2};
+        const bool same_site = sites[from] == sites[to];
+        figures = {same_site ? 1e9 : 1e7 * (1 + double((3 * from + to) % 5)),
+                   same_site ? 1e-4 : 5e-2};
         if (from == slow || to == slow) figures.bytes_per_s /= 4;
       }
       topology.links.push_back(figures);
@@ -35,7 +35,7 @@ struct World {
   World(const std::vector<int>& sites, std::size_t slow, std::uint64_t seed)
       : net(sites.size(), options()) {
     net.shuffle(seed);
-    View view = Loopback::view_of(1, everyone(sites.size()));
+    View view = Loopback::view_of(1, first_peers(sites.size()));
     view.topology = topology_of(sites, slow);
     for (std::size_t peer = 0; peer < sites.size(); ++peer) {
       net.core(peer).install(view, {}, Change::abort, 0);
@@ -47,11 +47,6 @@ struct World {
     options.chunk_bytes = 1'024;
     return options;
   }
-  static std::vector<std::size_t> everyone(std::size_t peers) {
-    std::vector<std::size_t> all;
-    for (std::size_t peer = 0; peer < peers; ++peer) all.push_back(peer);
-    return all;
-  }
   Loopback net;
 };
 
@@ -59,7 +54,7 @@ const std::vector<std::vector<int>> kSites = {
     {0, 0, 1, 1}, {0, 1, 0, 1, 1}, {0, 0, 0, 1}, {0, 1, 2, 0, 1, 2, 2}, {0, 0, 0}, {0, 1},
 };
 
-TEST(MeasuredPlans, SumExactlyAndAlike) {
+TEST(MeasuredPlans, GiveAllMembersTheSameCorrectAverage) {
   std::uint64_t seed = 1;
   for (const std::vector<int>& sites : kSites) {
     for (const Plan plan : {Plan::none, Plan::ring, Plan::direct, Plan::grouped}) {
@@ -95,9 +90,9 @@ TEST(MeasuredPlans, SumExactlyAndAlike) {
             for (std::size_t peer = first; peer < peers; ++peer) {
               sum += static_cast<double>(buffers[peer].in[i]);
             }
-            const double wanted = sum / static_cast<double>(peers - first);
+            const double expected = sum / static_cast<double>(peers - first);
             const double tolerance = codec == CodecId::fp32 ? 1e-6 : 0.3;
-            ASSERT_NEAR(static_cast<double>(buffers[0].out[i]), wanted, tolerance) << i;
+            ASSERT_NEAR(static_cast<double>(buffers[0].out[i]), expected, tolerance) << i;
           }
         }
       }
@@ -105,7 +100,7 @@ TEST(MeasuredPlans, SumExactlyAndAlike) {
   }
 }
 
-// Between sites a number travels once each way, whatever the number of members there.
+// The traffic between sites does not depend on the number of members.
 TEST(MeasuredPlans, GroupedCrossesBetweenSitesOnceEachWay) {
   const std::vector<int> sites = {0, 0, 0, 1, 1, 1};
   World world(sites, 99, 5);
@@ -123,7 +118,7 @@ TEST(MeasuredPlans, GroupedCrossesBetweenSitesOnceEachWay) {
     }
     world.net.deliver(frame);
   }
-  EXPECT_EQ(crossing, 2u * 24'000);  // each site's half of the sums goes over, and a result comes
+  EXPECT_EQ(crossing, 2u * 24'000);  // each site sends half of its sums and half of the result
   for (const Buffers& each : buffers) EXPECT_EQ(each.out, std::vector<float>(6'000, 6));
 }
 

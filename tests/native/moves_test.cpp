@@ -1,13 +1,13 @@
-// All-gather, all-to-all, send and receive; ops bound to a view; priorities; lazily made data.
+// Tests all-gather, all-to-all, send and recv, ops bound to a view, priorities, and lazy payloads.
 
 #include <random>
 
-#include "loopback.h"
+#include "op_samples.h"
 
 namespace atoll_core::testing {
 namespace moves_test {
 
-std::vector<std::int32_t> numbers_of(std::size_t peer, std::size_t count) {
+std::vector<std::int32_t> input_of(std::size_t peer, std::size_t count) {
   std::vector<std::int32_t> numbers(count);
   for (std::size_t i = 0; i < count; ++i) numbers[i] = static_cast<std::int32_t>(1'000 * peer + i);
   return numbers;
@@ -18,7 +18,7 @@ struct Ints {
   std::vector<std::int32_t> out;
 };
 
-OpRequest request_of(OpId id, OpKind kind, Ints& buffers, std::uint64_t count) {
+OpRequest make_request(OpId id, OpKind kind, Ints& buffers, std::uint64_t count) {
   OpRequest request;
   request.id = id;
   request.kind = kind;
@@ -30,7 +30,7 @@ OpRequest request_of(OpId id, OpKind kind, Ints& buffers, std::uint64_t count) {
   return request;
 }
 
-TEST(AllGather, PutsAllOneBehindTheOther) {
+TEST(AllGather, ConcatenatesInRankOrder) {
   std::uint64_t seed = 1;
   for (const std::size_t peers : {1, 2, 3, 5}) {
     for (const std::size_t count : {0, 1, 7, 100}) {
@@ -41,41 +41,40 @@ TEST(AllGather, PutsAllOneBehindTheOther) {
         net.shuffle(++seed);
         net.install_all();
         std::vector<std::uint64_t> counts;
-        std::vector<std::int32_t> wanted;
+        std::vector<std::int32_t> expected;
         for (std::size_t peer = 0; peer < peers; ++peer) {
           counts.push_back(varied ? count * peer % 60 : count);
-          const std::vector<std::int32_t> share = numbers_of(peer, counts.back());
-          wanted.insert(wanted.end(), share.begin(), share.end());
+          const std::vector<std::int32_t> share = input_of(peer, counts.back());
+          expected.insert(expected.end(), share.begin(), share.end());
         }
         std::vector<Ints> buffers(peers);
         for (std::size_t peer = 0; peer < peers; ++peer) {
-          buffers[peer] = {numbers_of(peer, counts[peer]),
-                           std::vector<std::int32_t>(wanted.size(), -1)};
+          buffers[peer] = {input_of(peer, counts[peer]),
+                           std::vector<std::int32_t>(expected.size(), -1)};
           OpRequest request =
-              request_of(peer + 1, OpKind::all_gather, buffers[peer], varied ? 0 : count);
+              make_request(peer + 1, OpKind::all_gather, buffers[peer], varied ? 0 : count);
           if (varied) request.counts = counts;
           net.submit(peer, request);
         }
         net.run();
         for (std::size_t peer = 0; peer < peers; ++peer) {
           ASSERT_TRUE(net.ended_with(peer, peer + 1, Code::ok)) << peers << " " << count;
-          EXPECT_EQ(buffers[peer].out, wanted);
+          EXPECT_EQ(buffers[peer].out, expected);
         }
       }
     }
   }
 }
 
-// All must cut it into chunks of the same size, though each has another share.
-TEST(AllGather, OfVeryDifferentShares) {
+// All members must choose the same chunk size, although their inputs differ in size.
+TEST(AllGather, HandlesVeryDifferentSizes) {
   Loopback net(3);
   net.install_all();
   const std::vector<std::uint64_t> counts = {30'000, 0, 5};
   std::vector<Ints> buffers(3);
   for (std::size_t peer = 0; peer < 3; ++peer) {
-    buffers[peer] = {numbers_of(peer, counts[peer]), std::vector<std::int32_t>(30'005, -1)};
-    OpRequest request =
-        request_of(peer + 1, OpKind::all_gather, buffers[peer], counts[peer]);
+    buffers[peer] = {input_of(peer, counts[peer]), std::vector<std::int32_t>(30'005, -1)};
+    OpRequest request = make_request(peer + 1, OpKind::all_gather, buffers[peer], counts[peer]);
     request.counts = counts;
     net.submit(peer, request);
   }
@@ -87,14 +86,14 @@ TEST(AllGather, OfVeryDifferentShares) {
   }
 }
 
-TEST(AllGather, OfOtherCountsIsAMismatch) {
+TEST(AllGather, FailsWhenCountsDiffer) {
   Loopback net(2);
   net.install_all();
   std::vector<Ints> buffers(2);
   const std::vector<std::vector<std::uint64_t>> counts = {{2, 3}, {1, 4}};
   for (std::size_t peer = 0; peer < 2; ++peer) {
-    buffers[peer] = {numbers_of(peer, counts[peer][peer]), std::vector<std::int32_t>(5)};
-    OpRequest request = request_of(peer + 1, OpKind::all_gather, buffers[peer], 0);
+    buffers[peer] = {input_of(peer, counts[peer][peer]), std::vector<std::int32_t>(5)};
+    OpRequest request = make_request(peer + 1, OpKind::all_gather, buffers[peer], 0);
     request.counts = counts[peer];
     net.submit(peer, request);
   }
@@ -103,7 +102,7 @@ TEST(AllGather, OfOtherCountsIsAMismatch) {
   EXPECT_TRUE(net.ended_with(1, 2, Code::mismatch));
 }
 
-TEST(AllToAll, GivesEachItsBlock) {
+TEST(AllToAll, TransposesBlocks) {
   for (const std::size_t peers : {1, 2, 3, 6}) {
     for (const std::size_t count : {0, 1, 9, 33}) {
       Loopback net(peers);
@@ -111,9 +110,9 @@ TEST(AllToAll, GivesEachItsBlock) {
       net.install_all();
       std::vector<Ints> buffers(peers);
       for (std::size_t peer = 0; peer < peers; ++peer) {
-        buffers[peer] = {numbers_of(peer, peers * count),
+        buffers[peer] = {input_of(peer, peers * count),
                          std::vector<std::int32_t>(peers * count, -1)};
-        net.submit(peer, request_of(peer + 1, OpKind::all_to_all, buffers[peer], count));
+        net.submit(peer, make_request(peer + 1, OpKind::all_to_all, buffers[peer], count));
       }
       net.run();
       for (std::size_t peer = 0; peer < peers; ++peer) {
@@ -136,9 +135,9 @@ TEST(SendRecv, GoesBothWaysWithOneTag) {
     net.install_all();
     std::vector<Ints> buffers(4);
     const auto submit = [&](std::size_t peer, std::size_t partner, OpKind kind, std::size_t which) {
-      buffers[which] = kind == OpKind::send ? Ints{numbers_of(peer, 50), {}}
+      buffers[which] = kind == OpKind::send ? Ints{input_of(peer, 50), {}}
                                             : Ints{{}, std::vector<std::int32_t>(50, -1)};
-      OpRequest request = request_of(which + 1, kind, buffers[which], 50);
+      OpRequest request = make_request(which + 1, kind, buffers[which], 50);
       request.partner = peer_id(partner);
       request.tag = 9;
       net.submit(peer, request);
@@ -152,18 +151,18 @@ TEST(SendRecv, GoesBothWaysWithOneTag) {
     for (std::size_t which = 0; which < 4; ++which) {
       EXPECT_TRUE(net.ended_with(which % 2 == 0 ? 0 : 2, which + 1, Code::ok)) << which;
     }
-    EXPECT_EQ(buffers[2].out, numbers_of(2, 50));
-    EXPECT_EQ(buffers[3].out, numbers_of(0, 50));
+    EXPECT_EQ(buffers[2].out, input_of(2, 50));
+    EXPECT_EQ(buffers[3].out, input_of(0, 50));
   }
 }
 
-TEST(SendRecv, OfDifferentSizesFailsOnBoth) {
+TEST(SendRecv, FailsOnBothSidesWhenSizesDiffer) {
   Loopback net(2);
   net.install_all();
-  std::vector<Ints> buffers = {{numbers_of(0, 5), {}}, {{}, std::vector<std::int32_t>(6)}};
+  std::vector<Ints> buffers = {{input_of(0, 5), {}}, {{}, std::vector<std::int32_t>(6)}};
   for (std::size_t peer = 0; peer < 2; ++peer) {
-    OpRequest request = request_of(peer + 1, peer == 0 ? OpKind::send : OpKind::recv,
-                                   buffers[peer], 5 + peer);
+    OpRequest request =
+        make_request(peer + 1, peer == 0 ? OpKind::send : OpKind::recv, buffers[peer], 5 + peer);
     request.partner = peer_id(1 - peer);
     net.submit(peer, request);
   }
@@ -172,27 +171,24 @@ TEST(SendRecv, OfDifferentSizesFailsOnBoth) {
   EXPECT_TRUE(net.ended_with(1, 2, Code::mismatch));
 }
 
-TEST(BoundToAView, GoesOnInANewViewOfTheSameMembers) {
+TEST(BoundToAView, RunsInANewViewOfTheSameMembers) {
   Loopback net(2);
   net.install_all(1);
   std::vector<Ints> buffers(2);
+  install_view(net, 2, {0, 1});
+  install_view(net, 3, {0, 1});
   for (std::size_t peer = 0; peer < 2; ++peer) {
-    net.core(peer).install(Loopback::view_of(2, {0, 1}), {}, Change::abort, 0);
-    net.core(peer).install(Loopback::view_of(3, {0, 1}), {}, Change::abort, 0);
-  }
-  net.collect();
-  for (std::size_t peer = 0; peer < 2; ++peer) {
-    buffers[peer] = {numbers_of(peer, 80), std::vector<std::int32_t>(80)};
-    OpRequest request = request_of(peer + 1, OpKind::all_to_all, buffers[peer], 40);
+    buffers[peer] = {input_of(peer, 80), std::vector<std::int32_t>(80)};
+    OpRequest request = make_request(peer + 1, OpKind::all_to_all, buffers[peer], 40);
     request.epoch = 1 + peer;
     net.submit(peer, request);
   }
   net.run();
   EXPECT_TRUE(net.ended_with(0, 1, Code::ok));
   EXPECT_TRUE(net.ended_with(1, 2, Code::ok));
-  // An epoch that nobody has seen yet is not that of these members.
+  // A future epoch does not match.
   for (std::size_t peer = 0; peer < 2; ++peer) {
-    OpRequest request = request_of(peer + 3, OpKind::all_to_all, buffers[peer], 40);
+    OpRequest request = make_request(peer + 3, OpKind::all_to_all, buffers[peer], 40);
     request.epoch = 4;
     net.submit(peer, request);
   }
@@ -200,21 +196,19 @@ TEST(BoundToAView, GoesOnInANewViewOfTheSameMembers) {
   EXPECT_TRUE(net.ended_with(0, 3, Code::view_changed));
 }
 
-// One member made the op for the view before, the other for this one, and so of another size.
-TEST(BoundToAView, IsNoMismatchWhenOneMemberWasEarly) {
+// One member prepared the op for the previous view and the other for this one, so their sizes
+// differ.
+TEST(BoundToAView, ReportsViewChangedRatherThanMismatch) {
   for (const bool early_first : {true, false}) {
     Loopback net(3);
     net.install_all(1);
-    for (std::size_t peer = 0; peer < 2; ++peer) {
-      net.core(peer).install(Loopback::view_of(2, {0, 1}), {}, Change::abort, 0);
-    }
-    net.collect();
+    install_view(net, 2, {0, 1});
     std::vector<Ints> buffers(2);
     for (std::size_t turn = 0; turn < 2; ++turn) {
       const std::size_t peer = early_first ? turn : 1 - turn;
       const std::size_t count = peer == 0 ? 20 : 30;
-      buffers[peer] = {numbers_of(peer, 2 * count), std::vector<std::int32_t>(2 * count)};
-      OpRequest request = request_of(peer + 1, OpKind::all_to_all, buffers[peer], count);
+      buffers[peer] = {input_of(peer, 2 * count), std::vector<std::int32_t>(2 * count)};
+      OpRequest request = make_request(peer + 1, OpKind::all_to_all, buffers[peer], count);
       request.epoch = peer == 0 ? 1 : 2;
       net.submit(peer, request);
     }
@@ -224,14 +218,15 @@ TEST(BoundToAView, IsNoMismatchWhenOneMemberWasEarly) {
   }
 }
 
-// Sizes made for three members meet a view of two: all hear of it, and the channel goes on.
+// An op sized for three members reruns in a view of two. It fails on both, and the channel
+// continues.
 TEST(BoundToAView, FailsOnAllWhenTheViewHasChanged) {
   Loopback net(3);
   net.install_all(1);
   std::vector<Ints> buffers(3);
   for (std::size_t peer = 0; peer < 3; ++peer) {
-    buffers[peer] = {numbers_of(peer, 3 * 40), std::vector<std::int32_t>(3 * 40, -1)};
-    OpRequest request = request_of(peer + 1, OpKind::all_to_all, buffers[peer], 40);
+    buffers[peer] = {input_of(peer, 3 * 40), std::vector<std::int32_t>(3 * 40, -1)};
+    OpRequest request = make_request(peer + 1, OpKind::all_to_all, buffers[peer], 40);
     request.epoch = 1;
     if (peer != 2) net.submit(peer, request);
   }
@@ -245,7 +240,7 @@ TEST(BoundToAView, FailsOnAllWhenTheViewHasChanged) {
   net.run();
   EXPECT_TRUE(net.ended_with(0, 1, Code::view_changed));
   EXPECT_TRUE(net.ended_with(1, 2, Code::view_changed));
-  EXPECT_EQ(buffers[0].in, numbers_of(0, 120));
+  EXPECT_EQ(buffers[0].in, input_of(0, 120));
   for (std::size_t peer = 0; peer < 2; ++peer) {
     OpRequest request = net.barrier();
     request.id = 90 + peer;
@@ -255,7 +250,7 @@ TEST(BoundToAView, FailsOnAllWhenTheViewHasChanged) {
   EXPECT_TRUE(net.ended_with(0, 90, Code::ok));
 }
 
-// The most urgent op's data goes first, also past one that is under way.
+// An urgent op also overtakes one that is already sending.
 TEST(Pull, ServesTheMostUrgentOpFirst) {
   Loopback net(2);
   net.pulls = false;
@@ -279,12 +274,13 @@ TEST(Pull, ServesTheMostUrgentOpFirst) {
   submit(2, 0);
   std::vector<Channel> order;
   while (net.core(0).pull(peer_id(1), frame)) {
-    if (order.empty() || order.back() != frame.header.channel) order.push_back(frame.header.channel);
+    if (order.empty() || order.back() != frame.header.channel)
+      order.push_back(frame.header.channel);
   }
   EXPECT_EQ(order, (std::vector<Channel>{1, 0, 2}));
 }
 
-TEST(Pull, MakesNothingBeforeItIsAskedFor) {
+TEST(Pull, EncodesPayloadsLazily) {
   Loopback net(2);
   net.pulls = false;
   net.install_all();
@@ -292,7 +288,7 @@ TEST(Pull, MakesNothingBeforeItIsAskedFor) {
   OpRequest request = net.all_reduce(ones, 0, Plan::direct);
   request.codec.id = CodecId::int8;
   net.submit(0, request);
-  // Changing an input is the caller's mistake; here it shows when the bytes are made.
+  // Callers must not change an input. Here the change reveals when the payload is encoded.
   ones.in[1u << 15] = 127;
   Send frame;
   ASSERT_TRUE(net.core(0).pull(peer_id(1), frame));

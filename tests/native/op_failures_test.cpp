@@ -1,11 +1,11 @@
-// How one op fails inside one view: members that disagree, deadlines, aborts, a root that is missing.
+// Tests how an op fails within one view: mismatches, deadlines, aborts and a missing root.
 
 #include "op_samples.h"
 
 namespace atoll_core::testing {
 namespace op_failures_test {
 
-TEST(Mismatch, FailsOnAllAndIsNobodysFault) {
+TEST(Mismatch, FailsOnAllMembersWithoutBlame) {
   for (std::uint64_t seed = 1; seed <= 300; ++seed) {
     CoreOptions options;
     options.chunk_bytes = 40;
@@ -13,26 +13,32 @@ TEST(Mismatch, FailsOnAllAndIsNobodysFault) {
     Loopback net(3, options);
     net.shuffle(seed);
     net.install_all();
-    std::vector<Buffers> buffers(3, numbers(60, 1));
-    Buffers longer = numbers(61, 1);
+    std::vector<Buffers> buffers(3, filled(60, 1));
+    Buffers longer = filled(61, 1);
     std::vector<OpId> ops;
     for (std::size_t peer = 0; peer < 3; ++peer) {
       OpRequest request = net.all_reduce(buffers[peer], 0, Plan::ring);
       if (peer == seed % 3) {
         switch (seed / 3 % 5) {
-          case 0: request.plan = Plan::direct; break;
-          case 1: request.chunk_bytes = 44; break;
+          case 0:
+            request.plan = Plan::direct;
+            break;
+          case 1:
+            request.chunk_bytes = 44;
+            break;
           case 2:
             ops.push_back(net.submit(peer, net.barrier()));
-            net.step(everything);
+            net.step(any_frame);
             continue;
-          case 3: request = net.all_reduce(longer, 0, Plan::ring); break;
+          case 3:
+            request = net.all_reduce(longer, 0, Plan::ring);
+            break;
           default:
             request = net.broadcast(buffers[peer], peer);
         }
       }
       ops.push_back(net.submit(peer, request));
-      net.step(everything);
+      net.step(any_frame);
     }
     net.run();
     for (std::size_t peer = 0; peer < 3; ++peer) {
@@ -40,17 +46,17 @@ TEST(Mismatch, FailsOnAllAndIsNobodysFault) {
       EXPECT_EQ(net.core(peer).progress()[0], (Counters{1, 1, 1}));
     }
     EXPECT_TRUE(net.blamed().empty()) << seed;
-    // And the channel goes on.
+    // The channel is still usable.
     for (std::size_t peer = 0; peer < 3; ++peer) ops[peer] = net.submit(peer, net.barrier());
     net.run();
     EXPECT_TRUE(net.ended_with(2, ops[2], Code::ok));
   }
 }
 
-TEST(Deadline, LetsItsCallerGoThoughTheOthersNeverCome) {
+TEST(Deadline, ReleasesTheCallerBeforeOthersStart) {
   Loopback net(3);
   net.install_all();
-  std::vector<Buffers> buffers(3, numbers(10, 1));
+  std::vector<Buffers> buffers(3, filled(10, 1));
   OpRequest request = net.all_reduce(buffers[0]);
   request.deadline = 100;
   const OpId op = net.submit(0, request);
@@ -62,7 +68,7 @@ TEST(Deadline, LetsItsCallerGoThoughTheOthersNeverCome) {
   EXPECT_TRUE(net.ended_with(0, op, Code::deadline));
   EXPECT_EQ(net.core(0).progress()[0], (Counters{1, 0, 0}));
   net.run();
-  // Who comes late fails at once, and is let go when all have come.
+  // A late member fails the op immediately, but completes only after all members have started it.
   const OpId second = net.submit(1, net.all_reduce(buffers[1]));
   net.run();
   EXPECT_FALSE(net.completed(1, second));
@@ -76,7 +82,7 @@ TEST(Deadline, LetsItsCallerGoThoughTheOthersNeverCome) {
   }
 }
 
-TEST(Deadline, AFailedOpsOwnDeadlineLetsItsCallerGo) {
+TEST(Deadline, ReleasesTheCallerOfAFailedOp) {
   Loopback net(3);
   net.install_all();
   OpRequest request = net.barrier();
@@ -86,22 +92,22 @@ TEST(Deadline, AFailedOpsOwnDeadlineLetsItsCallerGo) {
   net.core(1).abort(aborted, 0);
   net.collect();
   net.run();
-  EXPECT_FALSE(net.completed(0, op));  // the third has not come
+  EXPECT_FALSE(net.completed(0, op));  // the third member has not started
   net.core(0).tick(200);
   net.collect();
-  EXPECT_TRUE(net.ended_with(0, op, Code::aborted));  // that is what it failed of
+  EXPECT_TRUE(net.ended_with(0, op, Code::aborted));  // the original cause, not the deadline
 }
 
 TEST(Deadline, DoesNothingOnceTheOpIsDone) {
   Loopback net(2);
   net.install_all();
-  Buffers one = numbers(4, 1);
-  Buffers two = numbers(4, 2);
+  Buffers one = filled(4, 1);
+  Buffers two = filled(4, 2);
   OpRequest request = net.all_reduce(one);
   request.deadline = 100;
   const OpId op = net.submit(0, request);
   net.submit(1, net.all_reduce(two));
-  net.run_only(no_done);
+  net.run_only(except_done);
   net.core(0).tick(1'000);
   net.core(0).abort(op, 1'000);
   net.collect();
@@ -110,7 +116,7 @@ TEST(Deadline, DoesNothingOnceTheOpIsDone) {
   EXPECT_TRUE(net.ended_with(0, op, Code::ok));
 }
 
-TEST(Deadline, TheMemberThatIsDoneHearsOfTheFailure) {
+TEST(Deadline, AFailureReachesAMemberThatIsDone) {
   Loopback net(2);
   net.install_all();
   const OpId one = net.submit(0, net.barrier());
@@ -126,11 +132,11 @@ TEST(Deadline, TheMemberThatIsDoneHearsOfTheFailure) {
   EXPECT_EQ(net.core(1).progress()[0], (Counters{1, 1, 1}));
 }
 
-TEST(Abort, AQueuedOpKeepsItsPlace) {
+TEST(Abort, AQueuedOpKeepsItsNumber) {
   Loopback net(2);
   net.install_all();
-  Buffers one = numbers(4, 1);
-  Buffers two = numbers(4, 2);
+  Buffers one = filled(4, 1);
+  Buffers two = filled(4, 2);
   std::vector<OpId> zero;
   std::vector<OpId> other;
   zero.push_back(net.submit(0, net.barrier()));
@@ -173,11 +179,9 @@ TEST(Failure, TheSmallestReasonIsTheOutcome) {
 
 TEST(Failure, ABroadcastWithoutItsRootFailsOnAll) {
   Loopback net(3);
-  for (std::size_t peer = 0; peer < 2; ++peer) {
-    net.core(peer).install(Loopback::view_of(1, {0, 1}), {}, Change::abort, 0);
-  }
-  Buffers one = numbers(4, 1);
-  Buffers two = numbers(4, 1);
+  install_view(net, 1, {0, 1});
+  Buffers one = filled(4, 1);
+  Buffers two = filled(4, 1);
   const OpId first = net.submit(0, net.broadcast(one, 2));
   const OpId second = net.submit(1, net.broadcast(two, 2));
   net.run();

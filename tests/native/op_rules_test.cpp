@@ -1,4 +1,4 @@
-// The rules of one op inside one view: order, the eager allowance, commit, what may be submitted.
+// Tests ops within one view: commit, ordering, the eager allowance and request validation.
 
 #include "op_samples.h"
 
@@ -6,23 +6,22 @@ namespace atoll_core::testing {
 namespace op_rules_test {
 
 std::size_t count_frames(const Loopback& net, FrameType type, std::size_t to) {
-  return static_cast<std::size_t>(
-      std::count_if(net.under_way.begin(), net.under_way.end(), [&](const Frame& frame) {
-        return frame.header.type == type && frame.to == to;
-      }));
+  return static_cast<std::size_t>(std::count_if(
+      net.under_way.begin(), net.under_way.end(),
+      [&](const Frame& frame) { return frame.header.type == type && frame.to == to; }));
 }
 
 TEST(Commit, NeedsDoneFromAllOthers) {
   Loopback net(3);
   net.install_all();
-  std::vector<Buffers> buffers(3, numbers(10, 1));
+  std::vector<Buffers> buffers(3, filled(10, 1));
   std::vector<OpId> ops;
   for (std::size_t peer = 0; peer < 3; ++peer) {
     ops.push_back(net.submit(peer, net.all_reduce(buffers[peer])));
   }
-  net.run_only(no_done);
+  net.run_only(except_done);
   for (std::size_t peer = 0; peer < 3; ++peer) {
-    EXPECT_TRUE(all(buffers[peer].out, 3));
+    EXPECT_TRUE(all_equal(buffers[peer].out, 3));
     EXPECT_FALSE(net.completed(peer, ops[peer]));
     EXPECT_EQ(net.core(peer).progress()[0], (Counters{1, 1, 0}));
   }
@@ -36,7 +35,7 @@ TEST(Commit, NeedsDoneFromAllOthers) {
   EXPECT_TRUE(net.ended_with(1, ops[1], Code::ok));
 }
 
-TEST(Commit, NamesTheViewAndTheNumber) {
+TEST(Commit, ReportsEpochAndOpNumber) {
   Loopback net(2);
   net.install_all(7);
   for (Sequence sequence = 0; sequence < 3; ++sequence) {
@@ -48,7 +47,7 @@ TEST(Commit, NamesTheViewAndTheNumber) {
   }
 }
 
-TEST(Commit, BringsTheMemosOfAllMembers) {
+TEST(Commit, DeliversAllMembersMemos) {
   Loopback net(3);
   net.install_all();
   const std::vector<std::vector<std::byte>> memos = {
@@ -66,7 +65,7 @@ TEST(Commit, BringsTheMemosOfAllMembers) {
   const OpId next = net.submit(0, net.barrier());
   for (std::size_t peer : {1u, 2u}) net.submit(peer, net.barrier());
   net.run();
-  EXPECT_TRUE(net.completed(0, next)->summary.memos.empty());  // nothing of the op before
+  EXPECT_TRUE(net.completed(0, next)->summary.memos.empty());  // no leftovers from the previous op
 }
 
 TEST(Order, TheNextOpStartsAfterTheCommit) {
@@ -77,7 +76,7 @@ TEST(Order, TheNextOpStartsAfterTheCommit) {
     net.submit(peer, net.barrier());
   }
   EXPECT_EQ(count_frames(net, FrameType::start, 1), 1u);
-  net.run_only(no_done);
+  net.run_only(except_done);
   EXPECT_EQ(net.core(0).progress()[0], (Counters{1, 1, 0}));
   net.run_only([](const Frame& frame) { return frame.to == 0; });
   EXPECT_EQ(net.core(0).progress()[0], (Counters{2, 1, 1}));
@@ -102,8 +101,8 @@ TEST(Eager, DataBeyondTheAllowanceWaitsForStart) {
   options.eager_bytes = 350;
   Loopback net(2, options);
   net.install_all();
-  Buffers one = numbers(500, 1);
-  Buffers two = numbers(500, 2);
+  Buffers one = filled(500, 1);
+  Buffers two = filled(500, 2);
   net.submit(0, net.all_reduce(one, 0, Plan::ring));
   EXPECT_EQ(count_frames(net, FrameType::data, 1), 3u);
   net.run();
@@ -111,24 +110,24 @@ TEST(Eager, DataBeyondTheAllowanceWaitsForStart) {
   const OpId op = net.submit(1, net.all_reduce(two, 0, Plan::ring));
   net.run();
   EXPECT_TRUE(net.ended_with(1, op, Code::ok));
-  EXPECT_TRUE(all(one.out, 3));
-  EXPECT_TRUE(all(two.out, 3));
+  EXPECT_TRUE(all_equal(one.out, 3));
+  EXPECT_TRUE(all_equal(two.out, 3));
 }
 
 TEST(Eager, AMemberThatIsLateOnAllChannelsIsNotOverrun) {
   CoreOptions options;
   Loopback net(2, options);
   net.install_all();
-  const std::size_t channels = 300;  // 75 MiB of allowances, more than a member keeps for another
+  const std::size_t channels = 300;  // 75 MiB of allowances exceed the early-frame limit
   std::vector<Buffers> ones(channels);
   std::vector<Buffers> twos(channels);
   for (Channel channel = 0; channel < channels; ++channel) {
-    ones[channel] = numbers(2 * 64 * 1'024, 1);
+    ones[channel] = filled(2 * 64 * 1'024, 1);
     net.submit(0, net.all_reduce(ones[channel], channel, Plan::ring));
   }
   net.run();
   for (Channel channel = 0; channel < channels; ++channel) {
-    twos[channel] = numbers(2 * 64 * 1'024, 2);
+    twos[channel] = filled(2 * 64 * 1'024, 2);
     net.submit(1, net.all_reduce(twos[channel], channel, Plan::ring));
     net.run();
   }
@@ -136,13 +135,13 @@ TEST(Eager, AMemberThatIsLateOnAllChannelsIsNotOverrun) {
   EXPECT_TRUE(net.blamed().empty());
 }
 
-TEST(Notices, RepeatedAndLateOnesAreHarmless) {
+TEST(ControlFrames, RepeatedAndLateOnesAreHarmless) {
   Loopback net(2);
   net.install_all();
   const OpId op = net.submit(0, net.barrier());
   net.submit(1, net.barrier());
   const std::vector<Frame> starts = net.under_way;
-  net.run_only(no_done);
+  net.run_only(except_done);
   const std::vector<Frame> dones = net.under_way;
   for (const Frame& frame : starts) net.deliver(frame);
   net.run();
@@ -152,14 +151,14 @@ TEST(Notices, RepeatedAndLateOnesAreHarmless) {
   EXPECT_EQ(net.core(0).progress()[0], (Counters{1, 1, 1}));
 }
 
-TEST(Alone, EverythingCompletesAtOnce) {
+TEST(SingleMember, CompletesOpsImmediately) {
   Loopback net(1);
   net.install_all();
-  Buffers buffers = numbers(1'000, 4);
+  Buffers buffers = filled(1'000, 4);
   for (const Plan plan : {Plan::none, Plan::ring, Plan::direct}) {
     buffers.out.assign(1'000, 0);
     EXPECT_TRUE(net.ended_with(0, net.submit(0, net.all_reduce(buffers, 0, plan)), Code::ok));
-    EXPECT_TRUE(all(buffers.out, 4));
+    EXPECT_TRUE(all_equal(buffers.out, 4));
   }
   EXPECT_TRUE(net.ended_with(0, net.submit(0, net.broadcast(buffers, 0)), Code::ok));
   EXPECT_TRUE(net.ended_with(0, net.submit(0, net.barrier()), Code::ok));
@@ -167,10 +166,10 @@ TEST(Alone, EverythingCompletesAtOnce) {
   EXPECT_TRUE(net.under_way.empty());
 }
 
-TEST(Submit, RefusesWhatCannotRun) {
+TEST(Submit, RejectsInvalidRequests) {
   Loopback net(2);
   net.install_all();
-  Buffers buffers = numbers(8, 1);
+  Buffers buffers = filled(8, 1);
   const OpRequest good = net.all_reduce(buffers);
   const auto refused = [&](auto change) {
     OpRequest request = good;
@@ -195,9 +194,9 @@ TEST(Submit, RefusesWhatCannotRun) {
     r.kind = OpKind::exchange;
     r.partner = peer_id(0);
   }));
-  std::vector<std::byte> crooked(33);
-  EXPECT_TRUE(refused([&](OpRequest& r) { r.out = std::span(crooked).subspan(1); }));
-  // Half over one another.
+  std::vector<std::byte> misaligned(33);
+  EXPECT_TRUE(refused([&](OpRequest& r) { r.out = std::span(misaligned).subspan(1); }));
+  // Input and output overlap partially.
   std::vector<float> shared(12);
   EXPECT_TRUE(refused([&](OpRequest& r) {
     r.in = std::as_bytes(std::span(shared).first(8));
@@ -218,11 +217,11 @@ TEST(Submit, BoundsTheNumberOfChannels) {
   EXPECT_TRUE(net.core(0).submit(net.barrier(7), 0).ok());
 }
 
-TEST(Close, CompletesAllThatWaits) {
+TEST(Close, CompletesAllWaitingOps) {
   Loopback net(2);
   net.install_all();
-  Buffers buffers = numbers(8, 1);
-  Buffers pair = numbers(8, 1);
+  Buffers buffers = filled(8, 1);
+  Buffers pair = filled(8, 1);
   std::vector<OpId> ops;
   ops.push_back(net.submit(0, net.all_reduce(buffers)));
   ops.push_back(net.submit(0, net.barrier()));

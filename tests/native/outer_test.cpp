@@ -1,8 +1,7 @@
-// The passes of an outer round against the scalar formulas, for vectors that end anywhere, and with
-// several threads.
+// Compares the outer-round kernels with scalar formulas, for awkward lengths and several threads.
 
-#include "atoll/kernels/feedback.h"
 #include "atoll/kernels/outer.h"
+#include "atoll/kernels/feedback.h"
 
 #include <gtest/gtest.h>
 
@@ -16,15 +15,15 @@
 
 #include "atoll/kernels/half.h"
 #include "atoll/kernels/kernels.h"
-#include "atoll/kernels/tiles.h"
 #include "atoll/kernels/sparse.h"
+#include "atoll/kernels/tiles.h"
 
 namespace atoll_core {
 namespace outer_test {
 
 using Vector = std::vector<float>;
 
-Vector numbers(std::size_t count, std::uint64_t seed) {
+Vector random_vector(std::size_t count, std::uint64_t seed) {
   std::mt19937_64 random(seed);
   std::normal_distribution<float> normal;
   Vector out(count);
@@ -43,17 +42,16 @@ std::span<const std::byte> bytes(const Vector& vector) {
 }
 
 std::vector<Digest> digests(const Vector& vector) {
-  std::vector<Digest> out(digests_of(vector.size()));
+  std::vector<Digest> out(digest_count(vector.size()));
   digest_chunks(bytes(vector), out, 1);
   return out;
 }
 
-// Within a tile, at its edges, within a chunk of a digest, beyond one; long enough to be stored past
-// the caches.
+// Lengths around the tile and digest chunk sizes, and one long enough for non-temporal stores.
 const std::size_t kCounts[] = {1, 61, 1'023, 1'024, 5'000, 262'144, 262'205, 2'300'007};
 
-TEST(Outer, DigestsAreThoseOfTheSpecification) {
-  // Bytes 0, 1, ... 250, 0, ...; from the reference library.
+TEST(Outer, DigestsMatchReferenceXxh3) {
+  // The input is bytes 0, 1, ... 250, 0, ... The digests come from the reference library.
   const auto text = [](std::size_t length) {
     std::vector<std::byte> data(length);
     for (std::size_t i = 0; i < length; ++i) data[i] = static_cast<std::byte>(i % 251);
@@ -71,62 +69,62 @@ TEST(Outer, DigestsAreThoseOfTheSpecification) {
   EXPECT_EQ(text(1'048'576), "53738d98098cabba6e0d7ac36b8c10ff");
 }
 
-TEST(Outer, AllInstructionSetsMixAlike) {
-  const Vector data = numbers(4'096, 1);
+TEST(Outer, SimdHashMatchesPortable) {
+  const Vector data = random_vector(4'096, 1);
   std::vector<std::uint64_t> expected{1, 2, 3, 4, 5, 6, 7, 8};
-  std::vector<std::uint64_t> found = expected;
-  kernels::kPortableTiles.mix(expected.data(), bytes(data).data(), 16, nullptr);
-  kernels::tiles().mix(found.data(), bytes(data).data(), 16, nullptr);
-  EXPECT_EQ(found, expected);
+  std::vector<std::uint64_t> result = expected;
+  kernels::kPortableTiles.hash_blocks(expected.data(), bytes(data).data(), 16, nullptr);
+  kernels::tiles().hash_blocks(result.data(), bytes(data).data(), 16, nullptr);
+  EXPECT_EQ(result, expected);
 }
 
-TEST(Outer, StepIsThatOfTheKernelsAndItsDigestsAreOfTheResult) {
+TEST(Outer, StepMatchesNesterovAndDigestsItsResult) {
   for (const std::size_t count : kCounts) {
-    const Vector theta = numbers(count, 1), momentum = numbers(count, 2);
-    Vector sum = numbers(count, 3), velocity(count);
-    Vector wanted(count), wanted_velocity(count);
-    nesterov_step(wanted, wanted_velocity, theta, momentum, sum, 0.5F, 0.7F, 0.9F);
-    std::vector<Digest> of_theta(digests_of(count)), of_momentum(digests_of(count));
+    const Vector theta = random_vector(count, 1), momentum = random_vector(count, 2);
+    Vector sum = random_vector(count, 3), velocity(count);
+    Vector expected(count), expected_velocity(count);
+    nesterov_step(expected, expected_velocity, theta, momentum, sum, 0.5F, 0.7F, 0.9F);
+    std::vector<Digest> theta_digests(digest_count(count)), momentum_digests(digest_count(count));
     const OuterStep step{.theta = theta,
                          .momentum = momentum,
                          .sum = sum,
-                         .theta_out = sum,  // over the sum
+                         .theta_out = sum,  // in place
                          .momentum_out = velocity,
                          .inverse_weight = 0.5F,
                          .eta = 0.7F,
                          .mu = 0.9F,
-                         .of_theta_out = of_theta,
-                         .of_momentum_out = of_momentum};
+                         .theta_out_digests = theta_digests,
+                         .momentum_out_digests = momentum_digests};
     EXPECT_TRUE(take_outer_step(step, 3));
-    EXPECT_EQ(bits(sum), bits(wanted)) << count;
-    EXPECT_EQ(bits(velocity), bits(wanted_velocity)) << count;
-    EXPECT_EQ(of_theta, digests(wanted)) << count;
-    EXPECT_EQ(of_momentum, digests(wanted_velocity)) << count;
+    EXPECT_EQ(bits(sum), bits(expected)) << count;
+    EXPECT_EQ(bits(velocity), bits(expected_velocity)) << count;
+    EXPECT_EQ(theta_digests, digests(expected)) << count;
+    EXPECT_EQ(momentum_digests, digests(expected_velocity)) << count;
   }
 }
 
 TEST(Outer, StepWithoutMomentumDescends) {
   for (const std::size_t count : kCounts) {
-    const Vector theta = numbers(count, 1), sum = numbers(count, 3);
-    Vector found(count), wanted(count);
-    descend(wanted, theta, sum, 0.25F, 0.9F);
+    const Vector theta = random_vector(count, 1), sum = random_vector(count, 3);
+    Vector result(count), expected(count);
+    descend(expected, theta, sum, 0.25F, 0.9F);
     const OuterStep step{
-        .theta = theta, .sum = sum, .theta_out = found, .inverse_weight = 0.25F, .eta = 0.9F};
+        .theta = theta, .sum = sum, .theta_out = result, .inverse_weight = 0.25F, .eta = 0.9F};
     EXPECT_TRUE(take_outer_step(step, 2));
-    EXPECT_EQ(bits(found), bits(wanted)) << count;
+    EXPECT_EQ(bits(result), bits(expected)) << count;
   }
 }
 
-TEST(Outer, OneNumberThatIsNotFiniteIsFoundWhereverItIs) {
-  for (const float odd : {std::numeric_limits<float>::infinity(), std::nanf("")}) {
+TEST(Outer, DetectsOneNonFiniteValueAnywhere) {
+  for (const float non_finite : {std::numeric_limits<float>::infinity(), std::nanf("")}) {
     for (const std::size_t at : {std::size_t{0}, std::size_t{1'030}, std::size_t{299'999}}) {
-      Vector theta = numbers(300'000, 1), delta(theta.size());
+      Vector theta = random_vector(300'000, 1), delta(theta.size());
       const Vector sum = theta;
-      std::vector<Parameter> parameters{{.values = reinterpret_cast<std::byte*>(theta.data()),
-                                         .count = theta.size()}};
+      std::vector<Parameter> parameters{
+          {.values = reinterpret_cast<std::byte*>(theta.data()), .count = theta.size()}};
       EXPECT_TRUE(all_finite(theta, 2));
       EXPECT_TRUE(take_delta({.theta = sum, .parameters = parameters, .delta = delta}, 2));
-      theta[at] = odd;
+      theta[at] = non_finite;
       EXPECT_FALSE(all_finite(theta, 2));
       EXPECT_FALSE(take_delta({.theta = sum, .parameters = parameters, .delta = delta}, 2));
       const OuterStep step{.theta = sum, .sum = theta, .theta_out = delta};
@@ -135,9 +133,10 @@ TEST(Outer, OneNumberThatIsNotFiniteIsFoundWhereverItIs) {
   }
 }
 
-TEST(Outer, DeltaIsOfParametersOfAllKindsAndHandedOutAgain) {
+TEST(Outer, DeltaAndHandOutSupportMixedDTypes) {
   const std::size_t count = 400'011;
-  const Vector theta = numbers(count, 1), fast = numbers(count, 2), residual = numbers(count, 3);
+  const Vector theta = random_vector(count, 1), fast = random_vector(count, 2),
+               residual = random_vector(count, 3);
   Vector delta(count);
   Vector whole = fast;
   std::vector<std::uint16_t> halves(count);
@@ -148,49 +147,49 @@ TEST(Outer, DeltaIsOfParametersOfAllKindsAndHandedOutAgain) {
        DType::bf16},
       {reinterpret_cast<std::byte*>(halves.data() + second), DType::f16, second, count - second,
        DType::f16}};
-  const auto held = [&](std::size_t i, float x) {
+  const auto rounded = [&](std::size_t i, float x) {
     if (i < first) return x;
     return i < second ? kernels::bf16_to_float(kernels::float_to_bf16(x))
                       : kernels::fp16_to_float(kernels::float_to_fp16(x));
   };
   hand_out(fast, parameters, 2);
-  std::vector<Digest> of_theta(digests_of(count));
+  std::vector<Digest> theta_digests(digest_count(count));
   const DeltaStep step{.theta = theta,
                        .parameters = parameters,
                        .delta = delta,
                        .residual = residual,
                        .decay = 0.95F,
-                       .of_theta = of_theta};
+                       .theta_digests = theta_digests};
   EXPECT_TRUE(take_delta(step, 3));
-  Vector wanted(count);
+  Vector expected(count);
   for (std::size_t i = 0; i < count; ++i) {
     const float kept = 0.95F * residual[i];
-    const float new_part = held(i, theta[i]) - held(i, fast[i]);
-    wanted[i] = kept + new_part;
+    const float new_part = rounded(i, theta[i]) - rounded(i, fast[i]);
+    expected[i] = kept + new_part;
   }
-  EXPECT_EQ(bits(delta), bits(wanted));
-  EXPECT_EQ(of_theta, digests(theta));
+  EXPECT_EQ(bits(delta), bits(expected));
+  EXPECT_EQ(theta_digests, digests(theta));
   const DeltaStep reversed{
       .theta = theta, .parameters = parameters, .delta = delta, .reversed = true};
   EXPECT_TRUE(take_delta(reversed, 1));
   for (std::size_t i = 0; i < count; ++i) {
-    ASSERT_EQ(delta[i], held(i, fast[i]) - held(i, theta[i])) << i;
+    ASSERT_EQ(delta[i], rounded(i, fast[i]) - rounded(i, theta[i])) << i;
   }
 }
 
-TEST(Outer, FeedbackLeavesWhatTheCodecLoses) {
+TEST(Outer, FeedbackKeepsTheQuantizationError) {
   for (const CodecId codec : {CodecId::int8, CodecId::fp4, CodecId::two_bit}) {
     for (const std::size_t count : {std::size_t{100}, std::size_t{263'000}}) {
-      const Vector delta = numbers(count, 1), residual = numbers(count, 2);
-      Vector scaled(count), message = delta, left(count), wanted(count), wanted_left(count);
+      const Vector delta = random_vector(count, 1), residual = random_vector(count, 2);
+      Vector scaled(count), message = delta, left(count), expected(count), expected_left(count);
       for (std::size_t i = 0; i < count; ++i) scaled[i] = (residual[i] + delta[i]) * 3.0F;
       std::vector<std::byte> wire(encoded_bytes(codec, count));
       (void)encode({codec, Rounding::nearest, 0}, scaled, wire);
       decode(codec, wire, scaled);
       for (std::size_t i = 0; i < count; ++i) {
-        wanted[i] = scaled[i] / 3.0F;
+        expected[i] = scaled[i] / 3.0F;
         const float all = residual[i] + delta[i];
-        wanted_left[i] = all - wanted[i];
+        expected_left[i] = all - expected[i];
       }
       feed_back({.delta = message,
                  .residual = residual,
@@ -199,26 +198,27 @@ TEST(Outer, FeedbackLeavesWhatTheCodecLoses) {
                  .codec = codec,
                  .weight = 3},
                 2);
-      EXPECT_EQ(bits(message), bits(wanted)) << codec_name(codec) << count;
-      EXPECT_EQ(bits(left), bits(wanted_left)) << codec_name(codec) << count;
+      EXPECT_EQ(bits(message), bits(expected)) << codec_name(codec) << count;
+      EXPECT_EQ(bits(left), bits(expected_left)) << codec_name(codec) << count;
     }
   }
 }
 
-TEST(Outer, PullIsTheFormulaOverItsOwnInputs) {
+TEST(Outer, PullStepMatchesTheFormulaInPlace) {
   const std::size_t count = 263'000;
-  const Vector phi = numbers(count, 1), momentum = numbers(count, 2), other = numbers(count, 3);
-  Vector delta = numbers(count, 4), theirs = numbers(count, 5);
-  Vector wanted(count), wanted_momentum(count);
+  const Vector phi = random_vector(count, 1), momentum = random_vector(count, 2),
+               other = random_vector(count, 3);
+  Vector delta = random_vector(count, 4), theirs = random_vector(count, 5);
+  Vector expected(count), expected_momentum(count);
   for (std::size_t i = 0; i < count; ++i) {
     const float dbar = (delta[i] + other[i]) / 2.0F, pbar = (phi[i] + theirs[i]) / 2.0F;
     const float own = 0.5F * momentum[i], step = own + 0.7F * dbar, away = pbar - phi[i];
     const float pulled = 0.3F * away;
-    wanted_momentum[i] = step + pulled;
-    wanted[i] = phi[i] + wanted_momentum[i];
+    expected_momentum[i] = step + pulled;
+    expected[i] = phi[i] + expected_momentum[i];
   }
   const std::span<const float> deltas[] = {delta, other}, phis[] = {phi, theirs};
-  std::vector<Digest> of_phi(digests_of(count)), of_momentum(digests_of(count));
+  std::vector<Digest> phi_digests(digest_count(count)), momentum_digests(digest_count(count));
   take_pull_step({.phi = phi,
                   .momentum = momentum,
                   .deltas = deltas,
@@ -228,18 +228,18 @@ TEST(Outer, PullIsTheFormulaOverItsOwnInputs) {
                   .alpha = 0.5F,
                   .beta = 0.7F,
                   .gamma = 0.3F,
-                  .of_phi_out = of_phi,
-                  .of_momentum_out = of_momentum},
+                  .phi_out_digests = phi_digests,
+                  .momentum_out_digests = momentum_digests},
                  2);
-  EXPECT_EQ(bits(theirs), bits(wanted));
-  EXPECT_EQ(bits(delta), bits(wanted_momentum));
-  EXPECT_EQ(of_phi, digests(wanted));
-  EXPECT_EQ(of_momentum, digests(wanted_momentum));
+  EXPECT_EQ(bits(theirs), bits(expected));
+  EXPECT_EQ(bits(delta), bits(expected_momentum));
+  EXPECT_EQ(phi_digests, digests(expected));
+  EXPECT_EQ(momentum_digests, digests(expected_momentum));
 }
 
-// Sorts each chunk by magnitude, of equals the first place first.
+// Selects the top k by sorting each chunk by magnitude, with ties to the lowest index.
 std::vector<std::int64_t> sorted_top_k(const Vector& matrix, const ChunkGrid& grid, std::size_t k) {
-  std::vector<std::int64_t> found;
+  std::vector<std::int64_t> result;
   for (std::size_t number = 0; number < grid.chunks(); ++number) {
     const ChunkGrid::Chunk chunk = grid.at(number);
     std::vector<std::pair<float, std::int64_t>> all;
@@ -251,20 +251,23 @@ std::vector<std::int64_t> sorted_top_k(const Vector& matrix, const ChunkGrid& gr
     }
     std::sort(all.begin(), all.end());
     all.resize(chunk.kept(k));
-    std::vector<std::int64_t> places;
-    for (const auto& [magnitude, place] : all) places.push_back(place);
-    std::sort(places.begin(), places.end());
-    found.insert(found.end(), places.begin(), places.end());
+    std::vector<std::int64_t> indices;
+    for (const auto& [magnitude, index] : all) indices.push_back(index);
+    std::sort(indices.begin(), indices.end());
+    result.insert(result.end(), indices.begin(), indices.end());
   }
-  return found;
+  return result;
 }
 
-TEST(Sparse, PayloadNamesWhatSortingGives) {
-  const ChunkGrid grids[] = {
-      {130, 70, 64, 64}, {1, 9'000, 1, 4'096}, {64, 64, 64, 64}, {1, 5, 1, 4'096}, {1, 1, 1, 4'096}};
+TEST(Sparse, SelectsTheSameEntriesAsSorting) {
+  const ChunkGrid grids[] = {{130, 70, 64, 64},
+                             {1, 9'000, 1, 4'096},
+                             {64, 64, 64, 64},
+                             {1, 5, 1, 4'096},
+                             {1, 1, 1, 4'096}};
   for (const ChunkGrid& grid : grids) {
     for (const std::size_t k : {std::size_t{1}, std::size_t{64}, std::size_t{600}}) {
-      Vector tensor = numbers(grid.rows * grid.columns, k);
+      Vector tensor = random_vector(grid.rows * grid.columns, k);
       for (int kind = 0; kind < 3; ++kind) {
         if (kind == 1) {
           for (float& x : tensor) x = std::round(2 * x);  // ties, and zeros of both signs
@@ -278,9 +281,10 @@ TEST(Sparse, PayloadNamesWhatSortingGives) {
         Vector values(entries);
         const auto square = decode_sparse(payload, grid, k, 7, positions, values);
         ASSERT_TRUE(square.has_value());
-        double wanted = 0;
-        for (const float value : values) wanted += static_cast<double>(value) * static_cast<double>(value);
-        EXPECT_NEAR(*square, wanted, 1e-9 * wanted);
+        double expected = 0;
+        for (const float value : values)
+          expected += static_cast<double>(value) * static_cast<double>(value);
+        EXPECT_NEAR(*square, expected, 1e-9 * expected);
         for (std::int64_t& position : positions) position -= 7;
         EXPECT_EQ(positions, sorted_top_k(tensor, grid, k)) << grid.columns << ' ' << k << kind;
       }
@@ -288,14 +292,14 @@ TEST(Sparse, PayloadNamesWhatSortingGives) {
   }
 }
 
-TEST(Sparse, BytesThatNobodyHasWrittenAreRefusedOrNameThePlacesOfTheTensor) {
+TEST(Sparse, CorruptBytesAreRejectedOrStayInBounds) {
   const ChunkGrid grid{70, 130, 64, 64};
   const std::size_t entries = grid.kept(64);
   std::mt19937_64 random(5);
   std::vector<std::byte> payload(sparse_bytes(entries));
   std::vector<std::int64_t> positions(entries);
   Vector values(entries);
-  encode_sparse(numbers(grid.rows * grid.columns, 1), grid, 64, payload, 1);
+  encode_sparse(random_vector(grid.rows * grid.columns, 1), grid, 64, payload, 1);
   for (int i = 0; i < 2'000; ++i) {
     std::vector<std::byte> broken = payload;
     broken[random() % broken.size()] ^= static_cast<std::byte>(1 + random() % 255);

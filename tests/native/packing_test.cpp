@@ -1,11 +1,11 @@
-// Packed payloads: they come back to the bit, whatever they consist of, and damaged ones are refused.
+// Tests that packed payloads round-trip exactly, and that corrupt ones are handled safely.
 
 #include <gtest/gtest.h>
 
 #include <algorithm>
 #include <cmath>
-#include <functional>
 #include <cstring>
+#include <functional>
 #include <queue>
 #include <random>
 #include <vector>
@@ -20,7 +20,7 @@ namespace packing_test {
 
 using Bytes = std::vector<std::byte>;
 
-// The bytes that a Huffman code takes in all, without a limit to its lengths, by the book.
+// Returns the total bits of a textbook Huffman code without a length limit.
 std::uint64_t huffman_bits(const ByteCounts& counts) {
   std::priority_queue<std::uint64_t, std::vector<std::uint64_t>, std::greater<>> nodes;
   for (const std::uint32_t count : counts) {
@@ -28,9 +28,9 @@ std::uint64_t huffman_bits(const ByteCounts& counts) {
   }
   std::uint64_t bits = 0;
   while (nodes.size() > 1) {
-    const std::uint64_t one = nodes.top();
+    const std::uint64_t item = nodes.top();
     nodes.pop();
-    const std::uint64_t sum = one + nodes.top();
+    const std::uint64_t sum = item + nodes.top();
     nodes.pop();
     nodes.push(sum);
     bits += sum;
@@ -40,14 +40,15 @@ std::uint64_t huffman_bits(const ByteCounts& counts) {
 
 std::uint64_t bits_with(const ByteCounts& counts, const CodeLengths& lengths) {
   std::uint64_t bits = 0;
-  for (std::size_t value = 0; value < 256; ++value) bits += std::uint64_t{counts[value]} * lengths[value];
+  for (std::size_t value = 0; value < 256; ++value)
+    bits += std::uint64_t{counts[value]} * lengths[value];
   return bits;
 }
 
-Bytes bytes_of(std::mt19937& random, std::size_t size, double spread) {
+Bytes gaussian_bytes(std::mt19937& random, std::size_t size, double spread) {
   std::normal_distribution<double> numbers(0, spread);
   Bytes bytes(size);
-  for (std::byte& one : bytes) one = static_cast<std::byte>(std::lrint(numbers(random)));
+  for (std::byte& item : bytes) item = static_cast<std::byte>(std::lrint(numbers(random)));
   return bytes;
 }
 
@@ -65,7 +66,7 @@ Bytes weights(std::mt19937& random, std::size_t count) {
   return bytes;
 }
 
-TEST(CodeLengths, AreHuffmansAndKeepTheLimit) {
+TEST(CodeLengths, MatchHuffmanWithinTheLimit) {
   std::mt19937 random(1);
   for (int round = 0; round < 300; ++round) {
     ByteCounts counts{};
@@ -74,7 +75,7 @@ TEST(CodeLengths, AreHuffmansAndKeepTheLimit) {
     for (std::size_t value = 0; value < values; ++value) counts[value] = 1U << shift(random);
     const std::uint64_t best = huffman_bits(counts);
     const CodeLengths lengths = code_lengths(counts, 11);
-    EXPECT_TRUE(codes_of(lengths, 11).ok());  // a full code, no length above 11
+    EXPECT_TRUE(canonical_codes(lengths, 11).ok());  // complete, and no length above 11
     EXPECT_GE(bits_with(counts, lengths), best);
     if (*std::max_element(lengths.begin(), lengths.end()) < 11) {
       EXPECT_EQ(bits_with(counts, lengths), best);
@@ -82,66 +83,66 @@ TEST(CodeLengths, AreHuffmansAndKeepTheLimit) {
   }
 }
 
-TEST(CodeLengths, OthersAreRefused) {
+TEST(CodeLengths, InvalidLengthsAreRejected) {
   CodeLengths lengths{};
-  EXPECT_FALSE(codes_of(lengths, 11).ok());
+  EXPECT_FALSE(canonical_codes(lengths, 11).ok());
   lengths[3] = 1;
-  EXPECT_FALSE(codes_of(lengths, 11).ok());
+  EXPECT_FALSE(canonical_codes(lengths, 11).ok());
   lengths[7] = 1;
-  EXPECT_TRUE(codes_of(lengths, 11).ok());
+  EXPECT_TRUE(canonical_codes(lengths, 11).ok());
   lengths[8] = 1;
-  EXPECT_FALSE(codes_of(lengths, 11).ok());
+  EXPECT_FALSE(canonical_codes(lengths, 11).ok());
   lengths[8] = 12;
-  EXPECT_FALSE(codes_of(lengths, 11).ok());
+  EXPECT_FALSE(canonical_codes(lengths, 11).ok());
 }
 
-TEST(PrefixCode, BytesComeBack) {
+TEST(PrefixCode, RoundTrips) {
   std::mt19937 random(2);
   for (const std::size_t size : {0U, 1U, 2U, 3U, 4U, 5U, 19U, 20U, 21U, 100U, 4097U, 70'001U}) {
     for (const double spread : {0.0, 0.3, 2.0, 40.0, 5000.0}) {
-      const Bytes source = bytes_of(random, size, spread);
+      const Bytes source = gaussian_bytes(random, size, spread);
       const PrefixCode code(source);
       Bytes coded(code.size());
       code.write(coded);
-      Bytes found(size, std::byte{0x55});
-      ASSERT_TRUE(PrefixCode::read(coded, found).ok()) << size << " " << spread;
-      EXPECT_EQ(found, source);
+      Bytes decoded(size, std::byte{0x55});
+      ASSERT_TRUE(PrefixCode::read(coded, decoded).ok()) << size << " " << spread;
+      EXPECT_EQ(decoded, source);
     }
   }
 }
 
-TEST(Payload, TrainedNumbersTakeFewerBytes) {
+TEST(Payload, CompressesTypicalWeights) {
   std::mt19937 random(3);
   const Bytes fp32 = weights<std::uint32_t>(random, 65'536);
   const Bytes bf16 = weights<std::uint16_t>(random, 65'539);
-  const Bytes codes = bytes_of(random, 100'001, 30);
+  const Bytes codes = gaussian_bytes(random, 100'001, 30);
   const Bytes zeros(50'000);
-  const auto left = [](const Bytes& payload) {
+  const auto packed_ratio = [](const Bytes& payload) {
     const Packed kept = pack(payload, 0);
     const auto packed = kept.bytes;
     const auto size = unpacked_size(packed);
     EXPECT_EQ(size.value(), payload.size());
-    Bytes found(payload.size(), std::byte{0x55});
-    EXPECT_TRUE(unpack(packed, found).ok());
-    EXPECT_EQ(found, payload);
+    Bytes decoded(payload.size(), std::byte{0x55});
+    EXPECT_TRUE(unpack(packed, decoded).ok());
+    EXPECT_EQ(decoded, payload);
     return static_cast<double>(packed.size()) / static_cast<double>(payload.size());
   };
-  EXPECT_LT(left(fp32), 0.85);
-  EXPECT_LT(left(bf16), 0.69);
-  EXPECT_LT(left(codes), 0.89);
-  EXPECT_LT(left(zeros), 0.01);
+  EXPECT_LT(packed_ratio(fp32), 0.85);
+  EXPECT_LT(packed_ratio(bf16), 0.69);
+  EXPECT_LT(packed_ratio(codes), 0.89);
+  EXPECT_LT(packed_ratio(zeros), 0.01);
 }
 
-TEST(Payload, WhatSavesTooLittleStaysAsItIs) {
+TEST(Payload, IsNotPackedBelowTheMinimumSaving) {
   std::mt19937 random(4);
-  EXPECT_TRUE(pack(bytes_of(random, 65'536, 1e6), 0).bytes.empty());  // noise
+  EXPECT_TRUE(pack(gaussian_bytes(random, 65'536, 1e6), 0).bytes.empty());  // noise
   const Bytes fp32 = weights<std::uint32_t>(random, 65'536);
   EXPECT_TRUE(pack(fp32, 0.25).bytes.empty());
   EXPECT_FALSE(pack(fp32, 0.1).bytes.empty());
   EXPECT_TRUE(pack(Bytes(kLeastPacked - 1), 0).bytes.empty());
 }
 
-TEST(Payload, DamagedOnesAreRefusedOrAreSomethingElse) {
+TEST(Payload, CorruptInputIsHandledSafely) {
   std::mt19937 random(5);
   const Packed kept = pack(weights<std::uint32_t>(random, 4'096), 0);
   const Bytes good(kept.bytes.begin(), kept.bytes.end());
@@ -149,12 +150,12 @@ TEST(Payload, DamagedOnesAreRefusedOrAreSomethingElse) {
   for (int round = 0; round < 3'000; ++round) {
     Bytes bad = good;
     std::uniform_int_distribution<std::size_t> at(0, bad.size() - 1);
-    const std::size_t part = round % 2 == 0 ? bad.size() : 200;  // the head, in every second one
+    const std::size_t part = round % 2 == 0 ? bad.size() : 200;  // odd rounds target the header
     for (int i = 0; i < 1 + round % 3; ++i) {
       bad[at(random) % part] ^= static_cast<std::byte>(random());
     }
     if (round % 5 == 0) bad.resize(at(random));
-    // A copy of the very size: reading beyond it is what sanitizers see.
+    // Copy to an allocation of the exact size, so that sanitizers detect over-reads.
     const Bytes exact(bad.begin(), bad.end());
     const auto size = unpacked_size(exact);
     if (!size) {

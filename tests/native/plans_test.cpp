@@ -1,15 +1,14 @@
-// What the plans compute, on networks that reorder: against sums made by hand, bit for bit.
+// Compares the plans' results bit for bit with reference sums, on networks that reorder frames.
 
-#include <cstring>
 #include <numeric>
 #include <random>
 
-#include "loopback.h"
+#include "op_samples.h"
 
 namespace atoll_core::testing {
 namespace plans_test {
 
-// Numbers whose sums are rounded, so that the order of additions shows in the bits.
+// Returns inputs whose sums round, so that the order of addition affects the bits.
 std::vector<Buffers> random_inputs(std::size_t peers, std::size_t count, std::uint64_t seed) {
   std::mt19937_64 random(seed);
   std::uniform_real_distribution<float> numbers(-1000.0F, 1000.0F);
@@ -22,42 +21,22 @@ std::vector<Buffers> random_inputs(std::size_t peers, std::size_t count, std::ui
   return buffers;
 }
 
-// The ring's dumb twin: segment s is ((x_s + x_s+1) + x_s+2) + ... going around from its owner.
-std::vector<float> ring_sum(const std::vector<Buffers>& buffers) {
+// Sums segment s from member s onwards: forwards on the ring, and backwards in the direct plan.
+std::vector<float> reference_sum(const std::vector<Buffers>& buffers, Plan plan) {
   const std::size_t peers = buffers.size();
   const std::size_t count = buffers[0].in.size();
+  const std::size_t stride = plan == Plan::ring ? 1 : peers - 1;
   std::vector<float> sum(count);
   for (std::size_t segment = 0; segment < peers; ++segment) {
     for (std::size_t i = segment * count / peers; i < (segment + 1) * count / peers; ++i) {
       volatile float total = buffers[segment].in[i];
       for (std::size_t step = 1; step < peers; ++step) {
-        total = total + buffers[(segment + step) % peers].in[i];
+        total = total + buffers[(segment + step * stride) % peers].in[i];
       }
       sum[i] = total;
     }
   }
   return sum;
-}
-
-// The direct plan's: part o is x_o + x_o-1 + x_o-2 + ....
-std::vector<float> direct_sum(const std::vector<Buffers>& buffers) {
-  const std::size_t peers = buffers.size();
-  const std::size_t count = buffers[0].in.size();
-  std::vector<float> sum(count);
-  for (std::size_t owner = 0; owner < peers; ++owner) {
-    for (std::size_t i = owner * count / peers; i < (owner + 1) * count / peers; ++i) {
-      volatile float total = buffers[owner].in[i];
-      for (std::size_t step = 1; step < peers; ++step) {
-        total = total + buffers[(owner + peers - step) % peers].in[i];
-      }
-      sum[i] = total;
-    }
-  }
-  return sum;
-}
-
-bool same_bits(const std::vector<float>& a, const std::vector<float>& b) {
-  return a.size() == b.size() && (a.empty() || std::memcmp(a.data(), b.data(), 4 * a.size()) == 0);
 }
 
 struct Case {
@@ -67,9 +46,9 @@ struct Case {
 };
 
 const Case kCases[] = {
-    {1, 100, 64},  {2, 100, 64},   {2, 1, 64},      {3, 2, 64},       {3, 1'000, 128},
-    {4, 4, 4},     {5, 1'001, 64}, {8, 3, 4'096},   {7, 10'000, 256}, {4, 0, 64},
-    {2, 4'096, 4'096}, {6, 999, 12}, {16, 5'000, 400}, {3, 17, 4},
+    {1, 100, 64},      {2, 100, 64},   {2, 1, 64},       {3, 2, 64},       {3, 1'000, 128},
+    {4, 4, 4},         {5, 1'001, 64}, {8, 3, 4'096},    {7, 10'000, 256}, {4, 0, 64},
+    {2, 4'096, 4'096}, {6, 999, 12},   {16, 5'000, 400}, {3, 17, 4},
 };
 
 class AllReduce : public ::testing::TestWithParam<Plan> {};
@@ -91,8 +70,7 @@ TEST_P(AllReduce, SumsInTheFixedOrderHoweverFramesArrive) {
         ops.push_back(net.submit(peer, net.all_reduce(buffers[peer], 0, GetParam())));
       }
       net.run();
-      const std::vector<float> expected =
-          GetParam() == Plan::ring ? ring_sum(originals) : direct_sum(originals);
+      const std::vector<float> expected = reference_sum(originals, GetParam());
       for (std::size_t peer = 0; peer < each.peers; ++peer) {
         ASSERT_TRUE(net.ended_with(peer, ops[peer], Code::ok)) << each.peers << " " << each.count;
         EXPECT_TRUE(same_bits(buffers[peer].out, expected)) << each.peers << " " << each.count;
@@ -108,7 +86,7 @@ INSTANTIATE_TEST_SUITE_P(Plans, AllReduce, ::testing::Values(Plan::ring, Plan::d
                            return which.param == Plan::ring ? "Ring" : "Direct";
                          });
 
-TEST(Broadcast, GivesTheRootsNumbersToAll) {
+TEST(Broadcast, CopiesTheRootsInputToAll) {
   std::uint64_t seed = 1;
   for (const Case& each : kCases) {
     for (std::size_t root = 0; root < each.peers; ++root, ++seed) {
@@ -131,7 +109,7 @@ TEST(Broadcast, GivesTheRootsNumbersToAll) {
   }
 }
 
-TEST(Broadcast, NeedsNoInputButTheRoots) {
+TEST(Broadcast, NeedsAnInputOnlyAtTheRoot) {
   Loopback net(3);
   net.install_all();
   std::vector<Buffers> buffers = random_inputs(3, 50, 1);
@@ -157,7 +135,7 @@ TEST(Exchange, SwapsBetweenTwoAndLeavesTheChannelAlone) {
     std::vector<OpId> ops(4);
     for (std::size_t peer : {0u, 3u, 1u, 2u}) {
       ops[peer] = net.submit(peer, net.exchange(buffers[peer], peer ^ 1u, 7));
-      net.step([](const Frame&) { return true; });
+      net.step(any_frame);
     }
     net.run();
     for (std::size_t peer = 0; peer < 4; ++peer) {
@@ -178,7 +156,7 @@ TEST(Placement, InOrderFramesOfGatherHopsGoStraightIntoTheOutput) {
     net.submit(peer, net.all_reduce(buffers[peer], 0, Plan::ring));
   }
   net.run();
-  // Two members, 1,024 bytes a segment, 4 chunks each: all gather chunks, no reduce chunk.
+  // Two segments of 4 chunks each. All gather chunks are received in place, and no reduce chunk is.
   EXPECT_EQ(net.placed(), 8u);
 }
 
@@ -187,13 +165,13 @@ TEST(Placement, DirectReceivesTheFirstContributionInPlaceToo) {
   options.chunk_bytes = 256;
   Loopback net(3, options);
   net.install_all();
-  std::vector<Buffers> buffers = random_inputs(3, 192, 3);  // one chunk a part
+  std::vector<Buffers> buffers = random_inputs(3, 192, 3);  // one chunk per part
   for (std::size_t peer = 0; peer < 3; ++peer) {
     net.submit(peer, net.all_reduce(buffers[peer], 0, Plan::direct));
   }
   net.run();
-  // Results: 3 parts to 2 others; rank 0's contributions to the owners 1 and 2. One of these was
-  // sent before its owner had started, and came through the early store.
+  // The 3 results go to 2 members each. Rank 0's contributions to owners 1 and 2 may add two more,
+  // unless they arrive before the owner has started.
   EXPECT_GE(net.placed(), 6u);
   EXPECT_LE(net.placed(), 8u);
 }

@@ -1,5 +1,6 @@
-// Every reduction, dtype and plan on a shuffled network, with small whole numbers, whose sums and
-// products are exact in every dtype: so the expected result does not depend on the order.
+// Tests every reduction, dtype and plan on a network that reorders frames. Inputs are small
+// integers whose sums and products are exact in every dtype, so expected results do not depend on
+// the order.
 
 #include <cmath>
 #include <cstring>
@@ -7,7 +8,7 @@
 #include <random>
 
 #include "atoll/kernels/half.h"
-#include "loopback.h"
+#include "op_samples.h"
 
 namespace atoll_core::testing {
 namespace reductions_test {
@@ -15,22 +16,30 @@ namespace reductions_test {
 constexpr Plan kPlans[] = {Plan::ring, Plan::direct, Plan::doubling, Plan::mesh, Plan::grouped};
 constexpr DType kDTypes[] = {DType::f32, DType::f64, DType::f16, DType::bf16,
                              DType::i8,  DType::u8,  DType::i32, DType::i64};
-constexpr Reduction kReductions[] = {Reduction::sum, Reduction::avg, Reduction::min,
-                                     Reduction::max, Reduction::product};
+constexpr Reduction kReductions[] = {Reduction::sum, Reduction::avg, Reduction::min, Reduction::max,
+                                     Reduction::product};
 
 void put(DType dtype, std::vector<std::byte>& bytes, std::size_t i, double value) {
   const auto store = [&](auto typed) {
     std::memcpy(bytes.data() + i * sizeof(typed), &typed, sizeof(typed));
   };
   switch (dtype) {
-    case DType::f32: return store(static_cast<float>(value));
-    case DType::f64: return store(value);
-    case DType::f16: return store(kernels::float_to_fp16(static_cast<float>(value)));
-    case DType::bf16: return store(kernels::float_to_bf16(static_cast<float>(value)));
-    case DType::i8: return store(static_cast<std::int8_t>(value));
-    case DType::u8: return store(static_cast<std::uint8_t>(value));
-    case DType::i32: return store(static_cast<std::int32_t>(value));
-    case DType::i64: return store(static_cast<std::int64_t>(value));
+    case DType::f32:
+      return store(static_cast<float>(value));
+    case DType::f64:
+      return store(value);
+    case DType::f16:
+      return store(kernels::float_to_fp16(static_cast<float>(value)));
+    case DType::bf16:
+      return store(kernels::float_to_bf16(static_cast<float>(value)));
+    case DType::i8:
+      return store(static_cast<std::int8_t>(value));
+    case DType::u8:
+      return store(static_cast<std::uint8_t>(value));
+    case DType::i32:
+      return store(static_cast<std::int32_t>(value));
+    case DType::i64:
+      return store(static_cast<std::int64_t>(value));
   }
 }
 
@@ -40,19 +49,27 @@ double get(DType dtype, const std::vector<std::byte>& bytes, std::size_t i) {
     return typed;
   };
   switch (dtype) {
-    case DType::f32: return static_cast<double>(load(0.0F));
-    case DType::f64: return load(0.0);
-    case DType::f16: return static_cast<double>(kernels::fp16_to_float(load(std::uint16_t{0})));
-    case DType::bf16: return static_cast<double>(kernels::bf16_to_float(load(std::uint16_t{0})));
-    case DType::i8: return static_cast<double>(load(std::int8_t{0}));
-    case DType::u8: return static_cast<double>(load(std::uint8_t{0}));
-    case DType::i32: return static_cast<double>(load(std::int32_t{0}));
-    case DType::i64: return static_cast<double>(load(std::int64_t{0}));
+    case DType::f32:
+      return static_cast<double>(load(0.0F));
+    case DType::f64:
+      return load(0.0);
+    case DType::f16:
+      return static_cast<double>(kernels::fp16_to_float(load(std::uint16_t{0})));
+    case DType::bf16:
+      return static_cast<double>(kernels::bf16_to_float(load(std::uint16_t{0})));
+    case DType::i8:
+      return static_cast<double>(load(std::int8_t{0}));
+    case DType::u8:
+      return static_cast<double>(load(std::uint8_t{0}));
+    case DType::i32:
+      return static_cast<double>(load(std::int32_t{0}));
+    case DType::i64:
+      return static_cast<double>(load(std::int64_t{0}));
   }
   return 0;
 }
 
-double shape(DType dtype, double value) {  // as it is after a rounding to the dtype
+double round_to(DType dtype, double value) {
   std::vector<std::byte> bytes(8);
   put(dtype, bytes, 0, value);
   return get(dtype, bytes, 0);
@@ -114,7 +131,7 @@ class Group {
   void run() {
     for (std::size_t peer = 0; peer < net_.size(); ++peer) {
       net_.submit(peer, request(peer));
-      if (peer % 2 == 0) net_.step([](const Frame&) { return true; });
+      if (peer % 2 == 0) net_.step(any_frame);
     }
     net_.run();
     EXPECT_TRUE(net_.blamed().empty());
@@ -137,8 +154,8 @@ class Group {
 double expected(const Job& job, std::size_t peers, std::size_t i) {
   double sum = 0;
   double product = 1;
-  double least = std::numeric_limits<double>::infinity();
-  double most = -least;
+  double minimum = std::numeric_limits<double>::infinity();
+  double maximum = -minimum;
   double total = 0;
   for (std::size_t peer = 0; peer < peers; ++peer) {
     const double weight = job.weights.empty() ? 1 : job.weights[peer];
@@ -146,8 +163,8 @@ double expected(const Job& job, std::size_t peers, std::size_t i) {
     const double value = value_of(job, peer, i);
     sum += weight * value;
     product *= value;
-    least = std::min(least, value);
-    most = std::max(most, value);
+    minimum = std::min(minimum, value);
+    maximum = std::max(maximum, value);
     total += weight;
   }
   switch (job.reduction) {
@@ -155,18 +172,24 @@ double expected(const Job& job, std::size_t peers, std::size_t i) {
       const double average = sum / total;
       return is_floating(job.dtype) ? average : std::trunc(average);
     }
-    case Reduction::min: return least;
-    case Reduction::max: return most;
-    case Reduction::product: return product;
-    default: return sum;
+    case Reduction::min:
+      return minimum;
+    case Reduction::max:
+      return maximum;
+    case Reduction::product:
+      return product;
+    default:
+      return sum;
   }
 }
 
 class Reductions : public ::testing::TestWithParam<Plan> {};
-std::string name_of(const ::testing::TestParamInfo<Plan>& which) { return plan_name(which.param); }
+std::string name_of(const ::testing::TestParamInfo<Plan>& which) {
+  return plan_name(which.param);
+}
 INSTANTIATE_TEST_SUITE_P(Plans, Reductions, ::testing::ValuesIn(kPlans), name_of);
 
-TEST_P(Reductions, OfEveryDTypeAreWhatTheySay) {
+TEST_P(Reductions, AreCorrectForEveryDType) {
   std::uint64_t seed = 1;
   for (const DType dtype : kDTypes) {
     for (const Reduction reduction : kReductions) {
@@ -178,7 +201,7 @@ TEST_P(Reductions, OfEveryDTypeAreWhatTheySay) {
           group.run();
           for (std::size_t peer = 0; peer < peers; ++peer) {
             for (std::size_t i = 0; i < count; ++i) {
-              ASSERT_EQ(get(dtype, group[peer].out, i), shape(dtype, expected(job, peers, i)))
+              ASSERT_EQ(get(dtype, group[peer].out, i), round_to(dtype, expected(job, peers, i)))
                   << "dtype " << int(dtype) << " reduction " << int(reduction) << " peers " << peers
                   << " count " << count << " at " << i;
             }
@@ -189,8 +212,8 @@ TEST_P(Reductions, OfEveryDTypeAreWhatTheySay) {
   }
 }
 
-// What a member that contributes nothing has in its buffer is nobody's business.
-TEST_P(Reductions, LeaveOutWhoContributesNothing) {
+// The input of a member with weight 0 is filled with NaN, to show that it is never used.
+TEST_P(Reductions, IgnoreMembersOfWeightZero) {
   std::uint64_t seed = 1;
   for (const Reduction reduction : kReductions) {
     for (const std::size_t peers : {1, 2, 3, 5, 8}) {
@@ -218,8 +241,8 @@ TEST_P(Reductions, LeaveOutWhoContributesNothing) {
           for (std::size_t i = 0; i < job.count; ++i) {
             const double got = get(job.dtype, group[peer].out, i);
             const bool empty_average = contributors == 0 && reduction == Reduction::avg;
-            const double wanted = empty_average ? 0 : expected(job, peers, i);
-            ASSERT_EQ(got, shape(job.dtype, wanted)) << int(reduction) << " mask " << mask;
+            const double want = empty_average ? 0 : expected(job, peers, i);
+            ASSERT_EQ(got, round_to(job.dtype, want)) << int(reduction) << " mask " << mask;
           }
         }
       }
@@ -227,7 +250,7 @@ TEST_P(Reductions, LeaveOutWhoContributesNothing) {
   }
 }
 
-TEST_P(Reductions, WeighAverages) {
+TEST_P(Reductions, ComputeWeightedAverages) {
   std::uint64_t seed = 1;
   for (const DType dtype : {DType::f32, DType::f64}) {
     for (const std::size_t peers : {1, 2, 3, 4, 7}) {
@@ -240,14 +263,14 @@ TEST_P(Reductions, WeighAverages) {
       group.run();
       for (std::size_t peer = 0; peer < peers; ++peer) {
         for (std::size_t i = 0; i < job.count; ++i) {
-          ASSERT_EQ(get(dtype, group[peer].out, i), shape(dtype, expected(job, peers, i)));
+          ASSERT_EQ(get(dtype, group[peer].out, i), round_to(dtype, expected(job, peers, i)));
         }
       }
     }
   }
 }
 
-TEST_P(Reductions, WithACodecEndInTheSameBitsEverywhere) {
+TEST_P(Reductions, WithACodecGiveAllMembersTheSameBits) {
   if (GetParam() == Plan::mesh || GetParam() == Plan::doubling) GTEST_SKIP() << "knows no codec";
   std::uint64_t seed = 1;
   for (std::size_t id = 1; id < kCodecs; ++id) {
@@ -276,7 +299,8 @@ TEST_P(Reductions, WithACodecEndInTheSameBitsEverywhere) {
           for (std::size_t peer = 1; peer < peers; ++peer) {
             ASSERT_EQ(group[peer].out, group[0].out) << codec_name(job.codec.id);
           }
-          // Numbers of size 1; the coarsest codec is off by about a third, twice.
+          // Inputs are about 1 in size. The coarsest codec errs by about a third, and quantizes
+          // twice.
           if (count >= 255) {
             const bool fine = job.codec.id <= CodecId::int8_minmax;
             const double rms = std::sqrt(error / static_cast<double>(count));
@@ -288,17 +312,17 @@ TEST_P(Reductions, WithACodecEndInTheSameBitsEverywhere) {
   }
 }
 
-// A NaN is found and counted, and does not leave its block.
-TEST_P(Reductions, WithACodecReportWhatIsNotFinite) {
+// A NaN is counted and does not spread beyond its block.
+TEST_P(Reductions, WithACodecReportNonFiniteValues) {
   if (GetParam() == Plan::mesh || GetParam() == Plan::doubling) GTEST_SKIP() << "knows no codec";
   Job job{DType::f32, Reduction::sum, GetParam(), 2'000, {}, {}, 2'048};
   job.codec = {CodecId::int8, Rounding::nearest, 0};
   Group group(job, 3, 5);
   put(job.dtype, group[1].in, 700, std::numeric_limits<double>::quiet_NaN());
   group.run();
-  std::uint64_t met = 0;
+  std::uint64_t reported = 0;
   for (std::size_t peer = 0; peer < 3; ++peer) {
-    met += group.net().completed(peer, peer + 1)->summary.encoded.non_finite;
+    reported += group.net().completed(peer, peer + 1)->summary.encoded.non_finite;
     std::size_t bad = 0;
     for (std::size_t i = 0; i < job.count; ++i) {
       if (std::isfinite(get(job.dtype, group[peer].out, i))) continue;
@@ -307,10 +331,10 @@ TEST_P(Reductions, WithACodecReportWhatIsNotFinite) {
     }
     EXPECT_GE(bad, 1u);
   }
-  EXPECT_GE(met, 1u);
+  EXPECT_GE(reported, 1u);
 }
 
-TEST(ReduceScatter, GivesEveryoneItsPart) {
+TEST(ReduceScatter, GivesEachMemberItsPart) {
   std::uint64_t seed = 1;
   for (const DType dtype : {DType::f32, DType::i64, DType::bf16}) {
     for (const std::size_t peers : {1, 2, 3, 5}) {
@@ -331,7 +355,7 @@ TEST(ReduceScatter, GivesEveryoneItsPart) {
           ASSERT_TRUE(group.net().ended_with(peer, peer + 1, Code::ok));
           for (std::size_t i = begin(peer); i < begin(peer + 1); ++i) {
             ASSERT_EQ(get(dtype, group[peer].out, i - begin(peer)),
-                      shape(dtype, expected(job, peers, i)));
+                      round_to(dtype, expected(job, peers, i)));
           }
         }
       }
@@ -339,7 +363,6 @@ TEST(ReduceScatter, GivesEveryoneItsPart) {
   }
 }
 
-// A restored op gives its buffer back when it fails.
 TEST(InPlace, RestoresTheInputOnFailure) {
   Loopback net(2);
   net.install_all();
@@ -360,7 +383,6 @@ TEST(InPlace, RestoresTheInputOnFailure) {
   EXPECT_EQ(buffer, copy);
 }
 
-// Input and output the same memory, every plan, in any order of the frames.
 TEST(InPlace, OverwritesItsInput) {
   for (const Plan plan : kPlans) {
     for (const Reduction reduction : {Reduction::sum, Reduction::avg, Reduction::min}) {
@@ -382,7 +404,7 @@ TEST(InPlace, OverwritesItsInput) {
             ASSERT_TRUE(group.net().ended_with(peer, peer + 1, Code::ok));
             for (std::size_t i = 0; i < job.count; ++i) {
               ASSERT_EQ(get(job.dtype, group[peer].out, i),
-                        shape(job.dtype, expected(job, peers, i)))
+                        round_to(job.dtype, expected(job, peers, i)))
                   << "plan " << static_cast<int>(plan) << ", " << peers << " members";
             }
           }
@@ -392,8 +414,8 @@ TEST(InPlace, OverwritesItsInput) {
   }
 }
 
-// Its input may be gone: it does not run again without the lost member.
-TEST(InPlace, FailsInTheNextViewOnceItHasBegunOverItsInput) {
+// The input may already be overwritten, so the op cannot rerun.
+TEST(InPlace, FailsInsteadOfRerunningAfterAViewChange) {
   Loopback net(3);
   net.install_all();
   std::vector<std::vector<float>> buffers(2, std::vector<float>(64, 1.0F));
@@ -408,10 +430,7 @@ TEST(InPlace, FailsInTheNextViewOnceItHasBegunOverItsInput) {
     request.overwrite = true;
     net.submit(peer, request);
   }
-  for (std::size_t peer = 0; peer < 2; ++peer) {
-    net.core(peer).install(Loopback::view_of(2, {0, 1}), {}, Change::abort, 0);
-  }
-  net.collect();
+  install_view(net, 2, {0, 1});
   net.run();
   for (std::size_t peer = 0; peer < 2; ++peer) {
     EXPECT_TRUE(net.ended_with(peer, 5, Code::view_changed));

@@ -1,5 +1,5 @@
-// The ring's order: the exact answer against all permutations, the search against the exact answer,
-// and the predicted time against a simulated ring.
+// Tests the exact ring solver against all permutations, the heuristic against the exact solver, and
+// the predicted time against a simulated ring.
 #include "atoll/topology/ring_order.h"
 
 #include <gtest/gtest.h>
@@ -44,8 +44,8 @@ int crossings_of(const Topology& topology, const std::vector<Rank>& order) {
   return crossings;
 }
 
-// Crossings, seconds.
-std::pair<int, double> worth(const Topology& topology, const std::vector<Rank>& order,
+// Returns (site crossings, seconds). Lower is better.
+std::pair<int, double> score(const Topology& topology, const std::vector<Rank>& order,
                              const RingLoad& load) {
   return {crossings_of(topology, order), seconds_of(topology, order, load)};
 }
@@ -53,14 +53,14 @@ std::pair<int, double> worth(const Topology& topology, const std::vector<Rank>& 
 std::pair<int, double> best_of_all(const Topology& topology, const RingLoad& load) {
   std::vector<Rank> order(topology.members);
   std::iota(order.begin(), order.end(), Rank{0});
-  std::pair<int, double> best = worth(topology, order, load);
+  std::pair<int, double> best = score(topology, order, load);
   while (std::next_permutation(order.begin() + 1, order.end())) {
-    best = std::min(best, worth(topology, order, load));
+    best = std::min(best, score(topology, order, load));
   }
   return best;
 }
 
-// Every second topology with the sites that its figures show.
+// Derives the topology's sites for half of the seeds.
 Topology with_sites(Topology topology, std::uint64_t seed) {
   if (seed / 2 % 2 == 0) return topology;
   topology.derived.site = find_sites(topology);
@@ -88,8 +88,8 @@ TEST(RingOrder, ExactIsTheBestOfAllPermutations) {
   EXPECT_GE(sites, 20);
 }
 
-// docs/collectives.md has these figures.
-TEST(RingOrder, TheSearchComesNearTheExactAnswer) {
+// docs/collectives.md quotes this test's output.
+TEST(RingOrder, SearchIsNearlyOptimal) {
   for (const int kind : {0, 1, 2, 3}) {
     const bool map = kind % 2 == 1;
     const RingLoad& load = kind < 2 ? kNominalRing : kLoads[2];
@@ -101,11 +101,11 @@ TEST(RingOrder, TheSearchComesNearTheExactAnswer) {
       for (std::uint64_t seed = 0; seed < kSeeds; ++seed) {
         const Topology topology =
             with_sites(map ? map_topology(members, seed) : random_topology(members, seed), seed);
-        const std::vector<Rank> right = ring_order_exact(topology, load);
-        const double exact = seconds_of(topology, right, load);
+        const std::vector<Rank> optimal = ring_order_exact(topology, load);
+        const double exact = seconds_of(topology, optimal, load);
         const std::vector<Rank> order = ring_order_search(topology, load);
         expect_ring(order, members);
-        ASSERT_EQ(crossings_of(topology, order), crossings_of(topology, right));
+        ASSERT_EQ(crossings_of(topology, order), crossings_of(topology, optimal));
         const double excess = seconds_of(topology, order, load) / exact - 1;
         ASSERT_GE(excess, -1e-12) << "the exact answer is not";
         sum += excess;
@@ -129,8 +129,8 @@ TEST(RingOrder, AvoidsASlowLinkAndASlowDirection) {
   EXPECT_EQ(ring_figures(topology, order).slowest_bytes_per_s, 1e8);
 }
 
-// Half a percent of rate is not worth seconds of latency; that is why the objective is a time and
-// not the slowest link alone.
+// Half a percent more rate is not worth seconds of latency, which is why the objective is the time
+// and not just the slowest link.
 TEST(RingOrder, TradesRateForLatency) {
   Topology topology = uniform_topology(6, 1.00e8, 0.001);
   for (Rank a = 0; a < 6; ++a) {
@@ -142,7 +142,7 @@ TEST(RingOrder, TradesRateForLatency) {
   EXPECT_EQ(ring_order(topology, kNominalRing), (std::vector<Rank>{0, 1, 2, 3, 4, 5}));
 }
 
-TEST(RingOrder, CrossesBetweenSitesAsSeldomAsPossible) {
+TEST(RingOrder, MinimizesSiteCrossings) {
   const std::vector<std::uint32_t> site = {0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 1, 2, 0};
   for (const Rank members : {Rank{12}, Rank{16}}) {
     for (std::uint64_t seed = 0; seed < 10; ++seed) {
@@ -155,14 +155,14 @@ TEST(RingOrder, CrossesBetweenSitesAsSeldomAsPossible) {
   }
 }
 
-TEST(RingOrder, IsTheSameEveryTime) {
+TEST(RingOrder, IsDeterministic) {
   for (const Rank members : {Rank{2}, Rank{7}, Rank{20}}) {
     const Topology topology = random_topology(members, 9);
     EXPECT_EQ(ring_order(topology, kNominalRing), ring_order(topology, kNominalRing));
   }
 }
 
-TEST(RingOrder, ManyMembers) {
+TEST(RingOrder, BeatsRankOrderInLargeViews) {
   for (const Rank members : {Rank{40}, Rank{100}, kMaxTopologyMembers}) {
     const Topology topology = map_topology(members, 1);
     const std::vector<Rank> order = ring_order(topology, kNominalRing);
@@ -176,7 +176,7 @@ TEST(RingOrder, ManyMembers) {
 
 // ---- the predicted time -------------------------------------------------------------------------
 
-// A ring of links that carry one chunk at a time, first come first served.
+// Simulates a ring whose links carry one chunk at a time, first come first served.
 double simulated_seconds(const Topology& topology, const std::vector<Rank>& order,
                          const RingLoad& load) {
   const std::size_t n = order.size();
@@ -186,27 +186,27 @@ double simulated_seconds(const Topology& topology, const std::vector<Rank>& orde
   // (time at which it can be sent, hop, chunk, position of the sender)
   using Event = std::tuple<double, std::size_t, std::size_t, std::size_t>;
   std::priority_queue<Event, std::vector<Event>, std::greater<>> events;
-  for (std::size_t at = 0; at < n; ++at) {
-    for (std::size_t c = 0; c < chunks; ++c) events.emplace(0.0, 0, c, at);
+  for (std::size_t position = 0; position < n; ++position) {
+    for (std::size_t c = 0; c < chunks; ++c) events.emplace(0.0, 0, c, position);
   }
   std::vector<double> free_at(n, 0);
   double end = 0;
   while (!events.empty()) {
-    const auto [ready, hop, c, at] = events.top();
+    const auto [ready, hop, c, position] = events.top();
     events.pop();
-    const LinkFigures& link = topology.link(order[at], order[(at + 1) % n]);
-    const double sent = std::max(ready, free_at[at]) + chunk / link.bytes_per_s;
-    free_at[at] = sent;
+    const LinkFigures& link = topology.link(order[position], order[(position + 1) % n]);
+    const double sent = std::max(ready, free_at[position]) + chunk / link.bytes_per_s;
+    free_at[position] = sent;
     const double arrived = sent + link.rtt_s / 2;
     end = std::max(end, arrived);
-    if (hop + 1 < 2 * n - 2) events.emplace(arrived, hop + 1, c, (at + 1) % n);
+    if (hop + 1 < 2 * n - 2) events.emplace(arrived, hop + 1, c, (position + 1) % n);
   }
   return end;
 }
 
-TEST(RingOrder, ThePredictedTimeIsNearASimulatedRings) {
-  double least = 1e9;
-  double most = 0;
+TEST(RingOrder, PredictedTimeIsCloseToSimulation) {
+  double min_ratio = 1e9;
+  double max_ratio = 0;
   for (Rank members = 2; members <= 12; members += 2) {
     for (std::uint64_t seed = 0; seed < 30; ++seed) {
       const Topology topology =
@@ -216,14 +216,14 @@ TEST(RingOrder, ThePredictedTimeIsNearASimulatedRings) {
         const RingLoad load{mebibytes * 1024 * 1024, 256.0 * 1024};
         const double predicted = seconds_of(topology, order, load);
         const double ratio = predicted / simulated_seconds(topology, order, load);
-        least = std::min(least, ratio);
-        most = std::max(most, ratio);
+        min_ratio = std::min(min_ratio, ratio);
+        max_ratio = std::max(max_ratio, ratio);
       }
     }
   }
-  std::printf("predicted / simulated: %.3f .. %.3f\n", least, most);
-  EXPECT_GT(least, 0.6);
-  EXPECT_LT(most, 1.3);
+  std::printf("predicted / simulated: %.3f .. %.3f\n", min_ratio, max_ratio);
+  EXPECT_GT(min_ratio, 0.6);
+  EXPECT_LT(max_ratio, 1.3);
 }
 
 }  // namespace ring_order_test

@@ -1,5 +1,6 @@
-// The collectives under faults: thousands of seeded worlds (sim/world.h). A failing seed prints how
-// to see it again. ATOLL_SEED runs one seed, ATOLL_SEEDS changes how many are run.
+// Runs the collectives under faults in thousands of seeded simulations (sim/world.h). A failure
+// prints the command that replays it. ATOLL_SEED runs one seed, and ATOLL_SEEDS sets the number of
+// seeds.
 
 #include <gtest/gtest.h>
 
@@ -11,15 +12,15 @@
 namespace atoll_core::sim {
 namespace simulation_test {
 
-std::uint64_t number_from(const char* variable, std::uint64_t otherwise) {
+std::uint64_t env_number(const char* variable, std::uint64_t fallback) {
   const char* text = std::getenv(variable);
-  return text == nullptr ? otherwise : std::strtoull(text, nullptr, 10);
+  return text == nullptr ? fallback : std::strtoull(text, nullptr, 10);
 }
 
-TEST(Simulation, KeepsItsPromisesUnderFaults) {
-  const std::uint64_t one = number_from("ATOLL_SEED", 0);
+TEST(Simulation, PreservesInvariantsUnderFaults) {
+  const std::uint64_t one = env_number("ATOLL_SEED", 0);
   const std::uint64_t first = one != 0 ? one : 1;
-  const std::uint64_t last = one != 0 ? one : number_from("ATOLL_SEEDS", 3'000);
+  const std::uint64_t last = one != 0 ? one : env_number("ATOLL_SEEDS", 3'000);
   World::Coverage sum;
   int broken = 0;
   for (std::uint64_t seed = first; seed <= last && broken < 5; ++seed) {
@@ -33,7 +34,7 @@ TEST(Simulation, KeepsItsPromisesUnderFaults) {
     sum += world.coverage();
   }
   sum.print();
-  if (one == 0 && last >= 1'000) {  // the worlds are not tame
+  if (one == 0 && last >= 1'000) {  // check that the faults were exercised
     EXPECT_GT(sum.rerun, last / 2);
     EXPECT_GT(sum.stale, last / 2);
     EXPECT_GT(sum.early, last);
@@ -48,7 +49,7 @@ TEST(Simulation, KeepsItsPromisesUnderFaults) {
   }
 }
 
-// What a broken rule of repair looks like: it must be found, or the simulation proves nothing.
+// The simulation must detect every deliberate bug, or its passing would prove nothing.
 class SimulationFinds : public ::testing::TestWithParam<NamedMutation> {};
 
 TEST_P(SimulationFinds, TheBug) {

@@ -1,4 +1,4 @@
-// Link figures to test with: drawn from a seed, or of a shape that real networks have.
+// Topologies for tests, either random or shaped like real networks.
 #pragma once
 
 #include <algorithm>
@@ -28,7 +28,7 @@ inline LinkFigures& link_of(Topology& topology, Rank from, Rank to) {
   return topology.links[static_cast<std::size_t>(from) * topology.members + to];
 }
 
-// A line is as fast as its fastest link.
+// Sets each member's egress and ingress to the rate of its fastest link.
 inline void lines_from_links(Topology& topology) {
   for (Rank a = 0; a < topology.members; ++a) {
     double out = 0;
@@ -42,7 +42,7 @@ inline void lines_from_links(Topology& topology) {
   }
 }
 
-// Rates over two decades and round trips over three, each direction by itself.
+// Draws each direction independently. Rates span two orders of magnitude, and round trips three.
 inline Topology random_topology(Rank members, std::uint64_t seed) {
   std::mt19937_64 random(seed);
   std::uniform_real_distribution<double> unit(0, 1);
@@ -58,8 +58,8 @@ inline Topology random_topology(Rank members, std::uint64_t seed) {
   return topology;
 }
 
-// Members on a map: round trips from distances, rates from the lines of both ends and 10 % of
-// noise.
+// Places members on a map. Round trips follow distances, and rates follow both ends' lines with 10
+// % noise.
 inline Topology map_topology(Rank members, std::uint64_t seed) {
   std::mt19937_64 random(seed);
   std::uniform_real_distribution<double> unit(0, 1);
@@ -83,8 +83,8 @@ inline Topology map_topology(Rank members, std::uint64_t seed) {
   return topology;
 }
 
-// `site` by member. Inside: 10 Gbit/s and 0.2 ms; between: 200 Mbit/s and 40 ms; each with 20 % of
-// noise.
+// `site` gives each member's site. Links have 10 Gbit/s and 0.2 ms within a site, and 200 Mbit/s
+// and 40 ms between sites, with 20 % noise.
 inline Topology sites_topology(const std::vector<std::uint32_t>& site, std::uint64_t seed) {
   std::mt19937_64 random(seed);
   std::uniform_real_distribution<double> noise(0.8, 1.2);
@@ -101,7 +101,7 @@ inline Topology sites_topology(const std::vector<std::uint32_t>& site, std::uint
   return topology;
 }
 
-// The same members with other ranks: member i of the result is member order[i] of `topology`.
+// Permutes the ranks: member i of the result is member order[i] of `topology`.
 inline Topology renumbered(const Topology& topology, const std::vector<Rank>& order) {
   Topology other = uniform_topology(topology.members, 1, 1);
   for (Rank i = 0; i < topology.members; ++i) {

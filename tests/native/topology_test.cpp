@@ -1,4 +1,4 @@
-// A topology's bytes, sites, part weights, connections of a link.
+// Tests topology encoding, site detection, part weights and connection counts.
 #include "atoll/topology/topology.h"
 
 #include <gtest/gtest.h>
@@ -25,7 +25,7 @@ using Bytes = std::vector<std::byte>;
 
 // ---- bytes --------------------------------------------------------------------------------------
 
-TEST(Topology, SurvivesItsBytes) {
+TEST(Topology, RoundTrips) {
   for (Rank members = 2; members <= 9; ++members) {
     const Topology sent = random_topology(members, members);
     const Bytes bytes = encode_topology(sent);
@@ -45,10 +45,10 @@ TEST(Topology, SurvivesItsBytes) {
   }
 }
 
-TEST(Topology, HasTheBytesThatItsHeaderPromises) {
+TEST(Topology, EncodesTheDocumentedLayout) {
   Topology topology = uniform_topology(2, 7e6, 0.02);
   topology.egress_bytes_per_s[0] = 9'000'400;
-  link_of(topology, 1, 0) = {1, 1e9};  // below and above what can be said
+  link_of(topology, 1, 0) = {1, 1e9};  // outside the encodable range
   const Bytes bytes = encode_topology(topology);
   const std::uint32_t expected[] = {9'000, 7'000,  7'000, 7'000,      0, 0,
                                     7'000, 20'000, 1,     UINT32_MAX, 0, 0};
@@ -60,7 +60,7 @@ TEST(Topology, HasTheBytesThatItsHeaderPromises) {
   }
 }
 
-TEST(Topology, RefusesBytesThatAreNoTopology) {
+TEST(Topology, RejectsMalformedBytes) {
   const Bytes good = encode_topology(random_topology(3, 1));
   const auto refused = [](const Bytes& bytes) {
     const auto parsed = parse_topology(bytes);
@@ -82,19 +82,18 @@ TEST(Topology, RefusesBytesThatAreNoTopology) {
   };
   EXPECT_TRUE(refused(with(0, 2, 1)));   // version
   EXPECT_TRUE(refused(with(1, 1, 1)));   // reserved
-  EXPECT_TRUE(refused(with(2, 4, 2)));   // members that the length denies
-  EXPECT_TRUE(refused(with(4, 0, 4)));   // sends nothing
-  EXPECT_TRUE(refused(with(8, 0, 4)));   // receives nothing
+  EXPECT_TRUE(refused(with(2, 4, 2)));   // member count does not match the length
+  EXPECT_TRUE(refused(with(4, 0, 4)));   // zero egress
+  EXPECT_TRUE(refused(with(8, 0, 4)));   // zero ingress
   EXPECT_TRUE(refused(with(28, 5, 4)));  // a rate on the diagonal
   EXPECT_TRUE(refused(with(32, 5, 4)));  // a round trip on the diagonal
-  EXPECT_TRUE(refused(with(36, 0, 4)));  // a link of no rate
-  EXPECT_TRUE(refused(with(40, 0, 4)));  // a link of no round trip
-  // As many members as there may be, and one more: too short for either, but refused for the
-  // number.
-  Bytes crowd(4 + 8 * (257 + 257 * 257));
-  crowd[0] = std::byte{1};
-  store_le(crowd.data() + 2, std::uint16_t{257});
-  EXPECT_TRUE(refused(crowd));
+  EXPECT_TRUE(refused(with(36, 0, 4)));  // zero rate
+  EXPECT_TRUE(refused(with(40, 0, 4)));  // zero round trip
+  // Member counts out of range, each with a matching length.
+  Bytes too_many(4 + 8 * (257 + 257 * 257));
+  too_many[0] = std::byte{1};
+  store_le(too_many.data() + 2, std::uint16_t{257});
+  EXPECT_TRUE(refused(too_many));
   for (const std::uint16_t few : {std::uint16_t{0}, std::uint16_t{1}}) {
     Bytes bytes(4 + std::size_t{16} * few);
     bytes[0] = std::byte{1};
@@ -103,7 +102,7 @@ TEST(Topology, RefusesBytesThatAreNoTopology) {
   }
 }
 
-// Whatever the bytes: refused, or a topology with a ring of all members and weights that add up.
+// Any accepted topology must have a ring of all members and weights that add up.
 TEST(Topology, MutatedBytesAreRefusedOrComplete) {
   std::mt19937_64 random(7);
   int accepted = 0;
@@ -150,15 +149,15 @@ TEST(Sites, WithoutAJumpAllAreOneSite) {
     EXPECT_EQ(find_sites(uniform_topology(members, 1e7, 0.05)),
               std::vector<std::uint32_t>(members, 0));
   }
-  // Many shades and no gap: round trips grow by a half from pair to pair.
-  Topology shades = uniform_topology(6, 1e9, 0.02);
+  // A gradient without a gap: round trips grow by half from one member to the next.
+  Topology gradient = uniform_topology(6, 1e9, 0.02);
   for (Rank a = 0; a < 6; ++a) {
     for (Rank b = 0; b < 6; ++b) {
-      if (a != b) link_of(shades, a, b).rtt_s = 0.02 * std::pow(1.5, std::max(a, b));
+      if (a != b) link_of(gradient, a, b).rtt_s = 0.02 * std::pow(1.5, std::max(a, b));
     }
   }
-  EXPECT_EQ(find_sites(shades), std::vector<std::uint32_t>(6, 0));
-  // A tenth of a millisecond here and a half there are both next door.
+  EXPECT_EQ(find_sites(gradient), std::vector<std::uint32_t>(6, 0));
+  // Round trips of 0.1 ms and 0.5 ms both count as local.
   Topology near = sites_topology({0, 0, 1, 1}, 1);
   for (LinkFigures& link : near.links) {
     if (link.bytes_per_s > 0) link = {1e10, link.rtt_s > 1e-2 ? 5e-4 : 1e-4};
@@ -173,7 +172,7 @@ TEST(Sites, RatesAloneMakeSitesToo) {
     link_of(topology, b, a).bytes_per_s = 1e9;
   }
   EXPECT_EQ(find_sites(topology), (std::vector<std::uint32_t>{0, 1, 1, 0}));
-  // Fast one way alone is not near.
+  // A link must be fast in both directions.
   link_of(topology, 3, 0).bytes_per_s = 1e7;
   EXPECT_EQ(find_sites(topology), (std::vector<std::uint32_t>{0, 1, 1, 2}));
 }
@@ -186,13 +185,13 @@ TEST(Sites, DoNotDependOnTheRanks) {
   std::mt19937_64 random(5);
   for (int round = 0; round < 50; ++round) {
     std::shuffle(order.begin(), order.end(), random);
-    const auto found = find_sites(renumbered(topology, order));
+    const auto sites = find_sites(renumbered(topology, order));
     for (Rank a = 0; a < order.size(); ++a) {
       for (Rank b = 0; b < order.size(); ++b) {
-        EXPECT_EQ(found[a] == found[b], planted[order[a]] == planted[order[b]]);
+        EXPECT_EQ(sites[a] == sites[b], planted[order[a]] == planted[order[b]]);
       }
     }
-    EXPECT_EQ(found[0], 0u);
+    EXPECT_EQ(sites[0], 0u);
   }
 }
 
@@ -206,7 +205,7 @@ double slowest_line(const std::vector<double>& rates, const std::vector<double>&
   return slowest;
 }
 
-// The least time over all fractions in steps of 1/steps.
+// Returns the minimum time over all fractions that are multiples of 1/steps.
 double brute_force(const std::vector<double>& rates, std::vector<double>& parts, std::size_t member,
                    int left, int steps) {
   if (member + 1 == rates.size()) {
@@ -237,9 +236,9 @@ TEST(PartWeights, NoOtherFractionsTakeLessTime) {
     for (const std::uint32_t weight : weights) parts.push_back(weight / double{kPartScale});
     std::vector<double> tried(members);
     const double best = brute_force(rates, tried, 0, steps, steps);
-    // The grid misses the optimum, so ours may be less; more only by the rounding to 1/65,536.
+    // The grid may miss the optimum, so the weights can be worse only through rounding to 1/65,536.
     EXPECT_LE(slowest_line(rates, parts), best * 1.0001);
-    // And the grid comes near it: ours is no fantasy.
+    // They cannot be better by more than the grid's resolution.
     EXPECT_GE(slowest_line(rates, parts), best * (1 - static_cast<double>(members) / steps));
   }
 }
@@ -268,20 +267,8 @@ TEST(PartWeights, TheSlowerDirectionCounts) {
 
 // ---- connections --------------------------------------------------------------------------------
 
-TEST(Connections, TheFewestThatAreNearlyAsGoodAsAny) {
-  using Rates = std::vector<RateOfConnections>;
-  EXPECT_EQ(connections_from_rates(Rates{}), 1u);
-  EXPECT_EQ(connections_from_rates(Rates{{1, 100}, {2, 105}, {4, 108}, {8, 110}}), 1u);
-  EXPECT_EQ(connections_from_rates(Rates{{1, 100}, {2, 200}, {4, 380}, {8, 400}}), 4u);
-  EXPECT_EQ(connections_from_rates(Rates{{8, 400}, {4, 100}, {1, 50}}), 8u);
-  EXPECT_EQ(connections_from_rates(Rates{{1, 0}, {2, 0}}), 1u);
-  EXPECT_EQ(connections_from_rates(Rates{{0, 500}, {2, 480}}), 2u);
-  EXPECT_EQ(connections_from_rates(Rates{{64, 500}}), limits::kMaxConnectionsPerLink);
-  EXPECT_EQ(connections_from_rates(Rates{{1, NAN}, {2, 10}}), 2u);
-}
-
-TEST(Connections, EnoughWindowsForThePath) {
-  // 1 Gbit/s over 80 ms: 10 MB under way; windows of 4 MiB hold it in three.
+TEST(Connections, CoverTheBandwidthDelayProduct) {
+  // 1 Gbit/s over 80 ms keeps 10 MB in flight, which takes three windows of 4 MiB.
   EXPECT_EQ(connections_from_delay(125e6, 0.08, 4 << 20), 3u);
   EXPECT_EQ(connections_from_delay(125e6, 0.001, 4 << 20), 1u);
   EXPECT_EQ(connections_from_delay(8.0, 1.0, 4.0), 2u);
@@ -292,15 +279,15 @@ TEST(Connections, EnoughWindowsForThePath) {
 }
 
 TEST(Connections, OneForEveryFiveMillisecondsOfTheRoundTrip) {
-  const DiallingSide cubic{.most = 16, .threads = 8};
-  const DiallingSide bbr{.most = 16, .threads = 8, .relayed_by_bbr = true};
+  const DiallingSide cubic{.max_connections = 16, .threads = 8};
+  const DiallingSide bbr{.max_connections = 16, .threads = 8, .relayed_by_bbr = true};
   EXPECT_EQ(connections_of_new_link(100e-6, cubic), 8u);  // threads
   EXPECT_EQ(connections_of_new_link(100e-6, bbr), 8u);
   EXPECT_EQ(connections_of_new_link(0.03, cubic), 6u);  // the round trip
   EXPECT_EQ(connections_of_new_link(0.03, bbr), 2u);
   EXPECT_EQ(connections_of_new_link(0.2, cubic), 16u);
   EXPECT_EQ(connections_of_new_link(0.2, bbr), 2u);
-  EXPECT_EQ(connections_of_new_link(0.2, {.most = 3}), 3u);
+  EXPECT_EQ(connections_of_new_link(0.2, {.max_connections = 3}), 3u);
   EXPECT_EQ(connections_from_round_trip(0), limits::kUsualConnections);
   EXPECT_EQ(connections_from_round_trip(NAN), limits::kUsualConnections);
   EXPECT_EQ(connections_from_round_trip(30e-6), limits::kUsualConnections);
@@ -309,19 +296,19 @@ TEST(Connections, OneForEveryFiveMillisecondsOfTheRoundTrip) {
   EXPECT_EQ(connections_from_round_trip(3.0), limits::kMaxConnectionsPerLink);
 }
 
-TEST(Connections, BetweenTwoMembersByWhatBothReachAfar) {
+TEST(Connections, FollowTheRateThatBothEndsReachOnLongLinks) {
   constexpr double kWindow = 4 << 20;
   Topology topology = uniform_topology(4, 20e6, 0.08);
   EXPECT_EQ(connections_between(topology, 0, 1, kWindow), 1u);
-  // Next door tells nothing of the way there.
+  // Fast local links do not count for a long path.
   link_of(topology, 0, 3) = link_of(topology, 3, 0) = {1e9, 0.0005};
   link_of(topology, 1, 2) = link_of(topology, 2, 1) = {1e9, 0.0005};
   EXPECT_EQ(connections_between(topology, 0, 1, kWindow), 1u);
   EXPECT_EQ(connections_between(topology, 0, 3, kWindow), 1u);
-  // What one end alone reaches afar is no proof, either.
+  // Neither does a fast long link at only one end.
   link_of(topology, 0, 2) = {250e6, 0.05};
   EXPECT_EQ(connections_between(topology, 0, 1, kWindow), 1u);
-  // 20 MB under way; one way is enough, and it is the same from both ends.
+  // Now 20 MB are in flight. One direction suffices, and both ends get the same answer.
   link_of(topology, 3, 1) = {250e6, 0.05};
   EXPECT_EQ(connections_between(topology, 0, 1, kWindow), 5u);
   EXPECT_EQ(connections_between(topology, 1, 0, kWindow), 5u);

@@ -1,5 +1,5 @@
-// The bytes that docs/collectives.md promises for each plan, counted: payload by payload on a
-// network of cores, and at the sockets of real engines.
+// Checks the traffic that docs/collectives.md states for each plan, both on a Loopback and at the
+// sockets of real engines.
 
 #include <bit>
 
@@ -12,29 +12,29 @@ namespace wire_bytes_test {
 constexpr std::uint64_t kStart = kHeaderBytes + kDescriptionBytes;
 constexpr std::uint64_t kDone = kHeaderBytes;
 
-struct Count {
+struct Traffic {
   std::vector<std::uint64_t> payload;  // by sender
-  std::vector<std::uint64_t> notices;  // bytes of STARTs and DONEs, with headers
+  std::vector<std::uint64_t> control;  // bytes of STARTs and DONEs, with headers
 };
 
 template <typename MakeRequest>
-Count count_bytes(std::size_t peers, MakeRequest request) {
+Traffic count_bytes(std::size_t peers, MakeRequest request) {
   Loopback net(peers);
   net.install_all();
   for (std::size_t peer = 0; peer < peers; ++peer) net.submit(peer, request(net, peer));
-  Count count{std::vector<std::uint64_t>(peers), std::vector<std::uint64_t>(peers)};
+  Traffic count{std::vector<std::uint64_t>(peers), std::vector<std::uint64_t>(peers)};
   while (!net.under_way.empty()) {
     const Frame frame = net.under_way.front();
     net.under_way.erase(net.under_way.begin());
     if (frame.header.type == FrameType::data) {
       count.payload[frame.from] += frame.payload.size();
     } else {
-      count.notices[frame.from] += kHeaderBytes + frame.payload.size();
+      count.control[frame.from] += kHeaderBytes + frame.payload.size();
     }
     net.deliver(frame);
   }
   for (std::size_t peer = 0; peer < peers; ++peer) {
-    EXPECT_EQ(count.notices[peer], (peers - 1) * (kStart + kDone));
+    EXPECT_EQ(count.control[peer], (peers - 1) * (kStart + kDone));
   }
   EXPECT_EQ(net.core(0).tally().ops_committed, 1u);
   return count;
@@ -47,11 +47,11 @@ std::vector<Buffers> buffers_of(std::size_t peers, std::size_t in, std::size_t o
 class PlanBytes : public ::testing::TestWithParam<std::size_t> {};
 INSTANTIATE_TEST_SUITE_P(Members, PlanBytes, ::testing::Values(2, 3, 4, 5, 8));
 
-// S is divisible by all numbers of members: formulas are exact.
+// The size is divisible by every tested member count, so the formulas are exact.
 constexpr std::size_t kCount = 4 * 3 * 5 * 8 * 256;
 constexpr std::uint64_t kBytes = 4 * kCount;
 
-Count all_reduce_bytes(std::size_t peers, Plan plan, CodecId codec = CodecId::fp32) {
+Traffic all_reduce_bytes(std::size_t peers, Plan plan, CodecId codec = CodecId::fp32) {
   std::vector<Buffers> buffers = buffers_of(peers, kCount, kCount);
   return count_bytes(peers, [&](Loopback& net, std::size_t peer) {
     OpRequest request = net.all_reduce(buffers[peer], 0, plan);
@@ -60,7 +60,7 @@ Count all_reduce_bytes(std::size_t peers, Plan plan, CodecId codec = CodecId::fp
   });
 }
 
-TEST_P(PlanBytes, RingAndDirectSendTwiceTheVectorButForAnNth) {
+TEST_P(PlanBytes, RingAndDirectAreBandwidthOptimal) {
   const std::uint64_t peers = GetParam();
   for (const Plan plan : {Plan::ring, Plan::direct}) {
     for (const std::uint64_t sent : all_reduce_bytes(peers, plan).payload) {
@@ -69,7 +69,7 @@ TEST_P(PlanBytes, RingAndDirectSendTwiceTheVectorButForAnNth) {
   }
 }
 
-TEST_P(PlanBytes, ACodecScalesThem) {
+TEST_P(PlanBytes, ScaleWithTheCodec) {
   const std::uint64_t peers = GetParam();
   for (std::size_t id = 1; id < kCodecs; ++id) {
     const auto codec = static_cast<CodecId>(id);
@@ -89,16 +89,16 @@ TEST_P(PlanBytes, MeshSendsTheVectorToEachOther) {
   }
 }
 
-TEST_P(PlanBytes, DoublingSendsTheVectorOnceAStep) {
+TEST_P(PlanBytes, DoublingSendsTheVectorOncePerStep) {
   const std::uint64_t peers = GetParam();
   const std::uint64_t core = std::bit_floor(peers);
   const auto steps = static_cast<std::uint64_t>(std::countr_zero(core));
-  const Count count = all_reduce_bytes(peers, Plan::doubling);
+  const Traffic count = all_reduce_bytes(peers, Plan::doubling);
   for (std::size_t peer = 0; peer < peers; ++peer) {
-    const std::uint64_t wanted = peer >= core           ? kBytes                  // folded in
-                                 : peer + core < peers  ? (steps + 1) * kBytes    // and back
-                                                        : steps * kBytes;
-    EXPECT_EQ(count.payload[peer], wanted) << peer;
+    const std::uint64_t expected = peer >= core          ? kBytes                // an extra member
+                                   : peer + core < peers ? (steps + 1) * kBytes  // its partner
+                                                         : steps * kBytes;
+    EXPECT_EQ(count.payload[peer], expected) << peer;
   }
 }
 
@@ -116,16 +116,16 @@ TEST_P(PlanBytes, MovesSendEachBlockOnce) {
     made.root = peer_id(0);
     return made;
   };
-  const Count gathered = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
+  const Traffic gathered = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
     return request(net, gather, peer, OpKind::all_gather, 1'000);
   });
-  const Count exchanged = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
+  const Traffic exchanged = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
     return request(net, all, peer, OpKind::all_to_all, 1'000);
   });
-  const Count scattered = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
+  const Traffic scattered = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
     return request(net, scatter, peer, OpKind::reduce_scatter, kCount);
   });
-  const Count broadcast = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
+  const Traffic broadcast = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
     return request(net, same, peer, OpKind::broadcast, 1'000);
   });
   for (std::size_t peer = 0; peer < peers; ++peer) {
@@ -136,8 +136,8 @@ TEST_P(PlanBytes, MovesSendEachBlockOnce) {
   }
 }
 
-// In a large view the notices that all is well grow with the members, not with their square.
-TEST(TreeDone, TakesTwoFramesAMember) {
+// In a large view, the number of DONE frames is linear in the number of members.
+TEST(TreeDone, TakesTwoFramesPerMember) {
   for (const std::size_t peers : {9, 16, 23, 64}) {
     Loopback net(peers);
     net.install_all();
@@ -160,11 +160,11 @@ TEST(TreeDone, TakesTwoFramesAMember) {
   }
 }
 
-// Who contributes nothing sends nothing to the owners, but still owns a part.
-TEST_P(PlanBytes, WhoContributesNothingSendsHalf) {
+// A member of weight 0 sends no contributions, but still owns a part.
+TEST_P(PlanBytes, AMemberOfWeightZeroSendsHalf) {
   const std::uint64_t peers = GetParam();
   std::vector<Buffers> buffers = buffers_of(peers, kCount, kCount);
-  const Count count = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
+  const Traffic count = count_bytes(peers, [&](Loopback& net, std::size_t peer) {
     OpRequest request = net.all_reduce(buffers[peer], 0, Plan::direct);
     if (peer == 0) request.weight = 0;
     return request;
@@ -173,14 +173,14 @@ TEST_P(PlanBytes, WhoContributesNothingSendsHalf) {
   EXPECT_EQ(count.payload[1], 2 * (peers - 1) * kBytes / peers);
 }
 
-// And at the sockets: payloads, a header for each chunk, and the notices; nothing else.
-TEST(SocketBytes, AreThoseOfThePlan) {
+// Sockets carry only payloads, one header per chunk, and the control frames.
+TEST(SocketBytes, MatchThePlan) {
   constexpr std::size_t kMembers = 3;
   constexpr std::size_t kElements = 3 * 40'000;
   Atoll atoll(kMembers, [](EngineOptions& options) {
     options.heartbeat = 600 * kSecond;
     options.silence = 900 * kSecond;
-    options.core.chunk_bytes = 40'000;  // 4 chunks a part
+    options.core.chunk_bytes = 40'000;  // 4 chunks per part
   });
   const auto sent = [&] {
     std::vector<std::uint64_t> bytes;

@@ -1,4 +1,4 @@
-// The kernels for AVX2. Compiled with flags of its own (CMakeLists.txt); empty elsewhere.
+// The AVX2 kernels. CMakeLists.txt sets this file's compiler flags. Empty on other architectures.
 #if defined(__x86_64__)
 
 #include "atoll/codec/vector_avx2.h"

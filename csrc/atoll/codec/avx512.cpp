@@ -1,4 +1,5 @@
-// The kernels for AVX-512. Compiled with flags of its own (CMakeLists.txt); empty elsewhere.
+// The AVX-512 kernels. CMakeLists.txt sets this file's compiler flags. Empty on other
+// architectures.
 #if defined(__x86_64__)
 
 #include "atoll/codec/vector_avx512.h"

@@ -1,9 +1,9 @@
-// Building blocks of the vector kernels. V is the instruction set: sixteen lanes of fp32 or of
-// 32-bit integers (vector_avx2.h shows its members).
+// Building blocks of the SIMD kernels. The template parameter V wraps an instruction set as sixteen
+// lanes of fp32 or 32-bit integers; vector_avx2.h documents its interface.
 //
-// A format's encode<V, stochastic>() takes one whole block. It returns false when the block holds
-// what only the portable code deals with (non-finite values, saturation); that writes it again
-// then. decode<V, add>() takes one whole block of any bytes.
+// A format's encode<V, stochastic>() handles one full block. It returns false if the block has
+// non-finite or saturating values, and the portable kernel then encodes the block again. decode<V,
+// add>() handles one full block of arbitrary bytes.
 #pragma once
 
 #include <cstring>
@@ -17,24 +17,25 @@ constexpr std::size_t kLanes = 16;
 
 template <class V>
 typename V::I magnitude(typename V::F x) {
-  return V::both(V::bits(x), V::splat_int(static_cast<std::int32_t>(kAbsMask)));
+  return V::bit_and(V::bits(x), V::splat_int(static_cast<std::int32_t>(kAbsMask)));
 }
 template <class V>
 typename V::I splat_bits(std::uint32_t bits) {
   return V::splat_int(static_cast<std::int32_t>(bits));
 }
 
-// Bits of the largest magnitude among `n` elements, a multiple of 16; kInfBits and more if one of
-// them is not finite. Two accumulators, for the sake of instruction sets with slow maxima.
+// Returns the bits of the largest magnitude among `n` elements, where `n` is a multiple of 32. The
+// result is at least kInfBits if an element is not finite. Two accumulators hide the latency of
+// max.
 template <class V>
 std::uint32_t amax_bits(const float* x, std::size_t n) {
   typename V::I even = V::splat_int(0), odd = V::splat_int(0);
   std::size_t i = 0;
   for (; i + 2 * kLanes <= n; i += 2 * kLanes) {
-    even = V::upper(even, magnitude<V>(V::load(x + i)));
-    odd = V::upper(odd, magnitude<V>(V::load(x + i + kLanes)));
+    even = V::max(even, magnitude<V>(V::load(x + i)));
+    odd = V::max(odd, magnitude<V>(V::load(x + i + kLanes)));
   }
-  return static_cast<std::uint32_t>(V::highest(V::upper(even, odd)));
+  return static_cast<std::uint32_t>(V::reduce_max(V::max(even, odd)));
 }
 
 struct BlockNoise {
@@ -42,7 +43,7 @@ struct BlockNoise {
   std::uint32_t first_lane = 0;  // index of the block's first element
 };
 
-// noise_bits() for sixteen elements from the block's i-th on.
+// Computes noise_bits() for sixteen consecutive elements of a block.
 template <class V>
 class VectorNoise {
  public:
@@ -52,9 +53,10 @@ class VectorNoise {
         second_(splat_bits<V>(block.noise.second)) {}
   typename V::I at(std::size_t i) const {
     auto z = V::add(first_, splat_bits<V>(static_cast<std::uint32_t>(i) * kLaneStep));
-    z = V::mul(V::differ(z, V::template right<16>(z)), splat_bits<V>(kMixFirst));
-    z = V::mul(V::add(V::differ(z, V::template right<15>(z)), second_), splat_bits<V>(kMixSecond));
-    return V::differ(z, V::template right<16>(z));
+    z = V::mul(V::bit_xor(z, V::template shift_right<16>(z)), splat_bits<V>(kMixFirst));
+    z = V::mul(V::add(V::bit_xor(z, V::template shift_right<15>(z)), second_),
+               splat_bits<V>(kMixSecond));
+    return V::bit_xor(z, V::template shift_right<16>(z));
   }
 
  private:
@@ -62,23 +64,23 @@ class VectorNoise {
   typename V::I second_;
 };
 
-// nearest_even(), or stochastic_floor() with sixteen elements' random bits.
+// The SIMD form of nearest_even() and stochastic_floor().
 template <class V, bool kStochastic>
 typename V::I to_integer(typename V::F y, const VectorNoise<V>& noise, std::size_t i) {
   if constexpr (kStochastic) {
-    const auto u = V::to_float(V::template right<8>(noise.at(i)));
+    const auto u = V::to_float(V::template shift_right<8>(noise.at(i)));
     return V::floor(V::add(y, V::mul(u, V::splat(0x1p-24f))));
   } else {
-    return V::nearest(y);
+    return V::round_nearest(y);
   }
 }
 
 template <class V>
-typename V::I clamped(typename V::I x, std::int32_t low, std::int32_t high) {
-  return V::lower(V::upper(x, V::splat_int(low)), V::splat_int(high));
+typename V::I clamp(typename V::I x, std::int32_t low, std::int32_t high) {
+  return V::min(V::max(x, V::splat_int(low)), V::splat_int(high));
 }
 
-// Little-endian machines only, as all that have these instruction sets.
+// These assume little-endian byte order, which all supported instruction sets have.
 inline void put_float(std::byte* at, float value) {
   std::memcpy(at, &value, sizeof value);
 }
@@ -93,30 +95,31 @@ void emit(float* out, typename V::F value) {
   V::store(out, kAdd ? V::add(V::load(out), value) : value);
 }
 
-// One group of narrow codes: `code(i)` gives the codes, below 2^kWidth, of 16 elements from the
-// group's i-th on.
+// Packs and stores one group of narrow codes. `code(i)` returns the codes of the group's elements i
+// .. i+15, each below 2^kWidth.
 template <class V, int kWidth, class Code>
 void put_group(std::byte* out, Code code) {
   auto packed = code(std::size_t{0});
-  if constexpr (kWidth <= 4) packed = V::either(packed, V::template left<kWidth>(code(kLanes)));
+  if constexpr (kWidth <= 4)
+    packed = V::bit_or(packed, V::template shift_left<kWidth>(code(kLanes)));
   if constexpr (kWidth == 2) {
-    packed = V::either(packed, V::template left<4>(code(2 * kLanes)));
-    packed = V::either(packed, V::template left<6>(code(3 * kLanes)));
+    packed = V::bit_or(packed, V::template shift_left<4>(code(2 * kLanes)));
+    packed = V::bit_or(packed, V::template shift_left<6>(code(3 * kLanes)));
   }
   V::store_bytes(out, packed);
 }
 
-// One group decoded through a table of 16 values (2-bit: four times the same four).
+// Decodes one group through a table of 16 values. For 2-bit codes, the table repeats four values.
 template <class V, int kWidth, bool kAdd>
 void get_group(const std::byte* in, typename V::F table, float* out) {
   const auto packed = V::load_bytes(in);
   emit<V, kAdd>(out, V::lookup(table, packed));
   if constexpr (kWidth == 4) {
-    emit<V, kAdd>(out + kLanes, V::lookup(table, V::template right<4>(packed)));
+    emit<V, kAdd>(out + kLanes, V::lookup(table, V::template shift_right<4>(packed)));
   } else {
-    emit<V, kAdd>(out + kLanes, V::lookup(table, V::template right<2>(packed)));
-    emit<V, kAdd>(out + 2 * kLanes, V::lookup(table, V::template right<4>(packed)));
-    emit<V, kAdd>(out + 3 * kLanes, V::lookup(table, V::template right<6>(packed)));
+    emit<V, kAdd>(out + kLanes, V::lookup(table, V::template shift_right<2>(packed)));
+    emit<V, kAdd>(out + 2 * kLanes, V::lookup(table, V::template shift_right<4>(packed)));
+    emit<V, kAdd>(out + 3 * kLanes, V::lookup(table, V::template shift_right<6>(packed)));
   }
 }
 

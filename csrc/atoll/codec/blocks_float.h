@@ -1,4 +1,4 @@
-// Vector kernels of fp32, bf16, fp16, fp8 and fp4. scalar_float.h says what they compute.
+// SIMD kernels for fp32, bf16, fp16, fp8 and fp4. scalar_float.h defines their results.
 #pragma once
 
 #include "atoll/codec/blocks.h"
@@ -10,13 +10,13 @@ struct Fp32 {
   static constexpr CodecId kId = CodecId::fp32;
   template <class V, bool kStochastic>
   static bool encode(const float* x, std::byte* out, const BlockNoise&) {
-    auto top = V::splat_int(0);
+    auto amax_lanes = V::splat_int(0);
     for (std::size_t i = 0; i < kCodecBlock; i += kLanes) {
       const auto v = V::load(x + i);
-      top = V::upper(top, magnitude<V>(v));
+      amax_lanes = V::max(amax_lanes, magnitude<V>(v));
       V::store(reinterpret_cast<float*>(out + 4 * i), v);
     }
-    return static_cast<std::uint32_t>(V::highest(top)) < kInfBits;
+    return static_cast<std::uint32_t>(V::reduce_max(amax_lanes)) < kInfBits;
   }
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
@@ -27,14 +27,14 @@ struct Fp32 {
 };
 
 template <class V, unsigned kDrop, bool kStochastic>
-typename V::I rounded(typename V::I bits, const VectorNoise<V>& noise, std::size_t i) {
+typename V::I round_mantissa(typename V::I bits, const VectorNoise<V>& noise, std::size_t i) {
   if constexpr (kStochastic) {
-    const auto random = V::both(noise.at(i), V::splat_int((1 << kDrop) - 1));
-    return V::template right<kDrop>(V::add(bits, random));
+    const auto random = V::bit_and(noise.at(i), V::splat_int((1 << kDrop) - 1));
+    return V::template shift_right<kDrop>(V::add(bits, random));
   } else {
-    const auto odd = V::both(V::template right<kDrop>(bits), V::splat_int(1));
+    const auto odd = V::bit_and(V::template shift_right<kDrop>(bits), V::splat_int(1));
     const auto below_half = V::splat_int((1 << (kDrop - 1)) - 1);
-    return V::template right<kDrop>(V::add(V::add(bits, below_half), odd));
+    return V::template shift_right<kDrop>(V::add(V::add(bits, below_half), odd));
   }
 }
 
@@ -43,45 +43,46 @@ struct Bf16 {
   template <class V, bool kStochastic>
   static bool encode(const float* x, std::byte* out, const BlockNoise& block) {
     const VectorNoise<V> noise(block);
-    auto top = V::splat_int(0);
+    auto amax_lanes = V::splat_int(0);
     for (std::size_t i = 0; i < kCodecBlock; i += kLanes) {
-      // The sign bit stays out of the way: nothing carries into it below kBf16Largest.
+      // The sign bit is safe, because rounding cannot carry into it up to kBf16Largest.
       const auto bits = V::bits(V::load(x + i));
-      top = V::upper(top, V::both(bits, splat_bits<V>(kAbsMask)));
-      V::store_words(out + 2 * i, rounded<V, 16, kStochastic>(bits, noise, i));
+      amax_lanes = V::max(amax_lanes, V::bit_and(bits, splat_bits<V>(kAbsMask)));
+      V::store_words(out + 2 * i, round_mantissa<V, 16, kStochastic>(bits, noise, i));
     }
-    return static_cast<std::uint32_t>(V::highest(top)) <= kBf16Largest;
+    return static_cast<std::uint32_t>(V::reduce_max(amax_lanes)) <= kBf16Largest;
   }
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
     for (std::size_t i = 0; i < kCodecBlock; i += kLanes) {
-      emit<V, kAdd>(out + i, V::floats(V::template left<16>(V::load_words(in + 2 * i))));
+      emit<V, kAdd>(out + i, V::floats(V::template shift_left<16>(V::load_words(in + 2 * i))));
     }
   }
 };
 
-// small_float() of scalar_float.h, for y >= 0.
-template <class V, unsigned kMantissa, int kLeast, bool kStochastic>
+// The SIMD form of small_float() in scalar_float.h, for y >= 0.
+template <class V, unsigned kMantissa, int kMinExponent, bool kStochastic>
 typename V::I small_float(typename V::F y, const VectorNoise<V>& noise, std::size_t i) {
   constexpr unsigned kDrop = 23 - kMantissa;
-  constexpr std::int32_t kLeastBiased = 127 + kLeast;
-  constexpr std::int32_t kRebias = (kLeastBiased - 1) << kMantissa;
+  constexpr std::int32_t kMinBiased = 127 + kMinExponent;
+  constexpr std::int32_t kRebias = (kMinBiased - 1) << kMantissa;
   const auto bits = V::bits(y);
-  const auto is_small = V::greater(V::splat_int(kLeastBiased << 23), bits);
+  const auto is_small = V::greater(V::splat_int(kMinBiased << 23), bits);
   if constexpr (kStochastic) {
-    // Either way kDrop random bits are added and kDrop bits dropped. Lanes that are not small
-    // convert to something that is not used.
-    constexpr float kFixed = bits_float(static_cast<std::uint32_t>(150 - kLeast) << 23);
-    const auto fixed = V::truncated(V::mul(y, V::splat(kFixed)));
+    // Both cases add kDrop random bits and drop kDrop bits. `fixed` is meaningless, and unused, in
+    // lanes that are not small.
+    constexpr float kFixed = bits_float(static_cast<std::uint32_t>(150 - kMinExponent) << 23);
+    const auto fixed = V::truncate(V::mul(y, V::splat(kFixed)));
     const auto rebiased = V::sub(bits, V::splat_int(kRebias << kDrop));
-    return rounded<V, kDrop, true>(V::where(is_small, fixed, rebiased), noise, i);
+    return round_mantissa<V, kDrop, true>(V::select(is_small, fixed, rebiased), noise, i);
   } else {
     constexpr std::uint32_t kAnchor =
-        static_cast<std::uint32_t>(150 + kLeast - static_cast<int>(kMantissa)) << 23;
+        static_cast<std::uint32_t>(150 + kMinExponent - static_cast<int>(kMantissa)) << 23;
     const auto sum = V::bits(V::add(y, V::splat(bits_float(kAnchor))));
     const auto fixed = V::sub(sum, splat_bits<V>(kAnchor));
-    const auto normal = V::sub(rounded<V, kDrop, false>(bits, noise, i), V::splat_int(kRebias));
-    return V::where(is_small, fixed, normal);
+    const auto normal =
+        V::sub(round_mantissa<V, kDrop, false>(bits, noise, i), V::splat_int(kRebias));
+    return V::select(is_small, fixed, normal);
   }
 }
 
@@ -90,20 +91,20 @@ struct Fp16 {
   template <class V, bool kStochastic>
   static bool encode(const float* x, std::byte* out, const BlockNoise& block) {
     const VectorNoise<V> noise(block);
-    auto top = V::splat_int(0);
+    auto amax_lanes = V::splat_int(0);
     for (std::size_t i = 0; i < kCodecBlock; i += kLanes) {
       const auto v = V::load(x + i);
       const auto y = magnitude<V>(v);
-      top = V::upper(top, y);
+      amax_lanes = V::max(amax_lanes, y);
       if constexpr (kStochastic) {
-        const auto sign = V::both(V::template right<16>(V::bits(v)), V::splat_int(0x8000));
+        const auto sign = V::bit_and(V::template shift_right<16>(V::bits(v)), V::splat_int(0x8000));
         const auto code = small_float<V, 10, -14, true>(V::floats(y), noise, i);
-        V::store_words(out + 2 * i, V::either(V::both(code, V::splat_int(0x7fff)), sign));
+        V::store_words(out + 2 * i, V::bit_or(V::bit_and(code, V::splat_int(0x7fff)), sign));
       } else {
         V::store_halves(out + 2 * i, v);
       }
     }
-    return static_cast<std::uint32_t>(V::highest(top)) <= kFp16Largest;
+    return static_cast<std::uint32_t>(V::reduce_max(amax_lanes)) <= kFp16Largest;
   }
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
@@ -125,24 +126,24 @@ struct Fp8 {
     put_float(out, amax != 0 ? power_of_two(exponent - 7) : 0.f);
     for (std::size_t i = 0; i < kCodecBlock; i += kLanes) {
       const auto v = V::load(x + i);
-      const auto sign = V::both(V::template right<24>(V::bits(v)), V::splat_int(0x80));
+      const auto sign = V::bit_and(V::template shift_right<24>(V::bits(v)), V::splat_int(0x80));
       const auto y = V::mul(V::floats(magnitude<V>(v)), inverse);
-      V::store_bytes(out + 4 + i, V::either(small_float<V, 3, -6, kStochastic>(y, noise, i), sign));
+      V::store_bytes(out + 4 + i, V::bit_or(small_float<V, 3, -6, kStochastic>(y, noise, i), sign));
     }
     return true;
   }
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
-    const auto scale = V::splat(sane(get_float(in)));
+    const auto scale = V::splat(finite_or_nan(get_float(in)));
     for (std::size_t i = 0; i < kCodecBlock; i += kLanes) {
       const auto code = V::load_bytes(in + 4 + i);
-      const auto low = V::both(code, V::splat_int(0x7f));
-      const auto sign = V::template left<24>(V::both(code, V::splat_int(0x80)));
-      const auto normal = V::add(V::template left<20>(low), V::splat_int(120 << 23));
+      const auto low = V::bit_and(code, V::splat_int(0x7f));
+      const auto sign = V::template shift_left<24>(V::bit_and(code, V::splat_int(0x80)));
+      const auto normal = V::add(V::template shift_left<20>(low), V::splat_int(120 << 23));
       const auto fixed = V::bits(V::mul(V::to_float(low), V::splat(0x1p-9f)));
-      auto value = V::where(V::greater(V::splat_int(8), low), fixed, normal);
-      value = V::either(value, sign);
-      value = V::where(V::equal(low, V::splat_int(0x7f)), splat_bits<V>(kNanBits), value);
+      auto value = V::select(V::greater(V::splat_int(8), low), fixed, normal);
+      value = V::bit_or(value, sign);
+      value = V::select(V::equal(low, V::splat_int(0x7f)), splat_bits<V>(kNanBits), value);
       emit<V, kAdd>(out + i, V::mul(V::floats(value), scale));
     }
   }
@@ -168,7 +169,7 @@ struct Fp4 {
   }
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
-    const auto table = V::mul(V::load(kFp4Levels), V::splat(sane(get_float(in))));
+    const auto table = V::mul(V::load(kFp4Levels), V::splat(finite_or_nan(get_float(in))));
     in += 4;
     for (std::size_t i = 0; i < kCodecBlock; i += kGroup, in += 16) {
       get_group<V, 4, kAdd>(in, table, out + i);
@@ -184,13 +185,13 @@ struct Fp4 {
       const auto y = V::mul(V::floats(level), V::splat(fit_to_128(exponent)));
       level = small_float<V, 0, 1, true>(y, noise, i);
     } else {
-      level = V::template right<23>(V::add(level, splat_bits<V>(kLogRound)));
+      level = V::template shift_right<23>(V::add(level, splat_bits<V>(kLogRound)));
       level = V::sub(level, splat_bits<V>(exponent - 7));
     }
-    level = clamped<V>(level, 0, 7);
-    const auto sign = V::both(V::template right<28>(V::bits(v)), V::splat_int(8));
-    const auto nothing = V::splat_int(0);
-    return V::where(V::greater(level, nothing), V::either(level, sign), nothing);
+    level = clamp<V>(level, 0, 7);
+    const auto sign = V::bit_and(V::template shift_right<28>(V::bits(v)), V::splat_int(8));
+    const auto zero = V::splat_int(0);
+    return V::select(V::greater(level, zero), V::bit_or(level, sign), zero);
   }
 };
 

@@ -1,5 +1,5 @@
-// Vector kernels of int8, int4, their min-max variants, and 2-bit. scalar_grid.h says what they
-// compute.
+// SIMD kernels for int8, int4, their min-max variants, and 2-bit. scalar_grid.h defines their
+// results.
 #pragma once
 
 #include "atoll/codec/blocks.h"
@@ -28,10 +28,10 @@ struct Integer {
         auto v = V::load(x + first + i);
         if constexpr (kMinMax) v = V::sub(v, middle);
         auto q = to_integer<V, kStochastic>(V::mul(v, inverse), noise, first + i);
-        // Rounded to nearest, a symmetric grid's codes cannot leave it: |x| * inverse stays below
-        // kLargest + 0.01 (kHuge is less than amax only by 2^-17).
-        if constexpr (kStochastic || kMinMax) q = clamped<V>(q, -kLargest, kLargest);
-        return kWidth == 8 ? q : V::both(q, V::splat_int(15));
+        // A symmetric grid rounded to nearest needs no clamp: |x| * inverse stays below kLargest +
+        // 0.01, because amax exceeds kHuge by at most 2^-17 of its value.
+        if constexpr (kStochastic || kMinMax) q = clamp<V>(q, -kLargest, kLargest);
+        return kWidth == 8 ? q : V::bit_and(q, V::splat_int(15));
       });
     }
     return true;
@@ -39,8 +39,8 @@ struct Integer {
 
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
-    const auto scale = V::splat(sane(get_float(in)));
-    const auto middle = V::splat(kMinMax ? sane(get_float(in + 4)) : 0.f);
+    const auto scale = V::splat(finite_or_nan(get_float(in)));
+    const auto middle = V::splat(kMinMax ? finite_or_nan(get_float(in + 4)) : 0.f);
     in += kLayout.header;
     if constexpr (kWidth == 4) {
       auto table = V::mul(V::load(kInt4Levels), scale);
@@ -53,7 +53,7 @@ struct Integer {
         const auto code = V::load_signed_bytes(in + i);
         const auto is_nan = V::equal(code, V::splat_int(-kLargest - 1));
         auto q = V::bits(V::to_float(code));
-        q = V::where(is_nan, splat_bits<V>(kNanBits), q);
+        q = V::select(is_nan, splat_bits<V>(kNanBits), q);
         auto value = V::mul(V::floats(q), scale);
         if constexpr (kMinMax) value = V::add(middle, value);
         emit<V, kAdd>(out + i, value);
@@ -69,10 +69,10 @@ struct Integer {
     auto low = V::load(x), high = low;
     for (std::size_t i = kLanes; i < kLayout.block; i += kLanes) {
       const auto v = V::load(x + i);
-      low = V::lower(low, v);
-      high = V::upper(high, v);
+      low = V::min(low, v);
+      high = V::max(high, v);
     }
-    return minmax_grid(V::lowest(low), V::highest(high), kTop);
+    return minmax_grid(V::reduce_min(low), V::reduce_max(high), kTop);
   }
 };
 using Int8 = Integer<CodecId::int8, 8, 127, false>;
@@ -90,15 +90,15 @@ struct TwoBit {
     const std::uint32_t bits = amax_bits<V>(x, kCodecBlock);
     if (bits >= kInfBits) return false;
     const float amax = bits_float(bits);
-    float outer = amax > 0.f ? bounded(amax) : 0.f;
-    if constexpr (!kStochastic) outer = two_bit_outer(shrunk_sum<V>(x), amax, kCodecBlock);
+    float outer = amax > 0.f ? clamp_magnitude(amax) : 0.f;
+    if constexpr (!kStochastic) outer = two_bit_outer(scaled_abs_sum<V>(x), amax, kCodecBlock);
     put_float(out, outer);
     out += 4;
     const auto inverse = V::splat(outer > 0.f ? 1.5f / outer : 0.f), zero_code = V::splat(1.5f);
     for (std::size_t first = 0; first < kCodecBlock; first += kGroup, out += 16) {
       put_group<V, 2>(out, [&](std::size_t i) {
         const auto y = V::add(V::mul(V::load(x + first + i), inverse), zero_code);
-        return clamped<V>(to_integer<V, kStochastic>(y, noise, first + i), 0, 3);
+        return clamp<V>(to_integer<V, kStochastic>(y, noise, first + i), 0, 3);
       });
     }
     return true;
@@ -106,7 +106,7 @@ struct TwoBit {
 
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
-    const float outer = sane(get_float(in)), inner = outer * kThird;
+    const float outer = finite_or_nan(get_float(in)), inner = outer * kThird;
     const float levels[kLanes] = {-outer, -inner, inner, outer, -outer, -inner, inner, outer,
                                   -outer, -inner, inner, outer, -outer, -inner, inner, outer};
     const auto table = V::load(levels);
@@ -118,7 +118,7 @@ struct TwoBit {
 
  private:
   template <class V>
-  static float shrunk_sum(const float* x) {
+  static float scaled_abs_sum(const float* x) {
     auto sum = V::splat(0.f);
     for (std::size_t i = 0; i < kCodecBlock; i += kLanes) {
       const auto y = V::floats(magnitude<V>(V::load(x + i)));

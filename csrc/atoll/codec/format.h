@@ -1,9 +1,9 @@
 // Definitions that all kernels share: constants, sizes, and the scalar arithmetic of block headers
 // and noise. docs/codecs.md explains them.
 //
-// Everything here has internal linkage on purpose. The files of the vector kernels are compiled for
-// processors that the machine may not have; a function they shared with the rest of the program
-// (inline, or a template) might be linked in their version.
+// Everything here has internal linkage on purpose. The SIMD kernels are compiled for instruction
+// sets that the machine may lack. If they shared an inline function or a template with other files,
+// the linker might pick their version for the whole program.
 #pragma once
 
 #include <cstddef>
@@ -19,9 +19,9 @@ constexpr std::uint32_t kInfBits = 0x7f80'0000u;
 constexpr float kInfinity = __builtin_inff();
 constexpr std::uint32_t kNanBits = 0x7fc0'0000u;  // the NaN that every decoder writes
 
-// A block's magnitude (amax, or half its range) is brought into [kTiny, kHuge] before its scale is
-// computed, unless it is 0. Above kTiny every scale, and its inverse, is a normal number; below
-// kHuge no decoded value rounds to infinity.
+// A block's magnitude (amax, or half its range) is clamped to [kTiny, kHuge] before its scale is
+// computed, unless it is 0. Above kTiny, every scale and its inverse are normal numbers. Below
+// kHuge, no decoded value rounds to infinity.
 constexpr float kTiny = 0x1p-118f;
 constexpr float kHuge = 0x1.ffffp127f;
 
@@ -58,7 +58,7 @@ constexpr float bits_float(std::uint32_t bits) {
 
 // ---- layout -----------------------------------------------------------------------------------
 
-// A scale covers `block` elements: header, then the codes of `width` bits.
+// A block of `block` elements is stored as `header` bytes followed by codes of `width` bits.
 struct Layout {
   std::size_t block;
   std::size_t header;
@@ -73,8 +73,8 @@ constexpr Layout layout_of(CodecId id) {
   return kLayouts[static_cast<std::size_t>(id)];
 }
 
-// Narrow codes lie in groups of 16 bytes: byte j of a group holds the codes of its elements j, 16 +
-// j, 32 + j ..., from the lowest bits up. The last group of a block ends with its last used byte.
+// Narrow codes are packed in groups of 16 bytes. Byte j holds the codes of the group's elements j,
+// 16 + j, 32 + j, ..., from the lowest bits up. A block's last group omits unused bytes.
 constexpr std::size_t group_elements(std::size_t width) {
   return 128 / width;
 }
@@ -96,11 +96,11 @@ constexpr float at_most(float value, float bound) {
 constexpr float at_least(float value, float bound) {
   return value > bound ? value : bound;
 }
-constexpr float bounded(float magnitude) {
+constexpr float clamp_magnitude(float magnitude) {
   return at_most(at_least(magnitude, kTiny), kHuge);
 }
 
-// Codes q of int8 and int4 stand for middle + q * scale.
+// An int8 or int4 code q decodes to middle + q * scale.
 struct Grid {
   float scale = 0.f;
   float inverse = 0.f;
@@ -108,14 +108,15 @@ struct Grid {
 };
 constexpr Grid grid_of(float half, float middle, float largest_code) {
   if (!(half > 0.f)) return {0.f, 0.f, middle};
-  half = bounded(half);
+  half = clamp_magnitude(half);
   return {half / largest_code, largest_code / half, middle};
 }
 constexpr Grid symmetric_grid(float amax, float largest_code) {
   return grid_of(amax, 0.f, largest_code);
 }
-// Halved before they are subtracted, so that the range cannot overflow. Adding 0 makes a middle of
-// -0 into +0: instruction sets disagree about the smaller one of -0 and +0.
+
+// The bounds are halved before subtraction, so that the range cannot overflow. Adding 0 turns a
+// middle of -0 into +0, because instruction sets disagree about min(-0, +0).
 constexpr Grid minmax_grid(float low, float high, float largest_code) {
   low = at_most(at_least(low, -kHuge), kHuge);
   high = at_most(at_least(high, -kHuge), kHuge);
@@ -123,8 +124,8 @@ constexpr Grid minmax_grid(float low, float high, float largest_code) {
   return grid_of(half, (low + half) + 0.f, largest_code);
 }
 
-// fp8 and fp4: biased exponent of the power of two at or below amax, at or above it when rounding
-// up.
+// Returns the biased exponent of the power of two at or below amax, or at or above it with `up`.
+// Used by fp8 and fp4.
 constexpr std::uint32_t exponent_of(float amax, bool up) {
   const std::uint32_t bits = float_bits(at_least(amax, kTiny)) + (up ? 0x007f'ffffu : 0u);
   const std::uint32_t exponent = bits >> 23;
@@ -133,26 +134,28 @@ constexpr std::uint32_t exponent_of(float amax, bool up) {
 constexpr float power_of_two(std::uint32_t biased) {
   return bits_float(biased << 23);
 }
-// For an exponent of exponent_of(): 2^7 / 2^exponent, a normal number for all of them.
+
+// Returns 2^7 / power_of_two(exponent), which is a normal number for every result of exponent_of().
 constexpr float fit_to_128(std::uint32_t exponent) {
   return power_of_two(261 - exponent);
 }
 
-// 2-bit, nearest: outer level from the sum of |x| * kTwoBitShrink over `count` elements.
+// Returns the outer level for 2-bit rounding to nearest. `sum` adds |x| * kTwoBitShrink over
+// `count` elements.
 constexpr float two_bit_outer(float sum, float amax, std::size_t count) {
   if (!(amax > 0.f)) return 0.f;
   const float factor = kTwoBitFactor / static_cast<float>(count);
-  return bounded(at_most(sum * factor, amax));
+  return clamp_magnitude(at_most(sum * factor, amax));
 }
 
-// A header that is no number decodes to kNanBits throughout the block.
-constexpr float sane(float header) {
+// Replaces a non-finite header with kNanBits, so that the whole block decodes to that NaN.
+constexpr float finite_or_nan(float header) {
   return (float_bits(header) & kAbsMask) < kInfBits ? header : bits_float(kNanBits);
 }
 
 // ---- noise ------------------------------------------------------------------------------------
 
-// Random bits of element i: noise_bits(noise_of(seed, i / 256), i % 256).
+// The random bits of element i are noise_bits(noise_of(seed, i / 256), i % 256).
 struct Noise {
   std::uint32_t first = 0;
   std::uint32_t second = 0;
@@ -177,7 +180,8 @@ constexpr std::uint32_t noise_bits(const Noise& noise, std::uint32_t lane) {
 
 }  // namespace
 
-// One table per file of kernels, indexed by CodecId; the vector ones fall back on the portable.
+// Each instruction set's source file defines one of these. SIMD kernels fall back on the portable
+// ones.
 [[nodiscard]] const CodecKernels& portable_kernels(CodecId id);
 [[nodiscard]] const CodecKernels& avx2_kernels(CodecId id);
 [[nodiscard]] const CodecKernels& avx512_kernels(CodecId id);

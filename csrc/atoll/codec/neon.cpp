@@ -1,4 +1,4 @@
-// The kernels for NEON, which every AArch64 processor has; empty elsewhere.
+// The NEON kernels, which run on every AArch64 processor. Empty on other architectures.
 #if defined(__aarch64__) && !defined(__AARCH64EB__)
 
 #include "atoll/codec/vector_neon.h"

@@ -1,4 +1,4 @@
-// Scalar pieces of the portable kernels: rounding, packing, headers. They define the bits.
+// Rounding, packing and header functions of the portable kernels.
 #pragma once
 
 #include "atoll/base/endian.h"
@@ -16,7 +16,7 @@ struct BlockNoise {
   }
 };
 
-// To the nearest integer, ties to even, for |y| < 2^22: adding 1.5 * 2^23 leaves no fraction bits.
+// Rounds to nearest, ties to even, for |y| < 2^22. Adding 1.5 * 2^23 leaves no fraction bits.
 inline std::int32_t nearest_even(float y) {
   return static_cast<std::int32_t>(float_bits(y + 0x1.8p23f)) - 0x4b40'0000;
 }
@@ -24,11 +24,12 @@ inline std::int32_t floor_of(float y) {
   const auto truncated = static_cast<std::int32_t>(y);
   return truncated - (y < static_cast<float>(truncated) ? 1 : 0);
 }
-// Stochastic: floor(y + u), u uniform in [0, 1) with 24 bits.
+
+// Returns floor(y + u), where u is uniform in [0, 1) with 24 bits.
 inline std::int32_t stochastic_floor(float y, std::uint32_t random) {
   return floor_of(y + static_cast<float>(random >> 8) * 0x1p-24f);
 }
-inline std::int32_t clamped(std::int32_t value, std::int32_t low, std::int32_t high) {
+inline std::int32_t clamp(std::int32_t value, std::int32_t low, std::int32_t high) {
   return value < low ? low : value > high ? high : value;
 }
 
@@ -68,7 +69,7 @@ inline float get_float(const std::byte* at) {
   return bits_float(load_le<std::uint32_t>(at));
 }
 
-// Codes of a block, one a byte, to and from their places (format.h, code_bytes).
+// A block's unpacked codes, one per byte. format.h describes the packed layout.
 using Codes = std::uint8_t[kCodecBlock];
 template <std::size_t kWidth>
 void put_codes(const Codes& codes, std::size_t n, std::byte* out) {

@@ -1,10 +1,9 @@
 // Scalar reference of the codecs whose codes are floating-point numbers: fp32, bf16, fp16, fp8,
 // fp4.
 //
-// encode<stochastic>() takes 1 to 256 elements, a whole block or the end of a vector, and writes
-// exactly block_bytes() of it; decode<add>() reads them. Non-finite values: NaN becomes the
-// format's one NaN; infinity stays infinity where there is one (fp32, bf16, fp16), else it becomes
-// NaN.
+// encode<stochastic>() takes 1 to 256 elements and writes exactly block_bytes() bytes, which
+// decode<add>() reads. NaN becomes the format's canonical NaN. Infinity is preserved by fp32, bf16
+// and fp16, and becomes NaN otherwise.
 #pragma once
 
 #include "atoll/codec/scalar.h"
@@ -29,11 +28,11 @@ struct Fp32 {
   }
 };
 
-// kDrop mantissa bits go. To nearest, ties to even: adds just under half of the last kept bit, or
-// half if that bit is odd. Stochastic: adds kDrop random bits. What carries, carries into the
-// exponent.
+// Rounds away the low kDrop mantissa bits. For nearest-even it first adds just under half of the
+// last kept bit, or half if that bit is odd. For stochastic rounding it adds kDrop random bits. A
+// carry propagates into the exponent.
 template <unsigned kDrop, bool kStochastic>
-std::uint32_t rounded(std::uint32_t magnitude, std::uint32_t random) {
+std::uint32_t round_mantissa(std::uint32_t magnitude, std::uint32_t random) {
   constexpr std::uint32_t kBelowHalf = (1u << (kDrop - 1)) - 1u;
   const std::uint32_t add =
       kStochastic ? random & ((1u << kDrop) - 1u) : kBelowHalf + (magnitude >> kDrop & 1u);
@@ -49,7 +48,8 @@ struct Bf16 {
     for (std::size_t i = 0; i < n; ++i) {
       const std::uint32_t bits = float_bits(x[i]);
       const std::uint32_t magnitude = bits & kAbsMask;
-      std::uint32_t code = rounded<16, kStochastic>(magnitude, kStochastic ? noise.at(i) : 0);
+      std::uint32_t code =
+          round_mantissa<16, kStochastic>(magnitude, kStochastic ? noise.at(i) : 0);
       if (magnitude >= kInfBits) {
         ++report.non_finite;
         code = (magnitude > kInfBits ? kNanBits : kInfBits) >> 16;
@@ -71,21 +71,23 @@ struct Bf16 {
   }
 };
 
-// A float with kMantissa bits of mantissa, whose least normal number is 2^kLeast; below, it is a
-// fixed-point number. Returns exponent and mantissa as one integer, for finite y = |y|.
-template <unsigned kMantissa, int kLeast, bool kStochastic>
+// Converts a finite y >= 0 to a format with kMantissa mantissa bits whose smallest normal number is
+// 2^kMinExponent. Smaller values become denormals. Returns exponent and mantissa as one integer.
+template <unsigned kMantissa, int kMinExponent, bool kStochastic>
 std::uint32_t small_float(float y, std::uint32_t random) {
   constexpr unsigned kDrop = 23 - kMantissa;
-  constexpr std::uint32_t kLeastBiased = static_cast<std::uint32_t>(127 + kLeast);
+  constexpr std::uint32_t kMinBiased = static_cast<std::uint32_t>(127 + kMinExponent);
   constexpr int kMantissaBits = static_cast<int>(kMantissa);
-  if (float_bits(y) >= kLeastBiased << 23) {
-    return rounded<kDrop, kStochastic>(float_bits(y), random) - ((kLeastBiased - 1) << kMantissa);
+  if (float_bits(y) >= kMinBiased << 23) {
+    return round_mantissa<kDrop, kStochastic>(float_bits(y), random) -
+           ((kMinBiased - 1) << kMantissa);
   }
   if constexpr (kStochastic) {  // kDrop bits of fraction, to which as many random bits are added
-    constexpr float kFixed = bits_float(static_cast<std::uint32_t>(150 - kLeast) << 23);
+    constexpr float kFixed = bits_float(static_cast<std::uint32_t>(150 - kMinExponent) << 23);
     return (static_cast<std::uint32_t>(y * kFixed) + (random & ((1u << kDrop) - 1u))) >> kDrop;
-  } else {  // the sum's last bit is worth 2^(kLeast - kMantissa), so the addition rounds to it
-    constexpr std::uint32_t kAnchor = static_cast<std::uint32_t>(150 + kLeast - kMantissaBits)
+  } else {  // the sum's last bit is worth 2^(kMinExponent - kMantissa), so the addition rounds to
+            // it
+    constexpr std::uint32_t kAnchor = static_cast<std::uint32_t>(150 + kMinExponent - kMantissaBits)
                                       << 23;
     return float_bits(y + bits_float(kAnchor)) - kAnchor;
   }
@@ -120,11 +122,11 @@ struct Fp16 {
   template <bool kAdd>
   static void decode(const std::byte* in, std::size_t n, float* out) {
     for (std::size_t i = 0; i < n; ++i) {
-      emit<kAdd>(out[i], bits_float(widened(load_le<std::uint16_t>(in + 2 * i))));
+      emit<kAdd>(out[i], bits_float(widen(load_le<std::uint16_t>(in + 2 * i))));
     }
   }
   // Denormals are exact multiples of 2^-24. A NaN keeps its payload and becomes quiet.
-  static std::uint32_t widened(std::uint32_t code) {
+  static std::uint32_t widen(std::uint32_t code) {
     const std::uint32_t magnitude = code & 0x7fffu;
     const std::uint32_t sign = (code & 0x8000u) << 16;
     if (magnitude < 0x0400u) return sign | float_bits(static_cast<float>(magnitude) * 0x1p-24f);
@@ -161,12 +163,12 @@ struct Fp8 {
   }
   template <bool kAdd>
   static void decode(const std::byte* in, std::size_t n, float* out) {
-    const float scale = sane(get_float(in));
+    const float scale = finite_or_nan(get_float(in));
     for (std::size_t i = 0; i < n; ++i) {
       emit<kAdd>(out[i], value_of(std::to_integer<std::uint32_t>(in[4 + i])) * scale);
     }
   }
-  // Denormals are multiples of 2^-9. Both NaN codes give the one NaN.
+  // Denormals are multiples of 2^-9. Both NaN codes decode to kNanBits.
   static float value_of(std::uint32_t code) {
     const std::uint32_t magnitude = code & 0x7fu;
     if (magnitude == kNanCode) return bits_float(kNanBits);
@@ -177,9 +179,11 @@ struct Fp8 {
 };
 
 // Header: s = 2^floor(log2 amax). Codes: 0, or 1..7 for s * 2^(code - 7), plus 8 if negative; 8
-// itself is NaN. To nearest: by logarithm, as arXiv 2501.18512 leaves open and a mantissa of no
-// bits suggests; above s there is nothing, so what would round up to 2s stays s. Stochastic: s =
-// 2^ceil(log2 amax), and linear between neighbours, so that the mean is x.
+// itself is NaN.
+//
+// Rounding to nearest is logarithmic. (arXiv 2501.18512 leaves this open, and it is natural without
+// mantissa bits.) Values that would round up to 2s are clamped to s. Stochastic rounding uses s =
+// 2^ceil(log2 amax) and is linear between neighbours, so that it is unbiased.
 struct Fp4 {
   static constexpr CodecId kId = CodecId::fp4;
   static constexpr std::uint32_t kNanCode = 8;
@@ -203,7 +207,7 @@ struct Fp4 {
           const std::uint32_t near = (magnitude + kLogRound) >> 23;
           level = static_cast<std::int32_t>(near) - static_cast<std::int32_t>(exponent - 7);
         }
-        code = static_cast<std::uint32_t>(clamped(level, 0, 7));
+        code = static_cast<std::uint32_t>(clamp(level, 0, 7));
         if (code != 0) code |= bits >> 28 & 8u;
       }
       codes[i] = static_cast<std::uint8_t>(code);
@@ -213,7 +217,7 @@ struct Fp4 {
   }
   template <bool kAdd>
   static void decode(const std::byte* in, std::size_t n, float* out) {
-    const float scale = sane(get_float(in));
+    const float scale = finite_or_nan(get_float(in));
     float table[16];
     for (std::size_t code = 0; code < 16; ++code) table[code] = kFp4Levels[code] * scale;
     Codes codes;

@@ -1,4 +1,7 @@
-// Sixteen lanes as two AVX2 registers. Needs -mavx2 -mf16c. See blocks_float.h for how it is used.
+// Sixteen lanes as two AVX2 registers. Needs -mavx2 -mf16c.
+//
+// This is the interface that blocks*.h expects of every instruction set. F holds floats, I holds
+// 32-bit integers, and M is a lane mask. bits() and floats() reinterpret, and to_float() converts.
 #pragma once
 
 #include <immintrin.h>
@@ -35,23 +38,23 @@ struct Avx2 {
   static F add(F x, F y) { return {_mm256_add_ps(x.a, y.a), _mm256_add_ps(x.b, y.b)}; }
   static F sub(F x, F y) { return {_mm256_sub_ps(x.a, y.a), _mm256_sub_ps(x.b, y.b)}; }
   static F mul(F x, F y) { return {_mm256_mul_ps(x.a, y.a), _mm256_mul_ps(x.b, y.b)}; }
-  static F lower(F x, F y) { return {_mm256_min_ps(x.a, y.a), _mm256_min_ps(x.b, y.b)}; }
-  static F upper(F x, F y) { return {_mm256_max_ps(x.a, y.a), _mm256_max_ps(x.b, y.b)}; }
+  static F min(F x, F y) { return {_mm256_min_ps(x.a, y.a), _mm256_min_ps(x.b, y.b)}; }
+  static F max(F x, F y) { return {_mm256_max_ps(x.a, y.a), _mm256_max_ps(x.b, y.b)}; }
 
   static I add(I x, I y) { return {_mm256_add_epi32(x.a, y.a), _mm256_add_epi32(x.b, y.b)}; }
   static I sub(I x, I y) { return {_mm256_sub_epi32(x.a, y.a), _mm256_sub_epi32(x.b, y.b)}; }
   static I mul(I x, I y) { return {_mm256_mullo_epi32(x.a, y.a), _mm256_mullo_epi32(x.b, y.b)}; }
-  static I lower(I x, I y) { return {_mm256_min_epi32(x.a, y.a), _mm256_min_epi32(x.b, y.b)}; }
-  static I upper(I x, I y) { return {_mm256_max_epi32(x.a, y.a), _mm256_max_epi32(x.b, y.b)}; }
-  static I both(I x, I y) { return {_mm256_and_si256(x.a, y.a), _mm256_and_si256(x.b, y.b)}; }
-  static I either(I x, I y) { return {_mm256_or_si256(x.a, y.a), _mm256_or_si256(x.b, y.b)}; }
-  static I differ(I x, I y) { return {_mm256_xor_si256(x.a, y.a), _mm256_xor_si256(x.b, y.b)}; }
+  static I min(I x, I y) { return {_mm256_min_epi32(x.a, y.a), _mm256_min_epi32(x.b, y.b)}; }
+  static I max(I x, I y) { return {_mm256_max_epi32(x.a, y.a), _mm256_max_epi32(x.b, y.b)}; }
+  static I bit_and(I x, I y) { return {_mm256_and_si256(x.a, y.a), _mm256_and_si256(x.b, y.b)}; }
+  static I bit_or(I x, I y) { return {_mm256_or_si256(x.a, y.a), _mm256_or_si256(x.b, y.b)}; }
+  static I bit_xor(I x, I y) { return {_mm256_xor_si256(x.a, y.a), _mm256_xor_si256(x.b, y.b)}; }
   template <int kBits>
-  static I left(I v) {
+  static I shift_left(I v) {
     return {_mm256_slli_epi32(v.a, kBits), _mm256_slli_epi32(v.b, kBits)};
   }
   template <int kBits>
-  static I right(I v) {  // zeros come in
+  static I shift_right(I v) {  // logical shift
     return {_mm256_srli_epi32(v.a, kBits), _mm256_srli_epi32(v.b, kBits)};
   }
 
@@ -59,32 +62,32 @@ struct Avx2 {
     return {_mm256_cmpgt_epi32(x.a, y.a), _mm256_cmpgt_epi32(x.b, y.b)};
   }
   static M equal(I x, I y) { return {_mm256_cmpeq_epi32(x.a, y.a), _mm256_cmpeq_epi32(x.b, y.b)}; }
-  static I where(M m, I yes, I no) {
+  static I select(M m, I yes, I no) {
     return {_mm256_blendv_epi8(no.a, yes.a, m.a), _mm256_blendv_epi8(no.b, yes.b, m.b)};
   }
 
-  static I nearest(F v) { return {_mm256_cvtps_epi32(v.a), _mm256_cvtps_epi32(v.b)}; }
-  static I truncated(F v) { return {_mm256_cvttps_epi32(v.a), _mm256_cvttps_epi32(v.b)}; }
+  static I round_nearest(F v) { return {_mm256_cvtps_epi32(v.a), _mm256_cvtps_epi32(v.b)}; }
+  static I truncate(F v) { return {_mm256_cvttps_epi32(v.a), _mm256_cvttps_epi32(v.b)}; }
   static I floor(F v) {
     return {_mm256_cvtps_epi32(_mm256_floor_ps(v.a)), _mm256_cvtps_epi32(_mm256_floor_ps(v.b))};
   }
   static F to_float(I v) { return {_mm256_cvtepi32_ps(v.a), _mm256_cvtepi32_ps(v.b)}; }
 
-  static std::int32_t highest(I v) {
+  static std::int32_t reduce_max(I v) {
     __m256i m = _mm256_max_epi32(v.a, v.b);
     __m128i h = _mm_max_epi32(_mm256_castsi256_si128(m), _mm256_extracti128_si256(m, 1));
     h = _mm_max_epi32(h, _mm_shuffle_epi32(h, 0x4e));
     h = _mm_max_epi32(h, _mm_shuffle_epi32(h, 0xb1));
     return _mm_cvtsi128_si32(h);
   }
-  static float highest(F v) {
+  static float reduce_max(F v) {
     __m256 m = _mm256_max_ps(v.a, v.b);
     __m128 h = _mm_max_ps(_mm256_castps256_ps128(m), _mm256_extractf128_ps(m, 1));
     h = _mm_max_ps(h, _mm_shuffle_ps(h, h, 0x4e));
     h = _mm_max_ps(h, _mm_shuffle_ps(h, h, 0xb1));
     return _mm_cvtss_f32(h);
   }
-  static float lowest(F v) {
+  static float reduce_min(F v) {
     __m256 m = _mm256_min_ps(v.a, v.b);
     __m128 h = _mm_min_ps(_mm256_castps256_ps128(m), _mm256_extractf128_ps(m, 1));
     h = _mm_min_ps(h, _mm_shuffle_ps(h, h, 0x4e));
@@ -103,7 +106,7 @@ struct Avx2 {
     const __m128i v = _mm_loadu_si128(reinterpret_cast<const __m128i*>(p));
     return {_mm256_cvtepi8_epi32(v), _mm256_cvtepi8_epi32(_mm_srli_si128(v, 8))};
   }
-  static void store_bytes(std::byte* p, I v) {  // the low 8 bits of each lane
+  static void store_bytes(std::byte* p, I v) {  // stores the low 8 bits of each lane
     const __m128i low = low_bytes(v.a), high = low_bytes(v.b);
     _mm_storeu_si128(reinterpret_cast<__m128i*>(p), _mm_unpacklo_epi64(low, high));
   }
@@ -133,7 +136,7 @@ struct Avx2 {
     const __m256 high = _mm256_permutevar8x32_ps(table.b, index);
     return _mm256_blendv_ps(low, high, _mm256_castsi256_ps(_mm256_slli_epi32(index, 28)));
   }
-  // The low bytes of eight lanes, in the low half.
+  // Packs the low bytes of eight lanes into the low half of the result.
   static __m128i low_bytes(__m256i v) {
     const __m256i pick =
         _mm256_setr_epi8(0, 4, 8, 12, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1,

@@ -1,5 +1,5 @@
-// Sixteen lanes as one AVX-512 register. Needs -mavx512f -mavx512bw -mavx512dq -mavx512vl. See
-// vector_avx2.h, whose members these are.
+// Sixteen lanes as one AVX-512 register, with the interface of vector_avx2.h. Needs -mavx512f
+// -mavx512bw -mavx512dq -mavx512vl.
 #pragma once
 
 #include <immintrin.h>
@@ -28,40 +28,40 @@ struct Avx512 {
   static F add(F x, F y) { return _mm512_add_ps(x, y); }
   static F sub(F x, F y) { return _mm512_sub_ps(x, y); }
   static F mul(F x, F y) { return _mm512_mul_ps(x, y); }
-  static F lower(F x, F y) { return _mm512_min_ps(x, y); }
-  static F upper(F x, F y) { return _mm512_max_ps(x, y); }
+  static F min(F x, F y) { return _mm512_min_ps(x, y); }
+  static F max(F x, F y) { return _mm512_max_ps(x, y); }
 
   static I add(I x, I y) { return _mm512_add_epi32(x, y); }
   static I sub(I x, I y) { return _mm512_sub_epi32(x, y); }
   static I mul(I x, I y) { return _mm512_mullo_epi32(x, y); }
-  static I lower(I x, I y) { return _mm512_min_epi32(x, y); }
-  static I upper(I x, I y) { return _mm512_max_epi32(x, y); }
-  static I both(I x, I y) { return _mm512_and_si512(x, y); }
-  static I either(I x, I y) { return _mm512_or_si512(x, y); }
-  static I differ(I x, I y) { return _mm512_xor_si512(x, y); }
+  static I min(I x, I y) { return _mm512_min_epi32(x, y); }
+  static I max(I x, I y) { return _mm512_max_epi32(x, y); }
+  static I bit_and(I x, I y) { return _mm512_and_si512(x, y); }
+  static I bit_or(I x, I y) { return _mm512_or_si512(x, y); }
+  static I bit_xor(I x, I y) { return _mm512_xor_si512(x, y); }
   template <int kBits>
-  static I left(I v) {
+  static I shift_left(I v) {
     return _mm512_slli_epi32(v, kBits);
   }
   template <int kBits>
-  static I right(I v) {
+  static I shift_right(I v) {
     return _mm512_srli_epi32(v, kBits);
   }
 
   static M greater(I x, I y) { return _mm512_cmpgt_epi32_mask(x, y); }
   static M equal(I x, I y) { return _mm512_cmpeq_epi32_mask(x, y); }
-  static I where(M m, I yes, I no) { return _mm512_mask_blend_epi32(m, no, yes); }
+  static I select(M m, I yes, I no) { return _mm512_mask_blend_epi32(m, no, yes); }
 
-  static I nearest(F v) { return _mm512_cvtps_epi32(v); }
-  static I truncated(F v) { return _mm512_cvttps_epi32(v); }
+  static I round_nearest(F v) { return _mm512_cvtps_epi32(v); }
+  static I truncate(F v) { return _mm512_cvttps_epi32(v); }
   static I floor(F v) {
     return _mm512_cvt_roundps_epi32(v, _MM_FROUND_TO_NEG_INF | _MM_FROUND_NO_EXC);
   }
   static F to_float(I v) { return _mm512_cvtepi32_ps(v); }
 
-  static std::int32_t highest(I v) { return _mm512_reduce_max_epi32(v); }
-  static float highest(F v) { return _mm512_reduce_max_ps(v); }
-  static float lowest(F v) { return _mm512_reduce_min_ps(v); }
+  static std::int32_t reduce_max(I v) { return _mm512_reduce_max_epi32(v); }
+  static float reduce_max(F v) { return _mm512_reduce_max_ps(v); }
+  static float reduce_min(F v) { return _mm512_reduce_min_ps(v); }
 
   static F lookup(F table, I index) { return _mm512_permutexvar_ps(index, table); }
 

@@ -1,4 +1,4 @@
-// Sixteen lanes as four NEON registers (AArch64). See vector_avx2.h, whose members these are.
+// Sixteen lanes as four NEON registers (AArch64), with the interface of vector_avx2.h.
 #pragma once
 
 #include <arm_neon.h>
@@ -50,10 +50,10 @@ struct Neon {
   static F mul(F x, F y) {
     return each<F>([&](int k) { return vmulq_f32(x.v[k], y.v[k]); });
   }
-  static F lower(F x, F y) {
+  static F min(F x, F y) {
     return each<F>([&](int k) { return vminq_f32(x.v[k], y.v[k]); });
   }
-  static F upper(F x, F y) {
+  static F max(F x, F y) {
     return each<F>([&](int k) { return vmaxq_f32(x.v[k], y.v[k]); });
   }
 
@@ -66,30 +66,30 @@ struct Neon {
   static I mul(I x, I y) {
     return each<I>([&](int k) { return vmulq_s32(x.v[k], y.v[k]); });
   }
-  static I lower(I x, I y) {
+  static I min(I x, I y) {
     return each<I>([&](int k) { return vminq_s32(x.v[k], y.v[k]); });
   }
-  static I upper(I x, I y) {
+  static I max(I x, I y) {
     return each<I>([&](int k) { return vmaxq_s32(x.v[k], y.v[k]); });
   }
-  static I both(I x, I y) {
+  static I bit_and(I x, I y) {
     return each<I>([&](int k) { return vandq_s32(x.v[k], y.v[k]); });
   }
-  static I either(I x, I y) {
+  static I bit_or(I x, I y) {
     return each<I>([&](int k) { return vorrq_s32(x.v[k], y.v[k]); });
   }
-  static I differ(I x, I y) {
+  static I bit_xor(I x, I y) {
     return each<I>([&](int k) { return veorq_s32(x.v[k], y.v[k]); });
   }
   template <int kBits>
-  static I left(I x) {
+  static I shift_left(I x) {
     if constexpr (kBits == 0)
       return x;
     else
       return each<I>([&](int k) { return vshlq_n_s32(x.v[k], kBits); });
   }
   template <int kBits>
-  static I right(I x) {
+  static I shift_right(I x) {
     if constexpr (kBits == 0) {
       return x;
     } else {
@@ -105,15 +105,15 @@ struct Neon {
   static M equal(I x, I y) {
     return each<I>([&](int k) { return vreinterpretq_s32_u32(vceqq_s32(x.v[k], y.v[k])); });
   }
-  static I where(M m, I yes, I no) {
+  static I select(M m, I yes, I no) {
     return each<I>(
         [&](int k) { return vbslq_s32(vreinterpretq_u32_s32(m.v[k]), yes.v[k], no.v[k]); });
   }
 
-  static I nearest(F x) {
+  static I round_nearest(F x) {
     return each<I>([&](int k) { return vcvtnq_s32_f32(x.v[k]); });
   }
-  static I truncated(F x) {
+  static I truncate(F x) {
     return each<I>([&](int k) { return vcvtq_s32_f32(x.v[k]); });
   }
   static I floor(F x) {
@@ -123,17 +123,17 @@ struct Neon {
     return each<F>([&](int k) { return vcvtq_f32_s32(x.v[k]); });
   }
 
-  static std::int32_t highest(I x) {
+  static std::int32_t reduce_max(I x) {
     return vmaxvq_s32(vmaxq_s32(vmaxq_s32(x.v[0], x.v[1]), vmaxq_s32(x.v[2], x.v[3])));
   }
-  static float highest(F x) {
+  static float reduce_max(F x) {
     return vmaxvq_f32(vmaxq_f32(vmaxq_f32(x.v[0], x.v[1]), vmaxq_f32(x.v[2], x.v[3])));
   }
-  static float lowest(F x) {
+  static float reduce_min(F x) {
     return vminvq_f32(vminq_f32(vminq_f32(x.v[0], x.v[1]), vminq_f32(x.v[2], x.v[3])));
   }
 
-  // Byte indices into 64 bytes of table: four consecutive ones for each lane.
+  // Looks up four consecutive bytes per lane in the 64-byte table.
   static F lookup(F table, I index) {
     uint8x16x4_t bytes;
     for (int k = 0; k < 4; ++k) bytes.val[k] = vreinterpretq_u8_f32(table.v[k]);
@@ -147,7 +147,7 @@ struct Neon {
   static I load_bytes(const std::byte* p) {
     const uint8x16_t v = vld1q_u8(reinterpret_cast<const std::uint8_t*>(p));
     const uint16x8_t low = vmovl_u8(vget_low_u8(v)), high = vmovl_u8(vget_high_u8(v));
-    return widened(low, high);
+    return widen(low, high);
   }
   static I load_signed_bytes(const std::byte* p) {
     const int8x16_t v = vld1q_s8(reinterpret_cast<const std::int8_t*>(p));
@@ -160,11 +160,10 @@ struct Neon {
     const int8x8_t high = vmovn_s16(vcombine_s16(vmovn_s32(x.v[2]), vmovn_s32(x.v[3])));
     vst1q_s8(reinterpret_cast<std::int8_t*>(p), vcombine_s8(low, high));
   }
-  // Bytes, because p need not be aligned to 16 bits.
+  // Loads bytes, because `p` need not be aligned to 16 bits.
   static I load_words(const std::byte* p) {
     const auto* bytes = reinterpret_cast<const std::uint8_t*>(p);
-    return widened(vreinterpretq_u16_u8(vld1q_u8(bytes)),
-                   vreinterpretq_u16_u8(vld1q_u8(bytes + 16)));
+    return widen(vreinterpretq_u16_u8(vld1q_u8(bytes)), vreinterpretq_u16_u8(vld1q_u8(bytes + 16)));
   }
   static void store_words(std::byte* p, I x) {
     auto* bytes = reinterpret_cast<std::uint8_t*>(p);
@@ -189,7 +188,7 @@ struct Neon {
   static V each(Make make) {
     return {{make(0), make(1), make(2), make(3)}};
   }
-  static I widened(uint16x8_t low, uint16x8_t high) {
+  static I widen(uint16x8_t low, uint16x8_t high) {
     return {{vreinterpretq_s32_u32(vmovl_u16(vget_low_u16(low))),
              vreinterpretq_s32_u32(vmovl_u16(vget_high_u16(low))),
              vreinterpretq_s32_u32(vmovl_u16(vget_low_u16(high))),

@@ -7,9 +7,9 @@
 namespace atoll_core::codec {
 namespace {
 
-// Encoding a block waits for its largest value, so the processor does not run far enough ahead to
-// keep the memory busy. Fetching the values 4 KiB ahead does (docs/codecs.md has the measurement).
-constexpr std::size_t kFetchAhead = 1024;
+// Encoding a block depends on its largest value, so the processor cannot run far enough ahead to
+// saturate memory. Prefetching 4 KiB ahead fixes that (docs/codecs.md has the measurement).
+constexpr std::size_t kPrefetchElements = 1024;
 constexpr std::size_t kLineElements = 16;
 
 template <class V, class Format, bool kStochastic>
@@ -20,9 +20,9 @@ EncodeReport encode_blocks(const float* in, std::size_t count, std::byte* out, c
   EncodeReport report;
   std::size_t done = 0;
   for (; done + kLayout.block <= count; done += kLayout.block, out += kBytes) {
-    // Not a function of its own: GCC removes calls that do nothing but prefetch.
-    if (count - done >= kFetchAhead + kLayout.block) {
-      const float* ahead = in + done + kFetchAhead;
+    // Keep this inline: GCC removes calls to functions that only prefetch.
+    if (count - done >= kPrefetchElements + kLayout.block) {
+      const float* ahead = in + done + kPrefetchElements;
       for (std::size_t i = 0; i < kLayout.block; i += kLineElements) __builtin_prefetch(ahead + i);
     }
     BlockNoise noise;

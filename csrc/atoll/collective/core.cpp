@@ -9,63 +9,69 @@ namespace atoll_core {
 
 namespace {
 
-Error refusal(const char* why) { return Error{Code::invalid, 0, why}; }
+Error invalid_request(const char* why) {
+  return Error{Code::invalid, 0, why};
+}
 
 // A chunk must hold whole elements of every dtype.
-bool fit_chunk(std::uint32_t bytes) {
+bool is_valid_chunk_size(std::uint32_t bytes) {
   return bytes <= limits::kMaxPayload && bytes % 4 == 0;
 }
 
 }  // namespace
 
-Core::State::State(PeerId self_id, CoreOptions core_options, Workers* its_workers)
-    : self(self_id), options(core_options), workers(its_workers) {
-  check(fit_chunk(options.chunk_bytes), "CoreOptions: chunk_bytes is no multiple of 4 up to 4 MiB");
-  site.eager_bytes = options.eager_bytes;
-  site.flat_done_members = options.flat_done_members;
+Core::State::State(PeerId self_id, CoreOptions core_options, Workers* worker_pool)
+    : self(self_id), options(core_options), workers(worker_pool) {
+  check(is_valid_chunk_size(options.chunk_bytes),
+        "CoreOptions: chunk_bytes is no multiple of 4 up to 4 MiB");
+  context.eager_bytes = options.eager_bytes;
+  context.flat_done_members = options.flat_done_members;
 }
 
 // Returns an error if the request cannot be accepted.
-Status Core::State::refuse(const OpRequest& request) const {
+Status Core::State::validate(const OpRequest& request) const {
   if (closed) return Error{Code::closed, 0, "the core is closed"};
-  if (request.id == 0 || waiting.contains(request.id)) return refusal("the op's id is not new");
+  if (request.id == 0 || waiting.contains(request.id))
+    return invalid_request("the op's id is not new");
   if (Status status = check_request(request); !status.ok()) return status;
   if (request.kind == OpKind::broadcast && request.root == self &&
       request.in.size() != request.out.size()) {
-    return refusal("the root's input has not count elements");
+    return invalid_request("the root's input has not count elements");
   }
   if (is_pairwise(request.kind)) {
-    if (request.partner == self) return refusal("a pair's op needs a partner");
+    if (request.partner == self) return invalid_request("a pair's op needs a partner");
   } else if (!channels.contains(request.channel) && channels.size() >= limits::kMaxChannels) {
-    return refusal("there are too many channels");
+    return invalid_request("there are too many channels");
   }
   return Unit{};
 }
 
 ChannelState& Core::State::channel(Channel id) {
-  ChannelState& found = channels.try_emplace(id, site).first->second;
-  found.id = id;
-  return found;
+  ChannelState& entry = channels.try_emplace(id, context).first->second;
+  entry.id = id;
+  return entry;
 }
 
-void Core::State::watch(Op& op) {
+// Registers an op whose caller is waiting, and arms its deadline.
+void Core::State::track(Op& op) {
   waiting.emplace(op.request.id, &op);
   if (op.request.deadline != kNever) deadlines.emplace(op.request.deadline, op.request.id);
 }
 
+// Reports the op's outcome and returns its buffers to the caller.
 void Core::State::complete(Op& op, Code code, Epoch epoch, Sequence sequence,
                            const Summary& summary) {
   const OpId id = op.request.id;
   if (code != Code::ok && op.request.restore && !op.request.out.empty()) {
     std::memcpy(op.request.out.data(), op.request.in.data(), op.request.out.size());
   }
-  site.actions.emplace_back(Release{id});
-  site.actions.emplace_back(Complete{id, code, epoch, sequence, summary});
+  context.actions.emplace_back(Release{id});
+  context.actions.emplace_back(Complete{id, code, epoch, sequence, summary});
   if (op.request.pieces) op.request.pieces->close();
   deadlines.erase({op.request.deadline, id});
   waiting.erase(id);
   if (code != Code::ok) ++tally.ops_failed;
-  op.caller_gone = true;
+  op.detached = true;
   op.request.in = {};
   op.request.out = {};
   op.request.keep.reset();
@@ -77,8 +83,8 @@ Core::Core(PeerId self, CoreOptions options, Workers* workers)
 Core::~Core() = default;
 
 Status Core::submit(const OpRequest& request, Nanos /*now*/) {
-  Status refused = state_->refuse(request);
-  if (!refused.ok()) return refused;
+  Status status = state_->validate(request);
+  if (!status.ok()) return status;
   if (is_pairwise(request.kind)) {
     state_->begin_exchange(request);
     return Unit{};
@@ -87,20 +93,20 @@ Status Core::submit(const OpRequest& request, Nanos /*now*/) {
   auto op = std::make_unique<Op>();
   op->request = request;
   op->ordinal = channel.submitted++;
-  state_->watch(*op);
+  state_->track(*op);
   channel.queue.push_back(std::move(op));
   state_->advance(channel);
   return Unit{};
 }
 
 void Core::abort(OpId op, Nanos /*now*/) {
-  const auto found = state_->waiting.find(op);
-  if (found != state_->waiting.end()) state_->expire(*found->second, Reason::aborted);
+  const auto it = state_->waiting.find(op);
+  if (it != state_->waiting.end()) state_->expire(*it->second, Reason::aborted);
 }
 
 void Core::answered(OpId op, Nanos /*now*/) {
-  const auto found = state_->waiting.find(op);
-  if (found != state_->waiting.end()) state_->answered(*found->second);
+  const auto it = state_->waiting.find(op);
+  if (it != state_->waiting.end()) state_->answered(*it->second);
 }
 
 void Core::listen(Channel channel) {
@@ -119,8 +125,8 @@ void Core::close() {
   for (auto& [id, channel] : state.channels) {
     channel.run.drop_plan();
     for (const auto& op : channel.queue) {
-      if (op->caller_gone) continue;
-      state.complete(*op, Code::closed, state.site.view.epoch, channel.number_of(*op));
+      if (op->detached) continue;
+      state.complete(*op, Code::closed, state.context.view.epoch, channel.number_of(*op));
     }
   }
   state.end_exchanges(Code::closed);
@@ -130,8 +136,8 @@ void Core::fence(std::uint64_t attempt, Change kind, Nanos /*now*/) {
   if (!state_->closed) state_->fence(attempt, kind);
 }
 
-void Core::install(const View& view, const Starts& starts, Change kind, Nanos /*now*/) {
-  if (!state_->closed) state_->install(view, starts, kind);
+void Core::install(const View& view, const Starts& first_ops, Change kind, Nanos /*now*/) {
+  if (!state_->closed) state_->install(view, first_ops, kind);
 }
 
 std::span<std::byte> Core::place(const PeerId& from, const FrameHeader& header, OpId& op) {
@@ -168,17 +174,25 @@ Nanos Core::tick(Nanos now) {
 }
 
 bool Core::next(Action& action) {
-  std::deque<Action>& actions = state_->site.actions;
+  std::deque<Action>& actions = state_->context.actions;
   if (actions.empty()) return false;
   action = std::move(actions.front());
   actions.pop_front();
   return true;
 }
 
-bool Core::pull(const PeerId& to, Send& frame) { return state_->pull(to, frame); }
+bool Core::pull(const PeerId& to, Send& frame) {
+  return state_->pull(to, frame);
+}
 
-const View& Core::view() const { return state_->site.view; }
-Progress Core::progress() const { return state_->progress(); }
-const Core::Tally& Core::tally() const { return state_->tally; }
+const View& Core::view() const {
+  return state_->context.view;
+}
+Progress Core::progress() const {
+  return state_->progress();
+}
+const Core::Tally& Core::tally() const {
+  return state_->tally;
+}
 
 }  // namespace atoll_core

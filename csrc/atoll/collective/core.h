@@ -1,19 +1,23 @@
-// The collectives of one peer as a pure state machine: virtual synchrony, the commit rule, the
-// plans.
+// The collectives of one peer as a pure state machine. Core orders ops on channels, runs their
+// plans, applies the commit rule and changes views (virtual synchrony). Start reading here, then
+// continue with state.h, run.h and plans/plan.h.
 //
-// Thread: none of its own; owned and called by one thread (the reactor, or a test).
-// I/O: none. Frames come in through place()/deliver(). Notices go out as Send actions; data waits
-//   until the reactor asks for it, when a link has room (DataReady, pull()): so it is made late, and
-//   the most urgent op's goes first. Time is an argument.
-// Ownership: input and output buffers belong to the core from submit() until the op's Complete
-//   action has been taken; it never frees them. Payload spans point into those buffers, unless
-//   `owned` or `keep` holds the bytes. They stay valid, and unchanged but by what follows from the
-//   receiver's having the frame, until the Release, because a link may have to send a frame again:
-//   before every Complete, when an op fails, and before it runs again in a new view, the core emits
-//   Release(op), on which the reactor must drop what it still holds of that op (finishing a frame
-//   half sent from a copy) and move what it still receives for it to memory of its own.
-// Failure: peers' mistakes are Errors of deliver(), or Blame actions when a frame was kept first
-//   (the reactor ends that link); an op's own failure is the code in its Complete.
+// Thread: one thread owns and calls it (the reactor, or a test).
+//
+// I/O: none, and time is an argument. Frames come in through place() and deliver(). Control frames
+// go out as Send actions. Data frames are announced with DataReady and built only when a link has
+// room and the reactor calls pull(), so the most urgent op's data goes first.
+//
+// Ownership: the core borrows an op's buffers from submit() until its Complete action has been
+// taken. Payload spans point into those buffers unless `owned` or `keep` holds the bytes. Because a
+// link may have to resend a frame, a payload stays valid until the op's Release, and changes only
+// as a consequence of the receiver having it. The core emits Release before every Complete, when an
+// op fails, and before an op reruns in a new view. The reactor must then drop the op's queued
+// frames, finish a half-sent frame from a copy, and redirect a half-received one to its own memory.
+//
+// Failure: deliver() returns an error if a peer violates the protocol. A violation found in a
+// buffered frame becomes a Blame action. Either way the reactor closes the link. An op's own
+// failure is the code in its Complete.
 #pragma once
 
 #include <array>
@@ -34,58 +38,78 @@
 
 namespace atoll_core {
 
-// --- actions -----------------------------------------------------------------------------------
+// --- Actions: the core's output, taken with Core::next() ---
+
+// Asks the reactor to send a frame.
 struct Send {
   PeerId to;
   FrameHeader header;
-  std::span<const std::byte> payload;  // into an op's buffer, unless held by one of the next two
+  std::span<const std::byte> payload;  // points into an op's buffer, `owned` or `keep`
   std::vector<std::byte> owned;        // small payloads (START)
   std::shared_ptr<const void> keep;    // owns a payload that a plan has built
-  OpId op = 0;                         // the payload's op; 0 for notices
+  OpId op = 0;                         // the payload's op; 0 for control frames
 };
-struct DataReady {  // there is data for this peer: pull() it
+
+// Announces that pull() has data for this peer.
+struct DataReady {
   PeerId peer;
 };
-struct Release {  // drop every reference to this op's buffers, now; the op may run again
+
+// Asks the reactor to drop all references to the op's buffers immediately. The op may rerun.
+struct Release {
   OpId op = 0;
 };
-struct Summary {  // describes a committed op
+
+// Describes a committed op.
+struct Summary {
   Plan plan = Plan::none;
   Rank members = 0;
-  Rank contributors = 0;    // reductions: members whose weight is not 0
-  double total_weight = 0;  // reductions
-  EncodeReport encoded;     // counted by this member's encoders
-  std::vector<double> weights;       // reductions: by rank
-  std::vector<std::uint64_t> notes;  // by rank
-  std::vector<std::vector<std::byte>> memos;  // by rank; none at all if all are empty
+  Rank contributors = 0;                      // reductions: members whose weight is not 0
+  double total_weight = 0;                    // reductions
+  EncodeReport encoded;                       // counted by this member's encoders
+  std::vector<double> weights;                // reductions: by rank
+  std::vector<std::uint64_t> notes;           // by rank
+  std::vector<std::vector<std::byte>> memos;  // by rank; empty if no member sent a memo
   std::uint32_t chunk_bytes = 0;
 };
+
+// Reports the outcome of an op, exactly once.
 struct Complete {
   OpId op = 0;
   Code code = Code::ok;
   Epoch epoch = 0;        // the view whose members contributed to the result
-  Sequence sequence = 0;  // its number on the channel
+  Sequence sequence = 0;  // op number on the channel
   Summary summary;
 };
+
+// Answers a fence with the progress of every channel.
 struct Fenced {
   std::uint64_t attempt = 0;
   Epoch epoch = 0;  // installed epoch
   Progress progress;
 };
-struct Installed {  // this member has switched (or, if it is absent from the view, has finished)
+
+// Reports that this peer has switched to a view or, if it is not a member, has finished its ops.
+struct Installed {
   Epoch epoch = 0;
   bool member = true;
 };
-struct Blame {  // a frame kept from this peer turned out to break the protocol: end the link
+
+// Asks the reactor to close a link, because a buffered frame from it violated the protocol.
+struct Blame {
   PeerId peer;
   Error error;
 };
-struct Offered {  // a member's send that nobody receives yet, on a channel that is listened to
+
+// Reports a member's send that has no matching recv yet. See Core::listen().
+struct Offered {
   PeerId peer;
   Channel channel = 0;
   Sequence tag = 0;
 };
-struct Begun {  // a member has begun an op that has not begun here, on a channel that is followed
+
+// Reports an op that another member has started before this one. See Core::follow().
+struct Begun {
   PeerId peer;
   Channel channel = 0;
   Epoch epoch = 0;
@@ -98,7 +122,7 @@ using Action =
 
 // All members must use the same options.
 struct CoreOptions {
-  std::uint32_t chunk_bytes = 0;  // 0: from the vector's size
+  std::uint32_t chunk_bytes = 0;  // 0 derives it from the vector's size
   std::size_t eager_bytes = limits::kEagerBytes;
   // In views up to this size every member sends DONE to every other. Larger views use a tree.
   Rank flat_done_members = 8;
@@ -117,62 +141,74 @@ class Workers;  // atoll/base/workers.h
 
 class Core {
  public:
-  // `workers` help with sums and codecs, which changes no bit. If null, the calling thread works
-  // alone.
+  // `workers` share the work of sums and codecs without affecting the result. If it is null, the
+  // calling thread does all the work.
   explicit Core(PeerId self, CoreOptions options = {}, Workers* workers = nullptr);
   ~Core();
   Core(const Core&) = delete;
   Core& operator=(const Core&) = delete;
 
-  // Queues an op on its channel; it starts when those before it have completed, a view is installed
-  // and no fence forbids it. Refuses (invalid) sizes, overlaps, unknown dtypes, too many channels.
+  // Queues an op on its channel. The op starts when earlier ops have completed, a view is installed
+  // and no fence blocks it. Returns Code::invalid for a malformed request or too many channels.
   Status submit(const OpRequest& request, Nanos now);
-  // Fails the op on all members (code aborted) unless it is already done here. Unknown: no effect.
+
+  // Fails the op on all members with Code::aborted, unless this member already holds its result.
+  // Ignores unknown ops.
   void abort(OpId op, Nanos now);
-  // The op's caller has put a piece into OpRequest::pieces. Unknown: no effect.
+
+  // Resumes the op after its caller has called PieceQueue::put(). Ignores unknown ops.
   void answered(OpId op, Nanos now);
-  // Reports each send on this channel that arrives before its recv as one Offered, including those
-  // that already wait. Receiving from any sender needs this.
+
+  // Emits one Offered for each send on this channel that arrives before its recv, including sends
+  // that are already waiting. This allows receiving from any sender.
   void listen(Channel channel);
-  // From now on a Begun tells of every op on this channel that another member begins first, and at
-  // once of those that have begun. It comes again in a new view, when the op runs again there.
+
+  // Emits a Begun for each op on this channel that another member starts first, including ops that
+  // have already started. An op that reruns in a new view is reported again.
   void follow(Channel channel);
-  // Completes all ops with `closed`; nothing may be called afterwards but next().
+
+  // Completes all ops with Code::closed. Only next() may be called afterwards.
   void close();
 
-  // A fence answers with one Fenced action. drain: no op starts from now on until an install.
-  // abort: moreover everything in the present epoch freezes. A later fence overrides an earlier
-  // one.
+  // Blocks new ops until the next install() and emits one Fenced action. An abort also freezes the
+  // running ops. A later fence overrides an earlier one.
   void fence(std::uint64_t attempt, Change kind, Nanos now);
-  // Installs `view`. abort: at once; ops before `starts` commit, the others run again. drain: when
-  // all ops before `starts` have committed in the present view. An epoch that is not newer than the
-  // installed one is ignored. A peer absent from `view` ends up in no view (drain: after its last
-  // op).
-  void install(const View& view, const Starts& starts, Change kind, Nanos now);
 
-  // Returns where to receive this frame's payload: inside an op's output buffer, or empty when the
-  // reactor must receive it into memory of its own. `op` (out) is then the op that owns it.
+  // Installs `view`. An abort switches immediately: ops numbered below `first_ops` commit, and the
+  // others rerun. A drain switches once all ops below `first_ops` have committed in the current
+  // view. A peer that is not in `view` is left without a view. Epochs that are not newer than the
+  // installed one are ignored.
+  void install(const View& view, const Starts& first_ops, Change kind, Nanos now);
+
+  // Returns the memory into which the frame's payload should be received, and sets `op` to the op
+  // that owns it. Returns an empty span if the reactor must use its own buffer.
   std::span<std::byte> place(const PeerId& from, const FrameHeader& header, OpId& op);
-  // A whole frame (start, data or done) has arrived; `payload` is where place() said, or the
-  // reactor's.
-  Status deliver(const PeerId& from, const FrameHeader& header,
-                 std::span<const std::byte> payload, Nanos now);
-  // The link to `peer` is gone: exchanges with it fail (peer_lost), its early frames are dropped.
-  // Collectives wait for the coordinator's verdict.
+
+  // Handles a complete START, DATA, DONE or HELD frame. `payload` is the span that place()
+  // returned, or the reactor's own buffer.
+  Status deliver(const PeerId& from, const FrameHeader& header, std::span<const std::byte> payload,
+                 Nanos now);
+
+  // Handles the loss of the link to `peer`: fails exchanges with it (Code::peer_lost) and drops its
+  // early frames. Collectives keep waiting for the coordinator's decision.
   void link_down(const PeerId& peer, Nanos now);
+
   // Expires overdue ops. Returns when to call again; submit() and install() may bring that time
   // forward.
   Nanos tick(Nanos now);
 
-  // The next action, in order; false when there is none.
+  // Pops the next action. Returns false if there is none.
   bool next(Action& action);
+
   // Takes the next data frame for this peer, from the most urgent op. Returns false if there is
   // none; a DataReady then announces the next.
   bool pull(const PeerId& to, Send& frame);
 
   [[nodiscard]] const View& view() const;
   [[nodiscard]] Progress progress() const;
-  struct Tally {  // monotone counters
+
+  // Counters that only increase.
+  struct Tally {
     std::uint64_t stale_frames = 0;
     std::uint64_t early_frames = 0;
     std::uint64_t ops_committed = 0;

@@ -8,103 +8,103 @@ namespace atoll_core {
 
 namespace {
 
-// An exchange that never begins here leaves its partner's last frame behind. At most this many are
-// kept.
-constexpr std::size_t kGivenUpPerPeer = 256;
+// An exchange that never starts here leaves its partner's last frame behind. This limits how many
+// such frames are kept.
+constexpr std::size_t kMaxAbandonedPerPeer = 256;
 
-bool fails(const FrameHeader& header) {
+bool is_failure(const FrameHeader& header) {
   return header.type == FrameType::done && header.phase != 0;
 }
 
 }  // namespace
 
-Status EarlyFrames::keep(const PeerId& from, const FrameHeader& header,
-                         std::span<const std::byte> payload) {
-  Shelf& shelf = shelves_[from];
+Status EarlyFrames::add(const PeerId& from, const FrameHeader& header,
+                        std::span<const std::byte> payload) {
+  PeerBuffer& buffer = buffers_[from];
   const Key key{header.epoch, header.channel, header.sequence};
   if ((header.channel & kExchangeBit) != 0) {
-    const auto known = shelf.ops.find(key);
-    if (known != shelf.ops.end()) {
-      if (fails(known->second.front().header)) return Unit{};
-      if (fails(header)) remove(shelf, known);
+    const auto known = buffer.ops.find(key);
+    if (known != buffer.ops.end()) {
+      if (is_failure(known->second.front().header)) return Unit{};
+      if (is_failure(header)) remove(buffer, known);
     }
   }
-  if (shelf.frames >= limits::kMaxEarlyFramesPerPeer ||
-      payload.size() > limits::kMaxEarlyBytesPerPeer - shelf.bytes) {
+  if (buffer.frames >= limits::kMaxEarlyFramesPerPeer ||
+      payload.size() > limits::kMaxEarlyBytesPerPeer - buffer.bytes) {
     return Error{Code::protocol, 0,
                  "peer " + from.shorthand() + " sent more ahead of its time than it may"};
   }
-  shelf.ops[key].push_back({header, {payload.begin(), payload.end()}});
-  shelf.bytes += payload.size();
-  ++shelf.frames;
+  buffer.ops[key].push_back({header, {payload.begin(), payload.end()}});
+  buffer.bytes += payload.size();
+  ++buffer.frames;
   ++frames_;
-  if ((header.channel & kExchangeBit) != 0 && fails(header)) give_up(shelf, key);
+  if ((header.channel & kExchangeBit) != 0 && is_failure(header)) mark_abandoned(buffer, key);
   return Unit{};
 }
 
 std::vector<EarlyFrames::Frame> EarlyFrames::take(const PeerId& from, const Key& key) {
   std::vector<Frame> frames;
   if (frames_ == 0) return frames;
-  const auto shelf = shelves_.find(from);
-  if (shelf == shelves_.end()) return frames;
-  const auto at = shelf->second.ops.find(key);
-  if (at == shelf->second.ops.end()) return frames;
-  for (const Frame& frame : at->second) shelf->second.bytes -= frame.payload.size();
-  shelf->second.frames -= at->second.size();
-  frames_ -= at->second.size();
-  frames = std::move(at->second);
-  shelf->second.ops.erase(at);
+  const auto buffer = buffers_.find(from);
+  if (buffer == buffers_.end()) return frames;
+  const auto it = buffer->second.ops.find(key);
+  if (it == buffer->second.ops.end()) return frames;
+  for (const Frame& frame : it->second) buffer->second.bytes -= frame.payload.size();
+  buffer->second.frames -= it->second.size();
+  frames_ -= it->second.size();
+  frames = std::move(it->second);
+  buffer->second.ops.erase(it);
   return frames;
 }
 
 std::vector<EarlyFrames::Key> EarlyFrames::started(const PeerId& from, Epoch epoch,
                                                    Channel channel) const {
   std::vector<Key> keys;
-  const auto shelf = shelves_.find(from);
-  if (shelf == shelves_.end()) return keys;
-  for (auto at = shelf->second.ops.lower_bound({epoch, channel, 0});
-       at != shelf->second.ops.end() && at->first.epoch == epoch && at->first.channel == channel;
-       ++at) {
-    if (at->second.front().header.type == FrameType::start) keys.push_back(at->first);
+  const auto buffer = buffers_.find(from);
+  if (buffer == buffers_.end()) return keys;
+  for (auto it = buffer->second.ops.lower_bound({epoch, channel, 0});
+       it != buffer->second.ops.end() && it->first.epoch == epoch && it->first.channel == channel;
+       ++it) {
+    if (it->second.front().header.type == FrameType::start) keys.push_back(it->first);
   }
   return keys;
 }
 
 const EarlyFrames::Frame& EarlyFrames::first(const PeerId& from, const Key& key) const {
-  return shelves_.at(from).ops.at(key).front();
+  return buffers_.at(from).ops.at(key).front();
 }
 
 void EarlyFrames::drop(const PeerId& from) {
-  const auto shelf = shelves_.find(from);
-  if (shelf == shelves_.end()) return;
-  frames_ -= shelf->second.frames;
-  shelves_.erase(shelf);
+  const auto buffer = buffers_.find(from);
+  if (buffer == buffers_.end()) return;
+  frames_ -= buffer->second.frames;
+  buffers_.erase(buffer);
 }
 
 std::uint64_t EarlyFrames::drop_before(Epoch epoch) {
   const std::size_t before = frames_;
-  for (auto shelf = shelves_.begin(); shelf != shelves_.end();) {
-    auto& ops = shelf->second.ops;
-    while (!ops.empty() && ops.begin()->first.epoch < epoch) remove(shelf->second, ops.begin());
-    std::erase_if(shelf->second.given_up, [&](const Key& key) { return key.epoch < epoch; });
-    shelf = ops.empty() ? shelves_.erase(shelf) : std::next(shelf);
+  for (auto buffer = buffers_.begin(); buffer != buffers_.end();) {
+    auto& ops = buffer->second.ops;
+    while (!ops.empty() && ops.begin()->first.epoch < epoch) remove(buffer->second, ops.begin());
+    std::erase_if(buffer->second.abandoned, [&](const Key& key) { return key.epoch < epoch; });
+    buffer = ops.empty() ? buffers_.erase(buffer) : std::next(buffer);
   }
   return before - frames_;
 }
 
-void EarlyFrames::remove(Shelf& shelf, std::map<Key, std::vector<Frame>>::iterator at) {
-  for (const Frame& frame : at->second) shelf.bytes -= frame.payload.size();
-  shelf.frames -= at->second.size();
-  frames_ -= at->second.size();
-  shelf.ops.erase(at);
+void EarlyFrames::remove(PeerBuffer& buffer, std::map<Key, std::vector<Frame>>::iterator it) {
+  for (const Frame& frame : it->second) buffer.bytes -= frame.payload.size();
+  buffer.frames -= it->second.size();
+  frames_ -= it->second.size();
+  buffer.ops.erase(it);
 }
 
-void EarlyFrames::give_up(Shelf& shelf, const Key& key) {
-  shelf.given_up.push_back(key);
-  if (shelf.given_up.size() <= kGivenUpPerPeer) return;
-  const auto oldest = shelf.ops.find(shelf.given_up.front());
-  if (oldest != shelf.ops.end()) remove(shelf, oldest);
-  shelf.given_up.pop_front();
+void EarlyFrames::mark_abandoned(PeerBuffer& buffer, const Key& key) {
+  buffer.abandoned.push_back(key);
+  if (buffer.abandoned.size() <= kMaxAbandonedPerPeer) return;
+  const auto oldest = buffer.ops.find(buffer.abandoned.front());
+  if (oldest != buffer.ops.end()) remove(buffer, oldest);
+  buffer.abandoned.pop_front();
 }
 
 }  // namespace atoll_core

@@ -1,8 +1,9 @@
-// Frames that came before their time: for an op that has not started here, or a view that is not
-// installed here. Copies, bounded for each peer.
+// Buffers frames that arrive before their op has started or their view is installed.
 //
-// Thread: the core's. Ownership: holds copies. Failure: keep() refuses (protocol) beyond the
-// bounds; a peer that stays within its eager allowance never gets there.
+// Thread: the core's.
+// Ownership: stores copies of the payloads.
+// Failure: add() returns Code::protocol when a peer exceeds its limit, which cannot happen to a
+// peer that respects its eager allowance.
 #pragma once
 
 #include <compare>
@@ -20,9 +21,9 @@
 
 namespace atoll_core {
 
-// On the wire the highest bit of `channel` tells exchanges from the channel's ops.
+// On the wire, the highest bit of `channel` distinguishes pair ops from the channel's collectives.
 inline constexpr Channel kExchangeBit = Channel{1} << 31;
-// A send moreover has one of these, by whether it goes to a higher or to a lower rank.
+// A send also sets one of these bits, depending on whether it goes to a higher or a lower rank.
 inline constexpr Channel kSendUpBit = Channel{1} << 30;
 inline constexpr Channel kSendDownBit = Channel{1} << 29;
 inline constexpr Channel kPairBits = kExchangeBit | kSendUpBit | kSendDownBit;
@@ -40,29 +41,33 @@ class EarlyFrames {
     std::vector<std::byte> payload;
   };
 
-  Status keep(const PeerId& from, const FrameHeader& header, std::span<const std::byte> payload);
+  Status add(const PeerId& from, const FrameHeader& header, std::span<const std::byte> payload);
+
   // Removes and returns one peer's frames of one op, in order of arrival.
   [[nodiscard]] std::vector<Frame> take(const PeerId& from, const Key& key);
-  // Returns the keys of the ops that this peer has begun.
+
+  // Returns the keys of the ops that this peer has started.
   [[nodiscard]] std::vector<Key> started(const PeerId& from, Epoch epoch, Channel channel) const;
-  // Returns the first frame of an op that started() has named.
+
+  // Returns the first frame of an op listed by started().
   [[nodiscard]] const Frame& first(const PeerId& from, const Key& key) const;
   void drop(const PeerId& from);
-  // Forgets the epochs before `epoch`; returns the number of frames.
+
+  // Drops the frames of epochs before `epoch` and returns their number.
   std::uint64_t drop_before(Epoch epoch);
   [[nodiscard]] bool empty() const { return frames_ == 0; }
 
  private:
-  struct Shelf {  // holds one peer's frames
+  struct PeerBuffer {
     std::map<Key, std::vector<Frame>> ops;
     std::size_t bytes = 0;
     std::size_t frames = 0;
-    std::deque<Key> given_up;  // exchanges that the partner has failed before they began here
+    std::deque<Key> abandoned;  // exchanges that the peer failed before they started here
   };
-  void remove(Shelf& shelf, std::map<Key, std::vector<Frame>>::iterator at);
-  void give_up(Shelf& shelf, const Key& key);
+  void remove(PeerBuffer& buffer, std::map<Key, std::vector<Frame>>::iterator it);
+  void mark_abandoned(PeerBuffer& buffer, const Key& key);
 
-  std::unordered_map<PeerId, Shelf> shelves_;
+  std::unordered_map<PeerId, PeerBuffer> buffers_;
   std::size_t frames_ = 0;
 };
 

@@ -1,5 +1,5 @@
-// Pair exchanges: outside the channel's order and the commit rule. One lives in one view, and ends
-// at the latest with it.
+// Pair ops: exchange, send and recv. They bypass the channel's order and the commit rule, and never
+// outlive the view in which they started.
 
 #include <deque>
 #include <set>
@@ -12,25 +12,17 @@ namespace atoll_core {
 
 namespace {
 
-constexpr std::size_t kExchangesRemembered = 1'024;
-
-bool is_send(Channel wire) { return (wire & (kSendUpBit | kSendDownBit)) != 0; }
-
-template <typename Key>
-void remember(std::set<Key>& known, std::deque<Key>& order, const Key& key) {
-  if (known.insert(key).second) order.push_back(key);
-  if (order.size() <= kExchangesRemembered) return;
-  known.erase(order.front());
-  order.pop_front();
+bool is_send(Channel wire) {
+  return (wire & (kSendUpBit | kSendDownBit)) != 0;
 }
 
 }  // namespace
 
-// Returns the channel number on the wire, which keeps exchanges and the two directions of sends
-// apart.
+// Returns the channel number used on the wire, which distinguishes exchanges and the two directions
+// of sends.
 Channel Core::State::pair_channel(const OpRequest& request, Rank partner) const {
   if (request.kind == OpKind::exchange) return request.channel | kExchangeBit;
-  const bool up = (request.kind == OpKind::send) == (site.self < partner);
+  const bool up = (request.kind == OpKind::send) == (context.self < partner);
   return request.channel | kExchangeBit | (up ? kSendUpBit : kSendDownBit);
 }
 
@@ -38,86 +30,88 @@ void Core::State::begin_exchange(const OpRequest& request) {
   Op op;
   op.request = request;
   const auto rank = ranks.find(request.partner);
-  const bool possible = member && !frozen && rank != ranks.end();
-  const Rank partner = possible ? rank->second : Rank{0};
+  const bool reachable = member && !frozen && rank != ranks.end();
+  const Rank partner = reachable ? rank->second : Rank{0};
   const ExchangeKey key{pair_channel(request, partner), request.tag, partner};
-  if (!possible || exchanges.contains(key)) {
-    watch(op);
-    const Code code = !member ? Code::not_member : possible ? Code::invalid : Code::peer_lost;
-    complete(op, code, site.view.epoch, request.tag);
+  if (!reachable || exchanges.contains(key)) {
+    track(op);
+    const Code code = !member ? Code::not_member : reachable ? Code::invalid : Code::peer_lost;
+    complete(op, code, context.view.epoch, request.tag);
     return;
   }
   failed_exchanges.erase(key);
-  ended_receipts.erase(key);
-  Exchange& exchange = exchanges.try_emplace(key, site).first->second;
+  completed_recvs.erase(key);
+  Exchange& exchange = exchanges.try_emplace(key, context).first->second;
   exchange.op = op;
-  watch(exchange.op);
-  Run::Terms terms;
-  terms.wire_channel = key.channel;
-  terms.sequence = request.tag;
-  terms.op = request.id;
-  terms.description = describe(request);
-  terms.priority = request.priority;
-  terms.pair = true;
-  terms.partner = key.partner;
-  terms.tells = request.kind != OpKind::send;
-  terms.hears = request.kind != OpKind::recv;
-  exchange.run.begin(terms, make_plan(request, terms.description, site.self, site.view, {}, workers));
-  if (!early.empty()) take_early(exchange.run, key.partner);
-  settle_exchange(key);
+  track(exchange.op);
+  Run::Params params;
+  params.wire_channel = key.channel;
+  params.sequence = request.tag;
+  params.op = request.id;
+  params.description = describe(request);
+  params.priority = request.priority;
+  params.pair = true;
+  params.partner = key.partner;
+  params.sends_done = request.kind != OpKind::send;
+  params.awaits_done = request.kind != OpKind::recv;
+  exchange.run.begin(
+      params, make_plan(request, params.description, context.self, context.view, {}, workers));
+  if (!early.empty()) replay_early(exchange.run, key.partner);
+  advance_exchange(key);
 }
 
 Status Core::State::deliver_exchange(const PeerId& from, Rank rank, const FrameHeader& header,
                                      std::span<const std::byte> payload) {
   const ExchangeKey key{header.channel, header.sequence, rank};
-  const auto found = exchanges.find(key);
-  if (found == exchanges.end()) {
+  const auto it = exchanges.find(key);
+  if (it == exchanges.end()) {
     if (failed_exchanges.contains(key)) return Unit{};
     if (header.type == FrameType::start) {
-      ended_receipts.erase(key);
-    } else if (header.type == FrameType::done && ended_receipts.contains(key)) {
+      completed_recvs.erase(key);
+    } else if (header.type == FrameType::done && completed_recvs.contains(key)) {
       return Unit{};
     }
     ++tally.early_frames;
     const Channel channel = header.channel & ~kPairBits;
     if (header.type == FrameType::start && is_send(header.channel) && listened.contains(channel)) {
-      site.actions.emplace_back(Offered{from, channel, header.sequence});
+      context.actions.emplace_back(Offered{from, channel, header.sequence});
     }
-    return early.keep(from, header, payload);
+    return early.add(from, header, payload);
   }
-  Run& run = found->second.run;
-  switch (run.take(rank, header, payload)) {
-    case Verdict::wrong:
+  Run& run = it->second.run;
+  switch (run.handle(rank, header, payload)) {
+    case Verdict::invalid:
       return Error{Code::protocol, 0,
                    "peer " + from.shorthand() + " sent a frame that does not fit exchange " +
                        std::to_string(header.sequence)};
-    case Verdict::unclear:
-      run.kept_frames = true;
+    case Verdict::deferred:
+      run.has_deferred_frames = true;
       ++tally.early_frames;
-      return early.keep(from, header, payload);
-    case Verdict::taken: break;
+      return early.add(from, header, payload);
+    case Verdict::accepted:
+      break;
   }
-  settle_exchange(key);
+  advance_exchange(key);
   return Unit{};
 }
 
 void Core::State::listen(Channel channel) {
   if (!listened.insert(channel).second) return;
-  for (Rank rank = 0; rank < site.view.size(); ++rank) {
-    if (rank == site.self) continue;
-    const PeerId& peer = site.view.members[rank];
-    const Channel wire = channel | kExchangeBit | (rank < site.self ? kSendUpBit : kSendDownBit);
-    for (const EarlyFrames::Key& key : early.started(peer, site.view.epoch, wire)) {
-      site.actions.emplace_back(Offered{peer, channel, key.sequence});
+  for (Rank rank = 0; rank < context.view.size(); ++rank) {
+    if (rank == context.self) continue;
+    const PeerId& peer = context.view.members[rank];
+    const Channel wire = channel | kExchangeBit | (rank < context.self ? kSendUpBit : kSendDownBit);
+    for (const EarlyFrames::Key& key : early.started(peer, context.view.epoch, wire)) {
+      context.actions.emplace_back(Offered{peer, channel, key.sequence});
     }
   }
 }
 
-void Core::State::settle_exchange(const ExchangeKey& key) {
+void Core::State::advance_exchange(const ExchangeKey& key) {
   Run& run = exchanges.at(key).run;
-  if (run.kept_frames && run.all_started()) {
-    run.kept_frames = false;
-    take_early(run, key.partner);
+  if (run.has_deferred_frames && run.all_started()) {
+    run.has_deferred_frames = false;
+    replay_early(run, key.partner);
   }
   run.announce();
   if (run.failed()) {
@@ -128,16 +122,16 @@ void Core::State::settle_exchange(const ExchangeKey& key) {
 }
 
 void Core::State::end_exchange(ExchangeKey key, Code code) {
-  const auto found = exchanges.find(key);
-  Exchange& exchange = found->second;
-  const bool receipt = !exchange.run.terms().hears;
+  const auto it = exchanges.find(key);
+  Exchange& exchange = it->second;
+  const bool is_recv = !exchange.run.params().awaits_done;
   end_run(exchange.run);
-  complete(exchange.op, code, site.view.epoch, key.tag);
-  exchanges.erase(found);
+  complete(exchange.op, code, context.view.epoch, key.tag);
+  exchanges.erase(it);
   if (code != Code::ok) {
-    remember(failed_exchanges, failed_exchanges_order, key);
-  } else if (receipt) {
-    remember(ended_receipts, ended_receipts_order, key);
+    failed_exchanges.insert(key);
+  } else if (is_recv) {
+    completed_recvs.insert(key);
   }
 }
 
@@ -149,8 +143,8 @@ void Core::State::expire_exchange(Op& op, Reason reason) {
   const Rank partner = ranks.at(op.request.partner);
   const ExchangeKey key{pair_channel(op.request, partner), op.request.tag, partner};
   Run& run = exchanges.at(key).run;
-  // After DONE(0) the partner may have ended the exchange well, and needs no more news of it.
-  if (!run.good()) run.fail(reason);
+  // After DONE(0) the partner may already have completed the exchange, so it is not notified.
+  if (!run.has_result()) run.fail(reason);
   end_exchange(key, code_of(reason));
 }
 

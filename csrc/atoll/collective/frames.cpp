@@ -1,4 +1,4 @@
-// Routes frames: each is dropped as stale, kept for later, or given to the run of its op.
+// Routes incoming frames. Each is dropped as stale, buffered as early, or passed to its op's run.
 
 #include <algorithm>
 #include <string>
@@ -25,40 +25,39 @@ bool is_op_frame(FrameType type) {
 }  // namespace
 
 std::span<std::byte> Core::State::place(const PeerId& from, const FrameHeader& header, OpId& op) {
-  if (closed || frozen || !member || header.epoch != site.view.epoch) return {};
+  if (closed || frozen || !member || header.epoch != context.view.epoch) return {};
   const auto rank = ranks.find(from);
-  if (rank == ranks.end() || rank->second == site.self || header.sender_rank != rank->second) {
+  if (rank == ranks.end() || rank->second == context.self || header.sender_rank != rank->second) {
     return {};
   }
   Run* run = nullptr;
   if ((header.channel & kExchangeBit) != 0) {
-    const auto found = exchanges.find({header.channel, header.sequence, rank->second});
-    if (found != exchanges.end()) run = &found->second.run;
+    const auto it = exchanges.find({header.channel, header.sequence, rank->second});
+    if (it != exchanges.end()) run = &it->second.run;
   } else {
-    const auto found = channels.find(header.channel);
-    if (found != channels.end() && found->second.running &&
-        found->second.committed == header.sequence) {
-      run = &found->second.run;
+    const auto it = channels.find(header.channel);
+    if (it != channels.end() && it->second.running && it->second.committed == header.sequence) {
+      run = &it->second.run;
     }
   }
   if (run == nullptr) return {};
-  const std::span<std::byte> where = run->place(rank->second, header);
-  if (!where.empty()) op = run->terms().op;
-  return where;
+  const std::span<std::byte> buffer = run->place(rank->second, header);
+  if (!buffer.empty()) op = run->params().op;
+  return buffer;
 }
 
 bool Core::State::pull(const PeerId& to, Send& frame) {
   if (closed || frozen || !member) return false;
   const auto rank = ranks.find(to);
   if (rank == ranks.end()) return false;
-  std::vector<Run*>& lane = site.lanes[rank->second];
-  while (!lane.empty()) {
-    if (lane.front()->pull(rank->second, frame)) {
-      const CodecId codec = lane.front()->terms().description.codec;
+  std::vector<Run*>& queue = context.send_queues[rank->second];
+  while (!queue.empty()) {
+    if (queue.front()->pull(rank->second, frame)) {
+      const CodecId codec = queue.front()->params().description.codec;
       tally.payload_bytes[static_cast<std::size_t>(codec)] += frame.header.length;
       return true;
     }
-    lane.erase(lane.begin());
+    queue.erase(queue.begin());
   }
   return false;
 }
@@ -69,19 +68,19 @@ Status Core::State::deliver(const PeerId& from, const FrameHeader& header,
   if (!is_op_frame(header.type)) return violation(from, header, "it is none for an op");
   if (header.length != payload.size()) return violation(from, header, "its length is wrong");
   if (header.epoch == 0) return violation(from, header, "no op runs before the first view");
-  if (header.epoch < site.view.epoch ||
-      (header.epoch == site.view.epoch && (frozen || !member))) {
+  if (header.epoch < context.view.epoch ||
+      (header.epoch == context.view.epoch && (frozen || !member))) {
     ++tally.stale_frames;
     return Unit{};
   }
-  if (header.epoch > site.view.epoch) {
+  if (header.epoch > context.view.epoch) {
     ++tally.early_frames;
-    return early.keep(from, header, payload);
+    return early.add(from, header, payload);
   }
   if (header.type == FrameType::held) return deliver_held(from, header);
   const auto rank = ranks.find(from);
   if (rank == ranks.end()) return violation(from, header, "it is no member of the view");
-  if (rank->second == site.self || rank->second != header.sender_rank) {
+  if (rank->second == context.self || rank->second != header.sender_rank) {
     return violation(from, header, "the sender's rank is wrong");
   }
   return (header.channel & kExchangeBit) != 0
@@ -91,32 +90,32 @@ Status Core::State::deliver(const PeerId& from, const FrameHeader& header,
 
 Result<ChannelState*> Core::State::running_op(const PeerId& from, const FrameHeader& header,
                                               std::span<const std::byte> payload) {
-  const auto found = channels.find(header.channel);
-  const Sequence committed = found == channels.end() ? 0 : found->second.committed;
-  if (header.sequence < committed) return nullptr;  // a late notice; all has been said
+  const auto it = channels.find(header.channel);
+  const Sequence committed = it == channels.end() ? 0 : it->second.committed;
+  if (header.sequence < committed) return nullptr;  // a late frame of a committed op
   // A member that starts op s has committed s-1, so this member has started s-1 at least.
   if (header.sequence > committed + 1) {
     return violation(from, header, "the op cannot have started yet");
   }
-  if (found == channels.end() || !found->second.running || header.sequence != committed) {
+  if (it == channels.end() || !it->second.running || header.sequence != committed) {
     ++tally.early_frames;
-    if (Status kept = early.keep(from, header, payload); !kept.ok()) return kept.error();
-    if (followed.contains(header.channel)) tell_begun(from, header, payload);
+    if (Status added = early.add(from, header, payload); !added.ok()) return added.error();
+    if (followed.contains(header.channel)) emit_begun(from, header, payload);
     return nullptr;
   }
-  return &found->second;
+  return &it->second;
 }
 
 Status Core::State::deliver_held(const PeerId& from, const FrameHeader& header) {
-  const std::vector<PeerId>& island = site.view.island;
-  const auto at = std::find(island.begin(), island.end(), from);
-  if (at == island.end()) return violation(from, header, "it is no process of this island");
-  const Result<ChannelState*> found = running_op(from, header, {});
-  if (!found.ok()) return found.error();
-  if (found.value() == nullptr) return Unit{};
-  ChannelState& channel = *found.value();
-  if (channel.run.take_held(static_cast<std::size_t>(at - island.begin()), header) ==
-      Verdict::wrong) {
+  const std::vector<PeerId>& island = context.view.island;
+  const auto it = std::find(island.begin(), island.end(), from);
+  if (it == island.end()) return violation(from, header, "it is no process of this island");
+  const Result<ChannelState*> running = running_op(from, header, {});
+  if (!running.ok()) return running.error();
+  if (running.value() == nullptr) return Unit{};
+  ChannelState& channel = *running.value();
+  if (channel.run.handle_held(static_cast<std::size_t>(it - island.begin()), header) ==
+      Verdict::invalid) {
     return violation(from, header, "it does not fit the op");
   }
   advance(channel);
@@ -125,101 +124,104 @@ Status Core::State::deliver_held(const PeerId& from, const FrameHeader& header) 
 
 Status Core::State::deliver_op(const PeerId& from, Rank rank, const FrameHeader& header,
                                std::span<const std::byte> payload) {
-  const Result<ChannelState*> found = running_op(from, header, payload);
-  if (!found.ok()) return found.error();
-  if (found.value() == nullptr) return Unit{};
-  ChannelState& channel = *found.value();
-  switch (channel.run.take(rank, header, payload)) {
-    case Verdict::wrong: return violation(from, header, "it does not fit the op");
-    case Verdict::unclear:
-      channel.run.kept_frames = true;
+  const Result<ChannelState*> running = running_op(from, header, payload);
+  if (!running.ok()) return running.error();
+  if (running.value() == nullptr) return Unit{};
+  ChannelState& channel = *running.value();
+  switch (channel.run.handle(rank, header, payload)) {
+    case Verdict::invalid:
+      return violation(from, header, "it does not fit the op");
+    case Verdict::deferred:
+      channel.run.has_deferred_frames = true;
       ++tally.early_frames;
-      return early.keep(from, header, payload);
-    case Verdict::taken: break;
+      return early.add(from, header, payload);
+    case Verdict::accepted:
+      break;
   }
-  if (channel.run.kept_frames && channel.run.all_started()) {
-    channel.run.kept_frames = false;
-    take_early_of_all(channel.run);
+  if (channel.run.has_deferred_frames && channel.run.all_started()) {
+    channel.run.has_deferred_frames = false;
+    replay_early_from_members(channel.run);
   }
   advance(channel);
   return Unit{};
 }
 
 void Core::State::follow(Channel channel) {
-  if (followed.insert(channel).second) tell_begun(channel);
+  if (followed.insert(channel).second) emit_begun(channel);
 }
 
-void Core::State::tell_begun(const PeerId& from, const FrameHeader& header,
+void Core::State::emit_begun(const PeerId& from, const FrameHeader& header,
                              std::span<const std::byte> payload) {
   if (header.type != FrameType::start) return;
   const Result<StartPayload> start = parse_start(payload);
-  if (!start.ok()) return;  // judged when the op begins here
-  site.actions.emplace_back(Begun{from, header.channel, header.epoch, header.sequence,
-                                  start.value().description.weight,
-                                  start.value().description.note});
+  if (!start.ok()) return;  // reported when the op starts here
+  context.actions.emplace_back(Begun{from, header.channel, header.epoch, header.sequence,
+                                     start.value().description.weight,
+                                     start.value().description.note});
 }
 
-// Tells of all ops of this view that other members have begun and this one has not.
-void Core::State::tell_begun(Channel channel) {
-  for (const PeerId& peer : site.view.members) {
-    for (const EarlyFrames::Key& key : early.started(peer, site.view.epoch, channel)) {
+// Emits a Begun for every op of this view that other members have started and this one has not.
+void Core::State::emit_begun(Channel channel) {
+  for (const PeerId& peer : context.view.members) {
+    for (const EarlyFrames::Key& key : early.started(peer, context.view.epoch, channel)) {
       const EarlyFrames::Frame& start = early.first(peer, key);
-      tell_begun(peer, start.header, start.payload);
+      emit_begun(peer, start.header, start.payload);
     }
   }
 }
 
-// Gives a run what one member sent before its time.
-void Core::State::take_early(Run& run, Rank from) {
-  const PeerId& peer = site.view.members[from];
-  const Run::Terms& terms = run.terms();
-  const EarlyFrames::Key key{site.view.epoch, terms.wire_channel, terms.sequence};
+// Passes the early frames of one member to a run.
+void Core::State::replay_early(Run& run, Rank from) {
+  const PeerId& peer = context.view.members[from];
+  const Run::Params& params = run.params();
+  const EarlyFrames::Key key{context.view.epoch, params.wire_channel, params.sequence};
   for (const EarlyFrames::Frame& frame : early.take(peer, key)) {
     const Verdict verdict = frame.header.sender_rank == from
-                                ? run.take(from, frame.header, frame.payload)
-                                : Verdict::wrong;
-    if (verdict == Verdict::wrong) {
-      site.actions.emplace_back(Blame{
-          peer, violation(peer, frame.header, "it came early, and does not fit the op")});
-    } else if (verdict == Verdict::unclear) {
-      run.kept_frames = true;
-      Status kept = early.keep(peer, frame.header, frame.payload);
-      if (!kept.ok()) site.actions.emplace_back(Blame{peer, kept.error()});
+                                ? run.handle(from, frame.header, frame.payload)
+                                : Verdict::invalid;
+    if (verdict == Verdict::invalid) {
+      context.actions.emplace_back(
+          Blame{peer, violation(peer, frame.header, "it came early, and does not fit the op")});
+    } else if (verdict == Verdict::deferred) {
+      run.has_deferred_frames = true;
+      Status added = early.add(peer, frame.header, frame.payload);
+      if (!added.ok()) context.actions.emplace_back(Blame{peer, added.error()});
     }
   }
 }
 
-void Core::State::take_early_of_island(Run& run) {
-  const Run::Terms& terms = run.terms();
-  const EarlyFrames::Key key{site.view.epoch, terms.wire_channel, terms.sequence};
-  for (std::size_t place = 0; place < site.view.island.size(); ++place) {
-    const PeerId& peer = site.view.island[place];
+void Core::State::replay_early_from_island(Run& run) {
+  const Run::Params& params = run.params();
+  const EarlyFrames::Key key{context.view.epoch, params.wire_channel, params.sequence};
+  for (std::size_t index = 0; index < context.view.island.size(); ++index) {
+    const PeerId& peer = context.view.island[index];
     if (peer == self) continue;
     for (const EarlyFrames::Frame& frame : early.take(peer, key)) {
-      if (run.take_held(place, frame.header) == Verdict::wrong) {
-        site.actions.emplace_back(Blame{
-            peer, violation(peer, frame.header, "it came early, and does not fit the op")});
+      if (run.handle_held(index, frame.header) == Verdict::invalid) {
+        context.actions.emplace_back(
+            Blame{peer, violation(peer, frame.header, "it came early, and does not fit the op")});
       }
     }
   }
 }
 
-void Core::State::take_early_of_all(Run& run) {
-  for (Rank rank = 0; rank < site.view.size(); ++rank) {
-    if (rank != site.self) take_early(run, rank);
+void Core::State::replay_early_from_members(Run& run) {
+  for (Rank rank = 0; rank < context.view.size(); ++rank) {
+    if (rank != context.self) replay_early(run, rank);
   }
   // The last START may have been among them.
-  if (run.kept_frames && run.all_started()) {
-    run.kept_frames = false;
-    take_early_of_all(run);
+  if (run.has_deferred_frames && run.all_started()) {
+    run.has_deferred_frames = false;
+    replay_early_from_members(run);
   }
 }
 
-// Ends a run together with the frames of it that nobody will look at again.
+// Ends a run and discards the frames still buffered for it.
 void Core::State::end_run(Run& run) {
-  if (run.kept_frames) {
-    const EarlyFrames::Key key{site.view.epoch, run.terms().wire_channel, run.terms().sequence};
-    for (const PeerId& peer : site.view.members) (void)early.take(peer, key);
+  if (run.has_deferred_frames) {
+    const EarlyFrames::Key key{context.view.epoch, run.params().wire_channel,
+                               run.params().sequence};
+    for (const PeerId& peer : context.view.members) (void)early.take(peer, key);
   }
   run.end();
 }

@@ -1,5 +1,5 @@
-// Makes the sum of one piece (piece_queue.h) as the core's own direct plan does, with the same
-// kernels: in place of an accelerator, and to compare one with. A pure function; any thread.
+// Sums one piece (piece_queue.h) on the CPU, with the same kernels as the direct plan. It serves as
+// the substitute and the reference for accelerator implementations. Pure; any thread.
 #pragma once
 
 #include <cstddef>
@@ -10,10 +10,10 @@
 
 namespace atoll_core {
 
-// `own`: the caller's numbers of the piece, not weighted; not read if its weight is 0. `sum`, as many,
-// receives what all members will hold: the decoded sum, or, in a view of one, the sum as it is.
-// `room` receives the encoded sum. Sizes that do not fit are a bug of the caller (check).
+// `own` holds the caller's unweighted values for the piece, and is not read if the caller's weight
+// is 0. `sum` receives the result that all members will hold: the decoded sum or, in a view of one
+// member, the unrounded sum. `encoded_sum` receives its encoding. Aborts if a size is wrong.
 EncodeReport sum_on_host(const Piece& piece, CodecId codec, std::span<const float> own,
-                         std::span<float> sum, std::span<std::byte> room);
+                         std::span<float> sum, std::span<std::byte> encoded_sum);
 
 }  // namespace atoll_core

@@ -6,28 +6,28 @@
 
 namespace atoll_core {
 
-std::uint64_t PieceQueue::ask(Piece piece) {
+std::uint64_t PieceQueue::request(Piece piece) {
   const std::lock_guard lock(mutex_);
   piece.number = next_number_++;
-  asked_.push_back(std::make_shared<const Piece>(std::move(piece)));
+  requested_.push_back(std::make_shared<const Piece>(std::move(piece)));
   changed_.notify_one();
   return next_number_ - 1;
 }
 
-std::vector<std::uint64_t> PieceQueue::answers() {
+std::vector<std::uint64_t> PieceQueue::take_answers() {
   const std::lock_guard lock(mutex_);
   return std::exchange(answers_, {});
 }
 
 void PieceQueue::end_run() {
-  std::deque<std::shared_ptr<const Piece>> dropped;  // their memory is freed without the lock
+  std::deque<std::shared_ptr<const Piece>> dropped;  // freed after the lock is released
   const std::lock_guard lock(mutex_);
-  dropped.swap(asked_);
+  dropped.swap(requested_);
   answers_.clear();
   first_of_run_ = next_number_;
 }
 
-bool PieceQueue::lent() const {
+bool PieceQueue::has_stale_piece() const {
   const std::lock_guard lock(mutex_);
   return !taken_.empty() && *taken_.begin() < first_of_run_;
 }
@@ -36,18 +36,18 @@ void PieceQueue::close() {
   std::deque<std::shared_ptr<const Piece>> dropped;
   const std::lock_guard lock(mutex_);
   closed_ = true;
-  dropped.swap(asked_);
+  dropped.swap(requested_);
   changed_.notify_all();
 }
 
 std::shared_ptr<const Piece> PieceQueue::next(Nanos timeout) {
-  constexpr Nanos kLongest = 3'600 * kSecond;  // a clock's end must not overflow
+  constexpr Nanos kMaxTimeout = 3'600 * kSecond;  // keeps the wake-up time from overflowing
   std::unique_lock lock(mutex_);
-  changed_.wait_for(lock, std::chrono::nanoseconds(std::clamp<Nanos>(timeout, 0, kLongest)),
-                    [this] { return closed_ || !asked_.empty(); });
-  if (asked_.empty()) return nullptr;
-  std::shared_ptr<const Piece> piece = std::move(asked_.front());
-  asked_.pop_front();
+  changed_.wait_for(lock, std::chrono::nanoseconds(std::clamp<Nanos>(timeout, 0, kMaxTimeout)),
+                    [this] { return closed_ || !requested_.empty(); });
+  if (requested_.empty()) return nullptr;
+  std::shared_ptr<const Piece> piece = std::move(requested_.front());
+  requested_.pop_front();
   taken_.insert(piece->number);
   return piece;
 }

@@ -1,11 +1,11 @@
-// An all-reduce whose sums are made by its caller: the pieces of this member's part on their way from
-// the plan to the caller, and the caller's answers on their way back.
+// Connects the plan of an all-reduce with a caller that computes the sums itself. The plan requests
+// pieces of this member's part. The caller takes a piece with next(), writes its encoded sum into
+// the op's output, and returns it with put().
 //
-// Threads: any. The plan, on the core's thread, asks; the caller takes a piece with next(), writes its
-//   encoded sum into the op's output, and says so with put().
-// Ownership: a piece holds the memory of its contributions. Its place in the output is the caller's
-//   from next() until put(), also when the op has meanwhile begun anew or failed.
-// Failure: next() ends when the op does. Answers to questions of an earlier run are ignored.
+// Thread: any. The plan calls from the core's thread.
+// Ownership: a piece keeps its contributions alive. Its range of the output belongs to the caller
+// from next() until put(), even if the op restarts or fails in between.
+// Failure: next() returns null once the op has ended. Pieces put for an earlier run are ignored.
 #pragma once
 
 #include <condition_variable>
@@ -26,12 +26,12 @@ namespace atoll_core {
 
 struct Contribution {
   Rank from = 0;
-  std::span<const std::byte> bytes;  // encoded; none: the caller's own, which it has unrounded
-  std::shared_ptr<const void> keep;  // holds them, unless they lie in the inbox
+  std::span<const std::byte> bytes;  // encoded; empty for the caller's own, unrounded values
+  std::shared_ptr<const void> keep;  // owns `bytes`, unless they are in the inbox
 };
 
 struct Piece {
-  std::uint64_t number = 0;  // among all pieces of the op; given by ask()
+  std::uint64_t number = 0;  // unique within the op; assigned by request()
   std::uint64_t begin = 0;   // elements of the op's vector
   std::uint64_t end = 0;
   Rank self = 0;
@@ -45,35 +45,45 @@ class PieceQueue {
  public:
   // 64 MiB: see docs/collectives.md, "Sums made by the caller".
   static constexpr std::uint64_t kPieceBytes = 64u << 20;
-  static constexpr std::size_t kMostPieces = 16;
+  static constexpr std::size_t kMaxPieces = 16;
 
-  // `piece_bytes` of the vector are asked for at a time, more where a part has more than kMostPieces.
-  // Contributions are received into `inbox` as far as they fit, and otherwise into new memory. It must
-  // outlive the op and its pieces.
+  // A piece covers `piece_bytes` of the vector, or more if a part would otherwise exceed
+  // kMaxPieces. Contributions are received into `inbox` while they fit, and then into allocated
+  // memory. The inbox must outlive the op and its pieces.
   explicit PieceQueue(std::uint64_t piece_bytes = kPieceBytes, std::span<std::byte> inbox = {})
       : piece_bytes_(piece_bytes), inbox_(inbox) {}
   [[nodiscard]] std::uint64_t piece_bytes() const { return piece_bytes_; }
   [[nodiscard]] std::span<std::byte> inbox() const { return inbox_; }
 
-  // --- for the plan
-  // Returns the piece's number.
-  std::uint64_t ask(Piece piece);
-  // The pieces of this run that were put since the last call, by number.
-  [[nodiscard]] std::vector<std::uint64_t> answers();
-  // Withdraws the pieces that nobody has taken, and ignores later answers of this run.
+  // --- Called by the plan ---
+  //
+  // Queues a piece for the caller and returns its number.
+  std::uint64_t request(Piece piece);
+
+  // Returns the numbers of this run's pieces that were put since the last call.
+  [[nodiscard]] std::vector<std::uint64_t> take_answers();
+
+  // Withdraws the pieces that have not been taken, and ignores later answers for this run.
   void end_run();
-  // The caller still has a piece of an earlier run, and may write into the output.
-  [[nodiscard]] bool lent() const;
-  // The op is over.
+
+  // Returns whether the caller still holds a piece of an earlier run, and so may write to the
+  // output.
+  [[nodiscard]] bool has_stale_piece() const;
+
+  // Marks the op as ended and wakes all waiting callers.
   void close();
 
-  // --- for the caller
-  // Null: none within the timeout, or the op is over.
+  // --- Called by the op's caller ---
+  //
+  // Waits for the next piece. Returns null on timeout or when the op has ended.
   [[nodiscard]] std::shared_ptr<const Piece> next(Nanos timeout);
-  // The caller is done with a piece that it has taken, once.
+
+  // Marks a piece from next() as summed. Call it once per piece.
   void put(std::uint64_t number);
-  // Called after each put(), by the thread that puts. Set before the op is submitted.
-  void on_put(std::function<void()> call) { on_put_ = std::move(call); }
+
+  // Sets a callback that runs on the calling thread after each put(). Set it before submitting the
+  // op.
+  void on_put(std::function<void()> callback) { on_put_ = std::move(callback); }
 
  private:
   const std::uint64_t piece_bytes_;
@@ -81,7 +91,7 @@ class PieceQueue {
   std::function<void()> on_put_;
   mutable std::mutex mutex_;
   std::condition_variable changed_;
-  std::deque<std::shared_ptr<const Piece>> asked_;
+  std::deque<std::shared_ptr<const Piece>> requested_;
   std::set<std::uint64_t> taken_;
   std::vector<std::uint64_t> answers_;
   std::uint64_t next_number_ = 0;

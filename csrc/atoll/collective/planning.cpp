@@ -18,14 +18,14 @@ const Topology* topology_of(const View& view) {
   return view.topology && view.topology->members == view.size() ? view.topology.get() : nullptr;
 }
 
-// Over such links a vector's way through memory takes as long as that through the network. The
-// ring's contributions are added as they come; the direct plan keeps those that come before their
-// turn, which then have left the cache.
+// Returns whether the links are so fast that memory traffic costs as much as the network. That
+// favours the ring, which adds contributions as they arrive. The direct plan buffers those that
+// arrive out of order, and they leave the cache before they are added.
 bool is_fast(const Topology& topology) {
-  constexpr double kLeastBytesPerS = 5e8;
-  constexpr double kMostLatencyS = 1e-3;
-  return topology.derived.slowest_bytes_per_s >= kLeastBytesPerS &&
-         topology.derived.latency_s <= kMostLatencyS;
+  constexpr double kMinBytesPerS = 5e8;
+  constexpr double kMaxLatencyS = 1e-3;
+  return topology.derived.slowest_bytes_per_s >= kMinBytesPerS &&
+         topology.derived.latency_s <= kMaxLatencyS;
 }
 
 Plan plan_by_size(std::uint64_t bytes, Rank members, bool coded, std::uint64_t direct_max_bytes,
@@ -39,60 +39,68 @@ Plan plan_by_size(std::uint64_t bytes, Rank members, bool coded, std::uint64_t d
   return coded || bytes <= direct_max_bytes ? Plan::direct : Plan::ring;
 }
 
-std::uint32_t chunk_of(std::uint64_t bytes, Rank members, bool coded) {
+// Returns half of a member's part, rounded up to a power of two and clamped to the limits.
+std::uint32_t default_chunk_bytes(std::uint64_t bytes, Rank members, bool coded) {
   const std::uint64_t half = std::bit_ceil(std::max<std::uint64_t>(bytes / members / 2, 1));
-  const std::uint32_t most = coded ? limits::kMostCodedChunkBytes : limits::kMostChunkBytes;
+  const std::uint32_t max_bytes = coded ? limits::kMostCodedChunkBytes : limits::kMostChunkBytes;
   return static_cast<std::uint32_t>(
-      std::clamp<std::uint64_t>(half, limits::kLeastChunkBytes, most));
+      std::clamp<std::uint64_t>(half, limits::kLeastChunkBytes, max_bytes));
 }
 
 // Returns the codec's compression ratio.
-double shrinks(CodecId codec) {
-  constexpr std::size_t kMany = 1u << 16;
+double compression_ratio(CodecId codec) {
+  constexpr std::size_t kSampleCount = 1u << 16;
   return codec == CodecId::fp32 ? 1.0
-                                : static_cast<double>(kMany * sizeof(float)) /
-                                      static_cast<double>(encoded_bytes(codec, kMany));
+                                : static_cast<double>(kSampleCount * sizeof(float)) /
+                                      static_cast<double>(encoded_bytes(codec, kSampleCount));
 }
 
 // A chunk travels on one of many connections that share a member's line. Sending it should take no
 // longer than the path's latency, so its size is what the slowest line carries in that time,
 // divided by the number of connections.
-std::uint32_t chunk_over(const Topology& topology, std::uint32_t chunk_bytes, double of_wire) {
+std::uint32_t limit_chunk_bytes(const Topology& topology, std::uint32_t chunk_bytes,
+                                double compression) {
   const double latency_s = topology.derived.latency_s;
   if (2 * latency_s < kLongRoundTripS || topology.members < 2) return chunk_bytes;
   double line = topology.egress_bytes_per_s[0];
   for (Rank member = 0; member < topology.members; ++member) {
-    line = std::min({line, topology.egress_bytes_per_s[member],
-                     topology.ingress_bytes_per_s[member]});
+    line =
+        std::min({line, topology.egress_bytes_per_s[member], topology.ingress_bytes_per_s[member]});
   }
   const double connections = connections_from_round_trip(2 * latency_s);
-  const double wanted =
-      of_wire * line * latency_s / (connections * static_cast<double>(topology.members - 1));
+  const double target_bytes =
+      compression * line * latency_s / (connections * static_cast<double>(topology.members - 1));
   std::uint32_t chunk = kLeastLongChunkBytes;
-  while (chunk < chunk_bytes && 2.0 * chunk <= wanted) chunk *= 2;
+  while (chunk < chunk_bytes && 2.0 * chunk <= target_bytes) chunk *= 2;
   return std::min(chunk, chunk_bytes);
 }
 
+// Returns the plan that the cost model predicts to be fastest.
 Plan measured_plan(const OpRequest& request, const Topology& topology, std::uint32_t chunk_bytes,
                    const CoreOptions& options) {
-  const auto travelling = [&](std::uint64_t bytes) -> std::uint64_t {
+  const auto wire_bytes = [&](std::uint64_t bytes) -> std::uint64_t {
     return request.codec.id == CodecId::fp32
                ? bytes
                : encoded_bytes(request.codec.id, static_cast<std::size_t>(bytes / sizeof(float)));
   };
   const std::uint64_t bytes = request.count * dtype_bytes(request.dtype);
-  PlanRequest question =
-      PlanRequest::of(topology.members, travelling(bytes), travelling(chunk_bytes));
-  question.allowed[static_cast<std::size_t>(PlanKind::doubling)] =
+  PlanRequest plan_request =
+      PlanRequest::of(topology.members, wire_bytes(bytes), wire_bytes(chunk_bytes));
+  plan_request.allowed[static_cast<std::size_t>(PlanKind::doubling)] =
       request.codec.id == CodecId::fp32;
-  question.allowed[static_cast<std::size_t>(PlanKind::mesh)] =
+  plan_request.allowed[static_cast<std::size_t>(PlanKind::mesh)] =
       request.codec.id == CodecId::fp32 && topology.members <= options.mesh_max_members;
-  switch (choose(&topology, question, PlanDefaults{}).plan) {
-    case PlanKind::ring: return Plan::ring;
-    case PlanKind::doubling: return Plan::doubling;
-    case PlanKind::grouped: return Plan::grouped;
-    case PlanKind::mesh: return Plan::mesh;
-    case PlanKind::direct: break;
+  switch (choose(&topology, plan_request, PlanDefaults{}).plan) {
+    case PlanKind::ring:
+      return Plan::ring;
+    case PlanKind::doubling:
+      return Plan::doubling;
+    case PlanKind::grouped:
+      return Plan::grouped;
+    case PlanKind::mesh:
+      return Plan::mesh;
+    case PlanKind::direct:
+      break;
   }
   return Plan::direct;
 }
@@ -118,12 +126,13 @@ Choice choose(const OpRequest& request, const View& view, const CoreOptions& opt
   choice.chunk_bytes = request.chunk_bytes != 0 ? request.chunk_bytes : options.chunk_bytes;
   const Topology* topology = topology_of(view);
   if (choice.chunk_bytes == 0) {
-    choice.chunk_bytes = chunk_of(bytes, view.size(), coded);
+    choice.chunk_bytes = default_chunk_bytes(bytes, view.size(), coded);
     if (topology != nullptr) {
-      choice.chunk_bytes = chunk_over(*topology, choice.chunk_bytes, shrinks(request.codec.id));
+      choice.chunk_bytes =
+          limit_chunk_bytes(*topology, choice.chunk_bytes, compression_ratio(request.codec.id));
     }
   }
-  // No chunk cuts a number.
+  // A chunk holds whole elements.
   const auto width = static_cast<std::uint32_t>(dtype_bytes(request.dtype));
   choice.chunk_bytes = std::max(choice.chunk_bytes / width, 1u) * width;
   if (request.plan != Plan::none) {
@@ -131,8 +140,8 @@ Choice choose(const OpRequest& request, const View& view, const CoreOptions& opt
   } else if (topology == nullptr || bytes == 0) {
     choice.plan = plan_by_size(bytes, view.size(), coded, options.direct_max_bytes, options);
   } else if (is_fast(*topology)) {
-    const std::uint64_t most = options.direct_max_part_bytes * view.size();
-    choice.plan = plan_by_size(bytes, view.size(), coded, most, options);
+    const std::uint64_t max_bytes = options.direct_max_part_bytes * view.size();
+    choice.plan = plan_by_size(bytes, view.size(), coded, max_bytes, options);
   } else {
     choice.plan = measured_plan(request, *topology, choice.chunk_bytes, options);
   }
@@ -144,7 +153,7 @@ bool works_in_place(const OpDescription& description) {
   return description.plan == Plan::ring || description.plan == Plan::direct;
 }
 
-bool fits(const OpRequest& request, Rank self, Rank members) {
+bool sizes_fit_view(const OpRequest& request, Rank self, Rank members) {
   const std::uint64_t width = dtype_bytes(request.dtype);
   switch (request.kind) {
     case OpKind::reduce_scatter: {
@@ -162,8 +171,10 @@ bool fits(const OpRequest& request, Rank self, Rank members) {
       return request.in.size() == request.counts[self] * width &&
              request.out.size() == total * width;
     }
-    case OpKind::all_to_all: return request.in.size() == members * request.count * width;
-    default: return true;
+    case OpKind::all_to_all:
+      return request.in.size() == members * request.count * width;
+    default:
+      return true;
   }
 }
 
@@ -204,11 +215,16 @@ std::unique_ptr<PlanRun> make_plan(const OpRequest& request, const OpDescription
         return make_direct_encoded(setup);
       }
       switch (description.plan) {
-        case Plan::ring: return make_ring(setup);
-        case Plan::doubling: return make_doubling(setup);
-        case Plan::mesh: return make_mesh(setup);
-        case Plan::grouped: return make_grouped(setup);
-        default: return make_direct(setup);
+        case Plan::ring:
+          return make_ring(setup);
+        case Plan::doubling:
+          return make_doubling(setup);
+        case Plan::mesh:
+          return make_mesh(setup);
+        case Plan::grouped:
+          return make_grouped(setup);
+        default:
+          return make_direct(setup);
       }
     case OpKind::reduce_scatter:
       setup.bounds = parts(request, view.size());
@@ -217,12 +233,18 @@ std::unique_ptr<PlanRun> make_plan(const OpRequest& request, const OpDescription
       setup.counts = request.counts;
       if (setup.counts.empty()) setup.counts.assign(view.size(), request.count);
       return make_all_gather(setup);
-    case OpKind::all_to_all: return make_all_to_all(setup);
-    case OpKind::broadcast: return make_broadcast(setup);
-    case OpKind::exchange: return make_swap(setup);
-    case OpKind::send: return make_send(setup);
-    case OpKind::recv: return make_recv(setup);
-    case OpKind::barrier: break;
+    case OpKind::all_to_all:
+      return make_all_to_all(setup);
+    case OpKind::broadcast:
+      return make_broadcast(setup);
+    case OpKind::exchange:
+      return make_exchange(setup);
+    case OpKind::send:
+      return make_send(setup);
+    case OpKind::recv:
+      return make_recv(setup);
+    case OpKind::barrier:
+      break;
   }
   return nullptr;
 }

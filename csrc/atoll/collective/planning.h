@@ -1,5 +1,5 @@
-// Chooses the plan, the chunk size and the parts for a request in a view. Pure functions; all
-// members of a view get the same answer, because it follows from what they share. Any thread.
+// Chooses the plan, the chunk size and the parts for a request. The choice depends only on data
+// that all members of the view share, so they all agree. Pure; any thread.
 #pragma once
 
 #include <cstdint>
@@ -10,7 +10,7 @@
 
 namespace atoll_core {
 
-// Where paths are long a chunk may be smaller than limits::kLeastChunkBytes.
+// The minimum chunk size on high-latency paths, which is below the general minimum in limits.h.
 inline constexpr std::uint32_t kLeastLongChunkBytes = 16u << 10;
 
 struct Choice {
@@ -19,19 +19,20 @@ struct Choice {
 };
 [[nodiscard]] Choice choose(const OpRequest& request, const View& view, const CoreOptions& options);
 
-// Whether the request's buffers have the sizes that it needs as rank `self` of so many members.
-[[nodiscard]] bool fits(const OpRequest& request, Rank self, Rank members);
+// Returns whether the request's buffers have the right sizes for rank `self` in a view of
+// `members`.
+[[nodiscard]] bool sizes_fit_view(const OpRequest& request, Rank self, Rank members);
 
-// `weights` and `workers` (null: none) must outlive the plan, as must the request's buffers. Null for a
-// barrier.
+// Builds the plan for one run, or returns null for a barrier. `weights`, `workers` (which may be
+// null) and the request's buffers must outlive the plan.
 [[nodiscard]] std::unique_ptr<PlanRun> make_plan(const OpRequest& request,
                                                  const OpDescription& description, Rank self,
                                                  const View& view, const Weights& weights,
                                                  Workers* workers);
 
-// Whether every element of the output is written only when nobody needs that of the input any more,
-// so that they may be the same memory. A mesh adds by rank, onto others' numbers; doubling keeps its
-// operands for its partners; grouped sums up in two places.
+// Returns whether input and output may be the same memory, which requires that the plan writes an
+// output element only after its last use of the input element. Mesh does not, because it adds in
+// rank order; doubling keeps operands for its partners; and grouped sums in two stages.
 [[nodiscard]] bool works_in_place(const OpDescription& description);
 
 }  // namespace atoll_core

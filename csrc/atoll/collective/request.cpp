@@ -10,7 +10,9 @@ namespace atoll_core {
 
 namespace {
 
-Error invalid(const char* why) { return Error{Code::invalid, 0, why}; }
+Error invalid(const char* why) {
+  return Error{Code::invalid, 0, why};
+}
 
 bool overlap(std::span<const std::byte> a, std::span<const std::byte> b) {
   if (a.empty() || b.empty()) return false;
@@ -22,7 +24,7 @@ bool aligned(std::span<const std::byte> buffer, std::size_t width) {
   return reinterpret_cast<std::uintptr_t>(buffer.data()) % width == 0;
 }
 
-// Checks an op whose caller makes the sums.
+// Checks an op whose caller computes the sums.
 Status check_encoded(const OpRequest& request) {
   if (request.kind != OpKind::all_reduce || request.reduction != Reduction::avg ||
       request.plan != Plan::direct) {
@@ -40,12 +42,11 @@ Status check_encoded(const OpRequest& request) {
 }
 
 Status check_sizes(const OpRequest& request) {
-  const std::uint64_t bytes = request.pieces
-                                  ? encoded_bytes(request.codec.id, request.count)
-                                  : request.count * dtype_bytes(request.dtype);
+  const std::uint64_t bytes = request.pieces ? encoded_bytes(request.codec.id, request.count)
+                                             : request.count * dtype_bytes(request.dtype);
   const std::size_t in = request.in.size();
   const std::size_t out = request.out.size();
-  const auto many = [bytes](std::size_t size) {
+  const auto is_multiple = [bytes](std::size_t size) {
     return bytes == 0 ? size == 0 : size % bytes == 0;
   };
   switch (request.kind) {
@@ -66,12 +67,13 @@ Status check_sizes(const OpRequest& request) {
       if (out > bytes) return invalid("the output is larger than the input");
       break;
     case OpKind::all_gather:
-      if (!request.counts.empty()) break;  // by rank: known when it starts
+      if (!request.counts.empty()) break;  // depends on the rank; checked when the op starts
       if (in != bytes) return invalid("the input's size is not count elements");
-      if (!many(out)) return invalid("the output's size is not members times count elements");
+      if (!is_multiple(out))
+        return invalid("the output's size is not members times count elements");
       break;
     case OpKind::all_to_all:
-      if (!many(in) || in != out) {
+      if (!is_multiple(in) || in != out) {
         return invalid("input and output must have members times count elements");
       }
       break;
@@ -86,7 +88,8 @@ Status check_sizes(const OpRequest& request) {
 }
 
 Status check_reduction(const OpRequest& request) {
-  if (request.reduction == Reduction::none || static_cast<std::uint8_t>(request.reduction) > kLastReduction) {
+  if (request.reduction == Reduction::none ||
+      static_cast<std::uint8_t>(request.reduction) > kLastReduction) {
     return invalid("the reduction is unknown");
   }
   if (static_cast<std::uint8_t>(request.plan) > kLastPlan) return invalid("the plan is unknown");

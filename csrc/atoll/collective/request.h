@@ -1,4 +1,4 @@
-// A request for one op on one channel. A value; its checks are pure. Any thread.
+// OpRequest describes one op on one channel. It is a value, and its checks are pure. Any thread.
 #pragma once
 
 #include <cstddef>
@@ -17,7 +17,7 @@ namespace atoll_core {
 
 class PieceQueue;  // atoll/collective/piece_queue.h
 
-// Sizes, for a view of N members and elements of w bytes:
+// Buffer sizes in elements, for rank r in a view of N members:
 //
 //   kind             in                    out
 //   all_reduce       count                 count
@@ -34,43 +34,43 @@ struct OpRequest {
   OpId id = 0;  // chosen by the caller, unique
   Channel channel = 0;
   OpKind kind = OpKind::barrier;
-  Plan plan = Plan::none;  // none for an all-reduce: the core chooses from size and members
+  Plan plan = Plan::none;  // all_reduce; Plan::none lets the core choose
   DType dtype = DType::f32;
   Reduction reduction = Reduction::sum;  // all_reduce, reduce_scatter
   Codec codec;                           // all_reduce, reduce_scatter of f32 sums and averages
   std::uint64_t count = 0;
-  std::vector<std::uint64_t> counts;  // all_gather of different sizes: by rank, equal on all members
+  std::vector<std::uint64_t> counts;  // all_gather of unequal sizes: by rank, same on all members
   PeerId root;                        // broadcast
   PeerId partner;                     // exchange, send, recv
   Sequence tag = 0;                   // pair ops: must equal the partner's tag
   std::span<const std::byte> in;
-  std::span<std::byte> out;           // must not overlap in
-  std::uint32_t chunk_bytes = 0;      // 0: default
-  Nanos deadline = kNever;            // absolute
-  // An average is weighted: sum of weight * in over sum of weight. 0: this member contributes
-  // nothing and receives the result; allowed with every reduction. Otherwise 1.
+  std::span<std::byte> out;       // must not overlap in
+  std::uint32_t chunk_bytes = 0;  // 0 selects the default
+  Nanos deadline = kNever;        // absolute
+  // An average is sum(weight * in) / sum(weight). Other reductions accept only 1 and 0. A member of
+  // weight 0 contributes nothing but still receives the result.
   double weight = 1;
   // START carries the note to the other members, and the outcome lists all notes. They may differ.
   std::uint64_t note = 0;
   // A longer note, of at most limits::kMaxMemoBytes. Pair ops have none.
   std::vector<std::byte> memo;
-  // The view that the sizes were made for. 0: any. In one of other members the op fails on all of them
-  // with view_changed.
+  // The view for which the sizes were computed, or 0 for any. If the members have changed since,
+  // the op fails on all of them with Code::view_changed.
   Epoch epoch = 0;
-  // Among the ops that want to send to the same member, the largest goes first.
+  // Among the ops with data for the same member, the one with the highest priority sends first.
   std::int32_t priority = 0;
-  // The op's OpEnded wakes nobody and is delivered with the next event, unless Engine::watch() is
-  // called.
+  // If set, the op's OpEnded causes no wake-up and is delivered with the next event, unless
+  // Engine::watch() is called.
   bool quiet = false;
-  // All-reduce, broadcast: `in` and `out` are the same memory, and the caller can do without the
-  // input when the op fails. An op that has begun so never runs again: it fails with view_changed.
+  // Lets an all-reduce or broadcast with `in` == `out` destroy its input. Once started in place,
+  // the op cannot rerun and fails with Code::view_changed instead.
   bool overwrite = false;
-  // On failure `out` gets `in` back: the caller's buffer is one, and `in` a copy of it.
+  // If set, `in` is a copy of the caller's in-place buffer and is copied back to `out` on failure.
   bool restore = false;
-  std::shared_ptr<const void> keep;  // holds `in`, if that is not the caller's memory
-  // Set: an all-reduce whose caller makes the sums of this member's part (collective/piece_queue.h).
-  // `in` is the codec's encoding of weight * x, `out` room for that of the result. For weighted
-  // averages in the direct plan, rounded to nearest; other members may run the same op without it.
+  std::shared_ptr<const void> keep;  // owns `in` if it is not the caller's memory
+  // If set, the caller computes the sums of this member's part (piece_queue.h). `in` then holds the
+  // encoding of weight * x, and `out` receives the encoded result. Requires a weighted average, the
+  // direct plan and rounding to nearest. Other members may run the same op without it.
   std::shared_ptr<PieceQueue> pieces;
 };
 
@@ -78,12 +78,14 @@ struct OpRequest {
 // options.
 [[nodiscard]] Status check_request(const OpRequest& request);
 
-[[nodiscard]] bool is_pairwise(OpKind kind);  // exchange, send, recv: apart from the channel's order
+// Returns true for exchange, send and recv, which bypass the channel's order.
+[[nodiscard]] bool is_pairwise(OpKind kind);
 [[nodiscard]] bool is_reducing(OpKind kind);
 
-// Input and output are the same memory.
+// Returns whether input and output are the same memory.
 [[nodiscard]] bool in_place(const OpRequest& request);
-// Copies the input, so that it is still there when the op has to run again, or fails.
+
+// Replaces the input with a copy, so that it survives a rerun or a failure.
 void set_input_aside(OpRequest& request);
 
 // Hashes the counts of an all-gather. Returns 0 for an empty list.

@@ -1,22 +1,25 @@
-// One run of one op between the members of one view: who has said START and DONE, what may be sent
-// to whom, and whether the op may commit. An op that a lost member interrupts gets a new run in the
-// next view. A pair exchange is a run with one other member.
+// One attempt at one op among the members of one view. A Run tracks the START and DONE frames,
+// decides which data may be sent, and applies the commit rule. An op interrupted by a lost member
+// gets a new run in the next view. A pair op is a run with one other member.
 //
-// A member is `good` when its plan is complete and all STARTs are here and equal. It then says
-// HELD(0) to the other processes of its island, and DONE(0) to the other members as soon as it has
-// heard HELD(0) from all of these: DONE(0) means that a whole island holds the result. A member
-// fails for a reason of its own, or because it hears another's DONE(reason) or HELD(reason): it
-// then says both itself, even after DONE(0). Committed: DONE(0) said, and heard from all others; of
-// a send, the receiver says it and the sender waits for it. So a member that commits knows that
-// every process of every island holds the result. Committed as failed: failed, and DONE(reason) and
-// HELD(reason) heard from all others, so that all of them know.
+// The commit rule:
+// 1. A member has the result when its plan is complete and all STARTs have arrived and match. It
+//    then sends HELD(0) to the other processes of its island.
+// 2. When it has received HELD(0) from all of them, it sends DONE(0) to the other members. DONE(0)
+//    thus means that a whole island has the result.
+// 3. It commits when it has sent DONE(0) and received DONE(0) from all others, so it knows that
+//    every process of every island has the result. In a send, only the receiver sends DONE(0).
+// 4. A member fails for a local reason, or on receiving DONE(reason) or HELD(reason). It then sends
+//    both frames itself, even after DONE(0). It commits the failure when it has received them from
+//    all others.
 //
-// In a large view DONE(0) would be N * (N-1) frames. There a member tells its parent in a binary
-// tree over the ranks when it would say DONE(0) and all below it would (DONE(branch)), and the root lets all know
-// down the same tree (DONE(everyone)): 2 * (N-1) frames. Failures are rare, and go to all as ever.
+// In a large view DONE(0) would take N * (N-1) frames, so it follows a binary tree over the ranks
+// and takes 2 * (N-1). A member sends kBranchDone to its parent when its whole subtree is done, and
+// the root sends kEveryoneDone back down. Failures are rare and still go directly to all members.
 //
-// Thread: the core's. Ownership: the plan; buffers are the op's and must outlive the run, or until
-// drop_plan(). Failure: a frame that breaks the protocol is `wrong`, and changes nothing.
+// Thread: the core's.
+// Ownership: owns the plan. The op's buffers must stay valid until end() or drop_plan().
+// Failure: a frame that violates the protocol yields Verdict::invalid and changes nothing.
 #pragma once
 
 #include <cstdint>
@@ -31,8 +34,8 @@
 
 namespace atoll_core {
 
-// Why an op failed; travels in the `phase` of a DONE. The gravest one that any member gives is the
-// op's outcome.
+// Why an op failed, sent in the `phase` of a DONE. The most severe reason reported by any member is
+// the op's outcome.
 enum class Reason : std::uint16_t {
   none = 0,
   mismatch = 1,
@@ -42,15 +45,16 @@ enum class Reason : std::uint16_t {
   view_changed = 5,
 };
 inline constexpr std::uint16_t kLastReason = 5;
-// These values of a DONE's `phase` speak for a branch of the tree, or for all members.
+// Values of a DONE's `phase` that report success for a subtree, or for all members.
 inline constexpr std::uint16_t kBranchDone = 0x8000;
 inline constexpr std::uint16_t kEveryoneDone = 0x8001;
 [[nodiscard]] Code code_of(Reason reason);
-// Returns the graver reason: view_changed first, then the smaller value, and none last.
-[[nodiscard]] Reason graver(Reason a, Reason b);
 
-// Counts what one member was sent before its STARTs arrived, over all ops. The limit is a quarter
-// of what it can keep, because it may still hold as much from the previous view.
+// Returns the more severe reason: view_changed first, then the smaller value, and none last.
+[[nodiscard]] Reason more_severe(Reason a, Reason b);
+
+// The data sent to one member before its STARTs arrived, over all ops. The limit is a quarter of
+// the member's buffer, because it may still hold as much from the previous view.
 struct EagerLoad {
   static constexpr std::size_t kMaxBytes = limits::kMaxEarlyBytesPerPeer / 4;
   static constexpr std::size_t kMaxFrames = limits::kMaxEarlyFramesPerPeer / 4;
@@ -60,80 +64,96 @@ struct EagerLoad {
 
 class Run;
 
-// The parts of the core that a run uses.
-struct RunSite {
+// The state of the core that all runs share.
+struct RunContext {
   View view;
   Rank self = 0;
   std::size_t eager_bytes = 0;
-  Rank flat_done_members = 0;    // larger views tell of DONE(0) along a tree
+  Rank flat_done_members = 0;    // larger views send DONE(0) along a tree
   std::vector<EagerLoad> eager;  // by rank
   std::deque<Action> actions;
-  std::vector<std::vector<Run*>> lanes;  // by rank: runs with data for it, the most urgent first
+  // By rank: the runs that have data for that member, most urgent first.
+  std::vector<std::vector<Run*>> send_queues;
 
+  // Switches to a new view, in which this member has `rank`.
   void enter(const View& next, Rank rank);
-  void offer(Rank to, Run& run);
-  void withdraw(Run& run);
+
+  // Adds the run to a member's send queue, and emits DataReady if the queue was empty.
+  void schedule(Rank to, Run& run);
+  void unschedule(Run& run);
 };
 
+// The result of passing a frame to a run.
 enum class Verdict : std::uint8_t {
-  taken,
-  unclear,  // does not fit, but not all STARTs are here: the op may be mismatched. Keep the frame
-  wrong,
+  accepted,
+  // The frame is unexpected, but a missing START may yet reveal a mismatch. Buffer it and retry.
+  deferred,
+  invalid,
 };
 
 class Run final : private Outbox {
  public:
-  struct Terms {
+  struct Params {
     Channel wire_channel = 0;
     Sequence sequence = 0;
     OpId op = 0;
     OpDescription description;
-    std::span<const std::byte> memo;  // the request's
+    std::span<const std::byte> memo;  // points into the request
     std::int32_t priority = 0;
     bool pair = false;
-    Rank partner = 0;  // pair ops only
-    bool tells = true;  // DONE(0). Not who sends to one member, for that has everything by then
-    bool hears = true;  // waits for others' DONE(0). Not who receives from one
+    Rank partner = 0;         // pair ops only
+    bool sends_done = true;   // false for a send, whose receiver needs no confirmation
+    bool awaits_done = true;  // false for a recv
   };
 
-  explicit Run(RunSite& site) : site_(site) {}
+  explicit Run(RunContext& context) : context_(context) {}
   ~Run() = default;
   Run(const Run&) = delete;
   Run& operator=(const Run&) = delete;
 
   // Resets and returns the members' weights for the plan of the next run.
-  const Weights& expect(Rank members, Rank self, double own);
-  // Sends START to the others, then offers what the plan can send. No plan: a barrier, or a failed
+  const Weights& reset_weights(Rank members, Rank self, double own);
+
+  // Sends START to the other members and starts the plan. `plan` is null for a barrier or a failed
   // op.
-  void begin(const Terms& terms, std::unique_ptr<PlanRun> plan);
-  // Says DONE(reason) to the others and drops the plan. Not twice in one run.
+  void begin(const Params& params, std::unique_ptr<PlanRun> plan);
+
+  // Sends DONE(reason) to the other members and drops the plan. Call it at most once per run.
   void fail(Reason reason);
-  // Says DONE(0) to the others if the result is complete.
+
+  // Sends HELD(0) and DONE(0) if they are due.
   void announce();
-  // The caller has put a piece of the op.
+
+  // Notifies the plan that the caller has put a piece.
   void answered();
-  // From now on nothing touches the op's buffers.
+
+  // Destroys the plan. The run no longer touches the op's buffers.
   void drop_plan();
-  // The next data frame for this member, if it may have one now.
+
+  // Builds the next data frame for this member. Returns false if none may be sent now.
   bool pull(Rank to, Send& frame);
-  // Forgets the run; begin() may follow.
+
+  // Resets the run so that begin() can be called again.
   void end();
 
   [[nodiscard]] std::span<std::byte> place(Rank from, const FrameHeader& header);
-  Verdict take(Rank from, const FrameHeader& header, std::span<const std::byte> payload);
-  // Takes a HELD from the process at index `place` of this island.
-  Verdict take_held(std::size_t place, const FrameHeader& header);
+  Verdict handle(Rank from, const FrameHeader& header, std::span<const std::byte> payload);
 
-  [[nodiscard]] const Terms& terms() const { return terms_; }
+  // Handles a HELD from the process at `index` in this island.
+  Verdict handle_held(std::size_t index, const FrameHeader& header);
+
+  [[nodiscard]] const Params& params() const { return params_; }
   [[nodiscard]] bool all_started() const { return starts_missing_ == 0; }
-  [[nodiscard]] bool good() const { return good_ && reason_ == Reason::none; }
+  [[nodiscard]] bool has_result() const { return has_result_ && reason_ == Reason::none; }
   [[nodiscard]] bool failed() const { return reason_ != Reason::none; }
   [[nodiscard]] bool settled() const;  // committed, or committed as failed
-  // The gravest reason known.
-  [[nodiscard]] Reason outcome() const { return worst_; }
+
+  // Returns the most severe failure reason seen so far.
+  [[nodiscard]] Reason outcome() const { return outcome_; }
   [[nodiscard]] Summary summary() const;
-  // Unclear frames were kept: take() them again when all have started.
-  bool kept_frames = false;
+
+  // Whether deferred frames are buffered. They must be handled again once all members have started.
+  bool has_deferred_frames = false;
 
  private:
   struct Chunk {  // announced by the plan, not sent yet
@@ -141,11 +161,11 @@ class Run final : private Outbox {
     std::uint32_t length = 0;
     std::uint16_t phase = 0;
   };
-  struct Party {
+  struct MemberState {
     bool started = false;
     bool done = false;
-    bool offered = false;   // this run stands in its lane
-    bool must_start = false;  // the eager allowance is used up
+    bool scheduled = false;     // this run is in the member's send queue
+    bool awaits_start = false;  // the eager allowance is used up
     Reason reason = Reason::none;
     std::size_t eager_bytes = 0;
     std::size_t eager_frames = 0;
@@ -154,52 +174,53 @@ class Run final : private Outbox {
 
   void send(Rank to, std::uint16_t phase, std::uint64_t offset, std::uint32_t length) override;
   void set_memo(Rank from, std::span<const std::byte> memo);
-  [[nodiscard]] bool may_send(Rank to, Party& receiver);
+  [[nodiscard]] bool may_send(Rank to, MemberState& receiver);
   void notify(FrameType type, std::uint16_t phase);
   void notify_one(Rank to, std::uint16_t phase);
   void notify_island(std::uint16_t phase);
-  [[nodiscard]] std::size_t others_of_island() const;
-  [[nodiscard]] bool along_tree() const;
-  void tell_tree();
-  Verdict take_tree_done(Rank from, std::uint16_t phase);
-  void return_eager(Rank rank, Party& party);
-  Verdict take_start(Rank from, std::span<const std::byte> payload);
-  Verdict take_data(Rank from, const FrameHeader& header, std::span<const std::byte> payload);
-  Verdict take_done(Rank from, const FrameHeader& header);
-  [[nodiscard]] Party& party(Rank rank) { return parties_[terms_.pair ? 0 : rank]; }
+  [[nodiscard]] std::size_t island_peer_count() const;
+  [[nodiscard]] bool uses_tree() const;
+  void advance_tree();
+  Verdict handle_tree_done(Rank from, std::uint16_t phase);
+  void release_eager(Rank rank, MemberState& member);
+  Verdict handle_start(Rank from, std::span<const std::byte> payload);
+  Verdict handle_data(Rank from, const FrameHeader& header, std::span<const std::byte> payload);
+  Verdict handle_done(Rank from, const FrameHeader& header);
+  [[nodiscard]] MemberState& member_state(Rank rank) { return members_[params_.pair ? 0 : rank]; }
   [[nodiscard]] FrameHeader header(FrameType type) const;
   template <typename Visit>
-  void for_others(Visit visit);
+  void for_each_other(Visit visit);
 
-  friend struct RunSite;
+  friend struct RunContext;
 
-  RunSite& site_;
-  Terms terms_;
+  RunContext& context_;
+  Params params_;
   Weights weights_;
-  std::vector<std::uint64_t> notes_;  // by rank; of a pair: none
-  std::vector<std::vector<std::byte>> memos_;  // likewise; none before the first that is not empty
+  std::vector<std::uint64_t> notes_;           // by rank; empty for a pair op
+  std::vector<std::vector<std::byte>> memos_;  // by rank; allocated on the first memo
   std::unique_ptr<PlanRun> plan_;
-  EncodeReport report_;  // kept when the plan is dropped
-  std::vector<Party> parties_;  // by rank; of a pair: the partner alone
-  struct Mate {  // another process of this island
+  EncodeReport report_;               // kept when the plan is dropped
+  std::vector<MemberState> members_;  // by rank; only the partner for a pair op
+  // Another process of this island.
+  struct IslandPeer {
     bool held = false;
     Reason reason = Reason::none;
   };
-  std::vector<Mate> island_;  // as in the view
-  std::size_t island_good_ = 0;    // HELD(0) and no reason since
-  std::size_t island_failed_ = 0;  // HELD(reason)
+  std::vector<IslandPeer> island_;  // indexed like View::island
+  std::size_t island_held_ = 0;     // processes whose latest HELD is HELD(0)
+  std::size_t island_failed_ = 0;   // processes that sent HELD(reason)
   Rank others_ = 0;
   Rank starts_missing_ = 0;
-  Rank heard_good_ = 0;    // DONE(0) and no reason since
-  Rank heard_failed_ = 0;  // DONE(reason)
-  Reason reason_ = Reason::none;  // this member's own
-  Reason worst_ = Reason::none;
-  bool good_ = false;
-  bool told_ = false;  // DONE(0) is said: this island holds the result
-  // Along the tree.
-  Rank branches_good_ = 0;  // children whose branches are good
-  bool branch_told_ = false;
-  bool everyone_good_ = false;
+  Rank members_done_ = 0;         // members whose latest DONE is DONE(0)
+  Rank members_failed_ = 0;       // members that sent DONE(reason)
+  Reason reason_ = Reason::none;  // the reason that this member sent
+  Reason outcome_ = Reason::none;
+  bool has_result_ = false;
+  bool done_sent_ = false;  // DONE(0) is sent or implied: the whole island has the result
+  // State of the DONE tree.
+  Rank branches_done_ = 0;  // children that sent kBranchDone
+  bool branch_done_sent_ = false;
+  bool everyone_done_ = false;
 };
 
 }  // namespace atoll_core

@@ -1,6 +1,5 @@
-// The inside of Core, shared by its source files and nobody else: what is queued, what runs, which
-// view is installed. All transitions of an op are in ops.cpp, those of a view in views.cpp, the way
-// of a frame in frames.cpp, pair exchanges in exchange.cpp.
+// The private state of Core: queued ops, running ops and the installed view. Its methods are split
+// by topic among ops.cpp, view_change.cpp, frames.cpp and exchange.cpp.
 //
 // Thread: the core's.
 #pragma once
@@ -22,32 +21,32 @@ namespace atoll_core {
 
 struct Op {
   OpRequest request;
-  Sequence ordinal = 0;  // its place among the ops ever submitted on the channel
-  // Why this member fails the op in every run of it; none: it would succeed.
+  Sequence ordinal = 0;  // position among all ops submitted on the channel
+  // If set, this member fails every run of the op for this reason.
   Reason reason = Reason::none;
-  // The caller has its Complete, and the buffers: what is left only keeps the op's place, because
-  // the other members run it too.
-  bool caller_gone = false;
-  // The op has begun in place, so its input may be overwritten.
-  bool spent = false;
+  // The caller has received Complete and taken its buffers back. The op remains as a placeholder,
+  // because the other members still run it.
+  bool detached = false;
+  // The op has started in place, so its input may have been overwritten.
+  bool input_consumed = false;
 };
 
 struct ChannelState {
-  explicit ChannelState(RunSite& site) : run(site) {}
+  explicit ChannelState(RunContext& context) : run(context) {}
   Channel id = 0;
   Sequence committed = 0;
   Sequence submitted = 0;
-  std::deque<std::unique_ptr<Op>> queue;  // the front has the number `committed`
-  bool running = false;                   // the front is started, in `run`
+  std::deque<std::unique_ptr<Op>> queue;  // the front op has the number `committed`
+  bool running = false;                   // the front op is running in `run`
   Run run;
-  // The last op if it committed as failed: a member that had not heard all may have it run again.
+  // The last op, if it committed as failed. It reruns if another member had not committed it yet.
   std::unique_ptr<Op> failed_last;
   [[nodiscard]] Sequence number_of(const Op& op) const {
     return queue.empty() ? committed : committed + (op.ordinal - queue.front()->ordinal);
   }
 };
 
-// A pair exchange that is under way; it exists in one view only.
+// Identifies a running pair op within the current view.
 struct ExchangeKey {
   Channel channel = 0;  // as on the wire
   Sequence tag = 0;
@@ -55,59 +54,79 @@ struct ExchangeKey {
   auto operator<=>(const ExchangeKey&) const = default;
 };
 struct Exchange {
-  explicit Exchange(RunSite& site) : run(site) {}
+  explicit Exchange(RunContext& context) : run(context) {}
   Op op;
   Run run;
 };
 
+// A bounded set of finished pair ops that evicts its oldest entry.
+class RecentExchanges {
+ public:
+  void insert(const ExchangeKey& key) {
+    if (keys_.insert(key).second) order_.push_back(key);
+    if (order_.size() <= kCapacity) return;
+    keys_.erase(order_.front());
+    order_.pop_front();
+  }
+  void erase(const ExchangeKey& key) { keys_.erase(key); }
+  void clear() {
+    keys_.clear();
+    order_.clear();
+  }
+  [[nodiscard]] bool contains(const ExchangeKey& key) const { return keys_.contains(key); }
+
+ private:
+  static constexpr std::size_t kCapacity = 1'024;
+  std::set<ExchangeKey> keys_;
+  std::deque<ExchangeKey> order_;
+};
+
 struct Core::State {
-  State(PeerId self_id, CoreOptions core_options, Workers* its_workers);
+  State(PeerId self_id, CoreOptions core_options, Workers* worker_pool);
 
   PeerId self;
   CoreOptions options;
   Workers* workers;
-  RunSite site;
+  RunContext context;
   std::unordered_map<PeerId, Rank> ranks;  // ranks in site.view
-  Epoch members_since = 0;  // the view from which on the members are those of now
+  Epoch members_since = 0;                 // the first epoch that had the current members
   bool member = false;                     // this peer is in site.view
   bool closed = false;
-  bool fenced = false;  // no op starts
-  bool frozen = false;  // nothing of the present epoch moves
+  bool fenced = false;  // no new op may start
+  bool frozen = false;  // running ops make no progress either
   struct PendingInstall {
     View view;
-    Starts starts;
+    Starts first_ops;
   };
-  std::optional<PendingInstall> pending;  // a drain
+  std::optional<PendingInstall> pending;  // a drain in progress
 
   std::map<Channel, ChannelState> channels;
   std::map<ExchangeKey, Exchange> exchanges;
   // Exchanges of this view that failed here. Their late frames are ignored.
-  std::set<ExchangeKey> failed_exchanges;
-  std::deque<ExchangeKey> failed_exchanges_order;
-  // Completed receives. A sender that has not heard of the completion may still give up.
-  std::set<ExchangeKey> ended_receipts;
-  std::deque<ExchangeKey> ended_receipts_order;
-  std::set<Channel> listened;  // Offered tells of sends there
-  std::set<Channel> followed;  // Begun tells of ops there
-  std::unordered_map<OpId, Op*> waiting;  // ops whose caller waits
+  RecentExchanges failed_exchanges;
+  // Completed recvs. A sender that has not seen the completion yet may still send a failure.
+  RecentExchanges completed_recvs;
+  std::set<Channel> listened;             // see Core::listen()
+  std::set<Channel> followed;             // see Core::follow()
+  std::unordered_map<OpId, Op*> waiting;  // ops whose caller is waiting
   std::set<std::pair<Nanos, OpId>> deadlines;
   EarlyFrames early;
   Tally tally;
 
   // core.cpp
-  [[nodiscard]] Status refuse(const OpRequest& request) const;
+  [[nodiscard]] Status validate(const OpRequest& request) const;
   ChannelState& channel(Channel id);
-  void watch(Op& op);
+  void track(Op& op);
   void complete(Op& op, Code code, Epoch epoch, Sequence sequence, const Summary& summary = {});
 
   // ops.cpp
   [[nodiscard]] OpDescription describe(const OpRequest& request) const;
-  [[nodiscard]] Reason misfit(const OpRequest& request) const;
+  [[nodiscard]] Reason check_against_view(const OpRequest& request) const;
   [[nodiscard]] bool may_start(const ChannelState& channel) const;
   void advance(ChannelState& channel);
   void start(ChannelState& channel);
   void commit(ChannelState& channel, Code code, Reason reason);
-  void run_again(ChannelState& channel);
+  void prepare_rerun(ChannelState& channel);
   void expire(Op& op, Reason reason);
   void answered(const Op& op);
 
@@ -118,16 +137,18 @@ struct Core::State {
   Status deliver_op(const PeerId& from, Rank rank, const FrameHeader& header,
                     std::span<const std::byte> payload);
   Status deliver_held(const PeerId& from, const FrameHeader& header);
-  // The channel, if the op of this frame runs there now; else null, and the frame is dropped or kept.
+
+  // Returns the channel if the frame's op is running. Otherwise drops or buffers the frame and
+  // returns null.
   Result<ChannelState*> running_op(const PeerId& from, const FrameHeader& header,
                                    std::span<const std::byte> payload);
   void follow(Channel channel);
-  void tell_begun(const PeerId& from, const FrameHeader& header,
+  void emit_begun(const PeerId& from, const FrameHeader& header,
                   std::span<const std::byte> payload);
-  void tell_begun(Channel channel);
-  void take_early(Run& run, Rank from);
-  void take_early_of_all(Run& run);
-  void take_early_of_island(Run& run);
+  void emit_begun(Channel channel);
+  void replay_early(Run& run, Rank from);
+  void replay_early_from_members(Run& run);
+  void replay_early_from_island(Run& run);
   void end_run(Run& run);
 
   // exchange.cpp
@@ -136,18 +157,18 @@ struct Core::State {
   Status deliver_exchange(const PeerId& from, Rank rank, const FrameHeader& header,
                           std::span<const std::byte> payload);
   void listen(Channel channel);
-  void settle_exchange(const ExchangeKey& key);
+  void advance_exchange(const ExchangeKey& key);
   void end_exchange(ExchangeKey key, Code code);
   void end_exchanges(Code code);
   void expire_exchange(Op& op, Reason reason);
 
-  // views.cpp
+  // view_change.cpp
   void fence(std::uint64_t attempt, Change kind);
-  void install(const View& view, const Starts& starts, Change kind);
+  void install(const View& view, const Starts& first_ops, Change kind);
   bool try_switch();
-  void switch_to(const View& view, const Starts& starts);
-  void settle(ChannelState& channel, Sequence start, bool stays);
-  void number_from(ChannelState& channel, Sequence start);
+  void switch_to(const View& view, const Starts& first_ops);
+  void commit_or_rerun(ChannelState& channel, Sequence first_op, bool stays);
+  void set_next_op(ChannelState& channel, Sequence first_op);
   [[nodiscard]] Progress progress() const;
 };
 

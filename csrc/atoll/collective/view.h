@@ -1,4 +1,4 @@
-// A view: who takes part, in which order. A value. Any thread.
+// A view is the numbered, ordered list of peers that run collectives together. A value; any thread.
 #pragma once
 
 #include <cstdint>
@@ -14,10 +14,10 @@ namespace atoll_core {
 struct Topology;  // atoll/topology/topology.h
 
 struct View {
-  Epoch epoch = 0;              // 0: no view yet
+  Epoch epoch = 0;              // 0 before the first view
   std::vector<PeerId> members;  // by rank, oldest first
-  // The processes of this peer's island by shard, this one too; empty: it is the only one. Members are
-  // one process of each island. An op commits only when all processes of all islands hold its result.
+  // All processes of this peer's island by shard, or empty if the island has only one. `members`
+  // lists one process of each island, but an op commits only when all processes hold its result.
   std::vector<PeerId> island = {};
   // The measured links between the members, equal on all of them; null if unmeasured.
   std::shared_ptr<const Topology> topology = nullptr;
@@ -25,13 +25,12 @@ struct View {
   [[nodiscard]] Rank size() const { return static_cast<Rank>(members.size()); }
 };
 
-// Per channel, the number of the first op of a view; channels not named start at 0.
+// The number of each channel's first op in a view. Channels that are not listed start at 0.
 using Starts = std::map<Channel, Sequence>;
 
-// One channel's progress; all three count ops since the beginning of the run, across views. A
-// failed op counts as done only once it is committed as failed: a member that holds the result of
-// an op cannot know of another's failure, so the two must not look alike when a new view's start is
-// chosen.
+// One channel's progress, in ops since the job began. A failed op counts as done only after its
+// failure has committed. A member that holds an op's result cannot know that another has failed it,
+// so the two states must differ when the coordinator chooses a new view's first op.
 struct Counters {
   Sequence started = 0;
   Sequence done = 0;
@@ -40,6 +39,7 @@ struct Counters {
 };
 using Progress = std::map<Channel, Counters>;
 
+// How a view ends. A drain lets started ops finish; an abort interrupts them after a loss.
 enum class Change : std::uint8_t { drain = 1, abort = 2 };
 
 }  // namespace atoll_core

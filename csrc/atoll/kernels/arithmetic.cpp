@@ -13,14 +13,14 @@
 #include <immintrin.h>
 #endif
 
-// Plain loops that compilers turn into vector code. A vector operation rounds each lane as the scalar
-// one does, so the width of the machine changes no bit.
+// These are plain loops that compilers vectorize. SIMD instructions round each lane like scalar
+// ones, so the result does not depend on the vector width.
 
 namespace atoll_core {
 
 namespace {
 
-// A 16-bit float as it lies in memory, computed with as fp32.
+// Storage types for 16-bit floats. Arithmetic on them is done in fp32.
 struct Bf16 {
   using Wide = float;
   std::uint16_t bits;
@@ -38,18 +38,18 @@ template <typename T>
 inline constexpr bool kHalf = std::is_same_v<T, Bf16> || std::is_same_v<T, Fp16>;
 
 template <typename T>
-T load(const std::byte* at, std::size_t i) {
+T load(const std::byte* base, std::size_t i) {
   T value;
-  std::memcpy(&value, at + i * sizeof(T), sizeof(T));
+  std::memcpy(&value, base + i * sizeof(T), sizeof(T));
   return value;
 }
 template <typename T>
-void store(std::byte* at, std::size_t i, T value) {
-  std::memcpy(at + i * sizeof(T), &value, sizeof(T));
+void store(std::byte* base, std::size_t i, T value) {
+  std::memcpy(base + i * sizeof(T), &value, sizeof(T));
 }
 
-// `out` is `x`, or apart from it. Everything comes by value: a store of bytes might change what a
-// reference names, and then the loop is not vectorized.
+// `out` must equal `x` or not overlap it. All arguments are passed by value, because a byte store
+// could alias a reference, which would prevent vectorization.
 template <typename T, typename Function>
 void transform(std::span<std::byte> out, std::span<const std::byte> x, Function function) {
   const std::size_t count = out.size() / sizeof(T);
@@ -59,7 +59,7 @@ void transform(std::span<std::byte> out, std::span<const std::byte> x, Function 
 
 struct Add {
   template <typename T>
-  static T of(T a, T b) {
+  static T apply(T a, T b) {
     if constexpr (std::is_integral_v<T>) {  // wraps around
       using U = std::make_unsigned_t<T>;
       return static_cast<T>(static_cast<U>(static_cast<U>(a) + static_cast<U>(b)));
@@ -70,7 +70,7 @@ struct Add {
 };
 struct Multiply {
   template <typename T>
-  static T of(T a, T b) {
+  static T apply(T a, T b) {
     if constexpr (std::is_integral_v<T>) {
       using U = std::make_unsigned_t<T>;
       using Wide = std::common_type_t<U, unsigned>;  // no signed overflow by promotion
@@ -81,45 +81,46 @@ struct Multiply {
     }
   }
 };
-struct Least {
+struct Min {
   template <typename T>
-  static T of(T a, T b) {
+  static T apply(T a, T b) {
     return a < b || a != a ? a : b;
   }
 };
-struct Most {
+struct Max {
   template <typename T>
-  static T of(T a, T b) {
+  static T apply(T a, T b) {
     return a > b || a != a ? a : b;
   }
 };
 
 template <typename T, typename Operation>
 void combine_all(std::byte* out, const std::byte* a, const std::byte* b, std::size_t count) {
-  // `out` is `a`, or `b`, or apart: no element depends on another.
+  // `out` equals `a` or `b` or overlaps neither, so the iterations are independent.
 #pragma GCC ivdep
   for (std::size_t i = 0; i < count; ++i) {
     if constexpr (kHalf<T>) {
-      store(out, i, T::narrow(Operation::of(T::widen(load<T>(a, i)), T::widen(load<T>(b, i)))));
+      store(out, i, T::narrow(Operation::apply(T::widen(load<T>(a, i)), T::widen(load<T>(b, i)))));
     } else {
-      store(out, i, Operation::of(load<T>(a, i), load<T>(b, i)));
+      store(out, i, Operation::apply(load<T>(a, i), load<T>(b, i)));
     }
   }
 }
 
 #if defined(__x86_64__)
-// Eight fp16 at a time; returns how many were done.
+// Combines fp16 values eight at a time. Returns the number of elements processed.
 template <typename Operation>
 __attribute__((target("avx2,f16c"))) std::size_t combine_fp16(std::byte* out, const std::byte* a,
-                                                               const std::byte* b,
-                                                               std::size_t count) {
+                                                              const std::byte* b,
+                                                              std::size_t count) {
   std::size_t i = 0;
   for (; i + 8 <= count; i += 8) {
-    const __m256 left = _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(a + 2 * i)));
+    const __m256 left =
+        _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(a + 2 * i)));
     const __m256 right =
         _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(b + 2 * i)));
     __m256 result = {};
-    for (int lane = 0; lane < 8; ++lane) result[lane] = Operation::of(left[lane], right[lane]);
+    for (int lane = 0; lane < 8; ++lane) result[lane] = Operation::apply(left[lane], right[lane]);
     _mm_storeu_si128(reinterpret_cast<__m128i*>(out + 2 * i),
                      _mm256_cvtps_ph(result, _MM_FROUND_TO_NEAREST_INT));
   }
@@ -128,17 +129,17 @@ __attribute__((target("avx2,f16c"))) std::size_t combine_fp16(std::byte* out, co
 
 template <>
 __attribute__((target("avx2,f16c"))) std::size_t combine_fp16<Add>(std::byte* out,
-                                                                    const std::byte* a,
-                                                                    const std::byte* b,
-                                                                    std::size_t count) {
+                                                                   const std::byte* a,
+                                                                   const std::byte* b,
+                                                                   std::size_t count) {
   std::size_t i = 0;
   for (; i + 8 <= count; i += 8) {
-    const __m256 left = _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(a + 2 * i)));
+    const __m256 left =
+        _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(a + 2 * i)));
     const __m256 right =
         _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(b + 2 * i)));
-    _mm_storeu_si128(
-        reinterpret_cast<__m128i*>(out + 2 * i),
-        _mm256_cvtps_ph(_mm256_add_ps(left, right), _MM_FROUND_TO_NEAREST_INT));
+    _mm_storeu_si128(reinterpret_cast<__m128i*>(out + 2 * i),
+                     _mm256_cvtps_ph(_mm256_add_ps(left, right), _MM_FROUND_TO_NEAREST_INT));
   }
   return i;
 }
@@ -149,13 +150,20 @@ void combine_with(DType dtype, std::byte* out, const std::byte* a, const std::by
                   std::size_t bytes) {
   const std::size_t count = bytes / dtype_bytes(dtype);
   switch (dtype) {
-    case DType::f32: return combine_all<float, Operation>(out, a, b, count);
-    case DType::f64: return combine_all<double, Operation>(out, a, b, count);
-    case DType::bf16: return combine_all<Bf16, Operation>(out, a, b, count);
-    case DType::i8: return combine_all<std::int8_t, Operation>(out, a, b, count);
-    case DType::u8: return combine_all<std::uint8_t, Operation>(out, a, b, count);
-    case DType::i32: return combine_all<std::int32_t, Operation>(out, a, b, count);
-    case DType::i64: return combine_all<std::int64_t, Operation>(out, a, b, count);
+    case DType::f32:
+      return combine_all<float, Operation>(out, a, b, count);
+    case DType::f64:
+      return combine_all<double, Operation>(out, a, b, count);
+    case DType::bf16:
+      return combine_all<Bf16, Operation>(out, a, b, count);
+    case DType::i8:
+      return combine_all<std::int8_t, Operation>(out, a, b, count);
+    case DType::u8:
+      return combine_all<std::uint8_t, Operation>(out, a, b, count);
+    case DType::i32:
+      return combine_all<std::int32_t, Operation>(out, a, b, count);
+    case DType::i64:
+      return combine_all<std::int64_t, Operation>(out, a, b, count);
     case DType::f16: {
       std::size_t done = 0;
 #if defined(__x86_64__)
@@ -163,8 +171,7 @@ void combine_with(DType dtype, std::byte* out, const std::byte* a, const std::by
         done = combine_fp16<Operation>(out, a, b, count);
       }
 #endif
-      return combine_all<Fp16, Operation>(out + 2 * done, a + 2 * done, b + 2 * done,
-                                          count - done);
+      return combine_all<Fp16, Operation>(out + 2 * done, a + 2 * done, b + 2 * done, count - done);
     }
   }
 }
@@ -173,14 +180,22 @@ void combine_with(DType dtype, std::byte* out, const std::byte* a, const std::by
 template <typename Visit>
 void with_type(DType dtype, Visit visit) {
   switch (dtype) {
-    case DType::f32: return visit(float{});
-    case DType::f64: return visit(double{});
-    case DType::f16: return visit(Fp16{});
-    case DType::bf16: return visit(Bf16{});
-    case DType::i8: return visit(std::int8_t{});
-    case DType::u8: return visit(std::uint8_t{});
-    case DType::i32: return visit(std::int32_t{});
-    case DType::i64: return visit(std::int64_t{});
+    case DType::f32:
+      return visit(float{});
+    case DType::f64:
+      return visit(double{});
+    case DType::f16:
+      return visit(Fp16{});
+    case DType::bf16:
+      return visit(Bf16{});
+    case DType::i8:
+      return visit(std::int8_t{});
+    case DType::u8:
+      return visit(std::uint8_t{});
+    case DType::i32:
+      return visit(std::int32_t{});
+    case DType::i64:
+      return visit(std::int64_t{});
   }
 }
 
@@ -194,10 +209,14 @@ T identity_of(Reduction reduction) {
     constexpr T kSmallest =
         Limits::has_infinity ? static_cast<T>(-Limits::infinity()) : Limits::lowest();
     switch (reduction) {
-      case Reduction::product: return T{1};
-      case Reduction::min: return kLargest;
-      case Reduction::max: return kSmallest;
-      default: return T{0};
+      case Reduction::product:
+        return T{1};
+      case Reduction::min:
+        return kLargest;
+      case Reduction::max:
+        return kSmallest;
+      default:
+        return T{0};
     }
   }
 }
@@ -224,9 +243,9 @@ void combine(DType dtype, Reduction reduction, std::span<std::byte> out,
   check(out.size() == a.size() && out.size() == b.size(), "combine: the spans differ in length");
   switch (reduction) {
     case Reduction::min:
-      return combine_with<Least>(dtype, out.data(), a.data(), b.data(), out.size());
+      return combine_with<Min>(dtype, out.data(), a.data(), b.data(), out.size());
     case Reduction::max:
-      return combine_with<Most>(dtype, out.data(), a.data(), b.data(), out.size());
+      return combine_with<Max>(dtype, out.data(), a.data(), b.data(), out.size());
     case Reduction::product:
       return combine_with<Multiply>(dtype, out.data(), a.data(), b.data(), out.size());
     case Reduction::sum:
@@ -242,24 +261,26 @@ void scale(DType dtype, double weight, std::span<std::byte> out, std::span<const
     using T = decltype(zero);
     if constexpr (kHalf<T>) {
       const auto factor = static_cast<float>(weight);
-      transform<T>(out, x, [factor](T one) { return T::narrow(factor * T::widen(one)); });
+      transform<T>(out, x, [factor](T element) { return T::narrow(factor * T::widen(element)); });
     } else if constexpr (std::is_floating_point_v<T>) {
-      transform<T>(out, x, [factor = static_cast<T>(weight)](T one) { return factor * one; });
+      transform<T>(out, x,
+                   [factor = static_cast<T>(weight)](T element) { return factor * element; });
     }
   });
 }
 
 void divide(DType dtype, double total, std::span<std::byte> values) {
-  // The quotient of two floats is the same with and without a detour through double, which has more
-  // than twice their digits.
+  // Dividing two floats directly gives the same result as dividing in double and rounding, because
+  // double has more than twice their precision.
   if (dtype == DType::f32 && total <= std::numeric_limits<float>::max()) {
     if (const auto divisor = static_cast<float>(total); divisor == total) {
-      return transform<float>(values, values, [divisor](float one) { return one / divisor; });
+      return transform<float>(values, values,
+                              [divisor](float element) { return element / divisor; });
     }
   }
   with_type(dtype, [&](auto zero) {
     using T = decltype(zero);
-    transform<T>(values, values, [total](T one) { return quotient(one, total); });
+    transform<T>(values, values, [total](T element) { return quotient(element, total); });
   });
 }
 

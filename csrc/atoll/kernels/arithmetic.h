@@ -1,9 +1,11 @@
-// The elementwise arithmetic of reductions, for every dtype, on raw bytes. Pure functions, any
-// thread. The same bits on every machine: fixed operand order, no contraction; 16-bit floats are
-// computed in fp32 and rounded to nearest even after every operation; integers wrap around.
+// The elementwise arithmetic of reductions, for every dtype, on raw bytes. Pure; any thread.
+//
+// Results are identical on every machine: the operand order is fixed, FMA contraction is off,
+// integers wrap around, and 16-bit floats are computed in fp32 and rounded to nearest even after
+// every operation.
 //
 // No alignment is needed. `out` may be the same memory as `a` or `b`, but must not overlap them
-// otherwise. Failure: sizes that do not fit are a bug of the caller (check).
+// otherwise. Wrong sizes abort.
 #pragma once
 
 #include <cstddef>
@@ -13,7 +15,7 @@
 
 namespace atoll_core {
 
-// out[i] = a[i] o b[i], where avg adds. Minimum and maximum give NaN when either is NaN.
+// out[i] = reduction(a[i], b[i]), where avg adds. min and max return NaN if either operand is NaN.
 void combine(DType dtype, Reduction reduction, std::span<std::byte> out,
              std::span<const std::byte> a, std::span<const std::byte> b);
 

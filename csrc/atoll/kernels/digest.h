@@ -1,4 +1,4 @@
-// Digests of chunks of memory (XXH3, 128 bits), taken while the chunk passes through a kernel. Any
+// XXH3-128 digests of memory chunks, computed incrementally while a kernel processes the chunk. Any
 // thread.
 #pragma once
 
@@ -9,30 +9,32 @@
 
 namespace atoll_core {
 
-// A digest is stored big-endian: the upper half first, and each half's highest byte first.
+// A 128-bit digest in big-endian byte order.
 using Digest = std::array<std::byte, 16>;
 
-// Bytes of a chunk; the last one of a vector may be shorter.
+// Bytes per chunk. A vector's last chunk may be shorter.
 inline constexpr std::size_t kDigestChunk = std::size_t{1} << 20;
-// XXH3 hashes shorter inputs by other rules. Their digests are zeros here, and the caller computes
-// them.
-inline constexpr std::size_t kShortestDigest = 241;
+// XXH3 uses different algorithms for shorter inputs. They get an all-zero digest here, and the
+// caller must hash them itself.
+inline constexpr std::size_t kMinDigestBytes = 241;
 
 namespace kernels {
 
 class ChunkDigest {
  public:
   explicit ChunkDigest(std::size_t length);
-  // The next bytes of the chunk, wherever they lie. All but the last ones are a multiple of 1 KiB.
-  // `soon` is memory that the caller reads next.
-  void pass(const std::byte* data, std::size_t length, const void* soon);
-  // All bytes have passed, and lie in the chunk's memory by now.
+
+  // Hashes the chunk's next bytes, which may be a temporary copy. `length` must be a multiple of 1
+  // KiB except in the last call. `prefetch` is the memory that the caller reads next.
+  void update(const std::byte* data, std::size_t length, const void* prefetch);
+
+  // Returns the digest. All bytes must have been passed to update(), and be stored at `chunk`.
   [[nodiscard]] Digest finish(const std::byte* chunk) const;
 
  private:
   std::array<std::uint64_t, 8> sums_;
   std::size_t length_;
-  std::size_t left_;  // whole blocks that have not passed; the chunk's last bytes are none
+  std::size_t blocks_left_;  // excludes the final block, which finish() hashes
 };
 
 }  // namespace kernels

@@ -5,28 +5,28 @@
 
 namespace atoll_core {
 
-using kernels::by_chunks;
+using kernels::for_each_chunk;
 using kernels::kTile;
 using kernels::Tile;
-using kernels::Writer;
+using kernels::TileWriter;
 
 namespace {
 
 static_assert(kTile % kCodecBlock == 0);
 
-// Calls tile(first element, elements, offset of its encoding) for all of a vector.
+// Calls tile(first element, element count, encoded offset) for each tile of a vector.
 template <class Each>
-void by_tiles(std::size_t elements, CodecId codec, unsigned threads, const Each& tile) {
+void for_each_tile(std::size_t elements, CodecId codec, unsigned threads, const Each& tile) {
   const std::size_t tile_bytes = encoded_bytes(codec, kTile);
-  by_chunks(elements, threads, [&](std::size_t, std::size_t begin, std::size_t count) {
-    for (std::size_t at = begin; at < begin + count; at += kTile) {
-      tile(at, std::min(kTile, begin + count - at), at / kTile * tile_bytes);
+  for_each_chunk(elements, threads, [&](std::size_t, std::size_t begin, std::size_t count) {
+    for (std::size_t first = begin; first < begin + count; first += kTile) {
+      tile(first, std::min(kTile, begin + count - first), first / kTile * tile_bytes);
     }
     kernels::tiles().flush();
   });
 }
 
-void check_layer(const FedLayer& layer, std::size_t wire_bytes) {
+void check_layer(const FeedbackLayer& layer, std::size_t wire_bytes) {
   const std::size_t elements = layer.delta.size();
   check((layer.e.empty() || layer.e.size() == elements) &&
             (layer.h.empty() || layer.h.size() == elements) &&
@@ -43,58 +43,60 @@ void feed_back(const FeedbackStep& step, unsigned threads) {
         "feed_back: the spans differ in length");
   const kernels::Tiles& tiles = kernels::tiles();
   const CodecKernels& codec = kernels_for(step.codec, best_isa());
-  const Writer writer(elements, step.left.data(), step.residual.data());
-  by_tiles(elements, step.codec, threads, [&](std::size_t at, std::size_t length, std::size_t) {
-    alignas(64) Tile x;
-    alignas(64) std::array<std::byte, sizeof(Tile) + kTile> wire;  // no codec makes more of a tile
-    float* const sent = step.message.data() + at;
-    tiles.add(step.residual.data() + at, step.delta.data() + at, x.data(), length);
-    tiles.scale(x.data(), sent, length, step.weight);
-    (void)codec.encode(sent, length, wire.data(), Codec{step.codec}, at);
-    codec.decode(wire.data(), length, sent);
-    tiles.unscale(sent, x.data(), length, step.weight);
-    writer.write(step.left.data() + at, x.data(), length);
-  });
+  const TileWriter writer(elements, step.left.data(), step.residual.data());
+  for_each_tile(
+      elements, step.codec, threads, [&](std::size_t first, std::size_t length, std::size_t) {
+        alignas(64) Tile x;
+        alignas(64) std::array<std::byte, sizeof(Tile) + kTile> wire;  // fits any codec
+        float* const sent = step.message.data() + first;
+        tiles.add(step.residual.data() + first, step.delta.data() + first, x.data(), length);
+        tiles.scale(x.data(), sent, length, step.weight);
+        (void)codec.encode(sent, length, wire.data(), Codec{step.codec}, first);
+        codec.decode(wire.data(), length, sent);
+        tiles.unscale(sent, x.data(), length, step.weight);
+        writer.write(step.left.data() + first, x.data(), length);
+      });
 }
 
-void encode_fed(const FedLayer& layer, float eta, std::span<std::byte> wire, unsigned threads) {
+void encode_fed(const FeedbackLayer& layer, float eta, std::span<std::byte> wire,
+                unsigned threads) {
   check_layer(layer, wire.size());
   const kernels::Tiles& tiles = kernels::tiles();
   const CodecKernels& codec = kernels_for(layer.codec, best_isa());
-  const auto tile = [&](std::size_t at, std::size_t length, std::size_t offset) {
+  const auto tile = [&](std::size_t first, std::size_t length, std::size_t offset) {
     alignas(64) Tile sum;
     alignas(64) Tile difference;
-    const float* x = layer.delta.data() + at;
+    const float* x = layer.delta.data() + first;
     if (!layer.e.empty()) {
-      tiles.scale(layer.e.data() + at, sum.data(), length, eta);
+      tiles.scale(layer.e.data() + first, sum.data(), length, eta);
       tiles.add(sum.data(), x, sum.data(), length);
       x = sum.data();
     }
     if (!layer.h.empty()) {
-      tiles.subtract(x, layer.h.data() + at, difference.data(), length);
+      tiles.subtract(x, layer.h.data() + first, difference.data(), length);
       x = difference.data();
     }
-    (void)codec.encode(x, length, wire.data() + offset, Codec{layer.codec}, at);
+    (void)codec.encode(x, length, wire.data() + offset, Codec{layer.codec}, first);
   };
-  by_tiles(layer.delta.size(), layer.codec, threads, tile);
+  for_each_tile(layer.delta.size(), layer.codec, threads, tile);
 }
 
-void settle_fed(const FedLayer& layer, std::span<const std::byte> wire, unsigned threads) {
+void settle_fed(const FeedbackLayer& layer, std::span<const std::byte> wire, unsigned threads) {
   check_layer(layer, wire.size());
   const kernels::Tiles& tiles = kernels::tiles();
   const CodecKernels& codec = kernels_for(layer.codec, best_isa());
-  const auto tile = [&](std::size_t at, std::size_t length, std::size_t offset) {
+  const auto tile = [&](std::size_t first, std::size_t length, std::size_t offset) {
     if (!layer.e.empty()) {
-      alignas(64) Tile said;
-      float* const e = layer.e.data() + at;
-      codec.decode(wire.data() + offset, length, said.data());
-      tiles.add(e, layer.delta.data() + at, e, length);
-      if (!layer.h.empty()) tiles.accumulate(layer.h.data() + at, e, length, -1);
-      tiles.accumulate(said.data(), e, length, -1);
+      alignas(64) Tile decoded;
+      float* const e = layer.e.data() + first;
+      codec.decode(wire.data() + offset, length, decoded.data());
+      tiles.add(e, layer.delta.data() + first, e, length);
+      if (!layer.h.empty()) tiles.accumulate(layer.h.data() + first, e, length, -1);
+      tiles.accumulate(decoded.data(), e, length, -1);
     }
-    if (!layer.h.empty()) codec.decode_add(wire.data() + offset, length, layer.h.data() + at);
+    if (!layer.h.empty()) codec.decode_add(wire.data() + offset, length, layer.h.data() + first);
   };
-  by_tiles(layer.delta.size(), layer.codec, threads, tile);
+  for_each_tile(layer.delta.size(), layer.codec, threads, tile);
 }
 
 void decode_mean(CodecId id, std::span<const WeightedWire> wires, float total,
@@ -105,17 +107,19 @@ void decode_mean(CodecId id, std::span<const WeightedWire> wires, float total,
   }
   const kernels::Tiles& tiles = kernels::tiles();
   const CodecKernels& codec = kernels_for(id, best_isa());
-  by_tiles(out.size(), id, threads, [&](std::size_t at, std::size_t length, std::size_t offset) {
-    alignas(64) Tile sum{};
-    alignas(64) Tile said;
-    for (const WeightedWire& wire : wires) {
-      codec.decode(wire.bytes.data() + offset, length, said.data());
-      tiles.accumulate(said.data(), sum.data(), length, wire.weight);
-    }
-    tiles.divide(sum.data(), length, total);
-    if (!before.empty()) tiles.add(sum.data(), before.data() + at, sum.data(), length);
-    tiles.store(out.data() + at, sum.data(), length);
-  });
+  for_each_tile(out.size(), id, threads,
+                [&](std::size_t first, std::size_t length, std::size_t offset) {
+                  alignas(64) Tile sum{};
+                  alignas(64) Tile decoded;
+                  for (const WeightedWire& wire : wires) {
+                    codec.decode(wire.bytes.data() + offset, length, decoded.data());
+                    tiles.accumulate(decoded.data(), sum.data(), length, wire.weight);
+                  }
+                  tiles.divide(sum.data(), length, total);
+                  if (!before.empty())
+                    tiles.add(sum.data(), before.data() + first, sum.data(), length);
+                  tiles.store(out.data() + first, sum.data(), length);
+                });
 }
 
 }  // namespace atoll_core

@@ -1,5 +1,5 @@
-// Error feedback fused with a codec: one pass over memory each, on as many threads as the caller has
-// free. The same bits for every number of threads and on every machine.
+// Error feedback fused with a codec. Each function makes one pass over memory on up to `threads`
+// threads. Results are identical for any number of threads and on every machine.
 #pragma once
 
 #include <cstddef>
@@ -9,9 +9,11 @@
 
 namespace atoll_core {
 
-// Error feedback around a codec, as an island of this weight sends it: x = residual + delta;
-// message = what the codec makes of weight*x, by weight; left = x - message. message may be delta,
-// left may be residual.
+// One step of error feedback for an island of the given weight:
+//   x = residual + delta
+//   message = decode(encode(weight * x)) / weight
+//   left = x - message
+// `message` may alias `delta`, and `left` may alias `residual`.
 struct FeedbackStep {
   std::span<const float> delta = {}, residual = {};
   std::span<float> message = {}, left = {};
@@ -20,22 +22,26 @@ struct FeedbackStep {
 };
 void feed_back(const FeedbackStep& step, unsigned threads);
 
-// One layer under EControl (arXiv 2311.05645). An empty e gives EF21, an empty h with eta 1 plain EF.
-struct FedLayer {
+// One layer's EControl state (arXiv 2311.05645). An empty `e` gives EF21. An empty `h` with eta = 1
+// gives plain error feedback.
+struct FeedbackLayer {
   std::span<const float> delta = {};
   std::span<float> e = {}, h = {};
   CodecId codec = CodecId::fp32;
 };
-// wire = the encoding of eta*e + delta - h
-void encode_fed(const FedLayer& layer, float eta, std::span<std::byte> wire, unsigned threads);
-// With c the decoded wire: e = e + delta - h - c; h = h + c
-void settle_fed(const FedLayer& layer, std::span<const std::byte> wire, unsigned threads);
+
+// wire = encode(eta*e + delta - h)
+void encode_fed(const FeedbackLayer& layer, float eta, std::span<std::byte> wire, unsigned threads);
+
+// Updates the state with c = decode(wire): e = e + delta - h - c, then h = h + c.
+void settle_fed(const FeedbackLayer& layer, std::span<const std::byte> wire, unsigned threads);
 
 struct WeightedWire {
   std::span<const std::byte> bytes;
   float weight = 1;
 };
-// out = (0 + weight * decoded, of each wire in turn) / total + before, where `before` may be empty.
+
+// out = (0 + sum of weight * decode(wire), in order) / total + before. `before` may be empty.
 void decode_mean(CodecId codec, std::span<const WeightedWire> wires, float total,
                  std::span<const float> before, std::span<float> out, unsigned threads);
 

@@ -1,5 +1,5 @@
-// Conversions between float and the two 16-bit floats, IEEE: to nearest even, overflow to infinity,
-// NaN stays NaN (quiet, sign and upper payload kept). Pure, any thread.
+// IEEE conversions between float and bf16 or fp16. They round to nearest even and overflow to
+// infinity. A NaN becomes quiet and keeps its sign and upper payload. Pure; any thread.
 //
 // fp16 has a hardware path (F16C) that gives the same bits; see arithmetic.cpp.
 #pragma once
@@ -45,7 +45,7 @@ inline std::uint16_t float_to_fp16(float value) {
     code = 0x7e00u | (magnitude >> 13 & 0x3ffu);
   } else if (magnitude >= 0x47800000u) {  // 2^16 and beyond
     code = 0x7c00u;
-  } else if (magnitude >= 0x38800000u) {  // normal; what rounds up past 65504 becomes infinity
+  } else if (magnitude >= 0x38800000u) {  // normal; may round up to infinity
     code = (magnitude + 0xfffu + (magnitude >> 13 & 1u) - 0x38000000u) >> 13;
   } else {  // subnormal: the addition rounds to a multiple of 2^-24
     const float anchored = std::bit_cast<float>(magnitude) + 0.5F;

@@ -4,31 +4,7 @@
 #include "atoll/base/result.h"
 #include "atoll/kernels/tiles.h"
 
-// Plain loops over pointers that do not overlap: GCC turns them into vector code at -O3. A vector
-// addition rounds each lane as the scalar one does, so the width of the machine changes no bit.
-
 namespace atoll_core {
-
-void add(std::span<float> acc, std::span<const float> x) {
-  check(acc.size() == x.size(), "add: the spans differ in length");
-  float* __restrict to = acc.data();
-  const float* __restrict from = x.data();
-  const std::size_t count = acc.size();
-  for (std::size_t i = 0; i < count; ++i) {
-    to[i] = to[i] + from[i];
-  }
-}
-
-void add(std::span<float> out, std::span<const float> a, std::span<const float> b) {
-  check(out.size() == a.size() && out.size() == b.size(), "add: the spans differ in length");
-  float* __restrict to = out.data();
-  const float* __restrict left = a.data();
-  const float* __restrict right = b.data();
-  const std::size_t count = out.size();
-  for (std::size_t i = 0; i < count; ++i) {
-    to[i] = left[i] + right[i];
-  }
-}
 
 void nesterov_step(std::span<float> theta_out, std::span<float> momentum_out,
                    std::span<const float> theta, std::span<const float> momentum,
@@ -58,9 +34,9 @@ bool scatter_add(std::span<float> acc, std::span<const std::int64_t> positions,
     if (position < 0 || static_cast<std::uint64_t>(position) >= acc.size()) return false;
   }
   for (std::size_t j = 0; j < positions.size(); ++j) {
-    float& at = acc[static_cast<std::size_t>(positions[j])];
+    float& target = acc[static_cast<std::size_t>(positions[j])];
     const float added = factor * values[j];
-    at = at + added;
+    target = target + added;
   }
   return true;
 }

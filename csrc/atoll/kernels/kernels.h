@@ -1,5 +1,5 @@
-// Arithmetic that must give the same bits on every machine: fp32, fixed order, no contraction
-// (the build passes -ffp-contract=off). Pure functions, any thread.
+// Single-threaded fp32 optimizer steps. Their results are identical on every machine, because the
+// order of operations is fixed and FMA contraction is off. Pure; any thread.
 #pragma once
 
 #include <cstddef>
@@ -7,11 +7,6 @@
 #include <span>
 
 namespace atoll_core {
-
-// acc[i] = acc[i] + x[i]
-void add(std::span<float> acc, std::span<const float> x);
-// out[i] = a[i] + b[i]
-void add(std::span<float> out, std::span<const float> a, std::span<const float> b);
 
 // DiLoCo's outer step (arXiv 2311.08105), out of place, all spans of one length:
 //   delta = sum[i] * inverse_weight;  momentum_out = mu*momentum + delta;
@@ -25,8 +20,8 @@ void nesterov_step(std::span<float> theta_out, std::span<float> momentum_out,
 void descend(std::span<float> theta_out, std::span<const float> theta, std::span<const float> sum,
              float inverse_weight, float alpha);
 
-// acc[positions[j]] = acc[positions[j]] + factor*values[j], for j = 0, 1, ... in turn. Returns false,
-// and adds nothing, when a position is outside acc.
+// acc[positions[j]] = acc[positions[j]] + factor*values[j], for j = 0, 1, ... in turn. Returns
+// false, and adds nothing, when a position is outside acc.
 [[nodiscard]] bool scatter_add(std::span<float> acc, std::span<const std::int64_t> positions,
                                std::span<const float> values, float factor);
 

@@ -12,12 +12,12 @@
 
 namespace atoll_core {
 
-using kernels::by_chunks;
 using kernels::ChunkDigest;
+using kernels::FiniteFlags;
+using kernels::for_each_chunk;
 using kernels::kTile;
-using kernels::Oddness;
 using kernels::Tile;
-using kernels::Writer;
+using kernels::TileWriter;
 
 namespace {
 
@@ -25,62 +25,64 @@ const std::byte* bytes(const float* data) {
   return reinterpret_cast<const std::byte*>(data);
 }
 
-// The digest of one chunk of one vector, if it is wanted.
-class Wanted {
+// Computes the digest of one chunk, or does nothing if the caller requested no digests.
+class OptionalDigest {
  public:
-  Wanted(Digests digests, std::size_t chunk, std::size_t count) {
+  OptionalDigest(Digests digests, std::size_t chunk, std::size_t count) {
     if (digests.empty()) return;
-    to_ = &digests[chunk];
+    out_ = &digests[chunk];
     digest_.emplace(count * sizeof(float));
   }
-  // `input` is a tile that the pass has just read; the one behind it is prefetched.
-  void pass(const float* tile, std::size_t count, const float* input) {
-    if (to_ != nullptr) digest_->pass(bytes(tile), count * sizeof(float), input + count);
+  // `input` is the tile that was just read. The tile after it is prefetched.
+  void update(const float* tile, std::size_t count, const float* input) {
+    if (out_ != nullptr) digest_->update(bytes(tile), count * sizeof(float), input + count);
   }
   void finish(const float* chunk) {
-    if (to_ != nullptr) *to_ = digest_->finish(bytes(chunk));
+    if (out_ != nullptr) *out_ = digest_->finish(bytes(chunk));
   }
 
  private:
-  Digest* to_ = nullptr;
+  Digest* out_ = nullptr;
   std::optional<ChunkDigest> digest_;
 };
 
 void check_digests(Digests digests, std::size_t elements) {
-  check(digests.empty() || digests.size() == digests_of(elements),
+  check(digests.empty() || digests.size() == digest_count(elements),
         "outer kernels: digests of another vector");
 }
 
-// A parameter's part of a tile: `count` numbers from the tile's `at` on.
-struct Piece {
+// The overlap of a parameter with a tile: `count` elements, starting at `offset` in the tile.
+struct ParameterSlice {
   const Parameter* parameter;
   std::size_t first;  // index within the parameter
-  std::size_t at, count;
+  std::size_t offset, count;
 };
 
-// Calls piece(Piece) for what the parameters have in [begin, begin + count); `from` is the first of
-// them that may, and moves on.
-template <class Each>
-void pieces_in(std::span<const Parameter> parameters, std::size_t& from, std::size_t begin,
-               std::size_t count, const Each& each) {
+// Calls visit(ParameterSlice) for each parameter that overlaps [begin, begin + count). `cursor` is
+// the index of the first candidate, and advances past parameters that end before the range.
+template <class Visit>
+void for_each_slice(std::span<const Parameter> parameters, std::size_t& cursor, std::size_t begin,
+                    std::size_t count, const Visit& visit) {
   const std::size_t end = begin + count;
-  while (from < parameters.size() && parameters[from].begin + parameters[from].count <= begin) {
-    ++from;
+  while (cursor < parameters.size() &&
+         parameters[cursor].begin + parameters[cursor].count <= begin) {
+    ++cursor;
   }
-  for (std::size_t i = from; i < parameters.size() && parameters[i].begin < end; ++i) {
+  for (std::size_t i = cursor; i < parameters.size() && parameters[i].begin < end; ++i) {
     const Parameter& one = parameters[i];
     const std::size_t first = std::max(begin, one.begin);
     const std::size_t last = std::min(end, one.begin + one.count);
-    if (first < last) each(Piece{&one, first - one.begin, first - begin, last - first});
+    if (first < last) visit(ParameterSlice{&one, first - one.begin, first - begin, last - first});
   }
 }
 
-std::size_t first_at(std::span<const Parameter> parameters, std::size_t begin) {
-  const auto ends_before = [](const Parameter& one, std::size_t at) {
-    return one.begin + one.count <= at;
+std::size_t first_parameter_at(std::span<const Parameter> parameters, std::size_t begin) {
+  const auto ends_before = [](const Parameter& one, std::size_t offset) {
+    return one.begin + one.count <= offset;
   };
-  const auto found = std::lower_bound(parameters.begin(), parameters.end(), begin, ends_before);
-  return static_cast<std::size_t>(found - parameters.begin());
+  const auto chunk_flags =
+      std::lower_bound(parameters.begin(), parameters.end(), begin, ends_before);
+  return static_cast<std::size_t>(chunk_flags - parameters.begin());
 }
 
 // With `whole`, the parameters must cover the vector without gaps.
@@ -96,47 +98,48 @@ void check_parameters(std::span<const Parameter> parameters, std::size_t element
 
 using Halves = const std::uint16_t*;
 
-// The parameter's numbers as fp32: where they lie, or in `room`.
-const float* widened(const Piece& piece, float* room) {
-  const std::byte* const values = piece.parameter->values;
-  if (piece.parameter->dtype == DType::f32) {
-    return reinterpret_cast<const float*>(values) + piece.first;
+// Returns the slice's values as fp32, converting them into `scratch` if necessary.
+const float* load_as_float(const ParameterSlice& slice, float* scratch) {
+  const std::byte* const values = slice.parameter->values;
+  if (slice.parameter->dtype == DType::f32) {
+    return reinterpret_cast<const float*>(values) + slice.first;
   }
-  const Halves halves = reinterpret_cast<Halves>(values) + piece.first;
-  if (piece.parameter->dtype == DType::bf16) {
-    for (std::size_t i = 0; i < piece.count; ++i) room[i] = kernels::bf16_to_float(halves[i]);
+  const Halves halves = reinterpret_cast<Halves>(values) + slice.first;
+  if (slice.parameter->dtype == DType::bf16) {
+    for (std::size_t i = 0; i < slice.count; ++i) scratch[i] = kernels::bf16_to_float(halves[i]);
   } else {
-    for (std::size_t i = 0; i < piece.count; ++i) room[i] = kernels::fp16_to_float(halves[i]);
+    for (std::size_t i = 0; i < slice.count; ++i) scratch[i] = kernels::fp16_to_float(halves[i]);
   }
-  return room;
+  return scratch;
 }
 
-// `theta` as a parameter of that precision can hold it: where it lies, or in `room`.
-const float* rounded(DType precision, const float* theta, std::size_t count, float* room) {
+// Returns `theta` rounded to `precision`, using `scratch` unless that is fp32.
+const float* round_to_precision(DType precision, const float* theta, std::size_t count,
+                                float* scratch) {
   if (precision == DType::f32) return theta;
   if (precision == DType::bf16) {
     for (std::size_t i = 0; i < count; ++i) {
-      room[i] = kernels::bf16_to_float(kernels::float_to_bf16(theta[i]));
+      scratch[i] = kernels::bf16_to_float(kernels::float_to_bf16(theta[i]));
     }
   } else {
     for (std::size_t i = 0; i < count; ++i) {
-      room[i] = kernels::fp16_to_float(kernels::float_to_fp16(theta[i]));
+      scratch[i] = kernels::fp16_to_float(kernels::float_to_fp16(theta[i]));
     }
   }
-  return room;
+  return scratch;
 }
 
-void narrow(const float* theta, const Piece& piece, const Writer& writer) {
-  std::byte* const values = piece.parameter->values;
-  if (piece.parameter->dtype == DType::f32) {
-    writer.write(reinterpret_cast<float*>(values) + piece.first, theta, piece.count);
+void store_slice(const float* theta, const ParameterSlice& slice, const TileWriter& writer) {
+  std::byte* const values = slice.parameter->values;
+  if (slice.parameter->dtype == DType::f32) {
+    writer.write(reinterpret_cast<float*>(values) + slice.first, theta, slice.count);
     return;
   }
-  auto* const halves = reinterpret_cast<std::uint16_t*>(values) + piece.first;
-  if (piece.parameter->dtype == DType::bf16) {
-    for (std::size_t i = 0; i < piece.count; ++i) halves[i] = kernels::float_to_bf16(theta[i]);
+  auto* const halves = reinterpret_cast<std::uint16_t*>(values) + slice.first;
+  if (slice.parameter->dtype == DType::bf16) {
+    for (std::size_t i = 0; i < slice.count; ++i) halves[i] = kernels::float_to_bf16(theta[i]);
   } else {
-    for (std::size_t i = 0; i < piece.count; ++i) halves[i] = kernels::float_to_fp16(theta[i]);
+    for (std::size_t i = 0; i < slice.count; ++i) halves[i] = kernels::float_to_fp16(theta[i]);
   }
 }
 
@@ -144,106 +147,109 @@ void narrow(const float* theta, const Piece& piece, const Writer& writer) {
 
 bool take_delta(const DeltaStep& step, unsigned threads) {
   const std::size_t elements = step.theta.size();
-  const bool feeds = !step.residual.empty();
-  check(step.delta.size() == elements && (!feeds || step.residual.size() == elements),
+  const bool has_residual = !step.residual.empty();
+  check(step.delta.size() == elements && (!has_residual || step.residual.size() == elements),
         "take_delta: the spans differ in length");
   check_parameters(step.parameters, elements, true);
-  check_digests(step.of_theta, elements);
+  check_digests(step.theta_digests, elements);
   float* const delta = step.delta.data();
-  const bool in_place = !step.parameters.empty() &&
-                        step.parameters[0].values == reinterpret_cast<std::byte*>(delta);
-  const Writer writer(elements, delta, in_place ? delta : step.residual.data());
-  std::atomic<Oddness> odd{0};
-  by_chunks(elements, threads, [&](std::size_t number, std::size_t begin, std::size_t count) {
-    Wanted digest(step.of_theta, number, count);
-    std::size_t from = first_at(step.parameters, begin);
-    Oddness found = 0;
+  const bool in_place =
+      !step.parameters.empty() && step.parameters[0].values == reinterpret_cast<std::byte*>(delta);
+  const TileWriter writer(elements, delta, in_place ? delta : step.residual.data());
+  std::atomic<FiniteFlags> flags{0};
+  for_each_chunk(elements, threads, [&](std::size_t number, std::size_t begin, std::size_t count) {
+    OptionalDigest digest(step.theta_digests, number, count);
+    std::size_t cursor = first_parameter_at(step.parameters, begin);
+    FiniteFlags chunk_flags = 0;
     alignas(64) Tile out;
     alignas(64) Tile start;
     alignas(64) Tile wide;
-    for (std::size_t at = begin; at < begin + count; at += kTile) {
-      const std::size_t length = std::min(kTile, begin + count - at);
-      const float* const old = step.theta.data() + at;
-      pieces_in(step.parameters, from, at, length, [&](const Piece& piece) {
-        const DType precision = piece.parameter->precision;
-        found |= kernels::tiles().subtract(
-            rounded(precision, old + piece.at, piece.count, start.data()),
-            widened(piece, wide.data()), out.data() + piece.at, piece.count);
+    for (std::size_t offset = begin; offset < begin + count; offset += kTile) {
+      const std::size_t length = std::min(kTile, begin + count - offset);
+      const float* const old = step.theta.data() + offset;
+      for_each_slice(step.parameters, cursor, offset, length, [&](const ParameterSlice& slice) {
+        const DType precision = slice.parameter->precision;
+        chunk_flags |= kernels::tiles().subtract(
+            round_to_precision(precision, old + slice.offset, slice.count, start.data()),
+            load_as_float(slice, wide.data()), out.data() + slice.offset, slice.count);
       });
       if (step.reversed) kernels::tiles().scale(out.data(), out.data(), length, -1);
-      if (feeds) {
-        found |= kernels::tiles().accumulate(step.residual.data() + at, out.data(), length,
-                                             step.decay);
+      if (has_residual) {
+        chunk_flags |= kernels::tiles().accumulate(step.residual.data() + offset, out.data(),
+                                                   length, step.decay);
       }
-      digest.pass(old, length, old);
-      writer.write(delta + at, out.data(), length);
+      digest.update(old, length, old);
+      writer.write(delta + offset, out.data(), length);
     }
     digest.finish(step.theta.data() + begin);
     writer.flush();
-    odd |= found;
+    flags |= chunk_flags;
   });
-  return (odd & kernels::kNotFinite) == 0;
+  return (flags & kernels::kNotFinite) == 0;
 }
 
 void hand_out(std::span<const float> theta, std::span<const Parameter> parameters,
               unsigned threads) {
   check_parameters(parameters, theta.size(), false);
-  const Writer writer(theta.size(), nullptr, theta.data());
-  by_chunks(theta.size(), threads, [&](std::size_t, std::size_t begin, std::size_t count) {
-    std::size_t from = first_at(parameters, begin);
-    pieces_in(parameters, from, begin, count,
-              [&](const Piece& piece) { narrow(theta.data() + begin + piece.at, piece, writer); });
+  const TileWriter writer(theta.size(), nullptr, theta.data());
+  for_each_chunk(theta.size(), threads, [&](std::size_t, std::size_t begin, std::size_t count) {
+    std::size_t cursor = first_parameter_at(parameters, begin);
+    for_each_slice(parameters, cursor, begin, count, [&](const ParameterSlice& slice) {
+      store_slice(theta.data() + begin + slice.offset, slice, writer);
+    });
     writer.flush();
   });
 }
 
 bool take_outer_step(const OuterStep& step, unsigned threads) {
   const std::size_t elements = step.theta.size();
-  const bool moves = !step.momentum.empty() || !step.momentum_out.empty();
+  const bool has_momentum = !step.momentum.empty() || !step.momentum_out.empty();
   check(step.theta_out.size() == elements && step.sum.size() == elements &&
-            (!moves || (step.momentum.size() == elements && step.momentum_out.size() == elements)),
+            (!has_momentum ||
+             (step.momentum.size() == elements && step.momentum_out.size() == elements)),
         "take_outer_step: the spans differ in length");
-  check_digests(step.of_theta_out, elements);
-  check_digests(step.of_momentum_out, elements);
-  check_digests(step.of_momentum, elements);
-  const Writer theta_writer(elements, step.theta_out.data(), step.sum.data());
-  const Writer momentum_writer(elements, step.momentum_out.data(), step.sum.data());
-  std::atomic<Oddness> odd{0};
-  by_chunks(elements, threads, [&](std::size_t number, std::size_t begin, std::size_t count) {
-    Wanted theta(step.of_theta_out, number, count);
-    Wanted momentum(step.of_momentum_out, number, count);
-    Wanted old_momentum(step.of_momentum, number, count);
-    Oddness found = 0;
-    alignas(64) Tile to;
+  check_digests(step.theta_out_digests, elements);
+  check_digests(step.momentum_out_digests, elements);
+  check_digests(step.momentum_digests, elements);
+  const TileWriter theta_writer(elements, step.theta_out.data(), step.sum.data());
+  const TileWriter momentum_writer(elements, step.momentum_out.data(), step.sum.data());
+  std::atomic<FiniteFlags> flags{0};
+  for_each_chunk(elements, threads, [&](std::size_t number, std::size_t begin, std::size_t count) {
+    OptionalDigest theta(step.theta_out_digests, number, count);
+    OptionalDigest momentum(step.momentum_out_digests, number, count);
+    OptionalDigest old_momentum(step.momentum_digests, number, count);
+    FiniteFlags chunk_flags = 0;
+    alignas(64) Tile new_theta;
     alignas(64) Tile velocity;
-    for (std::size_t at = begin; at < begin + count; at += kTile) {
-      const std::size_t length = std::min(kTile, begin + count - at);
-      const float* const old = step.theta.data() + at;
-      const float* const sum = step.sum.data() + at;
-      if (moves) {
-        const float* const before = step.momentum.data() + at;
-        found |= kernels::tiles().nesterov(old, before, sum, to.data(), velocity.data(), length,
-                                           step.inverse_weight, step.eta, step.mu);
-        old_momentum.pass(before, length, before);
-        momentum.pass(velocity.data(), length, sum);
-        momentum_writer.write(step.momentum_out.data() + at, velocity.data(), length);
+    for (std::size_t offset = begin; offset < begin + count; offset += kTile) {
+      const std::size_t length = std::min(kTile, begin + count - offset);
+      const float* const old = step.theta.data() + offset;
+      const float* const sum = step.sum.data() + offset;
+      if (has_momentum) {
+        const float* const before = step.momentum.data() + offset;
+        chunk_flags |=
+            kernels::tiles().nesterov(old, before, sum, new_theta.data(), velocity.data(), length,
+                                      step.inverse_weight, step.eta, step.mu);
+        old_momentum.update(before, length, before);
+        momentum.update(velocity.data(), length, sum);
+        momentum_writer.write(step.momentum_out.data() + offset, velocity.data(), length);
       } else {
-        found |= kernels::tiles().descend(old, sum, to.data(), length, step.inverse_weight,
-                                          step.eta);
+        chunk_flags |= kernels::tiles().descend(old, sum, new_theta.data(), length,
+                                                step.inverse_weight, step.eta);
       }
-      theta.pass(to.data(), length, old);
-      theta_writer.write(step.theta_out.data() + at, to.data(), length);
+      theta.update(new_theta.data(), length, old);
+      theta_writer.write(step.theta_out.data() + offset, new_theta.data(), length);
     }
     theta.finish(step.theta_out.data() + begin);
-    if (moves) {
+    if (has_momentum) {
       momentum.finish(step.momentum_out.data() + begin);
       old_momentum.finish(step.momentum.data() + begin);
     }
     theta_writer.flush();
     momentum_writer.flush();
-    odd |= found;
+    flags |= chunk_flags;
   });
-  return (odd & kernels::kNotFinite) == 0;
+  return (flags & kernels::kNotFinite) == 0;
 }
 
 void take_pull_step(const PullStep& step, unsigned threads) {
@@ -256,31 +262,31 @@ void take_pull_step(const PullStep& step, unsigned threads) {
       check(one.size() == elements, "take_pull_step: the spans differ in length");
     }
   }
-  check_digests(step.of_phi_out, elements);
-  check_digests(step.of_momentum_out, elements);
-  by_chunks(elements, threads, [&](std::size_t number, std::size_t begin, std::size_t count) {
-    Wanted new_phi(step.of_phi_out, number, count);
-    Wanted new_momentum(step.of_momentum_out, number, count);
+  check_digests(step.phi_out_digests, elements);
+  check_digests(step.momentum_out_digests, elements);
+  for_each_chunk(elements, threads, [&](std::size_t number, std::size_t begin, std::size_t count) {
+    OptionalDigest new_phi(step.phi_out_digests, number, count);
+    OptionalDigest new_momentum(step.momentum_out_digests, number, count);
     alignas(64) Tile delta;
     alignas(64) Tile phi;
-    const auto mean = [](std::span<const std::span<const float>> of, std::size_t at,
+    const auto mean = [](std::span<const std::span<const float>> vectors, std::size_t offset,
                          std::size_t length, float* out) {
-      std::memcpy(out, of[0].data() + at, length * sizeof(float));
-      for (const auto one : of.subspan(1)) {
-        kernels::tiles().add(out, one.data() + at, out, length);
+      std::memcpy(out, vectors[0].data() + offset, length * sizeof(float));
+      for (const auto one : vectors.subspan(1)) {
+        kernels::tiles().add(out, one.data() + offset, out, length);
       }
-      kernels::tiles().divide(out, length, static_cast<float>(of.size()));
+      kernels::tiles().divide(out, length, static_cast<float>(vectors.size()));
     };
-    for (std::size_t at = begin; at < begin + count; at += kTile) {
-      const std::size_t length = std::min(kTile, begin + count - at);
-      mean(step.deltas, at, length, delta.data());
-      mean(step.phis, at, length, phi.data());
-      kernels::tiles().pull(step.phi.data() + at, step.momentum.data() + at, phi.data(),
+    for (std::size_t offset = begin; offset < begin + count; offset += kTile) {
+      const std::size_t length = std::min(kTile, begin + count - offset);
+      mean(step.deltas, offset, length, delta.data());
+      mean(step.phis, offset, length, phi.data());
+      kernels::tiles().pull(step.phi.data() + offset, step.momentum.data() + offset, phi.data(),
                             delta.data(), length, step.alpha, step.beta, step.gamma);
-      std::memcpy(step.phi_out.data() + at, phi.data(), length * sizeof(float));
-      std::memcpy(step.momentum_out.data() + at, delta.data(), length * sizeof(float));
-      new_phi.pass(phi.data(), length, step.deltas[0].data() + at);
-      new_momentum.pass(delta.data(), length, step.phi.data() + at);
+      std::memcpy(step.phi_out.data() + offset, phi.data(), length * sizeof(float));
+      std::memcpy(step.momentum_out.data() + offset, delta.data(), length * sizeof(float));
+      new_phi.update(phi.data(), length, step.deltas[0].data() + offset);
+      new_momentum.update(delta.data(), length, step.phi.data() + offset);
     }
     new_phi.finish(step.phi_out.data() + begin);
     new_momentum.finish(step.momentum_out.data() + begin);
@@ -288,11 +294,11 @@ void take_pull_step(const PullStep& step, unsigned threads) {
 }
 
 bool all_finite(std::span<const float> vector, unsigned threads) {
-  std::atomic<Oddness> odd{0};
-  by_chunks(vector.size(), threads, [&](std::size_t, std::size_t begin, std::size_t count) {
-    odd |= kernels::tiles().look(vector.data() + begin, count);
+  std::atomic<FiniteFlags> flags{0};
+  for_each_chunk(vector.size(), threads, [&](std::size_t, std::size_t begin, std::size_t count) {
+    flags |= kernels::tiles().check_finite(vector.data() + begin, count);
   });
-  return (odd & kernels::kNotFinite) == 0;
+  return (flags & kernels::kNotFinite) == 0;
 }
 
 void digest_chunks(std::span<const std::byte> memory, Digests out, unsigned threads) {
@@ -300,8 +306,8 @@ void digest_chunks(std::span<const std::byte> memory, Digests out, unsigned thre
         "digest_chunks: digests of another size");
   in_pieces(out.size(), threads, [&](std::size_t number) {
     const std::size_t begin = number * kDigestChunk;
-    out[number] = digest_of_chunk(
-        memory.subspan(begin, std::min(kDigestChunk, memory.size() - begin)));
+    out[number] =
+        digest_of_chunk(memory.subspan(begin, std::min(kDigestChunk, memory.size() - begin)));
   });
 }
 

@@ -1,5 +1,5 @@
-// The kernels of an outer round: one pass over memory each, on as many threads as the caller has
-// free. The same bits for every number of threads and on every machine.
+// The kernels of an outer round. Each makes one pass over memory on up to `threads` threads.
+// Results are identical for any number of threads and on every machine.
 #pragma once
 
 #include <cstddef>
@@ -10,8 +10,7 @@
 
 namespace atoll_core {
 
-// One parameter of a model: `count` numbers of `dtype`, which are elements `begin` ... of the flat
-// vector.
+// One parameter of a model, which maps to elements [begin, begin + count) of the flat vector.
 struct Parameter {
   std::byte* values = nullptr;
   DType dtype = DType::f32;  // f32, bf16 or f16
@@ -20,58 +19,58 @@ struct Parameter {
   DType precision = DType::f32;  // the model's dtype; `values` may be a wider copy
 };
 
-// Receives a digest for each chunk of a vector as it is in memory. Empty: none are computed.
+// Receives one digest per chunk of a vector. If it is empty, no digests are computed.
 using Digests = std::span<Digest>;
-[[nodiscard]] constexpr std::size_t digests_of(std::size_t elements) {
+[[nodiscard]] constexpr std::size_t digest_count(std::size_t elements) {
   return (elements * sizeof(float) + kDigestChunk - 1) / kDigestChunk;
 }
 
-// delta = theta - parameters, where theta counts as rounded to the parameter's precision; with a
-// residual decay*residual + (theta - parameters). Parameters in the order of the vector, all of it.
-// `values` may lie in delta itself. Returns whether all of delta is finite.
+// take_delta() computes delta = decay*residual + (theta - parameters), with theta first rounded to
+// each parameter's precision, and returns whether delta is finite. The parameters must cover the
+// vector in order. Their `values` may point into `delta`.
 struct DeltaStep {
   std::span<const float> theta = {};
   std::span<const Parameter> parameters = {};
   std::span<float> delta = {};
-  std::span<const float> residual = {};  // empty: none
+  std::span<const float> residual = {};  // optional
   float decay = 1;
-  bool reversed = false;  // parameters - theta; without a residual
-  Digests of_theta = {};
+  bool reversed = false;  // computes parameters - theta; allows no residual
+  Digests theta_digests = {};
 };
 [[nodiscard]] bool take_delta(const DeltaStep& step, unsigned threads);
 
-// parameters = theta, rounded to their dtype.
+// Copies theta into the parameters, rounding to their dtypes.
 void hand_out(std::span<const float> theta, std::span<const Parameter> parameters,
               unsigned threads);
 
-// kernels.h, nesterov_step; without momentum (all of its spans empty) `descend`, where alpha is eta.
-// theta_out and momentum_out may be `sum`. Returns whether all of `sum` is finite.
+// take_outer_step() applies nesterov_step() from kernels.h or, if the momentum spans are empty,
+// descend() with alpha = eta. It returns whether `sum` is finite. An output may alias `sum`.
 struct OuterStep {
   std::span<const float> theta = {}, momentum = {}, sum = {};
   std::span<float> theta_out = {}, momentum_out = {};
   float inverse_weight = 1, eta = 1, mu = 0;
-  Digests of_theta_out = {}, of_momentum_out = {};
-  Digests of_momentum = {};  // as it was
+  Digests theta_out_digests = {}, momentum_out_digests = {};
+  Digests momentum_digests = {};  // before the step
 };
 [[nodiscard]] bool take_outer_step(const OuterStep& step, unsigned threads);
 
-// NoLoCo's outer step (arXiv 2506.10911) of an island that met `deltas` and `phis` (the own ones
-// among them, in the order in which they are added):
-//   momentum_out = alpha*momentum + beta*mean(deltas) + gamma*(mean(phis) - phi);
+// NoLoCo's outer step (arXiv 2506.10911). `deltas` and `phis` hold the vectors of a gossip group,
+// including this island's, in the order of addition:
+//   momentum_out = alpha*momentum + beta*mean(deltas) + gamma*(mean(phis) - phi)
 //   phi_out = phi + momentum_out
-// The results may be among the deltas and phis.
+// The outputs may alias elements of `deltas` and `phis`.
 struct PullStep {
   std::span<const float> phi = {}, momentum = {};
   std::span<const std::span<const float>> deltas = {}, phis = {};
   std::span<float> phi_out = {}, momentum_out = {};
   float alpha = 0, beta = 0, gamma = 0;
-  Digests of_phi_out = {}, of_momentum_out = {};
+  Digests phi_out_digests = {}, momentum_out_digests = {};
 };
 void take_pull_step(const PullStep& step, unsigned threads);
 
 [[nodiscard]] bool all_finite(std::span<const float> vector, unsigned threads);
 
-// The digests of memory as it is.
+// Computes one digest per chunk of `memory`.
 void digest_chunks(std::span<const std::byte> memory, Digests out, unsigned threads);
 
 }  // namespace atoll_core

@@ -1,4 +1,5 @@
-// The parts of a pass over a long vector: threads take chunks, and work through them tile by tile.
+// Building blocks of a pass over a long vector. Each thread takes whole chunks and processes them
+// tile by tile.
 #pragma once
 
 #include <algorithm>
@@ -13,15 +14,16 @@
 
 namespace atoll_core::kernels {
 
-inline constexpr std::size_t kChunk = kDigestChunk / sizeof(float);  // elements; a thread does whole ones
-// Results shorter than this stay in the caches, where the next pass finds them.
-inline constexpr std::size_t kLong = std::size_t{1} << 21;
+inline constexpr std::size_t kChunk = kDigestChunk / sizeof(float);  // elements
+
+// Shorter results are written through the cache, where the next pass finds them.
+inline constexpr std::size_t kMinStreamingElements = std::size_t{1} << 21;
 
 using Tile = std::array<float, kTile>;
 
-// Calls chunk(number, first element, elements) for all of a vector.
+// Calls chunk(chunk number, first element, element count) for each chunk of a vector, in parallel.
 template <class Chunk>
-void by_chunks(std::size_t elements, unsigned threads, const Chunk& chunk) {
+void for_each_chunk(std::size_t elements, unsigned threads, const Chunk& chunk) {
   in_pieces((elements + kChunk - 1) / kChunk, threads, [&](std::size_t number) {
     const ExactFloats scope;
     const std::size_t begin = number * kChunk;
@@ -29,24 +31,25 @@ void by_chunks(std::size_t elements, unsigned threads, const Chunk& chunk) {
   });
 }
 
-// Writes tiles to a vector: past the caches if it is long, unless it has just been read.
-class Writer {
+// Writes tiles to a vector. It uses non-temporal stores if the vector is long, unless the pass has
+// just read the same memory.
+class TileWriter {
  public:
-  Writer(std::size_t elements, const float* to, const float* read)
-      : past_(elements >= kLong && to != read) {}
+  TileWriter(std::size_t elements, const float* to, const float* read)
+      : streaming_(elements >= kMinStreamingElements && to != read) {}
   void write(float* to, const float* tile, std::size_t count) const {
-    if (past_) {
+    if (streaming_) {
       kernels::tiles().store(to, tile, count);
     } else {
       std::memcpy(to, tile, count * sizeof(float));
     }
   }
   void flush() const {
-    if (past_) kernels::tiles().flush();
+    if (streaming_) kernels::tiles().flush();
   }
 
  private:
-  bool past_;
+  bool streaming_;
 };
 
 }  // namespace atoll_core::kernels

@@ -14,11 +14,11 @@ static_assert(std::endian::native == std::endian::little, "planes are cut out by
 
 namespace {
 
-// Whole numbers at a time: compilers make vector instructions of the shifts.
+// Shifts whole numbers instead of picking bytes, because compilers vectorize the shifts.
 template <typename Number>
 void split(std::span<const std::byte> numbers, std::span<std::byte> planes) {
   const std::size_t count = numbers.size() / sizeof(Number);
-  constexpr std::size_t kBlock = 4096;  // its planes are in the cache while they are written
+  constexpr std::size_t kBlock = 4096;  // small enough that its planes stay in the cache
   for (std::size_t begin = 0; begin < count; begin += kBlock) {
     const std::size_t length = std::min(kBlock, count - begin);
     std::array<Number, kBlock> block;
@@ -33,7 +33,7 @@ void split(std::span<const std::byte> numbers, std::span<std::byte> planes) {
   }
 }
 
-// Two places at a time: compilers interleave bytes, and then pairs of them, in a few instructions.
+// Joins two planes at a time, because compilers interleave bytes and then 16-bit words efficiently.
 void join_four(std::span<const std::byte> planes, std::span<std::byte> numbers) {
   const std::size_t count = numbers.size() / 4;
   constexpr std::size_t kBlock = 2048;

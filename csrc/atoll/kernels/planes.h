@@ -7,8 +7,8 @@
 
 namespace atoll_core {
 
-// First the lowest byte of all numbers, then the next. width: bytes of a number, 2, 4 or 8. Both
-// spans have the same length, a multiple of that.
+// Writes the lowest byte of every number, then the second lowest, and so on. `width` is a number's
+// size: 2, 4 or 8 bytes. Both spans must have the same length, a multiple of `width`.
 void split_planes(std::span<const std::byte> numbers, std::size_t width,
                   std::span<std::byte> planes);
 

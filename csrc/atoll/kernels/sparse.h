@@ -1,10 +1,10 @@
-// A tensor's share of a sparse payload (SparseLoCo, arXiv 2508.15706): the largest numbers of each
-// chunk in two bits. Any thread.
+// The sparse encoding of one tensor (SparseLoCo, arXiv 2508.15706): each chunk's largest values,
+// quantized to two bits. Any thread.
 //
-//   table 4 * fp32 | places 12 bits each | codes 2 bits each
+//   table: 4 * fp32 | indices: 12 bits each | codes: 2 bits each
 //
-// Two places i0, i1 are three bytes: i0 & 255, i0 >> 8 | (i1 & 15) << 4, i1 >> 4; an odd last one is
-// two. Four codes are a byte, the first in the lowest bits.
+// Two indices i0, i1 take three bytes: i0 & 255, i0 >> 8 | (i1 & 15) << 4, i1 >> 4. An unpaired
+// last index takes two. Four codes share a byte, starting from the lowest bits.
 #pragma once
 
 #include <cstddef>
@@ -22,31 +22,32 @@ inline constexpr std::size_t kSparseTable = 4;
   return kSparseTable * sizeof(float) + (entries * 3 + 1) / 2 + (entries + 3) / 4;
 }
 
-// Encodes the k largest of every kTopChunk elements of a finite tensor. `out` has
-// sparse_bytes(grid.kept(k)) bytes. With v the numbers that are kept: shift = mean(v), s = 1.5 * their
-// deviation (n - 1; 1 where it is 0), code = nearest even of (v - shift) / s + 2 in [0, 3]; the table
-// holds the mean of each code's numbers.
+// Encodes the k largest of every kTopChunk elements of a finite tensor. `out` must have
+// sparse_bytes(grid.kept(k)) bytes. The kept values v are quantized as
+//   code = clamp(round_to_even((v - mean(v)) / s + 2), 0, 3),
+// where s is 1.5 sample standard deviations of v, or 1 if that is 0. The table holds the mean of
+// each code's values.
 void encode_sparse(std::span<const float> tensor, const ChunkGrid& grid, std::size_t k,
                    std::span<std::byte> out, unsigned threads);
 
-// Does the second half of that, for entries that were picked elsewhere.
-void pack_sparse(std::span<const std::uint16_t> places, std::span<const float> values,
+// Quantizes and packs entries that are already selected, exactly as encode_sparse() does.
+void pack_sparse(std::span<const std::uint16_t> indices, std::span<const float> values,
                  std::span<std::byte> out);
 
-// Decodes each entry's position (`begin` + its index in the tensor) and value. Returns the sum of
-// the numbers' squares; nothing for bytes that no encoder has written: a table that is not finite,
-// places that do not ascend or are not there.
+// Decodes each entry's position (`begin` + its index in the tensor) and value, and returns the sum
+// of the squared values. Returns nullopt for malformed input: a non-finite table, or indices that
+// are out of order or out of range.
 [[nodiscard]] std::optional<double> decode_sparse(std::span<const std::byte> in,
                                                   const ChunkGrid& grid, std::size_t k,
                                                   std::int64_t begin,
                                                   std::span<std::int64_t> positions,
                                                   std::span<float> values);
 
-// Returns the same, and writes nothing.
+// Validates the input and returns the same as decode_sparse(), without writing anything.
 [[nodiscard]] std::optional<double> check_sparse(std::span<const std::byte> in,
                                                  const ChunkGrid& grid, std::size_t k);
 
-// tensor = tensor + factor * entries. It stops at the first entry that check_sparse would refuse.
+// tensor = tensor + factor * entries. Stops at the first entry that check_sparse() would reject.
 void add_sparse(std::span<const std::byte> in, const ChunkGrid& grid, std::size_t k, float factor,
                 std::span<float> tensor);
 

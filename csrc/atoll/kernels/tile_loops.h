@@ -1,11 +1,11 @@
-// The loops of tiles.h, compiled once for each instruction set. Compilers turn them into vector code,
-// which rounds each lane as the scalar code does.
+// The loops of tiles.h, compiled once for each instruction set. Compilers turn them into vector
+// code, which rounds each lane as the scalar code does.
 //
 // Everything here has internal linkage on purpose, as in codec/format.h.
 #pragma once
 
-#include "atoll/kernels/digest_words.h"
 #include "atoll/kernels/tiles.h"
+#include "atoll/kernels/xxh3_constants.h"
 
 #if defined(__x86_64__)
 #include <immintrin.h>
@@ -14,65 +14,65 @@
 namespace atoll_core::kernels {
 namespace {
 
-// Carries into the sign bit for infinities and NaN alone.
-inline Oddness oddness(float x) {
+// The addition carries into the sign bit only for infinities and NaNs.
+inline FiniteFlags finite_flags(float x) {
   return (__builtin_bit_cast(std::uint32_t, x) & 0x7fff'ffffu) + 0x0080'0000u;
 }
 
-Oddness look(const float* x, std::size_t count) {
-  Oddness odd = 0;
-  for (std::size_t i = 0; i < count; ++i) odd |= oddness(x[i]);
-  return odd;
+FiniteFlags check_finite(const float* x, std::size_t count) {
+  FiniteFlags flags = 0;
+  for (std::size_t i = 0; i < count; ++i) flags |= finite_flags(x[i]);
+  return flags;
 }
 
-Oddness subtract(const float* __restrict a, const float* __restrict b, float* __restrict out,
-                 std::size_t count) {
-  Oddness odd = 0;
+FiniteFlags subtract(const float* __restrict a, const float* __restrict b, float* __restrict out,
+                     std::size_t count) {
+  FiniteFlags flags = 0;
   for (std::size_t i = 0; i < count; ++i) {
     const float difference = a[i] - b[i];
-    odd |= oddness(difference);
+    flags |= finite_flags(difference);
     out[i] = difference;
   }
-  return odd;
+  return flags;
 }
 
-Oddness nesterov(const float* __restrict theta, const float* __restrict momentum,
-                 const float* __restrict sum, float* __restrict theta_out,
-                 float* __restrict momentum_out, std::size_t count, float inverse_weight, float eta,
-                 float mu) {
-  Oddness odd = 0;
+FiniteFlags nesterov(const float* __restrict theta, const float* __restrict momentum,
+                     const float* __restrict sum, float* __restrict theta_out,
+                     float* __restrict momentum_out, std::size_t count, float inverse_weight,
+                     float eta, float mu) {
+  FiniteFlags flags = 0;
   for (std::size_t i = 0; i < count; ++i) {
-    odd |= oddness(sum[i]);
+    flags |= finite_flags(sum[i]);
     const float delta = sum[i] * inverse_weight;
     const float velocity = mu * momentum[i] + delta;
     momentum_out[i] = velocity;
     theta_out[i] = theta[i] - eta * (delta + mu * velocity);
   }
-  return odd;
+  return flags;
 }
 
-Oddness descend(const float* theta, const float* sum, float* theta_out, std::size_t count,
-                float inverse_weight, float alpha) {
-  Oddness odd = 0;
+FiniteFlags descend(const float* theta, const float* sum, float* theta_out, std::size_t count,
+                    float inverse_weight, float alpha) {
+  FiniteFlags flags = 0;
 #pragma GCC ivdep
   for (std::size_t i = 0; i < count; ++i) {
-    odd |= oddness(sum[i]);
+    flags |= finite_flags(sum[i]);
     const float mean = sum[i] * inverse_weight;
     theta_out[i] = theta[i] - alpha * mean;
   }
-  return odd;
+  return flags;
 }
 
-Oddness accumulate(const float* __restrict residual, float* __restrict x, std::size_t count,
-                   float decay) {
-  Oddness odd = 0;
+FiniteFlags accumulate(const float* __restrict residual, float* __restrict x, std::size_t count,
+                       float decay) {
+  FiniteFlags flags = 0;
   for (std::size_t i = 0; i < count; ++i) {
     const float kept = decay * residual[i];
     const float total = kept + x[i];
-    odd |= oddness(total);
+    flags |= finite_flags(total);
     x[i] = total;
   }
-  return odd;
+  return flags;
 }
 
 void add(const float* a, const float* __restrict b, float* out, std::size_t count) {
@@ -100,49 +100,50 @@ void divide(float* x, std::size_t count, float divisor) {
 void pull(const float* __restrict phi, const float* __restrict momentum, float* __restrict mean,
           float* __restrict delta, std::size_t count, float alpha, float beta, float gamma) {
   for (std::size_t i = 0; i < count; ++i) {
-    const float away = mean[i] - phi[i];
+    const float distance = mean[i] - phi[i];
     const float own = alpha * momentum[i];
     const float step = own + beta * delta[i];
-    const float velocity = step + gamma * away;
+    const float velocity = step + gamma * distance;
     delta[i] = velocity;
     mean[i] = phi[i] + velocity;
   }
 }
 
-std::size_t count_from(const std::uint32_t* x, std::size_t count, std::uint32_t level) {
-  std::uint32_t found = 0;
+std::size_t count_at_least(const std::uint32_t* x, std::size_t count, std::uint32_t threshold) {
+  std::uint32_t matches = 0;
   for (std::size_t i = 0; i < count; ++i) {
-    found += static_cast<std::int32_t>(x[i]) >= static_cast<std::int32_t>(level) ? 1u : 0u;
+    matches += static_cast<std::int32_t>(x[i]) >= static_cast<std::int32_t>(threshold) ? 1u : 0u;
   }
-  return found;
+  return matches;
 }
 
-std::size_t at_least(const std::uint32_t* x, std::size_t count, std::uint32_t level,
-                     std::uint16_t* places) {
-  std::size_t found = 0;
+std::size_t find_at_least(const std::uint32_t* x, std::size_t count, std::uint32_t threshold,
+                          std::uint16_t* indices) {
+  std::size_t matches = 0;
   std::size_t i = 0;
 #if defined(__AVX2__)
-  const __m256i below = _mm256_set1_epi32(static_cast<int>(level) - 1);
+  const __m256i below = _mm256_set1_epi32(static_cast<int>(threshold) - 1);
   for (; i + 8 <= count; i += 8) {
     const __m256i eight = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(x + i));
     const __m256i larger = _mm256_cmpgt_epi32(eight, below);
     auto mask = static_cast<unsigned>(_mm256_movemask_ps(_mm256_castsi256_ps(larger)));
     for (; mask != 0; mask &= mask - 1) {
-      places[found++] = static_cast<std::uint16_t>(i + static_cast<unsigned>(__builtin_ctz(mask)));
+      indices[matches++] =
+          static_cast<std::uint16_t>(i + static_cast<unsigned>(__builtin_ctz(mask)));
     }
   }
 #endif
   for (; i < count; ++i) {
-    places[found] = static_cast<std::uint16_t>(i);
-    found += x[i] >= level ? 1u : 0u;
+    indices[matches] = static_cast<std::uint16_t>(i);
+    matches += x[i] >= threshold ? 1u : 0u;
   }
-  return found;
+  return matches;
 }
 
-// ---- digests: sums of eight lanes of 64 bits ---------------------------------------------------
+// ---- XXH3 accumulation ----
 //
-// Every 64 bytes are eight words. Lane i adds the product of the two halves of (word i ^ secret word);
-// its neighbour adds word i itself. After each block of 1 KiB the lanes are stirred.
+// A stripe is eight 64-bit words. Lane i adds the product of the two halves of (word i ^ secret
+// word), and its neighbour adds word i itself. The lanes are scrambled after each block of 1 KiB.
 
 #if defined(__AVX512F__)
 
@@ -157,7 +158,7 @@ struct Lanes {
     const __m512i crossed = _mm512_shuffle_epi32(words, _MM_PERM_BADC);
     all = _mm512_add_epi64(all, _mm512_add_epi64(product, crossed));
   }
-  void stir(const std::byte* secret) {
+  void scramble(const std::byte* secret) {
     const __m512i mixed = _mm512_xor_si512(_mm512_xor_si512(all, _mm512_srli_epi64(all, 47)),
                                            _mm512_loadu_si512(secret));
     const __m512i prime = _mm512_set1_epi32(static_cast<int>(kPrime32));
@@ -188,7 +189,7 @@ struct Lanes {
       half[i] = _mm256_add_epi64(half[i], _mm256_add_epi64(product, crossed));
     }
   }
-  void stir(const std::byte* secret) {
+  void scramble(const std::byte* secret) {
     const __m256i prime = _mm256_set1_epi32(static_cast<int>(kPrime32));
     for (int i = 0; i < 2; ++i) {
       const __m256i shifted = _mm256_xor_si256(half[i], _mm256_srli_epi64(half[i], 47));
@@ -215,36 +216,37 @@ struct Lanes {
   void add(const std::byte* data, const std::byte* secret) {
     std::uint64_t words[8], keyed[8];
     for (int i = 0; i < 8; ++i) {
-      words[i] = word(data + 8 * i);
-      keyed[i] = words[i] ^ word(secret + 8 * i);
+      words[i] = load_word(data + 8 * i);
+      keyed[i] = words[i] ^ load_word(secret + 8 * i);
     }
     for (int i = 0; i < 8; ++i) {
       lane[i] += (keyed[i] & 0xffff'ffffu) * (keyed[i] >> 32) + words[i ^ 1];
     }
   }
-  void stir(const std::byte* secret) {
+  void scramble(const std::byte* secret) {
     for (int i = 0; i < 8; ++i) {
-      lane[i] = (lane[i] ^ lane[i] >> 47 ^ word(secret + 8 * i)) * kPrime32;
+      lane[i] = (lane[i] ^ lane[i] >> 47 ^ load_word(secret + 8 * i)) * kPrime32;
     }
   }
 };
 
 #endif
 
-void mix(std::uint64_t* sums, const std::byte* data, std::size_t blocks, const void* soon) {
-  auto ahead = reinterpret_cast<std::uintptr_t>(soon);
+void hash_blocks(std::uint64_t* sums, const std::byte* data, std::size_t blocks,
+                 const void* prefetch) {
+  auto ahead = reinterpret_cast<std::uintptr_t>(prefetch);
   Lanes lanes = Lanes::load(sums);
   for (std::size_t block = 0; block < blocks; ++block, data += kBlockBytes) {
     for (std::size_t stripe = 0; stripe < kStripes; ++stripe, ahead += kStripeBytes) {
       __builtin_prefetch(reinterpret_cast<const void*>(ahead), 0, 2);
       lanes.add(data + stripe * kStripeBytes, kSecret + stripe * sizeof(std::uint64_t));
     }
-    lanes.stir(kSecret + kStirSecret);
+    lanes.scramble(kSecret + kScrambleSecret);
   }
   lanes.save(sums);
 }
 
-// ---- stores past the caches --------------------------------------------------------------------
+// ---- non-temporal stores ----
 
 void store(float* to, const float* from, std::size_t count) {
 #if defined(__x86_64__)
@@ -266,8 +268,9 @@ void flush() {
 #endif
 }
 
-constexpr Tiles kTiles{look,   subtract, nesterov, descend,  accumulate, add,   scale, unscale,
-                       divide, pull,     at_least, count_from, mix,      store, flush};
+constexpr Tiles kTiles{check_finite,  subtract,       nesterov,    descend, accumulate,
+                       add,           scale,          unscale,     divide,  pull,
+                       find_at_least, count_at_least, hash_blocks, store,   flush};
 
 }  // namespace
 }  // namespace atoll_core::kernels

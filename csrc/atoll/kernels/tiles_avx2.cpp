@@ -1,4 +1,4 @@
-// The kernels of tiles.h for AVX2. Compiled with flags of its own (CMakeLists.txt); empty elsewhere.
+// The kernels of tiles.h for AVX2. CMakeLists.txt sets this file's compiler flags.
 #if defined(__x86_64__)
 
 #include "atoll/kernels/tile_loops.h"

@@ -1,4 +1,4 @@
-// The largest numbers of each chunk of a matrix (SparseLoCo, arXiv 2508.15706). Any thread.
+// Selects the largest values in each chunk of a matrix (SparseLoCo, arXiv 2508.15706). Any thread.
 #pragma once
 
 #include <array>
@@ -22,8 +22,8 @@ class SmallDivisor {
   std::size_t divisor_, inverse_;
 };
 
-// A matrix of rows x columns in chunks of height x width, at most kTopChunk elements; those at an
-// edge may be smaller.
+// Divides a rows x columns matrix into height x width chunks of at most kTopChunk elements. Chunks
+// at the edges may be smaller.
 struct ChunkGrid {
   std::size_t rows = 0, columns = 0;
   std::size_t height = 0, width = 0;
@@ -31,13 +31,15 @@ struct ChunkGrid {
   struct Chunk {
     std::size_t row = 0, column = 0;  // top left corner
     std::size_t height = 0, width = 0;
-    // How many are kept: k of kTopChunk, rounded up.
+    // Returns the number of entries kept: k per kTopChunk elements, rounded up.
     [[nodiscard]] std::size_t kept(std::size_t k) const {
       return (k * height * width + kTopChunk - 1) / kTopChunk;
     }
   };
-  [[nodiscard]] std::size_t across() const { return (columns + width - 1) / width; }
-  [[nodiscard]] std::size_t chunks() const { return (rows + height - 1) / height * across(); }
+  [[nodiscard]] std::size_t chunks_per_row() const { return (columns + width - 1) / width; }
+  [[nodiscard]] std::size_t chunks() const {
+    return (rows + height - 1) / height * chunks_per_row();
+  }
   [[nodiscard]] Chunk at(std::size_t number) const;
   [[nodiscard]] std::size_t kept(std::size_t k) const;  // total over all chunks
 };
@@ -46,18 +48,18 @@ struct ChunkGrid {
 // and the last chunk's threshold.
 class TopPicker {
  public:
-  // Writes chunk.kept(k) places, ascending, as row * grid.width + column in the chunk.
+  // Writes chunk.kept(k) ascending indices, each row * grid.width + column within the chunk.
   void pick(const float* matrix, const ChunkGrid& grid, const ChunkGrid::Chunk& chunk,
-            std::size_t k, std::uint16_t* places);
+            std::size_t k, std::uint16_t* indices);
 
  private:
-  // A level that at least `kept` of the magnitudes reach, and not many more.
-  [[nodiscard]] std::uint32_t level_for(std::size_t count, std::size_t kept) const;
+  // Returns a threshold that at least `kept` magnitudes reach, but not many more.
+  [[nodiscard]] std::uint32_t find_threshold(std::size_t count, std::size_t kept) const;
 
   std::array<std::uint32_t, kTopChunk> magnitudes_;
-  std::array<std::uint32_t, kTopChunk> reached_;
+  std::array<std::uint32_t, kTopChunk> candidate_magnitudes_;
   std::array<std::uint16_t, kTopChunk + 1> candidates_;
-  std::uint32_t last_ = 0;
+  std::uint32_t last_threshold_ = 0;
 };
 
 }  // namespace atoll_core

@@ -1,4 +1,4 @@
-// How long the code of each byte value is, and the codes that follow from the lengths. Pure.
+// Builds length-limited canonical Huffman codes for byte values. Pure; any thread.
 #pragma once
 
 #include <array>
@@ -12,13 +12,16 @@ using ByteCounts = std::array<std::uint32_t, 256>;
 using CodeLengths = std::array<std::uint8_t, 256>;
 
 // This length marks the only byte value that occurs.
-inline constexpr std::uint8_t kOnlyOne = 15;
+inline constexpr std::uint8_t kSoleSymbol = 15;
 
-// Huffman's lengths, none above `most`, which is at least 8: 0 for what does not occur.
-CodeLengths code_lengths(const ByteCounts& counts, unsigned most);
+// Returns Huffman code lengths of at most `max_bits`, which must be at least 8. Byte values that do
+// not occur get length 0.
+CodeLengths code_lengths(const ByteCounts& counts, unsigned max_bits);
 
-// The codes, to be written from the lowest bit up: bits 0..15 the code, from 16 on its length. Error:
-// protocol, when no code of at most `most` bits has such lengths.
-Result<std::array<std::uint32_t, 256>> codes_of(const CodeLengths& lengths, unsigned most);
+// Returns the canonical codes for these lengths. Bits 0..15 of an entry hold the code, to be
+// written lowest bit first, and the upper bits its length. Returns Code::protocol unless the
+// lengths form a complete prefix code of at most `max_bits`.
+Result<std::array<std::uint32_t, 256>> canonical_codes(const CodeLengths& lengths,
+                                                       unsigned max_bits);
 
 }  // namespace atoll_core

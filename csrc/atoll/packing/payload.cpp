@@ -16,20 +16,20 @@ namespace atoll_core {
 
 namespace {
 
-constexpr std::size_t kHead = 8;
-constexpr std::size_t kMostWidth = 4;
-constexpr std::size_t kSpots = 16;
-constexpr std::size_t kSpotBytes = 256;
-constexpr std::size_t kSample = kSpots * kSpotBytes;
-// Bytes of a place are encoded when they would take fewer bits than this each.
-constexpr double kWorthBits = 7.9;
+constexpr std::size_t kPackedHeaderBytes = 8;
+constexpr std::size_t kMaxWidth = 4;
+constexpr std::size_t kSampleRuns = 16;
+constexpr std::size_t kRunBytes = 256;
+constexpr std::size_t kSampleBytes = kSampleRuns * kRunBytes;
+// A plane is Huffman-coded if its estimated entropy is below this many bits per byte.
+constexpr double kMaxCodedEntropy = 7.9;
 
-// The bits that a byte takes, from the counts of `total` bytes. Few bytes show fewer values than there
-// are, which Miller and Madow's term makes up for.
-double bits_of(const std::array<std::uint32_t, 256>& counts, std::size_t total) {
+// Estimates the entropy in bits per byte from a histogram of `total` bytes. The Miller-Madow term
+// corrects the bias of a small sample.
+double estimate_entropy(const std::array<std::uint32_t, 256>& counts, std::size_t total) {
   static const auto kTerms = [] {
-    std::array<float, kSample + 1> terms{};  // n log2 n
-    for (std::size_t n = 1; n <= kSample; ++n) {
+    std::array<float, kSampleBytes + 1> terms{};  // n log2 n
+    for (std::size_t n = 1; n <= kSampleBytes; ++n) {
       terms[n] = static_cast<float>(static_cast<double>(n) * std::log2(static_cast<double>(n)));
     }
     return terms;
@@ -45,33 +45,33 @@ double bits_of(const std::array<std::uint32_t, 256>& counts, std::size_t total) 
   return std::min(8.0, bits + (static_cast<double>(values) - 1) / (2 * all * std::log(2.0)));
 }
 
-struct Layout {
+struct PlaneLayout {
   std::size_t width = 1;
-  std::array<bool, kMostWidth> encoded{};
-  double saving = 0;  // expected, a part of the whole
+  std::array<bool, kMaxWidth> encoded{};
+  double saving = 0;  // expected, as a fraction of the payload
 };
 
-// Looks at a sample and returns the number width whose byte places differ the most.
-Layout look(std::span<const std::byte> payload) {
-  std::array<std::array<std::uint32_t, 256>, kMostWidth> places{};
-  const std::size_t step = (payload.size() - kSpotBytes) / (kSpots - 1) / kMostWidth * kMostWidth;
-  for (std::size_t spot = 0; spot < kSpots; ++spot) {
-    const std::byte* const at = payload.data() + spot * step;
-    for (std::size_t i = 0; i < kSpotBytes; ++i) {
-      ++places[i % kMostWidth][std::to_integer<std::size_t>(at[i])];
+// Samples the payload and returns the number width and planes that promise the largest saving.
+PlaneLayout choose_layout(std::span<const std::byte> payload) {
+  std::array<std::array<std::uint32_t, 256>, kMaxWidth> histograms{};
+  const std::size_t step = (payload.size() - kRunBytes) / (kSampleRuns - 1) / kMaxWidth * kMaxWidth;
+  for (std::size_t run = 0; run < kSampleRuns; ++run) {
+    const std::byte* const cursor = payload.data() + run * step;
+    for (std::size_t i = 0; i < kRunBytes; ++i) {
+      ++histograms[i % kMaxWidth][std::to_integer<std::size_t>(cursor[i])];
     }
   }
-  Layout best;
-  for (std::size_t width = 1; width <= kMostWidth; width *= 2) {
-    Layout layout{.width = width};
-    for (std::size_t place = 0; place < width; ++place) {
+  PlaneLayout best;
+  for (std::size_t width = 1; width <= kMaxWidth; width *= 2) {
+    PlaneLayout layout{.width = width};
+    for (std::size_t plane = 0; plane < width; ++plane) {
       std::array<std::uint32_t, 256> counts{};
-      for (std::size_t other = place; other < kMostWidth; other += width) {
-        for (std::size_t value = 0; value < 256; ++value) counts[value] += places[other][value];
+      for (std::size_t other = plane; other < kMaxWidth; other += width) {
+        for (std::size_t value = 0; value < 256; ++value) counts[value] += histograms[other][value];
       }
-      const double bits = bits_of(counts, kSample / width);
-      layout.encoded[place] = bits < kWorthBits;
-      if (layout.encoded[place]) layout.saving += (8 - bits) / (8 * static_cast<double>(width));
+      const double bits = estimate_entropy(counts, kSampleBytes / width);
+      layout.encoded[plane] = bits < kMaxCodedEntropy;
+      if (layout.encoded[plane]) layout.saving += (8 - bits) / (8 * static_cast<double>(width));
     }
     // Splitting into planes takes time, so it must save at least one percent more.
     if (layout.saving > best.saving + (width > 1 ? 0.01 : 0)) best = layout;
@@ -79,7 +79,7 @@ Layout look(std::span<const std::byte> payload) {
   return best;
 }
 
-Error refuse() {
+Error malformed_payload() {
   return Error{Code::protocol, 0, "a packed payload does not have the form that it should have"};
 }
 
@@ -92,51 +92,53 @@ std::span<std::byte> scratch(std::size_t bytes) {
 
 }  // namespace
 
-Packed pack(std::span<const std::byte> payload, double least_saving) {
+Packed pack(std::span<const std::byte> payload, double min_saving) {
   if (payload.size() < kLeastPacked || payload.size() > limits::kMaxPayload) return {};
-  const Layout layout = look(payload);
-  if (layout.saving <= least_saving) return {};
+  const PlaneLayout layout = choose_layout(payload);
+  if (layout.saving <= min_saving) return {};
   const std::size_t count = payload.size() / layout.width;
-  const std::size_t whole = count * layout.width;
-  const auto memory = std::make_shared_for_overwrite<std::byte[]>(kHead + payload.size());
-  std::byte* const begin = memory.get() + kHead;
-  if (layout.width > 1) split_planes(payload.first(whole), layout.width, {begin, whole});
+  const std::size_t planes_bytes = count * layout.width;
+  const auto memory =
+      std::make_shared_for_overwrite<std::byte[]>(kPackedHeaderBytes + payload.size());
+  std::byte* const begin = memory.get() + kPackedHeaderBytes;
+  if (layout.width > 1)
+    split_planes(payload.first(planes_bytes), layout.width, {begin, planes_bytes});
   // The raw planes are already in the output. Encoding one frees room for the next.
-  std::byte* at = begin;
+  std::byte* cursor = begin;
   unsigned encoded = 0;
-  for (std::size_t place = 0; place < layout.width; ++place) {
+  for (std::size_t plane = 0; plane < layout.width; ++plane) {
     std::span<const std::byte> bytes = payload;
-    if (layout.width > 1) bytes = {begin + place * count, count};
-    if (layout.encoded[place]) {
+    if (layout.width > 1) bytes = {begin + plane * count, count};
+    if (layout.encoded[plane]) {
       const PrefixCode code(bytes);
       const std::size_t size = code.size();
       if (4 + size < count) {
-        const std::span<std::byte> apart = scratch(size);
-        code.write(apart);
-        store_le(at, static_cast<std::uint32_t>(size));
-        std::memcpy(at + 4, apart.data(), size);
-        at += 4 + size;
-        encoded |= 1U << place;
+        const std::span<std::byte> coded = scratch(size);
+        code.write(coded);
+        store_le(cursor, static_cast<std::uint32_t>(size));
+        std::memcpy(cursor + 4, coded.data(), size);
+        cursor += 4 + size;
+        encoded |= 1U << plane;
         continue;
       }
     }
-    if (at != bytes.data()) std::memmove(at, bytes.data(), count);
-    at += count;
+    if (cursor != bytes.data()) std::memmove(cursor, bytes.data(), count);
+    cursor += count;
   }
-  std::memcpy(at, payload.data() + whole, payload.size() - whole);
-  at += payload.size() - whole;
-  const auto size = static_cast<std::size_t>(at - memory.get());
+  std::memcpy(cursor, payload.data() + planes_bytes, payload.size() - planes_bytes);
+  cursor += payload.size() - planes_bytes;
+  const auto size = static_cast<std::size_t>(cursor - memory.get());
   const double saving = 1 - static_cast<double>(size) / static_cast<double>(payload.size());
-  if (saving <= least_saving) return {};
+  if (saving <= min_saving) return {};
   store_le(memory.get(), static_cast<std::uint32_t>(payload.size()));
   store_le(memory.get() + 4, static_cast<std::uint32_t>(layout.width | encoded << 8));
   return {memory, {memory.get(), size}};
 }
 
 Result<std::size_t> unpacked_size(std::span<const std::byte> packed) {
-  if (packed.size() < kHead) return refuse();
+  if (packed.size() < kPackedHeaderBytes) return malformed_payload();
   const std::size_t size = load_le<std::uint32_t>(packed.data());
-  if (size < kLeastPacked || size > limits::kMaxPayload) return refuse();
+  if (size < kLeastPacked || size > limits::kMaxPayload) return malformed_payload();
   return size;
 }
 
@@ -148,29 +150,32 @@ Status unpack(std::span<const std::byte> packed, std::span<std::byte> payload) {
   const auto encoded = std::to_integer<unsigned>(packed[5]);
   if ((width != 1 && width != 2 && width != 4) || encoded >> width != 0 ||
       packed[6] != std::byte{0} || packed[7] != std::byte{0}) {
-    return refuse();
+    return malformed_payload();
   }
   const std::size_t count = payload.size() / width;
-  const std::size_t whole = count * width;
-  const std::span<std::byte> sorted = width > 1 ? scratch(whole) : payload.first(whole);
-  std::span<const std::byte> left = packed.subspan(kHead);
-  for (std::size_t place = 0; place < width; ++place) {
-    const std::span<std::byte> out = sorted.subspan(place * count, count);
-    if ((encoded >> place & 1) == 0) {
-      if (left.size() < count) return refuse();
-      std::memcpy(out.data(), left.data(), out.size());
-      left = left.subspan(count);
+  const std::size_t planes_bytes = count * width;
+  const std::span<std::byte> planes =
+      width > 1 ? scratch(planes_bytes) : payload.first(planes_bytes);
+  std::span<const std::byte> remaining = packed.subspan(kPackedHeaderBytes);
+  for (std::size_t plane = 0; plane < width; ++plane) {
+    const std::span<std::byte> out = planes.subspan(plane * count, count);
+    if ((encoded >> plane & 1) == 0) {
+      if (remaining.size() < count) return malformed_payload();
+      std::memcpy(out.data(), remaining.data(), out.size());
+      remaining = remaining.subspan(count);
       continue;
     }
-    if (left.size() < 4) return refuse();
-    const std::size_t bytes = load_le<std::uint32_t>(left.data());
-    if (bytes > left.size() - 4) return refuse();
-    if (Status status = PrefixCode::read(left.subspan(4, bytes), out); !status.ok()) return status;
-    left = left.subspan(4 + bytes);
+    if (remaining.size() < 4) return malformed_payload();
+    const std::size_t bytes = load_le<std::uint32_t>(remaining.data());
+    if (bytes > remaining.size() - 4) return malformed_payload();
+    if (Status status = PrefixCode::read(remaining.subspan(4, bytes), out); !status.ok())
+      return status;
+    remaining = remaining.subspan(4 + bytes);
   }
-  if (left.size() != payload.size() - whole) return refuse();
-  if (width > 1) join_planes(sorted, width, payload.first(whole));
-  std::copy(left.begin(), left.end(), payload.begin() + static_cast<std::ptrdiff_t>(whole));
+  if (remaining.size() != payload.size() - planes_bytes) return malformed_payload();
+  if (width > 1) join_planes(planes, width, payload.first(planes_bytes));
+  std::copy(remaining.begin(), remaining.end(),
+            payload.begin() + static_cast<std::ptrdiff_t>(planes_bytes));
   return Unit{};
 }
 

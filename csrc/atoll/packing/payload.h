@@ -1,17 +1,16 @@
 // Compresses a payload of any dtype without loss. Pure; any thread.
 //
-// Trained weights have similar exponents, and noise in the rest; a codec's codes are not evenly
-// spread. So the numbers' bytes are sorted by their place in the number, and of each place that pays the
-// bytes go in codes of unlike lengths (prefix_code.h). There are no repetitions worth looking for.
+// Trained weights have similar exponents and noisy mantissas, and a codec's codes are unevenly
+// distributed. So the payload is split into byte planes (kernels/planes.h), and each plane that
+// benefits is Huffman-coded (prefix_code.h). Such data has no repetitions worth searching for.
 //
 //   offset  size
-//   0       4    bytes of the payload
-//   4       1    width: bytes of a number, 1, 2 or 4
-//   5       1    bit p: the bytes of place p are encoded
+//   0       4    size of the original payload
+//   4       1    width of a number in bytes: 1, 2 or 4
+//   5       1    bit p is set if plane p is coded
 //   6       2    0
-//   8            for each place, the lowest first: its bytes, or the size of their encoding (4 bytes)
-//                and the encoding
-//                the bytes that are left over when the payload is no multiple of the width
+//   8            each plane, lowest first: its raw bytes, or a 4-byte size and its coded bytes
+//                then the trailing bytes, if the payload's size is not a multiple of the width
 #pragma once
 
 #include <cstddef>
@@ -22,22 +21,25 @@
 
 namespace atoll_core {
 
-// Smaller payloads do not pay for the code tables.
+// Smaller payloads cannot amortize the code tables.
 inline constexpr std::size_t kLeastPacked = 8u << 10;
 
-// Memory is not cleared first: that, and fresh pages, would take as long as packing.
+// The result of pack(). It is not a vector, because zeroing new pages would take as long as
+// packing.
 struct Packed {
   std::shared_ptr<const std::byte[]> memory;
-  std::span<const std::byte> bytes;  // points into `memory`; empty: not packed
+  std::span<const std::byte> bytes;  // points into `memory`; empty if the payload was not packed
 };
 
-// Packs the payload if that saves at least this fraction (0.05: a twentieth). A sample of a few
-// thousand bytes usually decides.
-Packed pack(std::span<const std::byte> payload, double least_saving);
+// Packs the payload if that saves more than the fraction `min_saving`. A sample of a few KiB
+// usually decides.
+Packed pack(std::span<const std::byte> payload, double min_saving);
 
-// Bytes of the payload. Error: protocol, when this is nothing that pack() has made.
+// Returns the original payload's size, or Code::protocol if the header is malformed.
 Result<std::size_t> unpacked_size(std::span<const std::byte> packed);
-// `payload` has the size that unpacked_size() says. Error: protocol.
+
+// Restores `payload`, which must have unpacked_size() bytes. Returns Code::protocol for malformed
+// input.
 Status unpack(std::span<const std::byte> packed, std::span<std::byte> payload);
 
 }  // namespace atoll_core

@@ -12,9 +12,10 @@ namespace atoll_core {
 namespace {
 
 constexpr double kImpossible = std::numeric_limits<double>::infinity();
+
 // Nearly equal predictions go to the earlier plan: the direct plan rounds least and has the fewest
 // steps.
-constexpr double kClearly = 0.95;
+constexpr double kWinningRatio = 0.95;
 constexpr PlanKind kPreference[kPlanKinds] = {PlanKind::direct, PlanKind::ring, PlanKind::doubling,
                                               PlanKind::grouped, PlanKind::mesh};
 
@@ -22,11 +23,11 @@ std::size_t index(PlanKind plan) {
   return static_cast<std::size_t>(plan);
 }
 
-double slower_line(const Topology& topology, Rank member) {
+double line_rate(const Topology& topology, Rank member) {
   return std::min(topology.egress_bytes_per_s[member], topology.ingress_bytes_per_s[member]);
 }
 
-// Seconds for each byte of the vector in the direct plan: of the busiest line, link or border.
+// Returns the direct plan's seconds per vector byte on the busiest line, link or site border.
 double direct_s_per_byte(const Topology& topology) {
   const double n = topology.members;
   std::vector<double> part;
@@ -34,28 +35,28 @@ double direct_s_per_byte(const Topology& topology) {
     part.push_back(static_cast<double>(weight) / kPartScale);
   }
   double slowest = 0;
-  std::vector<double> of_site(topology.derived.sites, 0);
+  std::vector<double> site_share(topology.derived.sites, 0);
   for (Rank a = 0; a < topology.members; ++a) {
-    slowest = std::max(slowest, (1 + (n - 2) * part[a]) / slower_line(topology, a));
+    slowest = std::max(slowest, (1 + (n - 2) * part[a]) / line_rate(topology, a));
     for (Rank b = a + 1; b < topology.members; ++b) {
-      slowest = std::max(slowest, (part[a] + part[b]) / topology.both_ways(a, b));
+      slowest = std::max(slowest, (part[a] + part[b]) / topology.duplex_rate(a, b));
     }
-    of_site[topology.derived.site[a]] += part[a];
+    site_share[topology.derived.site[a]] += part[a];
   }
   const std::vector<Border> borders = site_borders(topology);
   for (std::size_t site = 0; site < borders.size(); ++site) {
     const double inside = borders[site].members;
-    // Contributions of all inside to the owners outside, results of the owners inside to all
-    // outside; and the same amount the other way.
-    const double crossing = inside * (1 - of_site[site]) + (n - inside) * of_site[site];
+    // The site sends its members' contributions to outside owners and its owners' results to
+    // outside members. It receives the same amount.
+    const double crossing = inside * (1 - site_share[site]) + (n - inside) * site_share[site];
     slowest = std::max(slowest, crossing / topology.derived.border_bytes_per_s[site]);
   }
   return slowest;
 }
 
-// The vector has as many slices as the smallest site has members; the members of each site with the
-// lowest ranks lead one each. Inside a site numbers go to the slice's leader and come back from it;
-// between sites a slice's leaders exchange their sums as in the direct plan.
+// Returns the same for the grouped plan. The vector has as many slices as the smallest site has
+// members, and each site's lowest ranks lead one each. Within a site, values go to the leader and
+// back. Between sites, a slice's leaders exchange their sums as in the direct plan.
 double grouped_s_per_byte(const Topology& topology) {
   const Derived& derived = topology.derived;
   const double sites = derived.sites;
@@ -63,44 +64,44 @@ double grouped_s_per_byte(const Topology& topology) {
   Rank slices = topology.members;
   for (const Border& border : borders) slices = std::min(slices, border.members);
   double slowest = 0;
-  std::vector<double> owned;     // by site, of each slice
+  std::vector<double> owned;     // by site: the fraction of each slice that it owns
   std::vector<double> crossing;  // fraction of the vector that crosses each border, each way
   for (std::size_t site = 0; site < borders.size(); ++site) {
     owned.push_back(static_cast<double>(derived.site_weights[site]) / kPartScale);
     crossing.push_back((1 - owned[site]) + (sites - 1) * owned[site]);
     slowest = std::max(slowest, crossing[site] / derived.border_bytes_per_s[site]);
   }
-  std::vector<Rank> place;  // in its site
-  std::vector<Rank> so_far(borders.size(), 0);
-  for (const std::uint32_t site : derived.site) place.push_back(so_far[site]++);
-  const double of_slice = 1.0 / slices;
+  std::vector<Rank> position;  // by rank: index within its site
+  std::vector<Rank> site_sizes(borders.size(), 0);
+  for (const std::uint32_t site : derived.site) position.push_back(site_sizes[site]++);
+  const double slice_share = 1.0 / slices;
   for (Rank a = 0; a < topology.members; ++a) {
     const std::uint32_t site = derived.site[a];
-    const double led = (slices - 1.0) + (borders[site].members - 1.0) + crossing[site];
-    const double bytes = place[a] < slices ? led * of_slice : 1;
-    slowest = std::max(slowest, bytes / slower_line(topology, a));
+    const double leader_load = (slices - 1.0) + (borders[site].members - 1.0) + crossing[site];
+    const double bytes = position[a] < slices ? leader_load * slice_share : 1;
+    slowest = std::max(slowest, bytes / line_rate(topology, a));
     for (Rank b = a + 1; b < topology.members; ++b) {
       double between = 0;
       if (derived.site[b] != site) {
-        if (place[a] == place[b] && place[a] < slices)
+        if (position[a] == position[b] && position[a] < slices)
           between = owned[site] + owned[derived.site[b]];
       } else {
-        between = (place[a] < slices ? 1 : 0) + (place[b] < slices ? 1 : 0);
+        between = (position[a] < slices ? 1 : 0) + (position[b] < slices ? 1 : 0);
       }
-      slowest = std::max(slowest, between * of_slice / topology.both_ways(a, b));
+      slowest = std::max(slowest, between * slice_share / topology.duplex_rate(a, b));
     }
   }
   return slowest;
 }
 
-// Everybody sends everything to everybody.
+// Returns the same for the mesh plan, in which every member sends the whole vector to all others.
 double mesh_s_per_byte(const Topology& topology) {
   const double n = topology.members;
   double slowest = 0;
   for (Rank a = 0; a < topology.members; ++a) {
-    slowest = std::max(slowest, (n - 1) / slower_line(topology, a));
+    slowest = std::max(slowest, (n - 1) / line_rate(topology, a));
     for (Rank b = a + 1; b < topology.members; ++b) {
-      slowest = std::max(slowest, 1 / topology.both_ways(a, b));
+      slowest = std::max(slowest, 1 / topology.duplex_rate(a, b));
     }
   }
   const std::vector<Border> borders = site_borders(topology);
@@ -111,8 +112,9 @@ double mesh_s_per_byte(const Topology& topology) {
   return slowest;
 }
 
-// The ring's slowest link, or a border that several of its links cross at once.
-RingFigures bounded_by_borders(const Topology& topology) {
+// Returns the ring's figures, with its rate limited by site borders that several of its links
+// share.
+RingFigures ring_figures_with_borders(const Topology& topology) {
   const Derived& derived = topology.derived;
   RingFigures figures = ring_figures(topology, derived.ring);
   std::vector<double> out(derived.sites, 0);
@@ -134,30 +136,30 @@ RingFigures bounded_by_borders(const Topology& topology) {
   return figures;
 }
 
-// A plan in which each byte waits for `steps` links one after the other.
-double in_steps(double bytes, double s_per_byte, double latency_s, double steps,
-                double chunk_s) {
+// Returns the duration of a plan in which each chunk crosses `steps` links in sequence.
+double pipelined_seconds(double bytes, double s_per_byte, double latency_s, double steps,
+                         double chunk_s) {
   return bytes * s_per_byte + latency_s + steps * chunk_s;
 }
 
-// Contributions go to their owners while results of earlier chunks already come back: a line is never idle
-// but for the ways there and back of the first and the last chunk, or, where these are longer than a
-// line needs for the contributions, for the rest of the way.
+// Contributions overlap with the results of earlier chunks. A line is idle only while the first and
+// the last chunk are in transit, and longer if transit takes more time than sending all
+// contributions.
 double direct_seconds(double bytes, double s_per_byte, double latency_s, double chunk_s) {
   const double half_s = bytes * s_per_byte / 2;
-  const double way_s = latency_s + chunk_s;
-  return half_s + way_s + std::max(half_s, way_s);
+  const double transit_s = latency_s + chunk_s;
+  return half_s + transit_s + std::max(half_s, transit_s);
 }
 
-// Pairs that exchange whole vectors at the same time.
-class Step {
+// One step of the doubling plan, in which several pairs exchange whole vectors concurrently.
+class DoublingStep {
  public:
-  Step(const Topology& topology, double bytes)
+  DoublingStep(const Topology& topology, double bytes)
       : topology_(topology), bytes_(bytes), crossing_(topology.derived.sites, 0) {}
 
   void exchange(Rank a, Rank b) {
     const double latency = std::max(topology_.latency(a, b), topology_.latency(b, a));
-    slowest_ = std::max(slowest_, latency + bytes_ / topology_.both_ways(a, b));
+    slowest_ = std::max(slowest_, latency + bytes_ / topology_.duplex_rate(a, b));
     const std::vector<std::uint32_t>& site = topology_.derived.site;
     if (site[a] == site[b]) return;
     crossing_[site[a]] += 1;
@@ -182,21 +184,21 @@ class Step {
   std::vector<double> crossing_;
 };
 
-// The largest power of two of the members exchange whole vectors with those at distance 1, 2, 4,
-// ...; each of the other members first gives its vector to one of these, and gets the result back.
+// The first 2^k members exchange whole vectors at distances 1, 2, 4, ... Each remaining member
+// first sends its vector to one of them, and receives the result at the end.
 double doubling_seconds(const Topology& topology, double bytes) {
-  Rank core = 1;
-  while (core * 2 <= topology.members) core *= 2;
+  Rank base_members = 1;
+  while (base_members * 2 <= topology.members) base_members *= 2;
   double seconds = 0;
-  for (Rank distance = 1; distance < core; distance *= 2) {
-    Step step(topology, bytes);
-    for (Rank a = 0; a < core; ++a) {
+  for (Rank distance = 1; distance < base_members; distance *= 2) {
+    DoublingStep step(topology, bytes);
+    for (Rank a = 0; a < base_members; ++a) {
       if (a < (a ^ distance)) step.exchange(a, a ^ distance);
     }
     seconds += step.seconds();
   }
-  Step fold(topology, bytes);
-  for (Rank a = core; a < topology.members; ++a) fold.exchange(a, a - core);
+  DoublingStep fold(topology, bytes);
+  for (Rank a = base_members; a < topology.members; ++a) fold.exchange(a, a - base_members);
   return seconds + 2 * fold.seconds();
 }
 
@@ -216,8 +218,8 @@ double predict(const Topology& topology, PlanKind plan, const PlanRequest& reque
       return bytes * derived.mesh_s_per_byte + derived.latency_s;
     case PlanKind::grouped:
       if (derived.sites < 2 || derived.sites == topology.members) return kImpossible;
-      return in_steps(bytes, derived.grouped_s_per_byte,
-                      2 * derived.latency_s + 2 * derived.inner_latency_s, 4, chunk_s);
+      return pipelined_seconds(bytes, derived.grouped_s_per_byte,
+                               2 * derived.latency_s + 2 * derived.inner_latency_s, 4, chunk_s);
   }
   return kImpossible;
 }
@@ -260,12 +262,12 @@ PlanChoice choose(const Topology* topology, const PlanRequest& request,
     double& seconds = choice.seconds[index(plan)];
     seconds = request.allowed[index(plan)] ? predict(*topology, plan, request) : kImpossible;
     if (seconds < kImpossible &&
-        (!found || seconds < kClearly * choice.seconds[index(choice.plan)])) {
+        (!found || seconds < kWinningRatio * choice.seconds[index(choice.plan)])) {
       choice.plan = plan;
       found = true;
     }
   }
-  // Only the grouped plan is allowed, and there are no sites.
+  // No plan applies if only the grouped plan is allowed and there are no sites.
   return found ? choice : choose_unmeasured(request, defaults);
 }
 
@@ -281,13 +283,13 @@ double unmeasured_seconds(PlanKind plan, const Bounds& bounds, const PlanRequest
       return direct_seconds(bytes, (1 + (n - 2) / n) / rate, bounds.latency_s,
                             std::min(chunk, bytes / n) / rate);
     case PlanKind::doubling: {
-      Rank core = 1;
+      Rank base_members = 1;
       double exchanges = 0;
-      while (core * 2 <= request.members) {
-        core *= 2;
+      while (base_members * 2 <= request.members) {
+        base_members *= 2;
         exchanges += 1;
       }
-      if (core < request.members) exchanges += 2;
+      if (base_members < request.members) exchanges += 2;
       return exchanges * (bounds.latency_s + bytes / rate);
     }
     case PlanKind::mesh:
@@ -304,7 +306,7 @@ void derive_costs(Topology& topology) {
   for (const Border& border : site_borders(topology)) {
     derived.border_bytes_per_s.push_back(std::min(border.out_bytes_per_s, border.in_bytes_per_s));
   }
-  derived.ring_figures = bounded_by_borders(topology);
+  derived.ring_figures = ring_figures_with_borders(topology);
   derived.direct_s_per_byte = direct_s_per_byte(topology);
   derived.grouped_s_per_byte = grouped_s_per_byte(topology);
   derived.mesh_s_per_byte = mesh_s_per_byte(topology);

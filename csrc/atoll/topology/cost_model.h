@@ -1,8 +1,8 @@
-// Which plan an all-reduce should take: predicted seconds of each, and the least. Pure functions;
-// any thread. docs/collectives.md has the formulas.
+// Predicts the duration of each all-reduce plan and picks the fastest. docs/collectives.md has the
+// formulas. Pure; any thread.
 //
-// Every member asks with the same topology (it came with the view) and the same request (it follows
-// from the op's description), so all choose the same plan.
+// All members pass the same topology (from the view) and the same request (from the op's
+// description), so they all choose the same plan.
 #pragma once
 
 #include <array>
@@ -18,13 +18,12 @@ inline constexpr std::size_t kPlanKinds = 5;
 
 struct PlanRequest {
   Rank members = 1;
-  // By plan: bytes of the whole vector as it travels in that plan (elements times the codec's bytes
-  // for one), and whether the plan may be taken at all.
+  // By plan: the encoded size of the whole vector, and whether the plan may be chosen.
   std::array<std::uint64_t, kPlanKinds> wire_bytes{};
   std::array<bool, kPlanKinds> allowed{};
-  std::uint64_t chunk_bytes = 0;  // as it travels
+  std::uint64_t chunk_bytes = 0;  // encoded size
 
-  // All plans allowed, each with the same bytes.
+  // Returns a request that allows all plans, each with the same size.
   [[nodiscard]] static PlanRequest of(Rank members, std::uint64_t wire_bytes,
                                       std::uint64_t chunk_bytes);
 };
@@ -37,29 +36,30 @@ struct PlanDefaults {
 
 struct PlanChoice {
   PlanKind plan = PlanKind::direct;
-  // Predicted, by plan. Infinity: the plan is not allowed, or makes no sense here (grouped without
-  // at least two sites, one of which has two members). All zero without a topology.
+  // Predicted duration by plan, or all zero without a topology. Infinity marks a plan that is not
+  // allowed or not applicable: grouped needs two sites, one of them with two members.
   std::array<double, kPlanKinds> seconds{};
 };
 
-// The plan with the least seconds. In the order direct, ring, doubling, grouped, mesh a plan is
-// preferred to those before it only if it takes less than 95 % of their time: figures are no better
-// than that. `topology` may be null. One that is not of this number of members counts as null. At
-// least one plan must be allowed.
+// Returns the fastest allowed plan, of which there must be at least one. In the order direct, ring,
+// doubling, grouped, mesh, a later plan wins only if it is more than 5 % faster, because
+// measurements are no more precise. `topology` may be null, and is ignored if its size does not
+// match.
 [[nodiscard]] PlanChoice choose(const Topology* topology, const PlanRequest& request,
                                 const PlanDefaults& defaults);
 
 // The caller's description of a network that is too large to be measured.
 struct Bounds {
   double latency_s = 0;  // one way, of the slowest link
-  RingFigures ring;      // in the order of ranks; no line is slower than its slowest link
+  RingFigures ring;      // in rank order; no member's line is slower than the slowest link
 };
-// Predicted seconds of a plan as it runs without figures: equal parts, the ring in the order of
-// ranks. No site shares a way out. Infinity for the grouped plan.
+
+// Predicts a plan's duration without measurements, assuming equal parts, a ring in rank order and
+// no shared uplinks. Returns infinity for the grouped plan.
 [[nodiscard]] double unmeasured_seconds(PlanKind plan, const Bounds& bounds,
                                         const PlanRequest& request);
 
-// Fills in derived's figures for choose(). Needs all else of derived.
+// Computes the fields of `topology.derived` that choose() uses. Its other fields must be set.
 void derive_costs(Topology& topology);
 
 }  // namespace atoll_core

@@ -9,16 +9,16 @@ namespace atoll_core {
 
 namespace {
 
-// Integers that add up to kPartScale, each less than one away from its fraction: rounded down, and
-// what is missing goes to the largest remainders, lower ranks first.
+// Rounds fractions to integers that sum to kPartScale, by the largest-remainder method. Ties go to
+// the lower rank.
 std::vector<std::uint32_t> to_weights(std::span<const double> fractions) {
   std::vector<std::uint32_t> weights;
   std::vector<double> remainders;
   std::uint32_t sum = 0;
   for (const double fraction : fractions) {
     const double exact = fraction * kPartScale;
-    const double room = kPartScale - sum;  // rounding may make the fractions' sum a little over one
-    weights.push_back(static_cast<std::uint32_t>(std::min(exact, room)));
+    const double remaining = kPartScale - sum;  // the fractions may sum to slightly more than 1
+    weights.push_back(static_cast<std::uint32_t>(std::min(exact, remaining)));
     remainders.push_back(exact - weights.back());
     sum += weights.back();
   }
@@ -41,17 +41,17 @@ std::vector<std::uint32_t> balanced_weights(std::span<const double> rates) {
     return to_weights(std::vector<double>(members, 1.0 / static_cast<double>(members)));
   std::vector<double> sorted(rates.begin(), rates.end());
   std::sort(sorted.begin(), sorted.end(), std::greater<>());
-  const double spare = static_cast<double>(members - 2);
+  const double n_minus_2 = static_cast<double>(members - 2);
   double time = 0;
   double sum = 0;
   for (std::size_t k = 1; k <= members; ++k) {
     sum += sorted[k - 1];
-    const double with = (spare + static_cast<double>(k)) / sum;
-    if (with * sorted[k - 1] <= 1) break;
-    time = with;
+    const double candidate = (n_minus_2 + static_cast<double>(k)) / sum;
+    if (candidate * sorted[k - 1] <= 1) break;
+    time = candidate;
   }
   std::vector<double> fractions;
-  for (const double rate : rates) fractions.push_back(std::max(0.0, (time * rate - 1) / spare));
+  for (const double rate : rates) fractions.push_back(std::max(0.0, (time * rate - 1) / n_minus_2));
   return to_weights(fractions);
 }
 
@@ -67,7 +67,7 @@ std::vector<std::uint32_t> part_weights(const Topology& topology) {
 std::vector<std::uint32_t> site_weights(const Topology& topology) {
   std::vector<double> lines;
   for (const Border& border : site_borders(topology)) {
-    // One site alone has no border: any rate will do.
+    // A single site has no border, so any finite rate will do.
     lines.push_back(std::min(
         {border.out_bytes_per_s, border.in_bytes_per_s, std::numeric_limits<double>::max()}));
   }

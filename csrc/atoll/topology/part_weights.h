@@ -1,4 +1,4 @@
-// How large a part of the vector each owner should have. Pure functions; any thread.
+// Sizes the part of the vector that each member owns. Pure; any thread.
 //
 // In the direct plan the owner of a fraction p of S bytes receives N-1 contributions of p*S and
 // sends N-1 results of p*S; to the other owners it sends contributions of (1-p)*S in all, and
@@ -11,7 +11,7 @@
 // with the largest k for which the k-th member's fraction is positive. With equal lines p is 1/N.
 // For two members the fractions do not change the bytes: 1/2 each.
 //
-// In the grouped plan the same holds between sites, whose line is the way out that their members
+// The grouped plan applies the same formula to sites, with b the uplink that a site's members
 // share.
 #pragma once
 
@@ -23,15 +23,17 @@
 
 namespace atoll_core {
 
-// By owner; in 65,536ths of the vector.
+// Returns each member's part, in units of 1 / kPartScale of the vector.
 [[nodiscard]] std::vector<std::uint32_t> part_weights(const Topology& topology);
-// By site; in 65,536ths. Needs derived.site.
+
+// Returns each site's part, in the same units. Requires derived.site.
 [[nodiscard]] std::vector<std::uint32_t> site_weights(const Topology& topology);
-// The fractions for lines of these rates (positive), in bytes per second.
+
+// Returns the optimal parts for lines with these positive rates, in bytes per second.
 [[nodiscard]] std::vector<std::uint32_t> balanced_weights(std::span<const double> rates);
 
-// A site's way out and in: the fastest of its links that cross its border, as measured alone.
-// Members of a site are taken to share it. No such link: infinity.
+// A site's uplink, which its members are assumed to share. Its rates are those of the fastest links
+// that leave and enter the site, or infinity if there are none.
 struct Border {
   double out_bytes_per_s = 0;
   double in_bytes_per_s = 0;

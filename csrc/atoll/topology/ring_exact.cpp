@@ -1,5 +1,6 @@
-// The best ring by dynamic programming over sets of members (Held and Karp, 1962), once for every
-// bar that could matter. 12 members: 2^11 * 11 states of 11 steps, some 0.3 ms a bar.
+// Finds the optimal ring by dynamic programming over sets of members (Held and Karp, 1962), once
+// per relevant rate threshold. 12 members need 2^11 * 11 states of 11 steps, about 0.3 ms per
+// threshold.
 
 #include <algorithm>
 #include <cstdint>
@@ -11,10 +12,10 @@ namespace atoll_core {
 
 namespace {
 
-constexpr double kNone = std::numeric_limits<double>::infinity();
+constexpr double kNoPath = std::numeric_limits<double>::infinity();
 
-// The cheapest ring over links of at least a rate. Rank 0 is where all paths begin; the others are
-// bits, member r being bit r - 1.
+// Finds the cheapest ring whose links all reach a rate threshold. Paths start at rank 0. In a set,
+// bit r - 1 represents rank r.
 class HeldKarp {
  public:
   explicit HeldKarp(const RingProblem& problem)
@@ -23,24 +24,24 @@ class HeldKarp {
         cost_(std::size_t{1} << others_, std::vector<double>(others_)),
         from_(std::size_t{1} << others_, std::vector<std::uint8_t>(others_)) {}
 
-  // Returns the ring, or nothing if there is none.
-  std::vector<Rank> solve(double bar) {
+  // Returns the ring, or an empty vector if none exists.
+  std::vector<Rank> solve(double threshold) {
     const std::size_t all = (std::size_t{1} << others_) - 1;
     for (std::size_t set = 1; set <= all; ++set) {
       for (Rank last = 0; last < others_; ++last) {
-        if ((set >> last & 1) != 0) step(set, last, bar);
+        if ((set >> last & 1) != 0) step(set, last, threshold);
       }
     }
-    double best = kNone;
+    double best = kNoPath;
     Rank end = 0;
     for (Rank last = 0; last < others_; ++last) {
-      const double total = cost_[all][last] + edge(last + 1, 0, bar);
+      const double total = cost_[all][last] + edge(last + 1, 0, threshold);
       if (total < best) {
         best = total;
         end = last;
       }
     }
-    if (best == kNone) return {};
+    if (best == kNoPath) return {};
     std::vector<Rank> order;
     for (std::size_t set = all; set != 0;) {
       order.push_back(end + 1);
@@ -54,21 +55,21 @@ class HeldKarp {
   }
 
  private:
-  [[nodiscard]] double edge(Rank from, Rank to, double bar) const {
-    return problem_.rate(from, to) < bar ? kNone : problem_.cost(from, to);
+  [[nodiscard]] double edge(Rank from, Rank to, double threshold) const {
+    return problem_.rate(from, to) < threshold ? kNoPath : problem_.cost(from, to);
   }
 
-  // The cheapest path from rank 0 over all of `set` that ends in `last`.
-  void step(std::size_t set, Rank last, double bar) {
+  // Computes the cheapest path from rank 0 that visits all of `set` and ends at `last`.
+  void step(std::size_t set, Rank last, double threshold) {
     const std::size_t rest = set & ~(std::size_t{1} << last);
-    double best = kNone;
+    double best = kNoPath;
     Rank before = 0;
     if (rest == 0) {
-      best = edge(0, last + 1, bar);
+      best = edge(0, last + 1, threshold);
     }
     for (Rank other = 0; other < others_; ++other) {
       if ((rest >> other & 1) == 0) continue;
-      const double total = cost_[rest][other] + edge(other + 1, last + 1, bar);
+      const double total = cost_[rest][other] + edge(other + 1, last + 1, threshold);
       if (total < best) {
         best = total;
         before = other;
@@ -90,25 +91,25 @@ std::vector<Rank> ring_order_exact(const Topology& topology, const RingLoad& loa
   check(topology.members >= 2 && topology.members <= 16, "ring_order_exact: too many members");
   const RingProblem problem(topology, load);
   HeldKarp solver(problem);
-  RingAnswer best;
-  // From the lowest bar up. The cheapest ring over one bar is the cheapest over all bars up to its
-  // own slowest link, so the next bar is the rate above that.
-  double bar = problem.rates().front();
+  RingSolution best;
+  // Raise the threshold step by step. A ring stays the cheapest for all thresholds up to its
+  // slowest link, so the next threshold is the first rate above that link's.
+  double threshold = problem.rates().front();
   for (;;) {
-    const std::vector<Rank> order = solver.solve(bar);
+    const std::vector<Rank> order = solver.solve(threshold);
     if (order.empty()) break;
-    RingAnswer found;
-    problem.consider(order, found);
+    RingSolution candidate;
+    problem.keep_if_better(order, candidate);
     // Hops and crossings only grow from here.
-    if (!best.order.empty() &&
-        (found.crossings > best.crossings || problem.at_least_hops(found.hops) > best.seconds)) {
+    if (!best.order.empty() && (candidate.crossings > best.crossings ||
+                                problem.latency_bound(candidate.hops) > best.seconds)) {
       break;
     }
-    problem.consider(order, best);
+    problem.keep_if_better(order, best);
     const std::vector<double>& rates = problem.rates();
-    const auto above = std::upper_bound(rates.begin(), rates.end(), found.slowest_bytes_per_s);
-    if (above == rates.end() || *above > problem.highest_bar()) break;
-    bar = *above;
+    const auto above = std::upper_bound(rates.begin(), rates.end(), candidate.slowest_bytes_per_s);
+    if (above == rates.end() || *above > problem.max_threshold()) break;
+    threshold = *above;
   }
   check(!best.order.empty(), "ring_order_exact: without a bar there is always a ring");
   return best.order;

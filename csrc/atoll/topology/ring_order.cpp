@@ -43,15 +43,15 @@ RingProblem::RingProblem(const Topology& topology, const RingLoad& load)
     for (Rank to = 0; to < members_; ++to) {
       if (from == to) continue;
       const double rate = topology.link(from, to).bytes_per_s;
-      hops_[at(from, to)] = topology.latency(from, to) + chunk / rate;
-      longest_hop_ = std::max(longest_hop_, hops_[at(from, to)]);
+      hops_[index(from, to)] = topology.latency(from, to) + chunk / rate;
+      longest_hop_ = std::max(longest_hop_, hops_[index(from, to)]);
       rates_.push_back(rate);
     }
   }
   std::sort(rates_.begin(), rates_.end());
   rates_.erase(std::unique(rates_.begin(), rates_.end()), rates_.end());
-  // Every member needs a link in and one out: no ring is faster than the worst member's best.
-  highest_bar_ = rates_.back();
+  // Every member needs one link in and one out, so the worst member's best link bounds all rings.
+  max_threshold_ = rates_.back();
   for (Rank member = 0; member < members_; ++member) {
     double out = 0;
     double in = 0;
@@ -60,31 +60,32 @@ RingProblem::RingProblem(const Topology& topology, const RingLoad& load)
       out = std::max(out, rate(member, other));
       in = std::max(in, rate(other, member));
     }
-    highest_bar_ = std::min({highest_bar_, out, in});
+    max_threshold_ = std::min({max_threshold_, out, in});
   }
 }
 
-double RingProblem::at_least(double bar) const {
-  return (2.0 * members_ - 2) * load_.bytes / members_ / bar;
+double RingProblem::bandwidth_bound(double threshold) const {
+  return (2.0 * members_ - 2) * load_.bytes / members_ / threshold;
 }
 
-bool RingProblem::consider(std::span<const Rank> order, RingAnswer& best) const {
-  RingAnswer answer;
+bool RingProblem::keep_if_better(std::span<const Rank> order, RingSolution& best) const {
+  RingSolution solution;
   const RingFigures figures = ring_figures(topology_, order);
-  answer.slowest_bytes_per_s = figures.slowest_bytes_per_s;
-  answer.seconds = ring_seconds(figures, members_, load_);
+  solution.slowest_bytes_per_s = figures.slowest_bytes_per_s;
+  solution.seconds = ring_seconds(figures, members_, load_);
   for (std::size_t i = 0; i < order.size(); ++i) {
     const Rank next = order[(i + 1) % order.size()];
-    answer.hops += hop(order[i], next);
-    answer.crossings += crosses(order[i], next) ? 1 : 0;
+    solution.hops += hop(order[i], next);
+    solution.crossings += crosses(order[i], next) ? 1 : 0;
   }
-  const bool better = std::tie(answer.crossings, answer.seconds, answer.hops) <
+  const bool better = std::tie(solution.crossings, solution.seconds, solution.hops) <
                       std::tie(best.crossings, best.seconds, best.hops);
   if (!best.order.empty() && !better) return false;
-  answer.order.assign(order.begin(), order.end());
-  std::rotate(answer.order.begin(), std::find(answer.order.begin(), answer.order.end(), Rank{0}),
-              answer.order.end());
-  best = std::move(answer);
+  solution.order.assign(order.begin(), order.end());
+  std::rotate(solution.order.begin(),
+              std::find(solution.order.begin(), solution.order.end(), Rank{0}),
+              solution.order.end());
+  best = std::move(solution);
   return true;
 }
 
@@ -94,8 +95,8 @@ std::vector<Rank> ring_order(const Topology& topology, const RingLoad& load) {
     std::iota(order.begin(), order.end(), Rank{0});
     return order;
   }
-  return topology.members <= kExactRing ? ring_order_exact(topology, load)
-                                        : ring_order_search(topology, load);
+  return topology.members <= kMaxExactRingMembers ? ring_order_exact(topology, load)
+                                                  : ring_order_search(topology, load);
 }
 
 }  // namespace atoll_core

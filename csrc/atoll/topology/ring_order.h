@@ -1,20 +1,18 @@
-// In which order the members should sit on the ring. Pure functions; any thread.
+// Chooses the order of the members on the ring. Pure; any thread.
 //
-// The objective. Of a vector of S bytes every link of the ring carries (2N-2)/N * S, chunk by
-// chunk. Links work at the same time, so two things bound the time, and the longer one is the time:
-//   - the slowest link is busy all the time:  (2N-2) * S/N / r_min, and its last chunk must arrive;
-//   - a chunk passes 2N-2 links one after the other, each for its latency and its own bytes c:
-//     (2N-2) * mean(l + c/r), and the rest of its segment follows it at the slowest link's rate.
-// ring_seconds() is the larger of the two. It depends on an order only through the slowest rate and
-// two sums, and falls with the one and grows with the others: so the best order is found among the
-// cheapest rings (smallest sum of l + c/r: the asymmetric travelling salesman) that use no link
-// slower than a bar, over all bars. Up to kExactRing members that is done exactly (Held and Karp,
-// 1962); above, by a deterministic search.
+// For a vector of S bytes, every link carries (2N-2)/N * S in chunks of c bytes. The links work
+// concurrently, so ring_seconds() is the larger of two bounds:
+// - Bandwidth: the slowest link is busy for (2N-2) * S/N / r_min, and its last chunk must arrive.
+// - Latency: a chunk crosses 2N-2 links in (2N-2) * mean(l + c/r), and the rest of its segment
+//   follows at the slowest link's rate.
 //
-// Members of a site (derived.site) sit next to one another: they share a way out, so a ring that
-// crosses a site's border twice has half of it for each link. Only among rings with the fewest
-// crossings does the time decide. Without sites (derived.site empty, or all in one) it alone
-// decides.
+// The time falls with r_min and grows with the sum of l + c/r. So for each rate threshold, the
+// solver finds the ring with the smallest sum that uses no slower link (an asymmetric travelling
+// salesman problem), and keeps the best. It is exact up to kMaxExactRingMembers (Held and Karp,
+// 1962), and a deterministic local search above that.
+//
+// Members of a site (derived.site) are kept adjacent, because links that leave the same site share
+// its uplink. Time decides only among the rings with the fewest site crossings.
 #pragma once
 
 #include <cstdint>
@@ -30,18 +28,20 @@ struct RingLoad {
   double chunk_bytes = 0;  // encoded size of one chunk
 };
 
-// One order serves all ops of a view, so it is chosen for a vector of a usual size.
+// One order serves all ops of a view, so it is optimized for a vector of typical size.
 inline constexpr RingLoad kNominalRing{64.0 * 1024 * 1024, 256.0 * 1024};
-inline constexpr Rank kExactRing = 12;
+inline constexpr Rank kMaxExactRingMembers = 12;
 
-// The order, from rank 0. Exact up to kExactRing members.
+// Returns the ring order, starting at rank 0.
 [[nodiscard]] std::vector<Rank> ring_order(const Topology& topology, const RingLoad& load);
-// At most 16 members (time and memory grow with 2^members).
+
+// Accepts at most 16 members, because time and memory grow with 2^members.
 [[nodiscard]] std::vector<Rank> ring_order_exact(const Topology& topology, const RingLoad& load);
 [[nodiscard]] std::vector<Rank> ring_order_search(const Topology& topology, const RingLoad& load);
 
 [[nodiscard]] RingFigures ring_figures(const Topology& topology, std::span<const Rank> order);
-// Predicted seconds of an all-reduce over a ring with these figures.
+
+// Predicts the duration of an all-reduce over a ring with these figures.
 [[nodiscard]] double ring_seconds(const RingFigures& figures, Rank members, const RingLoad& load);
 
 }  // namespace atoll_core

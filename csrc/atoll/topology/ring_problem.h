@@ -1,4 +1,4 @@
-// What the exact and the heuristic search of a ring's order share. Values; any thread.
+// The ring-ordering problem, shared by the exact and the heuristic solver. Values; any thread.
 #pragma once
 
 #include <cstddef>
@@ -9,12 +9,12 @@
 
 namespace atoll_core {
 
-struct RingAnswer {
+struct RingSolution {
   std::vector<Rank> order;
   double slowest_bytes_per_s = 0;
-  Rank crossings = 0;  // links from site to site
+  Rank crossings = 0;  // links between different sites
   double seconds = 0;
-  double hops = 0;  // the sum of the ring's hops
+  double hops = 0;  // sum of hop() over the ring, in seconds
 };
 
 class RingProblem {
@@ -23,12 +23,14 @@ class RingProblem {
   RingProblem(const Topology& topology, const RingLoad& load);
 
   [[nodiscard]] Rank members() const { return members_; }
-  // Seconds that a chunk spends on a link.
-  [[nodiscard]] double hop(Rank from, Rank to) const { return hops_[at(from, to)]; }
+
+  // Returns the seconds that a chunk spends on a link.
+  [[nodiscard]] double hop(Rank from, Rank to) const { return hops_[index(from, to)]; }
   [[nodiscard]] double rate(Rank from, Rank to) const {
     return topology_.link(from, to).bytes_per_s;
   }
-  // Adds a penalty for crossing sites, so large that a ring with more crossings is never cheaper.
+
+  // Returns hop() plus a penalty for crossing sites that outweighs any difference in hops.
   [[nodiscard]] double cost(Rank from, Rank to) const {
     return hop(from, to) + (crosses(from, to) ? 2 * members_ * longest_hop_ : 0);
   }
@@ -36,22 +38,27 @@ class RingProblem {
   [[nodiscard]] bool crosses(Rank from, Rank to) const {
     return sites_ > 1 && topology_.derived.site[from] != topology_.derived.site[to];
   }
-  // The links' rates, ascending, each once.
+
+  // Returns the distinct link rates in ascending order.
   [[nodiscard]] const std::vector<double>& rates() const { return rates_; }
-  // No ring's slowest link is faster.
-  [[nodiscard]] double highest_bar() const { return highest_bar_; }
-  // No ring with a link of this rate takes less.
-  [[nodiscard]] double at_least(double bar) const;
-  // No ring whose hops add up to this takes less.
-  [[nodiscard]] double at_least_hops(double hops) const {
+
+  // Returns an upper bound on the rate of any ring's slowest link.
+  [[nodiscard]] double max_threshold() const { return max_threshold_; }
+
+  // Returns a lower bound on the time of any ring that contains a link of this rate.
+  [[nodiscard]] double bandwidth_bound(double threshold) const;
+
+  // Returns a lower bound on the time of any ring whose hops sum to `hops`.
+  [[nodiscard]] double latency_bound(double hops) const {
     return (2.0 * members_ - 2) / members_ * hops;
   }
-  // Puts `order` in the place of `best` if it crosses fewer borders or takes less time (of two that
-  // take the same: fewer seconds of hops; of two equal ones, the first). Returns whether it did.
-  bool consider(std::span<const Rank> order, RingAnswer& best) const;
+
+  // Replaces `best` if `order` is strictly better, comparing crossings, then time, then hops.
+  // Returns whether it did.
+  bool keep_if_better(std::span<const Rank> order, RingSolution& best) const;
 
  private:
-  [[nodiscard]] std::size_t at(Rank from, Rank to) const {
+  [[nodiscard]] std::size_t index(Rank from, Rank to) const {
     return static_cast<std::size_t>(from) * members_ + to;
   }
 
@@ -60,7 +67,7 @@ class RingProblem {
   Rank members_;
   std::vector<double> hops_;
   std::vector<double> rates_;
-  double highest_bar_ = 0;
+  double max_threshold_ = 0;
   double longest_hop_ = 0;
   Rank sites_ = 1;
 };

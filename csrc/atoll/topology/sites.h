@@ -1,10 +1,9 @@
-// Which members share a site: fast links among themselves, slower ones to the rest. Pure; any
-// thread.
+// Clusters members into sites: groups with fast internal links and slower links to the rest. Pure;
+// any thread.
 //
-// The distance of two members is the time of a round trip with 1 MiB in it, in the slower of the
-// two directions. The members' shortest spanning tree is cut at the largest jump in the sorted
-// lengths of its edges, if that jump is at least threefold: what hangs together below it is a site.
-// Without such a jump all members are one site.
+// The distance between two members is the round trip plus the time to send 1 MiB, in the slower
+// direction. The minimum spanning tree is cut at the largest jump in its sorted edge lengths, and
+// each remaining component is a site. If no jump is at least threefold, all members form one site.
 #pragma once
 
 #include <cstdint>
@@ -14,7 +13,7 @@
 
 namespace atoll_core {
 
-// By member, the number of its site; sites are numbered by their lowest ranks.
+// Returns each member's site. Sites are numbered in the order of their lowest ranks.
 [[nodiscard]] std::vector<std::uint32_t> find_sites(const Topology& topology);
 
 }  // namespace atoll_core

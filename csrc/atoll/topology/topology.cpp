@@ -28,7 +28,7 @@ std::uint32_t to_units(double value, double unit) {
   return static_cast<std::uint32_t>(units);
 }
 
-Error refused(const std::string& why) {
+Error invalid_topology(const std::string& why) {
   return Error{Code::protocol, 0, "the view's topology is not valid: " + why};
 }
 
@@ -44,11 +44,11 @@ std::vector<std::byte> encode_topology(const Topology& topology) {
   std::vector<std::byte> bytes(encoded_bytes(members));
   bytes[0] = std::byte{kVersion};
   store_le(bytes.data() + 2, static_cast<std::uint16_t>(members));
-  std::byte* at = bytes.data() + kHeaderBytes;
-  const auto put = [&at](std::uint32_t first, std::uint32_t second) {
-    store_le(at, first);
-    store_le(at + 4, second);
-    at += kFigureBytes;
+  std::byte* cursor = bytes.data() + kHeaderBytes;
+  const auto put = [&cursor](std::uint32_t first, std::uint32_t second) {
+    store_le(cursor, first);
+    store_le(cursor + 4, second);
+    cursor += kFigureBytes;
   };
   for (std::size_t i = 0; i < members; ++i) {
     put(to_units(topology.egress_bytes_per_s[i], kRateUnit),
@@ -66,33 +66,34 @@ std::vector<std::byte> encode_topology(const Topology& topology) {
 }
 
 Result<std::shared_ptr<const Topology>> parse_topology(std::span<const std::byte> bytes) {
-  if (bytes.size() < kHeaderBytes) return refused("it is cut short");
+  if (bytes.size() < kHeaderBytes) return invalid_topology("it is cut short");
   if (bytes[0] != std::byte{kVersion}) {
-    return refused("version " + std::to_string(std::to_integer<unsigned>(bytes[0])) +
-                   ", this program knows " + std::to_string(kVersion));
+    return invalid_topology("version " + std::to_string(std::to_integer<unsigned>(bytes[0])) +
+                            ", this program knows " + std::to_string(kVersion));
   }
-  if (bytes[1] != std::byte{0}) return refused("its reserved byte is not zero");
+  if (bytes[1] != std::byte{0}) return invalid_topology("its reserved byte is not zero");
   const std::size_t members = load_le<std::uint16_t>(bytes.data() + 2);
   if (members < 2 || members > kMaxTopologyMembers) {
-    return refused(std::to_string(members) + " members");
+    return invalid_topology(std::to_string(members) + " members");
   }
-  if (bytes.size() != encoded_bytes(members)) return refused("its length is wrong");
+  if (bytes.size() != encoded_bytes(members)) return invalid_topology("its length is wrong");
   auto topology = std::make_shared<Topology>();
   topology->members = static_cast<Rank>(members);
-  const std::byte* at = bytes.data() + kHeaderBytes;
-  for (std::size_t i = 0; i < members; ++i, at += kFigureBytes) {
-    const auto egress = load_le<std::uint32_t>(at);
-    const auto ingress = load_le<std::uint32_t>(at + 4);
-    if (egress == 0 || ingress == 0) return refused("a member that can send or receive nothing");
+  const std::byte* cursor = bytes.data() + kHeaderBytes;
+  for (std::size_t i = 0; i < members; ++i, cursor += kFigureBytes) {
+    const auto egress = load_le<std::uint32_t>(cursor);
+    const auto ingress = load_le<std::uint32_t>(cursor + 4);
+    if (egress == 0 || ingress == 0)
+      return invalid_topology("a member that can send or receive nothing");
     topology->egress_bytes_per_s.push_back(egress * kRateUnit);
     topology->ingress_bytes_per_s.push_back(ingress * kRateUnit);
   }
-  for (std::size_t i = 0; i < members * members; ++i, at += kFigureBytes) {
-    const auto rate = load_le<std::uint32_t>(at);
-    const auto rtt = load_le<std::uint32_t>(at + 4);
+  for (std::size_t i = 0; i < members * members; ++i, cursor += kFigureBytes) {
+    const auto rate = load_le<std::uint32_t>(cursor);
+    const auto rtt = load_le<std::uint32_t>(cursor + 4);
     const bool diagonal = i / members == i % members;
     if (diagonal ? (rate != 0 || rtt != 0) : (rate == 0 || rtt == 0)) {
-      return refused("a link without figures, or a member's link to itself");
+      return invalid_topology("a link without figures, or a member's link to itself");
     }
     topology->links.push_back(LinkFigures{rate * kRateUnit, rtt * kRttUnit});
   }

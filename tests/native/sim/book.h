@@ -1,6 +1,5 @@
-// The book of one end of a simulated slot: the real SlotLog, and beside it a list of what must
-// arrive, by which every frame that is lost, comes twice or comes out of order is found. A Mutation
-// breaks one rule of repair, to show that it is found out.
+// Bookkeeping for one end of a simulated subflow. It wraps the real resend log and tracks which
+// frames must arrive, so that it detects lost, duplicated and reordered frames.
 #pragma once
 
 #include <algorithm>
@@ -18,34 +17,34 @@
 
 namespace atoll_core::sim {
 
+// A deliberate bug in connection repair. The simulation must detect each one.
 enum class Mutation : std::uint8_t {
   none,
-  resends_nothing,           // what was written and not acknowledged is dropped at a resume
-  resends_backwards,         // ... is sent again in another order
-  resends_all,               // the peer's count at a resume is not looked at
-  resends_after_new_frames,  // ... is sent again only when there is nothing new
-  resends_in_another_slot,   // ... is taken by whichever connection of the link comes first
-  loses_what_waited,         // what a lost connection had taken and not written is dropped
-  forgets_what_it_received,  // the count in the handshake begins anew
-  counts_half_a_frame,       // a frame of which a half had arrived counts as received
-  counts_heartbeats,         // as the receiver counts
-  remembers_forgotten_ops,   // an op's Release leaves its frames in the log
-  admits_old_attempts,       // a HELLO that was given up long ago counts
-  greets_twice,              // two attempts say HELLO at a time, and the first answer counts
-  overtakes_in_a_connection, // a frame passes the one before it
+  resends_nothing,            // drops unacknowledged frames on resume
+  resends_backwards,          // resends them in reverse order
+  resends_all,                // ignores the peer's received count on resume
+  resends_after_new_frames,   // resends only when there are no new frames
+  resends_in_another_slot,    // resends on any connection of the link
+  loses_what_waited,          // drops a lost connection's unwritten frames
+  forgets_what_it_received,   // reports a received count of 0 in the handshake
+  counts_half_a_frame,        // counts a half-received frame as received
+  counts_heartbeats,          // counts heartbeats as received frames
+  remembers_forgotten_ops,    // keeps a released op's frames in the log
+  admits_old_attempts,        // accepts the HELLO of an abandoned attempt
+  greets_twice,               // sends two HELLOs concurrently; the first answer wins
+  overtakes_in_a_connection,  // reorders frames within a connection
 };
 
 struct NamedMutation {
   Mutation mutation;
   const char* name;
 };
-// Every one of these must be found.
 inline constexpr std::array kMutations = {
     NamedMutation{Mutation::resends_nothing, "ResendsNothing"},
     NamedMutation{Mutation::resends_backwards, "ResendsBackwards"},
     NamedMutation{Mutation::resends_all, "ResendsAll"},
     NamedMutation{Mutation::resends_after_new_frames, "ResendsAfterNewFrames"},
-    NamedMutation{Mutation::resends_in_another_slot, "ResendsInAnotherSlot"},
+    NamedMutation{Mutation::resends_in_another_slot, "ResendsOnAnotherSubflow"},
     NamedMutation{Mutation::loses_what_waited, "LosesWhatWaited"},
     NamedMutation{Mutation::forgets_what_it_received, "ForgetsWhatItReceived"},
     NamedMutation{Mutation::counts_half_a_frame, "CountsHalfAFrame"},
@@ -60,9 +59,9 @@ class Book {
  public:
   Book(Mutation mutation, Failure& failure) : mutation_(mutation), failure_(failure) {}
 
-  // ---- as the sender ----
-  // A frame that this slot takes for the first time gets a number of its own.
-  void enter(OutFrame& frame) {
+  // ---- sending ----
+  // Assigns a number to a frame that is sent for the first time.
+  void track(OutFrame& frame) {
     frame.keep = std::make_shared<Ticket>(Ticket{next_, std::move(frame.keep)});
     expected_[next_++] = {frame.op, false};
   }
@@ -76,10 +75,10 @@ class Book {
   void forget(OpId op) {
     if (op == 0) return;
     if (mutation_ != Mutation::remembers_forgotten_ops) log_.forget(op);
-    for (auto& [number, frame] : expected_) frame.excused |= frame.op == op;
+    for (auto& [number, frame] : expected_) frame.released |= frame.op == op;
   }
   void acknowledged(std::uint64_t received) {
-    judge(log_.acknowledged(received), "a count");
+    expect_ok(log_.acknowledged(received), "a count");
     acknowledged_ = std::max(acknowledged_, received);
   }
   void lost(std::vector<OutFrame> unsent) {
@@ -88,7 +87,7 @@ class Book {
   }
   void resume(std::uint64_t received) {
     if (mutation_ == Mutation::resends_all) received = acknowledged_;
-    judge(log_.resume(received), "a count at a resume");
+    expect_ok(log_.resume(received), "a count at a resume");
     acknowledged_ = std::max(acknowledged_, received);
     if (mutation_ == Mutation::resends_nothing) take_all();
     if (mutation_ == Mutation::resends_backwards) {
@@ -102,38 +101,38 @@ class Book {
     for (OutFrame frame; log_.take_again(frame);) again.push_back(std::move(frame));
     return again;
   }
-  // The frame with this number has reached the other side whole.
+  // Records that a frame has arrived at the other end, and checks its order.
   void delivered(std::uint64_t number) {
     if (!expected_.contains(number)) {
-      failure_.report("frame " + std::to_string(number) + " of a slot came twice, or too late");
+      failure_.report("frame " + std::to_string(number) + " of a subflow came twice, or too late");
     }
     while (!expected_.empty() && expected_.begin()->first <= number) {
       const auto first = expected_.begin();
-      if (first->first < number && !first->second.excused) {
-        failure_.report("frame " + std::to_string(first->first) + " of a slot was lost before " +
+      if (first->first < number && !first->second.released) {
+        failure_.report("frame " + std::to_string(first->first) + " of a subflow was lost before " +
                         std::to_string(number));
       }
       expected_.erase(first);
     }
   }
-  // The frame's payload is about to be read.
-  void reads(const OutFrame& frame) const {
+  // Checks that the frame's payload may still be read.
+  void check_readable(const OutFrame& frame) const {
     if (frame.op == 0 || !frame.keep) return;
-    const auto at = expected_.find(number(frame));
-    if (at != expected_.end() && at->second.excused) {
+    const auto it = expected_.find(number(frame));
+    if (it != expected_.end() && it->second.released) {
       failure_.report("a released op's buffer was read");
     }
   }
   [[nodiscard]] bool all_delivered() const {
     return std::all_of(expected_.begin(), expected_.end(),
-                       [](const auto& entry) { return entry.second.excused; });
+                       [](const auto& entry) { return entry.second.released; });
   }
 
-  // ---- as the receiver ----
+  // ---- receiving ----
   void arrived(std::size_t bytes) { log_.arrived(bytes); }
-  [[nodiscard]] bool unacknowledged() const { return log_.received() != said_; }
-  std::uint64_t acknowledge() { return said_ = log_.acknowledge(); }
-  // What a HELLO or HELLO_ACK says.
+  [[nodiscard]] bool unacknowledged() const { return log_.received() != last_ack_sent_; }
+  std::uint64_t acknowledge() { return last_ack_sent_ = log_.acknowledge(); }
+  // Returns the received count for a HELLO or HELLO_ACK.
   [[nodiscard]] std::uint64_t received() const {
     return mutation_ == Mutation::forgets_what_it_received ? 0 : log_.received();
   }
@@ -153,13 +152,13 @@ class Book {
   };
   struct Expected {
     OpId op = 0;
-    bool excused = false;  // its op was forgotten: it may arrive, or not
+    bool released = false;  // its op was released, so it need not arrive
   };
 
-  void judge(const Status& status, const char* what) {
+  void expect_ok(const Status& status, const char* what) {
     if (!status.ok()) {
-      failure_.report(std::string(what) + " of an honest peer was refused: " +
-                      status.error().message);
+      failure_.report(std::string(what) +
+                      " of an honest peer was refused: " + status.error().message);
     }
   }
 
@@ -170,7 +169,7 @@ class Book {
   std::uint64_t next_ = 1;
   std::map<std::uint64_t, Expected> expected_;
   std::uint64_t acknowledged_ = 0;
-  std::uint64_t said_ = 0;
+  std::uint64_t last_ack_sent_ = 0;
 };
 
 }  // namespace atoll_core::sim

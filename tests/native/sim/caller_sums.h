@@ -1,5 +1,5 @@
-// What a simulated user has of an all-reduce whose sums it makes itself: encoded buffers beside its
-// numbers. Poisoned when the op is over, as those are.
+// The encoded buffers of a simulated user that computes an all-reduce's sums itself. Like its other
+// buffers, they are poisoned when the op completes.
 #pragma once
 
 #include <algorithm>
@@ -16,8 +16,8 @@ namespace atoll_core::sim {
 
 class CallerSums {
  public:
-  // Turns a request for the core's own sums into one for the caller's.
-  void take_over(OpRequest& request, std::span<const float> in, std::uint64_t piece_bytes) {
+  // Converts an ordinary all-reduce request into one whose caller computes the sums.
+  void attach(OpRequest& request, std::span<const float> in, std::uint64_t piece_bytes) {
     codec_ = request.codec;
     in_.resize(encoded_bytes(codec_.id, in.size()));
     out_.resize(in_.size());
@@ -29,7 +29,7 @@ class CallerSums {
     request.out = out_;
     request.pieces = pieces_;
   }
-  [[nodiscard]] bool wanted() const { return pieces_ != nullptr; }
+  [[nodiscard]] bool active() const { return pieces_ != nullptr; }
   std::shared_ptr<const Piece> next() { return pieces_->next(0); }
   void sum(const Piece& piece, std::span<const float> in, std::span<float> out) {
     const std::size_t count = piece.end - piece.begin;

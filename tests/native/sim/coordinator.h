@@ -1,7 +1,6 @@
-// A small model of the coordinator: first view, drains for joins and leaves, aborts for losses,
-// second losses in the middle of a change. Its streams to the peers keep their order; when an
-// attempt is superseded, what had not reached a peer yet may be lost (the stream broke and came
-// back).
+// A small model of the coordinator. It issues the first view, drains for joins and leaves, and
+// aborts for losses, including losses during a change. Its streams to the peers are ordered, but
+// undelivered orders may be lost when an attempt is superseded, as if the stream had reconnected.
 #pragma once
 
 #include <algorithm>
@@ -26,7 +25,7 @@ struct FenceOrder {
 };
 struct InstallOrder {
   View view;
-  Starts starts;
+  Starts first_ops;
   Change kind = Change::abort;
 };
 struct ExpelOrder {};
@@ -34,42 +33,40 @@ using Order = std::variant<FenceOrder, InstallOrder, ExpelOrder>;
 
 class Coordinator {
  public:
-  using Numbers = std::vector<std::size_t>;
-  // How orders leave; `supersede` is called when an attempt begins.
+  using Peers = std::vector<std::size_t>;
+  // Callbacks into the world. `supersede` is called at the start of each attempt.
   struct Ports {
     std::function<void(std::size_t, Order)> send;
     std::function<void()> supersede;
-    std::function<void(Epoch, const Numbers&)> announce;  // a view exists
+    std::function<void(Epoch, const Peers&)> announce;  // called for each new view
     std::function<PeerId(std::size_t)> id;
     std::function<std::shared_ptr<const Topology>(Epoch, Rank)> measured;
   };
 
   explicit Coordinator(Ports ports) : ports_(std::move(ports)) {}
 
-  void first_view(const Numbers& members) {
-    propose(members, {}, Change::drain);
-  }
-  void wants_to_join(std::size_t peer) {
+  void first_view(const Peers& members) { propose(members, {}, Change::drain); }
+  void request_join(std::size_t peer) {
     if (!reachable(peer)) return;
     joiners_.push_back(peer);
     next_change();
   }
-  void wants_to_leave(std::size_t peer) {
+  void request_leave(std::size_t peer) {
     leavers_.insert(peer);
     next_change();
   }
-  // A crash, a broken link, a silent peer: it is out.
+  // Removes a peer that has crashed, lost a link or gone silent.
   void lost(std::size_t peer) {
     if (!lost_.insert(peer).second) return;
     std::erase(joiners_, peer);
     leavers_.erase(peer);
     if (contains(base_.members, peer) || (target_ && contains(target_->members, peer))) abort();
   }
-  [[nodiscard]] bool quiet() const { return !target_ && !asked_; }
-  [[nodiscard]] const Numbers& members() const { return base_.members; }
-  // Members that neither leave nor are known to be lost.
-  [[nodiscard]] Numbers staying() const {
-    Numbers staying;
+  [[nodiscard]] bool idle() const { return !target_ && !fence_; }
+  [[nodiscard]] const Peers& members() const { return base_.members; }
+  // Returns the members that are neither leaving nor known to be lost.
+  [[nodiscard]] Peers staying() const {
+    Peers staying;
     for (std::size_t peer : base_.epoch == 0 && target_ ? target_->members : base_.members) {
       if (reachable(peer) && !leavers_.contains(peer)) staying.push_back(peer);
     }
@@ -77,23 +74,23 @@ class Coordinator {
   }
 
   void fenced(std::size_t peer, const Fenced& answer) {
-    if (!asked_ || answer.attempt != attempt_ || !contains(asked_->peers, peer)) return;
-    asked_->answers[peer] = answer;
+    if (!fence_ || answer.attempt != attempt_ || !contains(fence_->peers, peer)) return;
+    fence_->answers[peer] = answer;
     decide();
   }
   void installed(std::size_t peer, const Installed& answer) {
     if (!target_ || answer.epoch != target_->epoch) return;
     if (!answer.member) {
-      gone_.insert(peer);
+      departed_.insert(peer);
       leavers_.erase(peer);
-      if (asked_) {
-        std::erase(asked_->peers, peer);
-        asked_->answers.erase(peer);
+      if (fence_) {
+        std::erase(fence_->peers, peer);
+        fence_->answers.erase(peer);
       }
     }
     target_->waiting.erase(peer);
-    if (asked_) decide();
-    if (!target_ || !target_->waiting.empty() || asked_) return;
+    if (fence_) decide();
+    if (!target_ || !target_->waiting.empty() || fence_) return;
     base_ = *target_;
     target_.reset();
     next_change();
@@ -102,40 +99,40 @@ class Coordinator {
  private:
   struct Proposal {
     Epoch epoch = 0;
-    Numbers members;
-    Starts starts;
+    Peers members;
+    Starts first_ops;
     std::set<std::size_t> waiting;
   };
-  struct Asked {
+  struct FenceRound {
     Change kind = Change::abort;
-    Numbers peers;
+    Peers peers;
     std::map<std::size_t, Fenced> answers;
   };
 
-  static bool contains(const Numbers& peers, std::size_t peer) {
+  static bool contains(const Peers& peers, std::size_t peer) {
     return std::find(peers.begin(), peers.end(), peer) != peers.end();
   }
   [[nodiscard]] bool reachable(std::size_t peer) const {
-    return !lost_.contains(peer) && !gone_.contains(peer);
+    return !lost_.contains(peer) && !departed_.contains(peer);
   }
 
   void next_change() {
-    if (!quiet() || base_.epoch == 0) return;
-    Numbers leaving;
+    if (!idle() || base_.epoch == 0) return;
+    Peers leaving;
     for (std::size_t peer : base_.members) {
       if (leavers_.contains(peer)) leaving.push_back(peer);
     }
     if (joiners_.empty() && leaving.empty()) return;
-    ask(base_.members, Change::drain);
+    send_fences(base_.members, Change::drain);
   }
-  void ask(const Numbers& peers, Change kind) {
+  void send_fences(const Peers& peers, Change kind) {
     ports_.supersede();
     ++attempt_;
-    asked_ = Asked{kind, peers, {}};
+    fence_ = FenceRound{kind, peers, {}};
     for (std::size_t peer : peers) ports_.send(peer, FenceOrder{attempt_, kind});
   }
   void abort() {
-    Numbers survivors;
+    Peers survivors;
     for (std::size_t peer : base_.members) {
       if (reachable(peer)) survivors.push_back(peer);
     }
@@ -145,114 +142,114 @@ class Coordinator {
       }
     }
     if (survivors.empty()) {
-      asked_.reset();
+      fence_.reset();
       return;
     }
-    ask(survivors, Change::abort);
+    send_fences(survivors, Change::abort);
   }
 
   void decide() {
-    if (asked_->answers.size() < asked_->peers.size()) return;
-    if (asked_->peers.empty()) {
-      asked_.reset();
-    } else if (asked_->kind == Change::drain) {
+    if (fence_->answers.size() < fence_->peers.size()) return;
+    if (fence_->peers.empty()) {
+      fence_.reset();
+    } else if (fence_->kind == Change::drain) {
       decide_drain();
     } else {
       decide_abort();
     }
   }
   void decide_drain() {
-    Starts starts;
-    for (const auto& [peer, answer] : asked_->answers) {
+    Starts first_ops;
+    for (const auto& [peer, answer] : fence_->answers) {
       for (const auto& [channel, counters] : answer.progress) {
-        starts[channel] = std::max(starts[channel], counters.started);
+        first_ops[channel] = std::max(first_ops[channel], counters.started);
       }
     }
-    Numbers members;
+    Peers members;
     for (std::size_t peer : base_.members) {
       if (!leavers_.contains(peer)) members.push_back(peer);
     }
-    if (members.empty()) {  // somebody has to stay
+    if (members.empty()) {  // one member has to stay
       members.push_back(base_.members.front());
       leavers_.erase(members.front());
     }
     for (std::size_t peer : joiners_) members.push_back(peer);
     joiners_.clear();
-    propose(members, starts, Change::drain);
+    propose(members, first_ops, Change::drain);
   }
 
-  // A target counts as installed when a member of the view before it has switched. (A joiner's word
-  // is not enough: it switches before the others have finished the ops that the drain waits for.)
+  // The target counts as installed once a member of the previous view has switched to it. A joiner
+  // does not count, because it switches before the others have finished draining.
   void decide_abort() {
     bool switched = false;
-    for (const auto& [peer, answer] : asked_->answers) {
+    for (const auto& [peer, answer] : fence_->answers) {
       switched |= target_ && answer.epoch == target_->epoch && contains(base_.members, peer);
     }
-    for (std::size_t peer : gone_) {
+    for (std::size_t peer : departed_) {
       switched |= target_ && contains(base_.members, peer);
     }
     const bool first = base_.epoch == 0;
     const Proposal newest = target_ && (switched || first) ? *target_ : base_;
     std::map<Channel, std::optional<Sequence>> smallest;
-    Numbers members;
-    for (const auto& [peer, answer] : asked_->answers) {
+    Peers members;
+    for (const auto& [peer, answer] : fence_->answers) {
       for (const auto& [channel, counters] : answer.progress) smallest.try_emplace(channel);
     }
-    for (const auto& [channel, start] : newest.starts) smallest.try_emplace(channel);
+    for (const auto& [channel, first_op] : newest.first_ops) smallest.try_emplace(channel);
     for (std::size_t peer : newest.members) {
       if (!reachable(peer)) continue;
       members.push_back(peer);
-      const Fenced& answer = asked_->answers.at(peer);
-      for (auto& [channel, start] : smallest) {
+      const Fenced& answer = fence_->answers.at(peer);
+      for (auto& [channel, first_op] : smallest) {
         Sequence done = 0;
         if (answer.epoch < newest.epoch) {
-          const auto at = newest.starts.find(channel);
-          done = at == newest.starts.end() ? 0 : at->second;
-        } else if (const auto at = answer.progress.find(channel); at != answer.progress.end()) {
-          done = at->second.done;
+          const auto it = newest.first_ops.find(channel);
+          done = it == newest.first_ops.end() ? 0 : it->second;
+        } else if (const auto it = answer.progress.find(channel); it != answer.progress.end()) {
+          done = it->second.done;
         }
-        start = start ? std::min(*start, done) : done;
+        first_op = first_op ? std::min(*first_op, done) : done;
       }
     }
-    Starts starts;
-    for (const auto& [channel, start] : smallest) starts[channel] = start.value_or(0);
+    Starts first_ops;
+    for (const auto& [channel, first_op] : smallest) first_ops[channel] = first_op.value_or(0);
     base_ = newest;
-    const Numbers asked = asked_->peers;
-    propose(members, starts, Change::abort);
-    for (std::size_t peer : asked) {
+    const Peers fenced_peers = fence_->peers;
+    propose(members, first_ops, Change::abort);
+    for (std::size_t peer : fenced_peers) {
       if (contains(members, peer)) continue;
-      gone_.insert(peer);
+      departed_.insert(peer);
       ports_.send(peer, ExpelOrder{});
     }
   }
 
-  void propose(const Numbers& members, const Starts& starts, Change kind) {
-    Proposal proposal{++epoch_, members, starts, {members.begin(), members.end()}};
+  void propose(const Peers& members, const Starts& first_ops, Change kind) {
+    Proposal proposal{++epoch_, members, first_ops, {members.begin(), members.end()}};
     View view;
     view.epoch = proposal.epoch;
     for (std::size_t peer : members) view.members.push_back(ports_.id(peer));
     view.topology = ports_.measured(view.epoch, view.size());
     ports_.announce(view.epoch, members);
-    Numbers told = members;
-    const Numbers& before = asked_ ? asked_->peers : members;
+    Peers recipients = members;
+    const Peers& before = fence_ ? fence_->peers : members;
     for (std::size_t peer : before) {
-      if (contains(told, peer)) continue;
-      told.push_back(peer);
+      if (contains(recipients, peer)) continue;
+      recipients.push_back(peer);
       if (kind == Change::drain) proposal.waiting.insert(peer);
     }
-    asked_.reset();
+    fence_.reset();
     target_ = proposal;
-    for (std::size_t peer : told) ports_.send(peer, InstallOrder{view, starts, kind});
+    for (std::size_t peer : recipients) ports_.send(peer, InstallOrder{view, first_ops, kind});
   }
 
   Ports ports_;
   Proposal base_;  // the newest view that is known to be installed
   std::optional<Proposal> target_;
-  std::optional<Asked> asked_;
+  std::optional<FenceRound> fence_;
   std::deque<std::size_t> joiners_;
   std::set<std::size_t> leavers_;
   std::set<std::size_t> lost_;
-  std::set<std::size_t> gone_;
+  std::set<std::size_t> departed_;
   Epoch epoch_ = 0;
   std::uint64_t attempt_ = 0;
 };

@@ -1,7 +1,8 @@
-// The promise about counters: what one member has committed, every other member has done.
+// Checks the counter invariant: an op that one member has committed is done on every other member.
 #pragma once
 
 #include <string>
+#include <vector>
 
 #include "atoll/collective/core.h"
 #include "sim/hosts.h"
@@ -9,32 +10,33 @@
 
 namespace atoll_core::sim {
 
-// Failures may be one behind.
-inline void compare_counters(Hosts& hosts, std::size_t one, std::size_t two, Channel channel,
-                             Sequence committed, const Ledger& ledger, Failure& failure) {
-  const Progress progress = hosts.core(two).progress();
-  const auto found = progress.find(channel);
-  const Sequence done = found == progress.end() ? 0 : found->second.done;
-  if (committed <= done) return;
-  if (committed == done + 1 && ledger.failed_at(one, channel, done)) return;
-  failure.report("peer " + std::to_string(one) + " has committed " + std::to_string(committed) +
-                 " ops, peer " + std::to_string(two) + " has done " + std::to_string(done));
-}
-
-inline void check_counters(Hosts& hosts, std::size_t peers, const Ledger& ledger,
+inline void check_counters(Hosts& hosts, std::size_t peers, const OutcomeChecker& checker,
                            Failure& failure) {
-  for (std::size_t one = 0; one < peers; ++one) {
-    if (!hosts.alive(one) || hosts.core(one).view().size() == 0) continue;
-    for (const auto& [channel, counters] : hosts.core(one).progress()) {
+  std::vector<Progress> progress;
+  for (std::size_t peer = 0; peer < peers; ++peer) progress.push_back(hosts.core(peer).progress());
+
+  for (std::size_t peer = 0; peer < peers; ++peer) {
+    const View& view = hosts.core(peer).view();
+    if (!hosts.alive(peer) || view.size() == 0) continue;
+    for (const auto& [channel, counters] : progress[peer]) {
       if (counters.started - counters.committed > 1 || counters.done < counters.committed ||
           counters.done > counters.started) {
-        failure.report("counters out of order at peer " + std::to_string(one));
+        failure.report("counters out of order at peer " + std::to_string(peer));
       }
-      for (std::size_t two = 0; two < peers; ++two) {
-        if (two == one || !hosts.alive(two)) continue;
-        if (hosts.core(two).view().epoch != hosts.core(one).view().epoch) continue;
-        if (!hosts.core(two).view().rank_of(hosts.id(one))) continue;
-        compare_counters(hosts, one, two, channel, counters.committed, ledger, failure);
+    }
+    for (std::size_t other = 0; other < peers; ++other) {
+      if (other == peer || !hosts.alive(other)) continue;
+      const View& other_view = hosts.core(other).view();
+      if (other_view.epoch != view.epoch || !other_view.rank_of(hosts.id(peer))) continue;
+      for (const auto& [channel, counters] : progress[peer]) {
+        const auto it = progress[other].find(channel);
+        const Sequence done = it == progress[other].end() ? 0 : it->second.done;
+        if (counters.committed <= done) continue;
+        // The other peer may be one op behind if that op failed.
+        if (counters.committed == done + 1 && checker.failed_at(peer, channel, done)) continue;
+        failure.report("peer " + std::to_string(peer) + " has committed " +
+                       std::to_string(counters.committed) + " ops, peer " + std::to_string(other) +
+                       " has done " + std::to_string(done));
       }
     }
   }

@@ -1,4 +1,4 @@
-// What happened in simulated worlds: by it a test sees that they are not tame.
+// Counts events across simulations, so that a test can check that the faults were really exercised.
 #pragma once
 
 #include <cstdint>
@@ -19,7 +19,7 @@ struct Coverage {
   std::uint64_t resent = 0;        // frames
   std::uint64_t cut_short = 0;     // frames
   std::uint64_t thrown_away = 0;   // frames of released ops
-  std::uint64_t old_attempts = 0;  // HELLOs that were shut out
+  std::uint64_t old_attempts = 0;  // stale HELLOs that were rejected
   std::uint64_t hopeless = 0;      // links whose repair took too long
 
   Coverage& operator+=(const Coverage& other) {
@@ -40,23 +40,23 @@ struct Coverage {
     return *this;
   }
   void print() const {
-    const auto say = [](const char* name, std::uint64_t count) {
+    const auto print_count = [](const char* name, std::uint64_t count) {
       std::printf("%s %llu  ", name, static_cast<unsigned long long>(count));
     };
-    say("ops: committed", committed);
-    say("failed", failed);
-    say("rerun", rerun);
-    say("\nframes: stale", stale);
-    say("early", early);
-    say("resent", resent);
-    say("cut short", cut_short);
-    say("thrown away", thrown_away);
-    say("\ninstalls: abort", aborts);
-    say("drain", drains);
-    say("\nconnections: lost", breaks);
-    say("mended", repairs);
-    say("old attempts", old_attempts);
-    say("not mended in time", hopeless);
+    print_count("ops: committed", committed);
+    print_count("failed", failed);
+    print_count("rerun", rerun);
+    print_count("\nframes: stale", stale);
+    print_count("early", early);
+    print_count("resent", resent);
+    print_count("cut short", cut_short);
+    print_count("thrown away", thrown_away);
+    print_count("\ninstalls: abort", aborts);
+    print_count("drain", drains);
+    print_count("\nconnections: lost", breaks);
+    print_count("repaired", repairs);
+    print_count("old attempts", old_attempts);
+    print_count("not repaired in time", hopeless);
     std::printf("\n");
   }
 };

@@ -1,13 +1,12 @@
-// Time and chance of a simulation: one seed, one order of events. Single-threaded.
+// Simulated time and randomness. One seed determines the order of all events. Single-threaded.
 #pragma once
 
 #include <cstdint>
 #include <functional>
-#include <queue>
+#include <map>
 #include <random>
 #include <string>
 #include <utility>
-#include <vector>
 
 #include "atoll/base/time.h"
 
@@ -16,7 +15,7 @@ namespace atoll_core::sim {
 class Random {
  public:
   explicit Random(std::uint64_t seed) : engine_(seed) {}
-  // 0 .. bound-1
+  // Returns a number in [0, bound).
   std::uint64_t below(std::uint64_t bound) { return engine_() % bound; }
   std::uint64_t between(std::uint64_t low, std::uint64_t high) {
     return low + below(high - low + 1);
@@ -31,32 +30,23 @@ class Events {
  public:
   Nanos now = 0;
   void after(std::uint64_t delay, std::function<void()> action) {
-    queue_.push({now + static_cast<Nanos>(delay), next_++, std::move(action)});
+    queue_.emplace(now + static_cast<Nanos>(delay), std::move(action));
   }
   bool step() {
     if (queue_.empty()) return false;
-    // The action may add events: it must be out of the queue before it runs.
-    Event event = std::move(const_cast<Event&>(queue_.top()));
-    queue_.pop();
-    now = event.time;
-    event.action();
+    // Pop the event before running it, because its action may add events.
+    const auto event = queue_.extract(queue_.begin());
+    now = event.key();
+    event.mapped()();
     return true;
   }
 
  private:
-  struct Event {
-    Nanos time;
-    std::uint64_t number;
-    std::function<void()> action;
-    bool operator<(const Event& other) const {
-      return time != other.time ? time > other.time : number > other.number;
-    }
-  };
-  std::priority_queue<Event> queue_;
-  std::uint64_t next_ = 0;
+  // Events with equal times run in insertion order.
+  std::multimap<Nanos, std::function<void()>> queue_;
 };
 
-// The first broken promise; everything after it is of no interest.
+// Records the first violated invariant and ignores later ones.
 class Failure {
  public:
   void report(std::string what) {

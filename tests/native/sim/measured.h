@@ -1,4 +1,4 @@
-// Links as they might have been measured.
+// A measured topology for simulated views.
 #pragma once
 
 #include <map>
@@ -8,26 +8,26 @@
 
 namespace atoll_core::sim {
 
-// Two sites, the last member slow.
+// Returns a topology of two sites whose last member has a slow uplink.
 inline std::shared_ptr<const Topology> two_sites(Rank members) {
-  static std::map<Rank, std::shared_ptr<const Topology>> made;
-  std::shared_ptr<const Topology>& known = made[members];
-  if (known) return known;
+  static std::map<Rank, std::shared_ptr<const Topology>> cache;
+  std::shared_ptr<const Topology>& cached = cache[members];
+  if (cached) return cached;
   Topology topology;
   topology.members = members;
   for (Rank from = 0; from < members; ++from) {
     for (Rank to = 0; to < members; ++to) {
-      const bool near = from % 2 == to % 2;
-      const double rate = (near ? 1e9 : 1e7) / (1 + (from * 3 + to) % 4);
+      const bool same_site = from % 2 == to % 2;
+      const double rate = (same_site ? 1e9 : 1e7) / (1 + (from * 3 + to) % 4);
       topology.links.push_back(from == to ? LinkFigures{}
-                                          : LinkFigures{rate, near ? 1e-4 : 5e-2});
+                                          : LinkFigures{rate, same_site ? 1e-4 : 5e-2});
     }
     topology.egress_bytes_per_s.push_back(from + 1 == members ? 3e6 : 1e9);
     topology.ingress_bytes_per_s.push_back(1e9);
   }
   derive(topology);
-  known = std::make_shared<const Topology>(std::move(topology));
-  return known;
+  cached = std::make_shared<const Topology>(std::move(topology));
+  return cached;
 }
 
 }  // namespace atoll_core::sim

@@ -1,6 +1,6 @@
-// The simulated network: reactors and links of all peers. A link has one to three slots with a
-// connection each; what a core sends waits in the real SendQueue of its link until a connection
-// takes it (flow.h); connections break and are mended (repair.h).
+// The simulated network, which replaces the reactors and links of all peers. A link has one to
+// three connections. Frames wait in the link's real SendQueue until a connection takes them
+// (flow.h). Connections break and are repaired (repair.h).
 #pragma once
 
 #include <string>
@@ -21,103 +21,104 @@ class Network {
         events_(events),
         random_(random),
         failure_(failure),
-        slots_(peers, random.between(1, 3), mutation, failure),
-        flow_(hosts, events, random, failure, slots_, mutation),
-        repair_(hosts, events, random, failure, slots_, flow_, mutation,
-                [this](std::size_t number, std::size_t other) { link_down(number, other); }) {}
+        subflows_(peers, random.between(1, 3), mutation, failure),
+        flow_(hosts, events, random, failure, subflows_, mutation),
+        repair_(hosts, events, random, failure, subflows_, flow_, mutation,
+                [this](std::size_t peer, std::size_t other) { link_down(peer, other); }) {}
 
   [[nodiscard]] const Flow::Tally& flow() const { return flow_.tally(); }
   [[nodiscard]] const Repair::Tally& repair() const { return repair_.tally(); }
 
   void send(std::size_t from, std::size_t to, Send&& send) {
-    Side& side = slots_.side(from, to);
+    Side& side = subflows_.side(from, to);
     if (side.down) return;
     side.queue.push_control(frame_of(send));
     flow_.kick(from, to);
   }
-  // A core has data for a peer: each connection asks for some when it has room.
+  // Handles DataReady. Each connection pulls data when it has room.
   void data_ready(std::size_t from, std::size_t to) {
-    Side& side = slots_.side(from, to);
+    Side& side = subflows_.side(from, to);
     if (side.down) return;
     side.queue.data_waiting();
     flow_.kick(from, to);
   }
-  // The core wants its buffers back.
-  void release(std::size_t number, OpId op) {
-    for (std::size_t other = 0; other < slots_.peers(); ++other) {
-      if (other == number) continue;
-      slots_.side(number, other).queue.purge(op);
-      for (std::size_t slot = 0; slot < slots_.slots(); ++slot) {
-        flow_.forget(slots_.index(number, other, slot), op);
+  // Handles Release by dropping all references to the op's buffers.
+  void release(std::size_t peer, OpId op) {
+    for (std::size_t other = 0; other < subflows_.peers(); ++other) {
+      if (other == peer) continue;
+      subflows_.side(peer, other).queue.purge(op);
+      for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+        flow_.forget(subflows_.index(peer, other, subflow), op);
       }
     }
   }
-  // Some connection breaks, preferably one with something under way; or all of its link.
+  // Breaks a random connection, preferably a busy one, or sometimes all connections of its link.
   void break_any() {
-    if (slots_.peers() < 2) return;
-    std::size_t at = some_end();
-    for (int tries = 0; tries < 20 && !busy(at); ++tries) at = some_end();
+    if (subflows_.peers() < 2) return;
+    std::size_t end_id = random_end();
+    for (int tries = 0; tries < 20 && !busy(end_id); ++tries) end_id = random_end();
     const bool all = random_.percent(25);
-    for (std::size_t slot = 0; slot < slots_.slots(); ++slot) {
-      const std::size_t other = slots_.index(slots_.owner(at), slots_.other(at), slot);
-      if (all || other == at) repair_.break_one(other);
+    for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+      const std::size_t other =
+          subflows_.index(subflows_.owner(end_id), subflows_.other(end_id), subflow);
+      if (all || other == end_id) repair_.break_one(other);
     }
   }
   void be_kind() { repair_.be_kind(); }
-  // `number` learns that its link to `other` has ended: what was under way to it is lost.
-  void link_down(std::size_t number, std::size_t other) {
-    Side& side = slots_.side(number, other);
+  // Notifies `peer` that its link to `other` has ended. Frames in flight to it are lost.
+  void link_down(std::size_t peer, std::size_t other) {
+    Side& side = subflows_.side(peer, other);
     if (std::exchange(side.down, true)) return;
     side.queue = SendQueue();
-    for (std::size_t slot = 0; slot < slots_.slots(); ++slot) {
-      const std::size_t at = slots_.index(number, other, slot);
-      for (auto wire : {slots_[at].wire, slots_[at].call}) {
-        if (wire) repair_.snap(at, wire);
+    for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+      const std::size_t end_id = subflows_.index(peer, other, subflow);
+      for (auto wire : {subflows_[end_id].wire, subflows_[end_id].call}) {
+        if (wire) repair_.snap(end_id, wire);
       }
-      if (slots_[at].wire) flow_.detach(at);
-      slots_[at].call.reset();
+      if (subflows_[end_id].wire) flow_.detach(end_id);
+      subflows_[end_id].call.reset();
     }
-    if (!hosts_.alive(number)) return;
-    hosts_.core(number).link_down(hosts_.id(other), events_.now);
-    hosts_.take_actions(number);
+    if (!hosts_.alive(peer)) return;
+    hosts_.core(peer).link_down(hosts_.id(other), events_.now);
+    hosts_.take_actions(peer);
   }
-  // A process is gone: what it had not handed to its kernel never leaves.
-  void crash(std::size_t number) {
-    for (std::size_t other = 0; other < slots_.peers(); ++other) {
-      if (other == number) continue;
-      slots_.side(number, other).down = true;
-      slots_.side(number, other).queue = SendQueue();
-      for (std::size_t slot = 0; slot < slots_.slots(); ++slot) {
-        End& end = slots_[slots_.index(number, other, slot)];
+  // Simulates a crash. Frames that the process had not yet written are never sent.
+  void crash(std::size_t peer) {
+    for (std::size_t other = 0; other < subflows_.peers(); ++other) {
+      if (other == peer) continue;
+      subflows_.side(peer, other).down = true;
+      subflows_.side(peer, other).queue = SendQueue();
+      for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+        End& end = subflows_[subflows_.index(peer, other, subflow)];
         end.batch.clear();
         end.half = false;
       }
     }
   }
-  // All that `number` has said and can still say has reached those who can hear it: a polite end of a
-  // link comes after what was sent before it on the connections that live, and who leaves mends none.
-  [[nodiscard]] bool flushed(std::size_t number) {
-    return on_all_slots(number, [this](std::size_t at) {
-      const End& end = slots_[at];
+  // Returns whether `peer` has delivered all frames on its intact connections. A graceful
+  // close waits for that, but does not repair broken connections.
+  [[nodiscard]] bool flushed(std::size_t peer) {
+    return on_all_subflows(peer, [this](std::size_t end_id) {
+      const End& end = subflows_[end_id];
       if (!end.wire || end.wire->broken) return true;
-      return slots_.side_of(at).queue.empty() && end.batch.empty() && !end.book.again() &&
-             slots_.outgoing(*end.wire, at).empty();
+      return subflows_.side_of(end_id).queue.empty() && end.batch.empty() && !end.book.again() &&
+             subflows_.outgoing(*end.wire, end_id).empty();
     });
   }
-  // Something that `number` has said is lost with a connection that it does not mend any more.
-  [[nodiscard]] bool owes(std::size_t number) {
-    return !on_all_slots(number, [this](std::size_t at) {
-      return slots_.side_of(at).queue.empty() && slots_[at].book.all_delivered();
+  // Returns whether `peer` has frames that a broken connection left undelivered.
+  [[nodiscard]] bool has_undelivered(std::size_t peer) {
+    return !on_all_subflows(peer, [this](std::size_t end_id) {
+      return subflows_.side_of(end_id).queue.empty() && subflows_[end_id].book.all_delivered();
     });
   }
-  // Everything has come to rest: whatever was taken has arrived, where both ends still live.
+  // Checks at the end of a run that every frame between live peers has arrived.
   void check_end() {
-    for (std::size_t one = 0; one < slots_.peers(); ++one) {
-      for (std::size_t two = 0; two < slots_.peers(); ++two) {
+    for (std::size_t one = 0; one < subflows_.peers(); ++one) {
+      for (std::size_t two = 0; two < subflows_.peers(); ++two) {
         if (one == two || !hosts_.alive(one) || !hosts_.alive(two)) continue;
-        if (slots_.side(one, two).down || slots_.side(two, one).down) continue;
-        for (std::size_t slot = 0; slot < slots_.slots(); ++slot) {
-          if (!slots_[slots_.index(one, two, slot)].book.all_delivered()) {
+        if (subflows_.side(one, two).down || subflows_.side(two, one).down) continue;
+        for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+          if (!subflows_[subflows_.index(one, two, subflow)].book.all_delivered()) {
             failure_.report("a frame from peer " + std::to_string(one) + " to peer " +
                             std::to_string(two) + " never arrived");
           }
@@ -127,23 +128,23 @@ class Network {
   }
 
  private:
-  std::size_t some_end() {
-    const std::size_t one = random_.below(slots_.peers());
-    const std::size_t two = (one + random_.between(1, slots_.peers() - 1)) % slots_.peers();
-    return slots_.index(one, two, random_.below(slots_.slots()));
+  std::size_t random_end() {
+    const std::size_t one = random_.below(subflows_.peers());
+    const std::size_t two = (one + random_.between(1, subflows_.peers() - 1)) % subflows_.peers();
+    return subflows_.index(one, two, random_.below(subflows_.slots()));
   }
-  [[nodiscard]] bool busy(std::size_t at) {
-    const End& end = slots_[at];
-    return end.wire && (end.half || end.begun || !slots_.incoming(*end.wire, at).empty());
+  [[nodiscard]] bool busy(std::size_t end_id) {
+    const End& end = subflows_[end_id];
+    return end.wire && (end.half || end.begun || !subflows_.incoming(*end.wire, end_id).empty());
   }
-  // Whether it holds for all ends of `number` whose other side lives.
+  // Returns whether the predicate holds for all connections from `peer` to live peers.
   template <typename Predicate>
-  bool on_all_slots(std::size_t number, Predicate holds) {
-    for (std::size_t other = 0; other < slots_.peers(); ++other) {
-      if (other == number || !hosts_.alive(other)) continue;
-      if (slots_.side(other, number).down || slots_.side(number, other).down) continue;
-      for (std::size_t slot = 0; slot < slots_.slots(); ++slot) {
-        if (!holds(slots_.index(number, other, slot))) return false;
+  bool on_all_subflows(std::size_t peer, Predicate holds) {
+    for (std::size_t other = 0; other < subflows_.peers(); ++other) {
+      if (other == peer || !hosts_.alive(other)) continue;
+      if (subflows_.side(other, peer).down || subflows_.side(peer, other).down) continue;
+      for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+        if (!holds(subflows_.index(peer, other, subflow))) return false;
       }
     }
     return true;
@@ -153,7 +154,7 @@ class Network {
   Events& events_;
   Random& random_;
   Failure& failure_;
-  Slots slots_;
+  Slots subflows_;
   Flow flow_;
   Repair repair_;
 };

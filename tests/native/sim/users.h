@@ -1,6 +1,5 @@
-// The simulated users: each submits the program's ops in order on every channel, and a pair
-// exchange now and then. Their buffers are poisoned when an op is over, so that whoever reads or writes them
-// later is found out.
+// The simulated users. Each submits the program's ops in order on every channel, plus occasional
+// pair exchanges. Buffers are poisoned when their op completes, which exposes any later access.
 #pragma once
 
 #include <algorithm>
@@ -24,7 +23,7 @@ struct UserOp {
   std::vector<float> in;
   std::vector<float> out;
   CallerSums sums;
-  bool over = false;
+  bool finished = false;
 };
 
 class Users {
@@ -35,35 +34,34 @@ class Users {
     Sequence ops = 1;  // per channel
   };
 
-  Users(const Program& program, Hosts& hosts, Events& events, Random& random, Ledger& ledger,
-        Failure& failure, std::size_t peers)
+  Users(const Program& program, Hosts& hosts, Events& events, Random& random,
+        OutcomeChecker& checker, Failure& failure, std::size_t peers)
       : program_(program),
         hosts_(hosts),
         events_(events),
         random_(random),
-        ledger_(ledger),
+        checker_(checker),
         failure_(failure),
         users_(peers) {}
 
-  // A joiner's first op on each channel.
-  void will_begin_at(std::size_t number, const Starts& starts) {
-    if (users_[number].begun) return;
-    for (const auto& [channel, start] : starts) users_[number].next[channel] = start;
+  // Sets a joiner's first op number on each channel.
+  void set_first_ops(std::size_t peer, const Starts& first_ops) {
+    if (users_[peer].started) return;
+    for (const auto& [channel, start] : first_ops) users_[peer].next[channel] = start;
   }
-  void begin(std::size_t number) {
-    if (std::exchange(users_[number].begun, true)) return;
-    for (Channel channel = 0; channel < program_.channels; ++channel) step(number, channel);
+  void begin(std::size_t peer) {
+    if (std::exchange(users_[peer].started, true)) return;
+    for (Channel channel = 0; channel < program_.channels; ++channel) step(peer, channel);
   }
-  void pair_up() {
+  void start_exchange() {
     const std::size_t one = random_.below(users_.size());
     const std::size_t two = random_.below(users_.size());
     if (one == two) return;
     const Sequence tag = ++last_tag_;
     const std::size_t count = random_.below(60);
-    for (const auto& [number, partner] : {std::pair{one, two}, std::pair{two, one}}) {
+    for (const auto& [peer, partner] : {std::pair{one, two}, std::pair{two, one}}) {
       if (random_.percent(10)) continue;
-      hosts_.on_peer(number, random_.between(1, 400), [=, this, number = number,
-                                                          partner = partner] {
+      hosts_.on_peer(peer, random_.between(1, 400), [=, this, peer = peer, partner = partner] {
         OpRequest request;
         request.id = ++last_id_;
         request.kind = OpKind::exchange;
@@ -72,61 +70,62 @@ class Users {
         request.partner = hosts_.id(partner);
         request.chunk_bytes = 24;
         request.deadline = events_.now + 3'000;
-        UserOp& op = users_[number].ops[request.id];
+        UserOp& op = users_[peer].ops[request.id];
         op.channel = request.channel;
         op.sequence = tag;
         op.exchange = true;
         op.partner = partner;
-        give_buffers(op, request, number, count);
-        start(number, request);
+        attach_buffers(op, request, peer, count);
+        start(peer, request);
       });
     }
   }
-  void released(std::size_t number, OpId op) { users_[number].released = op; }
-  void completed(std::size_t number, const Complete& end) {
-    User& user = users_[number];
+  void released(std::size_t peer, OpId op) { users_[peer].released = op; }
+  void completed(std::size_t peer, const Complete& end) {
+    User& user = users_[peer];
     UserOp& op = user.ops.at(end.op);
-    if (op.over) failure_.report("an op completed twice");
+    if (op.finished) failure_.report("an op completed twice");
     if (user.released != end.op) failure_.report("no Release before a Complete");
-    op.over = true;
+    op.finished = true;
     if (end.sequence != op.sequence && end.code != Code::closed) {
       failure_.report("an op completed with another's number");
     }
     for (std::size_t i = 0; i < op.in.size(); ++i) {
-      if (op.in[i] != input(op, number, i)) failure_.report("an input was changed");
+      if (op.in[i] != input(op, peer, i)) failure_.report("an input was changed");
     }
     if (!op.sums.input_is_intact()) failure_.report("an encoded input was changed");
-    if (op.sums.wanted() && end.code == Code::ok && end.summary.members > 1) {
+    if (op.sums.active() && end.code == Code::ok && end.summary.members > 1) {
       op.sums.read_result(op.out);
     }
     if (op.exchange) {
-      exchanged(op, end);
+      check_exchange(op, end);
     } else {
-      ledger_.completed(number, op.channel, end, op.out);
+      checker_.completed(peer, op.channel, end, op.out);
       --user.outstanding[op.channel];
     }
-    // Whoever reads or writes them from now on is found out.
+    // Poison the buffers to expose later reads and writes.
     std::fill(op.in.begin(), op.in.end(), kPoison);
     std::fill(op.out.begin(), op.out.end(), kPoison);
     op.sums.poison();
   }
-  [[nodiscard]] const UserOp& op(std::size_t number, OpId id) const {
-    return users_[number].ops.at(id);
+  [[nodiscard]] const UserOp& op(std::size_t peer, OpId id) const {
+    return users_[peer].ops.at(id);
   }
-  // Nothing waits, and nothing was touched when it was over. `member`: all ops must have ended.
-  void check_end(std::size_t number, bool member) {
-    User& user = users_[number];
+  // Checks that no exchange hangs and no buffer was written late. A member must have finished all
+  // ops.
+  void check_end(std::size_t peer, bool member) {
+    User& user = users_[peer];
     for (Channel channel = 0; channel < program_.channels; ++channel) {
       if (member && (user.next[channel] < program_.ops || user.outstanding[channel] > 0)) {
-        failure_.report("peer " + std::to_string(number) + " hangs on channel " +
+        failure_.report("peer " + std::to_string(peer) + " hangs on channel " +
                         std::to_string(channel));
       }
     }
     for (const auto& [id, op] : user.ops) {
-      if (!op.over && op.exchange && hosts_.alive(number)) {
+      if (!op.finished && op.exchange && hosts_.alive(peer)) {
         failure_.report("an exchange never ended");
       }
-      if (!op.over) continue;
+      if (!op.finished) continue;
       if (!op.sums.is_poisoned()) failure_.report("an encoded buffer was written to too late");
       for (std::size_t i = 0; i < op.in.size(); ++i) {
         if (op.in[i] != kPoison || op.out[i] != kPoison) {
@@ -140,104 +139,104 @@ class Users {
   static constexpr float kPoison = -12345.0F;
 
   struct User {
-    bool begun = false;
+    bool started = false;
     std::map<OpId, UserOp> ops;
     std::map<Channel, Sequence> next;
     std::map<Channel, std::size_t> outstanding;
     OpId released = 0;
   };
 
-  void step(std::size_t number, Channel channel) {
+  void step(std::size_t peer, Channel channel) {
     const std::uint64_t delay =
         random_.percent(4) ? random_.between(500, 5'000) : random_.between(1, 500);
-    hosts_.on_peer(number, delay, [this, number, channel] {
-      User& user = users_[number];
+    hosts_.on_peer(peer, delay, [this, peer, channel] {
+      User& user = users_[peer];
       if (user.next[channel] >= program_.ops) return;
-      if (user.outstanding[channel] < 2) submit(number, channel);
-      step(number, channel);
+      if (user.outstanding[channel] < 2) submit(peer, channel);
+      step(peer, channel);
     });
   }
-  void submit(std::size_t number, Channel channel) {
-    User& user = users_[number];
+  void submit(std::size_t peer, Channel channel) {
+    User& user = users_[peer];
     const Sequence sequence = user.next[channel]++;
-    const Recipe recipe = recipe_of(program_.seed, channel, sequence, users_.size());
-    const bool culprit = recipe.culprit == number;
+    const OpSpec spec = make_op_spec(program_.seed, channel, sequence, users_.size());
+    const bool culprit = spec.culprit == peer;
     OpRequest request;
     request.id = ++last_id_;
     request.channel = channel;
-    request.kind = recipe.kind;
-    request.plan = recipe.kind == OpKind::all_reduce ? recipe.plan : Plan::none;
-    request.chunk_bytes = recipe.chunk_bytes;
-    request.root = hosts_.id(recipe.root);
-    request.memo = memo_of(channel, sequence, number);
-    if (recipe.kind == OpKind::all_reduce && recipe.absent == number) request.weight = 0;
-    std::size_t count = recipe.count;
-    if (culprit && recipe.trouble == Trouble::mismatch) {
-      if (recipe.kind == OpKind::barrier) request.kind = OpKind::all_reduce;
-      count += 1 + recipe.patience % 40;
+    request.kind = spec.kind;
+    request.plan = spec.kind == OpKind::all_reduce ? spec.plan : Plan::none;
+    request.chunk_bytes = spec.chunk_bytes;
+    request.root = hosts_.id(spec.root);
+    request.memo = memo_of(channel, sequence, peer);
+    if (spec.kind == OpKind::all_reduce && spec.absent == peer) request.weight = 0;
+    std::size_t count = spec.count;
+    if (culprit && spec.injected_fault == Fault::mismatch) {
+      if (spec.kind == OpKind::barrier) request.kind = OpKind::all_reduce;
+      count += 1 + spec.fault_delay % 40;
     }
-    if (culprit && recipe.trouble == Trouble::deadline) {
-      request.deadline = events_.now + static_cast<Nanos>(recipe.patience);
+    if (culprit && spec.injected_fault == Fault::deadline) {
+      request.deadline = events_.now + static_cast<Nanos>(spec.fault_delay);
     }
     ++user.outstanding[channel];
     UserOp& op = user.ops[request.id];
     op.channel = channel;
     op.sequence = sequence;
-    give_buffers(op, request, number, count);
-    if (recipe.coded && request.kind == OpKind::all_reduce) {
+    attach_buffers(op, request, peer, count);
+    if (spec.coded && request.kind == OpKind::all_reduce) {
       request.plan = Plan::direct;
       request.reduction = Reduction::avg;
       request.codec.id = kCodec;
       if (random_.percent(60)) {
-        op.sums.take_over(request, op.in, 1'024 * random_.between(1, 4));
-        serve(number, request.id);
+        op.sums.attach(request, op.in, 1'024 * random_.between(1, 4));
+        poll_pieces(peer, request.id);
       }
     }
-    start(number, request);
-    if (culprit && recipe.trouble == Trouble::abort) {
-      hosts_.on_peer(number, recipe.patience,
-              [this, number, id = request.id] { hosts_.core(number).abort(id, events_.now); });
+    start(peer, request);
+    if (culprit && spec.injected_fault == Fault::abort) {
+      hosts_.on_peer(peer, spec.fault_delay,
+                     [this, peer, id = request.id] { hosts_.core(peer).abort(id, events_.now); });
     }
   }
-  // The caller looks for a piece now and then, and takes its time for the sum.
-  void serve(std::size_t number, OpId id) {
-    hosts_.on_peer(number, random_.between(1, 300), [this, number, id] {
-      UserOp& op = users_[number].ops.at(id);
-      if (op.over) return;
+  // Polls for pieces at random times, and puts each sum after a random delay.
+  void poll_pieces(std::size_t peer, OpId id) {
+    hosts_.on_peer(peer, random_.between(1, 300), [this, peer, id] {
+      UserOp& op = users_[peer].ops.at(id);
+      if (op.finished) return;
       if (const auto piece = op.sums.next()) {
         const std::uint64_t delay = random_.between(1, random_.percent(80) ? 100 : 2'000);
-        hosts_.on_peer(number, delay, [this, number, id, &op, piece] {
-          if (!op.over) op.sums.sum(*piece, op.in, op.out);
+        hosts_.on_peer(peer, delay, [this, peer, id, &op, piece] {
+          if (!op.finished) op.sums.sum(*piece, op.in, op.out);
           op.sums.put(*piece);
-          hosts_.core(number).answered(id, events_.now);
+          hosts_.core(peer).answered(id, events_.now);
         });
       }
-      serve(number, id);
+      poll_pieces(peer, id);
     });
   }
-  void give_buffers(UserOp& op, OpRequest& request, std::size_t number, std::size_t count) {
+  void attach_buffers(UserOp& op, OpRequest& request, std::size_t peer, std::size_t count) {
     op.in.resize(count);
     op.out.assign(count, -1.0F);
-    for (std::size_t i = 0; i < count; ++i) op.in[i] = input(op, number, i);
+    for (std::size_t i = 0; i < count; ++i) op.in[i] = input(op, peer, i);
     request.count = count;
     request.in = std::as_bytes(std::span(op.in));
     request.out = std::as_writable_bytes(std::span(op.out));
   }
-  static float input(const UserOp& op, std::size_t number, std::size_t i) {
-    return share_of(op.channel, op.sequence, number, i) + (op.exchange ? 0.5F : 0.0F);
+  static float input(const UserOp& op, std::size_t peer, std::size_t i) {
+    return input_value(op.channel, op.sequence, peer, i) + (op.exchange ? 0.5F : 0.0F);
   }
-  void start(std::size_t number, const OpRequest& request) {
-    const Status status = hosts_.core(number).submit(request, events_.now);
+  void start(std::size_t peer, const OpRequest& request) {
+    const Status status = hosts_.core(peer).submit(request, events_.now);
     if (!status.ok()) failure_.report("an op was refused: " + status.error().message);
     if (request.deadline == kNever) return;
-    hosts_.on_peer(number, static_cast<std::uint64_t>(request.deadline - events_.now),
-            [this, number] { hosts_.core(number).tick(events_.now); });
+    hosts_.on_peer(peer, static_cast<std::uint64_t>(request.deadline - events_.now),
+                   [this, peer] { hosts_.core(peer).tick(events_.now); });
   }
-  void exchanged(const UserOp& op, const Complete& end) {
+  void check_exchange(const UserOp& op, const Complete& end) {
     if (end.code != Code::ok) {
-      const bool usual = end.code == Code::deadline || end.code == Code::peer_lost ||
-                         end.code == Code::closed || end.code == Code::not_member;
-      if (!usual) failure_.report(std::string("an exchange ended ") + code_name(end.code));
+      const bool expected = end.code == Code::deadline || end.code == Code::peer_lost ||
+                            end.code == Code::closed || end.code == Code::not_member;
+      if (!expected) failure_.report(std::string("an exchange ended ") + code_name(end.code));
       return;
     }
     for (std::size_t i = 0; i < op.out.size(); ++i) {
@@ -249,7 +248,7 @@ class Users {
   Hosts& hosts_;
   Events& events_;
   Random& random_;
-  Ledger& ledger_;
+  OutcomeChecker& checker_;
   Failure& failure_;
   std::vector<User> users_;
   OpId last_id_ = 0;

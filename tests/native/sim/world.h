@@ -1,6 +1,6 @@
-// A whole run of atoll's collectives in one process: cores, their users, the network between them
-// and the coordinator, with faults, all drawn from one seed. run() returns the first broken
-// promise, or nothing. ATOLL_TRACE in the environment prints what happens.
+// Simulates a whole job in one thread: cores, their users, the network, the coordinator and faults,
+// all drawn from one seed. run() returns the first violated invariant, or an empty string. Set
+// ATOLL_TRACE in the environment to print a trace.
 #pragma once
 
 #include <cstdio>
@@ -33,8 +33,8 @@ class World final : private Hosts {
         program_{seed, static_cast<Channel>(random_.between(1, 3)), random_.between(2, 9)},
         tracing_(std::getenv("ATOLL_TRACE") != nullptr),
         network_(*this, events_, random_, failure_, total_, mutation),
-        ledger_(seed, total_, failure_),
-        users_(program_, *this, events_, random_, ledger_, failure_, total_),
+        checker_(seed, total_, failure_),
+        users_(program_, *this, events_, random_, checker_, failure_, total_),
         coordinator_(ports()) {
     options_.eager_bytes = random_.percent(30) ? 0 : random_.below(600);
     options_.flat_done_members = static_cast<Rank>(random_.percent(50) ? 1 : 8);
@@ -45,8 +45,8 @@ class World final : private Hosts {
     options_.direct_max_part_bytes = random_.below(80);
     options_.chunk_bytes = 32;
     order_delay_ = random_.between(5, random_.percent(40) ? 20 : 400);
-    notice_delay_ = random_.between(1, random_.percent(40) ? 20 : 600);
-    spite_ = random_.percent(40) ? random_.between(1, 30) : 0;
+    detection_delay_ = random_.between(1, random_.percent(40) ? 20 : 600);
+    crash_percent_ = random_.percent(40) ? random_.between(1, 30) : 0;
     for (std::size_t number = 0; number < total_; ++number) add_peer();
   }
 
@@ -55,10 +55,10 @@ class World final : private Hosts {
     std::vector<std::size_t> first;
     for (std::size_t number = 0; number < initial_; ++number) first.push_back(number);
     coordinator_.first_view(first);
-    plan_faults();
+    schedule_faults();
     std::uint64_t steps = 0;
     while (!failure_.happened() && events_.step()) {
-      if (++steps % 32 == 0) check_counters(*this, total_, ledger_, failure_);
+      if (++steps % 32 == 0) check_counters(*this, total_, checker_, failure_);
       if (steps > 2'000'000) failure_.report("no end in sight");
     }
     if (!failure_.happened()) check_end();
@@ -90,7 +90,7 @@ class World final : private Hosts {
   struct Peer {
     PeerId id;
     std::unique_ptr<Core> core;
-    bool alive = true;     // its process exists
+    bool alive = true;  // its process exists
     bool closed = false;
     Nanos stopped_until = 0;
     std::deque<Order> orders;
@@ -109,7 +109,8 @@ class World final : private Hosts {
     return true;
   }
   void left_early(std::size_t number) override {
-    events_.after(random_.between(1, notice_delay_), [this, number] { coordinator_.lost(number); });
+    events_.after(random_.between(1, detection_delay_),
+                  [this, number] { coordinator_.lost(number); });
   }
   void note(const std::string& what) override { trace("%s", what.c_str()); }
   Nanos stopped_until(std::size_t number) const override { return peers_[number]->stopped_until; }
@@ -142,7 +143,7 @@ class World final : private Hosts {
     ports.send = [this](std::size_t number, Order order) {
       if (!peers_[number]->alive) return;
       peers_[number]->orders.push_back(std::move(order));
-      on_peer(number, order_delay(), [this, number] { obey(number); });
+      on_peer(number, order_delay(), [this, number] { apply_order(number); });
     };
     ports.supersede = [this] {
       for (auto& peer : peers_) {
@@ -152,9 +153,9 @@ class World final : private Hosts {
         });
       }
     };
-    ports.announce = [this](Epoch epoch, const Coordinator::Numbers& members) {
+    ports.announce = [this](Epoch epoch, const Coordinator::Peers& members) {
       trace("view %llu of %zu", static_cast<unsigned long long>(epoch), members.size());
-      ledger_.view(epoch, members);
+      checker_.add_view(epoch, members);
     };
     ports.id = [this](std::size_t number) { return peers_[number]->id; };
     ports.measured = [this](Epoch epoch, Rank members) -> std::shared_ptr<const Topology> {
@@ -164,10 +165,10 @@ class World final : private Hosts {
     return ports;
   }
   std::uint64_t order_delay() { return random_.between(1, order_delay_); }
-  void obey(std::size_t number) {
+  void apply_order(std::size_t number) {
     Peer& peer = *peers_[number];
     if (peer.orders.empty()) return;
-    tempt();
+    maybe_crash();
     const Order order = std::move(peer.orders.front());
     peer.orders.pop_front();
     if (const auto* fence = std::get_if<FenceOrder>(&order)) {
@@ -180,21 +181,21 @@ class World final : private Hosts {
             static_cast<unsigned long long>(install->view.epoch),
             install->kind == Change::abort ? "abort" : "drain");
       ++(install->kind == Change::abort ? coverage_.aborts : coverage_.drains);
-      users_.will_begin_at(number, install->starts);
-      peer.core->install(install->view, install->starts, install->kind, events_.now);
+      users_.set_first_ops(number, install->first_ops);
+      peer.core->install(install->view, install->first_ops, install->kind, events_.now);
     } else {
       close(number);
       return;
     }
     peer.core->tick(events_.now);
   }
-  // What a peer says to the coordinator keeps its order, too.
+  // Delivers a peer's message to the coordinator, in order.
   void answer(std::size_t number, std::function<void()> message) {
     peers_[number]->answers.push_back(std::move(message));
     events_.after(order_delay(), [this, number] {
-      const auto said = std::move(peers_[number]->answers.front());
+      const auto deliver = std::move(peers_[number]->answers.front());
       peers_[number]->answers.pop_front();
-      said();
+      deliver();
     });
   }
 
@@ -216,7 +217,7 @@ class World final : private Hosts {
       trace("peer %zu: op %llu of channel %u ends %s in epoch %llu", number,
             static_cast<unsigned long long>(complete->sequence), op.channel,
             code_name(complete->code), static_cast<unsigned long long>(complete->epoch));
-      if (complete->code == Code::deadline || complete->code == Code::aborted) tempt();
+      if (complete->code == Code::deadline || complete->code == Code::aborted) maybe_crash();
       users_.completed(number, *complete);
     } else if (const auto* fenced = std::get_if<Fenced>(&action)) {
       answer(number, [this, number, copy = *fenced] { coordinator_.fenced(number, copy); });
@@ -234,7 +235,7 @@ class World final : private Hosts {
     }
   }
   // --- faults
-  void plan_faults() {
+  void schedule_faults() {
     if (random_.percent(10)) return;
     for (std::uint64_t count = random_.below(7); count > 0; --count) {
       events_.after(random_.below(kFaultTime), [this] { fault(); });
@@ -247,11 +248,11 @@ class World final : private Hosts {
     events_.after(2 * kFaultTime, [this] { network_.be_kind(); });
     for (std::size_t number = initial_; number < total_; ++number) {
       events_.after(random_.below(kFaultTime), [this, number] {
-        if (alive(number)) coordinator_.wants_to_join(number);
+        if (alive(number)) coordinator_.request_join(number);
       });
     }
     for (std::uint64_t count = random_.below(6); count > 0; --count) {
-      events_.after(random_.below(kFaultTime), [this] { users_.pair_up(); });
+      events_.after(random_.below(kFaultTime), [this] { users_.start_exchange(); });
     }
   }
   void fault() {
@@ -259,22 +260,26 @@ class World final : private Hosts {
     if (!alive(victim)) return;
     switch (random_.below(5)) {
       case 0:
-      case 1: return crash(victim);
-      case 2: return stop(victim);
-      case 3: return cut(victim, random_.below(total_));
-      default: return leave(victim);
+      case 1:
+        return crash(victim);
+      case 2:
+        return stop(victim);
+      case 3:
+        return cut(victim, random_.below(total_));
+      default:
+        return leave(victim);
     }
   }
-  // Somebody has to be left.
+  // Returns whether another member would survive the loss of `victim`.
   bool may_lose(std::size_t victim) {
     for (std::size_t member : coordinator_.staying()) {
-      if (member != victim && !doomed_.contains(member) && alive(member)) return true;
+      if (member != victim && !lost_.contains(member) && alive(member)) return true;
     }
     return false;
   }
-  // A delicate moment: a view is changing, an op has failed.
-  void tempt() {
-    if (events_.now > static_cast<Nanos>(kFaultTime) || !random_.percent(spite_)) return;
+  // Sometimes schedules a crash. Called at critical moments: view changes and op failures.
+  void maybe_crash() {
+    if (events_.now > static_cast<Nanos>(kFaultTime) || !random_.percent(crash_percent_)) return;
     const std::size_t victim = random_.below(total_);
     events_.after(random_.between(1, 100), [this, victim] {
       if (alive(victim)) crash(victim);
@@ -300,15 +305,16 @@ class World final : private Hosts {
     on_peer(two, random_.between(1, 400), [this, one, two] { network_.link_down(two, one); });
     expel(std::max(one, two));
   }
-  // The coordinator gives up a peer that lives.
+  // Makes the coordinator remove a peer that is still alive.
   void expel(std::size_t victim) {
     lose(victim);
     on_peer(victim, random_.between(1, 3'000), [this, victim] { close(victim); });
   }
   void lose(std::size_t victim) {
-    doomed_.insert(victim);
-    ledger_.out(victim);
-    events_.after(random_.between(1, notice_delay_), [this, victim] { coordinator_.lost(victim); });
+    lost_.insert(victim);
+    checker_.mark_lost(victim);
+    events_.after(random_.between(1, detection_delay_),
+                  [this, victim] { coordinator_.lost(victim); });
     break_links(victim);
   }
   void break_links(std::size_t victim) {
@@ -321,7 +327,7 @@ class World final : private Hosts {
   void leave(std::size_t victim) {
     if (!may_lose(victim)) return;
     trace("peer %zu wants to leave", victim);
-    coordinator_.wants_to_leave(victim);
+    coordinator_.request_leave(victim);
   }
   void close(std::size_t number) {
     if (peers_[number]->closed) return;
@@ -329,21 +335,21 @@ class World final : private Hosts {
     peers_[number]->core->close();
     take_actions(number);
     peers_[number]->closed = true;
-    say_bye(number);
+    flush_and_disconnect(number);
   }
-  void say_bye(std::size_t number) {
+  void flush_and_disconnect(std::size_t number) {
     events_.after(random_.between(50, 500), [this, number] {
-      if (!network_.flushed(number)) return say_bye(number);
-      if (network_.owes(number)) left_early(number);
+      if (!network_.flushed(number)) return flush_and_disconnect(number);
+      if (network_.has_undelivered(number)) left_early(number);
       break_links(number);
     });
   }
 
-  // --- promises
+  // --- invariants
   void check_end() {
     network_.check_end();
-    if (!coordinator_.quiet()) failure_.report("a change of the view never ended");
-    const Coordinator::Numbers& members = coordinator_.members();
+    if (!coordinator_.idle()) failure_.report("a change of the view never ended");
+    const Coordinator::Peers& members = coordinator_.members();
     for (std::size_t number = 0; number < total_; ++number) {
       const bool member = std::find(members.begin(), members.end(), number) != members.end();
       if (member && !alive(number)) {
@@ -375,13 +381,13 @@ class World final : private Hosts {
   CoreOptions options_;
   std::vector<std::unique_ptr<Peer>> peers_;
   Network network_;
-  Ledger ledger_;
+  OutcomeChecker checker_;
   Users users_;
   Coordinator coordinator_;
-  std::uint64_t order_delay_ = 1;   // of the coordinator's streams
-  std::uint64_t notice_delay_ = 1;  // until a loss is known
-  std::uint64_t spite_ = 0;         // percent of the delicate moments at which somebody crashes
-  std::set<std::size_t> doomed_;
+  std::uint64_t order_delay_ = 1;      // maximum delay on the coordinator's streams
+  std::uint64_t detection_delay_ = 1;  // maximum delay until a loss is detected
+  std::uint64_t crash_percent_ = 0;    // chance of a crash in maybe_crash()
+  std::set<std::size_t> lost_;
   Coverage coverage_;
 };
 

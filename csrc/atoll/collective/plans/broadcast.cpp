@@ -1,5 +1,5 @@
-// The broadcast: chunks run along the ring from the root, each member passing on what it receives;
-// the one before the root keeps it. Phase: how many members have passed a chunk on.
+// The broadcast. Chunks travel along the ring from the root, and every member except the last
+// forwards them. A chunk's phase is the number of times it has been forwarded.
 
 #include <vector>
 
@@ -14,16 +14,16 @@ class Broadcast final : public PlanRun {
   explicit Broadcast(const PlanSetup& setup)
       : setup_(setup), grid_({0, setup.out.size()}, 1, setup.chunk_bytes) {
     const Rank members = setup.members;
-    Rank place = 0;
+    Rank position = 0;
     Rank root = 0;
-    while (setup.order[place] != setup.self) ++place;
+    while (setup.order[position] != setup.self) ++position;
     while (setup.order[root] != setup.other) ++root;
-    distance_ = (place + members - root) % members;
-    next_ = setup.order[(place + 1) % members];
-    previous_ = setup.order[(place + members - 1) % members];
+    distance_ = (position + members - root) % members;
+    next_ = setup.order[(position + 1) % members];
+    previous_ = setup.order[(position + members - 1) % members];
     if (distance_ != 0) {
       received_.resize(grid_.chunks(0), 0);
-      awaited_ = received_.size();
+      remaining_ = received_.size();
     }
   }
 
@@ -33,7 +33,7 @@ class Broadcast final : public PlanRun {
       const Grid::Range range = grid_.range(0, chunk);
       outbox.send(next_, 0, range.offset, static_cast<std::uint32_t>(range.length));
     }
-    settle_in(setup_.out, setup_.in);
+    copy_unless_in_place(setup_.out, setup_.in);
   }
 
   Payload payload(Rank, std::uint16_t, std::uint64_t offset) override {
@@ -42,18 +42,17 @@ class Broadcast final : public PlanRun {
     return {setup_.out.subspan(offset, length), nullptr};
   }
 
-  std::span<std::byte> place(const ChunkName& chunk) override {
+  std::span<std::byte> place(const ChunkId& chunk) override {
     if (!locate(chunk)) return {};
     return setup_.out.subspan(chunk.offset, chunk.length);
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload,
-               Outbox& outbox) override {
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox& outbox) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return false;
-    settle_in(setup_.out.subspan(chunk.offset, chunk.length), payload);
+    copy_unless_in_place(setup_.out.subspan(chunk.offset, chunk.length), payload);
     received_[*number] = 1;
-    --awaited_;
+    --remaining_;
     if (next_ != setup_.other) {
       outbox.send(next_, static_cast<std::uint16_t>(distance_), chunk.offset,
                   static_cast<std::uint32_t>(chunk.length));
@@ -61,11 +60,12 @@ class Broadcast final : public PlanRun {
     return true;
   }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0; }
+  [[nodiscard]] bool complete() const override { return remaining_ == 0; }
 
  private:
-  [[nodiscard]] std::optional<std::size_t> locate(const ChunkName& chunk) const {
-    if (awaited_ == 0 || chunk.from != previous_ || chunk.phase + 1u != distance_) {
+  // Returns the chunk's number if the chunk is expected now.
+  [[nodiscard]] std::optional<std::size_t> locate(const ChunkId& chunk) const {
+    if (remaining_ == 0 || chunk.from != previous_ || chunk.phase + 1u != distance_) {
       return std::nullopt;
     }
     const std::optional<std::size_t> number = grid_.find(0, chunk);
@@ -75,11 +75,11 @@ class Broadcast final : public PlanRun {
 
   PlanSetup setup_;
   Grid grid_;
-  Rank distance_ = 0;  // places behind the root
+  Rank distance_ = 0;  // hops from the root
   Rank next_ = 0;
   Rank previous_ = 0;
   std::vector<std::uint8_t> received_;
-  std::size_t awaited_ = 0;
+  std::size_t remaining_ = 0;
 };
 
 }  // namespace

@@ -1,10 +1,9 @@
-// The direct all-reduce. Each member owns one part of the vector: all send their chunks of it to
-// the owner (phase 0), the owner adds them up and sends the sums to all (phase 1). Two steps,
-// whatever the number of members. A reduce-scatter is its first step alone.
+// The direct all-reduce. Each member owns one part of the vector. All members send their chunks of
+// a part to its owner (phase 0), which adds them and sends the sums back (phase 1). This takes two
+// steps for any number of members. A reduce-scatter is phase 0 alone.
 //
-// Owner o adds in the order x_o, x_o-1, x_o-2, ... (mod N): its own numbers are at hand, and member
-// s sends its chunks to s+1 first, so this is about the order in which they come. With a codec a
-// number is quantized once on the way to its owner and once on the way from it.
+// Owner o adds in the order x_o, x_o-1, x_o-2, ... (mod N). Member s sends to s+1 first, so this is
+// roughly the order of arrival. With a codec, a value is quantized once in each phase.
 
 #include <utility>
 #include <vector>
@@ -16,14 +15,14 @@
 
 namespace atoll_core {
 
-std::vector<Rank> backwards_from(Rank self, Rank members) {
+std::vector<Rank> addition_order(Rank self, Rank members) {
   std::vector<Rank> order(members);
   for (Rank k = 0; k < members; ++k) order[k] = (self + members - k) % members;
   return order;
 }
 
 void send_contributions(const Grid& grid, Rank self, Outbox& outbox) {
-  // Chunk by chunk over the owners, beginning after oneself: all owners can add at once.
+  // Interleave the owners, starting with the next rank, so that they all can add concurrently.
   for (std::size_t chunk = 0; chunk < grid.stride(); ++chunk) {
     for (Rank step = 1; step < grid.segments(); ++step) {
       const Rank owner = (self + step) % grid.segments();
@@ -50,14 +49,14 @@ class Direct final : public PlanRun {
         scatter_(scatter),
         grid_(setup.bounds, dtype_bytes(setup.dtype), setup.chunk_bytes, setup.codec.id),
         operand_(setup),
-        fold_(operand_, setup.weights, backwards_from(setup.self, setup.members), setup.self,
+        fold_(operand_, setup.weights, addition_order(setup.self, setup.members), setup.self,
               grid_.chunks(setup.self)),
         finished_(grid_.chunks(setup.self), 0) {
     received_.resize(scatter ? 0 : grid_.indices(), 0);
     if (operand_.coded() && !scatter) results_.resize(grid_.chunks(setup.self));
-    awaited_ = grid_.chunks(setup.self);
+    remaining_ = grid_.chunks(setup.self);
     for (Rank part = 0; part < setup.members && !scatter; ++part) {
-      if (part != setup.self) awaited_ += grid_.chunks(part);
+      if (part != setup.self) remaining_ += grid_.chunks(part);
     }
   }
 
@@ -75,11 +74,10 @@ class Direct final : public PlanRun {
     }
     const std::size_t number = grid_.number_at(setup_.self, offset);
     if (!operand_.coded()) return {cell(number).sum, nullptr};
-    Result& result = results_[number];
-    return --result.unsent == 0 ? std::move(result.payload) : result.payload;
+    return results_[number].take();
   }
 
-  std::span<std::byte> place(const ChunkName& chunk) override {
+  std::span<std::byte> place(const ChunkId& chunk) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return {};
     if (chunk.phase == 0) return fold_.place(*number, chunk.from, chunk.length);
@@ -87,8 +85,7 @@ class Direct final : public PlanRun {
     return setup_.out.subspan(chunk.offset, chunk.length);
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload,
-               Outbox& outbox) override {
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox& outbox) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return false;
     if (chunk.phase == 0) {
@@ -98,11 +95,11 @@ class Direct final : public PlanRun {
     const Grid::Range range = grid_.range(chunk.from, *number);
     operand_.put(setup_.out.subspan(range.offset, range.length), payload);
     received_[grid_.index(chunk.from, *number)] = 1;
-    --awaited_;
+    --remaining_;
     return true;
   }
 
-  void heard(Rank from, Outbox& outbox) override {
+  void on_start(Rank from, Outbox& outbox) override {
     const bool absent = setup_.weights->absent(from);
     const bool last = operand_.needs_all_weights() && setup_.weights->all_known();
     if (!absent && !last) return;
@@ -114,24 +111,19 @@ class Direct final : public PlanRun {
     }
   }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0; }
+  [[nodiscard]] bool complete() const override { return remaining_ == 0; }
   [[nodiscard]] EncodeReport report() const override { return operand_.report(); }
 
  private:
-  struct Result {
-    Payload payload;
-    Rank unsent = 0;
-  };
-
-  // A chunk of the own part, in the output.
+  // Returns the output range for a chunk of this member's part.
   [[nodiscard]] Fold::Cell cell(std::size_t number) const {
     const Grid::Range range = grid_.range(setup_.self, number);
-    const std::uint64_t at = scatter_ ? range.offset - grid_.begin(setup_.self) : range.offset;
-    return {setup_.out.subspan(at, range.length), range.offset};
+    const std::uint64_t target = scatter_ ? range.offset - grid_.begin(setup_.self) : range.offset;
+    return {setup_.out.subspan(target, range.length), range.offset};
   }
 
   // Returns the index of an expected chunk within its part.
-  [[nodiscard]] std::optional<std::size_t> locate(const ChunkName& chunk) const {
+  [[nodiscard]] std::optional<std::size_t> locate(const ChunkId& chunk) const {
     if (chunk.from == setup_.self || chunk.from >= setup_.members || chunk.phase > 1) {
       return std::nullopt;
     }
@@ -145,16 +137,17 @@ class Direct final : public PlanRun {
     return number;
   }
 
-  // All contributions are in.
+  // Finalizes and sends a chunk whose contributions have all been added.
   void finish(std::size_t number, Outbox& outbox) {
-    if (operand_.needs_all_weights() && !setup_.weights->all_known()) return;  // heard() comes back
-    const Fold::Cell at = cell(number);
-    operand_.finish(at.sum, *setup_.weights);
+    // on_start() retries when the missing weights arrive.
+    if (operand_.needs_all_weights() && !setup_.weights->all_known()) return;
+    const Fold::Cell target = cell(number);
+    operand_.finish(target.sum, *setup_.weights);
     finished_[number] = 1;
-    --awaited_;
+    --remaining_;
     if (scatter_ || setup_.members == 1) return;
     if (operand_.coded()) {
-      results_[number] = {operand_.seal(at.sum, at.offset), setup_.members - 1};
+      results_[number] = {operand_.seal(target.sum, target.offset), setup_.members - 1};
     }
     send_sum(grid_, setup_.self, number, outbox);
   }
@@ -164,10 +157,10 @@ class Direct final : public PlanRun {
   Grid grid_;
   Operand operand_;
   Fold fold_;
-  std::vector<std::uint8_t> finished_;  // by chunk of the own part
-  std::vector<Result> results_;         // encoded, until sent to all
-  std::vector<std::uint8_t> received_;  // by index: the sum has come from its owner
-  std::size_t awaited_ = 0;             // chunks that are not whole here
+  std::vector<std::uint8_t> finished_;  // by chunk of this member's part
+  std::vector<SharedPayload> results_;  // encoded sums, kept until sent to all members
+  std::vector<std::uint8_t> received_;  // by grid index: the owner's sum has arrived
+  std::size_t remaining_ = 0;           // chunks whose result is still missing
 };
 
 }  // namespace

@@ -1,13 +1,14 @@
-// The direct all-reduce for a caller that works on the numbers itself, because they lie on an
-// accelerator, say. The frames are those of direct.cpp, whose members take part in the same op; here
-// `in`, `out` and everything between are encoded, and nothing is decoded.
+// The direct all-reduce for a caller that computes the sums itself, typically on an accelerator. It
+// uses the same frames as direct.cpp, so members of one op can mix the two. `in` and `out` are
+// encoded, and this plan never decodes anything.
 //
-// The own part is asked for in pieces: one is ready when all contributions to it are in and all
-// weights are known. Its encoded sum is written into `out` by the caller, and goes out from there.
+// This member's part is handed to the caller in pieces. A piece is ready when all its contributions
+// and all weights have arrived. The caller writes the encoded sum into `out`, from where it is
+// sent.
 //
-// A lost member ends this run and begins another one while the caller may still write the sum of a
-// piece of the run before into `out`. Until it has put that piece, nothing else is written there:
-// others' sums are kept, and no new piece is asked for.
+// When a lost member restarts the op, the caller may still be writing a piece of the previous run
+// into `out`. Until it has put that piece, this plan buffers other members' sums and requests no
+// new piece.
 
 #include <algorithm>
 #include <cstring>
@@ -34,16 +35,16 @@ class DirectEncoded final : public PlanRun {
         contributions_(setup.members),
         received_(grid_.indices(), 0),
         arrived_(setup.members * grid_.chunks(setup.self), 0) {
-    for (Rank part = 0; part < setup.members; ++part) awaited_ += grid_.chunks(part);
+    for (Rank part = 0; part < setup.members; ++part) remaining_ += grid_.chunks(part);
     const std::size_t chunks = grid_.chunks(setup.self);
     if (chunks == 0) return;
     const std::uint64_t chunk_bytes = grid_.range(setup.self, 0).length;
-    const std::size_t step = std::max<std::size_t>(
-        {1, queue_.piece_bytes() / chunk_bytes,
-         (chunks + PieceQueue::kMostPieces - 1) / PieceQueue::kMostPieces});
+    const std::size_t step =
+        std::max<std::size_t>({1, queue_.piece_bytes() / chunk_bytes,
+                               (chunks + PieceQueue::kMaxPieces - 1) / PieceQueue::kMaxPieces});
     for (std::size_t first = 0; first < chunks; first += step) {
       const std::size_t last = std::min(first + step, chunks);
-      wanted_.push_back({first, last, std::vector<std::size_t>(setup.members, last - first), {}});
+      pieces_.push_back({first, last, std::vector<std::size_t>(setup.members, last - first), {}});
     }
   }
   ~DirectEncoded() override { queue_.end_run(); }
@@ -52,84 +53,86 @@ class DirectEncoded final : public PlanRun {
 
   void begin(Outbox& outbox) override {
     if (!setup_.weights->absent(setup_.self)) send_contributions(grid_, setup_.self, outbox);
-    ask();
+    request_ready_pieces();
   }
 
   Payload payload(Rank to, std::uint16_t phase, std::uint64_t offset) override {
     const Rank part = phase == 0 ? to : setup_.self;
     const std::uint64_t length = grid_.range(part, grid_.number_at(part, offset)).length;
     const std::span<const std::byte> from = phase == 0 ? setup_.in : setup_.out;
-    return {from.subspan(encoded(offset), grid_.wire_bytes(length)), nullptr};
+    return {from.subspan(encoded_offset(offset), grid_.wire_bytes(length)), nullptr};
   }
 
-  std::span<std::byte> place(const ChunkName& chunk) override {
+  std::span<std::byte> place(const ChunkId& chunk) override {
     if (!locate(chunk)) return {};
-    if (chunk.phase == 0) return contribution(chunk);
-    if (queue_.lent()) return {};
-    return setup_.out.subspan(encoded(chunk.offset), chunk.length);
+    if (chunk.phase == 0) return contribution_buffer(chunk);
+    if (queue_.has_stale_piece()) return {};
+    return setup_.out.subspan(encoded_offset(chunk.offset), chunk.length);
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload,
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload,
                Outbox& /*outbox*/) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return false;
     if (chunk.phase == 0) {
-      settle_in(contribution(chunk), payload);
+      copy_unless_in_place(contribution_buffer(chunk), payload);
       arrived_[chunk.from * grid_.chunks(setup_.self) + *number] = 1;
-      const auto piece = std::find_if(wanted_.begin(), wanted_.end(),
-                                      [&](const Wanted& each) { return *number < each.last; });
-      if (--piece->missing[chunk.from] == 0) ask();
+      const auto piece = std::find_if(pieces_.begin(), pieces_.end(),
+                                      [&](const PieceState& each) { return *number < each.last; });
+      if (--piece->missing[chunk.from] == 0) request_ready_pieces();
       return true;
     }
     received_[grid_.index(chunk.from, *number)] = 1;
-    if (queue_.lent()) {
-      kept_.push_back({encoded(chunk.offset), {payload.begin(), payload.end()}});
+    if (queue_.has_stale_piece()) {
+      deferred_.push_back({encoded_offset(chunk.offset), {payload.begin(), payload.end()}});
       return true;
     }
-    settle_in(setup_.out.subspan(encoded(chunk.offset), chunk.length), payload);
-    --awaited_;
+    copy_unless_in_place(setup_.out.subspan(encoded_offset(chunk.offset), chunk.length), payload);
+    --remaining_;
     return true;
   }
 
-  void heard(Rank /*from*/, Outbox& /*outbox*/) override { ask(); }
+  void on_start(Rank /*from*/, Outbox& /*outbox*/) override { request_ready_pieces(); }
 
   void answered(Outbox& outbox) override {
-    for (const std::uint64_t answer : queue_.answers()) {
-      const auto piece = std::find_if(wanted_.begin(), wanted_.end(),
-                                      [&](const Wanted& each) { return each.asked == answer; });
+    for (const std::uint64_t answer : queue_.take_answers()) {
+      const auto piece = std::find_if(pieces_.begin(), pieces_.end(), [&](const PieceState& each) {
+        return each.request_number == answer;
+      });
       for (std::size_t number = piece->first; number < piece->last; ++number) {
         send_sum(grid_, setup_.self, number, outbox);
-        --awaited_;
+        --remaining_;
       }
     }
-    if (queue_.lent()) return;
-    for (const Kept& sum : kept_) settle_in(setup_.out.subspan(sum.at, sum.bytes.size()), sum.bytes);
-    awaited_ -= kept_.size();
-    kept_.clear();
-    ask();
+    if (queue_.has_stale_piece()) return;
+    for (const DeferredSum& sum : deferred_)
+      copy_unless_in_place(setup_.out.subspan(sum.start, sum.bytes.size()), sum.bytes);
+    remaining_ -= deferred_.size();
+    deferred_.clear();
+    request_ready_pieces();
   }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0; }
+  [[nodiscard]] bool complete() const override { return remaining_ == 0; }
 
  private:
-  struct Wanted {  // a piece of the own part
-    std::size_t first = 0;  // chunks
+  struct PieceState {
+    std::size_t first = 0;  // covers chunks [first, last) of this member's part
     std::size_t last = 0;
-    std::vector<std::size_t> missing;    // chunks still to come, by rank
-    std::optional<std::uint64_t> asked;  // its number
+    std::vector<std::size_t> missing;             // chunks still missing, by rank
+    std::optional<std::uint64_t> request_number;  // Piece::number, once requested
   };
-  struct Kept {
-    std::size_t at = 0;
+  struct DeferredSum {
+    std::size_t start = 0;
     std::vector<std::byte> bytes;
   };
 
   // Returns the encoded offset of an element, which must be the first of its block.
-  [[nodiscard]] std::size_t encoded(std::uint64_t offset) const {
+  [[nodiscard]] std::size_t encoded_offset(std::uint64_t offset) const {
     return encoded_bytes(setup_.codec.id, static_cast<std::size_t>(offset / sizeof(float)));
   }
 
   // Returns the index of an expected chunk within its part.
-  [[nodiscard]] std::optional<std::size_t> locate(const ChunkName& chunk) const {
+  [[nodiscard]] std::optional<std::size_t> locate(const ChunkId& chunk) const {
     if (chunk.from == setup_.self || chunk.from >= setup_.members || chunk.phase > 1) {
       return std::nullopt;
     }
@@ -145,39 +148,40 @@ class DirectEncoded final : public PlanRun {
   }
 
   // Returns the memory for a chunk, within its sender's contribution to this member's part.
-  std::span<std::byte> contribution(const ChunkName& chunk) {
+  std::span<std::byte> contribution_buffer(const ChunkId& chunk) {
     const std::uint64_t begin = grid_.begin(setup_.self);
     std::shared_ptr<std::byte[]>& bytes = contributions_[chunk.from];
-    if (!bytes) bytes = allocate(encoded(grid_.end(setup_.self) - begin));
-    return {bytes.get() + encoded(chunk.offset - begin), static_cast<std::size_t>(chunk.length)};
+    if (!bytes) bytes = allocate(encoded_offset(grid_.end(setup_.self) - begin));
+    return {bytes.get() + encoded_offset(chunk.offset - begin),
+            static_cast<std::size_t>(chunk.length)};
   }
 
   // Takes memory from the inbox, unless the caller may still read a piece of an earlier run there.
   std::shared_ptr<std::byte[]> allocate(std::size_t bytes) {
-    if (bytes > inbox_.size() || queue_.lent()) {
+    if (bytes > inbox_.size() || queue_.has_stale_piece()) {
       return std::shared_ptr<std::byte[]>(new std::byte[bytes]);
     }
     return {std::exchange(inbox_, inbox_.subspan(bytes)).data(), [](std::byte*) {}};
   }
 
-  // Asks the caller for the pieces that are ready.
-  void ask() {
+  // Hands the pieces that are ready to the caller.
+  void request_ready_pieces() {
     const Weights& weights = *setup_.weights;
-    if (!weights.all_known() || queue_.lent()) return;
-    for (Wanted& piece : wanted_) {
-      if (piece.asked) continue;
+    if (!weights.all_known() || queue_.has_stale_piece()) return;
+    for (PieceState& piece : pieces_) {
+      if (piece.request_number) continue;
       bool ready = true;
       for (Rank from = 0; from < setup_.members && ready; ++from) {
         ready = from == setup_.self || weights.absent(from) || piece.missing[from] == 0;
       }
-      if (ready) piece.asked = queue_.ask(question(piece));
+      if (ready) piece.request_number = queue_.request(make_piece(piece));
     }
   }
 
-  [[nodiscard]] Piece question(const Wanted& wanted) const {
+  [[nodiscard]] Piece make_piece(const PieceState& state) const {
     const std::uint64_t part = grid_.begin(setup_.self);
-    const std::uint64_t begin = grid_.range(setup_.self, wanted.first).offset;
-    const Grid::Range last = grid_.range(setup_.self, wanted.last - 1);
+    const std::uint64_t begin = grid_.range(setup_.self, state.first).offset;
+    const Grid::Range last = grid_.range(setup_.self, state.last - 1);
     const std::uint64_t end = last.offset + last.length;
     Piece piece;
     piece.begin = begin / sizeof(float);
@@ -185,14 +189,15 @@ class DirectEncoded final : public PlanRun {
     piece.self = setup_.self;
     piece.weights = setup_.weights->all();
     piece.total_weight = setup_.weights->total();
-    for (const Rank from : backwards_from(setup_.self, setup_.members)) {
+    for (const Rank from : addition_order(setup_.self, setup_.members)) {
       if (setup_.weights->absent(from)) continue;
-      Contribution one{from, {}, contributions_[from]};
+      Contribution contribution{from, {}, contributions_[from]};
       if (from != setup_.self) {
-        const std::size_t at = encoded(begin - part);
-        one.bytes = {contributions_[from].get() + at, encoded(end - part) - at};
+        const std::size_t start = encoded_offset(begin - part);
+        contribution.bytes = {contributions_[from].get() + start,
+                              encoded_offset(end - part) - start};
       }
-      piece.contributions.push_back(std::move(one));
+      piece.contributions.push_back(std::move(contribution));
     }
     return piece;
   }
@@ -200,13 +205,13 @@ class DirectEncoded final : public PlanRun {
   PlanSetup setup_;
   Grid grid_;
   PieceQueue& queue_;
-  std::span<std::byte> inbox_;  // the part that this run has not taken
-  std::vector<std::shared_ptr<std::byte[]>> contributions_;  // to the own part, by rank
-  std::vector<std::uint8_t> received_;  // by index: the sum has come from its owner
-  std::vector<std::uint8_t> arrived_;   // by rank and chunk of the own part: the contribution has
-  std::vector<Wanted> wanted_;
-  std::vector<Kept> kept_;    // sums for which `out` is not free yet
-  std::size_t awaited_ = 0;  // chunks that are not whole here
+  std::span<std::byte> inbox_;                               // the unused rest of the inbox
+  std::vector<std::shared_ptr<std::byte[]>> contributions_;  // to this member's part, by rank
+  std::vector<std::uint8_t> received_;  // by grid index: the owner's sum has arrived
+  std::vector<std::uint8_t> arrived_;   // by rank and chunk: the contribution has arrived
+  std::vector<PieceState> pieces_;
+  std::vector<DeferredSum> deferred_;  // sums waiting until `out` may be written
+  std::size_t remaining_ = 0;          // chunks whose result is still missing
 };
 
 }  // namespace

@@ -1,10 +1,12 @@
-// The doubling all-reduce, for small vectors and many members: in step s members whose ranks differ
-// in bit s swap what they have and add it up, so that log2 N exchanges of the whole vector suffice.
-// With N no power of two, M = 2^floor(log2 N): rank r >= M first gives its numbers to r - M (phase
-// 0) and gets the result from it in the end; the steps among the first M have phases 1 .. log2 M.
+// The recursive-doubling all-reduce, for small vectors and many members. In step s, members whose
+// ranks differ in bit s exchange and add their partial sums, so log2 N steps suffice.
 //
-// Both of a pair add lower + upper, so all end with the same bits: the sum over a binary tree of
-// ranks. What is sent is copied first, because the sum goes on meanwhile; vectors are small.
+// If N is not a power of two, let M = 2^floor(log2 N). Each extra rank r >= M sends its values to r
+// - M in phase 0 and receives the result from it at the end. The first M ranks use phases 1 .. log2
+// M.
+//
+// Both partners compute lower + upper, so all members get the same bits. Payloads are copied,
+// because the sum keeps changing while they wait; that is cheap for small vectors.
 
 #include <bit>
 #include <map>
@@ -26,73 +28,76 @@ class Doubling final : public PlanRun {
         grid_({0, setup.in.size() / dtype_bytes(setup.dtype)}, dtype_bytes(setup.dtype),
               setup.chunk_bytes),
         operand_(setup),
-        core_(std::bit_floor(setup.members)),
-        steps_(static_cast<std::uint16_t>(std::countr_zero(core_))),
-        extra_(setup.self >= core_),
+        base_members_(std::bit_floor(setup.members)),
+        steps_(static_cast<std::uint16_t>(std::countr_zero(base_members_))),
+        is_extra_(setup.self >= base_members_),
         chunks_(grid_.chunks(0)),
-        awaited_(grid_.chunks(0)) {}
+        remaining_(grid_.chunks(0)) {}
 
   void begin(Outbox& outbox) override {
     for (std::size_t number = 0; number < chunks_.size(); ++number) {
       operand_.put_own(sum(number), grid_.range(0, number).offset);
-      if (extra_) {
-        send(setup_.self - core_, 0, number, outbox);
-      } else if (!folds()) {
+      if (is_extra_) {
+        send(setup_.self - base_members_, 0, number, outbox);
+      } else if (!has_extra()) {
         chunks_[number].phase = 1;
-        swap(number, outbox);
+        send_to_partner(number, outbox);
       }
       advance(number, outbox);
     }
   }
 
   Payload payload(Rank to, std::uint16_t phase, std::uint64_t offset) override {
-    const auto at = copies_.find({offset, phase, to});
-    Payload payload = std::move(at->second);
-    copies_.erase(at);
+    const auto it = copies_.find({offset, phase, to});
+    Payload payload = std::move(it->second);
+    copies_.erase(it);
     return payload;
   }
 
-  std::span<std::byte> place(const ChunkName& chunk) override {
+  std::span<std::byte> place(const ChunkId& chunk) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return {};
     return std::span(inbox(*number, chunk.phase, chunk.length));
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload,
-               Outbox& outbox) override {
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox& outbox) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return false;
-    settle_in(inbox(*number, chunk.phase, chunk.length), payload);
+    copy_unless_in_place(inbox(*number, chunk.phase, chunk.length), payload);
     chunks_[*number].arrived |= std::uint64_t{1} << chunk.phase;
     advance(*number, outbox);
     return true;
   }
 
-  void heard(Rank, Outbox& outbox) override {
+  void on_start(Rank, Outbox& outbox) override {
     if (!operand_.needs_all_weights() || !setup_.weights->all_known()) return;
     for (std::size_t number = 0; number < chunks_.size(); ++number) advance(number, outbox);
   }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0; }
+  [[nodiscard]] bool complete() const override { return remaining_ == 0; }
 
  private:
-  struct Copy {
+  struct CopyKey {
     std::uint64_t offset;
     std::uint16_t phase;
     Rank to;
-    auto operator<=>(const Copy&) const = default;
+    auto operator<=>(const CopyKey&) const = default;
   };
   struct Chunk {
-    std::uint16_t phase = 0;     // the next to be absorbed
-    std::uint64_t arrived = 0;   // a bit a phase
+    std::uint16_t phase = 0;    // the next phase to add
+    std::uint64_t arrived = 0;  // one bit per phase
     std::map<std::uint16_t, std::vector<std::byte>> received;
-    bool over = false;
+    bool finished = false;
   };
 
-  // Phase of the result's way to an extra member.
-  [[nodiscard]] std::uint16_t last() const { return static_cast<std::uint16_t>(steps_ + 1); }
-  // Whether this member, one of the first M, stands for an extra member, too.
-  [[nodiscard]] bool folds() const { return !extra_ && setup_.self + core_ < setup_.members; }
+  // Returns the phase in which an extra member receives the result.
+  [[nodiscard]] std::uint16_t result_phase() const {
+    return static_cast<std::uint16_t>(steps_ + 1);
+  }
+  // Returns whether an extra member sends its values to this one.
+  [[nodiscard]] bool has_extra() const {
+    return !is_extra_ && setup_.self + base_members_ < setup_.members;
+  }
   [[nodiscard]] Rank partner(std::uint16_t phase) const {
     return setup_.self ^ (Rank{1} << (phase - 1));
   }
@@ -106,13 +111,14 @@ class Doubling final : public PlanRun {
     return bytes;
   }
 
-  [[nodiscard]] std::optional<std::size_t> locate(const ChunkName& chunk) const {
-    if (chunk.phase > last()) return std::nullopt;
-    Rank sender = setup_.members;  // nobody
-    if (extra_) {
-      if (chunk.phase == last()) sender = setup_.self - core_;
+  // Returns the chunk's number if the chunk is expected now.
+  [[nodiscard]] std::optional<std::size_t> locate(const ChunkId& chunk) const {
+    if (chunk.phase > result_phase()) return std::nullopt;
+    Rank sender = setup_.members;  // matches no rank
+    if (is_extra_) {
+      if (chunk.phase == result_phase()) sender = setup_.self - base_members_;
     } else if (chunk.phase == 0) {
-      if (folds()) sender = setup_.self + core_;
+      if (has_extra()) sender = setup_.self + base_members_;
     } else if (chunk.phase <= steps_) {
       sender = partner(chunk.phase);
     }
@@ -129,18 +135,19 @@ class Doubling final : public PlanRun {
     copies_[{offset, phase, to}] = {*copy, copy};
     outbox.send(to, phase, offset, static_cast<std::uint32_t>(bytes.size()));
   }
-  // Sends what this member has to the partner of the chunk's phase, if there is one.
-  void swap(std::size_t number, Outbox& outbox) {
+  // Sends the chunk's partial sum to the partner of its current phase, if any.
+  void send_to_partner(std::size_t number, Outbox& outbox) {
     const std::uint16_t phase = chunks_[number].phase;
     if (phase <= steps_) send(partner(phase), phase, number, outbox);
   }
 
+  // Adds the partial sums that have arrived, in phase order, and finishes the chunk after the last.
   void advance(std::size_t number, Outbox& outbox) {
     Chunk& chunk = chunks_[number];
-    if (chunk.over) return;
-    if (extra_) {
-      if ((chunk.arrived >> last() & 1u) == 0) return;
-      settle_in(sum(number), chunk.received[last()]);
+    if (chunk.finished) return;
+    if (is_extra_) {
+      if ((chunk.arrived >> result_phase() & 1u) == 0) return;
+      copy_unless_in_place(sum(number), chunk.received[result_phase()]);
       end(chunk);
       return;
     }
@@ -155,28 +162,29 @@ class Doubling final : public PlanRun {
         operand_.join(mine, other, mine);
       }
       ++chunk.phase;
-      swap(number, outbox);
+      send_to_partner(number, outbox);
     }
-    if (operand_.needs_all_weights() && !setup_.weights->all_known()) return;  // heard() comes back
+    // on_start() retries when the missing weights arrive.
+    if (operand_.needs_all_weights() && !setup_.weights->all_known()) return;
     operand_.finish(sum(number), *setup_.weights);
-    if (folds()) send(setup_.self + core_, last(), number, outbox);
+    if (has_extra()) send(setup_.self + base_members_, result_phase(), number, outbox);
     end(chunk);
   }
   void end(Chunk& chunk) {
-    chunk.over = true;
+    chunk.finished = true;
     chunk.received.clear();
-    --awaited_;
+    --remaining_;
   }
 
   PlanSetup setup_;
   Grid grid_;
   Operand operand_;
-  Rank core_;            // M
+  Rank base_members_;    // M
   std::uint16_t steps_;  // log2 M
-  bool extra_;           // this member is none of the first M
+  bool is_extra_;        // this member's rank is at least M
   std::vector<Chunk> chunks_;
-  std::map<Copy, Payload> copies_;  // announced, not asked for yet
-  std::size_t awaited_;
+  std::map<CopyKey, Payload> copies_;  // announced but not yet sent
+  std::size_t remaining_;
 };
 
 }  // namespace

@@ -22,32 +22,33 @@ std::size_t Fold::turn_of(Rank from) const {
 bool Fold::expects(std::size_t number, Rank from) const {
   const std::size_t turn = turn_of(from);
   if (turn == order_.size() || from == self_ || turn < turns_[number]) return false;
-  const auto at = kept_.find(key(number, turn));
-  return at == kept_.end() || !at->second.whole;
+  const auto it = buffers_.find(key(number, turn));
+  return it == buffers_.end() || !it->second.filled;
 }
 
 std::span<std::byte> Fold::place(std::size_t number, Rank from, std::size_t bytes) {
   const std::size_t turn = turn_of(from);
   if (turn == turns_[number] && states_[number] != State::held) return {};
-  return {keep(key(number, turn), bytes).bytes.get(), bytes};
+  return {buffer_for(key(number, turn), bytes).bytes.get(), bytes};
 }
 
 bool Fold::deliver(std::size_t number, const Cell& cell, Rank from,
                    std::span<const std::byte> payload) {
   const std::size_t turn = turn_of(from);
-  const auto at = kept_.find(key(number, turn));
+  const auto it = buffers_.find(key(number, turn));
   if (turn != turns_[number] || states_[number] == State::held) {
-    Kept& kept = at != kept_.end() ? at->second : keep(key(number, turn), payload.size());
-    if (payload.data() != kept.bytes.get()) {
-      std::memcpy(kept.bytes.get(), payload.data(), payload.size());
+    Buffer& buffer =
+        it != buffers_.end() ? it->second : buffer_for(key(number, turn), payload.size());
+    if (payload.data() != buffer.bytes.get()) {
+      std::memcpy(buffer.bytes.get(), payload.data(), payload.size());
     }
-    kept.whole = true;
+    buffer.filled = true;
     return false;
   }
-  take(number, cell, payload);
-  if (at != kept_.end()) {  // received into what was kept for it, before its turn came
-    recycle(at->second);
-    kept_.erase(at);
+  add_next(number, cell, payload);
+  if (it != buffers_.end()) {  // its turn came while it was being received into a buffer
+    recycle(it->second);
+    buffers_.erase(it);
   }
   return advance(number, cell);
 }
@@ -70,12 +71,12 @@ bool Fold::advance(std::size_t number, const Cell& cell) {
       ++turns_[number];
       continue;
     }
-    if (kept_.empty()) return false;
-    const auto at = kept_.find(key(number, turn));
-    if (at == kept_.end() || !at->second.whole) return false;
-    take(number, cell, {at->second.bytes.get(), at->second.size});
-    recycle(at->second);
-    kept_.erase(at);
+    if (buffers_.empty()) return false;
+    const auto it = buffers_.find(key(number, turn));
+    if (it == buffers_.end() || !it->second.filled) return false;
+    add_next(number, cell, {it->second.bytes.get(), it->second.size});
+    recycle(it->second);
+    buffers_.erase(it);
   }
   if (states_[number] == State::own) {
     operand_.put_own(cell.sum, cell.offset);
@@ -87,33 +88,36 @@ bool Fold::advance(std::size_t number, const Cell& cell) {
 }
 
 // Adds the contribution whose turn it is.
-void Fold::take(std::size_t number, const Cell& cell, std::span<const std::byte> payload) {
+void Fold::add_next(std::size_t number, const Cell& cell, std::span<const std::byte> payload) {
   ++turns_[number];
   switch (std::exchange(states_[number], State::summed)) {
     case State::held:
-    case State::empty: return operand_.put(cell.sum, payload);
-    case State::own: return operand_.put_own_and(cell.sum, cell.offset, payload);
-    case State::summed: return operand_.add(cell.sum, payload);
+    case State::empty:
+      return operand_.put(cell.sum, payload);
+    case State::own:
+      return operand_.put_own_plus(cell.sum, cell.offset, payload);
+    case State::summed:
+      return operand_.add(cell.sum, payload);
   }
 }
 
-Fold::Kept& Fold::keep(std::uint64_t key, std::size_t bytes) {
-  const auto [at, added] = kept_.try_emplace(key);
+Fold::Buffer& Fold::buffer_for(std::uint64_t key, std::size_t bytes) {
+  const auto [it, added] = buffers_.try_emplace(key);
   if (added) {
-    for (std::size_t i = spare_.size(); i-- > 0 && !at->second.bytes;) {
+    for (std::size_t i = spare_.size(); i-- > 0 && !it->second.bytes;) {
       if (spare_[i].size != bytes) continue;
-      at->second.bytes = std::move(spare_[i].bytes);
+      it->second.bytes = std::move(spare_[i].bytes);
       spare_.erase(spare_.begin() + static_cast<std::ptrdiff_t>(i));
     }
-    if (!at->second.bytes) at->second.bytes = std::make_unique_for_overwrite<std::byte[]>(bytes);
-    at->second.size = bytes;
+    if (!it->second.bytes) it->second.bytes = std::make_unique_for_overwrite<std::byte[]>(bytes);
+    it->second.size = bytes;
   }
-  return at->second;
+  return it->second;
 }
 
-void Fold::recycle(Kept& kept) {
-  constexpr std::size_t kSpare = 16;
-  if (spare_.size() < kSpare) spare_.push_back(std::move(kept));
+void Fold::recycle(Buffer& buffer) {
+  constexpr std::size_t kMaxSpareBuffers = 16;
+  if (spare_.size() < kMaxSpareBuffers) spare_.push_back(std::move(buffer));
 }
 
 }  // namespace atoll_core

@@ -8,11 +8,7 @@ namespace atoll_core {
 
 Grid::Grid(std::vector<std::uint64_t> bounds, std::size_t element_bytes, std::uint32_t chunk_bytes,
            CodecId codec)
-    : bounds_(std::move(bounds)), chunk_bytes_(chunk_bytes), codec_(codec) {
-  if (codec != CodecId::fp32) {  // whole blocks
-    constexpr std::uint32_t kBlockBytes = kCodecBlock * sizeof(float);
-    chunk_bytes_ = std::max(chunk_bytes / kBlockBytes, 1u) * kBlockBytes;
-  }
+    : bounds_(std::move(bounds)), chunk_bytes_(round_to_blocks(chunk_bytes, codec)), codec_(codec) {
   std::uint64_t longest = 0;
   for (std::uint64_t& bound : bounds_) bound *= element_bytes;  // at most 2^40
   for (Rank segment = 0; segment < segments(); ++segment) {
@@ -21,21 +17,29 @@ Grid::Grid(std::vector<std::uint64_t> bounds, std::size_t element_bytes, std::ui
   stride_ = static_cast<std::size_t>((longest + chunk_bytes_ - 1) / chunk_bytes_);
 }
 
-std::optional<std::size_t> Grid::find(Rank segment, const ChunkName& name) const {
+std::optional<std::size_t> Grid::find(Rank segment, const ChunkId& id) const {
   const std::uint64_t first = begin(segment);
-  if (name.offset < first || name.offset >= end(segment)) return std::nullopt;
-  if ((name.offset - first) % chunk_bytes_ != 0) return std::nullopt;
-  const std::size_t chunk = number_at(segment, name.offset);
-  if (wire_bytes(range(segment, chunk).length) != name.length) return std::nullopt;
+  if (id.offset < first || id.offset >= end(segment)) return std::nullopt;
+  if ((id.offset - first) % chunk_bytes_ != 0) return std::nullopt;
+  const std::size_t chunk = number_at(segment, id.offset);
+  if (wire_bytes(range(segment, chunk).length) != id.length) return std::nullopt;
   return chunk;
 }
 
-void settle_in(std::span<std::byte> place, std::span<const std::byte> payload) {
-  if (payload.data() == place.data() || payload.empty()) return;
-  std::memcpy(place.data(), payload.data(), payload.size());
+std::uint32_t round_to_blocks(std::uint32_t chunk_bytes, CodecId codec) {
+  if (codec == CodecId::fp32) return chunk_bytes;
+  constexpr std::uint32_t kBlockBytes = kCodecBlock * sizeof(float);
+  return std::max(chunk_bytes / kBlockBytes, 1u) * kBlockBytes;
 }
 
-std::uint64_t granule_of(CodecId codec) { return codec == CodecId::fp32 ? 1 : kCodecBlock; }
+void copy_unless_in_place(std::span<std::byte> target, std::span<const std::byte> payload) {
+  if (payload.data() == target.data() || payload.empty()) return;
+  std::memcpy(target.data(), payload.data(), payload.size());
+}
+
+std::uint64_t granule_of(CodecId codec) {
+  return codec == CodecId::fp32 ? 1 : kCodecBlock;
+}
 
 std::vector<std::uint64_t> equal_parts(std::uint64_t elements, Rank members,
                                        std::uint64_t granule) {

@@ -1,17 +1,15 @@
-// The grouped all-reduce, for members of whom some share a site with fast links. The vector has as
-// many slices as the smallest site has members; in every site one member leads each slice.
+// The grouped (hierarchical) all-reduce, for members that form sites with fast internal links. The
+// vector has as many slices as the smallest site has members. In every site, one member leads each
+// slice. A slice is divided into one part per site.
 //
-//   phase 0  every member sends its numbers of a slice to the slice's leader in its own site, who
-//            adds them up: the site's sum
-//   phase 1  a slice has one part per site; leaders send their site's sum of a part to the leader in
-//            the part's own site, who adds the sites' sums up
-//   phase 2  and sends the result back to the slice's leaders in the other sites,
-//   phase 3  who, like itself, hand it to the members of their site.
+//   phase 0  Members send each slice to its leader in their site, which computes the site's sum.
+//   phase 1  Leaders send each part of that sum to the leader in the site that owns the part.
+//   phase 2  That leader adds the sites' sums and returns the result to the other leaders.
+//   phase 3  Leaders distribute the result within their sites.
 //
-// Between two sites a number thus travels once each way, whatever the number of members. A codec
-// applies there; inside a site numbers travel as they are. Orders of addition: a leader's own
-// numbers, then its site's members backwards by their place; its own site's sum, then the sites
-// backwards.
+// Each value thus travels between two sites once in each direction, for any number of members. A
+// codec applies only between sites. A leader adds its own values first, then those of its site's
+// members in descending cyclic order. Sites are added in the same way.
 
 #include <utility>
 #include <vector>
@@ -27,7 +25,7 @@ namespace {
 // Maps members to sites and to their positions there.
 class Sites {
  public:
-  Sites(const PlanSetup& setup) : site_of_(setup.members), place_of_(setup.members) {
+  Sites(const PlanSetup& setup) : site_of_(setup.members), position_of_(setup.members) {
     std::vector<std::uint32_t> names;
     for (Rank rank = 0; rank < setup.members; ++rank) {
       const std::uint32_t name = setup.sites.empty() ? rank : setup.sites[rank];
@@ -38,7 +36,7 @@ class Sites {
         members_.emplace_back();
       }
       site_of_[rank] = site;
-      place_of_[rank] = static_cast<Rank>(members_[site].size());
+      position_of_[rank] = static_cast<Rank>(members_[site].size());
       members_[site].push_back(rank);
     }
     slices_ = static_cast<Rank>(members_[0].size());
@@ -49,24 +47,18 @@ class Sites {
   [[nodiscard]] Rank count() const { return static_cast<Rank>(members_.size()); }
   [[nodiscard]] Rank slices() const { return slices_; }
   [[nodiscard]] Rank site(Rank rank) const { return site_of_[rank]; }
-  [[nodiscard]] Rank place(Rank rank) const { return place_of_[rank]; }
+  [[nodiscard]] Rank position(Rank rank) const { return position_of_[rank]; }
   [[nodiscard]] const std::vector<Rank>& members(Rank site) const { return members_[site]; }
   [[nodiscard]] Rank leader(Rank site, Rank slice) const { return members_[site][slice]; }
-  // The slice that this member leads; slices() if none.
-  [[nodiscard]] Rank led_by(Rank rank) const { return std::min(place_of_[rank], slices_); }
+  // Returns the slice that this member leads, or slices() if it leads none.
+  [[nodiscard]] Rank led_by(Rank rank) const { return std::min(position_of_[rank], slices_); }
 
  private:
   std::vector<std::vector<Rank>> members_;
   std::vector<Rank> site_of_;
-  std::vector<Rank> place_of_;
+  std::vector<Rank> position_of_;
   Rank slices_ = 0;
 };
-
-std::uint32_t whole_blocks(std::uint32_t chunk_bytes, CodecId codec) {
-  if (codec == CodecId::fp32) return chunk_bytes;
-  constexpr std::uint32_t kBlockBytes = kCodecBlock * sizeof(float);
-  return std::max(chunk_bytes / kBlockBytes, 1u) * kBlockBytes;
-}
 
 PlanSetup without_codec(PlanSetup setup) {
   setup.codec = {};
@@ -78,121 +70,124 @@ class Grouped final : public PlanRun {
   explicit Grouped(const PlanSetup& setup)
       : setup_(setup),
         sites_(setup),
-        mine_(sites_.site(setup.self)),
-        led_(sites_.led_by(setup.self)),
+        own_site_(sites_.site(setup.self)),
+        led_slice_(sites_.led_by(setup.self)),
         grid_(bounds(), dtype_bytes(setup.dtype), chunk_bytes()),
-        wide_grid_(bounds(), dtype_bytes(setup.dtype), chunk_bytes(), setup.codec.id),
-        near_(without_codec(setup)),
-        wide_(setup),
-        site_sums_(near_, setup.weights, neighbours(), setup.self, leads() ? indices_led() : 0),
-        totals_(wide_, nullptr, peers(), setup.self, leads() ? grid_.stride() : 0),
-        whole_(grid_.indices(), 0) {
+        inter_site_grid_(bounds(), dtype_bytes(setup.dtype), chunk_bytes(), setup.codec.id),
+        intra_site_(without_codec(setup)),
+        inter_site_(setup),
+        site_sums_(intra_site_, setup.weights, site_sum_order(), setup.self,
+                   is_leader() ? indices_led() : 0),
+        totals_(inter_site_, nullptr, total_order(), setup.self, is_leader() ? grid_.stride() : 0),
+        finished_(grid_.indices(), 0) {
     totals_.hold();
     results_.resize(totals_chunks());
     for (Rank segment = 0; segment < grid_.segments(); ++segment) {
-      awaited_ += grid_.chunks(segment);
+      remaining_ += grid_.chunks(segment);
     }
   }
 
   void begin(Outbox& outbox) override {
-    for (Rank slice = 0; slice < sites_.slices() && !near_.absent(); ++slice) {
-      if (slice == led_) continue;
-      each_chunk(slice, [&](Rank, std::size_t, const Grid::Range& range) {
-        outbox.send(sites_.leader(mine_, slice), 0, range.offset,
+    for (Rank slice = 0; slice < sites_.slices() && !intra_site_.absent(); ++slice) {
+      if (slice == led_slice_) continue;
+      for_each_chunk(slice, [&](Rank, std::size_t, const Grid::Range& range) {
+        outbox.send(sites_.leader(own_site_, slice), 0, range.offset,
                     static_cast<std::uint32_t>(range.length));
       });
     }
-    if (!leads()) return;
-    each_chunk(led_, [&](Rank segment, std::size_t number, const Grid::Range& range) {
+    if (!is_leader()) return;
+    for_each_chunk(led_slice_, [&](Rank segment, std::size_t number, const Grid::Range& range) {
       if (site_sums_.begin(led_index(segment, number), cell(range))) {
-        site_summed(segment, number, outbox);
+        on_site_sum(segment, number, outbox);
       }
     });
   }
 
   Payload payload(Rank to, std::uint16_t phase, std::uint64_t offset) override {
-    const Rank slice = phase == 0 ? sites_.led_by(to) : led_;
+    const Rank slice = phase == 0 ? sites_.led_by(to) : led_slice_;
     const Rank segment = segment_at(slice, offset);
     const std::size_t number = grid_.number_at(segment, offset);
     const std::span<std::byte> sum = cell(grid_.range(segment, number)).sum;
     switch (phase) {
-      case 0: return near_.own_payload(offset, sum.size());
-      case 1: return wide_.sum_payload(sum, offset, 2);
-      case 2: {
-        if (!wide_.coded()) return {sum, nullptr};
-        Result& result = results_[number];
-        return --result.unsent == 0 ? std::move(result.payload) : result.payload;
-      }
-      default: return {sum, nullptr};
-    }
-  }
-
-  std::span<std::byte> place(const ChunkName& chunk) override {
-    const std::optional<At> at = locate(chunk);
-    if (!at) return {};
-    switch (chunk.phase) {
-      case 0: return site_sums_.place(led_index(at->segment, at->number), chunk.from, chunk.length);
-      case 1: return totals_.place(at->number, chunk.from, chunk.length);
+      case 0:
+        return intra_site_.own_payload(offset, sum.size());
+      case 1:
+        return inter_site_.sum_payload(sum, offset, 2);
       case 2:
-        if (wide_.coded()) return {};
-        [[fallthrough]];
-      default: return setup_.out.subspan(chunk.offset, chunk.length);
+        if (!inter_site_.coded()) return {sum, nullptr};
+        return results_[number].take();
+      default:
+        return {sum, nullptr};
     }
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload,
-               Outbox& outbox) override {
-    const std::optional<At> at = locate(chunk);
-    if (!at) return false;
-    const Fold::Cell target = cell(grid_.range(at->segment, at->number));
+  std::span<std::byte> place(const ChunkId& chunk) override {
+    const std::optional<Location> location = locate(chunk);
+    if (!location) return {};
     switch (chunk.phase) {
       case 0:
-        if (site_sums_.deliver(led_index(at->segment, at->number), target, chunk.from, payload)) {
-          site_summed(at->segment, at->number, outbox);
+        return site_sums_.place(led_index(location->segment, location->number), chunk.from,
+                                chunk.length);
+      case 1:
+        return totals_.place(location->number, chunk.from, chunk.length);
+      case 2:
+        if (inter_site_.coded()) return {};
+        [[fallthrough]];
+      default:
+        return setup_.out.subspan(chunk.offset, chunk.length);
+    }
+  }
+
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox& outbox) override {
+    const std::optional<Location> location = locate(chunk);
+    if (!location) return false;
+    const Fold::Cell target = cell(grid_.range(location->segment, location->number));
+    switch (chunk.phase) {
+      case 0:
+        if (site_sums_.deliver(led_index(location->segment, location->number), target, chunk.from,
+                               payload)) {
+          on_site_sum(location->segment, location->number, outbox);
         }
         return true;
       case 1:
-        if (totals_.deliver(at->number, target, chunk.from, payload)) total(at->number, outbox);
+        if (totals_.deliver(location->number, target, chunk.from, payload))
+          on_total(location->number, outbox);
         return true;
       case 2:
-        wide_.put(target.sum, payload);
-        hand_out(at->segment, at->number, outbox);
+        inter_site_.put(target.sum, payload);
+        distribute(location->segment, location->number, outbox);
         return true;
       default:
-        settle_in(target.sum, payload);
-        finish(at->segment, at->number);
+        copy_unless_in_place(target.sum, payload);
+        finish(location->segment, location->number);
         return true;
     }
   }
 
-  void heard(Rank from, Outbox& outbox) override {
-    if (!leads()) return;
-    if (setup_.weights->absent(from) && sites_.site(from) == mine_) {
-      each_chunk(led_, [&](Rank segment, std::size_t number, const Grid::Range& range) {
+  void on_start(Rank from, Outbox& outbox) override {
+    if (!is_leader()) return;
+    if (setup_.weights->absent(from) && sites_.site(from) == own_site_) {
+      for_each_chunk(led_slice_, [&](Rank segment, std::size_t number, const Grid::Range& range) {
         const std::size_t index = led_index(segment, number);
         if (!site_sums_.done(index) && site_sums_.advance(index, cell(range))) {
-          site_summed(segment, number, outbox);
+          on_site_sum(segment, number, outbox);
         }
       });
     }
-    if (!wide_.needs_all_weights() || !setup_.weights->all_known()) return;
-    for (std::size_t number : std::exchange(undivided_, {})) total(number, outbox);
+    if (!inter_site_.needs_all_weights() || !setup_.weights->all_known()) return;
+    for (std::size_t number : std::exchange(awaiting_weights_, {})) on_total(number, outbox);
   }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0; }
-  [[nodiscard]] EncodeReport report() const override { return wide_.report(); }
+  [[nodiscard]] bool complete() const override { return remaining_ == 0; }
+  [[nodiscard]] EncodeReport report() const override { return inter_site_.report(); }
 
  private:
-  struct At {
+  struct Location {
     Rank segment = 0;
     std::size_t number = 0;
   };
-  struct Result {
-    Payload payload;
-    Rank unsent = 0;
-  };
 
-  // Segments: slice by slice, in each one for each site.
+  // Returns the segments' bounds. Each slice has one segment per site.
   [[nodiscard]] std::vector<std::uint64_t> bounds() const {
     const std::uint64_t elements = setup_.in.size() / dtype_bytes(setup_.dtype);
     const std::uint64_t granule = granule_of(setup_.codec.id);
@@ -205,39 +200,39 @@ class Grouped final : public PlanRun {
       for (std::uint64_t bound : weighted_parts(slices[slice + 1] - begin, shares, granule)) {
         all.push_back(begin + bound);
       }
-      all.pop_back();  // the next slice's first
+      all.pop_back();  // equals the next slice's first bound
     }
     all.push_back(elements);
     return all;
   }
   [[nodiscard]] std::uint32_t chunk_bytes() const {
-    return whole_blocks(setup_.chunk_bytes, setup_.codec.id);
+    return round_to_blocks(setup_.chunk_bytes, setup_.codec.id);
   }
-  [[nodiscard]] bool leads() const { return led_ < sites_.slices(); }
+  [[nodiscard]] bool is_leader() const { return led_slice_ < sites_.slices(); }
   [[nodiscard]] Rank segment_of(Rank slice, Rank site) const {
     return slice * sites_.count() + site;
   }
-  [[nodiscard]] Rank own_segment() const { return segment_of(led_, mine_); }
+  [[nodiscard]] Rank own_segment() const { return segment_of(led_slice_, own_site_); }
   [[nodiscard]] std::size_t indices_led() const { return grid_.stride() * sites_.count(); }
   [[nodiscard]] std::size_t led_index(Rank segment, std::size_t number) const {
     return (segment % sites_.count()) * grid_.stride() + number;
   }
   [[nodiscard]] std::size_t totals_chunks() const {
-    return leads() && wide_.coded() ? grid_.chunks(own_segment()) : 0;
+    return is_leader() && inter_site_.coded() ? grid_.chunks(own_segment()) : 0;
   }
-  [[nodiscard]] std::vector<Rank> neighbours() const {
-    const std::vector<Rank>& members = sites_.members(mine_);
+  [[nodiscard]] std::vector<Rank> site_sum_order() const {
+    const std::vector<Rank>& members = sites_.members(own_site_);
     const auto count = static_cast<Rank>(members.size());
     std::vector<Rank> order;
     for (Rank k = 0; k < count; ++k) {
-      order.push_back(members[(sites_.place(setup_.self) + count - k) % count]);
+      order.push_back(members[(sites_.position(setup_.self) + count - k) % count]);
     }
     return order;
   }
-  [[nodiscard]] std::vector<Rank> peers() const {
+  [[nodiscard]] std::vector<Rank> total_order() const {
     std::vector<Rank> order;
-    for (Rank k = 1; k < sites_.count() && leads(); ++k) {
-      order.push_back(sites_.leader((mine_ + sites_.count() - k) % sites_.count(), led_));
+    for (Rank k = 1; k < sites_.count() && is_leader(); ++k) {
+      order.push_back(sites_.leader((own_site_ + sites_.count() - k) % sites_.count(), led_slice_));
     }
     return order;
   }
@@ -245,7 +240,7 @@ class Grouped final : public PlanRun {
     return {setup_.out.subspan(range.offset, range.length), range.offset};
   }
   template <typename Visit>
-  void each_chunk(Rank slice, Visit visit) {
+  void for_each_chunk(Rank slice, Visit visit) {
     for (Rank site = 0; site < sites_.count(); ++site) {
       const Rank segment = segment_of(slice, site);
       for (std::size_t number = 0; number < grid_.chunks(segment); ++number) {
@@ -253,7 +248,7 @@ class Grouped final : public PlanRun {
       }
     }
   }
-  // The segment of this slice in which a chunk begins; the last one if none.
+  // Returns the segment of this slice that contains `offset`, or else its last segment.
   [[nodiscard]] Rank segment_at(Rank slice, std::uint64_t offset) const {
     Rank segment = segment_of(slice, 0);
     const Rank last = segment_of(slice, sites_.count() - 1);
@@ -261,21 +256,22 @@ class Grouped final : public PlanRun {
     return segment;
   }
 
-  [[nodiscard]] std::optional<At> locate(const ChunkName& chunk) const {
+  // Returns the chunk's segment and number if the chunk is expected now.
+  [[nodiscard]] std::optional<Location> locate(const ChunkId& chunk) const {
     if (chunk.from == setup_.self || chunk.from >= setup_.members) return std::nullopt;
-    const bool near = sites_.site(chunk.from) == mine_;
-    const Rank slice = chunk.phase == 3 ? sites_.led_by(chunk.from) : led_;
-    const bool fits = chunk.phase == 0   ? near && leads()
-                      : chunk.phase == 3 ? near && slice < sites_.slices()
-                                         : !near && leads() && chunk.phase < 3 &&
-                                               sites_.led_by(chunk.from) == led_;
-    if (!fits) return std::nullopt;
+    const bool same_site = sites_.site(chunk.from) == own_site_;
+    const Rank slice = chunk.phase == 3 ? sites_.led_by(chunk.from) : led_slice_;
+    const bool expected = chunk.phase == 0   ? same_site && is_leader()
+                          : chunk.phase == 3 ? same_site && slice < sites_.slices()
+                                             : !same_site && is_leader() && chunk.phase < 3 &&
+                                                   sites_.led_by(chunk.from) == led_slice_;
+    if (!expected) return std::nullopt;
     const Rank segment = chunk.phase == 1   ? own_segment()
-                         : chunk.phase == 2 ? segment_of(led_, sites_.site(chunk.from))
+                         : chunk.phase == 2 ? segment_of(led_slice_, sites_.site(chunk.from))
                                             : segment_at(slice, chunk.offset);
     const bool coded = chunk.phase == 1 || chunk.phase == 2;
     const std::optional<std::size_t> number =
-        coded ? wide_grid_.find(segment, chunk) : grid_.find(segment, chunk);
+        coded ? inter_site_grid_.find(segment, chunk) : grid_.find(segment, chunk);
     if (!number) return std::nullopt;
     switch (chunk.phase) {
       case 0:
@@ -284,69 +280,70 @@ class Grouped final : public PlanRun {
       case 1:
         if (!totals_.expects(*number, chunk.from)) return std::nullopt;
         break;
-      case 2:  // a result needs this site's sum
+      case 2:  // the result cannot precede this site's sum
         if (!site_sums_.done(led_index(segment, *number))) return std::nullopt;
         [[fallthrough]];
       default:
-        if (whole_[grid_.index(segment, *number)] != 0) return std::nullopt;
+        if (finished_[grid_.index(segment, *number)] != 0) return std::nullopt;
     }
-    return At{segment, *number};
+    return Location{segment, *number};
   }
 
-  // The site's sum of a chunk of the led slice is there.
-  void site_summed(Rank segment, std::size_t number, Outbox& outbox) {
+  // Forwards the site's sum of a chunk, or starts its total if this site owns the chunk.
+  void on_site_sum(Rank segment, std::size_t number, Outbox& outbox) {
     const Grid::Range range = grid_.range(segment, number);
     const Rank site = segment % sites_.count();
-    if (site != mine_) {
-      outbox.send(sites_.leader(site, led_), 1, range.offset,
-                  wide_grid_.wire_bytes(range.length));
-    } else if (totals_.begin_on(number, cell(range))) {
-      total(number, outbox);
+    if (site != own_site_) {
+      outbox.send(sites_.leader(site, led_slice_), 1, range.offset,
+                  inter_site_grid_.wire_bytes(range.length));
+    } else if (totals_.resume(number, cell(range))) {
+      on_total(number, outbox);
     }
   }
-  // All sites' sums of a chunk of the own segment are in.
-  void total(std::size_t number, Outbox& outbox) {
-    if (wide_.needs_all_weights() && !setup_.weights->all_known()) {
-      undivided_.push_back(number);
+  // Finalizes and distributes a chunk after all sites' sums have been added.
+  void on_total(std::size_t number, Outbox& outbox) {
+    if (inter_site_.needs_all_weights() && !setup_.weights->all_known()) {
+      awaiting_weights_.push_back(number);
       return;
     }
     const Grid::Range range = grid_.range(own_segment(), number);
     const std::span<std::byte> sum = cell(range).sum;
-    wide_.finish(sum, *setup_.weights);
-    if (wide_.coded()) results_[number] = {wide_.seal(sum, range.offset), sites_.count() - 1};
+    inter_site_.finish(sum, *setup_.weights);
+    if (inter_site_.coded())
+      results_[number] = {inter_site_.seal(sum, range.offset), sites_.count() - 1};
     for (Rank k = 1; k < sites_.count(); ++k) {
-      outbox.send(sites_.leader((mine_ + k) % sites_.count(), led_), 2, range.offset,
-                  wide_grid_.wire_bytes(range.length));
+      outbox.send(sites_.leader((own_site_ + k) % sites_.count(), led_slice_), 2, range.offset,
+                  inter_site_grid_.wire_bytes(range.length));
     }
-    hand_out(own_segment(), number, outbox);
+    distribute(own_segment(), number, outbox);
   }
-  void hand_out(Rank segment, std::size_t number, Outbox& outbox) {
+  void distribute(Rank segment, std::size_t number, Outbox& outbox) {
     const Grid::Range range = grid_.range(segment, number);
-    for (const Rank member : sites_.members(mine_)) {
+    for (const Rank member : sites_.members(own_site_)) {
       if (member == setup_.self) continue;
       outbox.send(member, 3, range.offset, static_cast<std::uint32_t>(range.length));
     }
     finish(segment, number);
   }
   void finish(Rank segment, std::size_t number) {
-    whole_[grid_.index(segment, number)] = 1;
-    --awaited_;
+    finished_[grid_.index(segment, number)] = 1;
+    --remaining_;
   }
 
   PlanSetup setup_;
   Sites sites_;
-  Rank mine_;  // this member's site
-  Rank led_;   // the slice it leads
+  Rank own_site_;
+  Rank led_slice_;
   Grid grid_;
-  Grid wide_grid_;
-  Operand near_;
-  Operand wide_;
-  Fold site_sums_;
-  Fold totals_;
-  std::vector<Result> results_;
-  std::vector<std::size_t> undivided_;
-  std::vector<std::uint8_t> whole_;
-  std::size_t awaited_ = 0;
+  Grid inter_site_grid_;
+  Operand intra_site_;  // never uses the codec
+  Operand inter_site_;
+  Fold site_sums_;  // phase 0
+  Fold totals_;     // phase 1
+  std::vector<SharedPayload> results_;
+  std::vector<std::size_t> awaiting_weights_;
+  std::vector<std::uint8_t> finished_;
+  std::size_t remaining_ = 0;
 };
 
 }  // namespace

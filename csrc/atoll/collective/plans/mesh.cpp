@@ -1,5 +1,5 @@
-// The mesh all-reduce, for vectors so small that only the number of steps counts: everybody sends
-// everything to everybody, and all add up by rank, x_0 + x_1 + x_2 + .... One step.
+// The mesh all-reduce, for vectors so small that only latency matters. In a single step, every
+// member sends its whole vector to all others, and each adds in rank order: x_0 + x_1 + x_2 + ...
 
 #include <numeric>
 #include <vector>
@@ -27,7 +27,7 @@ class Mesh final : public PlanRun {
         operand_(setup),
         fold_(operand_, setup.weights, by_rank(setup.members), setup.self, grid_.chunks(0)),
         finished_(grid_.chunks(0), 0),
-        awaited_(grid_.chunks(0)) {}
+        remaining_(grid_.chunks(0)) {}
 
   void begin(Outbox& outbox) override {
     for (std::size_t chunk = 0; chunk < grid_.chunks(0) && !operand_.absent(); ++chunk) {
@@ -46,20 +46,20 @@ class Mesh final : public PlanRun {
     return operand_.own_payload(offset, grid_.range(0, grid_.number_at(0, offset)).length);
   }
 
-  std::span<std::byte> place(const ChunkName& chunk) override {
+  std::span<std::byte> place(const ChunkId& chunk) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return {};
     return fold_.place(*number, chunk.from, chunk.length);
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload, Outbox&) override {
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox&) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return false;
     if (fold_.deliver(*number, cell(*number), chunk.from, payload)) finish(*number);
     return true;
   }
 
-  void heard(Rank from, Outbox&) override {
+  void on_start(Rank from, Outbox&) override {
     const bool absent = setup_.weights->absent(from);
     for (std::size_t chunk = 0; chunk < grid_.chunks(0); ++chunk) {
       if (finished_[chunk] != 0) continue;
@@ -67,24 +67,26 @@ class Mesh final : public PlanRun {
     }
   }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0; }
+  [[nodiscard]] bool complete() const override { return remaining_ == 0; }
 
  private:
   [[nodiscard]] Fold::Cell cell(std::size_t chunk) const {
     const Grid::Range range = grid_.range(0, chunk);
     return {setup_.out.subspan(range.offset, range.length), range.offset};
   }
-  [[nodiscard]] std::optional<std::size_t> locate(const ChunkName& chunk) const {
+  // Returns the chunk's number if the chunk is expected now.
+  [[nodiscard]] std::optional<std::size_t> locate(const ChunkId& chunk) const {
     if (chunk.phase != 0 || chunk.from >= setup_.members) return std::nullopt;
     const std::optional<std::size_t> number = grid_.find(0, chunk);
     if (!number || !fold_.expects(*number, chunk.from)) return std::nullopt;
     return number;
   }
   void finish(std::size_t chunk) {
-    if (operand_.needs_all_weights() && !setup_.weights->all_known()) return;  // heard() comes back
+    // on_start() retries when the missing weights arrive.
+    if (operand_.needs_all_weights() && !setup_.weights->all_known()) return;
     operand_.finish(cell(chunk).sum, *setup_.weights);
     finished_[chunk] = 1;
-    --awaited_;
+    --remaining_;
   }
 
   PlanSetup setup_;
@@ -92,11 +94,13 @@ class Mesh final : public PlanRun {
   Operand operand_;
   Fold fold_;
   std::vector<std::uint8_t> finished_;
-  std::size_t awaited_;
+  std::size_t remaining_;
 };
 
 }  // namespace
 
-std::unique_ptr<PlanRun> make_mesh(const PlanSetup& setup) { return std::make_unique<Mesh>(setup); }
+std::unique_ptr<PlanRun> make_mesh(const PlanSetup& setup) {
+  return std::make_unique<Mesh>(setup);
+}
 
 }  // namespace atoll_core

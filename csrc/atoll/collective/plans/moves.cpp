@@ -1,6 +1,6 @@
-// Ops that only move numbers: all-gather, all-to-all, pair exchange, send and recv. Each pair of
-// members has a block, sent straight from one's input to the other's output in chunks; the offset
-// in a chunk's name counts from the block's beginning.
+// Plans that only copy data: all-gather, all-to-all, exchange, send and recv. For each pair of
+// members, one block is sent in chunks from one's input to the other's output. Chunk offsets are
+// relative to the block.
 
 #include <vector>
 
@@ -17,14 +17,14 @@ struct Block {
 
 class Moves final : public PlanRun {
  public:
-  // `outgoing` names each rank's block in `in`, `incoming` each rank's block in `out`.
+  // `outgoing` holds each rank's block in `in`, and `incoming` each rank's block in `out`.
   Moves(const PlanSetup& setup, const std::vector<Block>& outgoing,
         const std::vector<Block>& incoming)
       : setup_(setup), outgoing_(outgoing) {
     incoming_.reserve(incoming.size());
     for (Rank rank = 0; rank < incoming.size(); ++rank) {
       incoming_.emplace_back(incoming[rank], setup.chunk_bytes);
-      if (rank != setup.self) awaited_ += incoming_.back().received.size();
+      if (rank != setup.self) remaining_ += incoming_.back().received.size();
     }
   }
 
@@ -42,47 +42,46 @@ class Moves final : public PlanRun {
     }
     const Block& own = outgoing_[setup_.self];
     if (own.length != 0) {
-      settle_in(setup_.out.subspan(incoming_[setup_.self].block.offset, own.length),
-                setup_.in.subspan(own.offset, own.length));
+      copy_unless_in_place(setup_.out.subspan(incoming_[setup_.self].block.offset, own.length),
+                           setup_.in.subspan(own.offset, own.length));
     }
   }
 
   Payload payload(Rank to, std::uint16_t, std::uint64_t offset) override {
     const Block& block = outgoing_[to];
-    const std::uint64_t length =
-        std::min<std::uint64_t>(block.length - offset, setup_.chunk_bytes);
+    const std::uint64_t length = std::min<std::uint64_t>(block.length - offset, setup_.chunk_bytes);
     return {setup_.in.subspan(block.offset + offset, length), nullptr};
   }
 
-  std::span<std::byte> place(const ChunkName& chunk) override {
+  std::span<std::byte> place(const ChunkId& chunk) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return {};
     return setup_.out.subspan(incoming_[chunk.from].block.offset + chunk.offset, chunk.length);
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload, Outbox&) override {
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox&) override {
     const std::optional<std::size_t> number = locate(chunk);
     if (!number) return false;
     Incoming& from = incoming_[chunk.from];
-    settle_in(setup_.out.subspan(from.block.offset + chunk.offset, chunk.length), payload);
+    copy_unless_in_place(setup_.out.subspan(from.block.offset + chunk.offset, chunk.length),
+                         payload);
     from.received[*number] = 1;
-    --awaited_;
+    --remaining_;
     return true;
   }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0; }
+  [[nodiscard]] bool complete() const override { return remaining_ == 0; }
 
  private:
   struct Incoming {
-    Incoming(const Block& its_block, std::uint32_t chunk_bytes)
-        : block(its_block),
-          grid({0, its_block.length}, 1, chunk_bytes),
-          received(grid.chunks(0), 0) {}
+    Incoming(const Block& target, std::uint32_t chunk_bytes)
+        : block(target), grid({0, target.length}, 1, chunk_bytes), received(grid.chunks(0), 0) {}
     Block block;
     Grid grid;
     std::vector<std::uint8_t> received;
   };
-  [[nodiscard]] std::optional<std::size_t> locate(const ChunkName& chunk) const {
+  // Returns the chunk's number if the chunk is expected now.
+  [[nodiscard]] std::optional<std::size_t> locate(const ChunkId& chunk) const {
     if (chunk.phase != 0 || chunk.from >= incoming_.size() || chunk.from == setup_.self) {
       return std::nullopt;
     }
@@ -95,20 +94,22 @@ class Moves final : public PlanRun {
   PlanSetup setup_;
   std::vector<Block> outgoing_;
   std::vector<Incoming> incoming_;
-  std::size_t awaited_ = 0;
+  std::size_t remaining_ = 0;
 };
 
-std::vector<Block> nothing(const PlanSetup& setup) { return std::vector<Block>(setup.members); }
+std::vector<Block> empty_blocks(const PlanSetup& setup) {
+  return std::vector<Block>(setup.members);
+}
 
 }  // namespace
 
 std::unique_ptr<PlanRun> make_all_gather(const PlanSetup& setup) {
   const std::vector<Block> outgoing(setup.members, Block{0, setup.in.size()});
   std::vector<Block> incoming;
-  std::uint64_t at = 0;
+  std::uint64_t start = 0;
   for (const std::uint64_t count : setup.counts) {
-    incoming.push_back({at, count * dtype_bytes(setup.dtype)});
-    at += incoming.back().length;
+    incoming.push_back({start, count * dtype_bytes(setup.dtype)});
+    start += incoming.back().length;
   }
   return std::make_unique<Moves>(setup, outgoing, incoming);
 }
@@ -120,22 +121,22 @@ std::unique_ptr<PlanRun> make_all_to_all(const PlanSetup& setup) {
   return std::make_unique<Moves>(setup, blocks, blocks);
 }
 
-std::unique_ptr<PlanRun> make_swap(const PlanSetup& setup) {
-  std::vector<Block> blocks = nothing(setup);
+std::unique_ptr<PlanRun> make_exchange(const PlanSetup& setup) {
+  std::vector<Block> blocks = empty_blocks(setup);
   blocks[setup.other] = {0, setup.in.size()};
   return std::make_unique<Moves>(setup, blocks, blocks);
 }
 
 std::unique_ptr<PlanRun> make_send(const PlanSetup& setup) {
-  std::vector<Block> outgoing = nothing(setup);
+  std::vector<Block> outgoing = empty_blocks(setup);
   outgoing[setup.other] = {0, setup.in.size()};
-  return std::make_unique<Moves>(setup, outgoing, nothing(setup));
+  return std::make_unique<Moves>(setup, outgoing, empty_blocks(setup));
 }
 
 std::unique_ptr<PlanRun> make_recv(const PlanSetup& setup) {
-  std::vector<Block> incoming = nothing(setup);
+  std::vector<Block> incoming = empty_blocks(setup);
   incoming[setup.other] = {0, setup.out.size()};
-  return std::make_unique<Moves>(setup, nothing(setup), incoming);
+  return std::make_unique<Moves>(setup, empty_blocks(setup), incoming);
 }
 
 }  // namespace atoll_core

@@ -10,7 +10,7 @@ namespace atoll_core {
 
 namespace {
 
-// The vector types that codecs read and write; a payload's floats may lie anywhere.
+// Reinterprets bytes as the floats that codecs read and write.
 std::span<float> floats(std::span<std::byte> bytes) {
   return {reinterpret_cast<float*>(bytes.data()), bytes.size() / sizeof(float)};
 }
@@ -18,17 +18,17 @@ std::span<const float> floats(std::span<const std::byte> bytes) {
   return {reinterpret_cast<const float*>(bytes.data()), bytes.size() / sizeof(float)};
 }
 
-// The random bits of one member's encodings must not be those of another's (SplitMix64's mixing).
-std::uint64_t mixed(std::uint64_t seed, Rank self, std::uint32_t salt) {
+// Derives a different seed for each member and encoding, with SplitMix64's finalizer.
+std::uint64_t mix_seed(std::uint64_t seed, Rank self, std::uint32_t salt) {
   std::uint64_t x = seed + 0x9e3779b97f4a7c15u * (1 + (std::uint64_t{self} << 16 | salt));
   x = (x ^ x >> 30) * 0xbf58476d1ce4e5b9u;
   x = (x ^ x >> 27) * 0x94d049bb133111ebu;
   return x ^ x >> 31;
 }
 
-// Work on a vector is cut at whole cache lines, or with a codec at whole blocks.
-constexpr std::size_t kLine = 64;
-constexpr std::size_t kBlock = kCodecBlock * sizeof(float);
+// Work is split at cache lines or, with a codec, at block boundaries.
+constexpr std::size_t kCacheLineBytes = 64;
+constexpr std::size_t kCodecBlockBytes = kCodecBlock * sizeof(float);
 
 }  // namespace
 
@@ -44,15 +44,16 @@ Operand::Operand(const PlanSetup& setup)
 std::span<const std::byte> Operand::own(std::uint64_t offset, std::uint64_t length) {
   if (weight_ == 1 || length == 0) return in_.subspan(offset, length);
   scratch_.resize(std::max<std::size_t>(scratch_.size(), length));
-  return weighted(std::span(scratch_).first(length), offset);
+  return apply_weight(std::span(scratch_).first(length), offset);
 }
 
-std::span<const std::byte> Operand::weighted(std::span<std::byte> out, std::uint64_t offset) const {
+std::span<const std::byte> Operand::apply_weight(std::span<std::byte> out,
+                                                 std::uint64_t offset) const {
   if (absent()) {
     fill_identity(dtype_, reduction_, out);
     return out;
   }
-  in_parts(workers_, out.size(), kLine, [&](std::size_t begin, std::size_t end) {
+  in_parts(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
     scale(dtype_, weight_, out.subspan(begin, end - begin),
           in_.subspan(offset + begin, end - begin));
   });
@@ -60,113 +61,114 @@ std::span<const std::byte> Operand::weighted(std::span<std::byte> out, std::uint
 }
 
 Payload Operand::own_payload(std::uint64_t offset, std::uint64_t length) {
-  if (coded()) return encoded(own(offset, length), offset, 0);
+  if (coded()) return encode_payload(own(offset, length), offset, 0);
   if (weight_ == 1 || length == 0) return {own(offset, length), nullptr};
   const std::shared_ptr<std::byte[]> buffer(new std::byte[length]);
-  return {weighted({buffer.get(), length}, offset), buffer};
+  return {apply_weight({buffer.get(), length}, offset), buffer};
 }
 
 Payload Operand::sum_payload(std::span<const std::byte> sum, std::uint64_t offset,
                              std::uint32_t salt) {
-  if (coded()) return encoded(sum, offset, salt);
+  if (coded()) return encode_payload(sum, offset, salt);
   return {sum, nullptr};
 }
 
 Payload Operand::seal(std::span<std::byte> sum, std::uint64_t offset) {
   if (!coded()) return {sum, nullptr};
-  Payload payload = encoded(sum, offset, 1);
-  decoded(sum, payload.bytes, false);
+  Payload payload = encode_payload(sum, offset, 1);
+  parallel_decode(sum, payload.bytes, false);
   return payload;
 }
 
-Payload Operand::encoded(std::span<const std::byte> numbers, std::uint64_t offset,
-                         std::uint32_t salt) {
-  const std::size_t bytes = encoded_bytes(codec_.id, numbers.size() / sizeof(float));
+Payload Operand::encode_payload(std::span<const std::byte> values, std::uint64_t offset,
+                                std::uint32_t salt) {
+  const std::size_t bytes = encoded_bytes(codec_.id, values.size() / sizeof(float));
   const std::shared_ptr<std::byte[]> buffer(new std::byte[bytes]);
   Codec codec = codec_;
-  codec.seed = mixed(codec_.seed, self_, salt);
+  codec.seed = mix_seed(codec_.seed, self_, salt);
   const std::span<std::byte> out(buffer.get(), bytes);
   std::atomic<std::uint64_t> non_finite{0};
   std::atomic<std::uint64_t> saturated{0};
-  in_parts(workers_, numbers.size(), kBlock, [&](std::size_t begin, std::size_t end) {
+  in_parts(workers_, values.size(), kCodecBlockBytes, [&](std::size_t begin, std::size_t end) {
     const std::size_t from = encoded_bytes(codec.id, begin / sizeof(float));
     const std::size_t to = encoded_bytes(codec.id, end / sizeof(float));
-    const EncodeReport met = encode(codec, floats(numbers.subspan(begin, end - begin)),
-                                    out.subspan(from, to - from), (offset + begin) / sizeof(float));
-    non_finite += met.non_finite;
-    saturated += met.saturated;
+    const EncodeReport part_report =
+        encode(codec, floats(values.subspan(begin, end - begin)), out.subspan(from, to - from),
+               (offset + begin) / sizeof(float));
+    non_finite += part_report.non_finite;
+    saturated += part_report.saturated;
   });
   report_ += {non_finite, saturated};
   return {{buffer.get(), bytes}, buffer};
 }
 
-void Operand::combined(std::span<std::byte> out, std::span<const std::byte> a,
-                       std::span<const std::byte> b) const {
-  in_parts(workers_, out.size(), kLine, [&](std::size_t begin, std::size_t end) {
+void Operand::parallel_combine(std::span<std::byte> out, std::span<const std::byte> a,
+                               std::span<const std::byte> b) const {
+  in_parts(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
     const std::size_t length = end - begin;
     combine(dtype_, reduction_, out.subspan(begin, length), a.subspan(begin, length),
             b.subspan(begin, length));
   });
 }
 
-void Operand::copied(std::span<std::byte> out, std::span<const std::byte> from) const {
+void Operand::parallel_copy(std::span<std::byte> out, std::span<const std::byte> from) const {
   if (from.data() == out.data()) return;  // received in place
-  in_parts(workers_, out.size(), kLine, [&](std::size_t begin, std::size_t end) {
-    settle_in(out.subspan(begin, end - begin), from.subspan(begin, end - begin));
+  in_parts(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
+    copy_unless_in_place(out.subspan(begin, end - begin), from.subspan(begin, end - begin));
   });
 }
 
-void Operand::decoded(std::span<std::byte> out, std::span<const std::byte> payload,
-                      bool adds) const {
-  in_parts(workers_, out.size(), kBlock, [&](std::size_t begin, std::size_t end) {
+void Operand::parallel_decode(std::span<std::byte> out, std::span<const std::byte> payload,
+                              bool accumulate) const {
+  in_parts(workers_, out.size(), kCodecBlockBytes, [&](std::size_t begin, std::size_t end) {
     const std::size_t from = encoded_bytes(codec_.id, begin / sizeof(float));
     const std::size_t to = encoded_bytes(codec_.id, end / sizeof(float));
     const std::span<const std::byte> part = payload.subspan(from, to - from);
-    const std::span<float> numbers = floats(out.subspan(begin, end - begin));
-    adds ? decode_add(codec_.id, part, numbers) : decode(codec_.id, part, numbers);
+    const std::span<float> values = floats(out.subspan(begin, end - begin));
+    accumulate ? decode_add(codec_.id, part, values) : decode(codec_.id, part, values);
   });
 }
 
 void Operand::put(std::span<std::byte> sum, std::span<const std::byte> payload) const {
   if (coded()) {
-    decoded(sum, payload, false);
+    parallel_decode(sum, payload, false);
   } else {
-    copied(sum, payload);
+    parallel_copy(sum, payload);
   }
 }
 
 void Operand::add(std::span<std::byte> sum, std::span<const std::byte> payload) const {
   if (coded()) {
-    decoded(sum, payload, true);
+    parallel_decode(sum, payload, true);
   } else {
-    combined(sum, sum, payload);
+    parallel_combine(sum, sum, payload);
   }
 }
 
 void Operand::put_own(std::span<std::byte> sum, std::uint64_t offset) {
-  copied(sum, own(offset, sum.size()));
+  parallel_copy(sum, own(offset, sum.size()));
 }
 
 void Operand::add_own(std::span<std::byte> sum, std::uint64_t offset) {
-  if (!absent()) combined(sum, sum, own(offset, sum.size()));
+  if (!absent()) parallel_combine(sum, sum, own(offset, sum.size()));
 }
 
-void Operand::put_own_and(std::span<std::byte> sum, std::uint64_t offset,
-                          std::span<const std::byte> payload) {
+void Operand::put_own_plus(std::span<std::byte> sum, std::uint64_t offset,
+                           std::span<const std::byte> payload) {
   if (absent()) {
     put(sum, payload);
   } else if (coded()) {
     // The sum of two floats does not depend on their order.
-    decoded(sum, payload, false);
-    combined(sum, own(offset, sum.size()), sum);
+    parallel_decode(sum, payload, false);
+    parallel_combine(sum, own(offset, sum.size()), sum);
   } else {
-    combined(sum, own(offset, sum.size()), payload);
+    parallel_combine(sum, own(offset, sum.size()), payload);
   }
 }
 
 void Operand::join(std::span<std::byte> sum, std::span<const std::byte> a,
                    std::span<const std::byte> b) const {
-  combined(sum, a, b);
+  parallel_combine(sum, a, b);
 }
 
 void Operand::put_identity(std::span<std::byte> sum) const {
@@ -177,7 +179,7 @@ void Operand::finish(std::span<std::byte> sum, const Weights& weights) const {
   if (!needs_all_weights()) return;
   const double total = weights.total();
   if (!(total > 0) || total == 1) return;
-  in_parts(workers_, sum.size(), kLine, [&](std::size_t begin, std::size_t end) {
+  in_parts(workers_, sum.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
     divide(dtype_, total, sum.subspan(begin, end - begin));
   });
 }

@@ -1,19 +1,21 @@
-// A plan: which chunks one member sends, expects and adds up in one run of one op. It knows nothing
-// of epochs, notices and commits; those are the run's (collective/run.h).
+// The interface of all plans. A plan decides which chunks one member sends, receives and adds in
+// one run of an op. Epochs, control frames and commits are handled by collective/run.h.
 //
-// A plan announces a chunk with Outbox::send() as soon as it may go, and makes its bytes when a link
-// has room for it (payload()): nothing is encoded, scaled or copied before its time.
+// A plan announces a chunk with Outbox::send() as soon as it may be sent, but builds its bytes only
+// when a link has room and payload() is called. Nothing is encoded, scaled or copied earlier.
 //
-// Thread: the core's. Ownership: a plan reads `in` and writes `out` only from its own calls; the
-// buffers are the op's, and outlive the plan. Memory that place() or payload() name lives at least
-// as long as the plan (payload: or as `keep`). Failure: a chunk that the plan does not expect from
-// that sender at that moment is refused and leaves no trace.
+// Thread: the core's.
+// Ownership: `in` and `out` belong to the op and outlive the plan, which touches them only inside
+// its own methods. Memory returned by place() or payload() lives as long as the plan or, if set,
+// Payload::keep.
+// Failure: an unexpected chunk is rejected and changes nothing.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "atoll/base/ids.h"
@@ -22,7 +24,7 @@
 
 namespace atoll_core {
 
-// Takes a plan's chunks. `length` is the payload's, as it will be on the wire.
+// Collects the chunks that a plan announces. `length` is the payload's size on the wire.
 class Outbox {
  public:
   virtual void send(Rank to, std::uint16_t phase, std::uint64_t offset, std::uint32_t length) = 0;
@@ -31,17 +33,24 @@ class Outbox {
   ~Outbox() = default;
 };
 
-// A chunk as its frame names it.
-struct ChunkName {
+// Identifies a chunk by the fields of its frame header.
+struct ChunkId {
   Rank from = 0;
   std::uint16_t phase = 0;
-  std::uint64_t offset = 0;  // bytes into the op's vector (a move: into the sender's block)
+  std::uint64_t offset = 0;  // byte offset in the op's vector (moves.cpp: in the sender's block)
   std::uint64_t length = 0;  // bytes of the payload
 };
 
 struct Payload {
   std::span<const std::byte> bytes;
-  std::shared_ptr<const void> keep;  // set: what holds them
+  std::shared_ptr<const void> keep;  // owns `bytes`, if set
+};
+
+// An encoded result that is sent to several members, and freed after the last of them.
+struct SharedPayload {
+  Payload payload;
+  Rank unsent = 0;
+  Payload take() { return --unsent == 0 ? std::move(payload) : payload; }
 };
 
 class PlanRun {
@@ -49,24 +58,32 @@ class PlanRun {
   virtual ~PlanRun() = default;
   // Announces the chunks that depend on no other member.
   virtual void begin(Outbox& outbox) = 0;
-  // The bytes of a chunk that was announced; asked for once.
+
+  // Returns the bytes of an announced chunk. Called once per chunk.
   [[nodiscard]] virtual Payload payload(Rank to, std::uint16_t phase, std::uint64_t offset) = 0;
-  // Returns where to receive this chunk. Empty: it is unexpected, or must be processed first.
-  [[nodiscard]] virtual std::span<std::byte> place(const ChunkName& chunk) = 0;
-  // Absorbs a chunk and announces what follows from it. False: not expected.
-  virtual bool deliver(const ChunkName& chunk, std::span<const std::byte> payload,
+
+  // Returns the memory to receive a chunk into, or an empty span if the chunk is unexpected or
+  // cannot be received in place.
+  [[nodiscard]] virtual std::span<std::byte> place(const ChunkId& chunk) = 0;
+
+  // Processes a chunk and announces the chunks that it unblocks. Returns false if it is unexpected.
+  virtual bool deliver(const ChunkId& chunk, std::span<const std::byte> payload,
                        Outbox& outbox) = 0;
-  // Another member's START is here: its weight stands in PlanSetup::weights.
-  virtual void heard(Rank /*from*/, Outbox& /*outbox*/) {}
-  // The caller has put a piece: see PlanSetup::pieces.
+
+  // Called when a member's START has arrived and its weight is in PlanSetup::weights.
+  virtual void on_start(Rank /*from*/, Outbox& /*outbox*/) {}
+
+  // Called when the caller has put a piece into PlanSetup::pieces.
   virtual void answered(Outbox& /*outbox*/) {}
-  // The op's buffers hold the result.
+
+  // Returns whether the op's output holds the result.
   [[nodiscard]] virtual bool complete() const = 0;
+
   // Counts the values that encoding could not represent so far.
   [[nodiscard]] virtual EncodeReport report() const { return {}; }
 };
 
-// The members' weights, by rank. A negative one has not been heard yet.
+// The members' weights, by rank. A weight is negative until the member's START arrives.
 class Weights {
  public:
   void begin(Rank members, Rank self, double own) {
@@ -79,10 +96,12 @@ class Weights {
     --unknown_;
   }
   [[nodiscard]] bool all_known() const { return unknown_ == 0; }
-  // Known to contribute nothing.
+
+  // Returns whether the member is known to contribute nothing.
   [[nodiscard]] bool absent(Rank rank) const { return weights_[rank] == 0; }
   [[nodiscard]] double of(Rank rank) const { return weights_[rank]; }
   [[nodiscard]] const std::vector<double>& all() const { return weights_; }
+
   // Adds the weights in rank order, so that all members get the same bits. All must be known.
   [[nodiscard]] double total() const {
     double sum = 0;
@@ -113,45 +132,53 @@ struct PlanSetup {
   DType dtype = DType::f32;
   Reduction reduction = Reduction::none;
   Codec codec;
-  Workers* workers = nullptr;             // for sums and codecs
-  const Weights* weights = nullptr;       // reductions
-  std::vector<std::uint64_t> bounds;      // direct, reduce-scatter: the parts, in elements
-  std::vector<Rank> order;                // ring, broadcast: who follows whom
-  std::vector<std::uint32_t> sites;       // grouped: by rank, numbered by their lowest ranks
-  std::vector<double> site_weights;       // grouped: how much a site's leaders own; empty: alike
-  std::vector<std::uint64_t> counts;      // all-gather: elements by rank
-  PieceQueue* pieces = nullptr;           // direct, encoded: to the caller, who makes the sums
+  Workers* workers = nullptr;         // for sums and codecs
+  const Weights* weights = nullptr;   // reductions
+  std::vector<std::uint64_t> bounds;  // direct, reduce-scatter: the parts, in elements
+  std::vector<Rank> order;            // ring, broadcast: ranks in ring order
+  std::vector<std::uint32_t> sites;   // grouped: each rank's site
+  std::vector<double> site_weights;   // grouped: each site's share; equal if empty
+  std::vector<std::uint64_t> counts;  // all-gather: elements by rank
+  PieceQueue* pieces = nullptr;       // direct_encoded: the queue to the caller
 };
 
-// All-reduce.
+// The all-reduce plans.
 [[nodiscard]] std::unique_ptr<PlanRun> make_ring(const PlanSetup& setup);
 [[nodiscard]] std::unique_ptr<PlanRun> make_direct(const PlanSetup& setup);
-// The same for a caller that works on the numbers itself: `in` and `out` are encoded.
+
+// The direct plan for a caller that computes the sums. `in` and `out` are encoded.
 [[nodiscard]] std::unique_ptr<PlanRun> make_direct_encoded(const PlanSetup& setup);
 [[nodiscard]] std::unique_ptr<PlanRun> make_mesh(const PlanSetup& setup);
 [[nodiscard]] std::unique_ptr<PlanRun> make_doubling(const PlanSetup& setup);
 [[nodiscard]] std::unique_ptr<PlanRun> make_grouped(const PlanSetup& setup);
-// `in` has all elements, `out` this member's part.
+
+// Reduces all members' `in` and leaves this member's part in `out`.
 [[nodiscard]] std::unique_ptr<PlanRun> make_reduce_scatter(const PlanSetup& setup);
-// Root's `in` to everybody's `out`, along the ring from the root.
+
+// Copies the root's `in` to every member's `out`, along the ring.
 [[nodiscard]] std::unique_ptr<PlanRun> make_broadcast(const PlanSetup& setup);
-// Everybody's `in` to everybody's `out`, one behind the other by rank.
+
+// Concatenates all members' `in` in rank order into every member's `out`.
 [[nodiscard]] std::unique_ptr<PlanRun> make_all_gather(const PlanSetup& setup);
-// Block j of `in` to rank j's `out`, at this member's place there.
+
+// Copies block j of rank i's `in` to block i of rank j's `out`.
 [[nodiscard]] std::unique_ptr<PlanRun> make_all_to_all(const PlanSetup& setup);
-// Each one's `in` to the other's `out`.
-[[nodiscard]] std::unique_ptr<PlanRun> make_swap(const PlanSetup& setup);
+
+// Copies each partner's `in` to the other's `out`.
+[[nodiscard]] std::unique_ptr<PlanRun> make_exchange(const PlanSetup& setup);
 [[nodiscard]] std::unique_ptr<PlanRun> make_send(const PlanSetup& setup);
 [[nodiscard]] std::unique_ptr<PlanRun> make_recv(const PlanSetup& setup);
 
-// Parts of `elements`, as equal as whole granules allow: members + 1 bounds.
+// Splits `elements` as evenly as whole granules allow. Returns members + 1 bounds.
 [[nodiscard]] std::vector<std::uint64_t> equal_parts(std::uint64_t elements, Rank members,
                                                      std::uint64_t granule);
-// Parts in proportion to `weights` (positive, by rank).
+
+// Splits `elements` in proportion to `weights` (positive, by rank).
 [[nodiscard]] std::vector<std::uint64_t> weighted_parts(std::uint64_t elements,
                                                         std::span<const double> weights,
                                                         std::uint64_t granule);
-// A vector that travels with this codec may be cut at multiples of the result.
+
+// Returns the number of elements at whose multiples a vector encoded with `codec` may be split.
 [[nodiscard]] std::uint64_t granule_of(CodecId codec);
 
 }  // namespace atoll_core

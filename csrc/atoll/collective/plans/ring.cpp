@@ -1,12 +1,12 @@
-// The ring all-reduce. N segments, members in the order of the ring; the one at place r sends its
-// own segment r to r+1 with phase 0. A member that receives phase k <= N-2 adds its own numbers to
-// the payload and sends the sum on with phase k+1; after phase N-2 a segment is whole, and phases
-// N-1 .. 2N-3 carry it around. Place r thus receives, with phase k, segment r-1-k (mod N). Chunks
-// flow one by one: nothing waits for a whole segment.
+// The ring all-reduce. The vector has N segments. The member at position r sends segment r to
+// position r+1 in phase 0. A member that receives phase k <= N-2 adds its own values and forwards
+// the sum as phase k+1. After phase N-2 a segment is complete, and phases N-1 .. 2N-3 pass it
+// around the ring. In phase k, position r thus receives segment r-1-k (mod N). Chunks are
+// pipelined, so nothing waits for a whole segment.
 //
-// A segment's sum is ((x_s + x_s+1) + x_s+2) + ... in ring order from its first owner s: fixed by
-// the view. With a codec each hop of the first half quantizes anew; the second half passes on the
-// bytes that the segment's last adder has encoded.
+// Segment s is summed as ((x_s + x_s+1) + x_s+2) + ... in ring order, which the view fixes. With a
+// codec, every hop of the first half quantizes again; the second half forwards the encoded result
+// unchanged.
 
 #include <map>
 #include <utility>
@@ -28,13 +28,13 @@ class Ring final : public PlanRun {
               dtype_bytes(setup.dtype), setup.chunk_bytes, setup.codec.id),
         operand_(setup) {
     const Rank members = setup.members;
-    while (setup.order[place_] != setup.self) ++place_;
-    next_ = setup.order[(place_ + 1) % members];
-    previous_ = setup.order[(place_ + members - 1) % members];
-    stages_.resize(grid_.indices(), Stage::nothing);
+    while (setup.order[position_] != setup.self) ++position_;
+    next_ = setup.order[(position_ + 1) % members];
+    previous_ = setup.order[(position_ + members - 1) % members];
+    stages_.resize(grid_.indices(), Stage::pending);
     for (Rank segment = 0; segment < members && members > 1; ++segment) {
-      if (segment != place_) awaited_ += grid_.chunks(segment);
-      if (segment != (place_ + 1) % members) awaited_ += grid_.chunks(segment);
+      if (segment != position_) remaining_ += grid_.chunks(segment);
+      if (segment != (position_ + 1) % members) remaining_ += grid_.chunks(segment);
     }
   }
 
@@ -48,52 +48,52 @@ class Ring final : public PlanRun {
       }
       return;
     }
-    for (std::size_t chunk = 0; chunk < grid_.chunks(place_); ++chunk) {
-      const Grid::Range range = grid_.range(place_, chunk);
+    for (std::size_t chunk = 0; chunk < grid_.chunks(position_); ++chunk) {
+      const Grid::Range range = grid_.range(position_, chunk);
       outbox.send(next_, 0, range.offset, grid_.wire_bytes(range.length));
     }
   }
 
   Payload payload(Rank, std::uint16_t phase, std::uint64_t offset) override {
-    const Rank segment = segment_of(phase, place_);
+    const Rank segment = segment_of(phase, position_);
     const Grid::Range range = grid_.range(segment, grid_.number_at(segment, offset));
     if (phase == 0) return operand_.own_payload(offset, range.length);
     const std::span<std::byte> sum = setup_.out.subspan(range.offset, range.length);
     if (!operand_.coded()) return {sum, nullptr};
-    if (phase <= last_add() ) return operand_.sum_payload(sum, offset, 2 + phase);
-    const auto at = encoded_.find(offset);
-    Payload whole = std::move(at->second);
-    encoded_.erase(at);
-    return whole;
+    if (phase <= last_reduce_phase()) return operand_.sum_payload(sum, offset, 2 + phase);
+    const auto it = encoded_.find(offset);
+    Payload result = std::move(it->second);
+    encoded_.erase(it);
+    return result;
   }
 
-  std::span<std::byte> place(const ChunkName& chunk) override {
-    if (!locate(chunk) || adds(chunk.phase) || operand_.coded()) return {};
+  std::span<std::byte> place(const ChunkId& chunk) override {
+    if (!locate(chunk) || is_reduce_phase(chunk.phase) || operand_.coded()) return {};
     return setup_.out.subspan(chunk.offset, chunk.length);
   }
 
-  bool deliver(const ChunkName& chunk, std::span<const std::byte> payload,
-               Outbox& outbox) override {
+  bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox& outbox) override {
     const std::optional<Rank> segment = locate(chunk);
     if (!segment) return false;
     const std::size_t number = grid_.number_at(*segment, chunk.offset);
     const Grid::Range range = grid_.range(*segment, number);
     const std::span<std::byte> sum = setup_.out.subspan(range.offset, range.length);
-    if (adds(chunk.phase)) {
-      operand_.put_own_and(sum, range.offset, payload);
+    if (is_reduce_phase(chunk.phase)) {
+      operand_.put_own_plus(sum, range.offset, payload);
       stages_[grid_.index(*segment, number)] = Stage::added;
-      if (chunk.phase == last_add()) {
-        last_added_.push_back(range);
-        seal_waiting(outbox);
-        --awaited_;
+      if (chunk.phase == last_reduce_phase()) {
+        unsent_results_.push_back(range);
+        send_results(outbox);
+        --remaining_;
         return true;
       }
     } else {
       operand_.put(sum, payload);
-      stages_[grid_.index(*segment, number)] = Stage::whole;
-      if (operand_.coded() && chunk.phase < last_phase()) keep(chunk.offset, payload);
+      stages_[grid_.index(*segment, number)] = Stage::finished;
+      if (operand_.coded() && chunk.phase < last_phase())
+        save_for_forwarding(chunk.offset, payload);
     }
-    --awaited_;
+    --remaining_;
     if (chunk.phase < last_phase()) {
       outbox.send(next_, static_cast<std::uint16_t>(chunk.phase + 1), chunk.offset,
                   grid_.wire_bytes(range.length));
@@ -101,53 +101,57 @@ class Ring final : public PlanRun {
     return true;
   }
 
-  void heard(Rank, Outbox& outbox) override { seal_waiting(outbox); }
+  void on_start(Rank, Outbox& outbox) override { send_results(outbox); }
 
-  [[nodiscard]] bool complete() const override { return awaited_ == 0 && last_added_.empty(); }
+  [[nodiscard]] bool complete() const override {
+    return remaining_ == 0 && unsent_results_.empty();
+  }
   [[nodiscard]] EncodeReport report() const override { return operand_.report(); }
 
  private:
-  enum class Stage : std::uint8_t { nothing, added, whole };
+  enum class Stage : std::uint8_t { pending, added, finished };
 
   [[nodiscard]] std::uint32_t last_phase() const { return 2 * setup_.members - 3; }
-  [[nodiscard]] std::uint32_t last_add() const { return setup_.members - 2; }
-  [[nodiscard]] bool adds(std::uint16_t phase) const { return phase <= last_add(); }
-  // The segment that the member at this place sends with this phase.
+  [[nodiscard]] std::uint32_t last_reduce_phase() const { return setup_.members - 2; }
+  [[nodiscard]] bool is_reduce_phase(std::uint16_t phase) const {
+    return phase <= last_reduce_phase();
+  }
+  // Returns the segment that the member at position `sender` sends in this phase.
   [[nodiscard]] Rank segment_of(std::uint16_t phase, Rank sender) const {
     return (sender + 2 * setup_.members - phase) % setup_.members;
   }
 
-  // The segment of a chunk that is due now. A whole segment comes to a member other than its first
-  // owner only after that member has added to it, so nothing overwrites a sum that is still needed.
-  [[nodiscard]] std::optional<Rank> locate(const ChunkName& chunk) const {
+  // Returns the chunk's segment if the chunk is expected now. Except at the segment's first sender,
+  // a result is accepted only after this member has added to it, so it never overwrites a partial
+  // sum that is still needed.
+  [[nodiscard]] std::optional<Rank> locate(const ChunkId& chunk) const {
     if (setup_.members == 1 || chunk.from != previous_ || chunk.phase > last_phase()) {
       return std::nullopt;
     }
-    const Rank segment =
-        segment_of(chunk.phase, (place_ + setup_.members - 1) % setup_.members);
+    const Rank segment = segment_of(chunk.phase, (position_ + setup_.members - 1) % setup_.members);
     const std::optional<std::size_t> number = grid_.find(segment, chunk);
     if (!number) return std::nullopt;
-    const bool first = adds(chunk.phase) || segment == place_;
-    const Stage due = first ? Stage::nothing : Stage::added;
+    const bool first = is_reduce_phase(chunk.phase) || segment == position_;
+    const Stage due = first ? Stage::pending : Stage::added;
     if (stages_[grid_.index(segment, *number)] != due) return std::nullopt;
     return segment;
   }
 
-  // Sums to which this member was the last to add set out as results; an average needs all weights.
-  void seal_waiting(Outbox& outbox) {
+  // Finalizes and sends the sums that this member completed. An average waits for all weights.
+  void send_results(Outbox& outbox) {
     if (operand_.needs_all_weights() && !setup_.weights->all_known()) return;
-    for (const Grid::Range& range : last_added_) {
+    for (const Grid::Range& range : unsent_results_) {
       const std::span<std::byte> sum = setup_.out.subspan(range.offset, range.length);
       operand_.finish(sum, *setup_.weights);
       if (operand_.coded()) encoded_[range.offset] = operand_.seal(sum, range.offset);
-      outbox.send(next_, static_cast<std::uint16_t>(last_add() + 1), range.offset,
+      outbox.send(next_, static_cast<std::uint16_t>(last_reduce_phase() + 1), range.offset,
                   grid_.wire_bytes(range.length));
     }
-    last_added_.clear();
+    unsent_results_.clear();
   }
 
   // Keeps a payload that will be forwarded unchanged.
-  void keep(std::uint64_t offset, std::span<const std::byte> payload) {
+  void save_for_forwarding(std::uint64_t offset, std::span<const std::byte> payload) {
     auto copy = std::make_shared<std::vector<std::byte>>(payload.begin(), payload.end());
     encoded_[offset] = {*copy, copy};
   }
@@ -155,17 +159,19 @@ class Ring final : public PlanRun {
   PlanSetup setup_;
   Grid grid_;
   Operand operand_;
-  Rank place_ = 0;  // in the ring
+  Rank position_ = 0;  // in the ring
   Rank next_ = 0;
   Rank previous_ = 0;
   std::vector<Stage> stages_;
-  std::size_t awaited_ = 0;
-  std::vector<Grid::Range> last_added_;
-  std::map<std::uint64_t, Payload> encoded_;  // whole chunks to pass on, by offset
+  std::size_t remaining_ = 0;
+  std::vector<Grid::Range> unsent_results_;
+  std::map<std::uint64_t, Payload> encoded_;  // encoded results to forward, by offset
 };
 
 }  // namespace
 
-std::unique_ptr<PlanRun> make_ring(const PlanSetup& setup) { return std::make_unique<Ring>(setup); }
+std::unique_ptr<PlanRun> make_ring(const PlanSetup& setup) {
+  return std::make_unique<Ring>(setup);
+}
 
 }  // namespace atoll_core

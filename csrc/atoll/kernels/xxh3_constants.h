@@ -1,5 +1,5 @@
-// The numbers of XXH3 (its specification, version 0.8), and how words are read. For digest.cpp and the
-// kernels of tile_loops.h, with internal linkage as there.
+// The constants of XXH3 (specification 0.8), shared by digest.cpp and tile_loops.h. They have
+// internal linkage for the reason given in codec/format.h.
 #pragma once
 
 #include <bit>
@@ -18,7 +18,7 @@ constexpr std::size_t kBlockBytes = kStripeBytes * kStripes;
 constexpr std::uint32_t kPrime32 = 0x9e37'79b1u;
 
 constexpr std::size_t kSecretBytes = 192;
-constexpr std::size_t kStirSecret = kSecretBytes - kStripeBytes;
+constexpr std::size_t kScrambleSecret = kSecretBytes - kStripeBytes;
 // clang-format off
 constexpr std::uint64_t kSecretWords[kSecretBytes / 8] = {
     0xbe4ba423396cfeb8, 0x1cad21f72c81017c, 0xdb979083e96dd4de, 0x1f67b3b7a4a44072,
@@ -31,7 +31,7 @@ constexpr std::uint64_t kSecretWords[kSecretBytes / 8] = {
 // clang-format on
 const std::byte* const kSecret = reinterpret_cast<const std::byte*>(kSecretWords);
 
-inline std::uint64_t word(const std::byte* at) {
+inline std::uint64_t load_word(const std::byte* at) {
   std::uint64_t value;
   __builtin_memcpy(&value, at, sizeof value);
   return value;
