@@ -414,6 +414,23 @@ TEST(InPlace, OverwritesItsInput) {
   }
 }
 
+TEST(InPlace, WithACodecMatchesSeparateBuffers) {
+  for (const Plan plan : {Plan::ring, Plan::direct}) {
+    const Job job{DType::f32, Reduction::sum, plan, 1'000, {}, {CodecId::int8}, 1'024};
+    Group separate(job, 3, 1);
+    separate.run();
+    Group group(job, 3, 1);
+    for (std::size_t peer = 0; peer < 3; ++peer) {
+      OpRequest request = group.request(peer);
+      request.out = group[peer].in;
+      request.overwrite = true;
+      group.net().submit(peer, request);
+    }
+    group.net().run();
+    EXPECT_EQ(group[0].in, separate[0].out) << plan_name(plan);
+  }
+}
+
 // The input may already be overwritten, so the op cannot rerun.
 TEST(InPlace, FailsInsteadOfRerunningAfterAViewChange) {
   Loopback net(3);

@@ -150,6 +150,8 @@ Choice choose(const OpRequest& request, const View& view, const CoreOptions& opt
 
 bool works_in_place(const OpDescription& description) {
   if (description.kind == OpKind::broadcast) return true;
+  // With a codec, a payload is decoded into the output before the input is added to it.
+  if (description.codec != CodecId::fp32) return false;
   return description.plan == Plan::ring || description.plan == Plan::direct;
 }
 
