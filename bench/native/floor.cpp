@@ -46,11 +46,11 @@ double seconds_now() {
 // Allocates and touches memory, so that page faults are not measured. Uses huge pages if available.
 char* allocate_touched(std::uint64_t bytes, int flags = MAP_PRIVATE) {
   const std::uint64_t size = std::max<std::uint64_t>(bytes, 1);
-  void* cursor = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags | MAP_ANONYMOUS, -1, 0);
-  if (cursor == MAP_FAILED) die_with_errno("no memory for " + std::to_string(bytes) + " bytes");
-  if (flags == MAP_PRIVATE) madvise(cursor, size, MADV_HUGEPAGE);
-  std::memset(cursor, 1, size);
-  return static_cast<char*>(cursor);
+  void* memory = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags | MAP_ANONYMOUS, -1, 0);
+  if (memory == MAP_FAILED) die_with_errno("no memory for " + std::to_string(bytes) + " bytes");
+  if (flags == MAP_PRIVATE) madvise(memory, size, MADV_HUGEPAGE);
+  std::memset(memory, 1, size);
+  return static_cast<char*>(memory);
 }
 
 // One process's measurements, in memory shared with the parent.

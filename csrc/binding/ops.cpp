@@ -142,8 +142,8 @@ void define_moves(PyClass& engine) {
              const py::bytes& root, const std::string& dtype, Epoch epoch, std::int32_t priority,
              std::uint32_t chunk_bytes, Nanos timeout, bool quiet, bool overwrite) {
             OpRequest request = make_request(OpKind::broadcast, channel, priority, timeout, quiet);
-            const Count source_count =
-                is_omitted(source) ? 0 : count;  // only the root has a source
+            // Only the root has a source.
+            const Count source_count = is_omitted(source) ? 0 : count;
             set_buffers(request, dtype, source, source_count, target, count, chunk_bytes);
             request.count = count;
             request.root = to_peer(root);

@@ -181,11 +181,11 @@ TEST(WanPacket, MalformedPacketsAreRejected) {
   other[kVirtioBytes] = std::byte{0x65};  // IPv6
   EXPECT_FALSE(parse_packet(other));
   other = packet;
-  // a TCP header of 60 bytes fits into this packet
+  // A TCP header of 60 bytes fits into the long packet, but not into the empty one.
   other[kVirtioBytes + 20 + 12] = std::byte{0xf0};
   EXPECT_TRUE(parse_packet(other));
   other = stream_packet(0, 1'000);
-  other[kVirtioBytes + 20 + 12] = std::byte{0xf0};  // but not into this one
+  other[kVirtioBytes + 20 + 12] = std::byte{0xf0};
   EXPECT_FALSE(parse_packet(other));
 }
 

@@ -85,8 +85,8 @@ std::uint32_t small_float(float y, std::uint32_t random) {
   if constexpr (kStochastic) {  // kDrop bits of fraction, to which as many random bits are added
     constexpr float kFixed = bits_float(static_cast<std::uint32_t>(150 - kMinExponent) << 23);
     return (static_cast<std::uint32_t>(y * kFixed) + (random & ((1u << kDrop) - 1u))) >> kDrop;
-  } else {  // the sum's last bit is worth 2^(kMinExponent - kMantissa), so the addition rounds to
-            // it
+  } else {
+    // The sum's last bit is worth 2^(kMinExponent - kMantissa), so the addition rounds to it.
     constexpr std::uint32_t kAnchor = static_cast<std::uint32_t>(150 + kMinExponent - kMantissaBits)
                                       << 23;
     return float_bits(y + bits_float(kAnchor)) - kAnchor;

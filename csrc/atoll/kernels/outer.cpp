@@ -69,29 +69,29 @@ void for_each_slice(std::span<const Parameter> parameters, std::size_t& cursor, 
     ++cursor;
   }
   for (std::size_t i = cursor; i < parameters.size() && parameters[i].begin < end; ++i) {
-    const Parameter& one = parameters[i];
-    const std::size_t first = std::max(begin, one.begin);
-    const std::size_t last = std::min(end, one.begin + one.count);
-    if (first < last) visit(ParameterSlice{&one, first - one.begin, first - begin, last - first});
+    const Parameter& param = parameters[i];
+    const std::size_t first = std::max(begin, param.begin);
+    const std::size_t last = std::min(end, param.begin + param.count);
+    if (first < last)
+      visit(ParameterSlice{&param, first - param.begin, first - begin, last - first});
   }
 }
 
 std::size_t first_parameter_at(std::span<const Parameter> parameters, std::size_t begin) {
-  const auto ends_before = [](const Parameter& one, std::size_t offset) {
-    return one.begin + one.count <= offset;
+  const auto ends_before = [](const Parameter& param, std::size_t offset) {
+    return param.begin + param.count <= offset;
   };
-  const auto chunk_flags =
-      std::lower_bound(parameters.begin(), parameters.end(), begin, ends_before);
-  return static_cast<std::size_t>(chunk_flags - parameters.begin());
+  const auto it = std::lower_bound(parameters.begin(), parameters.end(), begin, ends_before);
+  return static_cast<std::size_t>(it - parameters.begin());
 }
 
 // With `whole`, the parameters must cover the vector without gaps.
 void check_parameters(std::span<const Parameter> parameters, std::size_t elements, bool whole) {
   std::size_t end = 0;
-  for (const Parameter& one : parameters) {
-    check(whole ? one.begin == end : one.begin >= end,
+  for (const Parameter& param : parameters) {
+    check(whole ? param.begin == end : param.begin >= end,
           "outer kernels: parameters are not one behind the other");
-    end = one.begin + one.count;
+    end = param.begin + param.count;
   }
   check(whole ? end == elements : end <= elements, "outer kernels: parameters of another vector");
 }
@@ -258,8 +258,8 @@ void take_pull_step(const PullStep& step, unsigned threads) {
             step.momentum_out.size() == elements && !step.deltas.empty() && !step.phis.empty(),
         "take_pull_step: the spans differ in length");
   for (const auto group : {step.deltas, step.phis}) {
-    for (const auto one : group) {
-      check(one.size() == elements, "take_pull_step: the spans differ in length");
+    for (const auto input : group) {
+      check(input.size() == elements, "take_pull_step: the spans differ in length");
     }
   }
   check_digests(step.phi_out_digests, elements);
@@ -272,8 +272,8 @@ void take_pull_step(const PullStep& step, unsigned threads) {
     const auto mean = [](std::span<const std::span<const float>> vectors, std::size_t offset,
                          std::size_t length, float* out) {
       std::memcpy(out, vectors[0].data() + offset, length * sizeof(float));
-      for (const auto one : vectors.subspan(1)) {
-        kernels::tiles().add(out, one.data() + offset, out, length);
+      for (const auto input : vectors.subspan(1)) {
+        kernels::tiles().add(out, input.data() + offset, out, length);
       }
       kernels::tiles().divide(out, length, static_cast<float>(vectors.size()));
     };

@@ -192,9 +192,9 @@ Status PrefixCode::read(std::span<const std::byte> coded, std::span<std::byte> o
   for (std::size_t value = 0; value < lengths.size(); ++value) {
     const std::uint8_t length = lengths[value];
     if (length == 0) continue;
-    for (std::size_t cursor = codes.value()[value] & 0xffff; cursor < kTableSize;
-         cursor += std::size_t{1} << length) {
-      table[cursor] = static_cast<std::uint16_t>(value << 8 | length);
+    for (std::size_t index = codes.value()[value] & 0xffff; index < kTableSize;
+         index += std::size_t{1} << length) {
+      table[index] = static_cast<std::uint16_t>(value << 8 | length);
     }
   }
 

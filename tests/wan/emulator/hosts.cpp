@@ -61,7 +61,7 @@ class ScopedNamespace {
     if (original_.get() < 0 || ::unshare(CLONE_NEWNET) != 0) fail("no new network namespace");
   }
   ~ScopedNamespace() {
-    // cannot continue in the wrong namespace
+    // The process cannot continue in the wrong namespace.
     if (::setns(original_.get(), CLONE_NEWNET) != 0) std::abort();
   }
   ScopedNamespace(const ScopedNamespace&) = delete;
