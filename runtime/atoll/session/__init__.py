@@ -1,12 +1,12 @@
-"""A session is one process's part in a job. `atoll.join()` makes one.
+"""A session connects one process to a job. `atoll.join()` creates one; start at `session.py`.
 
     session             `Session` and `join`
     host                the interface between a session and a training method
     data_calls          `Session.batches`
-    small_island, siblings                      a process that serves several shard groups
     client, standalone  the control plane, with a coordinator and without one
-    progress, reporting, metrics, metrics_now   what people see of the process
-    graceful_shutdown, exit_hook                how the process ends
+    small_island, siblings                          a process that serves several shard groups
+    progress, reporting, metrics, engine_metrics    status reports and Prometheus metrics
+    graceful_shutdown, exit_hook                    signal handling and exit codes
 
 `Session` is imported on first use, because the launcher needs only the small modules.
 """

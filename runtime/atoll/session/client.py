@@ -1,4 +1,4 @@
-"""The control plane as a session sees it, with a coordinator or without one."""
+"""Builds a session's control-plane client and native engine from its settings."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 
 
 class Client(Protocol):
-    """Defines what a session needs of the control plane: ControlClient, or StandaloneClient."""
+    """A session's interface to the control plane.
+
+    `ControlClient` implements and documents it. `StandaloneClient` serves jobs without a
+    coordinator.
+    """
 
     @property
     def engine(self) -> _core.Engine: ...
@@ -31,7 +35,7 @@ class Client(Protocol):
     def report(self, report: Report) -> None: ...
     def measure_links(self) -> None: ...
     def links_carry(self, times: Mapping[bytes, float]) -> None: ...
-    def follow(self, channel: int, told: Callable[[_core.Begun], None]) -> None: ...
+    def follow(self, channel: int, callback: Callable[[_core.Begun], None]) -> None: ...
     def drain(self, message: str) -> None: ...
     def leave(self, reason: Departure, timeout_s: float) -> bool: ...
     def membership(self) -> Membership: ...
@@ -40,8 +44,11 @@ class Client(Protocol):
 
 
 def identity_of(settings: SessionSettings) -> Identity | None:
-    """This process's certificate, if the settings name one; looked through, so that what is wrong
-    with it is said here and not by a handshake. Raises ConfigError."""
+    """Loads this process's TLS identity, or returns None if the settings name none.
+
+    The files are validated here, so that a problem raises ConfigError instead of failing a
+    handshake later.
+    """
     from atoll.trust.identity import Identity
 
     paths = (settings.tls_cert, settings.tls_key, settings.tls_ca)
@@ -60,8 +67,11 @@ def identity_of(settings: SessionSettings) -> Identity | None:
 
 
 def usual_link_threads(env: Mapping[str, str], processors: int | None = None) -> int:
-    """Threads for one process's links: half of the processors that it may use, shared with the
-    other processes of its island on this machine (LOCAL_WORLD_SIZE); 1 to 8."""
+    """Returns the default number of link threads, between 1 and 8.
+
+    Half of the usable processors are divided among the island's processes on this machine
+    (LOCAL_WORLD_SIZE).
+    """
     local = env.get("LOCAL_WORLD_SIZE", "1")
     processes = int(local) if local.isdecimal() and int(local) > 0 else 1
     usable = len(os.sched_getaffinity(0)) if processors is None else processors
@@ -71,7 +81,7 @@ def usual_link_threads(env: Mapping[str, str], processors: int | None = None) ->
 def make_engine(
     settings: SessionSettings, identity: Identity | None, *, peer: PeerId, secret: bytes
 ) -> _core.Engine:
-    """This process's data plane as the settings want it; it listens. Raises CannotJoin."""
+    """Creates the native engine and starts listening. Raises CannotJoin if it cannot listen."""
     from atoll import _core
 
     try:
@@ -100,10 +110,11 @@ def make_engine(
 
 
 def trusted_identity(settings: SessionSettings) -> Identity | None:
-    """This process's certificate, if it has one, for links that others than this process may reach.
+    """Loads the TLS identity, if any, for a process that accepts links from other processes.
 
-    Raises ConfigError when it is not valid now, or when there is none and strangers reach what
-    listens.
+    Raises:
+        ConfigError: The certificate is not currently valid, or there is none and the listening
+            address is exposed to untrusted hosts.
     """
     identity = identity_of(settings)
     if identity is not None:
@@ -126,15 +137,18 @@ def make_client(
     steps: Callable[[], int] = lambda: 0,
     processes: int | None = None,
 ) -> Client:
-    """The client that the settings call for, not started yet. Raises ConfigError.
+    """Creates the control-plane client without starting it. Raises ConfigError.
 
-    `on_op_ended` gets the id of every op whose buffers are free again, `on_fence_over`
-    each change of view's kind and how long it kept ops from starting. `steps`: that the program has
-    taken, asked at each heartbeat. `processes`: how many the island has; None: `settings.shards`.
+    Args:
+        on_op_ended: Called with an op's id when the engine has released its buffers.
+        on_fence_over: Called after a view change with its kind and the seconds for which it blocked
+            new ops.
+        steps: Returns the number of training steps so far. Called at each heartbeat.
+        processes: The island's process count. Defaults to `settings.shards`.
     """
 
-    alone = settings.coordinator is None
-    identity = identity_of(settings) if alone else trusted_identity(settings)
+    is_standalone = settings.coordinator is None
+    identity = identity_of(settings) if is_standalone else trusted_identity(settings)
 
     def engine_factory(peer: PeerId, secret: bytes) -> _core.Engine:
         return make_engine(settings, identity, peer=peer, secret=secret)

@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_OPENING_S = 30.0
-"""An island waits this long for the oldest one to open its data set, then begins without comparing
-the two. All wait for the slowest at the end of the first round anyway."""
+_OPEN_TIMEOUT_S = 30.0
+"""How long an island waits for the oldest island to open its data set before it skips the
+comparison. All islands wait for the slowest at the end of the first round anyway."""
 
-_POLL_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
 
 class DataHost(InIsland, Protocol):
-    """Names what the data need of a session."""
+    """The part of `Session` that data loading uses."""
 
     @property
     def shard(self) -> int: ...
@@ -56,7 +56,7 @@ class DataHost(InIsland, Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRequest:
-    """Holds the arguments of `Session.batches`, which documents them."""
+    """The arguments of `Session.batches`, which documents them."""
 
     dataset: Any
     batch_size: int
@@ -72,15 +72,19 @@ class DataRequest:
 
 
 class DataCalls:
-    """Remembers one process's position in the data from one call to the next."""
+    """Keeps one process's position in the data across calls of `Session.batches`.
+
+    Args:
+        leave: Removes the island from the view.
+        announce: Called with the round and epoch limits when an iteration starts.
+    """
 
     def __init__(
         self, session: DataHost, *, leave: Callable[[], None], announce: Callable[[Limits], None]
     ) -> None:
-        """leave: takes the island out of the view. announce: hears what will end the data."""
         self._session, self._leave_view, self._announce = session, leave, announce
         self._cursor = Cursor(gather_of(session, session.shards))
-        compare = partial(self._compare, stream_of, check_plans)
+        compare = partial(self._compare_with_oldest, stream_of, check_plans)
         self._streams = StreamCalls(session, self._cursor, self._leave, compare)
         self._has_left = False
 
@@ -113,12 +117,13 @@ class DataCalls:
     def _plan(
         self, method: Method, request: DataRequest, part: DataRank
     ) -> tuple[dict[str, object], Callable[[Limits], Iterator[Any]]]:
-        """Returns what the island's processes must agree on, and a maker of the iterator."""
+        """Returns the arguments that the island's processes must agree on, and a function that
+        creates the iterator."""
         data, collate = request.dataset, request.collate
         # A plan describes an island of full size, so that it is the same on all islands.
         size = relative_size(self._session.peer_id)
-        processes, rest = divmod(part.count, size)
-        if rest:
+        processes, remainder = divmod(part.count, size)
+        if remainder:
             raise errors.MisuseError(
                 f"data_parallel has {part.count} ranks, which is not {size} of a whole number, "
                 "as this island is of the largest; let as many processes share a sample everywhere"
@@ -152,31 +157,31 @@ class DataCalls:
             island_size=size,
             is_leaving=lambda: self._session.leaving,
             leave=self._leave,
-            compare=partial(self._compare, plan_of, check_plan),
+            compare=partial(self._compare_with_oldest, plan_of, check_plan),
         )
         return arguments_of(source.plan), partial(iterate, source)
 
-    def _compare(
+    def _compare_with_oldest(
         self,
         read: Callable[..., object],
         check: Callable[[Any, Any, str], None],
-        mine: object,
-        before: object,
+        own_plan: object,
+        previous_plan: object,
     ) -> None:
-        """Raises MismatchError when the oldest island has opened other data than this one.
+        """Raises MismatchError if the oldest island's data plan differs from `own_plan`.
 
-        before: the job's previous plan, which the oldest island may still publish.
+        The oldest island may still publish the job's `previous_plan`, which is ignored.
         """
-        session, end = self._session, time.monotonic() + _OPENING_S
+        session, deadline = self._session, time.monotonic() + _OPEN_TIMEOUT_S
         while (oldest := session.view.members[0]).id != session.peer_id and not session.leaving:
-            theirs = read(session.collectives, oldest.id, timeout_s=_OPENING_S)
-            if theirs not in (None, before):
-                check(mine, theirs, f"that of {oldest.island}")
+            their_plan = read(session.collectives, oldest.id, timeout_s=_OPEN_TIMEOUT_S)
+            if their_plan not in (None, previous_plan):
+                check(own_plan, their_plan, f"that of {oldest.island}")
                 return
-            if time.monotonic() >= end:
+            if time.monotonic() >= deadline:
                 logger.warning("%s has no data set yet; not compared with its", oldest.island)
                 return
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def _leave(self) -> None:
         self._has_left = True

@@ -1,8 +1,8 @@
-"""Ends a script whose island is out of the job with one line and an exit code, not a traceback.
+"""Replaces the traceback with one line and an exit code when an island is removed from the job.
 
-The loop of a program need not know that its island can be drained, killed or left behind: what its
-next collective raises goes up to the top, where this takes the place of the traceback. Whoever
-catches the errors has them. docs/commands.md, "Exit codes", has the same table.
+A training loop need not know that its island can be drained, killed or expelled. Its next
+collective raises an error, which reaches this hook unless the script catches it. The codes are
+listed under "Exit codes" in docs/commands.md.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ LEFT = 0
 NOT_WANTED = 3
 """The island must not be restarted: it was revoked, killed, or refused for its certificate."""
 OUT = 1
-"""The island may come back when it is restarted, as after any other error."""
+"""The island may rejoin if it is restarted, as after any other error."""
 
 
 def exit_code(error: BaseException) -> int | None:
@@ -33,22 +33,22 @@ def exit_code(error: BaseException) -> int | None:
 
 
 def end_in_one_line() -> None:
-    """Installs the exception hook that reports such errors in one line."""
+    """Installs the exception hook, unless it is already installed."""
     if not isinstance(sys.excepthook, _Hook):
         sys.excepthook = _Hook()
 
 
 class _Hook:
     def __init__(self) -> None:
-        self._before = sys.excepthook
+        self._previous_hook = sys.excepthook
 
     def __call__(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
         code = exit_code(error)
-        if code is None or hasattr(sys, "ps1"):  # who types wants to go on
-            self._before(kind, error, trace)
+        if code is None or hasattr(sys, "ps1"):  # do not exit an interactive interpreter
+            self._previous_hook(kind, error, trace)
             return
         sys.stderr.write(f"atoll: {error}\n")
-        # What an exception hook raises decides how the interpreter ends.
+        # SystemExit from an exception hook sets the interpreter's exit code.
         raise SystemExit(code)

@@ -1,10 +1,9 @@
 """Lets an island finish its round and leave when it is asked to (docs/deploy.md).
 
-SIGTERM (a spot notice, `atoll run` that ends) and `atoll drain` mean the same. The data of
-`Session.batches` end with the running round, and the island leaves the view; a loop of the
-program's own looks at `Session.leaving`. When three quarters of `leave_s` are over it leaves in the
-middle of whatever it does, and with the last of them the process ends, as it does on a second
-SIGTERM.
+SIGTERM (from a spot notice, or from an exiting `atoll run`) and `atoll drain` have the same effect.
+`Session.batches` stops after the current round, and the island leaves the view. Other training
+loops check `Session.leaving`. After three quarters of `leave_s` the island leaves even in
+mid-round. The process exits when `leave_s` has elapsed, or on a second SIGTERM.
 """
 
 from __future__ import annotations
@@ -24,29 +23,32 @@ if TYPE_CHECKING:
     from atoll.session import Session
 
 _CHANNEL = 5
-"""`LeaveDecision` uses this channel of the session."""
+"""The channel that `LeaveDecision` uses."""
 
 ONE_NOTICE_S = 1.0
-"""A batch system often signals the launcher and its islands both, and the launcher passes it on:
-SIGTERMs so close together are one notice."""
+"""SIGTERMs within this interval count as one. Batch systems often signal both the launcher and its
+islands, and the launcher forwards the signal as well."""
 
 
 def is_success(error: BaseException | None) -> bool:
-    """Return whether a script that leaves its session by `error` has come to its end."""
+    """Returns whether a script that exits with `error` has finished normally."""
     return error is None or (isinstance(error, SystemExit) and not error.code)
 
 
 def reason_of(error: BaseException | None, leaving: bool) -> Departure:
-    """Return the departure reason of a session that ends with `error`."""
+    """Returns the departure reason of a session that ends with `error`."""
     if leaving:
         return Departure.DRAINED
-    # The others need not care, but who looks at the job does: "finished" would be a lie.
+    # The distinction matters only to operators: a crash must not be shown as "finished".
     return Departure.FINISHED if is_success(error) else Departure.CRASHED
 
 
 class LeaveDecision:
-    """Makes all processes of an island leave after the same round, although the notice reaches them
-    at different times. Loops that use `Session.batches` do not need it."""
+    """Makes all processes of an island leave after the same round.
+
+    The request to leave reaches them at different times. Loops that use `Session.batches` do not
+    need this class.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -54,17 +56,17 @@ class LeaveDecision:
         self.decided = False
 
     def __call__(self) -> bool:
-        """Return whether to leave now. Every process calls this at the end of every round."""
+        """Returns whether to leave now. Every process calls this at the end of every round."""
         self._rounds += 1
-        told = self._session.gather_in_island(
+        flags = self._session.gather_in_island(
             int(self._session.leaving), tag=self._rounds, channel=_CHANNEL
         )
-        self.decided = any(told)
+        self.decided = any(flags)
         return self.decided
 
 
 class SigtermNotice:
-    """Takes SIGTERM as a notice to leave, as long as nobody else in this process looks at it."""
+    """Handles SIGTERM as a request to leave, unless the program has installed its own handler."""
 
     def __init__(self, drain: Callable[[str], None], leave_s: float) -> None:
         self._drain = drain
@@ -76,32 +78,32 @@ class SigtermNotice:
         if leave_s > 0 and is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._on_signal)
             self._installed = True
-            _children.begin()
+            _fork_hooks.enable()
 
     def close(self) -> None:
-        """Restore the default action of SIGTERM."""
+        """Restores the default action of SIGTERM."""
         if self._timer is not None:
             self._timer.cancel()
         is_main = threading.current_thread() is threading.main_thread()
-        # Bound methods are equal when they are of one object.
+        # Each access creates a new bound method, so compare with == and not with `is`.
         if self._installed and is_main and signal.getsignal(signal.SIGTERM) == self._on_signal:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if self._installed:
-            _children.end()
+            _fork_hooks.disable()
         self._installed = False
 
     def _on_signal(self, number: int, frame: object) -> None:
-        # The main thread runs this between two instructions of its own: no lock may be taken that
-        # it could hold.
+        # The handler interrupts the main thread, so it must not take a lock that the main thread
+        # could be holding.
         now_s = time.monotonic()
         if self._told_s is None:
             self._told_s = now_s
             self._drain("SIGTERM")
-            self._timer = threading.Timer(self._leave_s, _end_at_once)
+            self._timer = threading.Timer(self._leave_s, _exit_immediately)
             self._timer.daemon = True
             self._timer.start()
         elif now_s - self._told_s > ONE_NOTICE_S:
-            _end_by_signal()
+            _exit_by_signal()
 
 
 class _LoaderWorkers:
@@ -112,7 +114,7 @@ class _LoaderWorkers:
     """
 
     _TORCH_MODULE = "torch.utils.data._utils.signal_handling"
-    _EXIT_S = 5.0
+    _EXIT_TIMEOUT_S = 5.0
 
     def __init__(self) -> None:
         self._parent_exits: mmap.mmap | None = None  # One byte that the children share.
@@ -122,10 +124,12 @@ class _LoaderWorkers:
         if self._parent_exits is None and multiprocessing_util is not None:
             self._parent_exits = mmap.mmap(-1, 1)
             # This runs just before multiprocessing terminates and joins its daemons.
-            multiprocessing_util.Finalize(None, self._end, (self._parent_exits,), exitpriority=0)
+            multiprocessing_util.Finalize(
+                None, self._terminate_workers, (self._parent_exits,), exitpriority=0
+            )
 
     def in_child(self) -> None:
-        """Hook the call by which a worker installs torch's handlers, which would replace ours."""
+        """Wraps the function that installs torch's signal handlers, so that ours is set last."""
         parent_exits, self._parent_exits = self._parent_exits, None
         module = sys.modules.get(self._TORCH_MODULE)
         install = getattr(module, "_set_worker_signal_handlers", None)
@@ -143,74 +147,75 @@ class _LoaderWorkers:
 
         vars(module)["_set_worker_signal_handlers"] = install_both
 
-    def _end(self, parent_exits: mmap.mmap) -> None:
+    def _terminate_workers(self, parent_exits: mmap.mmap) -> None:
+        """Terminates the workers when the parent exits."""
         import multiprocessing
 
         parent_exits[0] = 1
         daemons = [child for child in multiprocessing.active_children() if child.daemon]
         for child in daemons:
             child.terminate()
-        deadline_s = time.monotonic() + self._EXIT_S
+        deadline_s = time.monotonic() + self._EXIT_TIMEOUT_S
         for child in daemons:
             child.join(max(0.0, deadline_s - time.monotonic()))
             child.kill()  # A worker that is stuck in native code runs no Python handler.
 
 
-class _Children:
-    """Forked children have no session: SIGTERM ends them, while this process takes it as a notice.
+class _ForkHooks:
+    """Restores the default SIGTERM action in forked children, which have no session.
 
-    The signal is held back during the fork. Python forgets what has come to a child until its first
-    line, and the child would live on.
+    The signal is blocked during the fork. Python discards signals that reach a child before it runs
+    its first line, so the child would otherwise survive them.
     """
 
     def __init__(self) -> None:
-        self._notices = 0
+        self._active_handlers = 0
         self._is_registered = False
-        self._held = threading.local()
+        self._saved = threading.local()
         self._workers = _LoaderWorkers()
 
-    def begin(self) -> None:
-        self._notices += 1
+    def enable(self) -> None:
+        self._active_handlers += 1
         if not self._is_registered:
             self._is_registered = True
             os.register_at_fork(
-                before=self._hold,
-                after_in_parent=self._release,
-                after_in_child=self._release_child,
+                before=self._block_sigterm,
+                after_in_parent=self._restore_mask,
+                after_in_child=self._reset_in_child,
             )
 
-    def end(self) -> None:
-        self._notices -= 1
+    def disable(self) -> None:
+        self._active_handlers -= 1
 
-    def _hold(self) -> None:
-        if self._notices:
+    def _block_sigterm(self) -> None:
+        if self._active_handlers:
             self._workers.before_fork()
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-            self._held.mask = mask
+            self._saved.mask = mask
 
-    def _release(self) -> None:
-        mask = self._held.__dict__.pop("mask", None)
+    def _restore_mask(self) -> None:
+        mask = self._saved.__dict__.pop("mask", None)
         if mask is not None:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    def _release_child(self) -> None:
-        if "mask" in self._held.__dict__:
-            self._notices = 0
+    def _reset_in_child(self) -> None:
+        if "mask" in self._saved.__dict__:
+            self._active_handlers = 0
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             self._workers.in_child()
-            self._release()
+            self._restore_mask()
 
 
-_children = _Children()
+_fork_hooks = _ForkHooks()
 
 
-def _end_by_signal() -> None:
+def _exit_by_signal() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _end_at_once() -> None:
-    """Exit from the timer's thread, which cannot reset a signal handler."""
+def _exit_immediately() -> None:
+    """Exits from the timer thread, which cannot reset a signal handler."""
     sys.stderr.write("atoll: SIGTERM came ATOLL_LEAVE_S ago and the program goes on; ended\n")
     sys.stderr.flush()
     os._exit(128 + signal.SIGTERM)

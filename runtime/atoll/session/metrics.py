@@ -1,7 +1,7 @@
-"""Defines Prometheus metrics of one island. docs/metrics.md lists them.
+"""The Prometheus metrics of one island. docs/metrics.md lists them.
 
-Bytes and seconds of links are read from the engine when somebody scrapes; the rest is counted as it
-happens. Every session has a registry of its own, so several sessions fit into one process.
+The metrics here are updated as events happen; `engine_metrics` reads the others at scrape time.
+Each session has a separate registry, so that one process can run several sessions.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from atoll.session.metrics_now import NowCollector
+from atoll.session.metrics_now import EngineCollector
 from atoll.state.metrics import StateMetrics
 from atoll.trust.exposure import is_loopback
 from atoll.watching.site import metrics_page
@@ -30,7 +30,7 @@ _ROUND_BUCKETS_S = (0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000, 3000)
 
 
 class IslandMetrics:
-    """Holds what one island serves under /metrics."""
+    """Owns an island's registry and serves it under /metrics."""
 
     def __init__(
         self,
@@ -43,8 +43,8 @@ class IslandMetrics:
         from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info
 
         self.registry = CollectorRegistry()
-        about = Info("atoll_island", "Names the job and island.", registry=self.registry)
-        about.info({"job": job, "island": island})
+        island_info = Info("atoll_island", "Names the job and island.", registry=self.registry)
+        island_info.info({"job": job, "island": island})
         self.rounds = Counter("atoll_rounds", "Outer rounds committed.", registry=self.registry)
         self.round = Gauge("atoll_round", "The job's rounds so far.", registry=self.registry)
         self.loss = Gauge("atoll_train_loss", "Last round's mean loss.", registry=self.registry)
@@ -107,14 +107,18 @@ class IslandMetrics:
             registry=self.registry,
         )
         self.state = StateMetrics(self.registry)
-        self.registry.register(NowCollector(read_engine, read_peers))
+        self.registry.register(EngineCollector(read_engine, read_peers))
         self._server: WebServer | None = None
 
     def round_over(
         self, round_: int, loss: float, tokens: int, *, round_s: float, sync_s: float
     ) -> None:
-        """Counts a round of this process. tokens: trained in it; sync_s: the part of its time that
-        was not computing."""
+        """Records a completed round.
+
+        Args:
+            tokens: The tokens trained in this round.
+            sync_s: The part of `round_s` that was not spent computing.
+        """
         self.rounds.inc()
         self.tokens.inc(tokens)
         self.set_if_known("loss", loss)
@@ -132,7 +136,7 @@ class IslandMetrics:
             getattr(self, gauge).set(value)
 
     def op_over(self, kind: str, outcome: _core.Outcome) -> None:
-        """Counts an op that has ended, well or badly."""
+        """Records a finished op, whether it committed or failed."""
         self.latency.labels(kind=kind).observe(outcome.elapsed_ns / 1e9)
         self.inexact.labels(kind="non_finite").inc(outcome.non_finite)
         self.inexact.labels(kind="saturated").inc(outcome.saturated)

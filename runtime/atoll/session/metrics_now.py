@@ -1,8 +1,8 @@
-"""Collects metrics that are read at the moment of a scrape: the view, and the engine's counters.
+"""Prometheus metrics that are read at scrape time: the view and the engine's counters.
 
-A link is labelled with the island at its other end. Islands come back under their names, peers'
-ids never do: a job that lives long has no more series than islands. What ended incarnations of an
-island had counted is kept, so that no counter goes back.
+A link is labelled with the name of the remote island. A restarted island keeps its name but gets a
+new peer id, so names bound the number of series in a long job. The counts of an island's earlier
+incarnations are kept, so that counters never decrease.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from atoll import _core
     from atoll.control.membership import Membership
 
-MOST_NAMES = 1024
-"""This many peers' island names are kept, because link counters outlive their peers."""
+MAX_NAMES = 1024
+"""The number of peers whose island names are remembered. Link counters outlive their peers."""
 
-# Name, help, and which field of the core's it is; Prometheus adds _total.
+# Metric name, help text and field of `LinkStats`. Prometheus appends _total to the name.
 _LINK_COUNTERS = (
     (
         "atoll_link_saved_bytes",
@@ -39,7 +39,7 @@ _LINK_COUNTERS = (
         "retransmitted",
     ),
 )
-_LINK_PAIRS = (
+_DIRECTIONAL_COUNTERS = (
     ("atoll_link_bytes", "Bytes at the socket.", ("sent_bytes", "received_bytes"), 1.0),
     (
         "atoll_link_busy_seconds",
@@ -51,8 +51,8 @@ _LINK_PAIRS = (
 _REJECTIONS = ("bad_hello", "garbage", "timeout", "overload", "tls", "name")
 
 
-class NowCollector:
-    """Collects for a Prometheus registry, on the scraping thread."""
+class EngineCollector:
+    """A custom Prometheus collector. It runs on the thread that serves the scrape."""
 
     def __init__(
         self, read_engine: Callable[[], _core.EngineStats], read_peers: Callable[[], Membership]
@@ -82,24 +82,24 @@ class NowCollector:
         for info in (*membership.peers, *view.members):
             self._islands.pop(info.id, None)
             self._islands[info.id] = info.island
-        while len(self._islands) > MOST_NAMES:
+        while len(self._islands) > MAX_NAMES:
             del self._islands[next(iter(self._islands))]
         stats = self._read_engine()
-        yield from self._links(stats.links)
-        yield from _engine(stats)
+        yield from self._link_metrics(stats.links)
+        yield from _engine_metrics(stats)
 
-    def _links(self, links: list[_core.LinkStats]) -> Iterator[Metric]:
+    def _link_metrics(self, links: list[_core.LinkStats]) -> Iterator[Metric]:
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-        named = {link.peer: self._islands.get(link.peer, link.peer.hex()[:8]) for link in links}
-        self._count(links, named)
+        island_of = {link.peer: self._islands.get(link.peer, link.peer.hex()[:8]) for link in links}
+        self._accumulate(links, island_of)
         names = sorted({name for name, _ in self._totals})
         for metric, text, field in _LINK_COUNTERS:
             counter = CounterMetricFamily(metric, text, labels=["peer"])
             for name in names:
                 counter.add_metric([name], self._totals[name, field])
             yield counter
-        for metric, text, fields, unit in _LINK_PAIRS:
+        for metric, text, fields, unit in _DIRECTIONAL_COUNTERS:
             counter = CounterMetricFamily(metric, text, labels=["peer", "direction"])
             for name in names:
                 for direction, field in zip(("sent", "received"), fields, strict=True):
@@ -125,10 +125,10 @@ class NowCollector:
             "what arrived since; 0: as fast as may be.",
             labels=["peer"],
         )
-        living = {named[link.peer]: link for link in links if link.up}
-        for name in sorted(set(named.values())):
-            up.add_metric([name], float(name in living))
-        for name, link in sorted(living.items()):
+        live_links = {island_of[link.peer]: link for link in links if link.up}
+        for name in sorted(set(island_of.values())):
+            up.add_metric([name], float(name in live_links))
+        for name, link in sorted(live_links.items()):
             transport.add_metric([name, link.transport], 1.0)
             connections.add_metric([name], link.connections)
             pace.add_metric([name], link.pace_bytes_per_s)
@@ -136,18 +136,20 @@ class NowCollector:
                 rtt.add_metric([name], link.round_trip_ns / 1e9)
         yield from (up, transport, connections, pace, rtt)
 
-    def _count(self, links: list[_core.LinkStats], named: dict[bytes, str]) -> None:
-        """Adds what each link has counted since the last scrape to its island's totals."""
+    def _accumulate(self, links: list[_core.LinkStats], island_of: dict[bytes, str]) -> None:
+        """Adds each link's increments since the last scrape to its island's totals."""
         fields = [field for *_, field in _LINK_COUNTERS]
-        fields += [field for _, _, pair, _ in _LINK_PAIRS for field in pair]
-        now = {(link.peer, field): int(getattr(link, field)) for link in links for field in fields}
-        for (peer, field), value in now.items():
-            key = named[peer], field
+        fields += [field for _, _, pair, _ in _DIRECTIONAL_COUNTERS for field in pair]
+        current = {
+            (link.peer, field): int(getattr(link, field)) for link in links for field in fields
+        }
+        for (peer, field), value in current.items():
+            key = island_of[peer], field
             self._totals[key] = self._totals.get(key, 0) + value - self._last.get((peer, field), 0)
-        self._last = now
+        self._last = current
 
 
-def _engine(stats: _core.EngineStats) -> Iterator[Metric]:
+def _engine_metrics(stats: _core.EngineStats) -> Iterator[Metric]:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
     ops = CounterMetricFamily("atoll_ops", "Collective ops by their end.", labels=["end"])

@@ -1,5 +1,4 @@
-"""Defines what a session knows of its program's work: the training method, and how far it has
-come."""
+"""A session's interface to its training method, and the progress counters for its reports."""
 
 from __future__ import annotations
 
@@ -15,11 +14,11 @@ from atoll.state.sync import SharedState
 
 
 class MethodState(SharedState, Saved, Protocol):
-    """A method's state, as joiners and checkpoints see it."""
+    """A method's state, which is served to joiners and saved in checkpoints."""
 
 
 class Method(RoundMethod, StreamMethod, Protocol):
-    """A method's rounds, as the data see them."""
+    """The part of a training method that data loading and heartbeats use."""
 
     @property
     def steps_taken(self) -> int: ...
@@ -27,30 +26,32 @@ class Method(RoundMethod, StreamMethod, Protocol):
 
 @dataclass(slots=True)
 class Progress:
-    """Tracks what this island has done so far."""
+    """Counters of this island's training progress."""
 
     tokens: int = 0
     began_s: float = 0.0
     refused: int = 0
-    """Contributions that were left out for not being finite."""
+    """The number of contributions that were dropped because they were not finite."""
     limits: Limits = field(default_factory=Limits)
-    """These limits end the data that the program reads."""
+    """The round and epoch limits of the current `Session.batches` call."""
     fence_s: float = 0.0
-    """The last change of view kept ops from starting for this long."""
+    """How long the last view change blocked new ops."""
     _ended_s: float = 0.0
     _received: int = 0
     _by_link: Mapping[bytes, int] = field(default_factory=dict)
 
     def take_round_s(self) -> float:
-        """Seconds since the last call; at first, since this island began to train."""
-        before = max(self._ended_s, self.began_s)
+        """Returns the seconds since the previous call or, at first, since training began."""
+        round_start_s = max(self._ended_s, self.began_s)
         self._ended_s = time.monotonic()
-        return self._ended_s - before
+        return self._ended_s - round_start_s
 
     def received(self, by_link: Mapping[bytes, int]) -> int:
-        """Returns the bytes received so far, also over closed links. `by_link` counts the open
-        ones."""
-        news = (max(0, now - self._by_link.get(peer, 0)) for peer, now in by_link.items())
-        self._received += sum(news)
+        """Returns the total bytes received, including those of links that have since closed.
+
+        `by_link` holds the current byte counts of the open links, by peer.
+        """
+        increments = (max(0, count - self._by_link.get(peer, 0)) for peer, count in by_link.items())
+        self._received += sum(increments)
         self._by_link = by_link
         return self._received

@@ -1,6 +1,6 @@
-"""Keeps an island's report to the coordinator, and changes it field by field.
+"""Maintains the status report that an island sends to the coordinator.
 
-Thread: any; a lock keeps reports whole and in order.
+Thread: any. A lock keeps updates atomic and ordered.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from atoll.membership.messages import MAX_NOTICE, Report
 
 
 class Reporter:
-    """`send` is called with every new report, under the lock: it must not block."""
+    """Holds the current report and passes each update to `send`.
+
+    `send` is called with the lock held, so it must not block.
+    """
 
     def __init__(self, send: Callable[[Report], None]) -> None:
         self._send = send
@@ -25,11 +28,11 @@ class Reporter:
 
     @property
     def now(self) -> Report:
-        """The last report."""
+        """The most recent report."""
         return self._report
 
     def update(self, **fields: Any) -> Report:
-        """Changes fields of `Report`; others stay. Raises MisuseError for one that there is not."""
+        """Updates the given fields and sends the report. Raises MisuseError for unknown fields."""
         try:
             with self._lock:
                 self._report = replace(self._report, **fields)
@@ -37,17 +40,17 @@ class Reporter:
                 return self._report
         except TypeError:
             known = Report.__dataclass_fields__
-            wrong = next((name for name in fields if name not in known), None)
-            if wrong is None:
+            unknown = next((name for name in fields if name not in known), None)
+            if unknown is None:
                 raise
-            near = nearest(wrong, known)
-            hint = f", did you mean '{near}'?" if near else ""
-            raise MisuseError(f"a report has no field '{wrong}'{hint}") from None
+            suggestion = nearest(unknown, known)
+            hint = f", did you mean '{suggestion}'?" if suggestion else ""
+            raise MisuseError(f"a report has no field '{unknown}'{hint}") from None
 
     def notice(self, kind: str, message: str) -> None:
-        """Something that people want to know now: the coordinator makes an event of it.
+        """Sends a message for operators, which the coordinator records as an event.
 
-        kind: one of `messages.NOTICES`; others are not passed on.
+        `kind` must be one of `messages.NOTICES`; other kinds are ignored.
         """
         with self._lock:
             self._report = replace(

@@ -1,4 +1,4 @@
-"""A session: this process's part in a job. `atoll.join()` makes one."""
+"""`Session`, which connects a process to a job, and `join`, which creates one."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from atoll.session.metrics import IslandMetrics
 from atoll.session.progress import Method, MethodState, Progress
 from atoll.session.reporting import Reporter
 from atoll.session.siblings import Sibling
-from atoll.state.standing import Standing
+from atoll.state.holders import HolderTracker
 from atoll.state.sync import SharedState, StateSync
 
 if TYPE_CHECKING:
@@ -45,11 +45,16 @@ if TYPE_CHECKING:
 
 
 def join(settings: Mapping[str, object] | None = None) -> Session:
-    """Joins the job that the environment names, or makes a job of one when it names none.
+    """Joins the job named by the environment, or starts a standalone job if none is named.
 
-    settings: overrides of `SessionSettings` by name; `atoll run` sets what is needed as ATOLL_*.
-    Raises ConfigError for a setting that is unknown or impossible, CannotJoin when the coordinator
-    is unreachable or refuses (the island is there already, say): a script's end in one line.
+    Args:
+        settings: Overrides of `SessionSettings`, by name. `atoll run` supplies the required
+            settings as ATOLL_* variables.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid.
+        CannotJoin: The coordinator is unreachable or refuses the island, for example because it has
+            already joined. If uncaught, this ends the script with a one-line message.
     """
     if os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("1", "true"):
         raise errors.ConfigError(
@@ -57,46 +62,49 @@ def join(settings: Mapping[str, object] | None = None) -> Session:
         )
     from atoll.session.small_island import SmallIslandSession
 
-    own = session_settings(dict(settings or {}))
-    groups = own.shard_groups or own.shards
-    if groups == own.shards or own.coordinator is None:
-        session = Session(own)
+    resolved = session_settings(dict(settings or {}))
+    groups = resolved.shard_groups or resolved.shards
+    if groups == resolved.shards or resolved.coordinator is None:
+        session = Session(resolved)
         try:
             session._start()
         except errors.CannotJoin as refusal:
-            if own.shard_groups or refusal.shard_groups <= own.shards:
+            if resolved.shard_groups or refusal.shard_groups <= resolved.shards:
                 raise
             groups = refusal.shard_groups
         else:
             return session
-    return cast("Session", SmallIslandSession(replace(own, island=_name_of(own)), groups))
+    return cast(
+        "Session", SmallIslandSession(replace(resolved, island=_island_name(resolved)), groups)
+    )
 
 
-def _name_of(settings: SessionSettings) -> str:
+def _island_name(settings: SessionSettings) -> str:
     return settings.island or f"{socket.gethostname()}-{os.getpid()}"
 
 
 class Session(CollectiveCalls):
-    """Rank, size, collectives, data and metrics of one island. Thread: the user's, unless said.
+    """A process's connection to a job: its rank, collectives, data and metrics.
 
-    It joins the view when it has to: a method has fetched the state, or a collective is called.
+    The session enters the view lazily, when a method has fetched the shared state or at the first
+    collective. Thread: the user's, unless a method states otherwise.
     """
 
     def __init__(self, settings: SessionSettings, sibling: Sibling | None = None) -> None:
         self.sibling = sibling or Sibling(process=settings.shard, processes=settings.shards)
-        """This peer's place in its process, for methods."""
+        """Identifies this peer among the peers of its process. Used by training methods."""
         self.settings = settings
-        """The settings that this session was made with."""
-        self.island = _name_of(settings)
+        """The settings that this session was created with."""
+        self.island = _island_name(settings)
         """This island's name in the job."""
         self.progress = Progress(began_s=time.monotonic())
-        """Counts what this process has trained, for reports."""
+        """The training progress that this process reports."""
         self._closed = False
         self._pid = os.getpid()
         self._entered = False
         self._method: Method | None = None
         self._data = DataCalls(self, leave=self._leave, announce=self._announce)
-        self._saving = IslandCheckpoints(self._was_oldest, self._who_is_here)
+        self._saving = IslandCheckpoints(self._was_oldest, self._member_names)
         self._client = make_client(
             settings,
             self.island,
@@ -110,25 +118,26 @@ class Session(CollectiveCalls):
         self._metrics: IslandMetrics | None = None
         self._state: StateSync | None = None
         self._has_state = False
-        self._standing: Standing | None = None
+        self._tracker: HolderTracker | None = None
         self._sigterm: SigtermNotice | None = None
 
-    # --- who and where ----------------------------------------------------------------------------
+    # --- identity and view ------------------------------------------------------------------------
 
     @property
     def peer_id(self) -> PeerId:
-        """This incarnation's id, 16 bytes."""
+        """This peer's 16-byte id. A restarted process gets a new one."""
         return self._client.membership().peer
 
     @property
     def view(self) -> View:
-        """The installed view of this process's shard group, with one member for each island. Its
-        epoch is 0 while this session is in none."""
+        """The installed view of this process's shard group, with one member per island. Its epoch
+        is 0 while the session is not in a view."""
         return self._client.membership().view
 
     @property
     def rank(self) -> int | None:
-        """This island's place in the view, oldest first; None outside of it. It can change."""
+        """This island's index in the view, oldest first, or None outside the view. It can change
+        with the view."""
         ids = self.view.ids
         peer = self.peer_id
         return ids.index(peer) if peer in ids else None
@@ -140,40 +149,41 @@ class Session(CollectiveCalls):
 
     @property
     def shards(self) -> int:
-        """Peers of each island."""
+        """The number of peers per island."""
         return self.settings.shards
 
     @property
     def size(self) -> int:
-        """Islands of the view."""
+        """The number of islands in the view."""
         return len(self.view.members)
 
     @property
     def metrics_port(self) -> int:
-        """Returns where this island's metrics are served; 0 when they are not."""
+        """The port on which this island serves metrics, or 0 if it serves none."""
         return self._reporter.now.metrics_port
 
     @property
     def leaving(self) -> bool:
-        """Whether this island was told to leave: SIGTERM, `drain`, or `atoll drain`."""
+        """Whether this island was asked to leave, by SIGTERM, `drain` or `atoll drain`."""
         return bool(self._client.membership().draining)
 
     def drain(self, why: str) -> None:
-        """This island leaves politely when its round is over, `leave_s` from now at the latest."""
+        """Asks this island to leave after the current round, and within `leave_s` at most."""
         self._client.drain(why)
 
     @property
     def engine(self) -> _core.Engine:
-        """The native engine, for methods."""
+        """The native engine. Used by training methods."""
         return self._client.engine
 
     @property
     def collectives(self) -> Collectives:
-        """The native engine's ops in flight, for methods."""
+        """The registry of the engine's ops in flight. Used by training methods."""
         return self._raw_ops()
 
     def members_of(self, epoch: int) -> tuple[PeerId, ...]:
-        """The members of a view that this peer was in lately. Raises MisuseError when unknown."""
+        """Returns the members of one of this peer's recent views. Raises MisuseError if the epoch
+        is unknown."""
         membership = self._client.membership()
         if membership.view.epoch == epoch:
             return membership.view.ids
@@ -185,73 +195,80 @@ class Session(CollectiveCalls):
         return view.ids
 
     def measure_links(self) -> None:
-        """Asks for all links to be measured anew; returns at once.
+        """Requests a new measurement of all links and returns immediately.
 
-        The islands measure in turn, which takes some seconds and up to 0.7 s of each line's time.
-        What has changed comes with a new view, at most every 30 s.
+        The islands measure in turn, which takes a few seconds and occupies each link for up to 0.7
+        s. Changed results are published with a new view, at most every 30 s.
         """
         self._raw_ops()
         self._client.measure_links()
 
     def wait_for_next_view(self, epoch: int, timeout_s: float) -> None:
-        """Waits until the view is another one than `epoch`. Raises DeadlineExceeded."""
-        self._client.wait(lambda now: now.view.epoch != epoch, timeout_s)
+        """Waits until the view's epoch differs from `epoch`. Raises DeadlineExceeded."""
+        self._client.wait(lambda membership: membership.view.epoch != epoch, timeout_s)
 
     def wait_for_links(self, timeout_s: float) -> bool:
-        """Waits until the members have measured their links, which they do once without being
-        asked: from then on plans follow the figures. Returns whether they have.
+        """Waits until the members have measured their links, and returns whether they have.
 
-        Call it inside the view, after a collective. A job of one island has no links, and with
-        `ATOLL_PROBE=0` nobody measures.
+        Members measure once automatically; all-reduce plans are then chosen from the results. Call
+        this inside the view, after a collective. It returns False immediately in a job of one
+        island, and with `ATOLL_PROBE=0`.
         """
         if self.size < 2 or not self.settings.probe:
             return False
         with contextlib.suppress(errors.DeadlineExceeded):
-            return self._client.wait(lambda now: now.links_measured, timeout_s).links_measured
+            return self._client.wait(lambda latest: latest.links_measured, timeout_s).links_measured
         return False
 
     # --- methods and data -------------------------------------------------------------------------
 
     def attach(self, method: Method, state: MethodState | None = None) -> None:
-        """Called by a method: makes this session a member that holds the method's state.
-        Without `state` the method is its own."""
+        """Enters the view as a holder of a training method's state. Called by the method.
+
+        `state` defaults to the method itself.
+        """
         shared = state or cast("MethodState", method)
         self._share(shared, lambda: self._restore(shared))
         self._method, self._saving.saved = method, shared
         self.report(phase="training", round=method.round)
 
     def share(self, shared: SharedState, saved: Saved | None = None) -> StateSync:
-        """Makes this session a member that holds a state of the caller's own, without a method:
-        there are then no `batches`, and checkpoints of `saved` alone, which `step_over` writes.
-        Raises what `attach` does."""
+        """Enters the view as a holder of the caller's state, without a training method.
+
+        `batches` is then unavailable. Checkpoints contain only `saved`, and `step_over` writes
+        them. Raises the same errors as `attach`.
+        """
         sync = self._share(shared, lambda: saved is not None and self._saving.restore(saved))
         self._saving.saved = saved
         return sync
 
-    def enter(self, saved: Saved) -> Standing:
-        """Works like `share`, but the peer may enter the view first and fetch the state later by
-        itself (`atoll.state.standing`)."""
+    def enter(self, saved: Saved) -> HolderTracker:
+        """Works like `share`, but enters the view first and leaves fetching the state to the caller
+        (see `atoll.state.holders`)."""
         self._claim_state()
-        self._standing = standing = Standing(
+        self._tracker = tracker = HolderTracker(
             self._client, lambda: self._saving.restore(saved), self._state_fetched
         )
-        standing.enter(self.settings.form_timeout_s)
-        self._is_inside()
+        tracker.enter(self.settings.form_timeout_s)
+        self._mark_entered()
         self._saving.saved = saved
-        return standing
+        return tracker
 
     def restore_own(self, saved: Saved) -> bool:
-        """Called by a method that holds the job's state: this island goes on from what it, or
-        another one, had for itself, if the job has begun from a checkpoint that has it. Returns
-        whether it does. Raises MismatchError when that does not fit."""
+        """Restores island-local state from the checkpoint that the job resumed from.
+
+        A training method calls this once it holds the shared state. The local state may have been
+        saved by this island or by another one. Returns whether any was restored. Raises
+        MismatchError if it is incompatible.
+        """
         return self._saving.restore_own(saved, self.peer_id.hex())
 
     def hold_state(self) -> None:
-        """Tells the coordinator that this process holds state that it shares by its own means."""
+        """Reports this process as a state holder, for callers that transfer state themselves."""
         self._client.holding()
 
     def step_over(self, epoch: int) -> None:
-        """A step of the shared state has committed in view `epoch`: saved, if it is due."""
+        """Records that a step has committed in view `epoch`, and saves a checkpoint if due."""
         self._saving.round_over(epoch)
 
     def batches(
@@ -269,27 +286,34 @@ class Session(CollectiveCalls):
         num_workers: int = 0,
         loader: Mapping[str, Any] | None = None,
     ) -> Iterator[Any]:
-        """Yields this process's batches. The job uses every sample once a pass, through any
-        churn. docs/data.md has examples.
+        """Yields this process's batches. Create the training method before calling this.
 
-        Without rounds and epochs the k-th call gives what is left of the job's k-th pass. rounds,
-        epochs: ends when so many outer rounds, or passes, of the whole job are over. It ends with
-        the running round, too, when this island is to leave.
+        The job uses every sample once per pass, even while islands join and leave. Without `rounds`
+        and `epochs`, the k-th call yields the remainder of the job's k-th pass. If this island is
+        asked to leave, iteration stops after the current round. docs/data.md has examples.
 
-        dataset: map-style, the same on all islands; an attribute `fingerprint`, if it has one, is
-        compared. Or a stream: `atoll.Shards`, `atoll.ShardMixture`, or an `IterableDataset` of
-        Hugging Face's datasets; num_workers and loader are not for these. batch_size: samples of
-        one batch of one process, at most. accumulate: batches of one optimizer step, which
-        `sync_every` counts. drop_last: all batches are full, and what is left over goes into the
-        next pass; otherwise the last ones are smaller. data_parallel: processes with different
-        places in this mesh or group get different samples, those with the same place the same ones
-        (tensor, context and pipeline parallelism); None: each process gets its own. collate:
-        torch's default_collate when None. num_workers: processes that load ahead, by torch's
-        DataLoader; loader: further arguments of that (pin_memory=True, say). What they loaded and
-        nobody got is not used.
+        Args:
+            dataset: A map-style data set or a stream, the same on all islands. A map-style data
+                set's `fingerprint` attribute, if any, is compared across islands. A stream is an
+                `atoll.Shards`, an `atoll.ShardMixture` or a Hugging Face `IterableDataset`.
+            batch_size: The maximum number of samples in one batch of one process.
+            rounds: Stop when the job has completed this many rounds.
+            epochs: Stop when the job has completed this many passes.
+            accumulate: Batches per optimizer step. `sync_every` counts optimizer steps.
+            drop_last: If true, all batches are full and leftover samples move to the next pass.
+                Otherwise the last batches are smaller.
+            data_parallel: Processes with different ranks in this mesh or group get different
+                samples. Those with the same rank get the same samples, as tensor, context and
+                pipeline parallelism require. By default every process gets different samples.
+            collate: Defaults to torch's `default_collate`.
+            num_workers: The number of DataLoader workers that prefetch. Samples that were
+                prefetched but never yielded do not count as used. Not supported for streams.
+            loader: Further DataLoader arguments, such as `pin_memory`. Not supported for streams.
 
-        The method must be made before. Raises MisuseError and MismatchError; a stream that cannot
-        be read here raises DataError.
+        Raises:
+            MisuseError: An argument is invalid, or there is no method yet.
+            MismatchError: The data or the arguments differ from the job's.
+            DataError: A stream cannot be read on this island.
         """
         if self._method is None:
             raise errors.MisuseError("make the method first: outer = atoll.DiLoCo(session, ...)")
@@ -309,22 +333,22 @@ class Session(CollectiveCalls):
         )
         return self._data.batches(self._method, request)
 
-    # --- what others see --------------------------------------------------------------------------
+    # --- reports and hooks for methods ------------------------------------------------------------
 
     def report(self, **fields: Any) -> None:
-        """Tells the coordinator fields of `Report` (validation_loss=2.3, say); others stay.
+        """Sends updated fields of `Report` to the coordinator, such as `validation_loss=2.3`.
 
-        From any thread. Raises MisuseError for a field that there is not.
+        Other fields keep their values. Thread: any. Raises MisuseError for an unknown field.
         """
         report = self._reporter.update(**fields)
         if self._metrics is not None and "validation_loss" in fields:
             self._metrics.set_if_known("validation", report.validation_loss)
 
     def heal(self, op_number: int, holders: frozenset[PeerId]) -> Fetched | None:
-        """Called by a method whose state is wrong: takes that of `holders` before the next op.
+        """Replaces a method's diverged state with that of `holders` before the next op.
 
-        None when they are all gone, or did not serve it within half an op's time. Raises what
-        ended the session.
+        Returns None if all holders are gone or did not serve the state within half of
+        `op_timeout_s`. If the session has ended, raises the error that ended it.
         """
         if self._state is None:
             return None
@@ -332,17 +356,23 @@ class Session(CollectiveCalls):
 
     @property
     def is_somebody_coming(self) -> bool:
-        """Whether islands outside of the view listen: they are about to join, or have come back."""
+        """Whether new or returning islands are registered but not in the view yet."""
         return self._state is not None and bool(self._state.missing()[1])
 
-    def follow(self, channel: int, told: Callable[[_core.Begun], None]) -> None:
-        """`told` hears of the ops on this channel that other islands begin first; it is called by
-        the control thread, and must not wait."""
-        self._client.follow(channel, told)
+    def follow(self, channel: int, callback: Callable[[_core.Begun], None]) -> None:
+        """Registers a callback for ops on `channel` that other islands start first.
+
+        The callback runs on the control thread and must not block.
+        """
+        self._client.follow(channel, callback)
 
     def count(self, what: Literal["refused", "unpaired"]) -> None:
-        """Called by a method. refused: this island's contribution was left out for not being
-        finite; unpaired: its partner of a round was lost, or came too late."""
+        """Counts an event of a training method.
+
+        Args:
+            what: "refused" if this island's contribution was dropped because it was not finite,
+                "unpaired" if its partner for a round was lost or late.
+        """
         if what == "refused":
             self.progress.refused += 1
             self.report(refused=self.progress.refused)
@@ -363,22 +393,26 @@ class Session(CollectiveCalls):
         healed: str = "",
         read: Read | None = None,
     ) -> None:
-        """Called by a method when a round has committed: report, metrics, the ledger's journal.
+        """Records a committed round in the report, the metrics and the data journal.
 
-        read: of a stream, by island.
-        healed: what was wrong with this island's state, if it was mended after this round.
+        The training method calls this. It also saves a checkpoint if one is due.
+
+        Args:
+            healed: A description of the divergence, if this island's state was repaired after the
+                round.
+            read: The parts of a stream that each island has read.
         """
         stats = self.engine.stats()
         round_s = self.progress.take_round_s()
-        # A process counts the tokens of its island, and whoever shows the job adds up processes.
+        # Each process counts the tokens of its whole island, but monitors sum over processes.
         tokens = self.progress.tokens // self.shards
-        before = self._reporter.now.tokens
+        previous_tokens = self._reporter.now.tokens
         self.report(
             phase="training",
             round=round_,
             loss=loss,
             tokens=tokens,
-            tokens_per_s=max(0, tokens - before) / max(1e-9, round_s),
+            tokens_per_s=max(0, tokens - previous_tokens) / max(1e-9, round_s),
             sync_s=sync_s,
             round_s=round_s,
             sent_bytes=sum(stats.payload_bytes.values()) + stats.donated_bytes,
@@ -394,7 +428,7 @@ class Session(CollectiveCalls):
             self._reporter.notice("healed", healed)
         if self._metrics is not None:
             self._metrics.state.heals.inc(bool(healed))
-            trained = tokens - before
+            trained = tokens - previous_tokens
             self._metrics.round_over(round_, loss, trained, round_s=round_s, sync_s=sync_s)
         self._journal(
             Entry(
@@ -410,13 +444,13 @@ class Session(CollectiveCalls):
         )
         self._saving.round_over(epoch)
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- shutdown ---------------------------------------------------------------------------------
 
     def close(self, timeout_s: float = 10.0) -> None:
-        """Leaves politely and stops everything; idempotent, over within about `timeout_s`.
+        """Leaves the job gracefully and frees all resources, in about `timeout_s` at most.
 
-        The island that writes the checkpoints first completes the last one, which may take
-        `checkpoint_close_s` more.
+        The island that writes checkpoints first completes the last one, which may take another
+        `checkpoint_close_s`. Closing twice is harmless.
         """
         self._close(reason_of(None, self.leaving), timeout_s)
 
@@ -431,14 +465,14 @@ class Session(CollectiveCalls):
     ) -> None:
         self._close(reason_of(error, self.leaving))
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _share(self, shared: SharedState, restore: Callable[[], bool]) -> StateSync:
         self._claim_state()
         state = StateSync(self._client, self._raw_ops(), shared, observe=self._state_fetched)
         state.attach(timeout_s=self.settings.form_timeout_s, restore=restore)
         self._state = state
-        self._is_inside()
+        self._mark_entered()
         return state
 
     def _claim_state(self) -> None:
@@ -450,26 +484,26 @@ class Session(CollectiveCalls):
             )
         self.report(phase="syncing")
 
-    def _is_inside(self) -> None:
+    def _mark_entered(self) -> None:
         self._has_state = self._entered = True
         self.progress.began_s = time.monotonic()
         self.report(phase="training")
 
     def _close(self, reason: Departure, timeout_s: float = 10.0) -> None:
-        if self._closed or os.getpid() != self._pid:  # a forked child leaves it to its parent
+        if self._closed or os.getpid() != self._pid:  # only the parent of a fork closes
             return
         self._closed = True
-        end_s = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         if self._sigterm is not None:
             self._sigterm.close()
         self._data.close()
         try:
             if self._client.membership().ended is None:
                 if reason in (Departure.FINISHED, Departure.DRAINED):
-                    if self._standing is not None:
-                        self._standing.hand_over(timeout_s / 2)
+                    if self._tracker is not None:
+                        self._tracker.hand_over(timeout_s / 2)
                     self._saving.finish(self.settings.checkpoint_close_s)
-                self._client.leave(reason, max(timeout_s / 2, end_s - time.monotonic()))
+                self._client.leave(reason, max(timeout_s / 2, deadline - time.monotonic()))
         finally:
             self._client.close()
             self.engine.close()
@@ -493,13 +527,14 @@ class Session(CollectiveCalls):
             self._saving.finish(self.settings.checkpoint_close_s)
 
     def _start(self) -> None:
+        """Connects to the coordinator, then starts the metrics server and checkpointing."""
         self._client.start()
         self._sigterm = SigtermNotice(self._client.drain, self.settings.leave_s)
         self._collectives = Collectives(
             self.engine,
             op_timeout_s=self.settings.op_timeout_s,
             explain=self._explain,
-            members_of=self._count_of,
+            members_of=self._view_size,
             observe=self._observe,
             correct=self._client.links_carry if self.settings.probe else None,
         )
@@ -530,31 +565,32 @@ class Session(CollectiveCalls):
             raise
 
     def _was_oldest(self, epoch: int) -> bool:
-        """Whether this island was the oldest in a round's view, which its members agree on."""
+        """Returns whether this island was the oldest in view `epoch`. All members agree on it."""
         try:
             return self.members_of(epoch)[0] == self.peer_id
         except errors.MisuseError:
             return False
 
-    def _who_is_here(self) -> list[tuple[str, str]]:
-        """Ids in hex and islands of the view's members."""
+    def _member_names(self) -> list[tuple[str, str]]:
+        """Returns the hex id and the island name of each member of the view."""
         return [(member.id.hex(), member.island) for member in self.view.members]
 
     def _restore(self, method: MethodState) -> bool:
         if not self._saving.restore(method):
             return False
-        if self.shard == 0:  # one line stands for the whole island
+        if self.shard == 0:  # one journal entry per island
             restored = method.round
             self._journal(Restart(time_s=time.time(), restored=restored, epoch=self.view.epoch))
         return True
 
     def _raw_ops(self) -> Collectives:
+        """Returns the op registry without entering the view. Raises SessionClosed."""
         if self._closed or self._collectives is None:
             raise errors.SessionClosed("the session is closed")
         return self._collectives
 
     def _ops(self) -> Collectives:
-        """The collectives, once this session is in the view."""
+        """Returns the op registry, first entering the view if necessary."""
         ops = self._raw_ops()
         if not self._entered:
             self._client.ready()
@@ -579,15 +615,15 @@ class Session(CollectiveCalls):
         if self._metrics is not None:
             self._metrics.op_over(kind, outcome)
 
-    def _count_of(self, epoch: int) -> int:
-        """Members of that view; 0 when it is not known any more."""
+    def _view_size(self, epoch: int) -> int:
+        """Returns the size of view `epoch`, or 0 if it is no longer known."""
         try:
             return len(self.members_of(epoch))
         except errors.MisuseError:
             return 0
 
     def _explain(self, fault: errors.AtollError) -> errors.AtollError:
-        """An op that ended because the session did says why the session did."""
+        """Replaces a generic SessionClosed with the error that ended the session."""
         ended = self._client.membership().ended
         return ended if isinstance(fault, errors.SessionClosed) and ended is not None else fault
 

@@ -1,8 +1,8 @@
 """Siblings are the peers that one process runs, one for each shard group that it serves.
 
-A process usually serves one shard group. In a small island it serves several, and each sibling
-makes the user's call in a thread of its own, because the peers of an island wait for one another.
-The user's thread sleeps meanwhile, so the model does not change under them.
+A process usually serves one shard group. In a small island it serves several. Each sibling then
+runs the user's call in a separate thread, because the peers of an island wait for one another. The
+user's thread blocks meanwhile, so the model does not change concurrently.
 """
 
 from __future__ import annotations
@@ -30,15 +30,18 @@ def groups_of(process: int, processes: int, groups: int) -> range:
 
 
 class _SiblingFailed(errors.SessionClosed):
-    """A sibling raised an error before it reached the meeting."""
+    """A sibling raised an error before it reached the barrier."""
 
 
 class SiblingThreads:
-    """Owns one thread for each sibling of a process."""
+    """Owns one thread for each sibling of a process.
 
-    def __init__(self, count: int, give_up: Callable[[], None]) -> None:
-        """give_up: ends all siblings' sessions, which wakes whatever waits in them."""
-        self._give_up = give_up
+    Args:
+        close_sessions: Closes all siblings' sessions, which unblocks the calls that wait in them.
+    """
+
+    def __init__(self, count: int, close_sessions: Callable[[], None]) -> None:
+        self._close_sessions = close_sessions
         self._barrier = threading.Barrier(count)
         self._values: list[Any] = [None] * count
         self._result: Any = None
@@ -49,10 +52,10 @@ class SiblingThreads:
             threading.Thread(target=_serve, args=(work,), name="atoll-sibling", daemon=True).start()
 
     def run(self, call: Callable[[_T], _R], siblings: Sequence[_T]) -> list[_R]:
-        """Calls `call(sibling)` for all siblings at once and returns the results in their order.
+        """Runs `call(sibling)` for all siblings concurrently and returns the results in order.
 
-        Raises the first sibling's error. Unless all have failed alike, the siblings are out of step
-        then, and their sessions are ended.
+        If a call fails, raises the first sibling's error. Unless all calls failed with the same
+        type of error, the siblings are out of step and their sessions are closed.
         """
         with self._running:
             if self._is_closed:
@@ -69,15 +72,15 @@ class SiblingThreads:
                     return [one.result() for one in calls]
                 self._barrier.abort()
                 futures.wait(calls, _SAME_ERROR_S)
-                found = _errors_of(calls)
-                in_step = len(found) == len(calls) and len(set(map(type, found))) == 1
+                failures = _errors_of(calls)
+                in_step = len(failures) == len(calls) and len(set(map(type, failures))) == 1
                 if in_step:
                     self._barrier.reset()
-                raise min(found, key=lambda error: isinstance(error, _SiblingFailed))
+                raise min(failures, key=lambda error: isinstance(error, _SiblingFailed))
             finally:
                 if not in_step:  # Ctrl-C gets here, too.
                     self.close()
-                    self._give_up()
+                    self._close_sessions()
                     futures.wait(calls, _SAME_ERROR_S)
 
     def together(self, index: int, value: _T, combine: Callable[[list[_T]], _R]) -> _R:
@@ -94,7 +97,7 @@ class SiblingThreads:
         return cast("_R", self._result)
 
     def close(self) -> None:
-        """Ends the threads once their present calls have returned."""
+        """Stops the threads once their current calls have returned."""
         self._is_closed = True
         self._barrier.abort()
         for work in self._queues:
@@ -103,9 +106,13 @@ class SiblingThreads:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sibling:
-    """Places a peer in its process, which is number `process` of the island's `processes`.
+    """Identifies a peer within its process and island.
 
-    index: counts the peers of the process. threads: None unless the island is small.
+    Attributes:
+        process: The process's index in its island.
+        processes: The number of processes in the island.
+        index: The peer's index in its process.
+        threads: The siblings' threads, or None unless the island is small.
     """
 
     process: int
@@ -115,7 +122,7 @@ class Sibling:
 
     @property
     def is_first(self) -> bool:
-        """Whether this peer looks after what the process has only once, such as the optimizer."""
+        """Whether this peer is responsible for per-process objects, such as the optimizer."""
         return self.index == 0
 
     def together(self, value: _T, combine: Callable[[list[_T]], _R]) -> _R:
@@ -125,12 +132,12 @@ class Sibling:
         return self.threads.together(self.index, value, combine)
 
     def once(self, work: Callable[[], _R]) -> _R:
-        """Waits for all siblings; the first one does its work, and all get the result."""
+        """Waits for all siblings; the first one runs `work`, and all get the result."""
         return self.together(None, lambda _: work())
 
 
-def at_once(call: Callable[[_T], _R], siblings: Sequence[_T]) -> list[_R]:
-    """Calls `call(sibling)` in a new thread for each, which works while theirs are stuck."""
+def run_in_new_threads(call: Callable[[_T], _R], siblings: Sequence[_T]) -> list[_R]:
+    """Runs `call(sibling)` for all siblings, even while their usual threads are blocked."""
 
     def submit(run: Callable[[], None]) -> None:
         threading.Thread(target=run, name="atoll-sibling", daemon=True).start()
@@ -167,4 +174,4 @@ def _start(
 
 
 def _errors_of(calls: Sequence[futures.Future[_R]]) -> list[BaseException]:
-    return [error for one in calls if one.done() and (error := one.exception()) is not None]
+    return [error for call in calls if call.done() and (error := call.exception()) is not None]

@@ -18,7 +18,7 @@ from atoll.session.client import usual_link_threads
 from atoll.session.data_calls import DataCalls
 from atoll.session.graceful_shutdown import SigtermNotice, reason_of
 from atoll.session.session import Session
-from atoll.session.siblings import Sibling, SiblingThreads, at_once, groups_of
+from atoll.session.siblings import Sibling, SiblingThreads, groups_of, run_in_new_threads
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -28,31 +28,32 @@ if TYPE_CHECKING:
     from atoll.data.batches import Limits
     from atoll.session.progress import Method
 
-_MIRRORED = {"all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast"}
-_MIRRORED |= {"start_barrier", "exchange", "send", "recv"}
-"""These ops return at once. An op commits only when all peers of an island have done it."""
+_MIRRORED_OPS = {"all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast"}
+_MIRRORED_OPS |= {"start_barrier", "exchange", "send", "recv"}
+"""Non-blocking ops that every sibling repeats, because an op commits only when all peers of an
+island have run it."""
 
 
 class SmallIslandSession:
-    """Stands in for `Session`. The first sibling answers whatever is not defined here."""
+    """A replacement for `Session` that delegates undefined attributes to the first sibling."""
 
     def __init__(self, settings: SessionSettings, groups: int) -> None:
-        """Joins a job of `groups` shard groups. Raises what `atoll.join` raises."""
+        """Joins a job of `groups` shard groups. Raises the same errors as `atoll.join`."""
         self.settings, self.shard, self.shards = settings, settings.shard, settings.shards
         served = groups_of(self.shard, self.shards, groups)
-        self._firsts = [groups_of(one, self.shards, groups)[0] for one in range(self.shards)]
+        self._first_groups = [groups_of(i, self.shards, groups)[0] for i in range(self.shards)]
         self.siblings: list[Session] = []
         self.threads = SiblingThreads(len(served), lambda: self._close(Departure.CRASHED))
         self._method: Method | None = None
         self._data = DataCalls(cast("Session", self), leave=self._leave, announce=self._announce)
-        # This takes the signal before the first sibling can, so that it drains them all.
+        # Install the handler before the first sibling does, so that SIGTERM drains all siblings.
         self._sigterm = SigtermNotice(self.drain, settings.leave_s)
         try:
             for index in range(len(served)):
                 sibling = Sibling(
                     process=self.shard, processes=self.shards, index=index, threads=self.threads
                 )
-                session = Session(_settings_of(settings, served, index, groups), sibling)
+                session = Session(_sibling_settings(settings, served, index, groups), sibling)
                 session._start()
                 self.siblings.append(session)
         except errors.AtollError:
@@ -60,8 +61,8 @@ class SmallIslandSession:
             raise
 
     def __getattr__(self, name: str) -> Any:
-        if name in _MIRRORED:
-            return functools.partial(self._mirrored, name)
+        if name in _MIRRORED_OPS:
+            return functools.partial(self._start_mirrored, name)
         return getattr(self.siblings[0], name)
 
     # --- methods and data -------------------------------------------------------------------------
@@ -69,8 +70,8 @@ class SmallIslandSession:
     batches = Session.batches
 
     def attach(self, method: Method, state: object = None) -> None:
-        """Takes the method that `batches` feeds. Each sibling has attached its own part of it."""
-        if any(one._method is None for one in self.siblings):
+        """Sets the method that `batches` feeds. Each sibling must have attached its part of it."""
+        if any(sibling._method is None for sibling in self.siblings):
             self._refuse()
         self._method = method
 
@@ -84,32 +85,34 @@ class SmallIslandSession:
     share = enter = all_reduce_encoded = _refuse
 
     def report(self, **fields: Any) -> None:
-        for one in self.siblings:
-            one.report(**fields)
+        for sibling in self.siblings:
+            sibling.report(**fields)
 
     def _announce(self, limits: Limits) -> None:
-        for one in self.siblings:
-            one._announce(limits)
+        for sibling in self.siblings:
+            sibling._announce(limits)
 
     # --- collectives ------------------------------------------------------------------------------
 
     def gather_in_island(self, value: int, **options: Any) -> tuple[int, ...]:
         return self.begin_gather_in_island(value, **options).wait().notes
 
-    def begin_gather_in_island(self, value: int, **options: Any) -> _ByProcess:
-        return _ByProcess(self._mirrored("begin_gather_in_island", value, **options), self._firsts)
+    def begin_gather_in_island(self, value: int, **options: Any) -> _PerProcessGather:
+        return _PerProcessGather(
+            self._start_mirrored("begin_gather_in_island", value, **options), self._first_groups
+        )
 
     def barrier(self, **options: Any) -> None:
         self.start_barrier(**options).wait()
 
     def all_gather_list(self, *arguments: Any, **options: Any) -> Any:
-        return self._each(lambda one: one.all_gather_list(*arguments, **options))[0]
+        return self._run_on_all(lambda sibling: sibling.all_gather_list(*arguments, **options))[0]
 
     def part_of(self, count: int, **options: Any) -> slice:
         self._enter_view()
         return self.siblings[0].part_of(count, **options)
 
-    def _mirrored(self, name: str, *arguments: Any, **options: Any) -> Any:
+    def _start_mirrored(self, name: str, *arguments: Any, **options: Any) -> Any:
         """Starts an op in every shard group of this process and returns the first one's handle."""
         import torch
 
@@ -117,36 +120,39 @@ class SmallIslandSession:
         first, *others = self.siblings
         ids = first.view.ids
 
-        def copied(value: Any) -> Any:
+        def copy_argument(value: Any) -> Any:
             if isinstance(value, bytes) and value in ids:
-                return ids.index(value)  # A partner has another id in every shard group.
+                return ids.index(value)  # A partner has a different id in each shard group.
             return value.detach().clone() if isinstance(value, torch.Tensor) else value
 
         copies = [
-            ([*map(copied, arguments)], {key: copied(value) for key, value in options.items()})
+            (
+                [*map(copy_argument, arguments)],
+                {key: copy_argument(value) for key, value in options.items()},
+            )
             for _ in others
         ]
         handle = getattr(first, name)(*arguments, **options)
-        for one, (own_arguments, own_options) in zip(others, copies, strict=True):
-            getattr(one, name)(*own_arguments, **own_options)
+        for sibling, (own_arguments, own_options) in zip(others, copies, strict=True):
+            getattr(sibling, name)(*own_arguments, **own_options)
         return handle
 
     def _enter_view(self) -> None:
-        if not all(one._entered for one in self.siblings):
-            self._each(Session._ops)
+        if not all(sibling._entered for sibling in self.siblings):
+            self._run_on_all(Session._ops)
 
-    def _each(self, call: Callable[[Session], Any]) -> list[Any]:
-        return at_once(call, self.siblings)
+    def _run_on_all(self, call: Callable[[Session], Any]) -> list[Any]:
+        return run_in_new_threads(call, self.siblings)
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- shutdown ---------------------------------------------------------------------------------
 
     @property
     def leaving(self) -> bool:
-        return any(one.leaving for one in self.siblings)
+        return any(sibling.leaving for sibling in self.siblings)
 
     def drain(self, why: str) -> None:
-        for one in self.siblings:
-            one.drain(why)
+        for sibling in self.siblings:
+            sibling.drain(why)
 
     def close(self, timeout_s: float = 10.0) -> None:
         self._close(reason_of(None, self.leaving), timeout_s)
@@ -158,40 +164,42 @@ class SmallIslandSession:
         self._close(reason_of(error, self.leaving))
 
     def _leave(self) -> None:
-        self._each(Session._leave)
+        self._run_on_all(Session._leave)
 
     def _close(self, reason: Departure, timeout_s: float = 10.0) -> None:
         self._sigterm.close()
         self._data.close()
         self.threads.close()
-        self._each(lambda one: one._close(reason, timeout_s))
+        self._run_on_all(lambda sibling: sibling._close(reason, timeout_s))
 
 
 @dataclass(slots=True)
-class _ByProcess:
+class _PerProcessGather:
     """Wraps the handle of a gather, so that its `notes` have one value for each process."""
 
     handle: Handle[None]
-    firsts: Sequence[int]
+    first_groups: Sequence[int]
     notes: tuple[int, ...] = ()
 
     def done(self) -> bool:
         return self.handle.done()
 
-    def wait(self, timeout_s: float | None = None) -> _ByProcess:
+    def wait(self, timeout_s: float | None = None) -> _PerProcessGather:
         notes = self.handle.wait(timeout_s).notes
-        self.notes = tuple(notes[group] for group in self.firsts)
+        self.notes = tuple(notes[group] for group in self.first_groups)
         return self
 
 
-def _settings_of(own: SessionSettings, served: range, index: int, groups: int) -> SessionSettings:
+def _sibling_settings(
+    base: SessionSettings, served: range, index: int, groups: int
+) -> SessionSettings:
     """Returns a sibling's settings. Only the first gets the process's port and held state."""
-    threads = own.link_threads or usual_link_threads(os.environ)
+    threads = base.link_threads or usual_link_threads(os.environ)
     return replace(
-        own,
+        base,
         shard=served[index],
         shards=groups,
         link_threads=max(1, threads // len(served)),
-        metrics_port=min(0, own.metrics_port) if index else own.metrics_port,
-        held_state=None if index else own.held_state,
+        metrics_port=min(0, base.metrics_port) if index else base.metrics_port,
+        held_state=None if index else base.held_state,
     )

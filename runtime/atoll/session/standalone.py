@@ -1,7 +1,7 @@
-"""A job of one: the same engine, a view of one member, no coordinator.
+"""The control plane of a standalone job: a view of one member, and no coordinator.
 
-`atoll.join()` gives this when no coordinator is named, so a script runs unchanged on a laptop. The
-thread `atoll-events` stands for the control thread: it drains the engine's events.
+`atoll.join()` uses it when no coordinator is configured, so a script runs unchanged on a laptop.
+The thread `atoll-events` drains the engine's events in place of the control thread.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from atoll import _core
     from atoll.membership.messages import PeerId
 
-_PATIENCE_MS = 1000
-"""Events that do not ring are taken so late."""
+_POLL_TIMEOUT_MS = 1000
+"""The longest delay for quiet events, which do not signal the engine's eventfd."""
 
 
 class StandaloneClient:
-    """Stands where the control client stands; everything is true at once."""
+    """A `Client` whose peer is a member and a state holder from the start."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class StandaloneClient:
         peer = secrets.token_bytes(16)
         self._on_op_ended = on_op_ended
         self.engine = engine_factory(peer, secrets.token_bytes(32))
-        self._bell, self._ring = os.pipe()
+        self._stop_reader, self._stop_writer = os.pipe()
         self._thread: threading.Thread | None = None
         info = PeerInfo(id=peer, island=island, order=0, endpoints=(), shard=shard)
         self._membership = Membership(
@@ -78,8 +78,8 @@ class StandaloneClient:
     def report(self, report: Report) -> None:
         pass
 
-    def follow(self, channel: int, told: Callable[[_core.Begun], None]) -> None:
-        """There is nobody else."""
+    def follow(self, channel: int, callback: Callable[[_core.Begun], None]) -> None:
+        """Does nothing, because no other island can start an op."""
 
     def drain(self, message: str) -> None:
         self._membership = replace(self._membership, draining=message)
@@ -97,24 +97,24 @@ class StandaloneClient:
 
     def close(self) -> None:
         if self._thread is not None:
-            os.write(self._ring, b"x")
+            os.write(self._stop_writer, b"x")
             self._thread.join()
             self._thread = None
-        if self._ring >= 0:
-            os.close(self._bell)
-            os.close(self._ring)
-            self._bell = self._ring = -1
+        if self._stop_writer >= 0:
+            os.close(self._stop_reader)
+            os.close(self._stop_writer)
+            self._stop_reader = self._stop_writer = -1
 
     def _run(self) -> None:
         from atoll import _core
 
         poll = select.poll()
-        poll.register(self._bell, select.POLLIN)
+        poll.register(self._stop_reader, select.POLLIN)
         poll.register(self.engine.event_fd, select.POLLIN)
         while True:
-            ready = {fd for fd, _ in poll.poll(_PATIENCE_MS)}
+            ready = {fd for fd, _ in poll.poll(_POLL_TIMEOUT_MS)}
             for event in self.engine.take_events():
                 if isinstance(event, _core.OpEnded):
                     self._on_op_ended(event.op)
-            if self._bell in ready:
+            if self._stop_reader in ready:
                 return
