@@ -1,8 +1,8 @@
-"""Serves a shared state that lies on an accelerator, from where the engine cannot read it.
+"""Serves and receives a shared state that is on an accelerator, where the engine cannot reach it.
 
-The engine publishes its manifest, and tensors without a byte. When a peer asks for these, a thread
-copies the state to the host and publishes it whole; the peer tries again. Training and exchanges do
-not wait for that.
+The engine publishes the manifest with empty tensors. When a peer requests a tensor, a background
+thread copies the state to the host and publishes it in full, and the peer retries. Training and
+exchanges do not wait for the copy.
 
 Thread: any.
 """
@@ -28,17 +28,22 @@ if TYPE_CHECKING:
     from atoll.state.beside import Publisher
     from atoll.state.fetch import Chunk
 
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
 """The thread checks for requests at this interval."""
 _GRACE_S = 0.5
-"""A copy stays the newest revision for this time at least, so that a far peer can begin to fetch
-it. From then on the engine keeps it for as long as the peer asks."""
+"""A host copy remains the published version at least this long, so that a distant peer can start
+fetching it. After that, the engine keeps it as long as the peer keeps sending requests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Offer:
-    """One revision. header: its manifest, on the host. tensors: uint8. lease: keeps these as they
-    are."""
+    """One version of the state, ready to be published.
+
+    Attributes:
+        header: The encoded manifest, on the host.
+        tensors: The state as uint8 tensors, on the accelerator.
+        lease: Prevents the tensors from being overwritten.
+    """
 
     engine: Publisher
     op_number: int
@@ -47,9 +52,9 @@ class Offer:
     lease: object
     keeps_former: bool
 
-    def publish(self, there: Sequence[torch.Tensor]) -> None:
-        """there: what the engine is to serve of the tensors, on the host."""
-        buffers = [self.header, *there]
+    def publish(self, host_tensors: Sequence[torch.Tensor]) -> None:
+        """Publishes the manifest with `host_tensors` as the content of the tensors."""
+        buffers = [self.header, *host_tensors]
         self.engine.publish(
             self.op_number,
             [(buffer, buffer.numel()) for buffer in buffers],
@@ -57,103 +62,112 @@ class Offer:
             self.keeps_former,
         )
 
-    def nothing(self) -> list[torch.Tensor]:
+    def empty_tensors(self) -> list[torch.Tensor]:
         """Returns an empty buffer for each tensor."""
         return [self.header[:0]] * len(self.tensors)
 
 
 class Arrival:
-    """A state that is received for an accelerator. Chunks that are there already do not come to the
-    host."""
+    """Assembles a fetched state on an accelerator, reusing the chunks that are already there.
+
+    Args:
+        present: The accelerator's current state as uint8 tensors. They must not be modified before
+            `put`.
+    """
 
     def __init__(self, present: Sequence[torch.Tensor]) -> None:
-        """present: what the accelerator has now, uint8 each; not written to before `put`."""
         from atoll.methods.vectors.passes import digests_of
 
         self._present = present
-        self._digests = [digests_of(one) for one in present]
-        self._here: dict[int, dict[int, bool]] = {}
-        """Says by tensor and offset whether a chunk is here, or else is zeros."""
+        self._digests = [digests_of(tensor) for tensor in present]
+        self._skipped: dict[int, dict[int, bool]] = {}
+        """The chunks that are not fetched, by tensor and offset: True for a chunk that is already
+        present, False for one of zeros."""
 
     def has(self, chunk: Chunk) -> bool:
-        """Whether this chunk need not be received."""
-        own = self._digests[chunk.tensor]
-        is_here = own[chunk.offset // CHUNK_BYTES] == chunk.digest
-        if not is_here and chunk.digest != digest_of_zeros(chunk.length):
+        """Returns whether the chunk is already present or all zeros, so need not be fetched."""
+        digests = self._digests[chunk.tensor]
+        is_present = digests[chunk.offset // CHUNK_BYTES] == chunk.digest
+        if not is_present and chunk.digest != digest_of_zeros(chunk.length):
             return False
-        self._here.setdefault(chunk.tensor, {})[chunk.offset] = is_here
+        self._skipped.setdefault(chunk.tensor, {})[chunk.offset] = is_present
         return True
 
     def put(self, tensor: int, received: torch.Tensor, target: torch.Tensor) -> None:
-        """target, on the accelerator = this tensor of the state. received: on the host, but for the
-        chunks that did not need to be."""
-        known = self._here.get(tensor, {})
+        """Fills `target`, on the accelerator, with tensor number `tensor` of the new state.
+
+        `received` is on the host and is valid only where chunks were fetched.
+        """
+        skipped = self._skipped.get(tensor, {})
 
         def source(part: tuple[int, int]) -> bool | None:
-            return known.get(part[0])
+            return skipped.get(part[0])
 
-        for which, run in groupby(chunks(target.nbytes), key=source):
+        for is_present, run in groupby(chunks(target.nbytes), key=source):
             parts = list(run)
-            place = slice(parts[0][0], sum(parts[-1]))
-            if which is None:
-                target[place].copy_(received[place])
-            elif which:
-                target[place].copy_(self._present[tensor][place])
+            span = slice(parts[0][0], sum(parts[-1]))
+            if is_present is None:
+                target[span].copy_(received[span])
+            elif is_present:
+                target[span].copy_(self._present[tensor][span])
             else:
-                target[place].zero_()
+                target[span].zero_()
 
 
 class OnDemand:
-    """Publishes each revision, and its tensors when a peer has asked for them."""
+    """Publishes each version's manifest, and its tensors only after a peer has requested them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._offer: Offer | None = None
-        self._held_until_s = 0.0  # Newer revisions wait until then.
+        self._deferred_until_s = 0.0  # Newer versions are not published before this time.
         self._is_published = False
         self._withheld = 0
         self._thread: threading.Thread | None = None
 
     def offer(self, offer: Offer) -> None:
-        """Makes this the state to serve."""
+        """Replaces the version that is served."""
         with self._lock:
             self._offer, self._is_published = offer, False
-            self._publish()
+            self._publish_manifest()
             if self._thread is None:
                 self._thread = threading.Thread(
                     target=_serve, args=(weakref.ref(self),), name="atoll-serving", daemon=False
                 )
                 self._thread.start()
 
-    def look(self) -> None:
-        """Brings the state to the host if a peer wants it. Newer revisions wait meanwhile, or
-        rounds that are shorter than a copy would never let it be served."""
+    def poll(self) -> None:
+        """Copies the state to the host and publishes it if a peer has requested it.
+
+        Newer versions are deferred meanwhile. Otherwise a job whose rounds are shorter than the
+        copy could never serve its state.
+        """
         if self._offer is None:
             return
         is_wanted = self._offer.engine.withheld() != self._withheld
         with self._lock:
-            self._publish()
+            self._publish_manifest()
             if not (is_wanted and self._is_published):
                 return
-            offer, self._held_until_s = self._offer, math.inf
+            offer, self._deferred_until_s = self._offer, math.inf
         try:
-            offer.publish([copied(one) for one in offer.tensors])
+            offer.publish([copied(tensor) for tensor in offer.tensors])
             self._withheld = offer.engine.withheld()
         finally:
-            self._held_until_s = time.monotonic() + _GRACE_S
+            self._deferred_until_s = time.monotonic() + _GRACE_S
 
-    def _publish(self) -> None:
-        if self._offer and not self._is_published and time.monotonic() >= self._held_until_s:
-            self._offer.publish(self._offer.nothing())
+    def _publish_manifest(self) -> None:
+        if self._offer and not self._is_published and time.monotonic() >= self._deferred_until_s:
+            self._offer.publish(self._offer.empty_tensors())
             self._is_published = True
 
 
-def _serve(server: weakref.ref[OnDemand]) -> None:
+def _serve(reference: weakref.ref[OnDemand]) -> None:
     # A daemon thread would abort the process if the interpreter ended in the middle of a copy.
-    while threading.main_thread().is_alive() and (now := server()) is not None:
+    while threading.main_thread().is_alive() and (server := reference()) is not None:
         try:
-            now.look()
-        except AtollError:  # the session is over
+            server.poll()
+        except AtollError:  # the session has ended
             return
-        del now
-        time.sleep(_LOOK_S)
+        del server
+        time.sleep(_POLL_INTERVAL_S)

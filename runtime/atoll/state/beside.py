@@ -1,11 +1,13 @@
-"""Serves a member's own objects beside the shared state, for joiners to start from.
+"""Serves attachments: per-member data that joiners fetch in addition to the shared state.
 
-The shared state is equal on all members, so a joiner fetches it from all at once. What is here
-comes from one member, and lies in several places behind the shared state's buffers:
+The shared state is identical on all members, so a joiner fetches it from all of them in parallel.
+An attachment comes from a single member. It has a number, its `place`, and occupies three published
+buffers after those of the shared state:
 
     shared manifest, shared tensors ...,
-    size of the own manifest (8 bytes), own manifest, own data,
-    and these three for every further place
+    manifest size (8 bytes), manifest, data     (place 0)
+    manifest size (8 bytes), manifest, data     (place 1)
+    ...
 
 Thread: any for `Beside`, the user's for `fetch_from`.
 """
@@ -20,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from atoll import errors
 from atoll.accelerator import host_memory
 from atoll.state.fetch import Chunk, ChunkFetch
-from atoll.state.latecomers import HOLDER_FAULTS
+from atoll.state.late_holders import HOLDER_FAULTS
 from atoll.state.manifest import (
     MAX_MANIFEST_BYTES,
     Manifest,
@@ -29,7 +31,7 @@ from atoll.state.manifest import (
     describe,
     encode,
 )
-from atoll.state.transfer import Transfer, left
+from atoll.state.transfer import Transfer, request_timeout_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -41,21 +43,21 @@ if TYPE_CHECKING:
     from atoll.membership.messages import PeerId
 
 _SIZE = struct.Struct("<Q")
-_HEAD = ("size", "manifest")
-"""This header precedes the data."""
+_HEADER_BUFFERS = ("size", "manifest")
+"""The buffers that precede an attachment's data."""
 
-_BUFFERS = len(_HEAD) + 1
+_BUFFERS_PER_PLACE = len(_HEADER_BUFFERS) + 1
 
 PLACES = 2
-"""Kept objects (`atoll.methods.keeping.following`) alternate between the first two places, so that
-writing one leaves the other intact. Other users take the places behind them."""
+"""The number of places reserved for `atoll.methods.keeping.following`. It alternates between them,
+so that writing one leaves the other intact. Other users take the places after these."""
 
 _EMPTY = {"empty": True}
-"""Values of a place with nothing in it, before one that has something."""
+"""The manifest values of an unused place."""
 
 
 class Publisher(Protocol):
-    """An engine, or what stands before it."""
+    """The publishing interface of the engine, or of a wrapper around it."""
 
     def publish(
         self,
@@ -69,14 +71,14 @@ class Publisher(Protocol):
 
 
 class Beside:
-    """Publishes a shared state and what is beside it, whichever of them is new."""
+    """Publishes the shared state together with its attachments whenever either changes."""
 
     def __init__(self, engine: Callable[[], _core.Engine]) -> None:
         self._engine = engine
         self._lock = threading.Lock()
         self._shared: tuple[int, Sequence[tuple[torch.Tensor, int]], Any] | None = None
         self._keeps_former = True
-        self._own: list[list[torch.Tensor]] = []
+        self._attachments: list[list[torch.Tensor]] = []
 
     def publish(
         self,
@@ -85,41 +87,46 @@ class Beside:
         keep_alive: Any,
         keeps_former: bool = True,
     ) -> None:
-        """Publishes a new revision of the shared state, like `Engine.publish`."""
+        """Publishes a new version of the shared state, like `Engine.publish`."""
         with self._lock:
             self._shared = op_number, buffers, keep_alive
             self._keeps_former = keeps_former
             self._publish()
 
     def put(self, place: int, values: dict[str, Any], data: torch.Tensor) -> None:
-        """This is served in that place from now on. values: JSON. data: [n] uint8, on the
-        host, which nobody writes to any more."""
+        """Sets the attachment at `place` and publishes it.
 
-        buffers = _buffers(values, data)
+        Args:
+            values: JSON values that describe it.
+            data: [n] uint8, on the host. It must not be modified afterwards.
+        """
+
+        buffers = _encode_attachment(values, data)
         with self._lock:
-            missing = range(len(self._own), max(PLACES, place + 1))
-            self._own += [_buffers(_EMPTY, data[:0]) for _ in missing]
-            self._own[place] = buffers
+            missing = range(len(self._attachments), max(PLACES, place + 1))
+            self._attachments += [_encode_attachment(_EMPTY, data[:0]) for _ in missing]
+            self._attachments[place] = buffers
             if self._shared is not None:
                 self._publish()
 
     def clear(self, place: int) -> None:
-        """There is nothing in that place any more; others hear of it with the next `put`."""
+        """Removes the attachment at `place`. Peers see this after the next `put` or `publish`."""
         with self._lock:
-            if place < len(self._own):
-                self._own[place] = _buffers(_EMPTY, self._own[place][2][:0])
+            if place < len(self._attachments):
+                self._attachments[place] = _encode_attachment(
+                    _EMPTY, self._attachments[place][2][:0]
+                )
 
     def drop_unread(self) -> None:
-        """Lets go of former revisions that nobody reads any more."""
+        """Releases earlier versions that no peer is reading."""
         self._engine().drop_unread()
 
     def withheld(self) -> int:
-        """Returns how often others have asked for tensors that were published without their
-        bytes."""
+        """Returns how often peers have requested tensors that were published empty."""
         return self._engine().stats().withheld
 
     def unpublish(self) -> None:
-        """Nothing is served before the next `publish`."""
+        """Stops serving until the next `publish`."""
         with self._lock:
             self._shared = None
             self._engine().unpublish()
@@ -127,12 +134,14 @@ class Beside:
     def _publish(self) -> None:
         assert self._shared is not None
         op_number, buffers, keep_alive = self._shared
-        held = list(self._own)
-        own = [(buffer, buffer.numel()) for place in held for buffer in place]
-        self._engine().publish(op_number, [*buffers, *own], (*keep_alive, held), self._keeps_former)
+        attachments = list(self._attachments)
+        extra = [(buffer, buffer.numel()) for place in attachments for buffer in place]
+        self._engine().publish(
+            op_number, [*buffers, *extra], (*keep_alive, attachments), self._keeps_former
+        )
 
 
-def _buffers(values: dict[str, Any], data: torch.Tensor) -> list[torch.Tensor]:
+def _encode_attachment(values: dict[str, Any], data: torch.Tensor) -> list[torch.Tensor]:
     import torch
 
     data = data if data.numel() else torch.zeros(1, dtype=torch.uint8, device="cpu")
@@ -154,54 +163,71 @@ def fetch_from(
     most_bytes: int,
     end: float,
 ) -> tuple[dict[str, Any], torch.Tensor] | None:
-    """Returns what a member serves beside its shared state: the values, and the data on the host.
+    """Fetches an attachment from one member.
 
-    after: buffers of the shared state. place: where it lies behind them. wanted: whether these
-    values are what is waited for. None: it serves nothing now, or something else, or is gone.
-    Raises MismatchError when the data are more than `most_bytes`, and what ended the session.
+    Args:
+        after: The number of buffers of the shared state.
+        place: The attachment's number.
+        wanted: Decides from the attachment's values whether to fetch its data.
+        end: The deadline, in `time.monotonic()` seconds.
+
+    Returns:
+        The values and the data, on the host. None if the attachment is missing or unwanted, the
+        member is gone, or the deadline has passed.
+
+    Raises:
+        MismatchError: The data are larger than `most_bytes`.
+        AtollError: The session has ended.
     """
     import torch
 
-    after += _BUFFERS * place
-    found = _manifest(collectives, holder, after, end)
-    if found is None or found[1].values == _EMPTY or not wanted(found[1].values):
+    after += _BUFFERS_PER_PLACE * place
+    served = _fetch_manifest(collectives, holder, after, end)
+    if served is None or served[1].values == _EMPTY or not wanted(served[1].values):
         return None
-    manifest = found[1]
+    manifest = served[1]
     nbytes = sum(entry.nbytes for entry in manifest.tensors)
     if len(manifest.tensors) != 1 or nbytes > most_bytes:
         raise errors.MismatchError(
             f"a member keeps {nbytes} bytes beside the shared state, more than {most_bytes}"
         )
     target = host_memory.zeros(nbytes, dtype=torch.uint8)
-    here: set[Chunk] = set()
-    while found is not None and found[1] == manifest:
-        chunk_fetch = ChunkFetch(manifest, [holder], here.__contains__)
+    received: set[Chunk] = set()
+    while served is not None and served[1] == manifest:
+        chunk_fetch = ChunkFetch(manifest, [holder], received.__contains__)
         transfer = Transfer(
-            collectives, chunk_fetch, [target], found[0], end, first=after + len(_HEAD)
+            collectives,
+            chunk_fetch,
+            [target],
+            served[0],
+            end,
+            first_buffer=after + len(_HEADER_BUFFERS),
         )
         if transfer.run():
             return manifest.values, target
         if time.monotonic() > end:
             return None
-        # A new revision of the shared state moves what is beside it under that number.
-        here.update(chunk_fetch.tally.fetched)
-        found = _manifest(collectives, holder, after, end)
+        # The holder may have republished the attachment under a newer op number.
+        received.update(chunk_fetch.tally.fetched)
+        served = _fetch_manifest(collectives, holder, after, end)
     return None
 
 
 def look(
     collectives: Collectives, holder: PeerId, *, after: int, place: int, end: float
 ) -> dict[str, Any]:
-    """The values of what a member serves in this place; empty when there is nothing. Raises what
-    ended the session."""
-    found = _manifest(collectives, holder, after + _BUFFERS * place, end)
-    return {} if found is None else found[1].values
+    """Fetches only an attachment's values, or returns an empty dict if none are served.
+
+    The arguments are those of `fetch_from`. Raises the session's error if it has ended.
+    """
+    served = _fetch_manifest(collectives, holder, after + _BUFFERS_PER_PLACE * place, end)
+    return {} if served is None else served[1].values
 
 
-def _manifest(
-    collectives: Collectives, holder: PeerId, after: int, end: float
+def _fetch_manifest(
+    collectives: Collectives, holder: PeerId, first_buffer: int, deadline: float
 ) -> tuple[int, Manifest] | None:
-    """(revision of the shared state that it is beside, manifest)."""
+    """Returns the op number of the holder's shared state and the attachment's manifest."""
     import torch
 
     def read(buffer: int, nbytes: int, op_number: int | None) -> tuple[int, bytes]:
@@ -212,14 +238,14 @@ def _manifest(
             buffer=buffer,
             offset=0,
             target=target,
-            timeout_s=left(end),
+            timeout_s=request_timeout_s(deadline),
         )
         return handle.wait().op_number, target.numpy().tobytes()
 
     try:
         op_number, _ = read(0, 1, None)
-        _, size = read(after, _SIZE.size, op_number)
+        _, size = read(first_buffer, _SIZE.size, op_number)
         nbytes = min(_SIZE.unpack(size)[0], MAX_MANIFEST_BYTES)
-        return op_number, decode(read(after + 1, nbytes, op_number)[1])
-    except (*HOLDER_FAULTS, ValueError):  # the latter when it has changed between two requests
+        return op_number, decode(read(first_buffer + 1, nbytes, op_number)[1])
+    except (*HOLDER_FAULTS, ValueError):  # ValueError: it changed between two requests
         return None

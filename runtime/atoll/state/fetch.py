@@ -1,11 +1,12 @@
-"""Fetching the chunks of a state from several holders at once, as a pure state machine.
+"""A pure state machine that schedules the download of a state's chunks from several holders.
 
-Only chunks that this peer does not have are asked for. Each holder has a window of bytes under way,
-which grows with what it delivers; near the end a chunk goes only to a holder that will not be the
-last to deliver, and one that dawdles there is asked back. A holder that fails, refuses or serves a
-chunk whose digest is wrong is not asked again; what it owed goes back to the queue. The shell does
-what `take` says and reports each end with `arrived`, `failed` or `released`. Times are seconds of
-any clock that does not jump.
+Only chunks that this peer lacks are requested. Each holder has a window of bytes in flight, which
+grows as the holder delivers. Near the end, slow holders get no new chunks, and their outstanding
+requests are cancelled if an idle holder would be faster. A holder that fails, refuses or serves a
+corrupt chunk is dropped, and the chunk is requeued.
+
+The driver (`transfer.Transfer`) sends the requests that `take` returns, and reports each result
+with `arrived`, `failed` or `released`. Times are seconds of any monotonic clock.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ from dataclasses import dataclass, field
 from atoll.state.manifest import CHUNK_BYTES, Manifest, chunks
 
 FIRST_WINDOW = 2 * CHUNK_BYTES
-"""A new holder is asked for this much, so that a second chunk follows the first at once."""
+"""A new holder's window. It has two chunks, so that the second follows the first without a gap."""
 
 LARGEST_WINDOW = 32 * CHUNK_BYTES
-"""A path of 2.5 Gbit/s with a round trip of 100 ms is full with that. Half of what a holder bears
-(`limits::kMaxStateRequestsPerPeer`)."""
+"""Fills a path of 2.5 Gbit/s with a round trip of 100 ms. It is half of the limit that a holder
+accepts (`limits::kMaxStateRequestsPerPeer`)."""
 
-PATIENCE_S = 0.2
-"""Only what another holder would deliver sooner by more than this is asked back."""
+CANCEL_MARGIN_S = 0.2
+"""A request is cancelled only if another holder would deliver sooner by more than this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chunk:
-    """Part of tensor buffer `tensor` (0 is the first tensor, published as buffer 1)."""
+    """A byte range of tensor number `tensor`. Tensor 0 is published as buffer 1."""
 
     tensor: int
     offset: int
@@ -38,23 +39,25 @@ class Chunk:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class ChunkRequest:
     holder: bytes
     chunk: Chunk
 
 
 @dataclass(slots=True)
 class _Holder:
+    """One holder's window and measured throughput."""
+
     window: int = FIRST_WINDOW
-    load: int = 0  # bytes under way
-    got: int = 0
-    busy_s: float = 0.0  # with something under way, until it last had nothing
-    busy_since: float = 0.0  # while it has a load
+    load: int = 0  # bytes in flight
+    delivered_bytes: int = 0
+    busy_s: float = 0.0  # total length of the completed busy periods
+    busy_since: float = 0.0  # start of the current busy period
 
     def rate(self, now: float) -> float | None:
-        """Bytes per second while something was under way; None while it has delivered nothing."""
+        """Returns the bytes per second while busy, or None before the first delivery."""
         busy_s = self.busy_s + (now - self.busy_since if self.load else 0.0)
-        return self.got / max(1e-9, busy_s) if self.got else None
+        return self.delivered_bytes / max(1e-9, busy_s) if self.delivered_bytes else None
 
     def begin(self, length: int, now: float) -> None:
         if not self.load:
@@ -69,7 +72,7 @@ class _Holder:
 
 @dataclass(slots=True)
 class _Tally:
-    """Holds what has come of a fetch so far."""
+    """The statistics of a fetch."""
 
     bytes_from: dict[bytes, int] = field(default_factory=dict)
     kept_bytes: int = 0
@@ -78,7 +81,13 @@ class _Tally:
 
 
 class ChunkFetch:
-    """Done when `complete`; stuck, for want of holders, when `starved`."""
+    """The state of one download.
+
+    Args:
+        have: Returns whether this peer already has a chunk, and if so copies it to its target. It
+            is called just before the chunk would be requested, so that the check overlaps with the
+            download.
+    """
 
     def __init__(
         self,
@@ -86,8 +95,6 @@ class ChunkFetch:
         holders: Iterable[bytes],
         have: Callable[[Chunk], bool] = lambda chunk: False,
     ) -> None:
-        """`have` says whether this peer has the chunk, and puts it in its place if so. It is asked
-        just before the chunk would be requested, so that looking costs no time of its own."""
         self._waiting = deque(
             Chunk(tensor=index, offset=offset, length=length, digest=digest)
             for index, entry in enumerate(manifest.tensors)
@@ -96,26 +103,27 @@ class ChunkFetch:
         self._have = have
         self._waiting_bytes = sum(chunk.length for chunk in self._waiting)
         self._holders = {holder: _Holder() for holder in sorted(holders)}
-        self._under_way: dict[Request, float] = {}  # since when
-        self._asked_back: set[Request] = set()
+        self._in_flight: dict[ChunkRequest, float] = {}  # with the time of sending
+        self._cancelled: set[ChunkRequest] = set()
         self.tally = _Tally(bytes_from=dict.fromkeys(self._holders, 0))
 
     @property
     def complete(self) -> bool:
-        return not self._waiting and not self._under_way
+        return not self._waiting and not self._in_flight
 
     @property
     def starved(self) -> bool:
+        """Whether chunks are missing but no holder is left."""
         return bool(self._waiting) and not self._holders
 
-    def welcome(self, holder: bytes) -> None:
-        """One more holder, which has not been asked before."""
+    def add_holder(self, holder: bytes) -> None:
+        """Adds a holder that has not been part of this fetch before."""
         self._holders[holder] = _Holder()
         self.tally.bytes_from[holder] = 0
 
-    def take(self, now: float) -> list[Request]:
-        """The requests to send now."""
-        requests: list[Request] = []
+    def take(self, now: float) -> list[ChunkRequest]:
+        """Returns the requests to send now."""
+        requests: list[ChunkRequest] = []
         while self._waiting:
             holder = self._next_holder(self._waiting[0].length, now)
             if holder is None and self._holders:
@@ -125,104 +133,112 @@ class ChunkFetch:
             if self._have(chunk):
                 self.tally.kept_bytes += chunk.length
             elif holder is None:
-                self._again(chunk)
+                self._requeue(chunk)
                 break
             else:
-                requests.append(self._ask(holder, chunk, now))
+                requests.append(self._request(holder, chunk, now))
         return requests
 
-    def arrived(self, request: Request, digest: str, now: float) -> bool:
-        """Whether the chunk is good. A holder of a bad one is not asked again."""
+    def arrived(self, request: ChunkRequest, digest: str, now: float) -> bool:
+        """Records a response and returns whether its digest is right. If not, drops the holder."""
         if digest != request.chunk.digest:
             self.tally.corrupt += 1
             self.failed(request)
             return False
-        del self._under_way[request]
-        self._asked_back.discard(request)
+        del self._in_flight[request]
+        self._cancelled.discard(request)
         self.tally.bytes_from[request.holder] += request.chunk.length
         self.tally.fetched.append(request.chunk)
         holder = self._holders.get(request.holder)
         if holder is not None:
             holder.end(request.chunk.length, now)
-            holder.got += request.chunk.length
+            holder.delivered_bytes += request.chunk.length
             holder.window = min(LARGEST_WINDOW, holder.window + request.chunk.length)
         return True
 
-    def failed(self, request: Request) -> None:
-        """The holder is gone, late or does not hold this revision any more."""
-        self._asked_back.discard(request)
-        del self._under_way[request]
-        self._again(request.chunk)
+    def failed(self, request: ChunkRequest) -> None:
+        """Requeues the chunk and drops its holder, which is gone, late or has a newer state."""
+        self._cancelled.discard(request)
+        del self._in_flight[request]
+        self._requeue(request.chunk)
         self._holders.pop(request.holder, None)
 
-    def dawdling(self, now: float) -> list[Request]:
-        """Requests to abort (each is named once), because a holder with nothing to do is faster.
+    def requests_to_cancel(self, now: float) -> list[ChunkRequest]:
+        """Returns the requests to cancel because an idle holder would be faster.
 
-        The shell says `released` when nothing of it comes any more, or `arrived` if it has.
+        Each request is returned once. The driver then calls `released` when the cancellation is
+        complete, or `arrived` if the chunk came first.
         """
         if self._waiting:
             return []
-        idle = [holder for holder in self._holders.values() if not holder.load and holder.got]
+        idle = [
+            holder
+            for holder in self._holders.values()
+            if not holder.load and holder.delivered_bytes
+        ]
         rates = sorted((holder.rate(now) or 0.0 for holder in idle), reverse=True)
-        slowest_first = sorted(self._under_way, key=lambda one: self._rest_s(one, now))[::-1]
-        back = []
+        slowest_first = sorted(self._in_flight, key=lambda r: self._remaining_s(r, now))[::-1]
+        to_cancel = []
         for rate, request in zip(rates, slowest_first, strict=False):
-            if request in self._asked_back:
+            if request in self._cancelled:
                 continue
-            if self._rest_s(request, now) > PATIENCE_S + 2 * request.chunk.length / rate:
-                self._asked_back.add(request)
-                back.append(request)
-        return back
+            if self._remaining_s(request, now) > CANCEL_MARGIN_S + 2 * request.chunk.length / rate:
+                self._cancelled.add(request)
+                to_cancel.append(request)
+        return to_cancel
 
-    def released(self, request: Request, now: float) -> None:
-        """A cancelled request has ended, so its holder may be asked for something else."""
-        self._asked_back.discard(request)
-        del self._under_way[request]
-        self._again(request.chunk)
+    def released(self, request: ChunkRequest, now: float) -> None:
+        """Requeues the chunk of a cancelled request. Its holder remains available."""
+        self._cancelled.discard(request)
+        del self._in_flight[request]
+        self._requeue(request.chunk)
         holder = self._holders.get(request.holder)
         if holder is not None:
             holder.end(request.chunk.length, now)
             holder.window = FIRST_WINDOW
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _ask(self, peer: bytes, chunk: Chunk, now: float) -> Request:
+    def _request(self, peer: bytes, chunk: Chunk, now: float) -> ChunkRequest:
         self._holders[peer].begin(chunk.length, now)
-        request = Request(holder=peer, chunk=chunk)
-        self._under_way[request] = now
+        request = ChunkRequest(holder=peer, chunk=chunk)
+        self._in_flight[request] = now
         return request
 
-    def _again(self, chunk: Chunk) -> None:
+    def _requeue(self, chunk: Chunk) -> None:
         self._waiting.appendleft(chunk)
         self._waiting_bytes += chunk.length
 
-    def _rest_s(self, request: Request, now: float) -> float:
+    def _remaining_s(self, request: ChunkRequest, now: float) -> float:
         """Estimates a request's remaining time from its holder's rate or its age."""
         holder = self._holders.get(request.holder)
         rate = None if holder is None else holder.rate(now)
-        since = now - self._under_way[request]
-        return since if holder is None or rate is None else max(since, holder.load / rate)
+        age_s = now - self._in_flight[request]
+        return age_s if holder is None or rate is None else max(age_s, holder.load / rate)
 
     def _next_holder(self, length: int, now: float) -> bytes | None:
-        """Picks the holder with room that delivers `length` bytes soonest; None if waiting is
-        better.
+        """Returns the holder with a free window that would deliver `length` bytes soonest, or None
+        if waiting is better.
 
-        With rates r and loads l, all would be done after (waiting + sum(l)) / sum(r) at best. Who
-        would take longer than that, and a chunk for each, is not asked: so at the end nobody waits
-        for the slow. The soonest of all always passes, so there is always somebody to wait for.
+        With rates r and loads l, the fetch ends after (waiting + sum(l)) / sum(r) at best. A holder
+        that would exceed this bound, with an allowance of one chunk per holder, is skipped, so that
+        slow holders do not delay the end. The soonest holder always meets the bound, so the fetch
+        cannot stall.
         """
         rates = {peer: holder.rate(now) for peer, holder in self._holders.items()}
         known = [rate for rate in rates.values() if rate is not None]
         typical = sum(known) / len(known) if known else 1.0
-        together = sum(typical if rate is None else rate for rate in rates.values())
-        left = self._waiting_bytes + sum(holder.load for holder in self._holders.values())
-        bound_s = (left + length * len(rates)) / together if together else 0.0
+        total_rate = sum(typical if rate is None else rate for rate in rates.values())
+        remaining_bytes = self._waiting_bytes + sum(
+            holder.load for holder in self._holders.values()
+        )
+        bound_s = (remaining_bytes + length * len(rates)) / total_rate if total_rate else 0.0
         best: tuple[float, bytes] | None = None
         for peer, holder in self._holders.items():
             rate = rates[peer]
             if holder.load and holder.load + length > holder.window:
                 continue
-            rest_s = (holder.load + length) / (typical if rate is None else rate)
-            if rest_s <= bound_s * 1.001 and (best is None or (rest_s, peer) < best):
-                best = (rest_s, peer)
+            remaining_s = (holder.load + length) / (typical if rate is None else rate)
+            if remaining_s <= bound_s * 1.001 and (best is None or (remaining_s, peer) < best):
+                best = (remaining_s, peer)
         return None if best is None else best[1]

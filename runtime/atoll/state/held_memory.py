@@ -1,17 +1,16 @@
-"""Memory that outlives its process: what an island's process held of the shared state is there when
-it is started again, and need not come over the line.
+"""Keeps the shared state in a mapped file, so that a restarted process need not fetch it again.
 
-The file is the launcher's (in memory, without a name in any folder), or the user's on a disk. It
-has two places for a description, written in turn, and behind them regions for copies of the state:
+The file is an anonymous in-memory file that the launcher owns, or a file on disk that the user
+names. It starts with two headers, which are written alternately, followed by the regions that hold
+copies of the state:
 
-    0, 64 KiB     digest (16 bytes), length (8), JSON: what it belongs to, regions, which are
-    current 128 KiB ...   regions, each at a multiple of 4 KiB
+    0, 64 KiB     header: digest (16 bytes), length (8), JSON (identity, regions, current regions)
+    128 KiB ...   regions, each aligned to 4 KiB
 
-A region is described as current only when it is complete, and is not written to while it is. What
-is taken from there is compared by hash like everything that others serve, so damage costs time
-alone.
+A region is marked as current only when it is complete, and is not modified while it is current.
+Recovered chunks are verified by digest like fetched ones, so a damaged file only costs time.
 
-Thread: as `OuterState`, which owns it.
+Thread: the same as `OuterState`, which owns it.
 """
 
 from __future__ import annotations
@@ -36,15 +35,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_PAGE = 4096
-_PLACE_BYTES = 1 << 16
-_BEGIN = 2 * _PLACE_BYTES
-_HEAD = struct.Struct("<16sQ")
+_PAGE_BYTES = 4096
+_HEADER_BYTES = 1 << 16
+_REGIONS_OFFSET = 2 * _HEADER_BYTES
+_HEADER_PREFIX = struct.Struct("<16sQ")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Region:
-    """One copy of one fragment. offset: in the file."""
+    """One copy of one fragment, at `offset` in the file."""
 
     fragment: int
     offset: int
@@ -59,72 +58,82 @@ class Current:
 
 
 class HeldMemory:
-    """One process's memory that outlives it. `regions` and `current`: what the process before it
-    has left, by fragment."""
+    """One process's state file.
 
-    def __init__(self, file: int, of: str, sizes: Sequence[int], *, pinned: bool) -> None:
-        """file: a descriptor, owned from now on. of: what the state belongs to. sizes: bytes of a
-        region of each fragment. pinned: an accelerator is to copy from there by itself."""
-        self._file, self._of, self._sizes, self._pinned = file, of, tuple(sizes), pinned
-        self._number = 0  # numbers the descriptions
+    Attributes:
+        regions: All regions of the file.
+        current: For each fragment, the newest copy that the previous process left.
+    """
+
+    def __init__(self, file: int, identity: str, sizes: Sequence[int], *, pinned: bool) -> None:
+        """Reads the headers, and empties the file if it belongs to a different state.
+
+        Args:
+            file: A file descriptor. This object takes ownership of it.
+            identity: Identifies the state that the file must belong to.
+            sizes: Each fragment's region size, in bytes.
+            pinned: Whether to pin the regions for asynchronous copies to an accelerator.
+        """
+        self._file, self._identity, self._sizes, self._pinned = file, identity, tuple(sizes), pinned
+        self._sequence = 0  # of the newest header
         self.regions: list[Region] = []
         self.current: list[Current] = []
-        for place in range(2):
-            self._read(place)
+        for index in range(2):
+            self._read_header(index)
         if not self.current:
-            os.ftruncate(file, 0)  # another model's: its memory is free
-        os.ftruncate(file, max([_BEGIN, *map(self._end_of, self.regions)]))
+            os.ftruncate(file, 0)  # free the memory of a different model
+        os.ftruncate(file, max([_REGIONS_OFFSET, *map(self._end_of, self.regions)]))
 
     def release(self) -> None:
-        """Another process may have it, though this one still has its tensors."""
+        """Unlocks the file for another process. This process's tensors stay mapped."""
         fcntl.flock(self._file, fcntl.LOCK_UN)
 
     def tensor(self, region: int) -> torch.Tensor:
-        """The memory of a region: [n] uint8."""
-        one = self.regions[region]
-        size = self._sizes[one.fragment]
-        pages = Pages(self._file, max(1, size), offset=one.offset)
+        """Maps a region and returns it as a tensor, [n] uint8."""
+        entry = self.regions[region]
+        size = self._sizes[entry.fragment]
+        pages = Pages(self._file, max(1, size), offset=entry.offset)
         return pages.tensor(pin=self._pinned)[:size]
 
     def add(self, fragment: int) -> int:
-        """A new region, of zeros. Returns its number. Raises OSError when there is no room."""
+        """Appends a zeroed region and returns its index. Raises OSError if space runs out."""
         region = Region(fragment=fragment, offset=os.fstat(self._file).st_size)
         os.posix_fallocate(self._file, region.offset, self._end_of(region) - region.offset)
         self.regions.append(region)
         return len(self.regions) - 1
 
     def describe(self, current: Sequence[Current]) -> None:
-        """These regions are the newest copies, and complete."""
-        self._number += 1
+        """Writes a header that marks these regions as current. They must be complete."""
+        self._sequence += 1
         value = {
-            "number": self._number,
-            "of": self._of,
+            "number": self._sequence,
+            "of": self._identity,
             "sizes": self._sizes,
-            "regions": [[one.fragment, one.offset] for one in self.regions],
-            "current": [[one.region, one.digest] for one in current],
+            "regions": [[entry.fragment, entry.offset] for entry in self.regions],
+            "current": [[entry.region, entry.digest] for entry in current],
         }
         text = json.dumps(value, separators=(",", ":")).encode()
-        if len(text) > _PLACE_BYTES - _HEAD.size:
-            return  # hundreds of fragments: the next process fetches them
-        data = _HEAD.pack(xxhash.xxh3_128_digest(text), len(text)) + text
-        os.pwrite(self._file, data, self._number % 2 * _PLACE_BYTES)
+        if len(text) > _HEADER_BYTES - _HEADER_PREFIX.size:
+            return  # too many fragments for a header; the next process fetches them
+        data = _HEADER_PREFIX.pack(xxhash.xxh3_128_digest(text), len(text)) + text
+        os.pwrite(self._file, data, self._sequence % 2 * _HEADER_BYTES)
 
     def _end_of(self, region: Region) -> int:
-        return region.offset + -(-max(1, self._sizes[region.fragment]) // _PAGE) * _PAGE
+        return region.offset + -(-max(1, self._sizes[region.fragment]) // _PAGE_BYTES) * _PAGE_BYTES
 
-    def _read(self, place: int) -> None:
-        """Takes up a description, if it is newer and of this state."""
-        data = os.pread(self._file, _PLACE_BYTES, place * _PLACE_BYTES)
-        if len(data) < _HEAD.size:
+    def _read_header(self, index: int) -> None:
+        """Loads header `index` if it is intact, belongs to this state and is the newest so far."""
+        data = os.pread(self._file, _HEADER_BYTES, index * _HEADER_BYTES)
+        if len(data) < _HEADER_PREFIX.size:
             return
-        digest, length = _HEAD.unpack(data[: _HEAD.size])
-        text = data[_HEAD.size : _HEAD.size + length]
+        digest, length = _HEADER_PREFIX.unpack(data[: _HEADER_PREFIX.size])
+        text = data[_HEADER_PREFIX.size : _HEADER_PREFIX.size + length]
         if xxhash.xxh3_128_digest(text) != digest:
             return
         value = json.loads(text)
-        mine = (value["of"], tuple(value["sizes"])) == (self._of, self._sizes)
-        if value["number"] > self._number and mine:
-            self._number = value["number"]
+        is_same_state = (value["of"], tuple(value["sizes"])) == (self._identity, self._sizes)
+        if value["number"] > self._sequence and is_same_state:
+            self._sequence = value["number"]
             self.regions = [Region(fragment=f, offset=offset) for f, offset in value["regions"]]
             self.current = [Current(region=n, digest=digest) for n, digest in value["current"]]
 
@@ -132,8 +141,10 @@ class HeldMemory:
 def open_held(
     path: Path | None, of: Any, sizes: Sequence[int], *, pinned: bool
 ) -> HeldMemory | None:
-    """The memory at a path; None: there is none, or another process has it. of: what the state
-    belongs to, JSON."""
+    """Opens and locks the state file. `of` is a JSON value that identifies the state.
+
+    Returns None if `path` is None, or if the file is unusable or locked by another process.
+    """
     if path is None:
         return None
     file = -1

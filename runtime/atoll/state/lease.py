@@ -1,8 +1,7 @@
-"""A token whose lifetime tells the owner of some memory when it may write there again."""
+"""A token whose lifetime shows when lent memory may be overwritten."""
 
 
 class Lease:
-    """Readers hold a reference to it. The owner holds a weak one, which dies with the last
-    reader."""
+    """Readers hold strong references. The owner's weak reference dies with the last reader."""
 
     __slots__ = ("__weakref__",)

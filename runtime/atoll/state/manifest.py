@@ -1,13 +1,14 @@
-"""Defines what a revision of the shared state consists of: small values, tensors, chunk digests.
+"""The manifest describes one version of the shared state: values, tensors and chunk digests.
 
-The manifest travels as canonical JSON (buffer 0 of a published state), the tensors as raw
-little-endian fp32 (buffers 1, 2, ...). Equal states have equal manifests, byte for byte, so the
-digest of a manifest stands for the whole state.
+The manifest is sent as canonical JSON (buffer 0 of a published state), and the tensors as raw
+little-endian bytes (buffers 1, 2, ...). Equal states have byte-identical manifests, so a manifest's
+digest identifies the whole state.
 """
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -19,18 +20,18 @@ if TYPE_CHECKING:
     import torch
 
 CHUNK_BYTES = 1 << 20
-"""A chunk is compared, fetched and verified as a whole. Smaller ones cost more requests, larger
-ones send more than has changed. docs/measurements.md."""
+"""The unit of comparison, transfer and verification. Smaller chunks need more requests; larger ones
+transfer more unchanged data. See docs/measurements.md."""
 
 MAX_MANIFEST_BYTES = 16 << 20
-"""Enough for the digests of 400 GB of state in such chunks."""
+"""Enough for the digests of 400 GB of state."""
 
 FORMAT = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TensorEntry:
-    """One buffer: its name, its size in bytes, the digests of its chunks (hex, xxh3 128)."""
+    """One buffer's name, size and chunk digests."""
 
     name: str
     nbytes: int
@@ -39,7 +40,12 @@ class TensorEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """`op_number`: ops of the method's channel absorbed. `values`: JSON, decided by the method."""
+    """The description of one version of the shared state.
+
+    Attributes:
+        op_number: The number of ops of the method's channel that have been applied to the state.
+        values: JSON values, defined by the method.
+    """
 
     op_number: int
     values: dict[str, Any]
@@ -47,12 +53,15 @@ class Manifest:
 
 
 def chunks(nbytes: int) -> list[tuple[int, int]]:
-    """(offset, length) of the chunks of a buffer."""
+    """Returns the offset and length of each chunk of a buffer."""
     return [(at, min(CHUNK_BYTES, nbytes - at)) for at in range(0, nbytes, CHUNK_BYTES)]
 
 
 def digest(data: bytes | memoryview) -> str:
-    """xxh3, 128 bits, hex. Finds accidents; holders are authenticated by their links."""
+    """Returns the 128-bit xxh3 hash, in hex.
+
+    It detects only accidental corruption; holders are authenticated by their links.
+    """
     return xxhash.xxh3_128_hexdigest(data)
 
 
@@ -63,13 +72,13 @@ def digest_of_zeros(length: int) -> str:
 
 
 def bytes_of(tensor: torch.Tensor) -> memoryview:
-    """The memory of a contiguous host tensor, not copied."""
+    """Returns the memory of a contiguous host tensor without copying it."""
     array: Any = tensor.numpy()
     return memoryview(array).cast("B")
 
 
 def describe(name: str, data: memoryview) -> TensorEntry:
-    """The entry of a buffer, with the digests computed."""
+    """Hashes a buffer's chunks and returns its manifest entry."""
     return TensorEntry(
         name=name,
         nbytes=data.nbytes,
@@ -78,7 +87,7 @@ def describe(name: str, data: memoryview) -> TensorEntry:
 
 
 def encode(manifest: Manifest) -> bytes:
-    """Canonical JSON: sorted keys, no spaces."""
+    """Encodes a manifest as canonical JSON, with sorted keys and no spaces."""
     value = {
         "format": FORMAT,
         "revision": manifest.op_number,
@@ -92,7 +101,7 @@ def encode(manifest: Manifest) -> bytes:
 
 
 def decode(data: bytes) -> Manifest:
-    """Raises ValueError with one sentence when the bytes are not a manifest."""
+    """Parses a manifest. Raises ValueError if the bytes are not a valid one."""
     try:
         value = json.loads(data)
         if value["format"] != FORMAT:
@@ -125,10 +134,8 @@ def decode(data: bytes) -> Manifest:
 
 
 def majority(manifests: Sequence[bytes]) -> bytes | None:
-    """The manifest that most holders hold; among equals the newest revision, then the bytes."""
+    """Returns the most common manifest. Ties go to the highest op number, then by byte order."""
     if not manifests:
         return None
-    votes: dict[bytes, int] = {}
-    for data in manifests:
-        votes[data] = votes.get(data, 0) + 1
+    votes = Counter(manifests)
     return max(votes, key=lambda data: (votes[data], decode(data).op_number, data))

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class StateMetrics:
-    """Thread: any; the library's own locks."""
+    """Counters of state fetches and repairs. Thread: any; the counters lock internally."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         from prometheus_client import Counter

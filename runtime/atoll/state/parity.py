@@ -1,13 +1,13 @@
-"""Decides by vote which members are right when their states differ. Pure.
+"""Decides by vote which members have the correct state when their states differ. Pure.
 
-Each member says a vote with an op: a part of the digest of its state. When the op has committed,
-all its members know the same votes, so all come to the same verdict without a word more.
+Each member attaches a vote to an op: a prefix of its state's digest. Once the op has committed, all
+members know the same votes and reach the same verdict without further messages.
 
-Most votes win. When two states have as many votes, with two members always, that of the oldest
-member wins: age is the one order that all agree on, the coordinator keeps the older side when
-islands cannot reach each other, and younger members have their state from older ones. Who finds
-that its memory is not what it published casts no vote, so of two members the one that is sound wins
-in that case, whatever its age.
+The state with the most votes wins. A tie, which any disagreement between two members is, goes to
+the oldest member. Age is the one order that all members agree on, the coordinator keeps the older
+side of a partition, and younger members got their state from older ones. A member whose memory no
+longer matches the digest that it published abstains, so the intact member of two wins regardless of
+age.
 """
 
 from __future__ import annotations
@@ -16,33 +16,33 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 Vote = int
-"""32 bits. Two that differ look alike once in 2^32."""
+"""32 bits of a digest. Different states collide with probability 2^-32."""
 
 NO_VOTE: Vote = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
-    """Ranks of those who hold the state that won, and of those who voted for another."""
+class ParityVerdict:
+    """The ranks that voted for the winning state, and the ranks that voted for another."""
 
     right: tuple[int, ...]
     wrong: tuple[int, ...]
 
 
 def vote_of(digest: str) -> Vote:
-    """The vote for the state with this digest (hex, 8 digits at least); never NO_VOTE."""
+    """Returns the vote for a digest of at least 8 hex digits. It is never NO_VOTE."""
     return int(digest[:8], 16) or 1
 
 
-def judged(votes: Sequence[Vote]) -> Verdict:
-    """The verdict on the votes by rank, the oldest member's first."""
+def judged(votes: Sequence[Vote]) -> ParityVerdict:
+    """Returns the verdict on `votes`, which are ordered by rank, oldest member first."""
     groups: dict[Vote, list[int]] = {}
-    for slot, vote in enumerate(votes):
+    for rank, vote in enumerate(votes):
         if vote != NO_VOTE:
-            groups.setdefault(vote, []).append(slot)
+            groups.setdefault(vote, []).append(rank)
     if not groups:
-        return Verdict(right=(), wrong=())
-    # The first of the largest: groups are in the order of their oldest members.
+        return ParityVerdict(right=(), wrong=())
+    # `max` returns the first of the largest groups, and groups are ordered by their oldest member.
     right = max(groups.values(), key=len)
-    wrong = sorted(slot for group in groups.values() if group is not right for slot in group)
-    return Verdict(right=tuple(right), wrong=tuple(wrong))
+    wrong = sorted(rank for group in groups.values() if group is not right for rank in group)
+    return ParityVerdict(right=tuple(right), wrong=tuple(wrong))

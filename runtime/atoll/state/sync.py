@@ -1,10 +1,12 @@
-"""Fetches the shared state before a peer's first op, and when its own is wrong (docs/rounds.md).
+"""Fetches the shared state before a peer's first op, and after it diverges (docs/rounds.md).
 
-Outside: fetch what is current, say Ready. Inside: hold the very state from which the view starts,
-compared by its manifest, and fetched again only if an op was committed in between. The members
-cannot pass that op without this peer, so the second fetch never chases a moving target. The same
-holds for a member whose state is wrong: until it takes part in the next op, which it does when it
-is healed, the others serve the state from just before that op.
+A joiner first fetches the current state from outside the view, and then reports Ready. Inside the
+view it must hold exactly the state that the view starts from. It compares manifests, and fetches
+again only if an op has committed in between. The members cannot complete the next op without the
+joiner, so this second fetch never chases a moving target.
+
+Repairing a diverged member works the same way: it withholds the next op until it is repaired, so
+the others keep serving the state from just before that op.
 
 Thread: the user's.
 """
@@ -29,14 +31,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_NEAR_S = 1.0
-"""The members may wait this long for a joiner."""
+_FAST_FETCH_S = 1.0
+"""A joiner enters the view once a fetch takes no longer than this, because the members then have to
+wait for it."""
 
-_RETRY_S = 0.02
-"""A holder that has not applied the last op yet will have in a moment."""
+_RETRY_INTERVAL_S = 0.02
+"""A holder that has not applied the last op yet will do so shortly."""
 
 
-class ControlFace(Protocol):
+class MembershipClient(Protocol):
     """The part of the control client that this module needs."""
 
     def membership(self) -> Membership: ...
@@ -46,165 +49,190 @@ class ControlFace(Protocol):
 
 
 class SharedState(Receiver, Protocol):
-    """Defines what a method shares. Called by the user's thread only."""
+    """The state that a method shares. Only the user's thread calls it."""
 
     channel: int
 
     def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
-        """This peer's state becomes everybody's: the members start from it, whether it is this
-        island's own, was fetched before its holders were lost, or comes from a checkpoint."""
+        """Makes this peer's state the one that `members` start from.
+
+        It may be the island's initial state, one that was fetched before its holders were lost, or
+        one from a checkpoint.
+        """
 
     def adopt(self, manifest: Manifest) -> None:
-        """The targets are filled: this is the state now."""
+        """Makes the filled targets the current state."""
 
     def publish(self) -> None:
-        """Serve the present state to joiners."""
+        """Serves the current state to joiners."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Held:
-    """Holds what this peer holds; `manifest` is empty for a state that began here."""
+class HeldState:
+    """The version of the state that this peer holds. `manifest` is empty if it originated here."""
 
     op_number: int
     manifest: bytes
 
 
 class StateSync:
-    """Brings one method's shared state to this peer."""
+    """Synchronizes one method's shared state on this peer with the job's.
+
+    Args:
+        observe: Called after every completed fetch.
+    """
 
     def __init__(
         self,
-        client: ControlFace,
+        client: MembershipClient,
         collectives: Collectives,
         shared: SharedState,
         *,
         observe: Callable[[Fetched], None] = lambda fetched: None,
     ) -> None:
-        """`observe` is told of every fetch that came to its end."""
         self._client = client
         self._collectives = collectives
         self._shared = shared
         self._observe = observe
-        self._asked: Membership | None = None
+        self._cached_for: Membership | None = None
         self._missing: tuple[frozenset[PeerId], frozenset[PeerId]] = (frozenset(), frozenset())
 
     def attach(self, *, timeout_s: float, restore: Callable[[], bool] = lambda: False) -> None:
-        """Makes this peer a member that holds the shared state, and is known to.
+        """Enters the view, obtains the shared state and registers this peer as a holder.
 
-        restore: called when the members are to start from this peer's own state, before they do;
-        brings a checkpoint of the job into the state and returns True, if one is newer.
-        Raises CannotJoin, StateUnavailable, MismatchError or DeadlineExceeded, and what `restore`
-        does.
+        Raises CannotJoin, StateUnavailable, MismatchError, DeadlineExceeded, or an error of
+        `restore`.
+
+        Args:
+            restore: Called before the members start from this peer's state. If the job has a newer
+                checkpoint, it loads that and returns True.
         """
-        end = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         client = self._client
         membership = client.wait(knows_holders, timeout_s)
-        held: Held | None = None
+        held: HeldState | None = None
         if not membership.member and membership.current_holders:
-            held = self._fetch_until_near(end)
+            held = self._prefetch(deadline)
         client.ready()
         while True:
-            membership = wait_for_view(client, end)
-            confirmed = self._confirm(membership, held, end, restore)
+            membership = wait_for_view(client, deadline)
+            confirmed = self._fetch_view_state(membership, held, deadline, restore)
             if confirmed is None:
-                self._pause(membership, end)
+                self._wait_before_retry(membership, deadline)
                 continue
             held = confirmed
             self._shared.publish()
             client.holding(membership.view.epoch)
-            # The coordinator does not count a state that was lost since: the next view then has
-            # other holders, and this peer must take theirs.
-            now = client.wait(_settled_since(membership), max(0.0, end - time.monotonic()))
-            if now.peer in now.current_holders or now.peer in now.holders:
+            # The coordinator ignores the report if the state was lost in the meantime. The next
+            # view then names other holders, and this peer must fetch their state.
+            latest = client.wait(
+                _confirmed_or_new_view(membership), max(0.0, deadline - time.monotonic())
+            )
+            if latest.peer in latest.current_holders or latest.peer in latest.holders:
                 return
 
     def heal(
         self, op_number: int, holders: frozenset[PeerId], *, timeout_s: float
     ) -> Fetched | None:
-        """Takes the state of `holders` at `op_number`, the one before the channel's next op.
+        """Replaces the state with that of `holders` before op `op_number`, the channel's next.
 
-        None when none of them is left, or they did not serve it in time. Raises what ended the
-        session, and MismatchError.
+        Returns None if no holder is left or none served the state in time. Raises MismatchError, or
+        the session's error if it has ended.
         """
-        end = time.monotonic() + timeout_s
-        while time.monotonic() < end:
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline:
             membership = self._client.membership()
-            left = holders & membership.linked & frozenset(membership.view.ids)
-            if not left:
+            available = holders & membership.linked & frozenset(membership.view.ids)
+            if not available:
                 return None
-            fetched = self._fetch(left, op_number, b"", end)
+            fetched = self._fetch(available, op_number, b"", deadline)
             if isinstance(fetched, Fetched):
                 return fetched
             with contextlib.suppress(errors.StateUnavailable):
-                self._pause(membership, end)
+                self._wait_before_retry(membership, deadline)
         return None
 
     def missing(self) -> tuple[frozenset[PeerId], frozenset[PeerId]]:
         """Returns the peers without the state: the members, which the next op waits for, and the
         peers outside the view."""
-        now = self._client.membership()
-        if now is not self._asked:  # a snapshot that is never written to
-            inside = frozenset(now.view.ids)
-            outside = frozenset(peer.id for peer in now.peers) - inside
-            self._asked, self._missing = now, (inside - now.current_holders - {now.peer}, outside)
+        membership = self._client.membership()
+        if membership is not self._cached_for:  # snapshots are immutable
+            inside = frozenset(membership.view.ids)
+            outside = frozenset(peer.id for peer in membership.peers) - inside
+            self._cached_for, self._missing = (
+                membership,
+                (inside - membership.current_holders - {membership.peer}, outside),
+            )
         return self._missing
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _confirm(
-        self, membership: Membership, held: Held | None, end: float, restore: Callable[[], bool]
-    ) -> Held | None:
-        """Holds what the view starts from: its holders' state, to the byte; None: not yet."""
+    def _fetch_view_state(
+        self,
+        membership: Membership,
+        held: HeldState | None,
+        deadline: float,
+        restore: Callable[[], bool],
+    ) -> HeldState | None:
+        """Obtains the exact state that the view starts from. Returns None if not served yet."""
         needed = membership.first_ops.get(self._shared.channel, 0)
         if membership.peer not in membership.holders:
-            return self._held(linked_holders(membership), needed, held, end)
+            return self._fetch_if_changed(linked_holders(membership), needed, held, deadline)
         if held is not None and held.op_number == needed:
             return held
         if not restore() and (needed > 0 or held is not None):
             logger.error("no holder of the state is left; starting from what this island has")
         self._shared.seed(needed, membership.view.ids)
-        return Held(op_number=needed, manifest=b"")
+        return HeldState(op_number=needed, manifest=b"")
 
-    def _fetch_until_near(self, end: float) -> Held | None:
-        """Repeats the fetch until it is quick or stops getting quicker. The members go on
-        meanwhile, but must wait for this peer once it is among them."""
+    def _prefetch(self, deadline: float) -> HeldState | None:
+        """Repeats the fetch until it is fast or stops getting faster.
+
+        The members keep training meanwhile, but must wait for this peer once it is in the view.
+        """
         began = time.monotonic()
-        held = self._fetch_current(end)
+        held = self._fetch_current(deadline)
         took_s = time.monotonic() - began
-        while held is not None and took_s > _NEAR_S:
+        while held is not None and took_s > _FAST_FETCH_S:
             began = time.monotonic()
-            newer = self._fetch_current(end, held)
-            before_s, took_s = took_s, time.monotonic() - began
+            newer = self._fetch_current(deadline, held)
+            previous_s, took_s = took_s, time.monotonic() - began
             if newer is None or newer is held:
                 break
             held = newer
-            if took_s > before_s / 2:
+            if took_s > previous_s / 2:
                 break
         return held
 
-    def _fetch_current(self, end: float, than: Held | None = None) -> Held | None:
-        """Fetches the current state, unless it equals `than`. Returns None if no holder is left."""
+    def _fetch_current(self, deadline: float, known: HeldState | None = None) -> HeldState | None:
+        """Fetches the current state unless it equals `known`. Returns None if no holder is left."""
         while True:
             membership = self._client.membership()
             if membership.member or not membership.current_holders:
                 return None
-            held = self._held(linked_holders(membership), None, than, end)
+            held = self._fetch_if_changed(linked_holders(membership), None, known, deadline)
             if held is not None:
                 return held
-            self._pause(membership, end)
+            self._wait_before_retry(membership, deadline)
 
-    def _held(
-        self, holders: frozenset[PeerId], op_number: int | None, held: Held | None, end: float
-    ) -> Held | None:
-        """Fetches from these holders unless they serve `held`. Returns what is held then, or None if
-        they serve nothing."""
-        fetched = self._fetch(holders, op_number, b"" if held is None else held.manifest, end)
+    def _fetch_if_changed(
+        self,
+        holders: frozenset[PeerId],
+        op_number: int | None,
+        held: HeldState | None,
+        deadline: float,
+    ) -> HeldState | None:
+        """Fetches the holders' state unless it equals `held`.
+
+        Returns the version that this peer holds afterwards, or None if the fetch failed.
+        """
+        fetched = self._fetch(holders, op_number, b"" if held is None else held.manifest, deadline)
         if not isinstance(fetched, Fetched):
             return None if fetched is None else held
-        return Held(op_number=fetched.manifest.op_number, manifest=fetched.encoded)
+        return HeldState(op_number=fetched.manifest.op_number, manifest=fetched.encoded)
 
     def _fetch(
-        self, holders: frozenset[PeerId], op_number: int | None, unless: bytes, end: float
+        self, holders: frozenset[PeerId], op_number: int | None, unless: bytes, deadline: float
     ) -> Fetched | bytes | None:
         fetched = fetch(
             self._collectives,
@@ -212,8 +240,8 @@ class StateSync:
             holders,
             op_number=op_number,
             unless=unless,
-            reached=lambda: linked_holders(self._client.membership()),
-            end=end,
+            linked=lambda: linked_holders(self._client.membership()),
+            end=deadline,
         )
         if isinstance(fetched, Fetched):
             self._shared.adopt(fetched.manifest)
@@ -221,30 +249,38 @@ class StateSync:
             self._observe(fetched)
         return fetched
 
-    def _pause(self, before: Membership, end: float) -> None:
-        if time.monotonic() > end:
+    def _wait_before_retry(self, before: Membership, deadline: float) -> None:
+        if time.monotonic() > deadline:
             raise errors.StateUnavailable("no holder served the shared state in time")
         with contextlib.suppress(errors.DeadlineExceeded):
-            self._client.wait(lambda now: now is not before and now != before, _RETRY_S)
+            self._client.wait(
+                lambda latest: latest is not before and latest != before, _RETRY_INTERVAL_S
+            )
 
 
-def _settled_since(before: Membership) -> Callable[[Membership], bool]:
-    return lambda now: now.peer in now.current_holders or now.view.epoch != before.view.epoch
+def _confirmed_or_new_view(before: Membership) -> Callable[[Membership], bool]:
+    return lambda latest: (
+        latest.peer in latest.current_holders or latest.view.epoch != before.view.epoch
+    )
 
 
 def knows_holders(membership: Membership) -> bool:
-    """Whether this peer is listed, and linked with somebody who has the state, if anybody has."""
+    """Returns whether this peer is registered and, if there are holders, linked with one."""
     listed = any(peer.id == membership.peer for peer in membership.peers)
-    reachable = not membership.current_holders or bool(
-        membership.current_holders & membership.linked
-    )
+    holders = membership.current_holders
+    reachable = not holders or bool(holders & membership.linked)
     return membership.member or (listed and reachable)
 
 
-def wait_for_view(client: ControlFace, end: float) -> Membership:
-    """Raises CannotJoin when this peer is no member by then, and what ended the session."""
+def wait_for_view(client: MembershipClient, deadline: float) -> Membership:
+    """Waits until this peer is a member.
+
+    Raises CannotJoin at the deadline, or the session's error if it has ended.
+    """
     try:
-        return client.wait(lambda membership: membership.member, max(0.0, end - time.monotonic()))
+        return client.wait(
+            lambda membership: membership.member, max(0.0, deadline - time.monotonic())
+        )
     except errors.DeadlineExceeded:
         seen = len(client.membership().peers)
         raise errors.CannotJoin(

@@ -1,4 +1,4 @@
-"""A state of the user's own that all members hold alike: named tensors and small values."""
+"""`SharedTensors`: user-defined state that is identical on all members and sent to joiners."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
+from atoll.state.copies import StateCopies, StateCopy
 from atoll.state.manifest import Manifest, bytes_of, describe, digest, encode
-from atoll.state.slots import Slot, Slots
 from atoll.state.transfer import put_here
 
 if TYPE_CHECKING:
@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 
 
 class SharedTensors:
-    """Named tensors and small values, for a program that has no method of this package.
+    """Shared tensors and small values, for programs that use none of the training methods.
 
-    Every op of `channel` makes a new revision of the state, and every member computes the same one:
+    Every op on `channel` produces a new version of the state, which all members compute
+    identically:
 
         state = atoll.SharedTensors(session, {"weights": w}, {"step": 0}, channel=1)
         while state.values["step"] < 1000:
@@ -32,8 +33,8 @@ class SharedTensors:
             w -= 0.1 * handle.target
             state.advance({"step": state.values["step"] + 1})
 
-    A joiner has the members' tensors and values when the constructor returns; of what it has
-    already, only the chunks that differ are sent. Thread: the user's.
+    A joiner has the members' tensors and values when the constructor returns. Only the chunks that
+    differ from its own are transferred. Thread: the user's.
     """
 
     def __init__(
@@ -44,100 +45,109 @@ class SharedTensors:
         *,
         channel: int = 0,
     ) -> None:
-        """Fills `tensors`, of any dtype and device, with the job's state, or starts the job from
-        them. `values` is JSON. The ops of `channel` change the state.
+        """Fills `tensors` with the job's state, or starts the job from them.
 
-        Raises MisuseError for values that are not JSON, MismatchError when the job's state has
-        other tensors, CannotJoin when the view is not reached in time.
+        Args:
+            tensors: Tensors of any dtype and device, by name.
+            values: JSON values.
+            channel: The channel whose ops change the state.
+
+        Raises:
+            MisuseError: The values are not JSON.
+            MismatchError: The job's state has different tensors.
+            CannotJoin: The island did not enter the view in time.
         """
         self.channel = channel
-        """The ops of this channel count the revisions."""
+        """The channel whose ops change the state."""
         self.values: dict[str, Any] = dict(values or {})
-        """The present revision's values. Do not write to it: `advance` takes the next ones."""
+        """The current values. Do not modify them; pass new ones to `advance`."""
         self.op_number = 0
-        """Ops of the channel that the state has absorbed."""
+        """The number of the channel's ops that have been applied to the state."""
         self.digest = ""
-        """One hash for everything: equal on all members at the same revision."""
+        """A hash of the whole state. It is equal on all members at the same op number."""
         self._session = session
         self._tensors = dict(tensors)
         shapes = [[name, str(t.dtype), list(t.shape)] for name, t in self._tensors.items()]
         self._identity = digest(json.dumps(shapes).encode())
-        self._slots = Slots(self._empty)
-        self._receiving: Slot | None = None
-        self._copy_in()
-        _check(self.values)
+        self._copies = StateCopies(self._allocate_copy)
+        self._receiving: StateCopy | None = None
+        self._snapshot_tensors()
+        _check_json(self.values)
         session.share(self)
 
     def advance(self, values: Mapping[str, Any] | None = None) -> None:
-        """The tensors as they are now, and these values (None: as before), are the state after the
-        channel's next op. To be called after every op of it, also one that failed."""
+        """Publishes the tensors' current contents and `values` as the next version.
+
+        Call this after every op on the channel, including one that failed. If `values` is None, the
+        previous values are kept.
+        """
         if values is not None:
-            _check(values)
+            _check_json(values)
             self.values = dict(values)
         self.op_number += 1
-        self._copy_in()
+        self._snapshot_tensors()
         self.publish()
 
-    # --- the state's side (atoll.state.sync) ------------------------------------------------------
+    # --- implements atoll.state.sync.SharedState --------------------------------------------------
 
     def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
         self.op_number = op_number
 
     def present(self) -> list[torch.Tensor]:
-        """Returns the bytes of the present state, in a manifest's order. Do not write to them."""
-        return list(self._slots.now)
+        """Returns the bytes of the current state, in manifest order. Do not modify them."""
+        return list(self._copies.current)
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
-        """Returns a function that copies a chunk from the present state, if that has it."""
+        """Returns a function that copies a chunk from the current state if it matches."""
         return partial(put_here, self.present(), targets)
 
     def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
-        """Only the program knows how its state goes on."""
+        """Does nothing, because only the program knows how to advance its state."""
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
         if manifest.values.get("tensors") != self._identity:
             theirs = ", ".join(f"{e.name} ({e.nbytes} bytes)" for e in manifest.tensors)
             raise errors.MismatchError(f"the job's shared state has other tensors: {theirs}")
         if self._receiving is None:
-            self._receiving = self._slots.next()
+            self._receiving = self._copies.next()
         return list(self._receiving)
 
     def adopt(self, manifest: Manifest) -> None:
-        assert self._receiving is not None  # targets() came first
-        self._slots.advance(self._receiving)
+        assert self._receiving is not None  # `targets` was called first
+        self._copies.advance(self._receiving)
         self._receiving = None
-        for tensor, data in zip(self._tensors.values(), self._slots.now, strict=True):
+        for tensor, data in zip(self._tensors.values(), self._copies.current, strict=True):
             tensor.detach().copy_(data.view(tensor.dtype).view(tensor.shape))
         self.values = dict(manifest.values["values"])
         self.op_number = manifest.op_number
 
     def publish(self) -> None:
-        entries = zip(self._tensors, self._slots.now, strict=True)
+        entries = zip(self._tensors, self._copies.current, strict=True)
         manifest = Manifest(
             op_number=self.op_number,
             values={"tensors": self._identity, "values": self.values},
             tensors=tuple(describe(name, bytes_of(data)) for name, data in entries),
         )
         self.digest = digest(encode(manifest))
-        self._slots.publish(self._session.engine, manifest)
+        self._copies.publish(self._session.engine, manifest)
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _empty(self) -> Slot:
+    def _allocate_copy(self) -> StateCopy:
         import torch
 
         return tuple(
             torch.empty(t.nbytes, dtype=torch.uint8, device="cpu") for t in self._tensors.values()
         )
 
-    def _copy_in(self) -> None:
-        slot = self._slots.next()
-        for tensor, data in zip(self._tensors.values(), slot, strict=True):
+    def _snapshot_tensors(self) -> None:
+        copy = self._copies.next()
+        for tensor, data in zip(self._tensors.values(), copy, strict=True):
             data.view(tensor.dtype).view(tensor.shape).copy_(tensor.detach())
-        self._slots.advance(slot)
+        self._copies.advance(copy)
 
 
-def _check(values: Mapping[str, Any]) -> None:
+def _check_json(values: Mapping[str, Any]) -> None:
     try:
         json.dumps(values, allow_nan=False)
     except (TypeError, ValueError) as error:

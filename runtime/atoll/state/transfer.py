@@ -1,8 +1,7 @@
-"""One revision of the shared state from its holders into this peer's memory.
+"""Downloads one version of the shared state from its holders into this peer's memory.
 
-Thread: the user's. The reactor receives, without the interpreter, while this thread verifies what
-came before (the digest runs without the interpreter lock); so verifying adds no time as long as
-requests are under way.
+Thread: the user's. The reactor receives chunks while this thread verifies earlier ones, and neither
+holds the interpreter lock. Verification therefore adds no time while requests are in flight.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from atoll import errors
-from atoll.state.fetch import Chunk, ChunkFetch, Request
-from atoll.state.latecomers import HOLDER_FAULTS, Latecomers, Reached
+from atoll.state.fetch import Chunk, ChunkFetch, ChunkRequest
+from atoll.state.late_holders import HOLDER_FAULTS, LateHolders, LinkedHolders
 from atoll.state.manifest import (
     MAX_MANIFEST_BYTES,
     Manifest,
@@ -38,34 +37,41 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _REQUEST_TIMEOUT_S = 60.0
-"""One chunk of 1 MiB at 140 kbit/s; a slower holder is not asked again."""
+"""Allows for a chunk of 1 MiB at 140 kbit/s. Slower holders are dropped."""
 
-_LOOK_S = 0.1
-"""A fetch looks for new and for stalled holders at this interval."""
+_POLL_INTERVAL_S = 0.1
+"""A fetch checks for new and for stalled holders at this interval."""
 
-_DRAIN_S = 10.0
-"""Aborted requests get this long to end; each ends at once unless the engine hangs."""
+_DRAIN_TIMEOUT_S = 10.0
+"""The time that aborted requests get to finish. They finish immediately unless the engine hangs."""
 
 
 class Receiver(Protocol):
-    """Defines where a state goes. Called by the user's thread only."""
+    """The destination of a fetched state. Only the user's thread calls it."""
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
-        """Returns what says whether this peer has a chunk, which need not be fetched then, and puts
-        it where `adopt` expects it. targets: as `targets` returned them."""
+        """Returns a function that reports whether this peer already has a chunk.
+
+        If so, the function puts the chunk where `adopt` expects it, and it is not fetched. The
+        argument is the result of the `targets` method.
+        """
 
     def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
-        """These members have that state, and this peer may have an earlier one: it may bring what
-        `finder` finds nearer to theirs, until `end`."""
+        """Optionally advances an older local state towards `manifest`, which `holders` serve.
+
+        `finder` then finds more chunks locally. `end` is a `time.monotonic()` deadline.
+        """
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
-        """Returns the uint8 tensors to receive into. Raises MismatchError when the manifest is not
-        that of the same model and method."""
+        """Returns the uint8 tensors to receive into.
+
+        Raises MismatchError if the manifest belongs to a different model or method.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fetched:
-    """Says what a fetch came to. `chunks`: those that were sent, others were here already."""
+    """The result of a fetch. `chunks` lists the chunks that had to be transferred."""
 
     manifest: Manifest
     encoded: bytes
@@ -81,12 +87,12 @@ class Fetched:
 
     def __str__(self) -> str:
         rate = self.fetched_bytes / max(1e-9, self.seconds)
-        gave = sorted((count for count in self.bytes_from.values() if count), reverse=True)
-        shares = ", ".join(f"{100 * count / self.fetched_bytes:.0f} %" for count in gave)
+        counts = sorted((count for count in self.bytes_from.values() if count), reverse=True)
+        shares = ", ".join(f"{100 * count / self.fetched_bytes:.0f} %" for count in counts)
         return (
             f"revision {self.manifest.op_number}: fetched {self.fetched_bytes} bytes from "
-            f"{len(gave)} holders{f' ({shares})' if len(gave) > 1 else ''} in {self.seconds:.3f}"
-            f" s ({rate / 1e6:.0f} MB/s), had {self.kept_bytes} already"
+            f"{len(counts)} holders{f' ({shares})' if len(counts) > 1 else ''} in "
+            f"{self.seconds:.3f} s ({rate / 1e6:.0f} MB/s), had {self.kept_bytes} already"
         )
 
 
@@ -97,18 +103,27 @@ def fetch(
     *,
     op_number: int | None,
     unless: bytes = b"",
-    reached: Reached = frozenset,
+    linked: LinkedHolders = frozenset,
     end: float,
 ) -> Fetched | bytes | None:
-    """Fetches one revision (None: any) from these holders into the receiver's targets.
+    """Fetches the state that most of `holders` serve into the receiver's targets.
 
-    Returns the manifest's bytes when they equal `unless`, and None when the holders do not serve
-    the revision; the targets are then of arbitrary content. reached: holders that there are links
-    with now; new ones help. end: time.monotonic() of the latest
-    answer. Raises MismatchError, and what ended the session.
+    Args:
+        op_number: The required version, or None for any.
+        unless: An encoded manifest that this peer already holds.
+        reached: Returns the currently linked holders. New ones are added to the fetch.
+        end: The deadline, in `time.monotonic()` seconds.
+
+    Returns:
+        The result, or `unless` if the holders serve that manifest, or None if they do not serve the
+        version. In the last case the targets' content is arbitrary.
+
+    Raises:
+        MismatchError: The state belongs to a different model or method.
+        AtollError: The session has ended.
     """
-    found = manifests(collectives, holders, op_number, end)
-    chosen = majority(list(found.values()))
+    served = fetch_manifests(collectives, holders, op_number, end)
+    chosen = majority(list(served.values()))
     if chosen is None:
         return None
     manifest = decode(chosen)
@@ -116,16 +131,18 @@ def fetch(
         return None
     if chosen == unless:
         return chosen
-    agreeing = [peer for peer, data in found.items() if data == chosen]
+    agreeing = [peer for peer, data in served.items() if data == chosen]
     receiver.catch_up(manifest, agreeing, end)
     targets = receiver.targets(manifest)
     have = receiver.finder(targets)
     began = time.monotonic()
     chunk_fetch = ChunkFetch(manifest, agreeing, have)
-    late = Latecomers(
-        collectives, reached, known=holders, manifest=chosen, op_number=manifest.op_number
+    late_holders = LateHolders(
+        collectives, linked, known=holders, manifest=chosen, op_number=manifest.op_number
     )
-    if not Transfer(collectives, chunk_fetch, targets, manifest.op_number, end, late=late).run():
+    if not Transfer(
+        collectives, chunk_fetch, targets, manifest.op_number, end, late_holders=late_holders
+    ).run():
         return None
     return Fetched(
         manifest=manifest,
@@ -139,7 +156,7 @@ def fetch(
 
 
 def put_here(present: list[torch.Tensor], targets: list[torch.Tensor], chunk: Chunk) -> bool:
-    """Puts a chunk that is here already, or that is all zeros, where it belongs."""
+    """Fills in a chunk that is all zeros or matches `present`, and returns whether it could."""
     if chunk.digest == digest_of_zeros(chunk.length):
         targets[chunk.tensor][chunk.offset : chunk.offset + chunk.length].zero_()
         return True
@@ -153,22 +170,27 @@ def put_here(present: list[torch.Tensor], targets: list[torch.Tensor], chunk: Ch
     return True
 
 
-def manifests(
-    collectives: Collectives, holders: frozenset[PeerId], op_number: int | None, end: float
+def fetch_manifests(
+    collectives: Collectives, holders: frozenset[PeerId], op_number: int | None, deadline: float
 ) -> dict[PeerId, bytes]:
-    """Returns what each of these members serves under this revision (None: any), if it does."""
+    """Returns the encoded manifest of each holder that serves `op_number` (None for any)."""
     import torch
 
-    asked = []
+    requests = []
     for holder in sorted(holders):
         target = torch.empty(MAX_MANIFEST_BYTES, dtype=torch.uint8, device="cpu")
         handle = collectives.fetch(
-            holder, op_number=op_number, buffer=0, offset=0, target=target, timeout_s=left(end)
+            holder,
+            op_number=op_number,
+            buffer=0,
+            offset=0,
+            target=target,
+            timeout_s=request_timeout_s(deadline),
         )
-        asked.append((holder, target, handle))
-    found = {}
-    for holder, target, handle in asked:
-        length = _length(handle)
+        requests.append((holder, target, handle))
+    served = {}
+    for holder, target, handle in requests:
+        length = _wait_for_length(handle)
         if length is None:
             continue
         data = bytes(target[:length].numpy())
@@ -177,24 +199,29 @@ def manifests(
         except ValueError as error:
             logger.warning("holder %s serves no state: %s", holder.hex()[:8], error)
             continue
-        found[holder] = data
-    return found
+        served[holder] = data
+    return served
 
 
-def _length(handle: Handle[torch.Tensor]) -> int | None:
+def _wait_for_length(handle: Handle[torch.Tensor]) -> int | None:
     try:
         return handle.wait().sequence
     except HOLDER_FAULTS:
         return None
 
 
-def left(end: float) -> float:
-    """Seconds that one request may take."""
-    return max(0.001, min(_REQUEST_TIMEOUT_S, end - time.monotonic()))
+def request_timeout_s(deadline: float) -> float:
+    """Returns the timeout for a request that is sent now."""
+    return max(0.001, min(_REQUEST_TIMEOUT_S, deadline - time.monotonic()))
 
 
 class Transfer:
-    """Drives a ChunkFetch to its end. Nothing is under way any more when `run` returns."""
+    """Drives a `ChunkFetch`: sends its requests and reports their results to it.
+
+    Args:
+        first_buffer: The index of the holders' buffer that has the manifest's first tensor.
+        late_holders: Supplies holders that become reachable during the transfer.
+    """
 
     def __init__(
         self,
@@ -202,66 +229,61 @@ class Transfer:
         chunk_fetch: ChunkFetch,
         targets: list[torch.Tensor],
         op_number: int,
-        end: float,
+        deadline: float,
         *,
-        first: int = 1,
-        late: Latecomers | None = None,
+        first_buffer: int = 1,
+        late_holders: LateHolders | None = None,
     ) -> None:
-        """first: the holders' buffer that has the manifest's first tensor. late: holders that may
-        yet come."""
         self._collectives = collectives
         self._fetch = chunk_fetch
         self._targets = targets
         self._op_number = op_number
-        self._end = end
-        self._first = first
-        self._late = late
-        self._looked_at = time.monotonic()
-        self._under_way: dict[Request, Handle[torch.Tensor]] = {}
-        # In the order in which they end; filled by the control thread.
-        self._over: queue.SimpleQueue[Request] = queue.SimpleQueue()
+        self._deadline = deadline
+        self._first_buffer = first_buffer
+        self._late_holders = late_holders
+        self._last_poll_s = time.monotonic()
+        self._in_flight: dict[ChunkRequest, Handle[torch.Tensor]] = {}
+        # The control thread adds requests in the order in which they finish.
+        self._finished: queue.SimpleQueue[ChunkRequest] = queue.SimpleQueue()
 
     def run(self) -> bool:
-        """True when every chunk is there and verified."""
+        """Returns whether all chunks have arrived intact. No request is in flight afterwards."""
         try:
             while True:
-                self._welcome()
+                self._add_late_holders()
                 for request in self._fetch.take(time.monotonic()):
                     self._send(request)
-                if not self._under_way:
+                if not self._in_flight:
                     return self._fetch.complete
                 with contextlib.suppress(queue.Empty):
-                    self._settle(self._over.get(timeout=_LOOK_S))
-                for request in self._fetch.dawdling(time.monotonic()):
-                    self._under_way[request].abort()
+                    self._handle_result(self._finished.get(timeout=_POLL_INTERVAL_S))
+                for request in self._fetch.requests_to_cancel(time.monotonic()):
+                    self._in_flight[request].abort()
         finally:
             self._drain()
 
-    def _welcome(self) -> None:
+    def _add_late_holders(self) -> None:
         now = time.monotonic()
-        if self._late is not None and now - self._looked_at >= _LOOK_S:
-            self._looked_at = now
-            for holder in self._late.take(left(self._end)):
-                self._fetch.welcome(holder)
+        if self._late_holders is not None and now - self._last_poll_s >= _POLL_INTERVAL_S:
+            self._last_poll_s = now
+            for holder in self._late_holders.poll(request_timeout_s(self._deadline)):
+                self._fetch.add_holder(holder)
 
-    def _send(self, request: Request) -> None:
+    def _send(self, request: ChunkRequest) -> None:
         chunk = request.chunk
         handle = self._collectives.fetch(
             request.holder,
             op_number=self._op_number,
-            buffer=self._first + chunk.tensor,
+            buffer=self._first_buffer + chunk.tensor,
             offset=chunk.offset,
             target=self._targets[chunk.tensor][chunk.offset : chunk.offset + chunk.length],
-            timeout_s=left(self._end),
+            timeout_s=request_timeout_s(self._deadline),
         )
-        self._under_way[request] = handle
-        handle.add_done_callback(self._told(request))
+        self._in_flight[request] = handle
+        handle.add_done_callback(lambda _: self._finished.put(request))
 
-    def _told(self, request: Request) -> Callable[[object], None]:
-        return lambda _: self._over.put(request)
-
-    def _settle(self, request: Request) -> None:
-        handle = self._under_way.pop(request)
+    def _handle_result(self, request: ChunkRequest) -> None:
+        handle = self._in_flight.pop(request)
         try:
             handle.wait()
         except errors.OpAborted:
@@ -269,15 +291,15 @@ class Transfer:
         except HOLDER_FAULTS:
             self._fetch.failed(request)
         else:
-            found = digest(bytes_of(handle.target))
-            if not self._fetch.arrived(request, found, time.monotonic()):
+            actual_digest = digest(bytes_of(handle.target))
+            if not self._fetch.arrived(request, actual_digest, time.monotonic()):
                 logger.warning("holder %s served a corrupt chunk", request.holder.hex()[:8])
 
     def _drain(self) -> None:
         """Waits after an error until the engine no longer writes into the targets."""
-        for handle in self._under_way.values():
+        for handle in self._in_flight.values():
             handle.abort()
-        give_up = time.monotonic() + _DRAIN_S
-        while self._under_way and time.monotonic() < give_up:
+        deadline = time.monotonic() + _DRAIN_TIMEOUT_S
+        while self._in_flight and time.monotonic() < deadline:
             with contextlib.suppress(queue.Empty):
-                self._under_way.pop(self._over.get(timeout=_LOOK_S), None)
+                self._in_flight.pop(self._finished.get(timeout=_POLL_INTERVAL_S), None)

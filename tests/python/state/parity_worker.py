@@ -1,9 +1,12 @@
-"""A training script that damages its own outer state on request: what faulty memory would do.
+"""A training script that corrupts its outer state on request, as faulty memory would.
 
     parity_worker.py --flip ISLAND:ROUND:WHAT ...
 
-WHAT: `theta` or `momentum`: a bit of the outer state changes in memory during the round;
-`step`: the round's outer step computes something else; `twice`: as theta, in two chunks.
+WHAT is one of:
+
+    theta, momentum     flips a bit of that tensor in memory during the round
+    twice               flips bits in two chunks of theta
+    step                makes the round's outer step compute a wrong result
 """
 
 from __future__ import annotations
@@ -19,8 +22,8 @@ import atoll
 from atoll import _core
 
 ROUNDS = 9
-ELEMENTS = 600_000  # three chunks a tensor
-BIT = 1 << 30  # of the exponent: what is wrong is large
+ELEMENTS = 600_000  # three chunks per tensor
+BIT = 1 << 30  # an exponent bit, so that the error is large
 
 
 class Numbers:
@@ -36,13 +39,13 @@ def flip(tensor: torch.Tensor, index: int) -> None:
 
 
 def wrong_step(index: int) -> Any:
-    """The core's outer step along a mean of which a bit is another."""
-    right = _core.take_outer_step
+    """Returns a replacement for the core's outer step that flips one bit of the mean, once."""
+    original = _core.take_outer_step
 
-    def step(theta: Any, momentum: Any, total: Any, *rest: Any, **more: Any) -> Any:
+    def step(theta: Any, momentum: Any, total: Any, *rest: Any, **options: Any) -> Any:
         total.view(torch.int32)[index] ^= 1 << 20
-        _core.take_outer_step = right
-        return right(theta, momentum, total, *rest, **more)
+        _core.take_outer_step = original
+        return original(theta, momentum, total, *rest, **options)
 
     return step
 

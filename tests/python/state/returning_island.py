@@ -1,11 +1,10 @@
-"""An island that comes back: a process that fills its model with numbers, round after round.
+"""An island of a job in which island-1 is killed and returns. Each round adds noise to the model.
 
     returning_island.py FOLDER PARAMETERS ROUNDS CODEC [slow]
 
-island-1's first start kills itself in its third round. Every start writes ISLAND.START.json at its
-end: the rounds in which it took part. The others have three rounds without it, and wait then. slow:
-they wait for it to listen, and train on; it has nothing of the state, and to fetch all of it takes
-several rounds.
+island-1 kills itself after round 3. The others run three rounds without it and then wait until it
+is back. With `slow`, it returns without its state and needs several rounds to fetch it, while the
+others keep training. At its end, each process writes the rounds that it saw to ISLAND.START.json.
 """
 
 from __future__ import annotations
@@ -26,17 +25,15 @@ from torch import nn
 import atoll
 from atoll.state.transfer import Transfer
 
-ROUND_S = 0.2
-LONG_ROUND_S = 1.0
+SLOW_ROUND_S = 1.0
 CHUNK_S = 0.1
 ISLANDS = 3
 
 
-def hold(until: Callable[[], bool]) -> None:
-    """No round ends here before this is so."""
-    end = time.monotonic() + 90
-    while not until():
-        assert time.monotonic() < end
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 90
+    while not condition():
+        assert time.monotonic() < deadline
         time.sleep(0.05)
 
 
@@ -54,21 +51,22 @@ def main() -> None:
         del os.environ["ATOLL_HELD_STATE"]
         send = Transfer._send
 
-        def slowly(self: Transfer, request: Any) -> None:
+        def send_slowly(self: Transfer, request: Any) -> None:
             time.sleep(CHUNK_S)
             send(self, request)
 
-        Transfer._send = slowly  # type: ignore[method-assign]
+        Transfer._send = send_slowly  # type: ignore[method-assign]
     with atoll.join({"metrics_port": -1, "probe": False}) as session:
         outer = atoll.DiLoCo(session, model, inner, sync_every=1, codec=codec)
         seen.append(outer.round)
         noise = torch.Generator().manual_seed(int(island[-1]) + 10 * start)
         while outer.round < rounds:
-            time.sleep(LONG_ROUND_S if is_slow else ROUND_S)
             if outer.round == 6 and is_slow:
-                hold(lambda: session.is_somebody_coming or session.size == ISLANDS)
-            elif outer.round in (6, 20):
-                hold(lambda: session.size == ISLANDS)
+                wait_until(lambda: session.is_somebody_coming or session.size == ISLANDS)
+            elif outer.round in (0, 6, 20):
+                wait_until(lambda: session.size == ISLANDS)
+            if outer.round >= 6 and session.size < ISLANDS:  # the slow fetch is running
+                time.sleep(SLOW_ROUND_S)
             with torch.no_grad():
                 model.weight.add_(0.01 * torch.randn(model.weight.shape, generator=noise))
             if (island, start, outer.round) == ("island-1", 0, 3):

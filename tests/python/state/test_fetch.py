@@ -1,4 +1,4 @@
-"""Chunks from several holders, some of which die, refuse, lie or dawdle."""
+"""Fetching chunks from several holders, some of which fail, stall or serve corrupt data."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.state.fetch import FIRST_WINDOW, LARGEST_WINDOW, Chunk, ChunkFetch, Request
+from atoll.state.fetch import FIRST_WINDOW, LARGEST_WINDOW, Chunk, ChunkFetch, ChunkRequest
 from atoll.state.manifest import CHUNK_BYTES, Manifest, TensorEntry, chunks
 
 HOLDERS = [bytes([index]) * 16 for index in range(3)]
@@ -29,7 +29,7 @@ def manifest(*sizes: int) -> Manifest:
     )
 
 
-def arrives(fetch: ChunkFetch, request: Request, now: float = 1.0) -> bool:
+def deliver(fetch: ChunkFetch, request: ChunkRequest, now: float = 1.0) -> bool:
     return fetch.arrived(request, request.chunk.digest, now)
 
 
@@ -41,15 +41,15 @@ def test_the_load_is_spread_over_the_holders() -> None:
     assert fetch.take(0) == []
 
 
-def test_a_lying_holder_is_not_asked_again() -> None:
+def test_a_holder_that_serves_a_corrupt_chunk_is_dropped() -> None:
     fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), HOLDERS[:2])
     first = fetch.take(0)
     bad = next(request for request in first if request.holder == HOLDERS[0])
     assert not fetch.arrived(bad, "something else", 1)
     waiting = [request for request in first if request != bad]
-    later: list[Request] = []
+    later: list[ChunkRequest] = []
     while waiting:
-        arrives(fetch, waiting.pop())
+        deliver(fetch, waiting.pop())
         more = fetch.take(2)
         later += more
         waiting += more
@@ -59,7 +59,7 @@ def test_a_lying_holder_is_not_asked_again() -> None:
     assert fetch.tally.corrupt == 1
 
 
-def test_no_holder_left() -> None:
+def test_a_fetch_starves_when_its_last_holder_fails() -> None:
     fetch = ChunkFetch(manifest(CHUNK_BYTES), HOLDERS[:1])
     (request,) = fetch.take(0)
     fetch.failed(request)
@@ -68,36 +68,36 @@ def test_no_holder_left() -> None:
     assert not fetch.complete
 
 
-def test_nothing_to_fetch() -> None:
+def test_an_empty_state_is_complete_immediately() -> None:
     assert ChunkFetch(manifest(0), HOLDERS).complete
 
 
-def test_what_is_here_is_not_asked_for() -> None:
+def test_local_chunks_are_not_requested() -> None:
     def have(chunk: Chunk) -> bool:
         return chunk.offset != 3 * CHUNK_BYTES
 
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS, have)
     (request,) = fetch.take(0)
     assert request.chunk.offset == 3 * CHUNK_BYTES
-    arrives(fetch, request)
+    deliver(fetch, request)
     assert fetch.complete
     assert fetch.tally.kept_bytes == 9 * CHUNK_BYTES
     assert fetch.tally.fetched == [request.chunk]
 
 
-def test_what_is_here_needs_no_holder() -> None:
+def test_a_fetch_of_local_chunks_needs_no_holder() -> None:
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), [], lambda chunk: True)
     assert fetch.take(0) == []
     assert fetch.complete
 
 
-def duration(rates: list[float], size: int) -> tuple[float, ChunkFetch]:
-    """Seconds until `size` bytes are here, from holders with lines of these bytes per second."""
+def simulate(rates: list[float], size: int) -> tuple[float, ChunkFetch]:
+    """Simulates a fetch of `size` bytes from holders with these rates; returns its seconds."""
     fetch = ChunkFetch(manifest(size), HOLDERS[: len(rates)])
     rate_of = dict(zip(HOLDERS, rates, strict=False))
     free_at = dict.fromkeys(rate_of, 0.0)
-    arrivals: list[tuple[float, int, Request]] = []
-    aborted: set[Request] = set()
+    arrivals: list[tuple[float, int, ChunkRequest]] = []
+    aborted: set[ChunkRequest] = set()
     now, number = 0.0, 0
     while not fetch.complete:
         for request in fetch.take(now):
@@ -105,49 +105,49 @@ def duration(rates: list[float], size: int) -> tuple[float, ChunkFetch]:
             free_at[request.holder] = begins + request.chunk.length / rate_of[request.holder]
             heapq.heappush(arrivals, (free_at[request.holder], number, request))
             number += 1
-        for request in fetch.dawdling(now):
+        for request in fetch.requests_to_cancel(now):
             aborted.add(request)
             fetch.released(request, now)
         if fetch.complete or not (arrivals or aborted):
             break
         if aborted and not any(one not in aborted for _, _, one in arrivals):
-            continue  # asked of another at once
+            continue  # request it from another holder immediately
         now, _, request = heapq.heappop(arrivals)
         if request in aborted:
             aborted.discard(request)
         else:
-            arrives(fetch, request, now)
+            deliver(fetch, request, now)
     return now, fetch
 
 
 def test_three_holders_are_three_times_as_fast_as_one() -> None:
     size = 256 * CHUNK_BYTES
-    one, _ = duration([1e8], size)
-    three, fetch = duration([1e8] * 3, size)
+    one, _ = simulate([1e8], size)
+    three, fetch = simulate([1e8] * 3, size)
     assert one / three > 2.9
     assert min(fetch.tally.bytes_from.values()) > size / 3.3
 
 
 @pytest.mark.parametrize("slow", [1e7, 1e6, 1e5])
-def test_nobody_waits_for_a_slow_holder(slow: float) -> None:
+def test_a_slow_holder_does_not_delay_the_fetch(slow: float) -> None:
     size = 256 * CHUNK_BYTES
-    took, _ = duration([1e8, 1e8, slow], size)
+    took, _ = simulate([1e8, 1e8, slow], size)
     assert took < 1.1 * size / (2e8 + slow) + 0.3
 
 
-def test_a_stalled_holder_is_relieved() -> None:
+def test_a_stalled_request_moves_to_an_idle_holder() -> None:
     fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), HOLDERS[:2])
     first = fetch.take(0)
     stalled = [request for request in first if request.holder == HOLDERS[0]]
     for request in first:
         if request.holder == HOLDERS[1]:
-            arrives(fetch, request, 0.1)
+            deliver(fetch, request, 0.1)
     assert fetch.take(0.1) == []
-    assert fetch.dawdling(0.15) == []
-    (back,) = fetch.dawdling(5.0)  # one holder is idle: one chunk is asked back
-    assert back in stalled
-    assert fetch.dawdling(5.0) == []  # and once
-    fetch.released(back, 5.0)
+    assert fetch.requests_to_cancel(0.15) == []
+    (cancelled,) = fetch.requests_to_cancel(5.0)  # one idle holder takes over one chunk
+    assert cancelled in stalled
+    assert fetch.requests_to_cancel(5.0) == []  # each request is returned once
+    fetch.released(cancelled, 5.0)
     (again,) = fetch.take(5.0)
     assert again.holder == HOLDERS[1]
 
@@ -166,47 +166,47 @@ def test_every_chunk_arrives_once_while_a_holder_lives(
         return True
 
     fetch = ChunkFetch(wanted, HOLDERS, have)
-    got: list[tuple[int, int]] = []
-    under_way: list[Request] = []
+    received: list[tuple[int, int]] = []
+    in_flight: list[ChunkRequest] = []
     dead: set[bytes] = set()
     now = 0.0
     while not fetch.complete:
         now += data.draw(st.sampled_from([0.0, 0.001, 1.0]))
-        under_way += fetch.take(now)
+        in_flight += fetch.take(now)
         for holder in HOLDERS:
-            load = sum(one.chunk.length for one in under_way if one.holder == holder)
+            load = sum(one.chunk.length for one in in_flight if one.holder == holder)
             assert load <= LARGEST_WINDOW
-        if not under_way:
+        if not in_flight:
             assert fetch.complete
             break
-        back = fetch.dawdling(now)
-        assert set(back) <= set(under_way)
-        request = under_way.pop(data.draw(st.integers(0, len(under_way) - 1)))
+        cancelled = fetch.requests_to_cancel(now)
+        assert set(cancelled) <= set(in_flight)
+        request = in_flight.pop(data.draw(st.integers(0, len(in_flight) - 1)))
         if len(dead) < 2 and data.draw(st.booleans()):
             dead.add(request.holder)
             fetch.failed(request)
-            for lost in [other for other in under_way if other.holder == request.holder]:
-                under_way.remove(lost)
+            for lost in [other for other in in_flight if other.holder == request.holder]:
+                in_flight.remove(lost)
                 fetch.failed(lost)
-        elif request in back and data.draw(st.booleans()):
+        elif request in cancelled and data.draw(st.booleans()):
             fetch.released(request, now)
         else:
-            assert arrives(fetch, request, now)
-            got.append((request.chunk.tensor, request.chunk.offset))
+            assert deliver(fetch, request, now)
+            received.append((request.chunk.tensor, request.chunk.offset))
     expected = [
         (index, offset)
         for index, entry in enumerate(wanted.tensors)
         for offset, _ in chunks(entry.nbytes)
     ]
-    assert sorted(got + [(chunk.tensor, chunk.offset) for chunk in kept]) == expected
+    assert sorted(received + [(chunk.tensor, chunk.offset) for chunk in kept]) == expected
 
 
-def test_a_holder_that_comes_late_helps() -> None:
+def test_a_late_holder_gets_requests() -> None:
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS[:1])
-    under_way = fetch.take(0)
-    fetch.welcome(HOLDERS[1])
+    in_flight = fetch.take(0)
+    fetch.add_holder(HOLDERS[1])
     late = fetch.take(0)
     assert {request.holder for request in late} == {HOLDERS[1]}
-    for request in under_way + late:
-        arrives(fetch, request)
+    for request in in_flight + late:
+        deliver(fetch, request)
     assert fetch.tally.bytes_from == dict.fromkeys(HOLDERS[:2], FIRST_WINDOW)

@@ -1,4 +1,4 @@
-"""Real islands, one of which comes to hold another state: it is found, mended and told of."""
+"""In a real job, an island whose state has diverged is detected, repaired and reported."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120), pytest.mark.slow]
 WORKER = Path(__file__).with_name("parity_worker.py")
 
 
-class Outcome:
-    """One job, run to its end."""
+class FinishedJob:
+    """Runs a job to its end, and collects its events and journals."""
 
     def __init__(self, folder: Path, islands: int, *options: str) -> None:
         counts = (f"--islands={islands}", f"--min-islands={islands}")
@@ -32,13 +32,13 @@ class Outcome:
         }
 
     def unequal_rounds(self) -> list[int]:
-        """After which the islands said that they hold different states."""
+        """Returns the rounds after which the islands reported different digests."""
         digests: dict[int, set[str]] = {}
         for entries in self.journals.values():
             for entry in entries:
                 digests.setdefault(entry.round, set()).add(entry.digest)
         assert sorted(digests) == list(range(1, ROUNDS + 1))
-        return [round_ for round_, found in sorted(digests.items()) if len(found) > 1]
+        return [round_ for round_, seen in sorted(digests.items()) if len(seen) > 1]
 
     def contributors(self, round_: int) -> int:
         return max(
@@ -52,20 +52,20 @@ class Outcome:
 @pytest.mark.parametrize(
     ("islands", "what", "contributors", "differs"),
     [
-        # What work was measured from is wrong: it is in nobody's mean.
+        # The island's delta is relative to a corrupt theta, so it is left out of the mean.
         (2, "theta", 1, "1 of 6 chunks differed (theta at byte 0)"),
-        # What the step makes of it is wrong in both.
+        # The outer step spreads the corruption from momentum to theta.
         (
             *(3, "momentum", 3),
             "2 of 6 chunks differed (theta at byte 2097152, momentum at byte 2097152)",
         ),
     ],
 )
-def test_memory_that_changes_is_healed_in_the_same_round(
+def test_corrupt_memory_is_healed_in_the_same_round(
     tmp_path: Path, islands: int, what: str, contributors: int, differs: str
 ) -> None:
-    """Also with two islands, and also of the oldest: it knows by itself."""
-    outcome = Outcome(tmp_path, islands, "--flip", f"island-0:4:{what}")
+    """The island detects this itself, so it works even for the older of two islands."""
+    outcome = FinishedJob(tmp_path, islands, "--flip", f"island-0:4:{what}")
     assert outcome.unequal_rounds() == [], outcome.log
     (healed,) = outcome.events("healed")
     assert (healed["island"], healed["round"]) == ("island-0", 4)
@@ -75,17 +75,19 @@ def test_memory_that_changes_is_healed_in_the_same_round(
     assert outcome.contributors(5) == islands
 
 
-def test_several_chunks_and_several_heals(tmp_path: Path) -> None:
-    outcome = Outcome(tmp_path, 3, *("--flip", "island-1:3:twice", "--flip", "island-2:6:theta"))
+def test_several_chunks_and_islands_are_healed(tmp_path: Path) -> None:
+    outcome = FinishedJob(
+        tmp_path, 3, *("--flip", "island-1:3:twice", "--flip", "island-2:6:theta")
+    )
     assert outcome.unequal_rounds() == [], outcome.log
-    told = [(e["island"], e["round"]) for e in outcome.events("healed")]
-    assert told == [("island-1", 3), ("island-2", 6)]
+    heals = [(e["island"], e["round"]) for e in outcome.events("healed")]
+    assert heals == [("island-1", 3), ("island-2", 6)]
     assert "2 of 6 chunks differed" in outcome.events("healed")[0]["message"]
 
 
-def test_the_majority_heals_who_computed_something_else(tmp_path: Path) -> None:
-    """It has published what it computed, so only the others' votes show it."""
-    outcome = Outcome(tmp_path, 3, "--flip", "island-1:4:step")
+def test_the_majority_heals_an_island_with_a_wrong_outer_step(tmp_path: Path) -> None:
+    """The island's digest matches its wrong result, so only the vote can reveal it."""
+    outcome = FinishedJob(tmp_path, 3, "--flip", "island-1:4:step")
     assert outcome.unequal_rounds() == [4], outcome.log
     (healed,) = outcome.events("healed")
     assert (healed["island"], healed["round"]) == ("island-1", 5)
@@ -93,8 +95,8 @@ def test_the_majority_heals_who_computed_something_else(tmp_path: Path) -> None:
     assert parity["round"] == 4
 
 
-def test_of_two_the_older_one_is_right(tmp_path: Path) -> None:
-    outcome = Outcome(tmp_path, 2, "--flip", "island-0:4:step")
+def test_the_older_of_two_islands_wins(tmp_path: Path) -> None:
+    outcome = FinishedJob(tmp_path, 2, "--flip", "island-0:4:step")
     assert outcome.unequal_rounds() == [4], outcome.log
     (healed,) = outcome.events("healed")
     assert healed["round"] == 5
@@ -102,9 +104,9 @@ def test_of_two_the_older_one_is_right(tmp_path: Path) -> None:
     assert healed["island"] != oldest
 
 
-def test_checks_can_be_rarer(tmp_path: Path) -> None:
-    """Every third round: before the first, the fourth, the seventh."""
+def test_parity_every_sets_the_check_interval(tmp_path: Path) -> None:
+    """Checks run before rounds 1, 4 and 7."""
     options = ("--flip", "island-1:3:step", "--parity-every", "3")
-    outcome = Outcome(tmp_path, 3, *options)
+    outcome = FinishedJob(tmp_path, 3, *options)
     assert outcome.unequal_rounds() == [3], outcome.log
     assert [event["round"] for event in outcome.events("healed")] == [4]

@@ -1,4 +1,4 @@
-"""Memory that outlives its process."""
+"""The state file that lets a restarted process recover its shared state."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from atoll.state.held_memory import Current, HeldMemory, open_held
 SIZES = (8000, 100)
 
 
-def opened(path: Path, of: str = "a") -> HeldMemory:
-    found = open_held(path, of, SIZES, pinned=False)
-    assert found is not None
-    return found
+def open_memory(path: Path, of: str = "a") -> HeldMemory:
+    memory = open_held(path, of, SIZES, pinned=False)
+    assert memory is not None
+    return memory
 
 
-def test_the_next_process_finds_what_was_described(tmp_path: Path) -> None:
+def test_the_next_process_finds_the_current_regions(tmp_path: Path) -> None:
     path = tmp_path / "held"
-    first = opened(path)
+    first = open_memory(path)
     assert first.current == []
     numbers = [first.add(fragment) for fragment in (0, 1, 0)]
     for number in numbers:
         first.tensor(number).fill_(number + 1)
     first.describe([Current(region=0, digest="x"), Current(region=1, digest="y")])
     first.describe([Current(region=2, digest="z"), Current(region=1, digest="y")])
-    assert open_held(path, "a", SIZES, pinned=False) is None  # it is in use
+    assert open_held(path, "a", SIZES, pinned=False) is None  # the file is locked
     first.release()
-    first.add(0)  # not described: nobody knows of it
-    second = opened(path)
+    first.add(0)  # no header lists this region
+    second = open_memory(path)
     assert [one.region for one in second.current] == [2, 1]
     assert second.current[0].digest == "z"
     assert second.tensor(2).unique().tolist() == [3]
@@ -40,28 +40,30 @@ def test_the_next_process_finds_what_was_described(tmp_path: Path) -> None:
     assert second.add(1) == 3
 
 
-def test_another_model_begins_with_nothing(tmp_path: Path) -> None:
-    first = opened(tmp_path / "held")
+def test_the_file_of_another_model_is_emptied(tmp_path: Path) -> None:
+    first = open_memory(tmp_path / "held")
     first.describe(
         [Current(region=first.add(0), digest=""), Current(region=first.add(1), digest="")]
     )
     first.release()
-    other = opened(tmp_path / "held", "b")
+    other = open_memory(tmp_path / "held", "b")
     assert (other.current, other.regions) == ([], [])
 
 
-def test_a_description_that_was_cut_off(tmp_path: Path) -> None:
-    """The process was killed while it wrote the newer one: the older one holds."""
-    first = opened(tmp_path / "held")
+def test_a_torn_header_falls_back_to_the_older_one(tmp_path: Path) -> None:
+    """The process is killed while it writes the newer header."""
+    first = open_memory(tmp_path / "held")
     regions = [first.add(0), first.add(1), first.add(0)]
     first.describe([Current(region=regions[0], digest="old"), Current(region=1, digest="")])
     first.describe([Current(region=regions[2], digest="new"), Current(region=1, digest="")])
-    os.pwrite(first._file, b"x", 40)  # the second one is in the first place
+    os.pwrite(first._file, b"x", 40)  # the second header is at offset 0
     first.release()
-    assert opened(tmp_path / "held").current[0].digest == "old"
+    assert open_memory(tmp_path / "held").current[0].digest == "old"
 
 
-def test_a_place_that_cannot_be_used(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unusable_path_is_logged_and_ignored(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     assert open_held(tmp_path / "no" / "folder", "a", SIZES, pinned=False) is None
     assert "will not outlive it" in caplog.text
 
@@ -71,7 +73,7 @@ def state(path: Path) -> OuterState:
     return OuterState([10, 3], kinds, names, {"method": "m"}, held=path)
 
 
-def test_an_outer_state_goes_on(tmp_path: Path) -> None:
+def test_an_outer_state_survives_a_restart(tmp_path: Path) -> None:
     first = state(tmp_path / "held")
     for number in range(1, 4):
         for fragment in range(2):
@@ -81,7 +83,7 @@ def test_an_outer_state_goes_on(tmp_path: Path) -> None:
             first.advance(fragment, slot)
         first.manifest(number, {})
     half = first.next(0)
-    half.theta.fill_(99)  # killed while the next one was computed
+    half.theta.fill_(99)  # killed while computing the next state
     assert first._memory is not None
     first._memory.release()
     second = state(tmp_path / "held")
@@ -97,7 +99,7 @@ def test_an_outer_state_goes_on(tmp_path: Path) -> None:
     assert torch.isfinite(second.now[0].theta).all()
 
 
-def test_memory_that_an_accelerator_refuses(
+def test_a_failure_to_pin_falls_back_to_ordinary_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = state(tmp_path / "held")

@@ -1,4 +1,4 @@
-"""Votes on states: the majority, and the oldest on a tie."""
+"""Voting on states: the majority wins, and the oldest member wins a tie."""
 
 from __future__ import annotations
 
@@ -17,27 +17,29 @@ A, B, C = (vote_of(text * 32) for text in "abc")
         ([A, A, A], (0, 1, 2), ()),
         ([B, A, A], (1, 2), (0,)),
         ([A, B, A], (0, 2), (1,)),
-        ([A, B], (0,), (1,)),  # nobody is more than the other: the older one's
+        ([A, B], (0,), (1,)),  # the older member wins a tie
         ([B, A, A, B], (0, 3), (1, 2)),
         ([A, B, C], (0,), (1, 2)),
-        ([NO_VOTE, A], (1,), ()),  # who does not vouch for its state does not win
+        ([NO_VOTE, A], (1,), ()),  # a member that abstains cannot win
         ([NO_VOTE, B, A, A], (2, 3), (1,)),
         ([NO_VOTE, NO_VOTE], (), ()),
         ([], (), ()),
     ],
 )
-def test_the_verdict(votes: list[Vote], right: tuple[int, ...], wrong: tuple[int, ...]) -> None:
+def test_the_verdict_follows_majority_and_age(
+    votes: list[Vote], right: tuple[int, ...], wrong: tuple[int, ...]
+) -> None:
     verdict = judged(votes)
     assert (verdict.right, verdict.wrong) == (right, wrong)
 
 
 @given(st.text("0123456789abcdef", min_size=32, max_size=32))
-def test_a_vote_has_32_bits_and_is_one(digest: str) -> None:
+def test_a_vote_has_32_bits_and_is_never_an_abstention(digest: str) -> None:
     assert vote_of(digest) != NO_VOTE
     assert 0 < vote_of(digest) < 1 << 32
 
 
-def test_other_digests_are_other_votes() -> None:
+def test_different_digests_give_different_votes() -> None:
     zero = "0" * 32
     assert vote_of(zero) != NO_VOTE
     for at in range(8):

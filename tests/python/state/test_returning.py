@@ -1,5 +1,4 @@
-"""An island whose process is started again has its state from before: little comes over the
-line."""
+"""A restarted island catches up by replaying the outer steps that it has missed."""
 
 from __future__ import annotations
 
@@ -15,18 +14,23 @@ from atoll.methods.vectors import lossless
 from launched import logs_of_islands, run_islands
 
 PARAMETERS = 4_000_000
-ROUNDS = 8
+SCRIPT = Path(__file__).with_name("returning_island.py")
+
+
+def run_job(folder: Path, rounds: int, *options: str) -> int:
+    """Runs three islands to the end, and returns the round at which island-1 rejoined."""
+    arguments = (str(folder), str(PARAMETERS), str(rounds), "int8", *options)
+    run_islands(folder, SCRIPT, *arguments, processes=1, islands=3)
+    seen = json.loads((folder / "island-1.1.json").read_text())
+    assert seen[-1] == rounds
+    return seen[0]
 
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_it_is_back_in_the_next_round_or_the_one_after(tmp_path: Path) -> None:
-    """Three islands exchange in int8, and the one that was killed has missed some rounds."""
-    script = Path(__file__).with_name("returning_island.py")
-    job = (str(tmp_path), str(PARAMETERS), str(ROUNDS), "int8")
-    run_islands(tmp_path, script, *job, processes=1, islands=3)
-    seen = json.loads((tmp_path / "island-1.1.json").read_text())
-    assert seen[-1] == ROUNDS
+def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path: Path) -> None:
+    """It recovers its earlier state from memory, and fetches only the int8 means since then."""
+    run_job(tmp_path, 8)
     log = logs_of_islands(tmp_path)
     ((steps, nbytes),) = re.findall(r"took (\d+) steps again that were missed, of (\d+) bytes", log)
     assert int(nbytes) < 1.03 * PARAMETERS * int(steps)
@@ -35,14 +39,9 @@ def test_it_is_back_in_the_next_round_or_the_one_after(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_a_joiner_that_takes_longer_than_a_round(tmp_path: Path) -> None:
-    """All of the state changes in every round: it gets an old one whole, then the steps since."""
-    script = Path(__file__).with_name("returning_island.py")
-    job = (str(tmp_path), str(PARAMETERS), "30", "int8", "slow")
-    run_islands(tmp_path, script, *job, processes=1, islands=3)
-    seen = json.loads((tmp_path / "island-1.1.json").read_text())
-    assert seen[-1] == 30
-    assert seen[0] < 28
+def test_a_fetch_that_outlasts_a_round_is_followed_by_a_replay(tmp_path: Path) -> None:
+    """The whole state changes in every round, so the joiner must finish an outdated version."""
+    assert run_job(tmp_path, 23, "slow") < 21
     assert re.search(r"took \d+ steps again that were missed", logs_of_islands(tmp_path))
 
 
@@ -50,7 +49,7 @@ def link(fragment: int, before: str, after: str, nbytes: int = 10) -> Link:
     return Link(fragment=fragment, before=before, after=after, nbytes=nbytes, codec=None)
 
 
-def test_the_way_from_one_state_to_another() -> None:
+def test_steps_are_chained_only_if_complete_and_smaller_than_the_state() -> None:
     served = {
         2: link(0, "c", "d"),
         3: link(0, "a", "b"),
@@ -60,15 +59,15 @@ def test_the_way_from_one_state_to_another() -> None:
     there = {0: "d", 1: "y"}
     assert way(served, {0: "a", 1: "x"}, there, [100, 100]) == [3, 4, 2, 5]
     assert way(served, {0: "c", 1: "y"}, there, [100, 100]) == [2]
-    assert way(served, {0: "a", 1: "x"}, there, [29, 100]) == [5]  # the whole state is less
+    assert way(served, {0: "a", 1: "x"}, there, [29, 100]) == [5]  # the full state is smaller
     assert way(served, {0: "z", 1: ""}, there, [100, 100]) == []
-    assert way(served, {0: "a"}, {0: "e"}, [100]) == []  # the last step is not served any more
+    assert way(served, {0: "a"}, {0: "e"}, [100]) == []  # the last step is no longer served
     assert way({2: link(0, "a", "a")}, {0: "a"}, {0: "b"}, [100]) == []
 
 
 @pytest.mark.parametrize("codec", [None, "int8", "int4", "fp4", "two_bit", "fp8", "bf16", "fp16"])
 @pytest.mark.parametrize("numel", [0, 5, 256, 1000, 20_000])
-def test_what_a_codec_has_made_fits_into_its_bytes(codec: str | None, numel: int) -> None:
+def test_decoded_values_pack_losslessly_into_their_codec(codec: str | None, numel: int) -> None:
     values = torch.randn(numel, generator=torch.Generator().manual_seed(numel))
     if codec is not None and numel:
         values = lossless._decoded(lossless._encoded(values, codec), numel, codec)
@@ -80,7 +79,7 @@ def test_what_a_codec_has_made_fits_into_its_bytes(codec: str | None, numel: int
         lossless.unpacked(data[:-1], codec)
 
 
-def test_what_no_codec_has_made_goes_as_it_is() -> None:
+def test_arbitrary_values_pack_losslessly() -> None:
     values = torch.randn(1000, generator=torch.Generator().manual_seed(0))
     values[3] = torch.nan
     data = lossless.packed(values, "int8")

@@ -1,4 +1,4 @@
-"""A member serves a state that lies on an accelerator, and steps that it is still packing."""
+"""Serving a state that is on an accelerator, and past steps that are still being packed."""
 
 import threading
 import time
@@ -17,7 +17,7 @@ DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 
 class Engine:
-    """Records (revision, bytes served) of all that is published, and keeps it alive."""
+    """Records the op number and tensor size of each publication, and keeps its buffers alive."""
 
     def __init__(self):
         self.published, self.kept, self.refusals = [], [], 0
@@ -44,10 +44,10 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch):
-    """Lets the test take the place of the serving thread."""
+    """Replaces the clock and disables the serving thread, so that the test can poll."""
     monkeypatch.setattr(apart, "_serve", lambda server: None)
-    monkeypatch.setattr(apart, "time", made := Clock())
-    return made
+    monkeypatch.setattr(apart, "time", fake := Clock())
+    return fake
 
 
 def test_a_copy_stays_for_a_slow_joiner_and_holds_no_memory_of_the_device(clock):
@@ -55,12 +55,12 @@ def test_a_copy_stays_for_a_slow_joiner_and_holds_no_memory_of_the_device(clock)
     server.offer(engine.offer(1, lease))
     lease = weakref.ref(lease)
     engine.refusals += 1
-    server.look()
+    server.poll()
     clock.now += 3600
-    server.look()
+    server.poll()
     assert engine.published == [(1, 0), (1, 8)]
     server.offer(engine.offer(2))
-    server.look()
+    server.poll()
     assert engine.published[2:] == [(2, 0)]
     assert lease() is None
 
@@ -70,11 +70,11 @@ def test_a_copy_is_served_though_rounds_end_while_it_is_made(clock, monkeypatch)
     monkeypatch.setattr(apart, "copied", lambda one: server.offer(engine.offer(2)) or one)
     server.offer(engine.offer(1))
     engine.refusals += 1
-    server.look()
-    server.look()
+    server.poll()
+    server.poll()
     assert engine.published == [(1, 0), (1, 8)]
     clock.now += 1
-    server.look()
+    server.poll()
     assert engine.published[2:] == [(2, 0)]
 
 
@@ -96,8 +96,10 @@ def test_a_joiner_waits_for_a_step_that_is_being_packed(monkeypatch):
     past = past_steps.PastSteps(Beside(), "int8", most_bytes=8000, awaits_lost=True)
     past.record(0, "a", "b", mean := torch.randn(1000), alone=True)
     way = {"here": {0: "a"}, "there": {0: "b"}, "sizes": [8000], "end": time.monotonic() + 60}
-    found = past_steps.taken_again(None, [b"x"], after=3, step=lambda _, x: taken.append(x), **way)
-    assert found == (1, 16 + mean.nbytes)
+    replayed = past_steps.taken_again(
+        None, [b"x"], after=3, step=lambda _, x: taken.append(x), **way
+    )
+    assert replayed == (1, 16 + mean.nbytes)
     assert torch.equal(taken[0], mean)
 
 
@@ -119,7 +121,7 @@ def test_a_vector_is_packed_in_parts(monkeypatch):
 
 
 @pytest.mark.parametrize("shape", [(), (0, 3), (1500, 777)])
-def test_copies_to_the_host(shape, monkeypatch):
+def test_a_host_copy_is_contiguous_and_independent(shape, monkeypatch):
     monkeypatch.setattr(host_memory, "_STAGED_BYTES", 1 << 20)
     there = torch.randn(shape, device=DEVICE).t()
     wanted, copy = there.cpu().clone(), host_memory.copied(there)

@@ -1,4 +1,4 @@
-"""A program's own state: what it holds, what others of it are told, and what cannot be."""
+"""`SharedTensors`: advancing, receiving and validating a user-defined state."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def session() -> Iterator[atoll.Session]:
         yield session
 
 
-def test_every_op_makes_an_op_number(session: atoll.Session) -> None:
+def test_advance_counts_ops_and_updates_the_digest(session: atoll.Session) -> None:
     weights, counts = torch.zeros(3, 2), torch.zeros(2, dtype=torch.int64)
     state = atoll.SharedTensors(session, {"w": weights, "n": counts}, {"step": 0})
     seen = {state.digest}
@@ -37,8 +37,8 @@ def test_every_op_makes_an_op_number(session: atoll.Session) -> None:
     assert (state.digest, state.values) == (same, {"step": 2})
 
 
-def test_what_is_received_goes_where_it_belongs(session: atoll.Session) -> None:
-    """As `atoll.state.sync` does it for a joiner."""
+def test_received_bytes_are_loaded_on_adopt(session: atoll.Session) -> None:
+    """Makes the calls that `atoll.state.sync` makes for a joiner."""
     weights = torch.nn.Parameter(torch.zeros(3, 2))
     state = atoll.SharedTensors(session, {"w": weights}, {"step": 0})
     served = Manifest(
@@ -46,7 +46,7 @@ def test_what_is_received_goes_where_it_belongs(session: atoll.Session) -> None:
     )
     (target,) = state.targets(served)
     target.view(torch.float32).copy_(torch.arange(6.0))
-    assert weights.eq(0).all()  # not before it is verified
+    assert weights.eq(0).all()  # unverified data is not loaded
     state.adopt(served)
     assert torch.equal(weights.detach(), torch.arange(6.0).view(3, 2))
     assert (state.op_number, state.values) == (7, {"step": 5})

@@ -1,4 +1,4 @@
-"""Several holders behind narrow uplinks share the work (make bench-uplinks says what it gains)."""
+"""Fetching from holders with slow uplinks. `make bench-uplinks` measures the speedup."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def test_three_holders_give_about_a_third_each() -> None:
     assert max(shares) <= 47
 
 
-def test_a_state_comes_in_fewer_bytes_over_a_slow_line() -> None:
+def test_the_state_is_compressed_on_a_slow_link() -> None:
     mib = 6
-    as_it_is = fetch(holders=1, mib=mib, dtype="bfloat16", compress="never")
-    assert as_it_is.received_bytes > mib << 20
+    uncompressed = fetch(holders=1, mib=mib, dtype="bfloat16", compress="never")
+    assert uncompressed.received_bytes > mib << 20
     assert fetch(holders=1, mib=mib, dtype="bfloat16").received_bytes < 0.8 * (mib << 20)

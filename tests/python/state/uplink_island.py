@@ -1,10 +1,10 @@
-"""An island that holds a state, or a joiner that fetches it and says how it went.
+"""An island for `uplinks.py`: a member that holds a state, or a joiner that fetches it.
 
     uplink_island.py MIB DTYPE KIND        KIND: member, joiner; ATOLL_* set
 
-A member trains all the while: some milliseconds of computing and a small all-reduce, in turn. It
-says every quarter of a second how many steps there were, and when (seconds of the system's
-monotonic clock).
+A member alternates a few milliseconds of computing with a small all-reduce. Four times a second it
+prints its step count and the monotonic time. A joiner prints its start time, end time and received
+bytes.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ import torch
 import atoll
 from atoll.control.membership import Membership
 
-_SAY_S = 0.25
+_PRINT_INTERVAL_S = 0.25
 
 
-def _reaches_all(now: Membership) -> bool:
+def _reaches_all_holders(now: Membership) -> bool:
     return bool(now.current_holders) and now.current_holders <= now.linked
 
 
@@ -34,23 +34,23 @@ def main() -> None:
         weights.normal_(generator=generator, std=0.02)
     with atoll.join() as session:
         if kind == "joiner":
-            # It would begin with the first that it reaches, and give the others less.
-            session._client.wait(_reaches_all, 60)
+            # Otherwise the first holder to be reached would get a larger share.
+            session._client.wait(_reaches_all_holders, 60)
         began = time.monotonic()
         state = atoll.SharedTensors(session, {"weights": weights})
         if kind == "joiner":
             received = sum(link.received_bytes for link in session.engine.stats().links)
             print(f"joined {began:.3f} {time.monotonic():.3f} {received}")
         print("holds", f"{weights.double().abs().sum().item():.6f}", flush=True)
-        steps, said = 0, 0.0
+        steps, printed_s = 0, 0.0
         layer = torch.randn(384, 384)
         while kind == "member":
             layer @ layer
             session.all_reduce(torch.ones(4), channel=7).wait()
             steps += 1
-            if time.monotonic() > said + _SAY_S:
-                said = time.monotonic()
-                print(f"steps {steps} {said:.3f}", flush=True)
+            if time.monotonic() > printed_s + _PRINT_INTERVAL_S:
+                printed_s = time.monotonic()
+                print(f"steps {steps} {printed_s:.3f}", flush=True)
     del state
 
 

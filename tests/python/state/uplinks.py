@@ -1,11 +1,12 @@
-"""A joiner behind a wide line fetches from members whose uplinks are narrow: from all at once.
+"""Measures a joiner with a fast link that fetches in parallel from members with slow uplinks.
 
     make bench-uplinks               how much faster three holders are than one
     make bench-uplinks UPLINKS_ARGS="--mib 48 --holders 2 4"
     make bench-uplinks UPLINKS_ARGS="--holders 1 --mbit 100 1000 --dtypes float32 bfloat16"
                                      ... and what compressing saves on faster lines
 
-Members in network namespaces, each with a line of its own (tc tbf), train meanwhile. Needs root.
+The members keep training meanwhile. Each runs in a network namespace whose rate is limited by tc
+tbf, so this needs root.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ UPLINK_MBIT = 40
 FETCHED = re.compile(r"fetched (\d+) bytes from (\d+) holders(?: \((.*?)\))? in ([0-9.]+) s")
 
 
-def until(stream: IO[str] | None, text: str) -> str:
-    """Return the line that has the text; the process's end is an error."""
+def read_until(stream: IO[str] | None, text: str) -> str:
+    """Reads until a line contains `text` and returns it. Fails if the process exits first."""
     assert stream is not None
     seen = []
     for line in stream:
@@ -45,17 +46,17 @@ def until(stream: IO[str] | None, text: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fetch:
-    """What a joiner's fetch came to."""
+    """The measurements of one fetch."""
 
     seconds: float
-    received_bytes: int  # at the joiner's sockets, by the end of it
-    percent: list[int]  # that each holder gave
-    steps_per_s: float  # of the members, while the joiner fetched
+    received_bytes: int  # counted at the joiner's sockets
+    percent: list[int]  # each holder's share
+    steps_per_s: float  # the members' rate during the fetch
     steps_before_per_s: float
 
 
 def rate(steps: list[tuple[int, float]], begin: float, end: float) -> float:
-    """Steps a second between two moments, from counts at other moments."""
+    """Returns the steps per second in [begin, end], from (count, time) samples."""
     inside = [one for one in steps if begin <= one[1] <= end]
     if len(inside) < 2:
         return 0.0
@@ -71,10 +72,13 @@ def fetch(
     compress: str = "auto",
     watch_s: float = 0.0,
 ) -> Fetch:
-    """A joiner's fetch. Checks what it got. watch_s: how long to look at the members before."""
-    # The joiner's own line is as wide as all of theirs.
+    """Runs one join and verifies the fetched state.
+
+    `watch_s` is the period before the join over which the members' baseline rate is measured.
+    """
+    # The joiner's link is fast enough for all uplinks together.
     lines = Lines(mbit=(mbit,) * holders + (8 * mbit,), sites=(0,) * (holders + 1))
-    with spaces(lines) as (*names, hub), contextlib.ExitStack() as at_end:
+    with spaces(lines) as (*names, hub), contextlib.ExitStack() as cleanup:
 
         def start(space: str, *words: str, **environment: str) -> subprocess.Popen[str]:
             process = forked.Popen(
@@ -85,8 +89,8 @@ def fetch(
                 text=True,
                 env={**os.environ, "OMP_NUM_THREADS": "1", **environment},
             )
-            at_end.callback(process.communicate)
-            at_end.callback(process.kill)
+            cleanup.callback(process.communicate)
+            cleanup.callback(process.kill)
             return process
 
         def island(rank: int, kind: str) -> subprocess.Popen[str]:
@@ -96,7 +100,7 @@ def fetch(
                 ATOLL_COORDINATOR=f"{HUB_ADDRESS}:29400",
                 ATOLL_JOB="reef",
                 ATOLL_ISLAND=f"island-{rank}",
-                ATOLL_INSECURE="1",  # the network is the test's own
+                ATOLL_INSECURE="1",  # the network is private to the test
                 ATOLL_BIND_HOST="0.0.0.0",
                 ATOLL_ADVERTISE_HOST=address_of(rank),
                 ATOLL_METRICS_PORT="-1",
@@ -110,30 +114,30 @@ def fetch(
             "--insecure",
             *("--store", "memory", "--min-islands", str(holders)),
         )
-        until(coordinator.stdout, "listening")
+        read_until(coordinator.stdout, "listening")
         members = [island(rank, "member") for rank in range(holders)]
-        held = {until(member.stdout, "holds").split()[1] for member in members}
+        held = {read_until(member.stdout, "holds").split()[1] for member in members}
         joiner = island(holders, "joiner")
-        found = FETCHED.search(until(joiner.stdout, "shared state"))
-        assert found is not None
-        assert (int(found[1]), int(found[2])) == (mib << 20, holders)
-        began, ended, received = map(float, until(joiner.stdout, "joined").split()[1:])
-        assert {until(joiner.stdout, "holds").split()[1]} == held
+        match = FETCHED.search(read_until(joiner.stdout, "shared state"))
+        assert match is not None
+        assert (int(match[1]), int(match[2])) == (mib << 20, holders)
+        began, ended, received = map(float, read_until(joiner.stdout, "joined").split()[1:])
+        assert {read_until(joiner.stdout, "holds").split()[1]} == held
         steps = [] if not watch_s else steps_until(members[0].stdout, ended)
         return Fetch(
-            seconds=float(found[4]),
+            seconds=float(match[4]),
             received_bytes=int(received),
-            percent=[int(share) for share in re.findall(r"\d+", found[3] or "100")],
+            percent=[int(share) for share in re.findall(r"\d+", match[3] or "100")],
             steps_per_s=rate(steps, began, ended),
             steps_before_per_s=rate(steps, began - watch_s, began),
         )
 
 
 def steps_until(stream: IO[str] | None, end: float) -> list[tuple[int, float]]:
-    """What a member said of its steps, up to this moment."""
+    """Reads a member's (count, time) samples up to the time `end`."""
     steps: list[tuple[int, float]] = []
     while not steps or steps[-1][1] < end:
-        _, count, when = until(stream, "steps").split()
+        _, count, when = read_until(stream, "steps").split()
         steps.append((int(count), float(when)))
     return steps
 
@@ -164,18 +168,18 @@ def main() -> None:
     parser.add_argument("--mbit", type=int, nargs="+", help="compare compressing on such lines")
     parser.add_argument("--dtypes", nargs="+", default=["float32"], help="of the state, likewise")
     parser.add_argument("--repeats", type=int, default=3, help="runs of each, likewise")
-    chosen = parser.parse_args()
-    if chosen.mbit:
-        for holders, mbit, dtype in product(chosen.holders, chosen.mbit, chosen.dtypes):
-            compare(chosen.mib, mbit, dtype, holders, chosen.repeats)
+    args = parser.parse_args()
+    if args.mbit:
+        for holders, mbit, dtype in product(args.holders, args.mbit, args.dtypes):
+            compare(args.mib, mbit, dtype, holders, args.repeats)
         return
-    one = fetch(1, chosen.mib).seconds
-    print(f"1 holder: {one:.2f} s; its uplink alone {chosen.mib * 8.388608 / UPLINK_MBIT:.2f} s")
-    for holders in chosen.holders:
-        several = fetch(holders, chosen.mib)
-        gave = ", ".join(f"{share} %" for share in several.percent)
+    one = fetch(1, args.mib).seconds
+    print(f"1 holder: {one:.2f} s; its uplink alone {args.mib * 8.388608 / UPLINK_MBIT:.2f} s")
+    for holders in args.holders:
+        several = fetch(holders, args.mib)
+        shares = ", ".join(f"{share} %" for share in several.percent)
         faster = one / several.seconds
-        print(f"{holders} holders ({gave}): {several.seconds:.2f} s, {faster:.2f} times as fast")
+        print(f"{holders} holders ({shares}): {several.seconds:.2f} s, {faster:.2f} times as fast")
 
 
 if __name__ == "__main__":
