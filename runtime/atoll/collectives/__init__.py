@@ -1,2 +1,9 @@
-"""Collectives on tensors: what they take (`tensors`, `options`), ops in flight (`in_flight`,
-`handle`, `pieces`), and the session's methods (`calls`)."""
+"""The Python side of the collectives. Start at `calls.py`.
+
+calls               the collective methods of `Session`
+options, tensors    argument checks
+handle, pieces      the handles that those methods return
+in_flight           submits ops to the engine and keeps their tensors alive
+link_watch          corrects measured link rates from the throughput of ops
+copy_stream         asynchronous copies between an accelerator and the host
+"""

@@ -1,7 +1,8 @@
-"""The collectives of a session: what people call. docs/collectives.md, "Operations", compares them.
+"""The collective methods of `Session`. docs/collectives.md, "Operations", compares them.
 
-Thread: any. All members call the same ops of one channel in the same order. A call checks what it
-was given, submits, and returns a handle; only `barrier` and `all_gather_list` wait.
+Thread: any. All members must call the ops of one channel in the same order. A call checks its
+arguments, submits the op and returns a handle. Only `barrier`, `gather_in_island` and
+`all_gather_list` block.
 """
 
 from __future__ import annotations
@@ -13,7 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.collectives import options
-from atoll.collectives.tensors import as_moved, check_bytes, check_numbers, check_tensor, target_of
+from atoll.collectives.tensors import (
+    check_bytes,
+    check_numbers,
+    check_tensor,
+    target_of,
+    wire_dtype,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -27,24 +34,26 @@ PAIR_TIMEOUT_S = 60.0
 
 
 class CollectiveCalls(ABC):
-    """The ops of all members, on tensors on the CPU, contiguous.
+    """Collectives over the members of the view, on contiguous CPU tensors.
 
-    Options that all of them share:
+    Common options:
 
-    - channel: ops of one channel run one after the other, those of different channels at once.
-      0 is yours; methods have their own (DiLoCo: 1).
-    - priority: of ops that send to the same member, the largest goes first. Need not agree.
-    - timeout_s: not committed by then, the op fails with DeadlineExceeded on all members. None: the
-      setting op_timeout_s.
+    - channel: Ops of one channel run in order; different channels run concurrently. Channel 0 is
+      for the user. Methods use others (DiLoCo uses 1).
+    - priority: Among ops that send to the same member, the highest priority goes first. It may
+      differ between members.
+    - timeout_s: An op that has not committed by then fails with DeadlineExceeded on all members.
+      Defaults to the setting `op_timeout_s`.
 
-    Errors of the call itself, one line each, before anything is sent: TensorError and MisuseError
-    for what cannot be done, SessionClosed. What `Handle.wait` raises comes later.
+    A call raises TensorError or MisuseError for invalid arguments, and SessionClosed, before
+    anything is sent. `Handle.wait` raises all later errors.
 
-    `send`, `recv` and `exchange` are best effort and stand outside a channel's order. A partner is
-    a rank of the present view or a peer's id. The tag tells ops between the same two members apart,
-    and is free again when the op is over on both. Waiting raises PeerLost when the partner is gone
-    or the view changed, DeadlineExceeded when it is late, and MismatchError when sizes or dtypes
-    differ. After a failure it is unknown whether the partner's side succeeded.
+    `send`, `recv` and `exchange` are best effort and are not ordered within their channel. A
+    partner is a rank in the current view or a peer id. The tag distinguishes ops between the same
+    two members, and can be reused once the op has finished on both. Waiting raises PeerLost if the
+    partner is gone or the view has changed, DeadlineExceeded if the partner is late, and
+    MismatchError if sizes or dtypes differ. After a failure it is unknown whether the partner's
+    side succeeded.
     """
 
     @property
@@ -55,7 +64,7 @@ class CollectiveCalls(ABC):
     def peer_id(self) -> PeerId: ...
     @abstractmethod
     def _ops(self) -> Collectives:
-        """Returns the collectives, once this session is in the view."""
+        """Returns the op registry, first entering the view if necessary."""
 
     @abstractmethod
     def _explain(self, fault: errors.AtollError) -> errors.AtollError: ...
@@ -84,26 +93,29 @@ class CollectiveCalls(ABC):
     ) -> Handle[torch.Tensor]:
         """Reduces all members' `source`; every member's target gets the same bits.
 
-        source: any shape, the same number of elements on all; float32, float64, float16, bfloat16,
-            int8, uint8, int32 or int64. Sums of 16-bit floats are rounded at every addition;
-            integers wrap around, and their averages are cut towards zero.
-        target: receives the result; None: a new tensor. `target=source` reduces in place, and puts
-            the input back should the op fail.
-        op: sum, avg, min, max or product.
-        plan: how the bytes go: auto, ring, direct, doubling, mesh or grouped.
-        codec: how float32 numbers travel (sum and avg alone): bf16, fp16, fp8, int8, int8_minmax,
-            int4, int4_minmax, fp4 or two_bit; None: as they are. Results are rounded, and still
-            bit-identical on all members. NaNs and infinities are counted (`Handle.outcome`).
-        rounding: of the codec, nearest or stochastic; the latter with `seed`.
-        weight: an average is sum(weight * source) / sum(weight) over the members. 0: this member
-            contributes nothing, whatever is in its buffer, and receives the result; this goes with
-            every op. If all bring 0, the result is that of no numbers: 0, or 1 for a product.
-        note: 64 bits that this member wants to tell the others; everybody finds them by rank in
-            `Handle.outcome.notes`, as the weights in `Handle.outcome.weights`.
-        memo: up to 64 KiB of the same, in `Handle.outcome.memos`; that is empty if nobody has any.
+        `op`, `plan`, `codec` and `rounding` must be equal on all members. An op that a view change
+        interrupts runs again among the remaining members.
 
-        op, plan, codec and rounding must be equal on all members. An op that meets a change of the
-        view runs again among those who are left.
+        Args:
+            source: Any shape, with the same number of elements on all members; float32, float64,
+                float16, bfloat16, int8, uint8, int32 or int64. Sums of 16-bit floats are rounded at
+                every addition. Integers wrap around, and their averages are truncated towards zero.
+            target: Receives the result; defaults to a new tensor. `target=source` reduces in place,
+                and restores the input if the op fails.
+            op: sum, avg, min, max or product.
+            plan: The algorithm: auto, ring, direct, doubling, mesh or grouped.
+            codec: The wire format for float32 sums and averages: bf16, fp16, fp8, int8,
+                int8_minmax, int4, int4_minmax, fp4, two_bit, or None for no compression. Results
+                are rounded but still bit-identical on all members. `Handle.outcome` counts NaNs and
+                infinities.
+            rounding: The codec's rounding: nearest, or stochastic with `seed`.
+            weight: An average is sum(weight * source) / sum(weight) over the members. With any
+                `op`, a member of weight 0 contributes nothing and only receives the result. If all
+                weights are 0, the result is 0, or 1 for a product.
+            note: A 64-bit value for the other members. `Handle.outcome.notes` lists the notes by
+                rank, as `Handle.outcome.weights` lists the weights.
+            memo: Up to 64 KiB for the other members, listed in `Handle.outcome.memos`. That list is
+                empty if no member sent a memo.
         """
         check_numbers("source", source)
         out = target_of(source, target, source.numel(), f"source has {source.numel()} elements")
@@ -120,7 +132,7 @@ class CollectiveCalls(ABC):
                 source,
                 out,
                 source.numel(),
-                dtype=as_moved(source)[0],
+                dtype=wire_dtype(source)[0],
                 plan=plan,
                 **reduction,
                 **common,
@@ -145,25 +157,26 @@ class CollectiveCalls(ABC):
         timeout_s: float | None = None,
         inbox: torch.Tensor | None = None,
     ) -> PieceHandle:
-        """Takes part in `all_reduce(x, op="avg", plan="direct", codec=codec)` without x.
+        """Takes part in `all_reduce(x, op="avg", plan="direct", codec=codec)` with x pre-encoded.
 
-        Other members may call either; all get the same bits. The caller sums up this member's part
-        of the vector: `PieceHandle` says how.
+        Other members may call either method; all get the same bits. The caller computes the sums
+        for this member's part of the vector, as `PieceHandle` describes. Rounding must be to
+        nearest. Arguments that are not listed here are those of `all_reduce`.
 
-        encoded: weight * x, `count` float32, encoded by the codec from the first element on. uint8,
-            on the CPU, contiguous, `atoll._core.encoded_bytes(codec, count)` elements. Not read if
-            weight is 0.
-        out: receives the encoded result, of the same size and kind. With one member in the view the
-            result is what the caller has summed up, and not `out` (`Piece.alone`).
-        inbox: of the same size and kind, too. The others' contributions are received there as far
-            as they fit, so that they can lie in pinned memory. None: they get new memory.
-        codec, weight, note, memo, and the rest: as in `all_reduce`. Rounding is to nearest.
+        Args:
+            encoded: The `count` float32 values of weight * x, encoded from the first element on. A
+                contiguous uint8 CPU tensor of `atoll._core.encoded_bytes(codec, count)` elements.
+                It is not read if the weight is 0.
+            out: A tensor like `encoded` that receives the encoded result. In a view of one member,
+                the result is the caller's sum instead (see `Piece.is_sole_member`).
+            inbox: A tensor like `encoded` that receives the other members' contributions as far as
+                they fit, for example in pinned memory. By default new memory is allocated.
         """
         from atoll import _core
         from atoll.collectives.pieces import PieceHandle
 
-        name = _codec_of(codec, rounding)
-        count = options.whole("count", count, 0, 1 << 38)
+        name = _check_encoded_codec(codec, rounding)
+        count = options.check_int("count", count, 0, 1 << 38)
         size = _core.encoded_bytes(name, count)
         check_bytes("encoded", encoded, size, f"{count} elements in {name}")
         check_bytes("out", out, size, f"{count} elements in {name}")
@@ -197,12 +210,11 @@ class CollectiveCalls(ABC):
             inbox=inbox,
             buffers=(encoded, out, inbox),
         )
-        ops.follow(op, handle)
+        ops.track(op, handle)
         return handle
 
     def part_of(self, count: int, *, codec: str | None = None, epoch: int | None = None) -> slice:
-        """Returns which of `count` elements are this member's in a `reduce_scatter`, in view
-        `epoch`.
+        """Returns this member's range of a `reduce_scatter` of `count` elements in view `epoch`.
 
         Rank r of N has elements count*r//N to count*(r+1)//N; with a codec the bounds are rounded
         down to multiples of 256.
@@ -210,9 +222,9 @@ class CollectiveCalls(ABC):
         from atoll import _core
 
         name = options.codec_name(codec)
-        count = options.whole("count", count, 0, 1 << 40)
+        count = options.check_int("count", count, 0, 1 << 40)
         self._ops()
-        _, ids, rank = self._bound(epoch)
+        _, ids, rank = self._resolve_view(epoch)
         bounds = _core.part_bounds(count, len(ids), name)
         return slice(bounds[rank], bounds[rank + 1])
 
@@ -233,19 +245,21 @@ class CollectiveCalls(ABC):
     ) -> Handle[torch.Tensor]:
         """Reduces like `all_reduce`; each member gets its part of the result (`part_of`).
 
-        source: any shape. target: as many elements as the part has; None: a new one, [part].
-        epoch: see `all_gather`.
+        Args:
+            source: Any shape.
+            target: As many elements as this member's part. Defaults to a new flat tensor.
+            epoch: See `all_gather`.
         """
         check_numbers("source", source)
         reduction = options.reduction(
             op=op, codec=codec, rounding=rounding, seed=seed, weight=weight
         )
         ops, common = self._prepare(channel, priority, timeout_s)
-        bound, _, _ = self._bound(epoch)
-        part = self.part_of(source.numel(), codec=codec, epoch=bound)
+        bound_epoch, _, _ = self._resolve_view(epoch)
+        part = self.part_of(source.numel(), codec=codec, epoch=bound_epoch)
         size = part.stop - part.start
-        why = f"this member's part has {size} elements"
-        out = source.new_empty(size) if target is None else target_of(source, target, size, why)
+        reason = f"this member's part has {size} elements"
+        out = source.new_empty(size) if target is None else target_of(source, target, size, reason)
         return ops.start(
             "reduce_scatter",
             f"reduce-scatter of {source.numel()} elements",
@@ -255,14 +269,14 @@ class CollectiveCalls(ABC):
                 out,
                 source.numel(),
                 size,
-                dtype=as_moved(source)[0],
-                epoch=bound,
+                dtype=wire_dtype(source)[0],
+                epoch=bound_epoch,
                 **reduction,
                 **common,
             ),
             target=out,
             buffers=(source, out),
-            bound_to=bound,
+            bound_to=bound_epoch,
         )
 
     # --- ops that only move bytes -----------------------------------------------------------------
@@ -281,22 +295,24 @@ class CollectiveCalls(ABC):
     ) -> Handle[torch.Tensor]:
         """Gathers the members' sources, of equal size, into every member's target, by rank.
 
-        source: any shape and dtype. target: N times as many elements; None: a new [N, *shape].
-        note, memo: as in `all_reduce`.
-        epoch: of the view that sizes and ranks were made for (`session.view.epoch`, read before);
-            None: the view of now. If the members are others when the op's turn comes, it fails on
-            all of them with ViewChanged, inputs intact.
+        Args:
+            source: Any shape and dtype.
+            target: N times as many elements. Defaults to a new tensor, [N, *shape].
+            note, memo: See `all_reduce`.
+            epoch: The view for which the caller computed sizes and ranks, read beforehand from
+                `session.view.epoch`. Defaults to the current view. If the members have changed when
+                the op runs, it fails on all of them with ViewChanged and leaves the inputs intact.
         """
         check_tensor("source", source)
         ops, common = self._prepare(channel, priority, timeout_s, (note, memo))
-        bound, ids, _ = self._bound(epoch)
+        bound_epoch, ids, _ = self._resolve_view(epoch)
         total = len(ids) * source.numel()
         if target is None:
             out = source.new_empty((len(ids), *source.shape))
         else:
-            why = f"source has {source.numel()} elements on each of {len(ids)} members"
-            out = target_of(source, target, total, why)
-        dtype, width = as_moved(source)
+            reason = f"source has {source.numel()} elements on each of {len(ids)} members"
+            out = target_of(source, target, total, reason)
+        dtype, width = wire_dtype(source)
         return ops.start(
             "all_gather",
             f"all-gather of {source.numel()} elements each",
@@ -307,12 +323,12 @@ class CollectiveCalls(ABC):
                 source.numel() * width,
                 total * width,
                 dtype=dtype,
-                epoch=bound,
+                epoch=bound_epoch,
                 **common,
             ),
             target=out,
             buffers=(source, out),
-            bound_to=bound,
+            bound_to=bound_epoch,
         )
 
     def all_gather_list(
@@ -327,11 +343,12 @@ class CollectiveCalls(ABC):
     ) -> Handle[list[torch.Tensor]]:
         """Gathers the members' sources, with any number of rows each, into a list by rank.
 
-        source: [rows, ...], any dtype; all but the rows must be equal on all members.
-        sizes: the rows of each member, by rank, equal on all. None: they are exchanged first, for
-            which this call waits (a round trip and whoever is late), and may raise what
-            `Handle.wait` does.
-        epoch: see `all_gather`.
+        Args:
+            source: [rows, ...], any dtype. Only the number of rows may differ between members.
+            sizes: Each member's number of rows, by rank; equal on all members. If None, the call
+                first exchanges the sizes. It then blocks for a round trip and for late members, and
+                may raise the errors of `Handle.wait`.
+            epoch: See `all_gather`.
         """
         import torch
 
@@ -339,16 +356,16 @@ class CollectiveCalls(ABC):
         if source.dim() == 0:
             raise errors.TensorError("source has no dimension; pass source.reshape(1)")
         ops, common = self._prepare(channel, priority, timeout_s)
-        bound, ids, rank = self._bound(epoch)
+        bound_epoch, ids, rank = self._resolve_view(epoch)
         if sizes is None:
-            sizes = self._exchange_sizes(source, channel, timeout_s, bound)
+            sizes = self._exchange_sizes(source, channel, timeout_s, bound_epoch)
         if len(sizes) != len(ids) or sizes[rank] != source.shape[0]:
             raise errors.TensorError(
                 f"sizes are {list(sizes)}; they must name the rows of {len(ids)} members, and "
                 f"source has {source.shape[0]} here"
             )
         out = source.new_empty((sum(sizes), *source.shape[1:]))
-        dtype, width = as_moved(source)
+        dtype, width = wire_dtype(source)
         row = width * out[:1].numel() if len(out) else 0
         return ops.start(
             "all_gather",
@@ -361,12 +378,12 @@ class CollectiveCalls(ABC):
                 out.numel() * width,
                 counts=[rows * row for rows in sizes],
                 dtype=dtype,
-                epoch=bound,
+                epoch=bound_epoch,
                 **common,
             ),
             target=list(torch.split(out, list(sizes))),
             buffers=(source, out),
-            bound_to=bound,
+            bound_to=bound_epoch,
         )
 
     def all_to_all(
@@ -379,22 +396,24 @@ class CollectiveCalls(ABC):
         timeout_s: float | None = None,
         epoch: int | None = None,
     ) -> Handle[torch.Tensor]:
-        """Sends block j of `source` to member j, whose block r comes from member r.
+        """Sends block j of `source` to member j; block r of the target comes from member r.
 
-        source: [N * rows, ...], any dtype, the same size on all: N blocks of `rows`. target: as
-        many elements; None: a new one of the same shape. epoch: see `all_gather`.
+        Args:
+            source: N equal blocks, [N * rows, ...], of any dtype. The same size on all members.
+            target: As many elements as `source`. Defaults to a new tensor of the same shape.
+            epoch: See `all_gather`.
         """
         check_tensor("source", source)
-        why = f"source has {source.numel()} elements"
-        out = target_of(source, target, source.numel(), why)
+        reason = f"source has {source.numel()} elements"
+        out = target_of(source, target, source.numel(), reason)
         ops, common = self._prepare(channel, priority, timeout_s)
-        bound, ids, _ = self._bound(epoch)
+        bound_epoch, ids, _ = self._resolve_view(epoch)
         if source.dim() == 0 or source.shape[0] % len(ids) != 0:
             raise errors.TensorError(
                 f"source's shape is {list(source.shape)}; its first dimension must be a multiple "
                 f"of the {len(ids)} members"
             )
-        dtype, width = as_moved(source)
+        dtype, width = wire_dtype(source)
         total = source.numel() * width
         return ops.start(
             "all_to_all",
@@ -406,12 +425,12 @@ class CollectiveCalls(ABC):
                 total // len(ids),
                 total,
                 dtype=dtype,
-                epoch=bound,
+                epoch=bound_epoch,
                 **common,
             ),
             target=out,
             buffers=(source, out),
-            bound_to=bound,
+            bound_to=bound_epoch,
         )
 
     def broadcast(
@@ -427,22 +446,25 @@ class CollectiveCalls(ABC):
     ) -> Handle[torch.Tensor]:
         """Copies the root's `tensor` into every member's target.
 
-        tensor: any dtype, the same size on all. target: None: a new tensor; `target=tensor`: in
-            place, as torch.distributed does.
-        root: a rank, which means a member of one view only (epoch: see `all_gather`), or a peer's
-            id, for an op that runs again when somebody else is lost. PeerLost when the root is.
+        Args:
+            tensor: Any dtype, with the same size on all members.
+            target: Defaults to a new tensor. `target=tensor` works in place, as torch.distributed
+                does.
+            root: A rank, which binds the op to one view, or a peer id, which lets the op run again
+                if another member is lost. Losing the root fails the op with PeerLost.
+            epoch: See `all_gather`.
         """
         check_tensor("tensor", tensor)
         out = target_of(tensor, target, tensor.numel(), f"tensor has {tensor.numel()} elements")
         ops, common = self._prepare(channel, priority, timeout_s)
-        bound = 0
+        bound_epoch = 0
         if not isinstance(root, bytes):
-            bound, ids, _ = self._bound(epoch)
+            bound_epoch, ids, _ = self._resolve_view(epoch)
             if not isinstance(root, int) or not 0 <= root < len(ids):
                 raise errors.MisuseError(f"root {root} is no rank of a view of {len(ids)}")
             root = ids[root]
         peer = root
-        dtype, width = as_moved(tensor)
+        dtype, width = wire_dtype(tensor)
         return ops.start(
             "broadcast",
             f"broadcast of {tensor.numel()} elements",
@@ -453,16 +475,16 @@ class CollectiveCalls(ABC):
                 tensor.numel() * width,
                 peer,
                 dtype=dtype,
-                epoch=bound,
+                epoch=bound_epoch,
                 **common,
             ),
             target=out,
             buffers=(tensor, out),
-            bound_to=bound,
+            bound_to=bound_epoch,
         )
 
     def start_barrier(self, *, channel: int = 0, timeout_s: float | None = None) -> Handle[None]:
-        """The handle's op is over when every member has called this (or `barrier`)."""
+        """Starts an op that completes when every member has called this method or `barrier`."""
         options.check_channel(channel)
         ops = self._ops()
         timeout_ns = ops.timeout_ns(timeout_s)
@@ -475,18 +497,18 @@ class CollectiveCalls(ABC):
         )
 
     def barrier(self, *, channel: int = 0, timeout_s: float | None = None) -> None:
-        """Returns when every member has called it. Raises what `Handle.wait` does."""
+        """Blocks until every member has called it. Raises the errors of `Handle.wait`."""
         self.start_barrier(channel=channel, timeout_s=timeout_s).wait()
 
     def gather_in_island(
         self, value: int, *, tag: int, channel: int = 0, timeout_s: float | None = None
     ) -> tuple[int, ...]:
-        """Returns the values of all processes of this island, by shard; waits for them.
+        """Gathers a 64-bit value from each process of this island, and returns them by shard.
 
-        value: 64 bits. tag: every process of the island calls this with the same channel and tag,
-        which no other call under way has. Other islands take no part, and no change of the view
-        touches it. A process that stays away makes the others raise DeadlineExceeded after
-        `timeout_s` (None: the setting op_timeout_s); what they decided together is then unknown.
+        Every process of the island must use the same channel and tag, and no other gather in flight
+        may use them. Other islands take no part, and view changes have no effect. If a process does
+        not call within `timeout_s`, the others raise DeadlineExceeded, and their joint result is
+        unknown.
         """
         gather = self.begin_gather_in_island(value, tag=tag, channel=channel, timeout_s=timeout_s)
         return tuple(gather.wait().notes)
@@ -511,18 +533,20 @@ class CollectiveCalls(ABC):
         priority: int = 0,
         timeout_s: float = PAIR_TIMEOUT_S,
     ) -> Handle[torch.Tensor]:
-        """Starts swapping `source` with one member that names the same tag.
+        """Starts swapping `source` with a partner that uses the same tag.
 
-        source: any shape and dtype, the same size on both. target: receives the partner's; None: a
-        new tensor; `target=source`: in place.
+        Args:
+            source: Any shape and dtype, with the same size on both members.
+            target: Receives the partner's tensor. Defaults to a new tensor; `target=source` swaps
+                in place.
         """
         check_tensor("source", source)
         out = target_of(source, target, source.numel(), f"source has {source.numel()} elements")
-        common = {**self._common(channel, priority), "timeout_ns": _time(timeout_s)}
+        common = {**self._common_options(channel, priority), "timeout_ns": _timeout_ns(timeout_s)}
         tag = options.check_tag(tag)
         ops = self._ops()
-        peer = self._peer("partner", partner)
-        dtype, width = as_moved(source)
+        peer = self._resolve_peer("partner", partner)
+        dtype, width = wire_dtype(source)
         return ops.start(
             "exchange",
             f"exchange with {peer.hex()[:8]}",
@@ -552,11 +576,11 @@ class CollectiveCalls(ABC):
     ) -> Handle[torch.Tensor]:
         """Starts sending `source` to `dst`, which receives it with `recv` and the same tag.
 
-        source: any shape and dtype. The op is over when the receiver has it all.
+        `source` may have any shape and dtype. The op completes when the receiver has all of it.
         """
         check_tensor("source", source)
-        how = self._transfer_options(channel, tag, priority, timeout_s)
-        return self._ops().transfer("send", source, self._peer("dst", dst), **how)
+        arguments = self._transfer_options(channel, tag, priority, timeout_s)
+        return self._ops().transfer("send", source, self._resolve_peer("dst", dst), **arguments)
 
     def recv(
         self,
@@ -568,17 +592,17 @@ class CollectiveCalls(ABC):
         priority: int = 0,
         timeout_s: float = PAIR_TIMEOUT_S,
     ) -> Handle[torch.Tensor]:
-        """Starts receiving what `src` sends with the same tag, of target's size and dtype.
+        """Starts receiving the tensor that `src` sends with the same tag.
 
-        After a failure the target may hold part of it.
+        `target` must have the same size and dtype. After a failure it may be partly overwritten.
         """
         check_tensor("target", target)
-        how = self._transfer_options(channel, tag, priority, timeout_s)
-        return self._ops().transfer("recv", target, self._peer("src", src), **how)
+        arguments = self._transfer_options(channel, tag, priority, timeout_s)
+        return self._ops().transfer("recv", target, self._resolve_peer("src", src), **arguments)
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _bound(self, epoch: int | None) -> tuple[int, tuple[PeerId, ...], int]:
+    def _resolve_view(self, epoch: int | None) -> tuple[int, tuple[PeerId, ...], int]:
         """Returns a view's epoch and members, and this member's rank in it."""
         if epoch is None:
             view = self.view
@@ -592,19 +616,19 @@ class CollectiveCalls(ABC):
         return epoch, ids, ids.index(self.peer_id)
 
     def _exchange_sizes(
-        self, source: torch.Tensor, channel: int, timeout_s: float | None, bound: int
+        self, source: torch.Tensor, channel: int, timeout_s: float | None, bound_epoch: int
     ) -> list[int]:
-        """Gathers the members' numbers of rows. All members see the same, so all refuse what does
-        not fit."""
+        """Gathers the members' row counts. Raises MismatchError on all members if the rows differ
+        in shape or dtype."""
         import torch
 
-        rest = f"{list(source.shape[1:])} {source.dtype}"
-        mine = torch.tensor([source.shape[0], zlib.crc32(rest.encode())], device="cpu")
-        gathered = self.all_gather(mine, channel=channel, timeout_s=timeout_s, epoch=bound)
-        rows, kinds = gathered.result().unbind(1)
-        if len(set(kinds.tolist())) > 1:
+        row_type = f"{list(source.shape[1:])} {source.dtype}"
+        own = torch.tensor([source.shape[0], zlib.crc32(row_type.encode())], device="cpu")
+        gathered = self.all_gather(own, channel=channel, timeout_s=timeout_s, epoch=bound_epoch)
+        rows, checksums = gathered.result().unbind(1)
+        if len(set(checksums.tolist())) > 1:
             raise errors.MismatchError(
-                f"all-gather: the members' rows differ in shape or dtype; here they are {rest}"
+                f"all-gather: the members' rows differ in shape or dtype; here they are {row_type}"
             )
         return [int(count) for count in rows]
 
@@ -616,16 +640,16 @@ class CollectiveCalls(ABC):
         notes: tuple[int, bytes] | None = None,
     ) -> tuple[Collectives, dict[str, Any]]:
         """Checks the shared options, enters the view, and returns the engine's arguments."""
-        common = self._common(channel, priority)
+        common = self._common_options(channel, priority)
         if notes is not None:
             common |= options.notes(*notes)
         ops = self._ops()
         common["timeout_ns"] = ops.timeout_ns(timeout_s)
         return ops, common
 
-    def _common(self, channel: int, priority: int) -> dict[str, Any]:
+    def _common_options(self, channel: int, priority: int) -> dict[str, Any]:
         options.check_channel(channel)
-        # quiet: the handle watches those ops that somebody awaits.
+        # A quiet op wakes the control thread only if its handle asks for that (`Engine.watch`).
         return {"priority": options.check_priority(priority), "quiet": True}
 
     def _transfer_options(
@@ -634,11 +658,12 @@ class CollectiveCalls(ABC):
         return {
             "channel": options.check_channel(channel),
             "priority": options.check_priority(priority),
-            "timeout_ns": _time(timeout_s),
+            "timeout_ns": _timeout_ns(timeout_s),
             "tag": options.check_tag(tag),
         }
 
-    def _peer(self, name: str, partner: int | PeerId) -> PeerId:
+    def _resolve_peer(self, name: str, partner: int | PeerId) -> PeerId:
+        """Returns the peer id for a rank or an id. `name` is the argument's name, for errors."""
         ids = self.view.ids
         if not isinstance(partner, bytes):
             if not isinstance(partner, int) or not 0 <= partner < len(ids):
@@ -649,11 +674,11 @@ class CollectiveCalls(ABC):
         return partner
 
 
-def _time(timeout_s: float) -> int:
+def _timeout_ns(timeout_s: float) -> int:
     return options.nanos("timeout_s", timeout_s)
 
 
-def _codec_of(codec: str | None, rounding: str) -> str:
+def _check_encoded_codec(codec: str | None, rounding: str) -> str:
     name = options.codec_name(codec)
     if name == "fp32":
         raise errors.MisuseError(

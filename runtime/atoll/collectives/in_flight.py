@@ -1,7 +1,7 @@
-"""The engine's ops in flight: what was submitted, with which tensors, and how it ended.
+"""Submits ops to the engine, keeps their tensors alive and converts failures to exceptions.
 
-Thread: any. A handle, and with it the op's tensors, is kept here until the engine's `OpEnded`
-arrives: `ended` is called by whoever drains the engine's events.
+Thread: any. A handle, and with it the op's tensors, is kept here until the engine's `OpEnded` event
+arrives. The thread that drains the engine's events then calls `ended`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from atoll import errors
 from atoll.collectives.handle import Handle
 from atoll.collectives.link_watch import LinkWatch
 from atoll.collectives.options import nanos
-from atoll.collectives.tensors import as_moved
+from atoll.collectives.tensors import wire_dtype
 
 if TYPE_CHECKING:
     import torch
@@ -25,7 +25,14 @@ T = TypeVar("T")
 
 
 class Collectives:
-    """Submits ops and follows them to their ends."""
+    """The registry of one engine's ops in flight.
+
+    Args:
+        explain: May replace an op's error with its cause, such as an expulsion.
+        members_of: Returns the size of the view with a given epoch, or 0 if it is unknown.
+        observe: Called with the kind and outcome of every op.
+        correct: Receives corrections of measured link rates (see `LinkWatch`).
+    """
 
     def __init__(
         self,
@@ -37,9 +44,6 @@ class Collectives:
         observe: Callable[[str, _core.Outcome], None] | None = None,
         correct: Callable[[Mapping[bytes, float]], None] | None = None,
     ) -> None:
-        """`explain` may replace a fault by what caused it (an expulsion, say); `members_of` says
-        how many a view had, 0 when unknown; `observe` gets the kind and outcome of every op;
-        `correct` is told what links carry of what was measured of them."""
         self.engine = engine
         self._explain = explain
         self._members_of = members_of
@@ -47,8 +51,8 @@ class Collectives:
         self._observe = observe
         self._link_watch = None if correct is None else LinkWatch(engine.stats, correct)
         self._lock = threading.Lock()
-        self._open: dict[int, Handle[Any]] = {}
-        # An op's end may be reported before `start` has learnt its number.
+        self._handles: dict[int, Handle[Any]] = {}
+        # An op's end may be reported before `start` has registered its handle.
         self._ended_early: set[int] = set()
         # These ops' outcomes were taken before their OpEnded events arrived.
         self._forgotten: set[int] = set()
@@ -70,17 +74,17 @@ class Collectives:
     ) -> Handle[T]:
         """Submits an op on `buffers`, whose result is `target`.
 
-        Raises MisuseError for what the engine refuses, and SessionClosed.
+        Raises MisuseError if the engine rejects the op, and SessionClosed.
         """
         op = self.submit(kind, submit)
         handle = Handle(
             self, op, kind=kind, what=what, target=target, buffers=buffers, bound_to=bound_to
         )
-        self.follow(op, handle)
+        self.track(op, handle)
         return handle
 
     def submit(self, kind: str, submit: Callable[[], int]) -> int:
-        """Returns the op's number, with which `follow` must be called. Raises as `start`."""
+        """Submits an op and returns its id, which must be passed to `track`. Raises as `start`."""
         from atoll import _core
 
         try:
@@ -91,14 +95,14 @@ class Collectives:
                 raise self._explain(fault) from None
             raise errors.MisuseError(f"{kind}: {error}") from None
 
-    def follow(self, op: int, handle: Handle[Any]) -> None:
-        """Keeps the handle of an op that was submitted until the engine lets go of its buffers."""
+    def track(self, op: int, handle: Handle[Any]) -> None:
+        """Keeps a submitted op's handle until the engine releases its buffers."""
         with self._lock:
-            over = self._closed or op in self._ended_early  # its event was faster than this line
+            has_ended = self._closed or op in self._ended_early
             self._ended_early.discard(op)
-            if not over:
-                self._open[op] = handle
-        if over:
+            if not has_ended:
+                self._handles[op] = handle
+        if has_ended:
             handle.ended()
 
     def transfer(
@@ -113,10 +117,10 @@ class Collectives:
         priority: int = 0,
         name: str = "",
     ) -> Handle[torch.Tensor]:
-        """Sends a contiguous host tensor to `peer`, or receives it. Errors call the peer `name`."""
+        """Starts sending or receiving a contiguous host tensor. Errors call the peer `name`."""
         sends = kind == "send"
         submit = self.engine.send if sends else self.engine.recv
-        dtype, width = as_moved(tensor)
+        dtype, width = wire_dtype(tensor)
         return self.start(
             kind,
             f"{'send to' if sends else 'receipt from'} {name or peer.hex()[:8]}",
@@ -145,7 +149,7 @@ class Collectives:
         target: torch.Tensor,
         timeout_s: float,
     ) -> Handle[torch.Tensor]:
-        """Fills `target` (uint8) from a holder's published buffer."""
+        """Starts filling `target` (uint8) from a holder's published buffer."""
         return self.start(
             "fetch",
             f"state from {holder.hex()[:8]}",
@@ -165,7 +169,7 @@ class Collectives:
     def gather_in_island(
         self, value: int, *, tag: int, channel: int, timeout_s: float | None
     ) -> Handle[None]:
-        """The outcome's `notes` are the values of all processes of this island, by shard."""
+        """Starts a gather. The outcome's `notes` are the values of the island's shards."""
         timeout_ns = self.timeout_ns(timeout_s)
         return self.start(
             "gather_in_island",
@@ -176,9 +180,9 @@ class Collectives:
         )
 
     def ended(self, op: int) -> None:
-        """The engine has let go of the op's buffers (its OpEnded event)."""
+        """Handles an OpEnded event: the engine has released the op's buffers."""
         with self._lock:
-            handle = self._open.pop(op, None)
+            handle = self._handles.pop(op, None)
             if op in self._forgotten:
                 self._forgotten.discard(op)
             elif handle is None:
@@ -187,17 +191,17 @@ class Collectives:
             handle.ended()
 
     def close(self) -> None:
-        """The engine is closed, and nobody drains its events any more: ends what is left."""
+        """Finishes the remaining handles after the engine has closed and its events have ceased."""
         with self._lock:
             self._closed = True
-            left, self._open = self._open, {}
-        for handle in left.values():
+            remaining, self._handles = self._handles, {}
+        for handle in remaining.values():
             handle.ended()
 
     # --- for handles ------------------------------------------------------------------------------
 
     def settled(self, op: int, kind: str, outcome: _core.Outcome) -> None:
-        """The outcome was taken: the engine may forget the op."""
+        """Releases an op whose handle has read the outcome, and notifies the observers."""
         self.engine.release(op)
         if self._observe is not None:
             self._observe(kind, outcome)
@@ -205,19 +209,21 @@ class Collectives:
             self._link_watch.op_over(outcome.epoch, outcome.plan)
 
     def forget(self, op: int) -> None:
-        """Nobody waits for the op's event: its handle need not be kept."""
+        """Drops a handle that does not need its OpEnded event."""
         with self._lock:
-            if self._open.pop(op, None) is not None:
+            if self._handles.pop(op, None) is not None:
                 self._forgotten.add(op)
 
     def fault_of(
         self, outcome: _core.Outcome, what: str, bound_to: int
     ) -> errors.AtollError | None:
-        """Returns the exception that an outcome stands for, or None when the op committed."""
-        fault = self._fault(outcome, what, bound_to)
+        """Returns the exception for an outcome, or None if the op committed."""
+        fault = self._to_exception(outcome, what, bound_to)
         return None if fault is None else self._explain(fault)
 
-    def _fault(self, outcome: _core.Outcome, what: str, bound_to: int) -> errors.AtollError | None:
+    def _to_exception(
+        self, outcome: _core.Outcome, what: str, bound_to: int
+    ) -> errors.AtollError | None:
         text = f"{what}: {outcome.message or outcome.code}"
         match outcome.code:
             case "ok":
@@ -228,9 +234,10 @@ class Collectives:
                     "or plan); check that all islands run the same script with the same options"
                 )
             case "view_changed":
-                late = bound_to in (0, outcome.epoch)  # it is another member that was
-                before = 0 if late else self._members_of(bound_to)
-                return errors.ViewChanged(what, before, self._members_of(outcome.epoch))
+                # If this member's view was current, another member used an outdated one.
+                was_current = bound_to in (0, outcome.epoch)
+                previous_size = 0 if was_current else self._members_of(bound_to)
+                return errors.ViewChanged(what, previous_size, self._members_of(outcome.epoch))
             case "deadline":
                 return errors.DeadlineExceeded(f"{what}: not committed by its deadline")
             case "aborted":

@@ -1,9 +1,10 @@
-"""Notices links whose rate is no longer the measured one.
+"""Detects links whose throughput no longer matches their measured rate.
 
-In the direct plan each link on a long path has a known part of the measured lines, and the engine
-knows what arrives over it while there is something to send (csrc/atoll/net/pacer.h). Where that is
-far from the part, the figure of the link is corrected by as much, without a probe: one that shares
-a line with ops sees what they leave it. The view that tells the new figures has new parts.
+In the direct plan, each long-distance link has a known share of the measured bandwidth, and the
+engine knows the rate that the link delivers while it has data to send (csrc/atoll/net/pacer.h). If
+the two differ widely, the link's measured rate is scaled by their ratio. No probe is sent, because
+it would see only the bandwidth that running ops leave free. The next view carries the corrected
+rates, from which new shares are computed.
 """
 
 from __future__ import annotations
@@ -20,27 +21,35 @@ logger = logging.getLogger(__name__)
 
 SLOWER, FASTER = 0.7, 1.6
 """A link outside these multiples of its expected rate is corrected."""
-LOOK_EVERY_S = 1.0
+CHECK_INTERVAL_S = 1.0
 FIRST_WAIT_S, LONGEST_WAIT_S = 5.0, 600.0
 """The pause between two corrections doubles until one leads to a new view."""
 EVEN_PLANS = frozenset({"direct", "mesh", "doubling"})
-"""In other plans a link may have more of a line than its part in the direct plan. (Mesh and
-doubling are for vectors that are through before anything is seen.)"""
+"""Plans in which a link cannot appear faster than its share in the direct plan. Mesh and doubling
+qualify because their small vectors finish before a rate is observed."""
 
 
-def strays(links: Sequence[LinkStats], *, faster: bool) -> dict[bytes, float]:
-    """Returns delivered rate over expected rate, by peer, for links where they differ much."""
+def find_deviating(links: Sequence[LinkStats], *, faster: bool) -> dict[bytes, float]:
+    """Returns delivered rate / expected rate, by peer, for links outside the tolerance.
+
+    Links that are too fast are included only if `faster` is true.
+    """
     return {
-        link.peer: times
+        link.peer: ratio
         for link in links
         if link.expected_bytes_per_s > 0 and link.delivered_bytes_per_s > 0
-        if (times := link.delivered_bytes_per_s / link.expected_bytes_per_s) < SLOWER
-        or (faster and times > FASTER)
+        if (ratio := link.delivered_bytes_per_s / link.expected_bytes_per_s) < SLOWER
+        or (faster and ratio > FASTER)
     }
 
 
 class LinkWatch:
-    """Checks the links now and then, when an op has ended. Thread: any that waits for ops."""
+    """Periodically checks the links after an op. Thread: any that waits for ops.
+
+    Args:
+        correct: Receives each deviating link's actual rate, by peer, as a multiple of its rate in
+            the view.
+    """
 
     def __init__(
         self,
@@ -48,35 +57,34 @@ class LinkWatch:
         correct: Callable[[Mapping[bytes, float]], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """correct: tells by peer what a link carries, as a multiple of its figure in the view."""
         self._read_engine = read_engine
         self._correct = correct
         self._clock = clock
-        self._look_s = clock() + LOOK_EVERY_S
-        self._correct_s = 0.0
-        self._wait_s = FIRST_WAIT_S
+        self._next_check_s = clock() + CHECK_INTERVAL_S
+        self._next_correction_s = 0.0
+        self._backoff_s = FIRST_WAIT_S
         self._epoch = 0
-        self._even = True  # only such plans were seen in this view
-        self._seen: frozenset[bytes] = frozenset()  # astray at the last look
+        self._only_even_plans = True  # all ops of this view used `EVEN_PLANS`
+        self._deviating: frozenset[bytes] = frozenset()  # at the previous check
 
     def op_over(self, epoch: int, plan: str) -> None:
-        """An op has committed in that view."""
+        """Records a committed op, and corrects links that deviate in two consecutive checks."""
         now_s = self._clock()
-        if epoch != self._epoch:  # perhaps with other figures
-            self._epoch, self._wait_s, self._seen = epoch, FIRST_WAIT_S, frozenset()
-            self._even = True
-            self._look_s = now_s + LOOK_EVERY_S
-        self._even = self._even and plan in EVEN_PLANS
-        if now_s < self._look_s:
+        if epoch != self._epoch:  # a new view may have new rates
+            self._epoch, self._backoff_s, self._deviating = epoch, FIRST_WAIT_S, frozenset()
+            self._only_even_plans = True
+            self._next_check_s = now_s + CHECK_INTERVAL_S
+        self._only_even_plans = self._only_even_plans and plan in EVEN_PLANS
+        if now_s < self._next_check_s:
             return
-        self._look_s = now_s + LOOK_EVERY_S
-        found = strays(self._read_engine().links, faster=self._even)
-        seen, self._seen = self._seen, frozenset(found)
-        lasting = {peer: times for peer, times in found.items() if peer in seen}
-        if not lasting or now_s < self._correct_s:
+        self._next_check_s = now_s + CHECK_INTERVAL_S
+        deviating = find_deviating(self._read_engine().links, faster=self._only_even_plans)
+        previous, self._deviating = self._deviating, frozenset(deviating)
+        lasting = {peer: ratio for peer, ratio in deviating.items() if peer in previous}
+        if not lasting or now_s < self._next_correction_s:
             return
-        self._correct_s = now_s + self._wait_s
-        self._wait_s = min(2 * self._wait_s, LONGEST_WAIT_S)
-        said = ", ".join(f"{peer.hex()[:8]}: {times:.2f}" for peer, times in lasting.items())
-        logger.info("links carry another part of what was measured; to %s", said)
+        self._next_correction_s = now_s + self._backoff_s
+        self._backoff_s = min(2 * self._backoff_s, LONGEST_WAIT_S)
+        summary = ", ".join(f"{peer.hex()[:8]}: {ratio:.2f}" for peer, ratio in lasting.items())
+        logger.info("links carry another part of what was measured; to %s", summary)
         self._correct(lasting)

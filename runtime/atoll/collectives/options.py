@@ -1,7 +1,8 @@
-"""The options of collectives, checked before anything is sent. Pure.
+"""Validates the options of collectives before anything is sent. Pure.
 
-What goes together (a codec with float32 sums, weights with averages) the engine knows, and refuses
-in the same call."""
+The engine checks combinations of options within the same call, for example that a codec is used
+only with float32 sums and averages.
+"""
 
 from __future__ import annotations
 
@@ -32,19 +33,19 @@ MAX_CHANNELS = 4096
 
 MAX_MEMO_BYTES = 64 << 10
 
-_LONGEST_S = 1e9
+_MAX_TIMEOUT_S = 1e9
 
 
 def one_of(what: str, value: object, known: Collection[str]) -> str:
     """Returns `value`; raises MisuseError unless it is one of the known names."""
     if isinstance(value, str) and value in known:
         return value
-    near = nearest(value, known) if isinstance(value, str) else None
-    hint = f"did you mean '{near}'?" if near else f"known are {', '.join(known)}"
+    suggestion = nearest(value, known) if isinstance(value, str) else None
+    hint = f"did you mean '{suggestion}'?" if suggestion else f"known are {', '.join(known)}"
     raise errors.MisuseError(f"{what} {value!r} is not known; {hint}")
 
 
-def whole(what: str, value: object, low: int, high: int) -> int:
+def check_int(what: str, value: object, low: int, high: int) -> int:
     """Returns `value`; raises MisuseError unless it is an int in [low, high)."""
     if not isinstance(value, int) or isinstance(value, bool) or not low <= value < high:
         raise errors.MisuseError(f"{what} {value!r} is not in [{low}, {high})")
@@ -52,27 +53,27 @@ def whole(what: str, value: object, low: int, high: int) -> int:
 
 
 def check_channel(channel: object) -> int:
-    """Returns it; raises MisuseError unless it is a channel's number."""
-    return whole("channel", channel, 0, MAX_CHANNELS)
+    """Returns `channel`; raises MisuseError unless it is a valid channel number."""
+    return check_int("channel", channel, 0, MAX_CHANNELS)
 
 
 def check_priority(priority: object) -> int:
-    """Returns it; raises MisuseError unless it is a signed number of 32 bits."""
-    return whole("priority", priority, -(1 << 31), 1 << 31)
+    """Returns `priority`; raises MisuseError unless it is a signed 32-bit integer."""
+    return check_int("priority", priority, -(1 << 31), 1 << 31)
 
 
 def check_tag(tag: object) -> int:
-    """Returns it; raises MisuseError unless it is an unsigned number of 64 bits."""
-    return whole("tag", tag, 0, 1 << 64)
+    """Returns `tag`; raises MisuseError unless it is an unsigned 64-bit integer."""
+    return check_int("tag", tag, 0, 1 << 64)
 
 
 def check_note(note: object) -> int:
-    """Returns it; raises MisuseError unless it is an unsigned number of 64 bits."""
-    return whole("note", note, 0, 1 << 64)
+    """Returns `note`; raises MisuseError unless it is an unsigned 64-bit integer."""
+    return check_int("note", note, 0, 1 << 64)
 
 
 def check_memo(memo: object) -> bytes:
-    """Returns it; raises MisuseError unless it is at most 64 KiB of bytes."""
+    """Returns `memo`; raises MisuseError unless it is a bytes object of at most 64 KiB."""
     if isinstance(memo, bytes) and len(memo) <= MAX_MEMO_BYTES:
         return memo
     size = f"{len(memo)} bytes" if isinstance(memo, bytes) else type(memo).__name__
@@ -80,16 +81,14 @@ def check_memo(memo: object) -> bytes:
 
 
 def nanos(what: str, seconds: object) -> int:
-    """Returns seconds as the engine's nanoseconds. Raises MisuseError unless they are a positive
-    number."""
-    if isinstance(seconds, int | float) and 0 < seconds < _LONGEST_S:
+    """Converts seconds to nanoseconds. Raises MisuseError unless they are a positive number."""
+    if isinstance(seconds, int | float) and 0 < seconds < _MAX_TIMEOUT_S:
         return max(1, int(seconds * 1e9))
     raise errors.MisuseError(f"{what} must be a positive number of seconds, not {seconds!r}")
 
 
 def codec_name(codec: object) -> str:
-    """Returns the engine's name of a codec; None is fp32, numbers as they are. Raises
-    MisuseError."""
+    """Returns the engine's name for a codec; None means uncompressed fp32. Raises MisuseError."""
     return "fp32" if codec is None else one_of("codec", codec, CODECS)
 
 
@@ -103,7 +102,7 @@ def reduction(
         "reduction": one_of("op", op, OPS),
         "codec": codec_name(codec),
         "rounding": one_of("rounding", rounding, ROUNDINGS),
-        "seed": whole("seed", seed, 0, 1 << 64),
+        "seed": check_int("seed", seed, 0, 1 << 64),
         "weight": float(weight),
     }
 

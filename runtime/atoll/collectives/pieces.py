@@ -1,7 +1,9 @@
-"""All-reduces whose sums are made by their caller: the pieces that it is asked for, and the handle
-that asks. docs/collectives.md, "Sums made by the caller", has the rules.
+"""All-reduces in which the caller computes the sums, for example on an accelerator.
 
-Thread: any; usually one takes and puts all pieces of an op, beside the one that waits for it.
+The engine passes the received contributions to the caller piece by piece. docs/collectives.md,
+"Sums made by the caller", has the rules.
+
+Thread: any. Usually one thread sums all pieces of an op while another waits for it.
 """
 
 from __future__ import annotations
@@ -17,54 +19,58 @@ if TYPE_CHECKING:
 
     from atoll import _core
 
-_SLICE_NS = 100_000_000
+_WAIT_SLICE_NS = 100_000_000
 """A wait for a piece returns to the interpreter this often, so that Ctrl-C is noticed."""
-_FINISH_NS = 1_000_000
-"""The last question is withdrawn a moment before the op's outcome is there."""
+_OUTCOME_TIMEOUT_NS = 1_000_000
+"""The piece queue closes just before the op's outcome is stored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Piece:
-    """A run of this member's elements of which all contributions are there.
+    """A range of this member's elements for which all contributions have arrived.
 
     The result is the sum of weight * x over the members, in fp32, in the order of `contributions`,
     divided (in double, rounded once) by `total_weight` unless that is 0 or 1, and encoded.
     """
 
     begin: int
-    """Elements `begin` to `end` of the vector."""
+    """The piece covers elements [begin, end) of the vector."""
     end: int
     codec: str
     contributions: tuple[torch.Tensor | None, ...]
-    """Encoded weight * x of each member that has a weight, uint8, in the order in which they are
-    added. None: the caller's own, which enters the sum without having been rounded. Read-only."""
+    """The encoded weight * x of each member with a nonzero weight, in order of addition; uint8,
+    read-only. None marks the caller's own contribution, which enters the sum unrounded."""
     weights: tuple[float, ...]
     """The members' weights, by rank."""
     total_weight: float
     rank: int
     """The caller's rank."""
     room: torch.Tensor
-    """Receives the encoded result: uint8, a part of the op's target."""
+    """Receives the encoded result. It is a uint8 slice of the op's target."""
     core: _core.Piece
     inbox: torch.Tensor | None = None
-    """Keeps the contributions' memory alive, if the caller has lent it."""
+    """Keeps the contributions' memory alive, if the caller supplied it."""
 
     @property
     def alone(self) -> bool:
-        """The view has no other member. Its result is then the caller's sum as it is, in fp32: an
-        all-reduce rounds nothing that does not travel. `room` need not be filled."""
+        """Whether the view has no other member.
+
+        The result is then the caller's unrounded fp32 sum, because an all-reduce rounds only data
+        that it sends. `room` need not be filled.
+        """
         return len(self.weights) == 1
 
 
 class PieceHandle(Handle["torch.Tensor"]):
-    """An all-reduce in flight whose caller makes the sums.
+    """An all-reduce in flight whose caller computes the sums.
 
         while (piece := handle.next_piece()) is not None:
             ...  # fill piece.room
             handle.put(piece)
         outcome = handle.wait()
 
-    or `outcome = handle.sum_with(function)`. The op commits on no member before that is done.
+    `outcome = handle.sum_with(function)` does the same. The op cannot commit on any member until
+    all pieces have been put.
     """
 
     def __init__(
@@ -84,26 +90,26 @@ class PieceHandle(Handle["torch.Tensor"]):
         self._pieces, self._inbox = pieces, inbox
 
     def next_piece(self) -> Piece | None:
-        """Waits for a piece that is ready to be summed. None: the op is over, well or badly.
+        """Waits for a piece to sum. Returns None once the op has committed or failed.
 
-        A change of the view may ask for the same elements again, or for others: what was put before
-        then counts for nothing. Every piece that was taken must be put, or the op cannot go on.
+        After a view change, earlier results are discarded, and the same or other elements may be
+        requested. Every piece must be passed to `put`, or the op stalls.
         """
         while True:
-            found = self._pieces.next(_SLICE_NS)
-            if found is not None:
-                return self._piece(found)
-            if self._take(_FINISH_NS) is not None:
+            native = self._pieces.next(_WAIT_SLICE_NS)
+            if native is not None:
+                return self._wrap(native)
+            if self._wait_for_outcome(_OUTCOME_TIMEOUT_NS) is not None:
                 return None
 
     def put(self, piece: Piece) -> None:
-        """`piece.room` holds the encoded result, and is not touched any more."""
+        """Submits the result in `piece.room`, which the caller must not access afterwards."""
         self._pieces.put(piece.core.number)
 
     def sum_with(self, function: Callable[[Piece], object]) -> _core.Outcome:
-        """Calls `function(piece)`, which fills `piece.room`, for every piece; then as `wait`.
+        """Calls `function(piece)` to fill each `piece.room`, then waits like `wait`.
 
-        What it raises ends the op on all members and is raised here.
+        If the function raises, the op is aborted on all members and the exception propagates.
         """
         while (piece := self.next_piece()) is not None:
             try:
@@ -114,33 +120,33 @@ class PieceHandle(Handle["torch.Tensor"]):
             self.put(piece)
         return self.wait()
 
-    def _piece(self, found: _core.Piece) -> Piece:
+    def _wrap(self, native: _core.Piece) -> Piece:
         import torch
 
         from atoll import _core
 
-        first, last = (_core.encoded_bytes(self._codec, n) for n in (found.begin, found.end))
+        first, last = (_core.encoded_bytes(self._codec, n) for n in (native.begin, native.end))
         return Piece(
-            begin=found.begin,
-            end=found.end,
+            begin=native.begin,
+            end=native.end,
             codec=self._codec,
             contributions=tuple(
-                None if one is None else torch.frombuffer(one, dtype=torch.uint8)
-                for one in found.contributions
+                None if data is None else torch.frombuffer(data, dtype=torch.uint8)
+                for data in native.contributions
             ),
-            weights=tuple(found.weights),
-            total_weight=found.total_weight,
-            rank=found.rank,
+            weights=tuple(native.weights),
+            total_weight=native.total_weight,
+            rank=native.rank,
             room=self._target[first:last],
-            core=found,
+            core=native,
             inbox=self._inbox,
         )
 
 
 def encode_on_host(own: torch.Tensor, codec: str, *, weight: float = 1.0) -> torch.Tensor:
-    """Returns what a member contributes to `Session.all_reduce_encoded`: weight * own, encoded.
+    """Encodes weight * own as a contribution to `Session.all_reduce_encoded`.
 
-    own: float32, contiguous, on the CPU, any shape. Returns uint8, [bytes].
+    `own` is a contiguous float32 CPU tensor of any shape. The result is uint8, [bytes].
     """
     import torch
 
@@ -155,8 +161,11 @@ def encode_on_host(own: torch.Tensor, codec: str, *, weight: float = 1.0) -> tor
 def sum_on_host(piece: Piece, own: torch.Tensor) -> torch.Tensor:
     """Fills `piece.room` with the core's kernels, bit for bit as `Session.all_reduce` would.
 
-    own: this member's whole vector, not weighted; float32, contiguous, on the CPU. Returns the
-    piece's part of the result as all members will have it, float32, [end - begin].
+    Args:
+        own: This member's whole vector, unweighted; float32, contiguous, on the CPU.
+
+    Returns:
+        The piece's part of the result as all members will have it; float32, [end - begin].
     """
     import torch
 

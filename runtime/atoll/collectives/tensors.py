@@ -1,5 +1,4 @@
-"""Checks the tensors that collectives are given. Pure checks; every refusal is one line and comes
-before anything is sent."""
+"""Validates the tensors passed to collectives before anything is sent. Pure."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ DTYPES = {
     "int32": 4,
     "int64": 8,
 }
-"""Element sizes of the dtypes that can be reduced. Any dtype can be moved."""
+"""Element sizes of the dtypes that can be reduced. Other ops accept any dtype."""
 
 
 def dtype_name(tensor: torch.Tensor) -> str:
@@ -29,7 +28,7 @@ def dtype_name(tensor: torch.Tensor) -> str:
 
 
 def check_tensor(name: str, tensor: torch.Tensor) -> None:
-    """Raises TensorError unless it is a tensor, dense, contiguous and on the CPU."""
+    """Raises TensorError unless `tensor` is a dense, contiguous CPU tensor."""
     import torch
 
     if not isinstance(tensor, torch.Tensor):
@@ -38,12 +37,12 @@ def check_tensor(name: str, tensor: torch.Tensor) -> None:
         raise errors.TensorError(f"{name} is not contiguous; pass {name}.contiguous()")
     if tensor.device.type != "cpu":
         raise errors.TensorError(f"{name} is on {tensor.device}; pass {name}.cpu()")
-    if tensor.is_conj() or tensor.is_neg():  # the memory holds other numbers than the tensor
+    if tensor.is_conj() or tensor.is_neg():  # the memory differs from the logical values
         raise errors.TensorError(f"{name} is a lazy view; pass {name}.resolve_conj().resolve_neg()")
 
 
 def check_numbers(name: str, tensor: torch.Tensor) -> None:
-    """Raises TensorError unless it is a tensor whose numbers the engine can reduce."""
+    """Works like `check_tensor`, and also requires a dtype that the engine can reduce."""
     check_tensor(name, tensor)
     kind = dtype_name(tensor)
     if kind not in DTYPES:
@@ -53,7 +52,10 @@ def check_numbers(name: str, tensor: torch.Tensor) -> None:
 
 
 def check_target(target: torch.Tensor, like: torch.Tensor, count: int, why: str) -> None:
-    """Raises TensorError unless it can receive `count` elements of `like`'s dtype."""
+    """Raises TensorError unless `target` has `count` elements of `like`'s dtype.
+
+    `why` explains the expected count in the error message.
+    """
     check_tensor("target", target)
     if target.dtype != like.dtype:
         raise errors.TensorError(
@@ -63,9 +65,11 @@ def check_target(target: torch.Tensor, like: torch.Tensor, count: int, why: str)
         raise errors.TensorError(f"{why}, target {target.numel()}; it must have {count}")
 
 
-def as_moved(tensor: torch.Tensor) -> tuple[str, int]:
-    """Returns the engine's dtype for a tensor, and how many such elements make one of the tensor's.
-    Dtypes that the engine does not know travel as bytes."""
+def wire_dtype(tensor: torch.Tensor) -> tuple[str, int]:
+    """Returns the engine's dtype for a tensor, and the engine elements per tensor element.
+
+    Dtypes that the engine does not know are sent as bytes.
+    """
     kind = dtype_name(tensor)
     return (kind, 1) if kind in DTYPES else ("uint8", tensor.element_size())
 
@@ -73,8 +77,7 @@ def as_moved(tensor: torch.Tensor) -> tuple[str, int]:
 def target_of(
     source: torch.Tensor, target: torch.Tensor | None, count: int, why: str
 ) -> torch.Tensor:
-    """Returns `target`, or a new tensor like `source`. Raises TensorError, with `why`, unless it
-    fits."""
+    """Returns `target` after `check_target`, or a new tensor like `source` if it is None."""
     if target is None:
         return source.new_empty(source.shape)
     check_target(target, source, count, why)

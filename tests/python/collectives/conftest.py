@@ -11,13 +11,13 @@ from island_group import Form, Islands, form_islands
 
 @pytest.fixture(scope="module")
 def islands() -> Iterator[Islands]:
-    """Three of them, for all tests of a module."""
+    """Three islands that all tests of a module share."""
     with ExitStack() as stack:
         yield form_islands(stack, 3)
 
 
 @pytest.fixture
 def form() -> Iterator[Form]:
-    """Makes islands that a test may lose."""
+    """Creates fresh islands, for tests that break them."""
     with ExitStack() as stack:
         yield lambda count: form_islands(stack, count)

@@ -17,7 +17,7 @@ PATIENCE_S = 60.0
 
 
 class Islands:
-    """Sessions by rank."""
+    """The sessions of one job, by rank."""
 
     def __init__(self, sessions: list[Session]) -> None:
         self.sessions = sessions
@@ -26,17 +26,17 @@ class Islands:
         return len(self.sessions)
 
     def each(self, part: Callable[[Session, int], Any]) -> list[Any]:
-        """Runs `part(session, rank)` on all islands at once; returns their results by rank."""
+        """Runs `part(session, rank)` on all islands concurrently; returns the results by rank."""
         with ThreadPoolExecutor(len(self.sessions)) as pool:
             futures = [pool.submit(part, each, rank) for rank, each in enumerate(self.sessions)]
             return [future.result(PATIENCE_S) for future in futures]
 
     def start(self, part: Callable[[Session, int], Any]) -> list[Any]:
-        """Calls `part(session, rank)` of one island after the other: for calls that do not wait."""
+        """Works like `each`, but sequentially, for calls that do not block."""
         return [part(each, rank) for rank, each in enumerate(self.sessions)]
 
     def fail(self, part: Callable[[Session, int], Any]) -> list[atoll.errors.AtollError]:
-        """The errors of ops that must fail on all islands."""
+        """Works like `each` for a call that must fail on all islands; returns the errors."""
 
         def caught(session: Session, rank: int) -> atoll.errors.AtollError:
             with pytest.raises(atoll.errors.AtollError) as raised:
@@ -46,7 +46,7 @@ class Islands:
         return self.each(caught)
 
     def lose(self, rank: int) -> Session:
-        """One island is gone without a word."""
+        """Simulates the crash of one island."""
         lost = self.sessions.pop(rank)
         lost._client.engine.close()
         lost._client.close()

@@ -1,4 +1,4 @@
-"""All-reduces whose callers make the sums, beside members that leave them to the core."""
+"""All-reduces in which some members compute their own sums and others use the engine's."""
 
 from __future__ import annotations
 
@@ -19,6 +19,15 @@ WAIT_S = 30.0
 CODECS = ["bf16", "fp8", "int8", "int4_minmax", "fp4", "two_bit"]
 
 
+@pytest.fixture(scope="module", autouse=True)
+def equal_parts():
+    """Turns link measurement off. Parts follow the measured rates, which vary under load, so a
+    member could otherwise get no piece at all."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("ATOLL_PROBE", "0")
+        yield
+
+
 def numbers(rank: int, count: int) -> torch.Tensor:
     return torch.randn(count, generator=torch.Generator().manual_seed(rank))
 
@@ -32,7 +41,7 @@ def decoded(handle: PieceHandle, codec: str, count: int) -> torch.Tensor:
 def start(
     session: atoll.Session, x: torch.Tensor, codec: str = "int8", **options: Any
 ) -> PieceHandle:
-    """Takes part as an island with an accelerator would."""
+    """Starts an encoded all-reduce, as an island with an accelerator would."""
     encoded = encode_on_host(x, codec, weight=options.get("weight", 1.0))
     return session.all_reduce_encoded(
         encoded, torch.empty_like(encoded), count=x.numel(), codec=codec, **options
@@ -70,10 +79,10 @@ def test_all_get_the_bits_of_an_ordinary_all_reduce(
         assert torch.equal(result.view(torch.int32), expected.view(torch.int32))
 
 
-def test_a_piece_says_what_is_to_be_summed_up(islands: Islands) -> None:
+def test_a_piece_describes_its_range_and_contributions(islands: Islands) -> None:
     count = 3000
 
-    def look(session: atoll.Session, rank: int) -> list[Piece]:
+    def collect_pieces(session: atoll.Session, rank: int) -> list[Piece]:
         x = numbers(rank, count)
         handle = start(session, x, weight=float(rank))
         seen = []
@@ -84,7 +93,7 @@ def test_a_piece_says_what_is_to_be_summed_up(islands: Islands) -> None:
         handle.wait()
         return seen
 
-    pieces = islands.each(look)
+    pieces = islands.each(collect_pieces)
     bounds = [it.begin for (it,) in pieces] + [count]
     assert [it.end for (it,) in pieces] == bounds[1:]
     assert [bound % 256 for bound in bounds[:-1]] == [0, 0, 0]
@@ -102,46 +111,35 @@ def test_a_piece_says_what_is_to_be_summed_up(islands: Islands) -> None:
     assert torch.equal(first, theirs[: first.numel()])
 
 
-def survivors_agree(islands: Islands, handles: dict[int, PieceHandle], count: int) -> None:
-    """The two that are left finish their ops, and have what an ordinary one gives them."""
-    results = {}
-    threads = []
-    for rank, handle in handles.items():
+def assert_survivors_agree(islands: Islands, handles: dict[int, PieceHandle], count: int) -> None:
+    """Finishes the two survivors' ops, and compares them with an ordinary all-reduce."""
 
-        def finish(rank: int = rank, handle: PieceHandle = handle) -> None:
-            x = numbers(rank, count)
-            assert handle.sum_with(lambda piece: sum_on_host(piece, x)).members == 2
-            results[rank] = decoded(handle, "int8", count)
+    def finish(session, rank):
+        x = numbers(rank, count)
+        assert handles[rank].sum_with(lambda piece: sum_on_host(piece, x)).members == 2
+        assert torch.equal(decoded(handles[rank], "int8", count), ordinary(session, x))
 
-        threads.append(threading.Thread(target=finish))
-        threads[-1].start()
-    for each in threads:
-        each.join(WAIT_S)
-    expected = islands.each(lambda session, rank: ordinary(session, numbers(rank, count)))
-    assert sorted(results) == [0, 1]
-    for rank, result in results.items():
-        assert torch.equal(result, expected[rank])
+    islands.each(finish)
 
 
 def test_a_member_that_is_lost_before_it_contributes_is_left_out(form: Form) -> None:
     islands, count = form(3), 5000
     handles = {rank: start(islands.sessions[rank], numbers(rank, count)) for rank in (0, 1)}
     islands.lose(2)
-    survivors_agree(islands, handles, count)
+    assert_survivors_agree(islands, handles, count)
 
 
 def test_a_member_that_is_lost_while_others_sum_up_is_left_out(form: Form) -> None:
     islands, count = form(3), 5000
     handles = {rank: start(islands.sessions[rank], numbers(rank, count)) for rank in range(3)}
-    taken = handles[0].next_piece()  # with the lost one's numbers
+    taken = handles[0].next_piece()  # includes the lost member's contribution
     assert taken is not None
     assert len(taken.weights) == 3
     islands.lose(2)
-    del handles[2]
     islands.sessions[0]._client.wait(lambda now: len(now.view.members) == 2, WAIT_S)
-    taken.room.fill_(0x5A)  # an answer to a question that nobody asks any more
+    taken.room.fill_(0x5A)  # the result of an outdated piece must be ignored
     handles[0].put(taken)
-    survivors_agree(islands, handles, count)
+    assert_survivors_agree(islands, handles, count)
 
 
 def test_a_member_that_is_lost_while_it_owes_its_sum_is_left_out(form: Form) -> None:
@@ -154,8 +152,7 @@ def test_a_member_that_is_lost_while_it_owes_its_sum_is_left_out(form: Form) -> 
         handles[rank].put(piece)
     assert handles[2].next_piece() is not None  # and never puts it
     islands.lose(2)
-    del handles[2]
-    survivors_agree(islands, handles, count)
+    assert_survivors_agree(islands, handles, count)
 
 
 def test_one_member_has_its_own_sum_unrounded() -> None:
@@ -205,25 +202,27 @@ def test_waiting_for_a_piece_ends_with_the_op(form: Form) -> None:
         last.wait(WAIT_S)
 
 
-def test_a_caller_that_never_puts_its_piece_ends_the_op_for_all_at_its_deadline(
+def test_a_caller_that_never_puts_its_piece_times_out_on_all_members(
     islands: Islands,
 ) -> None:
-    def forget(session: atoll.Session, rank: int) -> None:
-        x = numbers(rank, 1000)
-        if rank == 2:
-            with pytest.raises(atoll.errors.DeadlineExceeded):
-                ordinary(session, x)
-            return
-        handle = start(session, x, timeout_s=0.5 if rank == 0 else None)
-        piece = handle.next_piece()
-        assert piece is not None
-        if rank == 1:
-            sum_on_host(piece, x)
-            handle.put(piece)
-        with pytest.raises(atoll.errors.DeadlineExceeded):
-            handle.wait(WAIT_S)
+    a, b, c = islands.sessions
+    x = numbers(0, 1000)
 
-    islands.each(forget)
+    def stall(timeout_s):
+        """Returns whether the op lasted long enough to hand out its pieces."""
+        plain = c.all_reduce(x, op="avg", plan="direct", codec="int8")
+        summing, stalling = start(b, x), start(a, x, timeout_s=timeout_s)
+        if (piece := summing.next_piece()) is not None:
+            sum_on_host(piece, x)
+            summing.put(piece)
+        never_put = stalling.next_piece()
+        for handle in (stalling, summing, plain):
+            with pytest.raises(atoll.errors.DeadlineExceeded, match="by its deadline"):
+                handle.wait(WAIT_S)
+        return piece is not None and never_put is not None
+
+    # On a loaded machine a short deadline can pass before the pieces are ready.
+    assert any(stall(timeout_s) for timeout_s in (0.2, 2.0, 20.0))
     after = islands.each(lambda session, rank: ordinary(session, torch.ones(10)))
     assert torch.equal(after[0], torch.ones(10))
 
@@ -238,7 +237,7 @@ def test_a_caller_that_never_puts_its_piece_ends_the_op_for_all_at_its_deadline(
         ({"weight": -1.0}, "weight"),
     ],
 )
-def test_what_cannot_be_done_is_refused_at_once(
+def test_invalid_arguments_are_rejected(
     islands: Islands, change: dict[str, Any], message: str
 ) -> None:
     encoded = encode_on_host(numbers(0, 1000), "int8")

@@ -1,4 +1,4 @@
-"""Handles: waiting, awaiting, callbacks, aborting, many at once."""
+"""Waiting for, awaiting and aborting ops through their handles."""
 
 from __future__ import annotations
 
@@ -20,11 +20,16 @@ pytestmark = pytest.mark.processes
 WAIT_S = 30.0
 
 
-def sums(islands: Islands, **options: Any) -> list[atoll.Handle[torch.Tensor]]:
+def start_sums(islands: Islands, **options: Any) -> list[atoll.Handle[torch.Tensor]]:
     return islands.start(lambda session, rank: session.all_reduce(torch.ones(3), **options))
 
 
-def test_many_are_awaited_at_once(islands: Islands) -> None:
+def start_others(islands: Islands, **options: Any) -> list[atoll.Handle[torch.Tensor]]:
+    """Completes an all-reduce that only rank 0 has started."""
+    return [session.all_reduce(torch.ones(3), **options) for session in islands.sessions[1:]]
+
+
+def test_many_ops_can_be_awaited_concurrently(islands: Islands) -> None:
     async def main() -> list[torch.Tensor]:
         handles = []
         for number in range(40):
@@ -44,17 +49,16 @@ def test_awaiting_does_not_block_the_loop(islands: Islands) -> None:
     async def main() -> torch.Tensor:
         first = islands.sessions[0].all_reduce(torch.ones(3))
         waiting = asyncio.ensure_future(first)
-        await asyncio.sleep(0)  # now it waits; the others are called by this very loop
+        await asyncio.sleep(0)  # let the task start waiting before the other islands call
         assert not waiting.done()
-        for session in islands.sessions[1:]:
-            session.all_reduce(torch.ones(3))
+        start_others(islands)
         return await waiting
 
     assert asyncio.run(asyncio.wait_for(main(), WAIT_S)).tolist() == [3.0] * 3
 
 
-def test_an_awaited_op_that_is_over_needs_no_loop_turn(islands: Islands) -> None:
-    handles = sums(islands)
+def test_a_finished_op_can_be_awaited(islands: Islands) -> None:
+    handles = start_sums(islands)
     for handle in handles:
         handle.wait(WAIT_S)
 
@@ -64,7 +68,7 @@ def test_an_awaited_op_that_is_over_needs_no_loop_turn(islands: Islands) -> None
     assert asyncio.run(main()).tolist() == [3.0] * 3
 
 
-def test_awaiting_raises_what_waiting_does(islands: Islands) -> None:
+def test_awaiting_a_failed_op_raises_its_error(islands: Islands) -> None:
     async def main() -> list[Any]:
         handles = [
             session.all_reduce(torch.ones(3 + rank))
@@ -76,54 +80,51 @@ def test_awaiting_raises_what_waiting_does(islands: Islands) -> None:
         assert isinstance(fault, atoll.errors.MismatchError)
 
 
-def test_a_cancelled_task_leaves_the_op(islands: Islands) -> None:
+def test_cancelling_a_task_does_not_abort_its_op(islands: Islands) -> None:
     handle = islands.sessions[0].all_reduce(torch.ones(3))
 
     async def main() -> None:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(handle, 0.02)
 
-    asyncio.run(main())  # its loop is closed when the op ends
-    for session in islands.sessions[1:]:
-        session.all_reduce(torch.ones(3))
+    asyncio.run(main())  # the loop is closed before the op ends
+    start_others(islands)
     assert handle.result(WAIT_S).tolist() == [3.0] * 3
-    assert [handle.result(WAIT_S).tolist() for handle in sums(islands)] == [[3.0] * 3] * 3
+    assert [handle.result(WAIT_S).tolist() for handle in start_sums(islands)] == [[3.0] * 3] * 3
 
 
 def test_callbacks_run_in_the_control_thread_and_may_fail(
     islands: Islands, caplog: pytest.LogCaptureFixture
 ) -> None:
     called: list[tuple[Any, str]] = []
-    over = threading.Event()
+    finished = threading.Event()
 
     def fail(handle: Any) -> None:
         raise ValueError("the callback's own")
 
-    def note(handle: Any) -> None:
+    def record(handle: Any) -> None:
         called.append((handle, threading.current_thread().name))
-        over.set()
+        finished.set()
 
     with caplog.at_level(logging.ERROR):
         handle = islands.sessions[0].all_reduce(torch.ones(3))
         handle.add_done_callback(fail)
-        handle.add_done_callback(note)
-        for session in islands.sessions[1:]:
-            session.all_reduce(torch.ones(3))
-        assert over.wait(WAIT_S)
+        handle.add_done_callback(record)
+        start_others(islands)
+        assert finished.wait(WAIT_S)
     assert called == [(handle, "atoll-control")]
     assert "all-reduce of 3 elements: a callback failed" in caplog.text
     assert "the callback's own" in caplog.text
-    handle.add_done_callback(note)  # over: at once, here
+    handle.add_done_callback(record)  # runs immediately, on this thread
     assert called[1] == (handle, threading.current_thread().name)
 
 
 def test_a_dropped_handle_still_calls_back(islands: Islands) -> None:
-    over = threading.Event()
-    islands.sessions[0].all_reduce(torch.ones(3)).add_done_callback(lambda handle: over.set())
+    finished = threading.Event()
+    islands.sessions[0].all_reduce(torch.ones(3)).add_done_callback(lambda handle: finished.set())
     gc.collect()
-    for session in islands.sessions[1:]:
-        session.all_reduce(torch.ones(3))
-    assert over.wait(WAIT_S)
+    start_others(islands)
+    assert finished.wait(WAIT_S)
 
 
 def test_tensors_live_as_long_as_the_op(islands: Islands) -> None:
@@ -143,7 +144,7 @@ def test_tensors_live_as_long_as_the_op(islands: Islands) -> None:
     assert kept() is None  # without waiting for the op's event
 
 
-def test_only_what_is_awaited_wakes_the_control_thread(
+def test_only_ops_with_callbacks_wake_the_control_thread(
     islands: Islands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = islands.sessions[0]
@@ -160,41 +161,40 @@ def test_only_what_is_awaited_wakes_the_control_thread(
 
     with monkeypatch.context() as patch:
         patch.setattr(session._ops(), "engine", Engine())
-        for handle in sums(islands):
+        for handle in start_sums(islands):
             handle.wait(WAIT_S)
         assert watched == []
-        over = threading.Event()
+        finished = threading.Event()
         first = session.all_reduce(torch.ones(3))
-        first.add_done_callback(lambda handle: over.set())
+        first.add_done_callback(lambda handle: finished.set())
         assert watched == [first._op]
-        for other in islands.sessions[1:]:
-            other.all_reduce(torch.ones(3))
-        assert over.wait(WAIT_S)
+        start_others(islands)
+        assert finished.wait(WAIT_S)
 
 
-def test_abort_fails_it_everywhere(islands: Islands) -> None:
+def test_abort_fails_the_op_on_all_members(islands: Islands) -> None:
     first = islands.sessions[0].all_reduce(torch.ones(3), channel=4)
     assert not first.done()
     assert first.outcome is None
     assert "in flight" in repr(first)
     first.abort()
-    rest = [session.all_reduce(torch.ones(3), channel=4) for session in islands.sessions[1:]]
+    rest = start_others(islands, channel=4)
     for handle in (first, *rest):
         with pytest.raises(atoll.errors.OpAborted):
             handle.wait(WAIT_S)
         assert handle.done()
         assert handle.outcome is not None
         assert handle.outcome.code == "aborted"
-    assert [handle.result(WAIT_S).tolist() for handle in sums(islands, channel=4)] == [
+    assert [handle.result(WAIT_S).tolist() for handle in start_sums(islands, channel=4)] == [
         [3.0] * 3
     ] * 3
 
 
-def test_a_deadline_fails_it_everywhere(islands: Islands) -> None:
+def test_a_deadline_fails_the_op_on_all_members(islands: Islands) -> None:
     first = islands.sessions[0].all_reduce(torch.ones(3), channel=6, timeout_s=0.05)
     with pytest.raises(atoll.errors.DeadlineExceeded, match="not committed by its deadline"):
         first.wait(WAIT_S)
-    rest = [session.all_reduce(torch.ones(3), channel=6) for session in islands.sessions[1:]]
+    rest = start_others(islands, channel=6)
     for handle in rest:
         with pytest.raises(atoll.errors.DeadlineExceeded, match="not committed by its deadline"):
             handle.wait(WAIT_S)
@@ -203,11 +203,11 @@ def test_a_deadline_fails_it_everywhere(islands: Islands) -> None:
 def test_options_reach_the_engine(islands: Islands, monkeypatch: pytest.MonkeyPatch) -> None:
     session = islands.sessions[0]
     engine = session.engine
-    said: dict[str, Any] = {}
+    received: dict[str, Any] = {}
 
     class Engine:
         def all_reduce(self, *arguments: Any, **options: Any) -> int:
-            said.update(options)
+            received.update(options)
             return engine.all_reduce(*arguments, **options)
 
         def __getattr__(self, name: str) -> Any:
@@ -219,10 +219,9 @@ def test_options_reach_the_engine(islands: Islands, monkeypatch: pytest.MonkeyPa
         first = session.all_reduce(
             torch.ones(3), priority=7, timeout_s=12, seed=3, rounding="stochastic", **options
         )
-    for other in islands.sessions[1:]:
-        other.all_reduce(torch.ones(3), rounding="stochastic", **options)
+    start_others(islands, rounding="stochastic", **options)
     first.wait(WAIT_S)
-    assert said == {
+    assert received == {
         "dtype": "float32",
         "reduction": "avg",
         "plan": "direct",
@@ -237,7 +236,7 @@ def test_options_reach_the_engine(islands: Islands, monkeypatch: pytest.MonkeyPa
     }
 
 
-def test_closing_ends_what_is_awaited(form: Form) -> None:
+def test_closing_fails_awaited_ops(form: Form) -> None:
     session = form(2).sessions[0]
 
     async def main() -> None:

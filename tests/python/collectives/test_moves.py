@@ -1,4 +1,4 @@
-"""Ops that move tensors as they are, between real islands."""
+"""Ops that move tensors unchanged between real islands."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import atoll
 
 pytestmark = pytest.mark.processes
 
-# Some the engine has names for, some it moves as bytes.
+# The engine knows some of these dtypes, and sends the others as bytes.
 DTYPES = (
     "float32",
     "float64",
@@ -27,8 +27,8 @@ DTYPES = (
 )
 
 
-def some(name: str, *shape: int, rank: int = 0) -> torch.Tensor:
-    """Numbers that differ from rank to rank; every bit pattern may be one of them."""
+def random_bits(name: str, *shape: int, rank: int = 0) -> torch.Tensor:
+    """Returns a tensor of arbitrary bit patterns, which differs by rank."""
     dtype = getattr(torch, name)
     generator = torch.Generator().manual_seed(7 + rank)
     if dtype == torch.bool:
@@ -38,13 +38,13 @@ def some(name: str, *shape: int, rank: int = 0) -> torch.Tensor:
     return raw.view(dtype).reshape(shape) if count else torch.empty(shape, dtype=dtype)
 
 
-def same(found: torch.Tensor, expected: torch.Tensor) -> bool:
-    """The same shape, dtype and bits (NaNs, too)."""
+def is_identical(actual: torch.Tensor, expected: torch.Tensor) -> bool:
+    """Compares shape, dtype and bits, so that equal NaNs match."""
     return (
-        found.shape == expected.shape
-        and found.dtype == expected.dtype
+        actual.shape == expected.shape
+        and actual.dtype == expected.dtype
         and torch.equal(
-            found.contiguous().view(-1).view(torch.uint8),
+            actual.contiguous().view(-1).view(torch.uint8),
             expected.contiguous().view(-1).view(torch.uint8),
         )
     )
@@ -53,10 +53,10 @@ def same(found: torch.Tensor, expected: torch.Tensor) -> bool:
 @pytest.mark.parametrize("name", DTYPES)
 def test_all_gather(islands: Islands, name: str) -> None:
     for shape in ((0,), (1,), (7,), (3, 1001)):
-        sources = [some(name, *shape, rank=rank) for rank in range(3)]
+        sources = [random_bits(name, *shape, rank=rank) for rank in range(3)]
         handles = islands.start(lambda session, rank, of=sources: session.all_gather(of[rank]))
         for handle in handles:
-            assert same(handle.result(30), torch.stack(sources))
+            assert is_identical(handle.result(30), torch.stack(sources))
 
 
 @pytest.mark.parametrize("name", ["float32", "int64", "bool"])
@@ -64,12 +64,16 @@ def test_all_gather(islands: Islands, name: str) -> None:
 def test_all_gather_of_different_sizes(
     islands: Islands, name: str, rows: tuple[int, int, int]
 ) -> None:
-    sources = [some(name, rows[rank], 3, rank=rank) for rank in range(3)]
+    sources = [random_bits(name, rows[rank], 3, rank=rank) for rank in range(3)]
     gathered = islands.each(lambda session, rank: session.all_gather_list(sources[rank]).result(30))
-    told = islands.start(lambda session, rank: session.all_gather_list(sources[rank], sizes=rows))
-    for every in (*gathered, *(handle.result(30) for handle in told)):
-        assert len(every) == 3
-        assert all(same(found, source) for found, source in zip(every, sources, strict=True))
+    with_sizes = islands.start(
+        lambda session, rank: session.all_gather_list(sources[rank], sizes=rows)
+    )
+    for parts in (*gathered, *(handle.result(30) for handle in with_sizes)):
+        assert len(parts) == 3
+        assert all(
+            is_identical(actual, source) for actual, source in zip(parts, sources, strict=True)
+        )
 
 
 def test_rows_that_differ_in_shape_are_a_mismatch_everywhere(islands: Islands) -> None:
@@ -83,24 +87,24 @@ def test_rows_that_differ_in_shape_are_a_mismatch_everywhere(islands: Islands) -
 @pytest.mark.parametrize("name", DTYPES)
 def test_all_to_all(islands: Islands, name: str) -> None:
     for rows in (0, 1, 5, 3000):
-        sources = [some(name, 3 * rows, 2, rank=rank) for rank in range(3)]
+        sources = [random_bits(name, 3 * rows, 2, rank=rank) for rank in range(3)]
         handles = islands.start(lambda session, rank, of=sources: session.all_to_all(of[rank]))
         for rank, handle in enumerate(handles):
             mine = slice(rank * rows, (rank + 1) * rows)
-            assert same(handle.result(30), torch.cat([source[mine] for source in sources]))
+            assert is_identical(handle.result(30), torch.cat([source[mine] for source in sources]))
 
 
 @pytest.mark.parametrize("name", DTYPES)
 def test_broadcast(islands: Islands, name: str) -> None:
     for size in (0, 1, 2, 70_001):
-        sources = [some(name, size, rank=rank) for rank in range(3)]
+        sources = [random_bits(name, size, rank=rank) for rank in range(3)]
         kept = [source.clone() for source in sources]
         by_rank = islands.start(
             lambda session, rank, of=sources: session.broadcast(of[rank], root=1)
         )
         for handle in by_rank:
-            assert same(handle.result(30), kept[1])
-        assert all(same(source, old) for source, old in zip(sources, kept, strict=True))
+            assert is_identical(handle.result(30), kept[1])
+        assert all(is_identical(source, old) for source, old in zip(sources, kept, strict=True))
         in_place = islands.start(
             lambda session, rank, of=sources: session.broadcast(
                 of[rank], of[rank], root=islands.sessions[2].peer_id
@@ -108,20 +112,20 @@ def test_broadcast(islands: Islands, name: str) -> None:
         )
         for handle, source in zip(in_place, sources, strict=True):
             assert handle.result(30) is source
-            assert same(source, kept[2])
+            assert is_identical(source, kept[2])
 
 
 @pytest.mark.parametrize("name", ["float32", "bool", "complex64"])
 def test_send_and_recv(islands: Islands, name: str) -> None:
     for size in (0, 1, 33_333):
-        source, target = some(name, size, rank=0), some(name, size, rank=1)
+        source, target = random_bits(name, size, rank=0), random_bits(name, size, rank=1)
         sent = islands.sessions[0].send(source, 2, tag=4)
         received = islands.sessions[2].recv(target, islands.sessions[0].peer_id, tag=4)
         sent.wait(30)
-        assert same(received.result(30), source)
+        assert is_identical(received.result(30), source)
 
 
-def test_both_ways_at_once(islands: Islands) -> None:
+def test_two_members_can_send_to_each_other_concurrently(islands: Islands) -> None:
     a, _, c = islands.sessions
     first, second = torch.full((9,), 1.0), torch.full((9,), 2.0)
     sent = [a.send(first, 2), c.send(second, 0)]
@@ -144,7 +148,7 @@ def test_exchange(islands: Islands) -> None:
     assert theirs[1].item() == 1
 
 
-def test_a_partner_that_does_not_come_is_late(islands: Islands) -> None:
+def test_a_receive_without_a_send_times_out(islands: Islands) -> None:
     handle = islands.sessions[0].recv(torch.zeros(3), 1, tag=77, timeout_s=0.05)
     with pytest.raises(atoll.errors.DeadlineExceeded):
         handle.wait(30)

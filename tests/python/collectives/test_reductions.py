@@ -1,4 +1,4 @@
-"""Reductions of real islands, beside what torch computes on one machine."""
+"""Reductions between real islands, compared with torch on one machine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SIZES = (0, 1, 2, 7, 1000, 40_001)
 
 
 def numbers(dtype: torch.dtype, size: int, rank: int) -> torch.Tensor:
-    """Small whole numbers: sums of them are exact in every dtype, and wrap in the short ones."""
+    """Returns small integers. Their sums are exact in floats and wrap in the 8-bit dtypes."""
     generator = torch.Generator().manual_seed(1 + rank)
     if dtype.is_floating_point:
         return torch.randint(-4, 5, (size,), generator=generator).to(dtype)
@@ -28,7 +28,7 @@ def numbers(dtype: torch.dtype, size: int, rank: int) -> torch.Tensor:
     return torch.randint(low, 101, (size,), generator=generator).to(dtype)
 
 
-def reduced(op: str, inputs: list[torch.Tensor]) -> torch.Tensor:
+def reference(op: str, inputs: list[torch.Tensor]) -> torch.Tensor:
     stack = torch.stack(inputs)
     dtype = stack.dtype
     if op in ("min", "max"):
@@ -44,7 +44,7 @@ def reduced(op: str, inputs: list[torch.Tensor]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_all_reduce_is_torchs(islands: Islands, name: str) -> None:
+def test_all_reduce_matches_torch(islands: Islands, name: str) -> None:
     dtype = getattr(torch, name)
     for size in SIZES:
         inputs = [numbers(dtype, size, rank) for rank in range(3)]
@@ -53,7 +53,7 @@ def test_all_reduce_is_torchs(islands: Islands, name: str) -> None:
             lambda session, rank, of=inputs: {op: session.all_reduce(of[rank], op=op) for op in OPS}
         )
         for op in OPS:
-            expected = reduced(op, inputs)
+            expected = reference(op, inputs)
             for by_op in handles:
                 torch.testing.assert_close(by_op[op].result(30), expected, rtol=0, atol=0)
                 assert by_op[op].outcome.contributors == 3
@@ -76,11 +76,11 @@ def test_every_plan_gives_the_sum_and_is_named(islands: Islands, plan: str) -> N
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_reduce_scatter_gives_everybody_a_part(islands: Islands, name: str) -> None:
+def test_reduce_scatter_gives_each_member_its_part(islands: Islands, name: str) -> None:
     dtype = getattr(torch, name)
     for size in SIZES:
         inputs = [numbers(dtype, size, rank) for rank in range(3)]
-        expected = reduced("sum", inputs)
+        expected = reference("sum", inputs)
         handles = islands.start(lambda session, rank, of=inputs: session.reduce_scatter(of[rank]))
         parts = [session.part_of(size) for session in islands.sessions]
         assert parts[0].start == 0
@@ -101,7 +101,7 @@ def test_reduce_scatter_with_a_codec_cuts_at_blocks(islands: Islands) -> None:
         torch.testing.assert_close(handle.result(30), expected[part] / 3, rtol=0, atol=0.1)
 
 
-# ---- who contributes -----------------------------------------------------------------------------
+# ---- weights -------------------------------------------------------------------------------------
 
 
 def test_averages_are_weighted(islands: Islands) -> None:
@@ -116,18 +116,17 @@ def test_averages_are_weighted(islands: Islands) -> None:
         assert handle.outcome.total_weight == 3.75
 
 
-@pytest.mark.parametrize("codec", [None, "int8"])
-@pytest.mark.parametrize("op", OPS)
+@pytest.mark.parametrize(
+    ("op", "codec"), [*((op, None) for op in OPS), ("sum", "int8"), ("avg", "int8")]
+)
 def test_weight_zero_contributes_nothing(islands: Islands, op: str, codec: str | None) -> None:
-    if codec is not None and op not in ("sum", "avg"):
-        pytest.skip("codecs are for sums and averages")
     inputs = [torch.randn(999), torch.full((999,), math.nan), torch.randn(999)]
     handles = islands.start(
         lambda session, rank: session.all_reduce(
             inputs[rank], op=op, codec=codec, weight=float(rank != 1)
         )
     )
-    expected = reduced(op, [inputs[0], inputs[2]])
+    expected = reference(op, [inputs[0], inputs[2]])
     tolerance = {} if codec is None else {"rtol": 0.0, "atol": 0.2}
     for handle in handles:
         torch.testing.assert_close(handle.result(30), expected, **tolerance)
@@ -135,20 +134,20 @@ def test_weight_zero_contributes_nothing(islands: Islands, op: str, codec: str |
         assert handle.outcome.non_finite == 0
 
 
-def test_nobody_contributes(islands: Islands) -> None:
-    for op, nothing in (("sum", 0.0), ("avg", 0.0), ("product", 1.0)):
+def test_the_result_is_the_identity_if_all_weights_are_zero(islands: Islands) -> None:
+    for op, identity in (("sum", 0.0), ("avg", 0.0), ("product", 1.0)):
         handles = islands.start(
             lambda session, rank, op=op: session.all_reduce(torch.ones(5), op=op, weight=0)
         )
         for handle in handles:
-            assert handle.result(30).tolist() == [nothing] * 5
+            assert handle.result(30).tolist() == [identity] * 5
             assert handle.outcome.contributors == 0
 
 
 # ---- in place ------------------------------------------------------------------------------------
 
 
-def test_in_place(islands: Islands) -> None:
+def test_all_reduce_works_in_place(islands: Islands) -> None:
     buffers = [torch.full((50_000,), float(rank)) for rank in range(3)]
     handles = islands.start(
         lambda session, rank: session.all_reduce(buffers[rank], buffers[rank], op="max")
@@ -158,7 +157,7 @@ def test_in_place(islands: Islands) -> None:
         assert bool((buffer == 2.0).all())
 
 
-def test_what_failed_in_place_gives_the_input_back(islands: Islands) -> None:
+def test_a_failed_in_place_op_restores_its_input(islands: Islands) -> None:
     buffers = [torch.full((50_000 + rank,), float(rank)) for rank in range(3)]
     faults = islands.fail(
         lambda session, rank: session.all_reduce(buffers[rank], buffers[rank]).wait(30)
@@ -170,8 +169,8 @@ def test_what_failed_in_place_gives_the_input_back(islands: Islands) -> None:
 
 # ---- codecs --------------------------------------------------------------------------------------
 
-# What a sum of three may be off by, as a part of the largest element.
-LOSSES = {
+# The allowed error of a sum of three, relative to the largest element.
+TOLERANCES = {
     "fp32": 1e-6,
     "bf16": 0.02,
     "fp16": 0.003,
@@ -200,11 +199,11 @@ def test_codecs_give_the_same_bits_to_all(islands: Islands, codec: str, rounding
         assert all(torch.equal(result, results[0]) for result in results)
         expected = torch.stack(inputs).sum(0)
         loss = float((results[0] - expected).abs().max() / expected.abs().max())
-        assert loss < LOSSES[codec] * (4 if plan == "ring" else 1.5), plan
+        assert loss < TOLERANCES[codec] * (4 if plan == "ring" else 1.5), plan
         assert (loss > 0) or codec == "fp32"
 
 
-def test_numbers_that_are_none_are_counted(islands: Islands) -> None:
+def test_non_finite_values_are_counted(islands: Islands) -> None:
     inputs = [torch.randn(3000) for _ in range(3)]
     inputs[1][[5, 700, 2999]] = torch.tensor([math.nan, math.inf, -math.inf])
     handles = islands.start(
@@ -213,7 +212,7 @@ def test_numbers_that_are_none_are_counted(islands: Islands) -> None:
     for handle in handles:
         handle.wait(30)
     counts = [handle.outcome.non_finite for handle in handles]
-    assert counts[1] >= 2  # of its own part it sends nothing
+    assert counts[1] >= 2  # it does not encode the part that it sums itself
     assert sum(counts) >= 3
     port = islands.sessions[1].metrics_port
     with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
@@ -245,7 +244,9 @@ def test_large_numbers_saturate(islands: Islands) -> None:
     ],
     ids=str,
 )
-def test_members_that_disagree_all_learn_it(islands: Islands, different: dict[str, Any]) -> None:
+def test_mismatched_options_fail_on_all_members(
+    islands: Islands, different: dict[str, Any]
+) -> None:
     def one(session: atoll.Session, rank: int) -> None:
         options: dict[str, Any] = {"plan": "direct"}
         if rank == 1:

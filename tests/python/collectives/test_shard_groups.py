@@ -1,4 +1,4 @@
-"""Islands of two shards, all in this process: collectives run shard group by shard group."""
+"""Islands of two shards, all in this process. Collectives run within each shard group."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ def join(port: int, island: str, shard: int) -> Session:
 
 @pytest.fixture
 def sessions() -> Iterator[dict[tuple[str, int], Session]]:
-    """Of the islands a, b and c, which are members of one view."""
+    """The sessions of islands a, b and c in one view, by island and shard."""
     with ExitStack() as stack:
         coordinator = stack.enter_context(Coordinator(min_islands=3, leave_patience_s=0.1))
-        found = {}
+        joined = {}
         for name in "abc":
             for shard in range(SHARDS):
-                found[name, shard] = join(coordinator.port, name, shard)
-                stack.callback(found[name, shard].close)
-        for each in found.values():
+                joined[name, shard] = join(coordinator.port, name, shard)
+                stack.callback(joined[name, shard].close)
+        for each in joined.values():
             each._client.ready()
-        for each in found.values():
+        for each in joined.values():
             each._client.wait(lambda now: now.member, PATIENCE_S)
-        yield found
+        yield joined
 
 
 def sums(sessions: dict[tuple[str, int], Session]) -> dict[tuple[str, int], float]:
-    """Each adds its number, islands by tens, shards by hundreds."""
+    """All-reduces 1, 2 or 4 by island, plus 100 for shard 1."""
 
     def part(key: tuple[str, int]) -> float:
         number = 100.0 * key[1] + {"a": 1.0, "b": 2.0, "c": 4.0}[key[0]]
@@ -58,7 +58,7 @@ def sums(sessions: dict[tuple[str, int], Session]) -> dict[tuple[str, int], floa
         return dict(zip(sessions, pool.map(part, sessions), strict=True))
 
 
-def test_a_shard_group_adds_its_own_and_a_lost_shard_takes_its_island_along(
+def test_shard_groups_reduce_separately_and_a_lost_shard_expels_its_island(
     sessions: dict[tuple[str, int], Session],
 ) -> None:
     assert [(each.shard, each.shards, each.size) for each in sessions.values()] == [
@@ -78,7 +78,7 @@ def test_a_shard_group_adds_its_own_and_a_lost_shard_takes_its_island_along(
     assert raised.value.reason == "shard_lost"
 
 
-def test_a_shard_left_behind_by_its_island_is_told(
+def test_a_shard_is_expelled_when_another_of_its_island_leaves(
     sessions: dict[tuple[str, int], Session],
 ) -> None:
     leaver, mate = sessions.pop(("c", 0)), sessions.pop(("c", 1))
@@ -90,7 +90,7 @@ def test_a_shard_left_behind_by_its_island_is_told(
 
 
 def train(session: Session, rounds: int) -> torch.Tensor:
-    """A method on one shard of a model; shards have shapes of their own. Returns its parameters."""
+    """Trains one shard with DiLoCo and returns its parameters. The shards differ in shape."""
     model = torch.nn.Linear(3 + session.shard, 2)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     outer = atoll.DiLoCo(session, model, inner, sync_every=2)
@@ -113,7 +113,7 @@ def test_a_method_runs_shard_group_by_shard_group() -> None:
             with join(coordinator.port, name, shard) as session:
                 return train(session, 40)
 
-        # Two begin; the third may come while they train.
+        # Two islands start the job; the third may join while they train.
         futures = {(name, s): pool.submit(part, name, s) for name in "abc" for s in range(SHARDS)}
         results = {key: future.result(PATIENCE_S) for key, future in futures.items()}
     for shard in range(SHARDS):

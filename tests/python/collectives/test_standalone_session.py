@@ -1,4 +1,4 @@
-"""A session alone: the same ops, with the results of a job of one; and what all sessions refuse."""
+"""Collectives in a standalone session, and the argument checks that all sessions share."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ WAIT_S = 30.0
 
 @pytest.fixture(scope="module")
 def session() -> Iterator[atoll.Session]:
-    with atoll.join({"coordinator": None, "metrics_port": -1}) as alone:
-        yield alone
+    with atoll.join({"coordinator": None, "metrics_port": -1}) as standalone:
+        yield standalone
 
 
-def test_every_op(session: atoll.Session) -> None:
+def test_every_op_returns_its_input(session: atoll.Session) -> None:
     x = torch.randn(7, 3)
     for op in OPS:
         for plan in PLANS:
@@ -47,22 +47,22 @@ def test_every_op(session: atoll.Session) -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_nothing_travels_so_nothing_is_rounded(session: atoll.Session, codec: str) -> None:
+def test_codecs_do_not_round_in_a_job_of_one(session: atoll.Session, codec: str) -> None:
     x = torch.randn(1000)
     assert torch.equal(session.all_reduce(x, codec=codec).result(WAIT_S), x)
 
 
 def test_awaiting_and_callbacks(session: atoll.Session) -> None:
-    over = threading.Event()
+    finished = threading.Event()
 
     async def main() -> list[torch.Tensor]:
         handles = [session.all_reduce(torch.full((5,), float(n))) for n in range(100)]
-        handles[0].add_done_callback(lambda handle: over.set())
+        handles[0].add_done_callback(lambda handle: finished.set())
         return await asyncio.gather(*handles)
 
     results = asyncio.run(asyncio.wait_for(main(), WAIT_S))
     assert [int(result[0]) for result in results] == list(range(100))
-    assert over.wait(WAIT_S)
+    assert finished.wait(WAIT_S)
 
 
 ONES = torch.ones(4)
@@ -91,30 +91,21 @@ ONES = torch.ones(4)
         (
             MisuseError,
             "all_reduce: a codec takes float32 only",
-            {
-                "source": ONES.double(),
-                "codec": "int8",
-            },
+            {"source": ONES.double(), "codec": "int8"},
         ),
         (
             MisuseError,
             "with a codec there are sums and averages only",
-            {
-                "codec": "int8",
-                "op": "max",
-            },
+            {"codec": "int8", "op": "max"},
         ),
         (
             MisuseError,
             "the plans mesh and doubling know no codec",
-            {
-                "codec": "int8",
-                "plan": "mesh",
-            },
+            {"codec": "int8", "plan": "mesh"},
         ),
     ],
 )
-def test_what_all_reduce_refuses(
+def test_all_reduce_rejects_invalid_arguments(
     session: atoll.Session, error: type[Exception], message: str, arguments: dict[str, Any]
 ) -> None:
     before = session.engine.stats()
@@ -126,7 +117,7 @@ def test_what_all_reduce_refuses(
     assert after.ops_committed + after.ops_failed == before.ops_committed + before.ops_failed
 
 
-def test_what_the_others_refuse(session: atoll.Session) -> None:
+def test_other_ops_reject_invalid_arguments(session: atoll.Session) -> None:
     block = torch.ones(12)
     with pytest.raises(MisuseError, match="input and output must not overlap"):
         session.all_reduce(block[:8], block[4:])
@@ -154,7 +145,7 @@ def test_what_the_others_refuse(session: atoll.Session) -> None:
         session.broadcast(torch.ones(3, dtype=torch.complex64).conj(), root=0)
 
 
-def test_closed() -> None:
+def test_a_closed_session_rejects_ops() -> None:
     session = atoll.join({"coordinator": None, "metrics_port": -1})
     session.close()
     with pytest.raises(atoll.errors.SessionClosed):

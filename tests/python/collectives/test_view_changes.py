@@ -1,4 +1,4 @@
-"""Collectives when members go: what is bound to a view says so everywhere, the rest goes on."""
+"""When a member is lost, ops that are bound to the view fail everywhere and the rest rerun."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 
 import pytest
 import torch
-from island_group import Form
+from island_group import Form, Islands
 
 import atoll
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.processes
 WAIT_S = 30.0
 
 
-def test_a_sum_is_that_of_the_survivors(form: Form) -> None:
+def test_an_all_reduce_reruns_among_the_survivors(form: Form) -> None:
     islands = form(3)
     sources = [torch.full((2000,), float(rank + 1)) for rank in range(3)]
     handles = [
@@ -30,7 +30,7 @@ def test_a_sum_is_that_of_the_survivors(form: Form) -> None:
         assert (handle.outcome.members, handle.outcome.contributors) == (2, 2)
 
 
-def test_what_is_made_for_a_view_fails_in_the_next_and_works_when_called_again(form: Form) -> None:
+def test_view_bound_ops_fail_after_a_loss_and_can_be_retried(form: Form) -> None:
     islands = form(3)
     sources = [torch.full((6,), float(rank + 1)) for rank in range(3)]
     a, b = islands.sessions[:2]
@@ -61,7 +61,7 @@ def test_what_is_made_for_a_view_fails_in_the_next_and_works_when_called_again(f
     assert in_place.tolist() == [1.0] * 6
     assert [source.tolist() for source in sources[:2]] == [[1.0] * 6, [2.0] * 6]
 
-    assert [session.size for session in (a, b)] == [2, 2]  # known by now
+    assert [session.size for session in (a, b)] == [2, 2]  # the new view is already installed
     gathered = islands.start(lambda session, rank: session.all_gather(sources[rank]))
     swapped = islands.start(lambda session, rank: session.all_to_all(sources[rank]))
     parts = islands.start(lambda session, rank: session.reduce_scatter(sources[rank]))
@@ -73,7 +73,7 @@ def test_what_is_made_for_a_view_fails_in_the_next_and_works_when_called_again(f
         assert handle.result(WAIT_S).tolist() == [3.0] * 3
 
 
-def test_awaiting_tells_of_the_view_too(form: Form) -> None:
+def test_the_new_view_is_installed_when_an_awaited_op_fails(form: Form) -> None:
     islands = form(3)
 
     async def gather(session: atoll.Session) -> torch.Tensor:
@@ -108,24 +108,16 @@ def test_sizes_are_exchanged_within_the_same_view(form: Form) -> None:
                 pass
         return []
 
-    results: dict[int, list[int]] = {}
-    threads = [
-        threading.Thread(target=lambda s=session, n=number: results.update({n: gather(s)}))
-        for number, session in enumerate((a, b))
-    ]
-    for each in threads:
-        each.start()
-    for each in (*threads, lost):
-        each.join(WAIT_S)
-    assert results == {0: [2, 3], 1: [2, 3]}
+    assert Islands([a, b]).each(lambda session, rank: gather(session)) == [[2, 3]] * 2
+    lost.join(WAIT_S)
 
 
-def test_one_member_was_early(form: Form) -> None:
-    """It called before the view changed, the other afterwards: both are told."""
+def test_an_op_started_in_different_views_fails_on_all_members(form: Form) -> None:
+    """One member calls before the view changes, and the other afterwards."""
     islands = form(3)
     a, b = islands.sessions[:2]
     old = b.view.epoch
-    # Of another size per member, so that they could be taken for a mismatch.
+    # The block sizes differ between the views, which must not be reported as a mismatch.
     early = a.all_to_all(torch.ones(6))
     islands.lose(2)
     b._client.wait(lambda now: now.view.epoch > old, WAIT_S)
@@ -134,7 +126,7 @@ def test_one_member_was_early(form: Form) -> None:
         early.wait(WAIT_S)
     with pytest.raises(atoll.errors.ViewChanged, match=r"all-to-all.*: the view changed while"):
         late.wait(WAIT_S)
-    # By name: an epoch read before is refused in the same way.
+    # An explicit outdated epoch fails in the same way.
     stale = [session.all_gather(torch.ones(2), epoch=old) for session in (a, b)]
     for handle in stale:
         with pytest.raises(atoll.errors.ViewChanged):
@@ -143,7 +135,7 @@ def test_one_member_was_early(form: Form) -> None:
     assert [list(handle.result(WAIT_S).shape) for handle in again] == [[2, 2]] * 2
 
 
-def test_the_root_of_a_broadcast_is_lost(form: Form) -> None:
+def test_a_broadcast_fails_when_its_root_is_lost(form: Form) -> None:
     islands = form(3)
     root = islands.sessions[2].peer_id
     handles = [session.broadcast(torch.ones(3), root=root) for session in islands.sessions[:2]]

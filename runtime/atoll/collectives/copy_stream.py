@@ -1,0 +1,87 @@
+"""Runs copies between an accelerator and the host on a side stream.
+
+Starting a copy blocks neither the host nor the compute stream. Readers of the copied data must wait
+for the copy's event.
+
+Thread: any; the current stream is the calling thread's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    import torch
+
+
+class CopyEvent(Protocol):
+    """Marks the end of a copy, like torch's events."""
+
+    def query(self) -> bool: ...
+    def synchronize(self) -> None: ...
+
+
+class CopyStream(Protocol):
+    """Runs one accelerator's copies in order. Tests replace it with a fake."""
+
+    def record_producer(self) -> None:
+        """Records that the current stream produces a tensor that will be copied."""
+
+    def wait_for_producers(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Makes the current stream wait for all producers, so it can read and free `tensors`."""
+
+    def run(self, copy: Callable[[], object]) -> CopyEvent:
+        """Queues `copy` after the work that is on the current stream, and returns its event.
+
+        The source must not change until the event has completed.
+        """
+
+    def wait_for(self, event: CopyEvent) -> None:
+        """Makes the current stream wait for a copy, without blocking the host."""
+
+
+class TorchCopyStream:
+    """Implements `CopyStream` with a dedicated torch stream."""
+
+    def __init__(self, device: torch.device) -> None:
+        import torch
+
+        self._device = device
+        self._stream = torch.Stream(device)
+        self._producers: set[torch.Stream] = set()
+
+    def record_producer(self) -> None:
+        # Autograd runs a hook on the stream that used the parameter, which may differ between
+        # parameters.
+        self._producers.add(self._current_stream())
+
+    def wait_for_producers(self, tensors: Sequence[torch.Tensor]) -> None:
+        current = self._current_stream()
+        others = self._producers - {current}
+        for stream in others:
+            current.wait_stream(stream)
+        for tensor in tensors if others else ():
+            tensor.record_stream(current)  # its memory belongs to the producing stream
+
+    def run(self, copy: Callable[[], object]) -> CopyEvent:
+        self._stream.wait_stream(self._current_stream())
+        with self._stream:
+            copy()
+        return self._stream.record_event()
+
+    def wait_for(self, event: CopyEvent) -> None:
+        current: object = self._current_stream()
+        current.wait_event(event)  # type: ignore[attr-defined]
+
+    def _current_stream(self) -> torch.Stream:
+        import torch
+
+        return torch.accelerator.current_stream(self._device)
+
+
+@cache
+def copy_stream_of(device: torch.device) -> CopyStream:
+    """Returns this process's copy stream for an accelerator."""
+    return TorchCopyStream(device)
