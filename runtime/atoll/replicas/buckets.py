@@ -1,7 +1,7 @@
-"""A model's gradients in buckets: flat fp32 vectors on the host, in the order in which they come.
+"""Groups a model's gradients into buckets, which are exchanged as flat fp32 vectors.
 
-Gradients of 16-bit parameters are widened on their way in, which is exact, added up in fp32, and
-rounded once, to nearest, on their way out.
+Gradients of 16-bit parameters are widened to fp32, which is exact, and summed in fp32. The total is
+rounded once, to nearest.
 
 Thread: whichever runs the backward pass, one at a time.
 """
@@ -27,35 +27,45 @@ FIRST_BYTES = 1 << 20
 """The first bucket is small, so that its exchange begins early."""
 
 
-def planned(sizes: Sequence[int], *, first: int, others: int) -> list[list[int]]:
-    """Indices of parameters by bucket, last parameter first: backward gives gradients about in that
-    order. sizes: of the parameters, in bytes; first, others: of a bucket, unless one parameter
-    alone is larger."""
+def plan_buckets(sizes: Sequence[int], *, first: int, others: int) -> list[list[int]]:
+    """Assigns parameters to buckets, and returns each bucket's parameter indices.
+
+    The last parameter comes first, which is roughly the order in which backward produces gradients.
+    A parameter that exceeds the capacity gets a bucket to itself.
+
+    Args:
+        sizes: The parameters' sizes, in bytes.
+        first: The capacity of the first bucket, in bytes.
+        others: The capacity of every other bucket, in bytes.
+    """
     parts: list[list[int]] = []
-    room = 0
+    free_bytes = 0
     for index in range(len(sizes) - 1, -1, -1):
-        if not parts or sizes[index] > room:
-            room = others if parts else first
+        if not parts or sizes[index] > free_bytes:
+            free_bytes = others if parts else first
             parts.append([])
         parts[-1].append(index)
-        room -= sizes[index]
+        free_bytes -= sizes[index]
     return parts
 
 
 class Bucket:
-    """The gradients of some parameters. A DTensor contributes its local part."""
+    """Parameters whose gradients are exchanged in one op. A DTensor contributes its local part.
+
+    Args:
+        sparse: The `id()` of each parameter whose optimizer expects sparse gradients.
+    """
 
     def __init__(
         self, parameters: Sequence[torch.nn.Parameter], sparse: Collection[int] = ()
     ) -> None:
-        """`sparse` holds the ids of parameters whose optimizer expects sparse gradients."""
         self.parameters = tuple(parameters)
         self.numel = sum(local_of(parameter).numel() for parameter in parameters)
         self._waiting: set[int] = set()
-        self._sparse = {index for index, one in enumerate(parameters) if id(one) in sparse}
+        self._sparse = {index for index, p in enumerate(parameters) if id(p) in sparse}
         self._narrow = [p for p in parameters if p.dtype.itemsize < 4]
         # These parameters' gradients may be views of a flat fp32 vector.
-        self._plain = {
+        self._aliasable = {
             index
             for index, parameter in enumerate(parameters)
             if local_of(parameter) is parameter
@@ -68,9 +78,11 @@ class Bucket:
         """Expects a gradient for every parameter again."""
         self._waiting = set(range(len(self.parameters)))
 
-    def came(self, index: int) -> bool:
-        """Records the gradient of parameter `index`, and returns whether the bucket is full. Raises
-        MisuseError for one that comes a second time."""
+    def mark_ready(self, index: int) -> bool:
+        """Marks the gradient of parameter `index` as ready; returns whether the bucket is full.
+
+        Raises MisuseError if it was already marked.
+        """
         if index not in self._waiting:
             raise MisuseError(BACKWARD_TWICE)
         self._waiting.discard(index)
@@ -83,13 +95,13 @@ class Bucket:
 
     @property
     def is_empty(self) -> bool:
-        """No parameter has a gradient."""
+        """Whether no parameter has a gradient."""
         return all(parameter.grad is None for parameter in self.parameters)
 
     @property
     def used(self) -> int:
         """A mask in which bit i is set if parameter i has a gradient."""
-        return sum(1 << index for index, one in enumerate(self.parameters) if one.grad is not None)
+        return sum(1 << index for index, p in enumerate(self.parameters) if p.grad is not None)
 
     @property
     def gradients(self) -> list[torch.Tensor]:
@@ -99,7 +111,7 @@ class Bucket:
         ]
 
     def gather(self, views: list[torch.Tensor]) -> None:
-        """Copies the gradients into these `views` of a flat vector; 0 for one that is not there."""
+        """Copies the gradients into `views` of a flat vector. Missing gradients become zeros."""
         import torch
 
         grads = [parameter.grad for parameter in self.parameters]
@@ -112,9 +124,9 @@ class Bucket:
                 ],
             )
 
-    def point(self, views: Sequence[torch.Tensor]) -> None:
+    def alias_gradients(self, views: Sequence[torch.Tensor]) -> None:
         """Points `.grad` at the filled `views` where possible, which frees autograd's tensors."""
-        for index in self._plain:
+        for index in self._aliasable:
             parameter = self.parameters[index]
             if parameter.grad is not None and views[index].device == parameter.device:
                 parameter.grad = views[index]
@@ -126,7 +138,7 @@ class Bucket:
         with torch.no_grad():
             copied = []
             for index, (parameter, view) in enumerate(zip(self.parameters, views, strict=True)):
-                if index in self._plain and view.device == parameter.device:
+                if index in self._aliasable and view.device == parameter.device:
                     parameter.grad = view
                     continue
                 if index in self._sparse:
@@ -136,10 +148,10 @@ class Bucket:
                     parameter.grad = torch.empty_like(parameter)
                 copied.append((local_of(parameter.grad), view))
             if copied:
-                torch._foreach_copy_([one for one, _ in copied], [two for _, two in copied])
+                torch._foreach_copy_([grad for grad, _ in copied], [view for _, view in copied])
 
     def is_rounded_well(self) -> bool:
-        """Whether no total overflowed in a parameter's narrower format."""
+        """Returns whether the totals are still finite after rounding to 16-bit dtypes."""
         import torch
 
         grads = [local_of(p.grad) for p in self._narrow if p.grad is not None]
@@ -151,7 +163,7 @@ class Bucket:
             parameter.grad = None
 
     def views(self, flat: torch.Tensor) -> list[torch.Tensor]:
-        """Cuts `flat` [numel] into views with the parameters' shapes."""
+        """Splits `flat` [numel] into views with the parameters' shapes."""
         views, begin = [], 0
         for parameter in self.parameters:
             local = local_of(parameter)
@@ -161,14 +173,18 @@ class Bucket:
 
 
 def buckets_of(model: torch.nn.Module, nbytes: int | None) -> list[Bucket]:
-    """The trainable parameters in buckets of about `nbytes`; None: in one. Raises TensorError for
-    one that cannot be exchanged, MisuseError when there is none."""
+    """Groups the trainable parameters into buckets of about `nbytes`, or into one if it is None.
+
+    Raises:
+        TensorError: A parameter cannot be exchanged.
+        MisuseError: The model has no trainable parameters.
+    """
     trained = list(trained_of(model).values())
     sparse = _sparse_embeddings(model)
     if nbytes is None:
         return [Bucket(trained[::-1], sparse)]
     sizes = [4 * local_of(parameter).numel() for parameter in trained]
-    parts = planned(sizes, first=min(FIRST_BYTES, nbytes), others=nbytes)
+    parts = plan_buckets(sizes, first=min(FIRST_BYTES, nbytes), others=nbytes)
     return [Bucket([trained[index] for index in part], sparse) for part in parts]
 
 

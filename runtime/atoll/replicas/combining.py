@@ -1,9 +1,8 @@
-"""Combines the replicas' gradients in one of three ways. Each replica's part of a bucket goes
-in with `put`, is exchanged as `exchange` says, and comes out as `taken`.
+"""Combines one bucket's gradients across replicas, in one of three batch modes.
 
-mean:  sum of the gradients / contributors (their weights).
-scaled: sum of the gradients / a fixed number of replicas.
-fixed: G micro-batches in the canonical binary tree (atoll.elastic.tree), / G.
+    constant    the weighted mean over the contributing replicas
+    scaled      the sum, divided by a fixed number of replicas
+    fixed       the sum of G micro-batches in a canonical tree (`atoll.elastic.tree`), divided by G
 
 Thread: whichever runs the backward pass; one at a time.
 """
@@ -26,36 +25,44 @@ if TYPE_CHECKING:
     from atoll.session import Session
 
 
-class Combining(Protocol):
-    """One bucket's gradients, step after step."""
+class Combiner(Protocol):
+    """Exchanges and combines one bucket's gradients in every step."""
 
     total: torch.Tensor
-    """[numel]: where `taken` leaves what it returns."""
+    """[numel]. The buffer for the result of `combine`."""
 
     def begin(self, slot: int | None, slots: int) -> None:
-        """Begins a step of `slots` replicas. `slot` is None if this replica only follows."""
+        """Starts a step of `slots` replicas. `slot` is None if this replica computes nothing."""
 
     def exchange(
         self, session: Session, channel: int, weight: float, note: int, memo: bytes
     ) -> Handle[torch.Tensor]:
-        """Sends off what was put in, which stays as it is. `note` and `memo` reach all members."""
+        """Starts the bucket's op, leaving the input intact. All members get `note` and `memo`."""
 
-    def taken(
+    def combine(
         self, result: torch.Tensor, weights: Sequence[float], ranks: Sequence[int | None]
     ) -> torch.Tensor | None:
-        """Returns the total [numel], or None if a replica's part is missing. `weights` are by rank.
-        `ranks` are by slot, with None for a replica that has left the view."""
+        """Returns the total [numel] from the op's result, or None if a contribution is missing.
+
+        Args:
+            weights: The members' weights, by rank.
+            ranks: Each slot's rank, or None for a replica that has left the view.
+        """
 
 
 @dataclass(slots=True)
-class Averaged:
-    """Takes the mean, or with `replicas` the scaled sum. `flat`: this replica's gradient, [numel].
-    `settle`: returns when `flat` has it, and nothing reads `total`."""
+class AllReduceCombiner:
+    """Combines by all-reduce: the mean, or the scaled sum if `replicas` is set.
+
+    Attributes:
+        flat: This replica's gradient, [numel].
+        wait_for_copy: Blocks until `flat` is filled and no copy is reading `total`.
+    """
 
     flat: torch.Tensor
     total: torch.Tensor
     replicas: int | None
-    settle: Callable[[], None]
+    wait_for_copy: Callable[[], None]
 
     def begin(self, slot: int | None, slots: int) -> None:
         pass
@@ -63,15 +70,15 @@ class Averaged:
     def exchange(
         self, session: Session, channel: int, weight: float, note: int, memo: bytes
     ) -> Handle[torch.Tensor]:
-        how = "avg"
+        op = "avg"
         if self.replicas is not None:
-            how, weight = "sum", float(weight > 0)
-        self.settle()
+            op, weight = "sum", float(weight > 0)
+        self.wait_for_copy()
         return session.all_reduce(
-            self.flat, self.total, op=how, weight=weight, note=note, memo=memo, channel=channel
+            self.flat, self.total, op=op, weight=weight, note=note, memo=memo, channel=channel
         )
 
-    def taken(
+    def combine(
         self, result: torch.Tensor, weights: Sequence[float], ranks: Sequence[int | None]
     ) -> torch.Tensor | None:
         if not any(weights):
@@ -81,45 +88,57 @@ class Averaged:
 
 @dataclass(slots=True, eq=False)
 class Summand:
-    """A gradient of this replica, or a sum of siblings. flat: [numel]; views: by parameter."""
+    """A micro-batch's gradient or a subtree's sum: `flat` [numel], and one view per parameter."""
 
     flat: torch.Tensor
     views: list[torch.Tensor]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sums:
-    """Plans how every replica adds up what `slots` replicas send. nodes: of each slot, in order.
-    Every node of every slot has a number, counted in that order: `adds` are (left, right), of which
-    left becomes the sum; at the end the total is in `root`."""
+class SumPlan:
+    """The additions by which every replica sums the gathered tree nodes.
+
+    Nodes are numbered consecutively across the slots.
+
+    Attributes:
+        nodes: The nodes that each slot sends, in order.
+        adds: Pairs (left, right) of node numbers, each meaning `left += right`.
+        root: The number of the node that ends up with the total.
+        rows: The largest number of nodes in any slot. All payloads are padded to it.
+    """
 
     nodes: tuple[tuple[Node, ...], ...]
     adds: tuple[tuple[int, int], ...]
     root: int
     rows: int
-    """Nodes of the replica that sends most: all send as much."""
 
 
 @lru_cache(maxsize=64)
-def sums(total: int, slots: int) -> Sums:
+def plan_sums(total: int, slots: int) -> SumPlan:
     """Plans the additions for `total` micro-batches on `slots` replicas."""
     nodes = tuple(tree.cover(share, total) for share in tree.shares(total, slots))
     adds: list[tuple[int, int]] = []
 
-    def added(left: int, right: int) -> int:
+    def record_add(left: int, right: int) -> int:
         adds.append((left, right))
         return left
 
-    merger: Merger[int] = tree.Merger(total, added)
+    merger: Merger[int] = tree.Merger(total, record_add)
     for number, node in enumerate(node for each in nodes for node in each):
         merger.put(node, number)
     rows = max(len(each) for each in nodes)
-    return Sums(nodes=nodes, adds=tuple(adds), root=merger.total(), rows=rows)
+    return SumPlan(nodes=nodes, adds=tuple(adds), root=merger.total(), rows=rows)
 
 
-class Ordered:
-    """fixed: the nodes that replicas send are siblings' sums, which everybody adds up in the tree's
-    order. So the bits depend on the micro-batches and on nobody's number or rank."""
+class TreeCombiner:
+    """Combines in the order of a fixed tree, for batch="fixed".
+
+    Replicas all-gather the sums of their subtrees, and each completes the tree. The bits of the
+    result depend only on the micro-batches, not on the number or the ranks of the replicas.
+
+    Args:
+        views_of: Splits a flat vector into one view per parameter.
+    """
 
     def __init__(
         self,
@@ -127,25 +146,24 @@ class Ordered:
         micro_batches: int,
         views_of: Callable[[torch.Tensor], list[torch.Tensor]],
     ) -> None:
-        """`views_of` cuts a flat vector into one view for each parameter."""
         import torch
 
         self.total = torch.empty(numel, device="cpu", dtype=torch.float32)
         self._numel, self._micro_batches, self._views_of = numel, micro_batches, views_of
         self._slot: int | None = None
-        self._sums = sums(micro_batches, 1)
-        self._mine = self._merger()
+        self._plan = plan_sums(micro_batches, 1)
+        self._local_tree = self._new_tree()
         self._payload = self._gathered = torch.zeros(0, device="cpu", dtype=torch.float32)
-        # Making memory and its views anew takes longer than small gradients take to add.
+        # Buffers are reused, because creating one and its views is slower than a small addition.
         self._free: list[Summand] = []
 
     def begin(self, slot: int | None, slots: int) -> None:
-        self._free += map(self._mine.value, self._mine.nodes())
-        self._mine = self._merger()
+        self._free += map(self._local_tree.value, self._local_tree.nodes())
+        self._local_tree = self._new_tree()
         self._slot = slot
-        self._sums = sums(self._micro_batches, slots)
+        self._plan = plan_sums(self._micro_batches, slots)
 
-    def room(self) -> Summand:
+    def allocate(self) -> Summand:
         """Returns uninitialized memory for a gradient."""
         if self._free:
             return self._free.pop()
@@ -153,22 +171,22 @@ class Ordered:
         return Summand(flat, self._views_of(flat))
 
     def put(self, micro_batch: int, gradient: Summand) -> None:
-        """Adds a gradient from `room` to the tree, which then owns its memory."""
-        self._mine.put((0, micro_batch), gradient)
+        """Adds a gradient from `allocate` to the tree, which then owns its memory."""
+        self._local_tree.put((0, micro_batch), gradient)
 
     def exchange(
         self, session: Session, channel: int, weight: float, note: int, memo: bytes
     ) -> Handle[torch.Tensor]:
-        length = self._sums.rows * self._numel + 1
+        length = self._plan.rows * self._numel + 1
         if self._payload.numel() != length:
             self._payload = self._payload.new_zeros(length)
-        nodes = () if self._slot is None else self._sums.nodes[self._slot]
-        has_all = weight > 0 and self._slot is not None and self._mine.nodes() == nodes
-        if has_all:
+        nodes = () if self._slot is None else self._plan.nodes[self._slot]
+        is_complete = weight > 0 and self._slot is not None and self._local_tree.nodes() == nodes
+        if is_complete:
             for row, node in enumerate(nodes):
                 target = self._payload.narrow(0, row * self._numel, self._numel)
-                target.copy_(self._mine.value(node).flat)
-        self._payload[-1] = float(has_all)
+                target.copy_(self._local_tree.value(node).flat)
+        self._payload[-1] = float(is_complete)
         view = session.view
         shape = (len(view.members), length)
         if self._gathered.shape != shape:
@@ -182,28 +200,28 @@ class Ordered:
             epoch=view.epoch or None,
         )
 
-    def taken(
+    def combine(
         self, result: torch.Tensor, weights: Sequence[float], ranks: Sequence[int | None]
     ) -> torch.Tensor | None:
         import torch
 
-        has_all = result[:, -1].tolist()
+        is_complete = result[:, -1].tolist()
         values: list[torch.Tensor] = []
-        for nodes, rank in zip(self._sums.nodes, ranks, strict=True):
+        for nodes, rank in zip(self._plan.nodes, ranks, strict=True):
             if not nodes:
                 continue
-            if rank is None or has_all[rank] != 1.0:
+            if rank is None or is_complete[rank] != 1.0:
                 return None
             row = result[rank]
             values += (row.narrow(0, k * self._numel, self._numel) for k in range(len(nodes)))
-        for left, right in self._sums.adds:
+        for left, right in self._plan.adds:
             values[left].add_(values[right])
-        return torch.div(values[self._sums.root], self._micro_batches, out=self.total)
+        return torch.div(values[self._plan.root], self._micro_batches, out=self.total)
 
-    def _merger(self) -> Merger[Summand]:
-        return tree.Merger(self._micro_batches, self._added)
+    def _new_tree(self) -> Merger[Summand]:
+        return tree.Merger(self._micro_batches, self._add)
 
-    def _added(self, left: Summand, right: Summand) -> Summand:
+    def _add(self, left: Summand, right: Summand) -> Summand:
         left.flat.add_(right.flat)
         self._free.append(right)
         return left
@@ -213,7 +231,7 @@ BATCHES = ("constant", "scaled", "fixed")
 
 
 def check(batch: object, *, replicas: Any, micro_batches: Any) -> None:
-    """Raises MisuseError for settings that do not go together."""
+    """Raises MisuseError unless `replicas` and `micro_batches` are valid for the batch mode."""
     from atoll.collectives.options import one_of
 
     one_of("batch", batch, BATCHES)

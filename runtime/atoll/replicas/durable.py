@@ -1,8 +1,9 @@
-"""Replicas' state as a checkpoint has it: parameters, buffers, the optimizer's state, the step.
+"""Saves and restores the replicas' parameters, buffers, optimizer state and step.
 
-Three groups of tensors (atoll.checkpoint writes a file or more of each): `parameters` and `buffers`
-by the model's names, `optimizer` as INDEX.KEY, INDEX that of the optimizer's own state dict.
-Thread: the user's; what is lent may be dropped on any.
+A checkpoint has three groups of tensors, each in one or more files. `parameters` and `buffers` use
+the model's names. `optimizer` uses INDEX.KEY, with the index from the optimizer's state dict.
+
+Thread: the user's. A snapshot may be released on any thread.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from atoll.errors import MismatchError
 from atoll.methods.keeping.own_state import OwnState
 from atoll.model.tensors import parameters_of, wrapped_names
 from atoll.replicas import state as states
-from atoll.replicas.position import begun
+from atoll.replicas.position import start_of_step
 from atoll.state.lease import Lease
 
 if TYPE_CHECKING:
@@ -29,14 +30,18 @@ if TYPE_CHECKING:
     from atoll.replicas.parallel import FaultTolerantDDP
 
 _GROUPS = {"parameter": "parameters", "buffer": "buffers", "optimizer": "optimizer"}
-"""A checkpoint's names of what `states.described` names."""
+"""Maps the name prefixes of `states.describe_state` to a checkpoint's groups."""
 
-_ANEW = {"buckets", "max_norm"}
+_CHANGEABLE_SETTINGS = {"buckets", "max_norm"}
 """A restarted job may change these settings, because the saved state does not depend on them."""
 
 
 class DurableReplicas:
-    """Implements `atoll.checkpoint.island_checkpoints.Saved` for a model and its optimizer."""
+    """Implements `atoll.checkpoint.island_checkpoints.Saved` for a model and its optimizer.
+
+    Args:
+        identity: The settings that all replicas must have in common, as JSON.
+    """
 
     counts = "step"
 
@@ -47,7 +52,6 @@ class DurableReplicas:
         scheduler: LRScheduler | None,
         identity: dict[str, Any],
     ) -> None:
-        """identity: what all replicas must have in common, JSON."""
         self._ddp, self._inner, self._scheduler = ddp, inner, scheduler
         self._identity = identity
         self._copies: dict[str, torch.Tensor] = {}
@@ -60,7 +64,7 @@ class DurableReplicas:
 
     @property
     def round(self) -> int:
-        """Steps that are complete."""
+        """The number of completed steps."""
         return self._ddp.step
 
     @property
@@ -80,67 +84,68 @@ class DurableReplicas:
         self._ddp.exchange.beginning = beginning
 
     def snapshot(self) -> Snapshot:
-        """The state after the last step, copied: the next step writes to the parameters."""
-        found = states.described(self._ddp.module, self._inner, self._scheduler)
-        kept = states.persistent_tensors(self._ddp.module)
+        """Copies the state after the last step, because the next step overwrites it."""
+        state = states.describe_state(self._ddp.module, self._inner, self._scheduler)
+        persistent = states.persistent_tensors(self._ddp.module)
         tensors = {
             name: tensor
-            for name, tensor in found.tensors.items()
-            if name in kept or name.startswith("optimizer.")
+            for name, tensor in state.tensors.items()
+            if name in persistent or name.startswith("optimizer.")
         }
         lease = self._copy(tensors)
         return Snapshot(
             round=self.round,
             op_number=self._ddp.exchange.op_number,
             values={
-                **found.values,
-                "tensors": [each for each in found.values["tensors"] if each[0] in tensors],
+                **state.values,
+                "tensors": [entry for entry in state.values["tensors"] if entry[0] in tensors],
                 "step": self.round,
                 "identity": self._identity,
             },
-            groups=_grouped(self._copies),
+            groups=_split_by_group(self._copies),
             lease=lease,
             pieces=self._pieces,
         )
 
     def restoring(self, values: dict[str, Any]) -> Targets:
-        identity = {k: v for k, v in self._identity.items() if k not in _ANEW}
+        """Checks a checkpoint's values against the model; returns the tensors to read it into."""
+        identity = {k: v for k, v in self._identity.items() if k not in _CHANGEABLE_SETTINGS}
         states.check_identity(values, identity)
-        mine = self._tensors_named_as(values)
+        model_tensors = self._tensors_named_as(values)
         try:
             int(values["step"])
-            described = {
+            layouts = {
                 str(name): (states.dtype_of(kind), [int(size) for size in shape])
                 for name, kind, shape in values["tensors"]
             }
         except (KeyError, TypeError, ValueError) as error:
             raise MismatchError(f"the checkpoint is not one of replicas: {error!r}") from None
-        for name, tensor in mine.items():
-            if described.get(name) != (tensor.dtype, list(tensor.shape)):
+        for name, tensor in model_tensors.items():
+            if layouts.get(name) != (tensor.dtype, list(tensor.shape)):
                 raise MismatchError(
                     f"{name} is {tensor.dtype} {list(tensor.shape)} here, and not in the "
                     "checkpoint; start with the same model, or name another checkpoint_url"
                 )
         self._receiving = {
             name: torch.empty(shape, dtype=dtype, device="cpu")
-            for name, (dtype, shape) in described.items()
+            for name, (dtype, shape) in layouts.items()
         }
-        return _grouped(self._receiving)
+        return _split_by_group(self._receiving)
 
     def restored(self, values: dict[str, Any]) -> None:
-        """The targets are filled: this is the state now. `seed` comes next."""
-        found, self._receiving = self._receiving, {}
+        """Loads the filled targets into the model, the optimizer and the scheduler."""
+        received, self._receiving = self._receiving, {}
         try:
-            mine = self._tensors_named_as(values)
-            states.load(found, values, mine, self._inner, self._scheduler)
+            model_tensors = self._tensors_named_as(values)
+            states.load(received, values, model_tensors, self._inner, self._scheduler)
         except (KeyError, IndexError, TypeError, ValueError) as error:
             raise MismatchError(
                 f"the checkpoint's optimizer is another than this one: {error!r}"
             ) from None
         exchange = self._ddp.exchange
-        here = (exchange.session.peer_id,)
-        position = begun(exchange.position.buckets, here, step=int(values["step"]))
-        exchange.stand_at(exchange.op_number, position)
+        members = (exchange.session.peer_id,)
+        position = start_of_step(exchange.position.buckets, members, step=int(values["step"]))
+        exchange.seek(exchange.op_number, position)
 
     def own_snapshot(self) -> Snapshot | None:
         """Copies random generators and buffers. All other state is shared."""
@@ -151,33 +156,37 @@ class DurableReplicas:
         return self._own.snapshot(round_=self.round, op_number=exchange.op_number, island=island)
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:
-        assert self._own is not None  # there are checkpoints
+        assert self._own is not None  # checkpoints are enabled
         return self._own.restoring(values)
 
     def restored_own(self) -> None:
-        assert self._own is not None  # as above
+        assert self._own is not None  # checkpoints are enabled
         self._own.restored(self._ddp.exchange.session.island)
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _tensors_named_as(self, values: dict[str, Any]) -> dict[str, torch.Tensor]:
-        """Returns the model's tensors. Former versions saved them under their wrapped names."""
-        saved, wrapped = (
-            {each[0] for each in values.get("tensors", ())},
-            wrapped_names(self._ddp.module),
-        )
-        found = {}
+        """Returns the model's tensors under the names that the checkpoint uses.
+
+        Checkpoints of earlier releases include the prefixes of wrapper modules in the names.
+        """
+        saved = {entry[0] for entry in values.get("tensors", ())}
+        wrapped = wrapped_names(self._ddp.module)
+        tensors = {}
         for key, tensor in states.persistent_tensors(self._ddp.module).items():
             kind, _, name = key.partition(".")
-            found[key if key in saved else f"{kind}.{wrapped.get(name, name)}"] = tensor
-        return found
+            tensors[key if key in saved else f"{kind}.{wrapped.get(name, name)}"] = tensor
+        return tensors
 
     def _copy(self, tensors: dict[str, torch.Tensor]) -> object:
-        """Copies the tensors into `_copies`, which are used again when nobody reads them any more:
-        memory that was never touched costs more than the copy."""
-        like = {name: (t.shape, t.dtype) for name, t in self._copies.items()}
+        """Copies the tensors into `_copies` and returns a lease on them.
+
+        The buffers are reused once the previous lease has ended, because faulting in fresh memory
+        costs more than the copy.
+        """
+        existing = {name: (t.shape, t.dtype) for name, t in self._copies.items()}
         wanted = {name: (t.shape, t.dtype) for name, t in tensors.items()}
-        if self._lease() is not None or like != wanted:
+        if self._lease() is not None or existing != wanted:
             self._copies = {
                 name: torch.empty(shape, dtype=dtype, device="cpu")
                 for name, (shape, dtype) in wanted.items()
@@ -189,7 +198,7 @@ class DurableReplicas:
         return lease
 
 
-def _grouped(tensors: dict[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
+def _split_by_group(tensors: dict[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
     groups: dict[str, dict[str, torch.Tensor]] = {group: {} for group in _GROUPS.values()}
     for name, tensor in tensors.items():
         group, _, rest = name.partition(".")

@@ -1,6 +1,8 @@
-"""The ops of a step: sent off in order, absorbed in order, again where the view has changed.
+"""Starts and completes the ops of a step in order, and repeats them after a view change.
 
-`position` has the rule. Thread: the user's, and autograd's while the user's waits for it.
+The `position` module defines which ops are repeated.
+
+Thread: the user's, and autograd's while the user's waits for it.
 """
 
 from __future__ import annotations
@@ -21,15 +23,11 @@ if TYPE_CHECKING:
 
     from atoll.checkpoint.own_store import Beginning
     from atoll.collectives.handle import Handle
-    from atoll.replicas.combining import Combining
+    from atoll.replicas.combining import Combiner
     from atoll.session import Session
 
-_LOOK_S = 0.02
+_POLL_INTERVAL_S = 0.02
 """While it waits for an op, a replica checks at this interval whether a joiner needs the state."""
-
-
-def _nothing() -> None:
-    """There is nothing to look after."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,133 +38,142 @@ class Totals:
     memos: list[StepMemo]
 
 
-class Exchange:
+class StepExchange:
     """Runs the ops of one replica's steps.
 
-    `op_number` counts the ops absorbed, and `began` is its value at the start of the running step.
-    `epoch` is the view that completed the last step, and `notes` are its members' last notes.
-    `follows` makes this member's note while it lacks the state (`position.following`); a member
-    that sends such a note with a step's last op gets no slot in the next step. `memo` goes with the
-    last bucket. `serve` is called often while the state is that after the last complete step.
+    Attributes:
+        op_number: The number of finished ops.
+        step_first_op: The op number at which the current step started.
+        epoch: The view in which the last step completed.
+        notes: The note that each member sent with the last op of that step.
+        joiner_note: Set while this replica lacks the state; returns the note for its next op. A
+            member that sends a progress note with a step's last op gets no slot in the next step.
+        memo: Sent with the last bucket.
+        serve: Serves joiners. Called often, while the state is that after the last completed step.
     """
 
-    def __init__(self, session: Session, buckets: Sequence[Combining], *, channel: int) -> None:
+    def __init__(self, session: Session, buckets: Sequence[Combiner], *, channel: int) -> None:
         self.session = session
         self.channel = channel
-        self.op_number = self.epoch = self.began = 0
-        self.follows: Callable[[], int] | None = None
+        self.op_number = self.epoch = self.step_first_op = 0
+        self.joiner_note: Callable[[], int] | None = None
         self.notes: dict[bytes, int] = {}
         self.memo = b""
-        self.line = ""  # the line of checkpoints
-        self.beginning: Beginning | None = None  # the checkpoint that the job began from
+        self.line = ""  # the job's checkpoint lineage
+        self.beginning: Beginning | None = None  # the checkpoint that the job resumed from
         self.position = Position(buckets=len(buckets))
-        self.serve: Callable[[], None] = _nothing
+        self.serve: Callable[[], None] = lambda: None
         self._buckets = buckets
-        self._flights: deque[Handle[torch.Tensor]] = deque()
+        self._in_flight: deque[Handle[torch.Tensor]] = deque()
         self._results: dict[int, Handle[torch.Tensor]] = {}
-        self._last: Handle[torch.Tensor] | None = None  # that has committed
+        self._last: Handle[torch.Tensor] | None = None  # the last op that committed
 
     @property
     def slot(self) -> int | None:
-        """This replica's place in the running step's work; None: it has none."""
+        """This replica's position in the current step's batch, or None if it computes nothing."""
         peer, assigned = self.session.peer_id, self.position.assigned
         return assigned.index(peer) if peer in assigned else None
 
-    def stand_at(self, op_number: int, position: Position, *, began: int | None = None) -> None:
-        """Continues at op `op_number`. `began` is the running step's first op, by default the
-        same."""
+    def seek(self, op_number: int, position: Position, *, step_first_op: int | None = None) -> None:
+        """Moves to op `op_number`, which is also the default for `step_first_op`."""
         self.op_number, self.position = op_number, position
-        self.began = op_number if began is None else began
-        self._begin()
+        self.step_first_op = op_number if step_first_op is None else step_first_op
+        self._begin_step()
 
     def launch(self, weight: float) -> None:
-        """Sends off the next bucket of the running pass."""
-        bucket = self.position.todo[len(self._flights)]
-        how = self._buckets[bucket]
-        note = 0 if self.follows is None else self.follows()
+        """Starts the op for the next bucket of the current pass."""
+        bucket = self.position.todo[len(self._in_flight)]
+        combiner = self._buckets[bucket]
+        note = 0 if self.joiner_note is None else self.joiner_note()
         memo = self.memo if bucket == len(self._buckets) - 1 else b""
-        self._flights.append(how.exchange(self.session, self.channel, weight, note, memo))
+        self._in_flight.append(combiner.exchange(self.session, self.channel, weight, note, memo))
 
     def complete(self, weight: float) -> Totals | None:
-        """Ends the running step: the buckets' totals, or None when a part of it is missing, and it
-        must be computed again. weight: of what this replica has put in.
+        """Finishes the current step, in which this replica's contribution has `weight`.
 
-        Raises what `Handle.wait` does; nothing has changed then, and the same may be called again.
+        Returns the totals, or None if a contribution is missing and the step must be recomputed.
+        Raises the errors of `Handle.wait`; the step is then still open, and the call may be
+        repeated.
         """
         while True:
-            epoch = self._pass(weight)
+            epoch = self._run_pass(weight)
             self.position = positions.next_pass(self.position, epoch)
             if not self.position.todo:
-                return self._completed(epoch)
+                return self._finish_step(epoch)
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _begin_step(self) -> None:
         self._results.clear()
         for bucket in self._buckets:
             bucket.begin(self.slot, len(self.position.assigned))
 
-    def _pass(self, weight: float) -> int:
-        """Absorbs every op of the pass; returns the last one's epoch."""
+    def _run_pass(self, weight: float) -> int:
+        """Runs all ops of the current pass, and returns the epoch of the last one."""
         epoch, fault = 0, None
         while self.position.todo:
-            # A follower says as late as it can whether it still is one.
-            ahead = len(self.position.todo) if self.follows is None else 1
-            while len(self._flights) < ahead:
+            # A joiner starts one op at a time, so that its notes are as recent as possible.
+            window = len(self.position.todo) if self.joiner_note is None else 1
+            while len(self._in_flight) < window:
                 self.launch(weight)
-            handle = self._flights[0]
+            handle = self._in_flight[0]
             try:
-                epoch = self._waited(handle)
+                epoch = self._wait(handle)
             except errors.ViewChanged:
-                self._absorbed(None, 0)
+                self._finish_op(None, 0)
             except (errors.MismatchError, errors.OpAborted, errors.DeadlineExceeded) as error:
                 fault = error
-                self._absorbed(None, 0)
+                self._finish_op(None, 0)
             else:
-                self._absorbed(handle, epoch)
+                self._finish_op(handle, epoch)
         if fault is not None:
             self.position = positions.next_pass(self.position, epoch)
             raise fault
         return epoch
 
-    def _absorbed(self, handle: Handle[torch.Tensor] | None, epoch: int) -> None:
+    def _finish_op(self, handle: Handle[torch.Tensor] | None, epoch: int) -> None:
+        """Advances past the oldest op in flight. `handle` is None if the op failed."""
         bucket = self.position.todo[0]
         if handle is not None:
             self._results[bucket] = self._last = handle
-        self.position = positions.absorbed(self.position, epoch=epoch, ok=handle is not None)
+        self.position = positions.after_op(self.position, epoch=epoch, ok=handle is not None)
         self.op_number += 1
-        self._flights.popleft()
+        self._in_flight.popleft()
 
-    def _waited(self, handle: Handle[torch.Tensor]) -> int:
+    def _wait(self, handle: Handle[torch.Tensor]) -> int:
+        """Waits for an op, serving joiners meanwhile, and returns its epoch."""
         while True:
             with contextlib.suppress(errors.DeadlineExceeded):
-                return handle.wait(_LOOK_S).epoch
+                return handle.wait(_POLL_INTERVAL_S).epoch
             if handle.done():  # it may have ended just now, so ask again for its outcome
                 return handle.wait().epoch
             self.serve()
 
-    def _completed(self, epoch: int) -> Totals | None:
+    def _finish_step(self, epoch: int) -> Totals | None:
+        """Computes the totals from the buckets' results, and assigns the next step's slots."""
         members = self.session.members_of(epoch)
         before = self.position
-        places = {peer: rank for rank, peer in enumerate(members)}
-        ranks = [places.get(peer) for peer in before.assigned]
+        rank_of = {peer: rank for rank, peer in enumerate(members)}
+        ranks = [rank_of.get(peer) for peer in before.assigned]
         totals: list[torch.Tensor] = []
-        for number, how in enumerate(self._buckets):
+        for number, combiner in enumerate(self._buckets):
             handle = self._results[number]
-            assert handle.outcome is not None  # it was waited for
-            total = how.taken(handle.target, handle.outcome.weights, ranks)
+            assert handle.outcome is not None  # the op has finished
+            total = combiner.combine(handle.target, handle.outcome.weights, ranks)
             if total is not None:
                 totals.append(total)
-        whole = len(totals) == before.buckets
-        assert self._last is not None  # a step has ops
-        assert self._last.outcome is not None  # as above
+        is_complete = len(totals) == before.buckets
+        assert self._last is not None  # every step has at least one op
+        assert self._last.outcome is not None
         self.notes = dict(zip(members, self._last.outcome.notes, strict=True))
-        able = [peer for peer, note in self.notes.items() if note in (0, positions.WAITING)]
+        workers = [peer for peer, note in self.notes.items() if note in (0, positions.WAITING_NOTE)]
         last = self._results[len(self._buckets) - 1].outcome
-        assert last is not None  # it was waited for
+        assert last is not None  # the op has finished
         sent = last.memos
         memos = [decode(sent[rank]) for rank in ranks if rank is not None] if sent else []
-        after = positions.begun(before.buckets, able or members, step=before.step + whole)
-        self.position, self.epoch, self.began = after, epoch, self.op_number
-        self._begin()
-        return Totals(totals, memos) if whole else None
+        after = positions.start_of_step(
+            before.buckets, workers or members, step=before.step + is_complete
+        )
+        self.position, self.epoch, self.step_first_op = after, epoch, self.op_number
+        self._begin_step()
+        return Totals(totals, memos) if is_complete else None

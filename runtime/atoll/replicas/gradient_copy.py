@@ -1,8 +1,8 @@
-"""A bucket's gradients on their way to the host's flat vector, and the totals on their way back.
+"""Copies a bucket's gradients into a flat host vector, and the totals back into `.grad`.
 
-On the host the gradients come to lie in the flat vectors themselves, so one copy is made in a step.
-Those of an accelerator are copied beside the training stream: backward goes on, other buckets are
-exchanged, and the host waits for a copy only when there is nothing else to do.
+For parameters on the host, `.grad` becomes a view of the flat vectors, so a step needs only one
+copy. Gradients on an accelerator are copied on a side stream, overlapping with backward and with
+the exchange of other buckets. The host waits for a copy only when it has nothing else to do.
 
 Thread: whichever runs the backward pass; one at a time.
 """
@@ -14,31 +14,33 @@ from typing import TYPE_CHECKING, Protocol
 import torch
 
 from atoll.accelerator import host_memory
-from atoll.collectives.lanes import lane_of
+from atoll.collectives.copy_stream import copy_stream_of
 
 if TYPE_CHECKING:
-    from atoll.collectives.lanes import Event, Lane
+    from atoll.collectives.copy_stream import CopyEvent, CopyStream
     from atoll.replicas.buckets import Bucket
 
 
 class GradientCopy(Protocol):
     """Copies the gradients of one bucket."""
 
-    def came(self) -> None:
-        """One of the gradients is there. Called in its hook."""
+    def mark_ready(self) -> None:
+        """Records that one gradient is ready. Called from its autograd hook."""
 
     def begin(self) -> None:
-        """All gradients are there: copies them. They may change afterwards."""
+        """Starts copying the gradients of the full bucket. They may be modified afterwards."""
 
-    def is_over(self) -> bool:
-        """Whether `wait` would return at once."""
+    def is_done(self) -> bool:
+        """Returns whether `wait` would return immediately."""
 
     def wait(self) -> None:
-        """Returns when the flat vector holds the gradients, and nothing reads the total."""
+        """Blocks until the flat vector holds the gradients and no copy is reading the total."""
 
-    def bring_back(self, total: torch.Tensor) -> None:
-        """Sets the gradients to `total` in the training stream. total: [numel], on the
-        host; it stays as it is until `wait` has returned."""
+    def copy_back(self, total: torch.Tensor) -> None:
+        """Sets the gradients to `total`, ordered on the training stream.
+
+        `total` is [numel], on the host, and must not change until `wait` has returned.
+        """
 
 
 class HostCopy:
@@ -46,61 +48,63 @@ class HostCopy:
 
     def __init__(self, bucket: Bucket, flat: torch.Tensor, total: torch.Tensor) -> None:
         self._bucket, self._total = bucket, total
-        self._of_flat, self._of_total = bucket.views(flat), bucket.views(total)
+        self._flat_views, self._total_views = bucket.views(flat), bucket.views(total)
 
-    def came(self) -> None:
+    def mark_ready(self) -> None:
         pass
 
     def begin(self) -> None:
-        self._bucket.gather(self._of_flat)
-        self._bucket.point(self._of_flat)  # the next layer reuses autograd's memory
+        self._bucket.gather(self._flat_views)
+        self._bucket.alias_gradients(self._flat_views)  # the next layer reuses autograd's memory
 
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return True
 
     def wait(self) -> None:
         pass
 
-    def bring_back(self, total: torch.Tensor) -> None:
+    def copy_back(self, total: torch.Tensor) -> None:
         is_own = total is self._total
-        self._bucket.scatter(self._of_total if is_own else self._bucket.views(total))
+        self._bucket.scatter(self._total_views if is_own else self._bucket.views(total))
 
 
 class AcceleratorCopy:
-    """Copies the gradients of parameters on an accelerator. The training stream copies the
-    gradients into one vector there, which frees them; the lane carries that to the host, and the
-    total back into it."""
+    """Copies the gradients of parameters on an accelerator.
+
+    The training stream gathers the gradients into one staging vector on the device, which frees
+    them. The copy stream moves that vector to the host, and later the total back into it. `flat`
+    must be pinned for the copies to overlap with backward.
+    """
 
     def __init__(
-        self, bucket: Bucket, flat: torch.Tensor, lane: Lane, device: torch.device
+        self, bucket: Bucket, flat: torch.Tensor, copy_stream: CopyStream, device: torch.device
     ) -> None:
-        """`flat` must be pinned for the copies to overlap with backward."""
-        self._bucket, self._flat, self._lane = bucket, flat, lane
+        self._bucket, self._flat, self._copy_stream = bucket, flat, copy_stream
         self._staged = torch.zeros(flat.shape, device=device, dtype=torch.float32)
         self._views = bucket.views(self._staged)
-        self._last: Event | None = None
+        self._last_copy: CopyEvent | None = None
 
-    def came(self) -> None:
-        self._lane.came()
+    def mark_ready(self) -> None:
+        self._copy_stream.record_producer()
 
     def begin(self) -> None:
-        self._lane.collect(self._bucket.gradients)
-        # The lane has read what is staged: the host has waited for it before the last exchange.
+        self._copy_stream.wait_for_producers(self._bucket.gradients)
+        # The staging vector is free: the host waited for its copy before the last exchange.
         self._bucket.gather(self._views)
-        self._bucket.point(self._views)
-        self._last = self._lane.run(lambda: self._copy(self._flat, self._staged))
+        self._bucket.alias_gradients(self._views)
+        self._last_copy = self._copy_stream.run(lambda: self._copy(self._flat, self._staged))
 
-    def is_over(self) -> bool:
-        return self._last is None or self._last.query()
+    def is_done(self) -> bool:
+        return self._last_copy is None or self._last_copy.query()
 
     def wait(self) -> None:
-        if self._last is not None:
-            self._last.synchronize()
-            self._last = None
+        if self._last_copy is not None:
+            self._last_copy.synchronize()
+            self._last_copy = None
 
-    def bring_back(self, total: torch.Tensor) -> None:
-        self._last = self._lane.run(lambda: self._copy(self._staged, total))
-        self._lane.join(self._last)
+    def copy_back(self, total: torch.Tensor) -> None:
+        self._last_copy = self._copy_stream.run(lambda: self._copy(self._staged, total))
+        self._copy_stream.wait_for(self._last_copy)
         self._bucket.scatter(self._views)
 
     @staticmethod
@@ -114,7 +118,7 @@ def copy_of(bucket: Bucket, flat: torch.Tensor, total: torch.Tensor) -> Gradient
     device = next(iter(devices))
     if len(devices) > 1 or device.type != "cuda":
         return HostCopy(bucket, flat, total)
-    return AcceleratorCopy(bucket, flat, lane_of(device), device)
+    return AcceleratorCopy(bucket, flat, copy_stream_of(device), device)
 
 
 def host_vector(bucket: Bucket) -> torch.Tensor:

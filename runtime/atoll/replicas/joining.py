@@ -1,14 +1,14 @@
-"""Brings the job's state to a new replica while the others train on.
+"""Brings a new replica up to date while the others keep training.
 
-It enters the view at once, takes part in every exchange with nothing of its own, and keeps the
-totals. Meanwhile a thread fetches the state as it was before one of these steps. The steps after
-that are taken here with the totals that were kept, so the state is that of the others, to the bit,
-and this replica can have work of its own.
+The joiner enters the view immediately, takes part in every exchange with weight 0, and buffers the
+totals. Meanwhile a thread fetches the state from before one of those steps. The joiner then replays
+the later steps from the buffered totals, which makes its state bit-identical to the others', and
+gets a slot.
 
-Steps that the script edits cannot be repeated (`atoll.replicas.script_edits`). The joiner then
-takes a slot in the next step at once, and the others wait in that step until it has the state.
+Steps that the script edits cannot be replayed (`atoll.replicas.script_edits`). In such a job the
+joiner takes a slot in the very next step, and the others wait in that step until it has the state.
 
-Thread: the user's, but for `Replica.check`.
+Thread: the user's, except for `Replica.check`.
 """
 
 from __future__ import annotations
@@ -23,19 +23,25 @@ import torch
 
 from atoll import errors
 from atoll.accelerator import host_memory
-from atoll.replicas.position import WAITING, Position, begun, following, from_json
+from atoll.replicas.position import (
+    WAITING_NOTE,
+    Position,
+    encode_progress,
+    from_json,
+    start_of_step,
+)
 from atoll.replicas.state_fetch import FetchedState, StateFetch
 from atoll.state.manifest import Manifest, decode, majority
-from atoll.state.transfer import manifests
+from atoll.state.transfer import fetch_manifests
 
 if TYPE_CHECKING:
     from atoll.membership.messages import PeerId
-    from atoll.replicas.exchange import Exchange, Totals
-    from atoll.state.standing import Standing
+    from atoll.replicas.exchange import StepExchange, Totals
+    from atoll.state.holders import HolderTracker
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.01
+_POLL_INTERVAL_S = 0.01
 """The interval at which members are asked again for the state."""
 
 
@@ -43,10 +49,10 @@ class Replica(Protocol):
     """The replica that joins. The user's thread calls all methods except `check`."""
 
     def check(self, manifest: Manifest) -> None:
-        """Raises MismatchError for what is another job's; may be called on any thread."""
+        """Raises MismatchError if the manifest belongs to a different job. Thread: any."""
 
-    def rooms(self) -> Mapping[str, torch.Tensor]:
-        """Memory for some of the state's tensors, by name, while this replica has not got it."""
+    def spare_buffers(self) -> Mapping[str, torch.Tensor]:
+        """Returns idle memory to receive some of the state's tensors into, by name."""
 
     def adopt(self, manifest: Manifest, received: Sequence[torch.Tensor]) -> None:
         """Loads the received state. Raises MismatchError."""
@@ -56,165 +62,184 @@ class Replica(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class _Kept:
-    """A complete step that was not taken yet. began: the revision at which it did."""
+class _BufferedStep:
+    """A completed step that this replica has yet to replay."""
 
-    began: int
+    step_first_op: int
     totals: Totals
 
 
-class Joining:
-    """`is_over` when this replica has the state, and the others count on it."""
+class Joiner:
+    """Runs one replica's join.
+
+    `is_done` becomes true when the replica has the state and the coordinator counts it as a holder.
+    The state must arrive within `timeout_s`.
+    """
 
     def __init__(
-        self, standing: Standing, exchange: Exchange, replica: Replica, *, timeout_s: float
+        self, tracker: HolderTracker, exchange: StepExchange, replica: Replica, *, timeout_s: float
     ) -> None:
-        """timeout_s: for the state to come."""
-        self.is_over = False
-        self._standing, self._exchange, self._replica = standing, exchange, replica
-        self._end = time.monotonic() + timeout_s
-        self._first_step = exchange.position.step  # of the state that this replica has brought
-        self._from = 0
-        self._received = 0, 0  # as `StateFetch.progress`
-        self._kept: list[_Kept] = []
-        self._transfer: StateFetch | None = None
-        self._holders: frozenset[PeerId] = frozenset()
-        self._told: int | None = None  # the epoch in which the state was reported as received
+        self.is_done = False
+        self._tracker, self._exchange, self._replica = tracker, exchange, replica
+        self._deadline = time.monotonic() + timeout_s
+        self._initial_step = exchange.position.step  # the step of this replica's own state
+        self._buffer_from_op = 0
+        self._final_progress = 0, 0  # the last value of `StateFetch.progress`
+        self._buffered_steps: list[_BufferedStep] = []
+        self._fetch: StateFetch | None = None
+        self._sources: frozenset[PeerId] = frozenset()
+        self._reported_epoch: int | None = None  # set once this replica has reported the state
 
     def enter(self) -> None:
-        """Takes the job's place among the channel's ops; this peer is a member. Without others who
-        have the state, this replica's own is everybody's."""
-        exchange, standing = self._exchange, self._standing
-        while not standing.is_heir:
-            start = standing.start(exchange.channel)
-            found = self._current(start)
-            if found is None:
+        """Moves the exchange to the job's position and starts fetching the state.
+
+        This peer must already be a member. If no other member holds the state, this replica's state
+        becomes the job's.
+        """
+        exchange, tracker = self._exchange, self._tracker
+        while not tracker.is_state_source:
+            first_op = tracker.first_op(exchange.channel)
+            manifest = self._fetch_position(first_op)
+            if manifest is None:
                 continue
-            values = found.values
-            exchange.stand_at(start, _place(values), began=int(values["began"]))
+            values = manifest.values
+            exchange.seek(first_op, _parse_position(values), step_first_op=int(values["began"]))
             if exchange.slot is None and values.get("edits", False) is not False:
-                exchange.follows = lambda: WAITING
+                # The script edits steps, or may yet do so (None), so they cannot be replayed.
+                exchange.joiner_note = lambda: WAITING_NOTE
                 exchange.complete(0.0)
-                start = exchange.began
-            exchange.follows = self._note
-            self._begin_transfer(start)
+                first_op = exchange.step_first_op
+            exchange.joiner_note = self._progress_note
+            self._start_fetch(first_op)
             if exchange.slot is not None or exchange.session.shards > 1:
-                # The running step has work for this replica: the others wait for it. The shards of
-                # an island must come by their state in the same step, or their slots would differ.
-                self._wait()
+                # Block until the state is here. If this replica has a slot, the others are waiting
+                # for it. The shards of an island must get their state in the same step, or their
+                # slots would differ.
+                self._wait_until_done()
             return
-        op_number = standing.start(exchange.channel)
+        op_number = tracker.first_op(exchange.channel)
         buckets = exchange.position.buckets
-        self._inherit(op_number, begun(buckets, standing.members, step=exchange.position.step))
-
-    def look(self) -> None:
-        """Takes the state if it has come. Called often, also while an op is waited for. Raises what
-        the transfer did."""
-        if self.is_over:
-            return
-        if self._transfer is not None and (fetched := self._transfer.taken()) is not None:
-            self._adopt(fetched)
-        standing = self._standing
-        if self._told is None:
-            return
-        if standing.is_holder:
-            self.is_over, self._exchange.follows = True, None
-        elif self._told < self._exchange.session.view.epoch:
-            # The coordinator does not count a state that was lost since.
-            if standing.holders & self._holders:
-                self._told = standing.has_it()
-            else:
-                self._told = None
-                self._begin_transfer(self._exchange.began)
-
-    def step_over(self, began: int, totals: Totals | None) -> None:
-        """A step in which this replica followed is over. began: the revision at which it did."""
-        if totals is not None:
-            if self._told is not None:
-                self._replica.take_step(totals)
-            elif began >= self._from:
-                copies = [host_memory.copied(total) for total in totals.buckets]
-                self._kept.append(_Kept(began, replace(totals, buckets=copies)))
-        self.look()
-        if not self.is_over and self._standing.is_heir:
-            self._inherit(self._exchange.op_number, self._exchange.position)
-
-    # --- within -----------------------------------------------------------------------------------
-
-    def _current(self, op_number: int) -> Manifest | None:
-        """Fetches the job's position before this op. Returns None if no member serves it yet."""
-        exchange, standing = self._exchange, self._standing
-        if time.monotonic() > self._end:
-            raise errors.StateUnavailable("no member said in time where the job stands")
-        served = manifests(exchange.session.collectives, standing.holders, op_number, self._end)
-        chosen = majority(list(served.values()))
-        if chosen is None:
-            standing.pause(_LOOK_S)
-            return None
-        found = decode(chosen)
-        self._replica.check(found)
-        return found
-
-    def _begin_transfer(self, since: int) -> None:
-        """since: a revision. The totals of all steps that begin there or later are kept."""
-        self._from = since
-        if self._transfer is not None:
-            self._transfer.stop()
-        self._transfer = StateFetch(
-            self._exchange.session.collectives,
-            self._standing,
-            self._replica.check,
-            self._replica.rooms(),
-            since,
-            self._end,
+        self._start_from_own_state(
+            op_number, start_of_step(buckets, tracker.members, step=exchange.position.step)
         )
 
-    def _note(self) -> int:
-        """Returns the note that this replica sends with each op while it follows."""
-        fetch = self._transfer
-        return following(*(self._received if fetch is None else fetch.progress))
+    def poll(self) -> None:
+        """Adopts the state if it has arrived, and raises the error of a failed fetch.
 
-    def _wait(self) -> None:
-        self.look()
-        while not self.is_over:
-            if self._standing.is_heir:
-                self._inherit(self._exchange.op_number, self._exchange.position)
+        Called often, including while waiting for an op.
+        """
+        if self.is_done:
+            return
+        if self._fetch is not None and (fetched := self._fetch.result()) is not None:
+            self._adopt(fetched)
+        tracker = self._tracker
+        if self._reported_epoch is None:
+            return
+        if tracker.is_holder:
+            self.is_done, self._exchange.joiner_note = True, None
+        elif self._reported_epoch < self._exchange.session.view.epoch:
+            # The coordinator ignores the report if the state was lost in the meantime.
+            if tracker.holders & self._sources:
+                self._reported_epoch = tracker.report_holding()
+            else:
+                self._reported_epoch = None
+                self._start_fetch(self._exchange.step_first_op)
+
+    def follow_step(self, step_first_op: int, totals: Totals | None) -> None:
+        """Applies or buffers a step that the other replicas have computed."""
+        if totals is not None:
+            if self._reported_epoch is not None:
+                self._replica.take_step(totals)
+            elif step_first_op >= self._buffer_from_op:
+                copies = [host_memory.copied(total) for total in totals.buckets]
+                self._buffered_steps.append(
+                    _BufferedStep(step_first_op, replace(totals, buckets=copies))
+                )
+        self.poll()
+        if not self.is_done and self._tracker.is_state_source:
+            self._start_from_own_state(self._exchange.op_number, self._exchange.position)
+
+    # --- internals --------------------------------------------------------------------------------
+
+    def _fetch_position(self, op_number: int) -> Manifest | None:
+        """Fetches the job's position before this op. Returns None if no member serves it yet."""
+        exchange, tracker = self._exchange, self._tracker
+        if time.monotonic() > self._deadline:
+            raise errors.StateUnavailable("no member said in time where the job stands")
+        served = fetch_manifests(
+            exchange.session.collectives, tracker.holders, op_number, self._deadline
+        )
+        chosen = majority(list(served.values()))
+        if chosen is None:
+            tracker.wait_for_change(_POLL_INTERVAL_S)
+            return None
+        manifest = decode(chosen)
+        self._replica.check(manifest)
+        return manifest
+
+    def _start_fetch(self, since: int) -> None:
+        """Starts fetching a state from op number `since` or later, and buffers steps from there."""
+        self._buffer_from_op = since
+        if self._fetch is not None:
+            self._fetch.stop()
+        self._fetch = StateFetch(
+            self._exchange.session.collectives,
+            self._tracker,
+            self._replica.check,
+            self._replica.spare_buffers(),
+            since,
+            self._deadline,
+        )
+
+    def _progress_note(self) -> int:
+        """Returns the note that this replica sends with each op while it is joining."""
+        fetch = self._fetch
+        return encode_progress(*(self._final_progress if fetch is None else fetch.progress))
+
+    def _wait_until_done(self) -> None:
+        self.poll()
+        while not self.is_done:
+            if self._tracker.is_state_source:
+                self._start_from_own_state(self._exchange.op_number, self._exchange.position)
                 return
-            self._standing.pause(_LOOK_S)
-            self.look()
+            self._tracker.wait_for_change(_POLL_INTERVAL_S)
+            self.poll()
 
     def _adopt(self, fetched: FetchedState) -> None:
-        self._transfer, self._received = None, fetched.progress
+        """Loads the fetched state, replays the later steps and reports this peer as a holder."""
+        self._fetch, self._final_progress = None, fetched.progress
         state = fetched.manifest.values["state"]
         self._replica.adopt(fetched.manifest, fetched.tensors)
-        left = [kept for kept in self._kept if kept.began >= int(state["began"])]
-        self._kept = []
+        to_replay = [
+            step for step in self._buffered_steps if step.step_first_op >= int(state["began"])
+        ]
+        self._buffered_steps = []
         exchange = self._exchange
-        exchange.position = replace(exchange.position, step=int(state["step"]) + len(left))
-        while left:
-            self._replica.take_step(left.pop(0).totals)  # its memory is free then
-        self._holders = frozenset(fetched.bytes_from)
-        self._told = self._standing.has_it()
+        exchange.position = replace(exchange.position, step=int(state["step"]) + len(to_replay))
+        while to_replay:
+            self._replica.take_step(to_replay.pop(0).totals)  # popping frees each step's memory
+        self._sources = frozenset(fetched.bytes_from)
+        self._reported_epoch = self._tracker.report_holding()
 
-    def _inherit(self, op_number: int, position: Position) -> None:
-        """The members start from this replica's state."""
+    def _start_from_own_state(self, op_number: int, position: Position) -> None:
+        """Finishes the join with this replica's state, or a newer checkpoint, as the job's."""
         exchange = self._exchange
-        is_late = op_number > 0 and self._told is None
-        if self._transfer is not None:
-            self._transfer.stop()
-            self._transfer = None
-        self._kept = []
-        if self._told is None:
-            step = exchange.position.step if self._standing.restore() else self._first_step
+        is_late = op_number > 0 and self._reported_epoch is None
+        if self._fetch is not None:
+            self._fetch.stop()
+            self._fetch = None
+        self._buffered_steps = []
+        if self._reported_epoch is None:
+            step = exchange.position.step if self._tracker.restore() else self._initial_step
             position = replace(position, step=step)
-            if is_late and step == self._first_step:
+            if is_late and step == self._initial_step:
                 logger.error("no holder of the state is left; starting from what this replica has")
-        exchange.stand_at(op_number, position)
-        exchange.follows = None
-        self.is_over = True
+        exchange.seek(op_number, position)
+        exchange.joiner_note = None
+        self.is_done = True
 
 
-def _place(values: dict[str, Any]) -> Position:
+def _parse_position(values: dict[str, Any]) -> Position:
     try:
         return from_json(values["position"])
     except (KeyError, TypeError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""The optimizer of replicas: steps when all have committed, and shares its state with joiners.
+"""`FaultTolerantOptimizer`: steps once all replicas have committed, and serves joiners.
 
 Thread: the user's.
 """
@@ -16,9 +16,9 @@ from atoll.checkpoint.own_store import beginning_from
 from atoll.replicas import schedule
 from atoll.replicas import state as states
 from atoll.replicas.durable import DurableReplicas
-from atoll.replicas.joining import Joining
-from atoll.replicas.offer import Offer
-from atoll.replicas.position import WAITING, to_json
+from atoll.replicas.joining import Joiner
+from atoll.replicas.position import WAITING_NOTE, to_json
+from atoll.replicas.state_server import StateServer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_REPORT_S = 1.0
-"""Steps may be short: the coordinator is told this often where a replica is."""
+_REPORT_INTERVAL_S = 1.0
+"""Steps may be short, so progress is reported to the coordinator at most this often."""
 
 
 class FaultTolerantOptimizer:
     """Wraps any torch optimizer of a `FaultTolerantDDP` model's parameters.
 
-    Making one joins the view: the job's parameters, buffers, optimizer state and step are fetched,
-    or this replica brings its own, or the newest checkpoint's (settings `checkpoint_...`), which
-    the oldest replica writes.
+    The constructor enters the view and fetches the job's parameters, buffers, optimizer state and
+    step. A new job starts from this replica's state, or from the newest checkpoint if the
+    `checkpoint_...` settings name one. The oldest replica writes the checkpoints.
 
         adamw = torch.optim.AdamW(model.parameters())
         cosine = torch.optim.lr_scheduler.CosineAnnealingLR(adamw, 1000)
@@ -55,61 +55,69 @@ class FaultTolerantOptimizer:
         scheduler: LRScheduler | None = None,
         max_norm: float | None = None,
     ) -> None:
-        """scheduler: of `inner`, stepped here after every step that is complete; do not step it
-        yourself. Shared as the optimizer is. max_norm: the total gradient is scaled down to this
-        norm; unlike `clip_grad_norm_` in the script, this lets replicas join without a pause.
+        """Joins the job with `inner` as the wrapped optimizer.
 
-        Raises MismatchError when the job trains something else, CannotJoin when the view is not
-        reached in time, MisuseError for an optimizer or a scheduler whose state is not tensors and
-        JSON."""
+        Args:
+            scheduler: A scheduler of `inner`. It is stepped after every completed step, so do not
+                step it yourself. Its state is shared like the optimizer's.
+            max_norm: Clips the total gradient to this norm. Unlike `clip_grad_norm_` in the script,
+                this lets replicas join without pausing the job.
+
+        Raises:
+            MismatchError: The job trains a different model or uses different settings.
+            CannotJoin: The island did not enter the view in time.
+            MisuseError: The optimizer's or the scheduler's state is not tensors and JSON.
+        """
         self.inner = inner
         """The wrapped optimizer."""
         self.skipped = 0
-        """Steps that were left out by all, because the total gradient was not finite."""
+        """The number of steps that all replicas skipped because the gradient was not finite."""
         self._ddp, self._reducer = ddp, ddp.reducer
         self._exchange = ddp.exchange
         self._session = ddp.exchange.session
         self.channel = self._exchange.channel
         """The channel on which the steps run."""
-        self._told_s = 0.0
+        self._last_report_s = 0.0
         if scheduler is not None:
             schedule.check(scheduler, inner)
         if max_norm is not None and not max_norm > 0:
             raise errors.MisuseError(f"max_norm must be above 0, not {max_norm}")
         self._scheduler, self._max_norm = scheduler, max_norm
         self._identity = {**ddp.identity, "max_norm": max_norm}
-        self._described()  # raises for what cannot be shared
+        self._describe_state()  # raises if the state cannot be shared
         durable = DurableReplicas(ddp, inner, scheduler, self._identity)
-        self._standing = self._session.enter(durable)
-        self._offer = Offer(lambda: self._session.engine)
+        self._tracker = self._session.enter(durable)
+        self._server = StateServer(lambda: self._session.engine)
         settings = self._session.settings
-        self._joining = joining = Joining(
-            self._standing, self._exchange, self, timeout_s=settings.form_timeout_s
+        self._joiner = joiner = Joiner(
+            self._tracker, self._exchange, self, timeout_s=settings.form_timeout_s
         )
-        joining.enter()
-        self._exchange.serve = self._standing.serve = self._serve
-        while not joining.is_over or self._exchange.slot is None:  # others do the running step
-            began = self._exchange.began
+        joiner.enter()
+        self._exchange.serve = self._tracker.serve = self._serve
+        # Follow the other replicas' steps until this one has both the state and a slot.
+        while not joiner.is_done or self._exchange.slot is None:
+            step_first_op = self._exchange.step_first_op
             totals = self._exchange.complete(0.0)
-            joining.step_over(began, totals)
+            joiner.follow_step(step_first_op, totals)
         self._session.restore_own(durable)
-        self._reducer.begin_training(inner, lambda: bool(self._standing.missing))
-        self._rates = self._present_rates()
-        self._serve()  # the others of a new job need the state now, whenever the first step comes
+        self._reducer.begin_training(inner, lambda: bool(self._tracker.missing))
+        self._last_hyperparameters = self._hyperparameters()
+        self._serve()  # in a new job the others need the state before the first step
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Calls the wrapped optimizer's `zero_grad`."""
         self.inner.zero_grad(set_to_none)
 
     def step(self) -> bool:
-        """Ends the step with all replicas; returns whether it is complete.
+        """Finishes the step together with all replicas, and returns whether it completed.
 
-        False: somebody's part is missing (with batch="fixed" a replica was lost, whose
-        micro-batches nobody has; otherwise nobody had gradients). Nothing has changed but whose
-        work the step is (`slot`, `slots`, `micro_batches()`), and the gradients are gone: compute
-        it again.
-        Raises Expelled, SessionClosed, MismatchError, DeadlineExceeded or OpAborted; parameters and
-        step are then what they were.
+        False means that the step must be recomputed: with batch="fixed" a replica's micro-batches
+        were lost with it, and in the other modes no replica had gradients. The gradients are then
+        cleared and the work is reassigned (`slot`, `slots`, `micro_batches()`); nothing else
+        changes.
+
+        Raises Expelled, SessionClosed, MismatchError, DeadlineExceeded or OpAborted. The parameters
+        and the step count are then unchanged.
         """
         if not self._ddp.complete():
             self._serve()
@@ -119,32 +127,35 @@ class FaultTolerantOptimizer:
 
     @property
     def param_groups(self) -> NoReturn:
-        """Raises MisuseError: they are `inner`'s. GradScaler and the like look here, and would
-        skip steps that the other replicas take."""
+        """Raises MisuseError; use `inner.param_groups`.
+
+        GradScaler and similar tools read this property, and would skip steps that the other
+        replicas take.
+        """
         raise errors.MisuseError(
             "the groups are optimizer.inner's; make a scheduler of that and pass it as "
             "scheduler=. A GradScaler is not supported: train in bf16, which needs none"
         )
 
     def present(self) -> list[torch.Tensor]:
-        """Returns the bytes of the present state, in a manifest's order. Do not write to them."""
-        return [states.host_bytes(tensor) for tensor in self._described().tensors.values()]
+        """Returns the bytes of the current state, in manifest order. Do not modify them."""
+        return [states.host_bytes(tensor) for tensor in self._describe_state().tensors.values()]
 
     def publish(self) -> None:
-        """Serves the state to members that have not got it. Every step does so by itself."""
+        """Serves the state to members that lack it. Every step does this automatically."""
         self._serve()
 
-    # --- for joiners (atoll.replicas.joining) -----------------------------------------------------
+    # --- implements atoll.replicas.joining.Replica ------------------------------------------------
 
     def check(self, manifest: Manifest) -> None:
-        """Raises MismatchError for what is another job's."""
+        """Raises MismatchError if the manifest belongs to a different job."""
         states.check_identity(manifest.values, self._identity)
         if manifest.values["state"] is not None:
             states.check(manifest, manifest.values["state"], self._ddp.module)
 
-    def rooms(self) -> Mapping[str, torch.Tensor]:
-        """Memory for some of the state's tensors, by name, while this replica has not got it."""
-        return self._reducer.rooms()
+    def spare_buffers(self) -> Mapping[str, torch.Tensor]:
+        """Returns idle memory to receive some of the state's tensors into, by name."""
+        return self._reducer.spare_buffers()
 
     def adopt(self, manifest: Manifest, received: Sequence[torch.Tensor]) -> None:
         """Loads the received state. Raises MismatchError."""
@@ -159,39 +170,39 @@ class FaultTolerantOptimizer:
             ) from None
         self._exchange.line = str(values.get("line", ""))
         self._reducer.edits.seen = values["state"].get("edits")
-        told = values.get("beginning")
-        self._exchange.beginning = None if told is None else beginning_from(told)
+        beginning = values.get("beginning")
+        self._exchange.beginning = None if beginning is None else beginning_from(beginning)
 
     def take_step(self, totals: Totals) -> None:
-        """Repeats a step that other replicas have computed."""
-        self._reducer.repeat(totals)
+        """Replays a step that other replicas have computed."""
+        self._reducer.replay(totals)
         self._update()
         self.inner.zero_grad()
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _described(self) -> states.Described:
-        return states.described(self._ddp.module, self.inner, self._scheduler)
+    def _describe_state(self) -> states.ReplicaState:
+        return states.describe_state(self._ddp.module, self.inner, self._scheduler)
 
-    def _present_rates(self) -> list[object]:
+    def _hyperparameters(self) -> list[object]:
         keys = ("lr", "weight_decay", "momentum", "betas")
         return [group.get(key) for group in self.inner.param_groups for key in keys]
 
     def _step_inner(self) -> None:
         notes = self._exchange.notes
-        self._offer.settle(notes[peer] for peer in self._standing.missing if peer in notes)
-        self._reducer.edits.note(self._rates != self._present_rates())
+        self._server.before_update(notes[peer] for peer in self._tracker.missing if peer in notes)
+        self._reducer.edits.record(self._last_hyperparameters != self._hyperparameters())
         self._update()
-        self._rates = self._present_rates()
+        self._last_hyperparameters = self._hyperparameters()
         self._serve()
         self._session.step_over(self._exchange.epoch)
         now = time.monotonic()
-        if now - self._told_s >= _REPORT_S:
-            self._told_s = now
+        if now - self._last_report_s >= _REPORT_INTERVAL_S:
+            self._last_report_s = now
             self._session.report(phase="training", round=self._ddp.step)
 
     def _update(self) -> None:
-        """Takes the step with the gradients that were loaded."""
+        """Steps the wrapped optimizer and the scheduler with the loaded gradients."""
         if self._ddp.is_finite():
             if self._max_norm is not None:
                 torch.nn.utils.clip_grad_norm_(self._ddp.module.parameters(), self._max_norm)
@@ -199,50 +210,54 @@ class FaultTolerantOptimizer:
         else:
             self.skipped += 1
             logger.error("step %d: the gradient is not finite; left out by all", self._ddp.step)
-        if self._scheduler is not None:  # a step that was left out counts, too
+        if self._scheduler is not None:  # skipped steps count, too
             self._scheduler.step()
 
     def _serve(self) -> None:
-        """Looks after members that have not got the state, this one included. The state must be
-        that after the last complete step."""
-        if not self._joining.is_over:
-            self._joining.look()
+        """Advances this replica's own join, or serves other joiners.
+
+        The state must be that after the last completed step.
+        """
+        if not self._joiner.is_done:
+            self._joiner.poll()
             return
-        if self._reducer.is_ahead:
+        if self._reducer.is_exchanged:
             return
-        missing = self._standing.missing
+        missing = self._tracker.missing
         if not missing:
-            self._offer.close()
+            self._server.close()
             return
-        exchange, start = self._exchange, self._standing.start(self.channel)
+        exchange, view_first_op = self._exchange, self._tracker.first_op(self.channel)
         position = exchange.position
         # A replica that joins during a step is served from the next step on, which leaves time to
         # send most of the state.
-        is_awaited = self._offer.began != exchange.began and any(
-            exchange.notes.get(peer) == WAITING for peer in missing
+        is_awaited = self._server.step_first_op != exchange.step_first_op and any(
+            exchange.notes.get(peer) == WAITING_NOTE for peer in missing
         )
         edits = self._reducer.edits.seen
-        if is_awaited or (start <= exchange.began and not self._offer.suffices(missing)):
-            found = self._described()
+        if is_awaited or (
+            view_first_op <= exchange.step_first_op and not self._server.covers(missing)
+        ):
+            state = self._describe_state()
             values = {
-                "began": exchange.began,
+                "began": exchange.step_first_op,
                 "step": position.step,
                 "edits": edits,
-                **found.values,
+                **state.values,
             }
-            self._offer.show(missing, values, states.unwritten(found.tensors))
+            self._server.serve_state(missing, values, states.clone_buffers(state.tensors))
         # A joiner needs the position before its first op. If its holders were lost later, any
         # position will do.
-        if exchange.op_number == start or (
-            exchange.op_number > start and not self._offer.has_place
+        if exchange.op_number == view_first_op or (
+            exchange.op_number > view_first_op and not self._server.has_position
         ):
             beginning = exchange.beginning
-            place = {
+            position_values = {
                 "identity": self._identity,
                 "edits": edits,
                 "line": exchange.line,
                 "beginning": beginning and beginning.to_json(),
-                "began": exchange.began,
+                "began": exchange.step_first_op,
                 "position": to_json(position),
             }
-            self._offer.place(exchange.op_number, place)
+            self._server.serve_position(exchange.op_number, position_values)

@@ -1,4 +1,4 @@
-"""A model whose gradients are exchanged among replicas while backward runs.
+"""`FaultTolerantDDP`: a model wrapper that exchanges gradients while backward runs.
 
 Thread: the user's, and autograd's, which runs while the user's waits in `backward`.
 """
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class FaultTolerantDDP(torch.nn.Module):
-    """Data parallelism in which every step is committed by all replicas, or by those who are left.
+    """Data parallelism in which every step is committed by all surviving replicas.
 
         ddp = atoll.FaultTolerantDDP(session, model)
         optimizer = atoll.FaultTolerantOptimizer(ddp, torch.optim.AdamW(model.parameters()))
@@ -31,34 +31,38 @@ class FaultTolerantDDP(torch.nn.Module):
             loss(ddp(x), y).backward()
             optimizer.step()
 
-    Every replica is an island of the job. Gradients travel in buckets, each as soon as backward has
-    filled it. Backward returns with the totals when all buckets have committed in one view.
+    Every replica is an island of the job. Gradients are sent in buckets, each as soon as backward
+    has filled it. Backward returns with the totals when all buckets have committed in one view.
 
-    batch="constant": each replica's batch stays as large as it is, and the mean over the replicas
-    (weighted by `weight`) is taken: with fewer replicas the global batch is smaller.
-    batch="scaled": the sum over the replicas, divided by `replicas` whoever is there: with fewer of
-    them the step is smaller, and the learning rate of a sample stays what it was.
-    batch="fixed": the global batch is always `micro_batches` micro-batches, spread over whoever is
-    there and added up in the same tree: the trajectory does not depend on the number of replicas,
-    to the bit on equal processors. Iterate over `micro_batches()`, with one backward for each:
+    `batch` decides what happens when the number of replicas changes:
+
+    - "constant": Each replica keeps its batch size, and gradients are averaged, weighted by
+      `weight`. Fewer replicas make the global batch smaller.
+    - "scaled": Gradients are summed and divided by `replicas`, however many are present. Fewer
+      replicas make the step smaller, and the learning rate per sample stays the same.
+    - "fixed": The global batch is always `micro_batches` micro-batches, which are spread over the
+      present replicas and summed in a fixed tree. Training does not depend on the number of
+      replicas, bit for bit on identical processors.
+
+    With "fixed", iterate over `micro_batches()` and run one backward pass for each:
 
         for index in ddp.micro_batches():
             loss(ddp(x[index]), y[index]).backward()
         optimizer.step()        # False: a replica was lost; nothing has changed, do it again
 
-    Parameters are fp32, bf16 or fp16, mixed as they may be. Gradients travel and are added up in
-    fp32; the total is rounded once, to the parameter's dtype.
+    Parameters may be any mix of fp32, bf16 and fp16. Gradients are sent and summed in fp32, and the
+    total is rounded once to the parameter's dtype.
 
-    Consistency class: identical, parameters and optimizer state. Bytes per step and replica:
-    2 (N - 1) / N S; fixed: (N - 1) K S, K the most tree nodes that a replica sends (1 where N
-    divides G and both are powers of two). S: 4 bytes a parameter.
+    Consistency class: identical parameters and optimizer state. Bytes per step and replica: 2 (N -
+    1) / N S, where S is 4 bytes per parameter. With "fixed" it is (N - 1) K S, where K is the
+    largest number of tree nodes that a replica sends. K is 1 if N divides `micro_batches` and both
+    are powers of two.
 
-    Churn. A replica that is lost is missing from the running step: constant and scaled exchange
-    again what it had part in and commit; fixed does the step again among those who are left.
-    Denominator: the weights received; scaled, fixed: a constant. A joiner takes part in the running
-    steps with nothing while parameters, buffers and optimizer state come to it, for which nobody
-    waits, and has a slot when they are there. There is no residual. Buffers are averaged at each
-    step.
+    Churn: A lost replica is left out of the current step. "constant" and "scaled" exchange the
+    affected buckets again and commit; "fixed" recomputes the step on the survivors. The denominator
+    is the sum of the received weights, or a constant for "scaled" and "fixed". A joiner takes part
+    with weight 0 while it fetches parameters, buffers and optimizer state, without delaying the
+    others, and then gets a slot. There is no residual. Buffers are averaged at each step.
     """
 
     def __init__(
@@ -73,12 +77,19 @@ class FaultTolerantDDP(torch.nn.Module):
         channel: int = 1,
         find_unused_parameters: bool = False,
     ) -> None:
-        """replicas: of batch="scaled". micro_batches: G, of batch="fixed". bucket_mib: of gradients
-        in one op; of sharded replicas all are in one. channel: whose ops these are. All must be
-        equal on all replicas. find_unused_parameters: backward ends with the totals even if some
-        parameters got no gradient, which a script needs that reads or clips the gradients.
+        """Wraps `model`. The batch, bucket and channel options must be equal on all replicas.
 
-        Raises MisuseError, and TensorError for parameters that are not fp32, bf16 or fp16.
+        Args:
+            replicas: The divisor for batch="scaled".
+            micro_batches: The number of micro-batches in the global batch, for batch="fixed".
+            bucket_mib: The size of the gradients in one op. Sharded replicas use a single bucket.
+            channel: The channel for the gradient ops.
+            find_unused_parameters: Makes backward return with the totals even if some parameters
+                got no gradient. Scripts that read or clip such a model's gradients need this.
+
+        Raises:
+            MisuseError: The options are invalid.
+            TensorError: A parameter is not fp32, bf16 or fp16.
         """
         super().__init__()
         combining.check(batch, replicas=replicas, micro_batches=micro_batches)
@@ -90,11 +101,11 @@ class FaultTolerantDDP(torch.nn.Module):
         if not bucket_mib > 0:
             raise errors.MisuseError(f"bucket_mib must be above 0, not {bucket_mib}")
         self.module = model
-        """The model itself, for its state dict, say."""
+        """The wrapped model. Use it for the state dict, for example."""
         self.weight = 1.0
         """The weight of this replica's batch in the mean, such as its number of samples."""
-        # Shards are in the same step when they are at the same op: each step is one, for a loss may
-        # come between two buckets in one shard group and not in another.
+        # Sharded replicas use one op per step, so that equal op numbers mean equal steps. Otherwise
+        # a loss could fall between two buckets in one shard group but not in another.
         sharded = session.shards > 1
         buckets = buckets_of(model, None if sharded else int(bucket_mib * (1 << 20)))
         self.reducer = Reducer(
@@ -107,20 +118,20 @@ class FaultTolerantDDP(torch.nn.Module):
             channel=channel,
             find_unused=find_unused_parameters,
         )
-        """Takes the gradients through a step; the optimizer uses it."""
+        """Moves the gradients through a step. Used by the optimizer."""
         self.exchange = self.reducer.exchange
-        """Runs the ops of a step; the optimizer uses it."""
+        """Runs the ops of a step. Used by the optimizer."""
         self._identity = {
             "batch": batch,
             "replicas": replicas,
             "micro_batches": micro_batches,
-            "buckets": [each.numel for each in buckets],
+            "buckets": [bucket.numel for bucket in buckets],
         }
 
     def __getstate__(self) -> NoReturn:
         raise errors.MisuseError("FaultTolerantDDP holds open links; copy or save ddp.module")
 
-    # --- what people use --------------------------------------------------------------------------
+    # --- for the training script ------------------------------------------------------------------
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
         """Calls the model."""
@@ -130,36 +141,36 @@ class FaultTolerantDDP(torch.nn.Module):
 
     @property
     def step(self) -> int:
-        """Steps that all replicas have completed."""
+        """The number of steps that all replicas have completed."""
         return self.reducer.position.step
 
     @property
     def slots(self) -> int:
-        """The number of replicas that compute the running step."""
+        """The number of replicas that compute the current step."""
         return len(self.reducer.position.assigned)
 
     @property
     def slot(self) -> int:
-        """This replica's place among them, from 0. Raises MisuseError before there is an
-        optimizer."""
+        """This replica's position in the step's batch, in [0, `slots`). Raises MisuseError until
+        the optimizer has been created."""
         return self.reducer.slot
 
     def micro_batches(self) -> Iterator[int]:
-        """Indices of [0, G) that this replica computes in the running step, one backward each."""
+        """Yields the indices of this replica's micro-batches. Run one backward pass for each."""
         return self.reducer.micro_batches()
 
     def no_sync(self) -> AbstractContextManager[None]:
-        """Backward passes within only add to the gradients (not for batch="fixed")."""
+        """Returns a context in which backward only accumulates. Not for batch="fixed"."""
         return self.reducer.no_sync()
 
     @property
     def require_backward_grad_sync(self) -> bool:
-        """Is False inside `no_sync`. Scripts may set it instead, as with torch's DDP."""
+        """False inside `no_sync`. Scripts may set it instead, as with torch's DDP."""
         return self.reducer.is_synchronized
 
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
-        if self._identity["batch"] != "fixed":  # which exchanges after the last micro-batch anyway
+        if self._identity["batch"] != "fixed":  # "fixed" syncs only the last micro-batch anyway
             self.reducer.is_synchronized = value
 
     # --- for the optimizer ------------------------------------------------------------------------
@@ -170,8 +181,10 @@ class FaultTolerantDDP(torch.nn.Module):
         return self._identity
 
     def complete(self) -> bool:
-        """Ends the step's exchange, and returns whether it has committed. The gradients are then
-        the totals; otherwise there are none."""
+        """Finishes the step's exchange, and returns whether it has committed.
+
+        If so, the gradients are the totals. Otherwise they are cleared.
+        """
         return self.reducer.complete()
 
     def load(self, totals: Sequence[torch.Tensor]) -> None:
@@ -179,5 +192,5 @@ class FaultTolerantDDP(torch.nn.Module):
         self.reducer.load(totals)
 
     def is_finite(self) -> bool:
-        """Returns whether the totals that were loaded last are finite."""
+        """Returns whether the most recently loaded totals are finite."""
         return self.reducer.is_finite

@@ -1,11 +1,10 @@
-"""Tracks the position of a job of replicas: the step, whose work it is, and which exchanges are
-left. Pure.
+"""Tracks a replica job's position: the step, its replicas and its remaining ops. Pure.
 
-A step exchanges its gradient in buckets, one op each, in order. All ops of a channel commit or fail
-on all members alike, so all members make the same position of them. A step is complete when every
-bucket's result is of one view; while it is not, the buckets of earlier views (or, after an op that
-failed, all of them) are exchanged once more: a pass. So a gradient never mixes the contributions of
-two views, and a replica that joins in the middle of a step receives all of it.
+A step exchanges its gradient buckets in order, one op each. Every op commits or fails identically
+on all members, so all members derive the same position. A step is complete when the results of all
+buckets come from one view. Until then, another *pass* repeats the buckets from earlier views, or
+all buckets after a failed op. A gradient therefore never mixes contributions from two views, and a
+replica that joins in mid-step receives all of it.
 """
 
 from __future__ import annotations
@@ -17,48 +16,50 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
-    """The job's position. Except for `done`, it is equal on all members at the same revision."""
+    """The job's position. Except for `done`, it is equal on all members at the same op number."""
 
     buckets: int
     step: int = 0
-    """Steps that are complete."""
+    """The number of completed steps."""
     assigned: tuple[bytes, ...] = ()
-    """The replicas that compute the running step: those that completed the last one."""
+    """The replicas that compute the current step, by slot: those that completed the last one."""
     todo: tuple[int, ...] = ()
-    """Buckets of the running pass whose ops are not absorbed yet, in their order."""
+    """The buckets of the current pass whose ops have not finished, in order."""
     failed: bool = False
-    """An op of the running pass has failed."""
+    """Whether an op of the current pass has failed."""
     done: tuple[tuple[int, int], ...] = ()
-    """(bucket, epoch) of the results that this member holds."""
+    """The bucket and epoch of each result that this member holds."""
 
 
-def begun(buckets: int, members: Iterable[bytes], *, step: int = 0) -> Position:
+def start_of_step(buckets: int, members: Iterable[bytes], *, step: int = 0) -> Position:
     """Returns the position at the start of a step that these members compute."""
     return Position(buckets=buckets, step=step, assigned=tuple(members), todo=tuple(range(buckets)))
 
 
-def absorbed(position: Position, *, epoch: int, ok: bool) -> Position:
-    """The next op of the pass is over. epoch: of the view in which it committed."""
-    bucket, *left = position.todo
+def after_op(position: Position, *, epoch: int, ok: bool) -> Position:
+    """Returns the position after the pass's next op, which committed in view `epoch` if `ok`."""
+    bucket, *remaining = position.todo
     done = dict(position.done)
     if ok:
         done[bucket] = epoch
     return replace(
         position,
-        todo=tuple(left),
+        todo=tuple(remaining),
         failed=position.failed or not ok,
         done=tuple(sorted(done.items())),
     )
 
 
 def next_pass(position: Position, epoch: int) -> Position:
-    """After a pass, whose last op was of view `epoch`: `todo` is empty when the step is complete,
-    else what must be exchanged again."""
+    """Returns the position after a pass whose last op ran in view `epoch`.
+
+    Its `todo` lists the buckets to exchange again, and is empty if the step is complete.
+    """
     if position.failed:
         return replace(position, todo=tuple(range(position.buckets)), failed=False, done=())
     done = dict(position.done)
-    old = tuple(bucket for bucket in range(position.buckets) if done.get(bucket) != epoch)
-    return replace(position, todo=old) if old != position.todo else position
+    stale = tuple(bucket for bucket in range(position.buckets) if done.get(bucket) != epoch)
+    return replace(position, todo=stale) if stale != position.todo else position
 
 
 def to_json(position: Position) -> dict[str, Any]:
@@ -73,7 +74,7 @@ def to_json(position: Position) -> dict[str, Any]:
 
 
 def from_json(value: Mapping[str, Any]) -> Position:
-    """A joiner's position, which holds no results. Raises KeyError, TypeError or ValueError."""
+    """Decodes a position, without any results. Raises KeyError, TypeError or ValueError."""
     buckets = int(value["buckets"])
     todo = tuple(int(bucket) for bucket in value["todo"])
     if not all(0 <= bucket < buckets for bucket in todo):
@@ -87,25 +88,29 @@ def from_json(value: Mapping[str, Any]) -> Position:
     )
 
 
-EVERYTHING = (1 << 24) - 1
-"""More tensors than a state has."""
+ALL_TENSORS = (1 << 24) - 1
+"""A tensor count that exceeds that of any state."""
 
 
-WAITING = 1 << 62
+WAITING_NOTE = 1 << 62
 """The note of a joiner that takes a slot in the next step and needs the state from just before
 it."""
 
 
-def following(began: int, count: int) -> int:
-    """Encodes a joiner's note, which is never 0: it has received `count` tensors of the state from
-    before the step that began at revision `began`."""
-    return 1 + (began << 24 | min(count, EVERYTHING))
+def encode_progress(step_first_op: int, count: int) -> int:
+    """Encodes a joiner's progress as an op's note, which is never 0.
+
+    The joiner has received `count` tensors of the state from before op `step_first_op`.
+    """
+    return 1 + (step_first_op << 24 | min(count, ALL_TENSORS))
 
 
-def received(note: int, began: int) -> int:
-    """Returns how many tensors of the state from before that step a member has, by its note. A
-    state holder sends 0."""
-    if note in (0, WAITING):
-        return EVERYTHING
-    known, count = divmod(note - 1, EVERYTHING + 1)
-    return count if known == began else 0
+def decode_progress(note: int, step_first_op: int) -> int:
+    """Decodes how many tensors of the state from before op `step_first_op` a member has.
+
+    A state holder sends the note 0.
+    """
+    if note in (0, WAITING_NOTE):
+        return ALL_TENSORS
+    noted_op, count = divmod(note - 1, ALL_TENSORS + 1)
+    return count if noted_op == step_first_op else 0

@@ -1,4 +1,4 @@
-"""Takes a replica's gradients through one step: from autograd's hooks into buckets, and back.
+"""Moves a replica's gradients through one step: from autograd's hooks into buckets, and back.
 
 Thread: the user's, and autograd's, which runs while the user's waits in `backward`.
 """
@@ -22,8 +22,8 @@ from atoll.model.buffers import SharedBuffers
 from atoll.model.changes import ModelWatch
 from atoll.model.tensors import parameters_of
 from atoll.replicas.buckets import BACKWARD_TWICE, Bucket
-from atoll.replicas.combining import Averaged, Ordered
-from atoll.replicas.exchange import Exchange, Totals
+from atoll.replicas.combining import AllReduceCombiner, TreeCombiner
+from atoll.replicas.exchange import StepExchange, Totals
 from atoll.replicas.gradient_copy import GradientCopy, HostCopy, copy_of, host_vector
 from atoll.replicas.memo import StepMemo
 from atoll.replicas.position import Position
@@ -35,17 +35,17 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Step:
-    """The progress of the running step."""
+    """The progress of the current step."""
 
     micro_batch: int | None = None
-    """The micro-batch whose backward runs."""
+    """The micro-batch whose backward pass is running."""
     is_last: bool = True
-    """No further micro-batch follows."""
+    """Whether this is the step's last micro-batch."""
     in_backward: bool = False
-    taken: set[int] = field(default_factory=set)
+    copied: set[int] = field(default_factory=set)
     """The buckets whose gradients have been copied."""
     launched: int = 0
-    """The number of buckets that were sent off."""
+    """The number of buckets whose ops have been started."""
     used: int = 0
     """Bit i is set if parameter i had a gradient."""
     memo: StepMemo | None = None
@@ -56,7 +56,10 @@ class _Step:
 
 
 class Reducer:
-    """Sends each bucket when it is full, and puts the totals into `.grad` when backward ends."""
+    """Sends each bucket when it is full, and puts the totals into `.grad` when backward ends.
+
+    `FaultTolerantDDP` documents the arguments and the methods that it forwards here.
+    """
 
     def __init__(
         self,
@@ -70,42 +73,41 @@ class Reducer:
         channel: int,
         find_unused: bool,
     ) -> None:
-        """The arguments are those of `FaultTolerantDDP`."""
         self._model, self._buckets, self._own_weight = model, buckets, weight
         self._micro_batches, self._find_unused = micro_batches, find_unused
-        self._parameters = [one for bucket in buckets for one in bucket.parameters]
-        self._first_bits = list(accumulate((len(one.parameters) for one in buckets), initial=0))
-        self._combining: list[Averaged | Ordered] = []
+        self._parameters = [p for bucket in buckets for p in bucket.parameters]
+        self._first_bits = list(accumulate((len(b.parameters) for b in buckets), initial=0))
+        self._combiners: list[AllReduceCombiner | TreeCombiner] = []
         self._copies: list[GradientCopy] = []
         for number, bucket in enumerate(buckets):
             if micro_batches is None:
                 flat, total = host_vector(bucket), host_vector(bucket)
                 copy = copy_of(bucket, flat, total)
-                self._combining.append(Averaged(flat, total, replicas, copy.wait))
+                self._combiners.append(AllReduceCombiner(flat, total, replicas, copy.wait))
             else:
-                ordered = Ordered(bucket.numel, micro_batches, bucket.views)
-                copy = HostCopy(bucket, ordered.total, ordered.total)  # only for the way back
-                self._combining.append(ordered)
+                ordered = TreeCombiner(bucket.numel, micro_batches, bucket.views)
+                copy = HostCopy(bucket, ordered.total, ordered.total)  # only copies totals back
+                self._combiners.append(ordered)
             self._copies.append(copy)
             for index, parameter in enumerate(bucket.parameters):
                 hooked: Any = parameter
                 hooked.register_post_accumulate_grad_hook(partial(self._on_gradient, number, index))
-        self.exchange = Exchange(session, self._combining, channel=channel)
+        self.exchange = StepExchange(session, self._combiners, channel=channel)
         self.edits = ScriptEdits(self._parameters)
         self.is_finite = True
-        """Whether the totals that were loaded last are finite."""
+        """Whether the most recently loaded totals are finite."""
         self._watch = ModelWatch(model, "FaultTolerantDDP")
         self._buffers = SharedBuffers(model)
-        self._is_somebody_joining: Callable[[], bool] = lambda: False
+        self._has_joiners: Callable[[], bool] = lambda: False
         self._replicas: tuple[bytes, ...] = ()
         self.is_synchronized = True
         self._begin_step()
 
-    # --- the script's side ------------------------------------------------------------------------
+    # --- for the training script ------------------------------------------------------------------
 
     @property
     def position(self) -> Position:
-        """The running step as the script sees it: it lasts until the optimizer has stepped."""
+        """The position as the script sees it, which advances only when the optimizer steps."""
         return self._step.position or self.exchange.position
 
     @property
@@ -118,7 +120,7 @@ class Reducer:
     def micro_batches(self) -> Iterator[int]:
         if self._micro_batches is None:
             raise errors.MisuseError('micro_batches() is for batch="fixed"')
-        if self.is_ahead:
+        if self.is_exchanged:
             raise errors.MisuseError(BACKWARD_TWICE)
         self._begin_step()
         share = tree.shares(self._micro_batches, len(self.position.assigned))[self.slot]
@@ -139,37 +141,37 @@ class Reducer:
         finally:
             self.is_synchronized = before
 
-    # --- the optimizer's side ---------------------------------------------------------------------
+    # --- for the optimizer ------------------------------------------------------------------------
 
     @property
-    def is_ahead(self) -> bool:
-        """Whether the exchange is over while the optimizer has not taken its step yet."""
+    def is_exchanged(self) -> bool:
+        """Whether the exchange has finished but the optimizer has not stepped yet."""
         return self._step.outcome is not None
 
     def begin_training(
-        self, optimizer: torch.optim.Optimizer, is_somebody_joining: Callable[[], bool]
+        self, optimizer: torch.optim.Optimizer, has_joiners: Callable[[], bool]
     ) -> None:
-        """Takes note that the model now holds the job's state."""
-        self._is_somebody_joining = is_somebody_joining
+        """Records that the model now holds the job's state."""
+        self._has_joiners = has_joiners
         self._watch.check_optimizer(optimizer)
         self._watch.take_load()
         self._buffers.capture()
 
-    def rooms(self) -> dict[str, torch.Tensor]:
-        """Lends a joiner its idle gradient memory to receive parameters in: uint8, by name."""
+    def spare_buffers(self) -> dict[str, torch.Tensor]:
+        """Returns a joiner's idle gradient memory to receive parameters into: uint8, by name."""
         names = {parameter: name for name, parameter in parameters_of(self._model).items()}
         return {
             f"parameter.{names[parameter]}": view.reshape(-1).view(torch.uint8)
-            for bucket, how in zip(self._buckets, self._combining, strict=True)
-            if isinstance(how, Averaged)
-            for parameter, view in zip(bucket.parameters, bucket.views(how.flat), strict=True)
+            for bucket, combiner in zip(self._buckets, self._combiners, strict=True)
+            if isinstance(combiner, AllReduceCombiner)
+            for parameter, view in zip(bucket.parameters, bucket.views(combiner.flat), strict=True)
             if parameter.dtype == torch.float32 and parameter in names
         }
 
     def complete(self) -> bool:
-        """Ends the step, and returns whether it has committed. Raises what ended its exchange."""
+        """Finishes the step and returns whether it has committed. Raises the exchange's error."""
         is_edited = self.edits.are_gradients_edited()
-        if not self.is_ahead:
+        if not self.is_exchanged:
             if is_edited:
                 raise errors.MisuseError(
                     "gradients were changed before they were exchanged, because some parameters "
@@ -185,20 +187,20 @@ class Reducer:
         if isinstance(outcome, errors.AtollError):
             raise outcome
         if outcome:
-            self.edits.note(is_edited)
+            self.edits.record(is_edited)
             self._buffers.update_model()
         return bool(outcome)
 
-    def repeat(self, totals: Totals) -> None:
-        """Takes over gradients and buffers of a step that other replicas have computed."""
-        self.edits.hear(totals.memos, b"", has_joiner=True)
+    def replay(self, totals: Totals) -> None:
+        """Loads the gradients and buffers of a step that other replicas have computed."""
+        self.edits.audit(totals.memos, b"", has_joiner=True)
         self._receive(totals)
         self._buffers.update_model()
 
     def load(self, totals: Sequence[torch.Tensor]) -> None:
         self.is_finite = all(map(is_finite, totals))
         for bucket, copy, total in zip(self._buckets, self._copies, totals, strict=True):
-            copy.bring_back(total)
+            copy.copy_back(total)
             self.is_finite = self.is_finite and bucket.is_rounded_well()
 
     # --- sending ----------------------------------------------------------------------------------
@@ -208,11 +210,12 @@ class Reducer:
         self._rearm()
 
     def _rearm(self) -> None:
-        self._step.taken.clear()
+        self._step.copied.clear()
         for bucket in self._buckets:
             bucket.arm()
 
     def _on_gradient(self, number: int, index: int, parameter: torch.Tensor) -> None:
+        """The autograd hook of parameter `index` in bucket `number`."""
         step = self._step
         if step.outcome is not None:
             raise errors.MisuseError(BACKWARD_TWICE)
@@ -223,46 +226,46 @@ class Reducer:
                 raise errors.MisuseError('batch="fixed": iterate over ddp.micro_batches()')
         elif not step.in_backward:
             step.in_backward = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_over)
-        self._copies[number].came()
-        if self._buckets[number].came(index):
-            self._take(number)
+            torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
+        self._copies[number].mark_ready()
+        if self._buckets[number].mark_ready(index):
+            self._copy_bucket(number)
 
-    def _on_backward_over(self) -> None:
-        """Without `find_unused`, another backward pass may still bring the missing gradients."""
+    def _on_backward_end(self) -> None:
+        """Finishes the exchange, unless another backward pass may supply missing gradients."""
         self._step.in_backward = False
         if self._find_unused or not any(bucket.expects_more for bucket in self._buckets):
             self._finish_early()
         else:
-            self.edits.mark_gradients(closely=False)
+            self.edits.mark_gradients(with_norms=False)
 
-    def _take(self, number: int) -> None:
-        """Copies a bucket's gradients, and sends off the buckets that are next in order."""
+    def _copy_bucket(self, number: int) -> None:
+        """Copies a bucket's gradients, and starts the ops of the buckets that are next in order."""
         self.exchange.serve()
-        step, bucket, how = self._step, self._buckets[number], self._combining[number]
-        step.taken.add(number)
+        step, bucket, combiner = self._step, self._buckets[number], self._combiners[number]
+        step.copied.add(number)
         step.used |= bucket.used << self._first_bits[number]
-        if isinstance(how, Ordered):
-            gradient = how.room()
+        if isinstance(combiner, TreeCombiner):
+            gradient = combiner.allocate()
             bucket.gather(gradient.views)
             bucket.clear()
             assert step.micro_batch is not None  # both callers check it
-            how.put(step.micro_batch, gradient)
+            combiner.put(step.micro_batch, gradient)
         else:
             self._copies[number].begin()
         self._launch()
 
     def _flush(self) -> None:
-        """Takes the buckets that backward has left incomplete."""
+        """Copies the buckets that backward has left incomplete."""
         for number in range(len(self._buckets)):
-            if number not in self._step.taken:
-                self._take(number)
+            if number not in self._step.copied:
+                self._copy_bucket(number)
 
-    def _launch(self, *, waits: bool = False) -> None:
-        """Sends off full buckets in order; with `waits`, also those still copying to the host."""
+    def _launch(self, *, block: bool = False) -> None:
+        """Starts the ops of full buckets in order. Waits for copies to the host only if `block`."""
         step = self._step
-        while step.is_last and step.launched in step.taken:
-            if not waits and not self._copies[step.launched].is_over():
+        while step.is_last and step.launched in step.copied:
+            if not block and not self._copies[step.launched].is_done():
                 return
             if step.launched == len(self._buckets) - 1:
                 self._write_memo()
@@ -272,12 +275,12 @@ class Reducer:
     def _weight(self) -> float:
         if self._micro_batches is not None:
             return 1.0
-        return self._own_weight() if self._step.taken else 0.0
+        return self._own_weight() if self._step.copied else 0.0
 
     def _write_memo(self) -> StepMemo:
         position, edits = self.position, self.edits
         if self._watch.take_load():
-            edits.note(True, is_load=True)
+            edits.record(True, is_load=True)
         buffers = b""
         if self._buffers:
             buffers = self._buffers.contribution(position.step * len(position.assigned) + self.slot)
@@ -293,21 +296,21 @@ class Reducer:
     # --- receiving --------------------------------------------------------------------------------
 
     def _finish_early(self) -> None:
-        """Gives the script the totals before the optimizer's step, and watches what it does."""
+        """Finishes the exchange before the optimizer's step, and watches for gradient edits."""
         self._finish()
         if not self.edits.seen:
-            closely = self.edits.seen is None or self._is_somebody_joining()
-            self.edits.mark_gradients(closely=closely)
+            with_norms = self.edits.seen is None or self._has_joiners()
+            self.edits.mark_gradients(with_norms=with_norms)
 
     def _finish(self) -> None:
         """Waits for the exchange. An error is kept for the optimizer's step to raise."""
         step = self._step
         step.position = position = self.exchange.position
         try:
-            if self._micro_batches is None and not all(one.is_empty for one in self._buckets):
+            if self._micro_batches is None and not all(bucket.is_empty for bucket in self._buckets):
                 self._flush()
-            self._launch(waits=True)
-            self._watch.check()  # the buckets travel meanwhile
+            self._launch(block=True)
+            self._watch.check()  # overlaps with the ops in flight
             memo = step.memo or self._write_memo()
             totals = self.exchange.complete(self._weight())
             if totals is None:
@@ -315,7 +318,7 @@ class Reducer:
                     bucket.clear()
             else:
                 self.edits.asks_audit = False
-                self.edits.hear(
+                self.edits.audit(
                     totals.memos, memo.sample, has_joiner=position.assigned != self._replicas
                 )
                 self._replicas = position.assigned
@@ -325,8 +328,10 @@ class Reducer:
             step.outcome = error
 
     def _receive(self, totals: Totals) -> None:
-        """Loads the totals. A parameter that no replica used gets no gradient, so it does not
-        decay."""
+        """Loads the totals and merges the buffers.
+
+        A parameter that no replica used gets no gradient, so weight decay leaves it alone.
+        """
         self.load(totals.buckets)
         if not totals.memos:
             return

@@ -1,8 +1,7 @@
-"""A learning-rate scheduler's state as JSON that gives the same state back. Pure, but for torch's
-schedulers themselves.
+"""Converts a learning-rate scheduler's state to JSON and back without loss.
 
-JSON knows neither integers as keys (MultiStepLR's milestones), tuples nor infinities: such values
-are written as an object with one key, their kind.
+JSON has no integer keys (MultiStepLR's milestones), tuples or infinities. Such values are wrapped
+in an object whose single key names their type.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def check(scheduler: object, inner: object) -> None:
-    """Raises MisuseError for one that replicas cannot step alike, or another optimizer's."""
+    """Raises MisuseError unless the scheduler belongs to `inner` and replicas can share it."""
     from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
     if isinstance(scheduler, ReduceLROnPlateau):
@@ -34,7 +33,7 @@ def check(scheduler: object, inner: object) -> None:
 
 
 def state_of(scheduler: LRScheduler | None) -> Any:
-    """JSON; None for no scheduler. Raises MisuseError for a state with something else in it."""
+    """Returns the scheduler's state as JSON. Raises MisuseError if it cannot be encoded."""
     if scheduler is None:
         return None
     try:
@@ -44,49 +43,49 @@ def state_of(scheduler: LRScheduler | None) -> Any:
 
 
 def load(scheduler: LRScheduler | None, state: Any) -> None:
-    """The scheduler stands where the state says. Raises TypeError or ValueError."""
+    """Loads a result of `state_of`. Raises TypeError or ValueError if it does not fit."""
     if (scheduler is None) != (state is None):
         mine, theirs = ("none", "one") if scheduler is None else ("one", "none")
         raise ValueError(f"this replica has {mine} for a scheduler, the job {theirs}")
     if scheduler is not None:
-        found = from_json(state)
-        if not isinstance(found, dict) or found.keys() != scheduler.state_dict().keys():
+        decoded = from_json(state)
+        if not isinstance(decoded, dict) or decoded.keys() != scheduler.state_dict().keys():
             raise ValueError(f"the job's scheduler is not a {type(scheduler).__name__}")
-        scheduler.load_state_dict(found)
+        scheduler.load_state_dict(decoded)
 
 
 def to_json(value: object) -> Any:
-    """Raises TypeError for what is neither a number, text, list, tuple nor dict."""
+    """Encodes nested scalars, lists, tuples and dicts. Raises TypeError for other types."""
     match value:
         case None | bool() | int() | str():
             return value
         case float():
             return value if math.isfinite(value) else {"float": repr(value)}
         case list():
-            return [to_json(each) for each in value]
+            return [to_json(item) for item in value]
         case tuple():
-            return {"tuple": [to_json(each) for each in value]}
+            return {"tuple": [to_json(item) for item in value]}
         case dict():
             kind = "counter" if isinstance(value, Counter) else "dict"
-            return {kind: [[to_json(key), to_json(each)] for key, each in value.items()]}
+            return {kind: [[to_json(key), to_json(item)] for key, item in value.items()]}
         case _:
             raise TypeError(f"its state has a {type(value).__name__}")
 
 
 def from_json(value: Any) -> Any:
-    """The value that `to_json` was given. Raises TypeError or ValueError for anything else."""
+    """Inverts `to_json`. Raises TypeError or ValueError for malformed input."""
     if isinstance(value, list):
-        return [from_json(each) for each in value]
+        return [from_json(item) for item in value]
     if not isinstance(value, dict):
         return value
-    ((kind, inside),) = value.items()
+    ((kind, content),) = value.items()
     match kind:
         case "float":
-            return float(inside)
+            return float(content)
         case "tuple":
-            return tuple(from_json(each) for each in inside)
+            return tuple(from_json(item) for item in content)
         case "dict" | "counter":
-            found = {from_json(key): from_json(each) for key, each in inside}
-            return Counter(found) if kind == "counter" else found
+            decoded = {from_json(key): from_json(item) for key, item in content}
+            return Counter(decoded) if kind == "counter" else decoded
         case _:
             raise ValueError(f"no kind {kind!r}")

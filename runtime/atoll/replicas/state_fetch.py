@@ -1,6 +1,6 @@
-"""Fetches the replicas' state from the replicas that keep training (`atoll.replicas.offer`).
+"""Fetches the state from replicas that keep training (`atoll.replicas.state_server`).
 
-Thread: the user's, and one of its own that does the work.
+Thread: the user's. The download runs on a background thread.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from atoll import errors
 from atoll.accelerator import host_memory
 from atoll.state.fetch import ChunkFetch
 from atoll.state.manifest import Manifest, TensorEntry, decode
-from atoll.state.transfer import Fetched, Transfer, manifests, put_here
+from atoll.state.transfer import Fetched, Transfer, fetch_manifests, put_here
 
 if TYPE_CHECKING:
     from atoll.collectives.in_flight import Collectives
     from atoll.membership.messages import PeerId
-    from atoll.state.standing import Standing
+    from atoll.state.holders import HolderTracker
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.01
+_POLL_INTERVAL_S = 0.01
 """The interval at which members are asked for further tensors."""
 
 _PART_BYTES = 64 << 20
@@ -38,7 +38,7 @@ _PART_BYTES = 64 << 20
 
 @dataclass(slots=True, kw_only=True)
 class FetchedState:
-    """Holds the part of a state that has arrived: the first tensors of `manifest`."""
+    """The part of a state that has arrived: the first tensors of `manifest`."""
 
     manifest: Manifest
     tensors: list[torch.Tensor] = field(default_factory=list)
@@ -47,129 +47,133 @@ class FetchedState:
     corrupt: int = 0
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return len(self.tensors) == int(self.manifest.values["state"]["count"])
 
     @property
     def progress(self) -> tuple[int, int]:
-        """The revision at which the step after this state began, and the tensors that are here."""
+        """The first op number of the step after this state, and the number of tensors received."""
         return int(self.manifest.values["state"]["began"]), len(self.tensors)
 
 
 class StateFetch:
-    """A thread that fetches the state from before step `began`, or a later one. `progress`: as that
-    of what was fetched."""
+    """A thread that fetches the state. `progress` mirrors `FetchedState.progress`.
+
+    Args:
+        check: Raises MismatchError for a manifest of a different job.
+        buffers: Memory for some of the tensors, by name. Reusing it is cheaper than faulting in
+            fresh memory.
+        min_op_number: States from before this op number are ignored.
+        deadline: In `time.monotonic()` seconds.
+    """
 
     def __init__(
         self,
         ops: Collectives,
-        standing: Standing,
+        tracker: HolderTracker,
         check: Callable[[Manifest], None],
-        rooms: Mapping[str, torch.Tensor],
-        began: int,
-        end: float,
+        buffers: Mapping[str, torch.Tensor],
+        min_op_number: int,
+        deadline: float,
     ) -> None:
-        """check: raises MismatchError for what is not this job's. rooms: memory for some of the
-        tensors, by name, for memory that was never touched costs more than a copy. end:
-        time.monotonic() of the latest end."""
-        self._ops, self._standing, self._check = ops, standing, check
-        self._rooms, self._began, self._end = rooms, began, end
-        self.progress = began, 0
+        self._ops, self._tracker, self._check = ops, tracker, check
+        self._buffers, self._min_op_number, self._deadline = buffers, min_op_number, deadline
+        self.progress = min_op_number, 0
         self._stopped = threading.Event()
-        self._found: FetchedState | None = None
+        self._result: FetchedState | None = None
         self._fault: errors.AtollError | None = None
         self._thread = threading.Thread(target=self._run, name="atoll-state", daemon=True)
         self._thread.start()
 
-    def taken(self) -> FetchedState | None:
+    def result(self) -> FetchedState | None:
         """Returns the state once it is complete, else None. Raises the transfer's error."""
         if self._fault is not None:
             raise self._fault
-        return self._found
+        return self._result
 
     def stop(self) -> None:
-        """Returns when the thread does nothing any more."""
+        """Stops the thread and waits for it."""
         self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
-        began_s, found = time.monotonic(), None
+        began_s, state = time.monotonic(), None
         try:
-            while found is None or not found.is_whole:
+            while state is None or not state.is_complete:
                 if self._stopped.is_set():
                     return
-                if time.monotonic() > self._end:
+                if time.monotonic() > self._deadline:
                     raise errors.StateUnavailable("no member served the state in time")
-                found = self._more(found)
-                if found is not None:
-                    self.progress = found.progress
+                state = self._fetch_next_part(state)
+                if state is not None:
+                    self.progress = state.progress
         except errors.AtollError as error:
             self._fault = error
             return
         fetched = Fetched(
-            manifest=found.manifest,
+            manifest=state.manifest,
             encoded=b"",
-            bytes_from=dict(found.bytes_from),
-            kept_bytes=found.kept_bytes,
+            bytes_from=dict(state.bytes_from),
+            kept_bytes=state.kept_bytes,
             chunks=(),
-            corrupt=found.corrupt,
+            corrupt=state.corrupt,
             seconds=time.monotonic() - began_s,
         )
         logger.info("shared state: %s", fetched)
-        self._standing.observe(fetched)
-        self._found = found
+        self._tracker.observe(fetched)
+        self._result = state
 
-    def _more(self, before: FetchedState | None) -> FetchedState | None:
-        """Fetches the tensors that follow `before`, or waits a moment."""
-        served = manifests(self._ops, self._standing.holders, None, self._end)
-        found = {peer: decode(data) for peer, data in served.items()}
-        enough = [manifest for manifest in found.values() if self._is_enough(manifest)]
-        # Members that have heard of this peer in different steps serve different states.
-        same = [
-            m for m in enough if before and m.values["state"] == before.manifest.values["state"]
-        ]
-        best = max(same or enough, key=lambda manifest: len(manifest.tensors), default=None)
+    def _fetch_next_part(self, state: FetchedState | None) -> FetchedState | None:
+        """Extends `state` by the next tensors, or waits briefly if none are served yet."""
+        served = fetch_manifests(self._ops, self._tracker.holders, None, self._deadline)
+        by_holder = {peer: decode(data) for peer, data in served.items()}
+        usable = [manifest for manifest in by_holder.values() if self._is_recent_enough(manifest)]
+        # Members that learned of this peer in different steps serve different states.
+        same = [m for m in usable if state and m.values["state"] == state.manifest.values["state"]]
+        best = max(same or usable, key=lambda manifest: len(manifest.tensors), default=None)
         if best is None:
-            self._stopped.wait(_LOOK_S)
-            return before
+            self._stopped.wait(_POLL_INTERVAL_S)
+            return state
         self._check(best)
-        if before is None or before.manifest.values["state"] != best.values["state"]:
-            before = FetchedState(manifest=best)  # another one, when the one before was given up
-        begin = end = len(before.tensors)
+        if state is None or state.manifest.values["state"] != best.values["state"]:
+            state = FetchedState(manifest=best)  # start over if the state was replaced
+        begin = end = len(state.tensors)
         size = 0
         while end < len(best.tensors) and size < _PART_BYTES:
             size += best.tensors[end].nbytes
             end += 1
         part = best.tensors[begin:end]
         if not part:
-            self._stopped.wait(_LOOK_S)
-            return before
+            self._stopped.wait(_POLL_INTERVAL_S)
+            return state
         holders = [
             peer
-            for peer, manifest in found.items()
+            for peer, manifest in by_holder.items()
             if manifest.op_number == best.op_number and manifest.tensors[begin:end] == part
         ]
-        targets = [self._room(entry) for entry in part]
+        targets = [self._buffer_for(entry) for entry in part]
         chunks = ChunkFetch(
             Manifest(op_number=best.op_number, values={}, tensors=part),
             holders,
             partial(put_here, [], targets),
         )
-        first = 1 + begin  # behind the manifest
-        if Transfer(self._ops, chunks, targets, best.op_number, self._end, first=first).run():
-            before.manifest = best
-            before.tensors += targets
-            before.bytes_from.update(chunks.tally.bytes_from)
-            before.kept_bytes += chunks.tally.kept_bytes
-            before.corrupt += chunks.tally.corrupt
-        return before
+        first = 1 + begin  # buffer 0 is the manifest
+        if Transfer(
+            self._ops, chunks, targets, best.op_number, self._deadline, first_buffer=first
+        ).run():
+            state.manifest = best
+            state.tensors += targets
+            state.bytes_from.update(chunks.tally.bytes_from)
+            state.kept_bytes += chunks.tally.kept_bytes
+            state.corrupt += chunks.tally.corrupt
+        return state
 
-    def _room(self, entry: TensorEntry) -> torch.Tensor:
-        room = self._rooms.get(entry.name)
-        if room is not None and room.numel() == entry.nbytes:
-            return room
+    def _buffer_for(self, entry: TensorEntry) -> torch.Tensor:
+        buffer = self._buffers.get(entry.name)
+        if buffer is not None and buffer.numel() == entry.nbytes:
+            return buffer
         return host_memory.zeros(entry.nbytes, dtype=torch.uint8)
 
-    def _is_enough(self, manifest: Manifest) -> bool:
-        copy = manifest.values.get("state")
-        return isinstance(copy, dict) and int(copy.get("began", -1)) >= self._began
+    def _is_recent_enough(self, manifest: Manifest) -> bool:
+        state = manifest.values.get("state")
+        return isinstance(state, dict) and int(state.get("began", -1)) >= self._min_op_number

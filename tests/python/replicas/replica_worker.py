@@ -1,10 +1,11 @@
-"""One replica that trains a small model, and says what it holds after every step.
+"""A replica that trains a small model and logs a digest of its state after every step.
 
-    replica_worker.py BATCH DIE_AT OUT [STEPS]     ATOLL_* set, or alone; WORKER_DEVICE: cpu, cuda
+    replica_worker.py BATCH DIE_AT OUT [STEPS]
 
-DIE_AT: the step in whose backward it kills itself, when its first bucket has been sent off and its
-last one has not; -1: never. It ends after STEPS, or ten steps after the job has three replicas once
-more, others than the first three. OUT gets a line of JSON for each step.
+It joins the job in the ATOLL_* variables, if any, and trains on WORKER_DEVICE (cpu or cuda). In
+step DIE_AT (-1 for never) it kills itself between sending its first and its last bucket. It exits
+after STEPS steps, or ten steps after a lost replica of three has been replaced. OUT gets one line
+of JSON per step.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Model(torch.nn.Module):
             torch.nn.Tanh(),
             torch.nn.Linear(64, 1),
         )
-        generator = torch.Generator().manual_seed(5)  # of its own: replicas may be threads
+        generator = torch.Generator().manual_seed(5)  # not global: replicas may be threads
         with torch.no_grad():
             for parameter in self.parameters():
                 parameter.copy_(torch.randn(parameter.shape, generator=generator) / 8)
@@ -46,13 +47,13 @@ class Model(torch.nn.Module):
 
 
 def loss_of(ddp: Any, step: int, index: int) -> torch.Tensor:
-    """Of micro-batch `index` of a step: the same numbers on every replica."""
+    """Returns the loss of a step's micro-batch `index`, whose data are equal on all replicas."""
     generator = torch.Generator().manual_seed(step * 1000 + index)
     x = torch.randn(6, 24, generator=generator).to(DEVICE)
     return (ddp(x) - x.sum(1, keepdim=True).sin()).square().mean()
 
 
-def held(model: torch.nn.Module, inner: torch.optim.Optimizer) -> str:
+def state_digest(model: torch.nn.Module, inner: torch.optim.Optimizer) -> str:
     parts = [parameter.detach().reshape(-1) for parameter in model.parameters()]
     for entries in inner.state_dict()["state"].values():
         parts += [value.reshape(-1) for value in entries.values()]
@@ -87,21 +88,21 @@ def train(session: Any, batch: str, die_at: int, out: TextIO, end: int | None) -
         end = ddp.step + AFTER
     first: tuple[bytes, ...] = ()
 
-    def dies(gradient: torch.Tensor) -> None:
+    def die_between_buckets(gradient: torch.Tensor) -> None:
         if ddp.step == die_at:
-            ddp.reducer._launch(waits=True)  # An accelerator may still be copying the bucket.
-        if ddp.step == die_at and len(ddp.exchange._flights) > 0:
-            assert len(ddp.exchange._flights) < ddp.exchange.position.buckets
+            ddp.reducer._launch(block=True)  # An accelerator may still be copying the bucket.
+        if ddp.step == die_at and len(ddp.exchange._in_flight) > 0:
+            assert len(ddp.exchange._in_flight) < ddp.exchange.position.buckets
             os.kill(os.getpid(), signal.SIGKILL)
 
-    if die_at >= 0:  # of the layer in the middle
-        model.layers[2].bias.register_post_accumulate_grad_hook(dies)
+    if die_at >= 0:
+        model.layers[2].bias.register_post_accumulate_grad_hook(die_between_buckets)
     while end is None or ddp.step < end:
         optimizer.zero_grad()
         compute(ddp, batch)
         done = optimizer.step()
         line = {"step": ddp.step, "done": done, "slots": ddp.slots}
-        out.write(json.dumps({**line, "held": held(model, optimizer.inner)}) + "\n")
+        out.write(json.dumps({**line, "digest": state_digest(model, optimizer.inner)}) + "\n")
         out.flush()
         if end is None and ddp.slots == 3:
             first = first or ddp.exchange.position.assigned

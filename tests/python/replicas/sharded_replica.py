@@ -1,12 +1,10 @@
-"""A replica of two processes, which FSDP2 shards inside: each shard exchanges within its
-shard group.
+"""One of the two processes of a replica that FSDP2 shards.
 
-    sharded_replica.py FOLDER            a launcher's island: STEPS steps; rank 0 writes the model
-    sharded_replica.py FOLDER DIE_AT     ATOLL_*, RANK, WORLD_SIZE set: rank 0 writes a line of JSON
-                                         for each step
+    sharded_replica.py FOLDER           under the launcher: trains STEPS steps and saves the model
+    sharded_replica.py FOLDER DIE_AT    with ATOLL_*, RANK and WORLD_SIZE set: logs each step
 
-WORKER_DEVICE: cpu, or cuda, which all processes share. DIE_AT: the step in which both processes
-kill themselves; -1: never. They end AFTER steps after the job has three replicas once more.
+Both processes kill themselves in step DIE_AT (-1 for never). The other replicas exit AFTER steps
+after the lost one has been replaced. WORKER_DEVICE is cpu, or cuda for one shared GPU.
 """
 
 from __future__ import annotations
@@ -37,8 +35,15 @@ def model() -> nn.Sequential:
     return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 3))
 
 
+def sharded_model(size: int) -> nn.Module:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    return fully_shard(model().to(DEVICE), mesh=init_device_mesh(DEVICE, (size,)))
+
+
 def batch_of(step: int, replica: int) -> Tensor:
-    """[8, 6]."""
+    """Returns a replica's batch, [8, 6]."""
     return torch.randn(8, 6, generator=torch.Generator().manual_seed(step * 10 + replica))
 
 
@@ -46,21 +51,18 @@ def inner_of(trained: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.AdamW(trained.parameters(), lr=0.01)
 
 
-def whole_of(trained: nn.Module) -> dict[str, Tensor]:
-    """By all ranks at once."""
+def full_parameters(trained: nn.Module) -> dict[str, Tensor]:
+    """Gathers the unsharded parameters. All ranks must call it."""
     parameters: Any = trained.named_parameters()
     return {name: parameter.full_tensor().detach().cpu() for name, parameter in parameters}
 
 
-def come_and_go(folder: Path, island: str, die_at: int) -> None:
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
+def train_with_churn(folder: Path, island: str, die_at: int) -> None:
 
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     store = f"file://{folder / island}.store"
     dist.init_process_group(BACKEND, init_method=store, rank=rank, world_size=size)
-    trained = model().to(DEVICE)
-    fully_shard(trained, mesh=init_device_mesh(DEVICE, (size,)))
+    trained = sharded_model(size)
     with (
         atoll.join({"metrics_port": -1}) as session,
         (folder / f"{island}.{rank}").open("w") as out,
@@ -68,7 +70,7 @@ def come_and_go(folder: Path, island: str, die_at: int) -> None:
         ddp = atoll.FaultTolerantDDP(session, trained, bucket_mib=1e-4)
         optimizer = atoll.FaultTolerantOptimizer(ddp, inner_of(trained))
         end = ddp.step + AFTER if ddp.step > 0 else None
-        fewer = False
+        has_lost_one = False
         while end is None or ddp.step < end:
             if ddp.step == die_at:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -78,25 +80,26 @@ def come_and_go(folder: Path, island: str, die_at: int) -> None:
             if os.environ.get("WORKER_CLIPS"):
                 nn.utils.clip_grad_norm_(trained.parameters(), 0.01)
             assert optimizer.step()
-            held = digest(bytes_of(torch.cat([p.reshape(-1) for p in whole_of(trained).values()])))
-            out.write(json.dumps({"step": ddp.step, "slots": ddp.slots, "held": held}) + "\n")
+            state_digest = digest(
+                bytes_of(torch.cat([p.reshape(-1) for p in full_parameters(trained).values()]))
+            )
+            out.write(
+                json.dumps({"step": ddp.step, "slots": ddp.slots, "digest": state_digest}) + "\n"
+            )
             out.flush()
-            fewer = fewer or ddp.slots == 2
-            if fewer and end is None and ddp.slots == 3:
+            has_lost_one = has_lost_one or ddp.slots == 2
+            if has_lost_one and end is None and ddp.slots == 3:
                 end = ddp.step + AFTER
     dist.destroy_process_group()
 
 
 def main() -> None:
     import pytest
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
 
     folder, island = Path(sys.argv[1]), os.environ["ATOLL_ISLAND"]
     dist.init_process_group(BACKEND)
     rank, size = dist.get_rank(), dist.get_world_size()
-    trained = model().to(DEVICE)
-    fully_shard(trained, mesh=init_device_mesh(DEVICE, (size,)))
+    trained = sharded_model(size)
     with atoll.join({"metrics_port": -1}) as session:
         ddp = atoll.FaultTolerantDDP(session, trained)
         optimizer = atoll.FaultTolerantOptimizer(ddp, inner_of(trained))
@@ -105,7 +108,7 @@ def main() -> None:
             batch = batch_of(ddp.step, int(island.rpartition("-")[2]))
             ddp(batch.chunk(size)[rank].to(DEVICE)).square().mean().backward()
             optimizer.step()
-        whole = whole_of(trained)
+        whole = full_parameters(trained)
         if rank == 0:
             torch.save(whole, folder / f"{island}.pt")
         with pytest.raises(atoll.errors.MisuseError, match="islands of one process"):
@@ -115,6 +118,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     if len(sys.argv) > 2:
-        come_and_go(Path(sys.argv[1]), os.environ["ATOLL_ISLAND"], int(sys.argv[2]))
+        train_with_churn(Path(sys.argv[1]), os.environ["ATOLL_ISLAND"], int(sys.argv[2]))
     else:
         main()

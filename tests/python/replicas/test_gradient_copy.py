@@ -1,4 +1,4 @@
-"""Gradients of an accelerator, played by host tensors and copies that end as late as they may."""
+"""Accelerator gradient copies, simulated on the host with copies that run as late as possible."""
 
 from __future__ import annotations
 
@@ -7,105 +7,105 @@ from typing import Any
 
 import pytest
 import torch
-from replica_worker import compute, held, replica
+from replica_worker import compute, replica, state_digest
 
 import atoll
 from atoll.replicas import reducer
 from atoll.replicas.gradient_copy import AcceleratorCopy, HostCopy
 
 
-class End:
-    """Of a copy: somebody who waits for it makes it, and all before it."""
+class LazyEvent:
+    """Waiting for this event runs its copy and all earlier ones."""
 
-    def __init__(self, lane: LateLane, copy: Callable[[], None]) -> None:
-        self._lane, self.copy = lane, copy
+    def __init__(self, copy_stream: LazyStream, copy: Callable[[], None]) -> None:
+        self._copy_stream, self.copy = copy_stream, copy
 
     def query(self) -> bool:
-        return self not in self._lane.under_way
+        return self not in self._copy_stream.pending
 
     def synchronize(self) -> None:
         while not self.query():
-            self._lane.under_way.pop(0).copy()
+            self._copy_stream.pending.pop(0).copy()
 
 
-class LateLane:
-    """The host is the training stream."""
+class LazyStream:
+    """A copy stream that defers every copy. The host acts as the training stream."""
 
     def __init__(self) -> None:
-        self.under_way: list[End] = []
-        self.came_since = 0
+        self.pending: list[LazyEvent] = []
+        self.ready_count = 0
 
-    def came(self) -> None:
-        self.came_since += 1
+    def record_producer(self) -> None:
+        self.ready_count += 1
 
-    def collect(self, gradients: Sequence[torch.Tensor]) -> None:
-        assert self.came_since >= len(gradients) > 0
-        self.came_since = 0
+    def wait_for_producers(self, gradients: Sequence[torch.Tensor]) -> None:
+        assert self.ready_count >= len(gradients) > 0
+        self.ready_count = 0
 
-    def run(self, copy: Callable[[], None]) -> End:
-        self.under_way.append(End(self, copy))
-        return self.under_way[-1]
+    def run(self, copy: Callable[[], None]) -> LazyEvent:
+        self.pending.append(LazyEvent(self, copy))
+        return self.pending[-1]
 
-    def join(self, event: Any) -> None:
+    def wait_for(self, event: Any) -> None:
         event.synchronize()
 
 
-def trained(steps: int) -> str:
+def train(steps: int) -> str:
     with atoll.join({"metrics_port": -1}) as session:
         model, ddp, optimizer = replica(session, "constant", bucket_mib=0.001)
         assert len(ddp.reducer._buckets) > 2
         for _ in range(steps):
-            compute(ddp, "constant")  # without zero_grad: gradients add up
+            compute(ddp, "constant")  # gradients accumulate without zero_grad
             assert optimizer.step()
-        return held(model, optimizer.inner)
+        return state_digest(model, optimizer.inner)
 
 
 @pytest.fixture
-def lane(monkeypatch: pytest.MonkeyPatch) -> LateLane:
-    lane = LateLane()
+def copy_stream(monkeypatch: pytest.MonkeyPatch) -> LazyStream:
+    copy_stream = LazyStream()
 
-    def late(bucket: Any, flat: torch.Tensor, total: torch.Tensor) -> AcceleratorCopy:
-        return AcceleratorCopy(bucket, flat, lane, torch.device("cpu"))
+    def lazy_copy(bucket: Any, flat: torch.Tensor, total: torch.Tensor) -> AcceleratorCopy:
+        return AcceleratorCopy(bucket, flat, copy_stream, torch.device("cpu"))
 
-    monkeypatch.setattr(reducer, "copy_of", late)
-    return lane
+    monkeypatch.setattr(reducer, "copy_of", lazy_copy)
+    return copy_stream
 
 
-def test_a_bucket_is_sent_off_when_it_is_on_the_host(
-    lane: LateLane, monkeypatch: pytest.MonkeyPatch
+def test_a_bucket_is_sent_once_its_copy_has_finished(
+    copy_stream: LazyStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flights: list[int] = []
+    in_flight: list[int] = []
     finish = reducer.Reducer._finish
 
     def at_the_end_of_backward(self):
-        flights.append(len(self.exchange._flights))
+        in_flight.append(len(self.exchange._in_flight))
         finish(self)
 
     monkeypatch.setattr(reducer.Reducer, "_finish", at_the_end_of_backward)
-    states = [trained(4)]
-    assert flights == [0] * 4, "backward waited for none"
+    states = [train(4)]
+    assert in_flight == [0] * 4, "backward must not wait for a copy"
 
-    run = LateLane.run
+    run = LazyStream.run
 
-    def prompt(self: LateLane, copy: Callable[[], None]) -> End:
-        for end in self.under_way[:]:
-            end.synchronize()  # a copy is over when the next one begins
+    def run_promptly(self: LazyStream, copy: Callable[[], None]) -> LazyEvent:
+        for event in self.pending[:]:
+            event.synchronize()  # finish each copy when the next one starts
         return run(self, copy)
 
     with monkeypatch.context() as patch:
-        patch.setattr(LateLane, "run", prompt)
-        states.append(trained(4))
-    assert all(count > 0 for count in flights[4:]), "the others went while backward ran"
+        patch.setattr(LazyStream, "run", run_promptly)
+        states.append(train(4))
+    assert all(count > 0 for count in in_flight[4:]), "copied buckets are sent during backward"
 
     monkeypatch.setattr(reducer, "copy_of", HostCopy)
-    states.append(trained(4))
+    states.append(train(4))
     assert len(set(states)) == 1
 
 
-def test_gradients_on_the_host_need_no_memory_of_their_own() -> None:
+def test_host_gradients_are_views_of_the_totals() -> None:
     with atoll.join({"metrics_port": -1}) as session:
         _, ddp, optimizer = replica(session, "constant")
-        vectors = {each.total.untyped_storage().data_ptr() for each in ddp.reducer._combining}
+        vectors = {each.total.untyped_storage().data_ptr() for each in ddp.reducer._combiners}
         compute(ddp, "constant")
         assert optimizer.step()
         grads = [parameter.grad for parameter in ddp.parameters()]

@@ -1,4 +1,4 @@
-"""A replica comes by the state while the others train on; who serves it holds nobody up."""
+"""A joiner fetches the state while the other replicas keep training."""
 
 from __future__ import annotations
 
@@ -7,73 +7,74 @@ from typing import Any
 
 import pytest
 import torch
-from harness import Coordinator
-from replica_worker import compute, held, replica
-from test_replicas import PATIENCE_S, Group, join, one_thread
+from replica_threads import (
+    PATIENCE_S,
+    ReplicaJob,
+    run_replicas,
+)
+from replica_worker import compute, replica, state_digest
 
-from atoll.replicas import offer, state_fetch
-from atoll.replicas.offer import Offer
-from atoll.replicas.position import EVERYTHING, following, received
+from atoll.replicas import state_fetch, state_server
+from atoll.replicas.position import ALL_TENSORS, decode_progress, encode_progress
+from atoll.replicas.state_server import StateServer
 from atoll.state.manifest import Manifest, TensorEntry, bytes_of, decode, describe
 
 ONE, TWO = b"1" * 16, b"2" * 16
 
 
 class Steps:
-    """What replicas hold after each step, and who waits for one."""
+    """Records each replica's state digest by step, and lets the test wait for a step."""
 
     def __init__(self) -> None:
-        self.held: dict[str, dict[int, str]] = {}
+        self.digests: dict[str, dict[int, str]] = {}
         self._changed = threading.Condition()
 
-    def over(self, name: str, step: int, state: str) -> None:
+    def record(self, name: str, step: int, state: str) -> None:
         with self._changed:
-            self.held.setdefault(name, {})[step] = state
+            self.digests.setdefault(name, {})[step] = state
             self._changed.notify_all()
 
     def wait_for(self, name: str, step: int) -> None:
         with self._changed:
-            assert self._changed.wait_for(lambda: step in self.held.get(name, {}), PATIENCE_S)
+            assert self._changed.wait_for(lambda: step in self.digests.get(name, {}), PATIENCE_S)
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("batch", ["constant", "fixed"])
-def test_nobody_waits_for_the_state_of_a_new_replica(
+def test_training_continues_while_a_joiner_fetches(
     batch: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its transfer ends only when the others have completed three more steps."""
-    steps, group = Steps(), Group()
-    taken, first, sessions = state_fetch.StateFetch.taken, list[int](), dict[str, Any]()
+    """The joiner's fetch is delayed until the others have completed three more steps."""
+    steps = Steps()
+    result, first, sessions = state_fetch.StateFetch.result, list[int](), dict[str, Any]()
 
-    def late(self: Any) -> Any:
-        found = taken(self)
-        if found is None or "c" not in sessions or self._ops is not sessions["c"].collectives:
-            return found
-        first.append(found.manifest.values["state"]["step"])
-        return found if first[0] + 3 in steps.held["a"] else None
+    def delayed_result(self: Any) -> Any:
+        fetched = result(self)
+        if fetched is None or "c" not in sessions or self._ops is not sessions["c"].collectives:
+            return fetched
+        first.append(fetched.manifest.values["state"]["step"])
+        return fetched if first[0] + 3 in steps.digests["a"] else None
 
-    monkeypatch.setattr(state_fetch.StateFetch, "taken", late)
+    monkeypatch.setattr(state_fetch.StateFetch, "result", delayed_result)
 
-    def work(port: int, name: str) -> None:
-        with join(port, name) as session:
-            sessions[name] = session
-            model, ddp, optimizer = replica(session, batch)
-            own = 0
-            while own < 3:
-                optimizer.zero_grad()
-                compute(ddp, batch)
-                optimizer.step()
-                steps.over(name, ddp.step, held(model, optimizer.inner))
-                own += ddp.slots == 3 or name == "c"
+    def work(session):
+        name = session.island
+        sessions[name] = session
+        model, ddp, optimizer = replica(session, batch)
+        joint_steps = 0
+        while joint_steps < 3:
+            optimizer.zero_grad()
+            compute(ddp, batch)
+            optimizer.step()
+            steps.record(name, ddp.step, state_digest(model, optimizer.inner))
+            joint_steps += ddp.slots == 3 or name == "c"
 
-    with one_thread(), Coordinator(min_islands=2) as coordinator:
-        for name in "ab":
-            group.start(lambda name=name: work(coordinator.port, name))
+    with ReplicaJob(founders=2) as job:
+        job.start("ab", work)
         steps.wait_for("a", 2)
-        group.start(lambda: work(coordinator.port, "c"))
-        group.wait()
+        job.start("c", work)
     assert first
-    a, b, c = (steps.held[name] for name in "abc")
+    a, b, c = (steps.digests[name] for name in "abc")
     both = a.keys() & b.keys()
     assert len(both) > 5
     assert {step: a[step] for step in both} == {step: b[step] for step in both}
@@ -84,28 +85,23 @@ def test_nobody_waits_for_the_state_of_a_new_replica(
 
 
 @pytest.mark.processes
-def test_replicas_of_a_new_job_need_no_step_to_begin() -> None:
-    """A program may wait for all of them before it trains."""
-    group, all_there = Group(), threading.Barrier(3, timeout=PATIENCE_S)
-    begun: set[str] = set()
+def test_founders_share_the_state_before_the_first_step() -> None:
+    """A script may wait for all replicas before it starts training."""
+    all_ready = threading.Barrier(3, timeout=PATIENCE_S)
 
-    def work(port: int, name: str) -> None:
-        with join(port, name) as session:
-            model, ddp, optimizer = replica(session, "constant")
-            begun.add(held(model, optimizer.inner))
-            all_there.wait()
-            compute(ddp, "constant")
-            assert optimizer.step()
+    def work(session):
+        model, ddp, optimizer = replica(session, "constant")
+        initial = state_digest(model, optimizer.inner)
+        all_ready.wait()
+        compute(ddp, "constant")
+        assert optimizer.step()
+        return initial
 
-    with one_thread(), Coordinator(min_islands=3) as coordinator:
-        for name in "abc":
-            group.start(lambda name=name: work(coordinator.port, name))
-        group.wait()
-    assert len(begun) == 1
+    assert len(set(run_replicas(work, "abc"))) == 1
 
 
 class Engine:
-    """Remembers what was published last."""
+    """Records the latest publication."""
 
     def __init__(self) -> None:
         self.op_number: int | None = None
@@ -117,8 +113,8 @@ class Engine:
         self.manifest = decode(keep_alive[0][0].numpy().tobytes())
 
     def served(self, tensor: int) -> list[float]:
-        found: list[float] = self._kept[0][1 + tensor].view(torch.float32).tolist()
-        return found
+        values: list[float] = self._kept[0][1 + tensor].view(torch.float32).tolist()
+        return values
 
     def is_lent(self, tensor: torch.Tensor) -> bool:
         return tensor.data_ptr() in {buffer.data_ptr() for buffer in self._kept[0]}
@@ -127,35 +123,35 @@ class Engine:
         self.op_number = self.manifest = self._kept = None
 
 
-def test_what_a_newcomer_lacks_is_copied_before_the_next_step() -> None:
+def test_tensors_that_a_joiner_lacks_are_copied_before_the_next_step() -> None:
     engine: Any = Engine()
-    served = Offer(lambda: engine)
+    server = StateServer(lambda: engine)
     tensors = {"a": torch.arange(4.0), "b": torch.ones(3)}
-    served.place(7, {"position": "here"})
+    server.serve_position(7, {"position": "here"})
     assert engine.manifest.values == {"position": "here", "state": None}
-    served.show(frozenset([ONE]), {"began": 5}, tensors)
-    assert served.suffices(frozenset([ONE]))
-    assert not served.suffices(frozenset([ONE, TWO]))
-    served.settle([following(5, 1)])  # it has the first one
+    server.serve_state(frozenset([ONE]), {"began": 5}, tensors)
+    assert server.covers(frozenset([ONE]))
+    assert not server.covers(frozenset([ONE, TWO]))
+    server.before_update([encode_progress(5, 1)])  # the joiner has the first tensor
     assert engine.op_number == 7
     assert engine.manifest.values["state"] == {"began": 5, "count": 2}
     for tensor in tensors.values():
         tensor.zero_()  # the next step
-    assert engine.served(0) == [0.0] * 4, "nobody needs it"
+    assert engine.served(0) == [0.0] * 4, "a tensor that the joiner has is not copied"
     assert engine.served(1) == [1.0] * 3
     assert engine.manifest.tensors[1] == describe("b", bytes_of(torch.ones(3)))
-    served.settle([following(5, 1)])  # there is nothing left to copy
-    served.show(frozenset([ONE]), {"began": 6}, tensors)
-    served.settle([0])  # it has the state by now
+    server.before_update([encode_progress(5, 1)])  # there is nothing left to copy
+    server.serve_state(frozenset([ONE]), {"began": 6}, tensors)
+    server.before_update([0])  # the joiner now holds the state
     assert engine.is_lent(tensors["b"])
-    served.close()
+    server.close()
     assert engine.op_number is None
 
 
-def test_other_weights_are_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program puts averages into the model, evaluates, and puts the weights back."""
+def test_swapped_weights_are_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A script swaps averaged weights into the model for evaluation, and swaps back."""
     engine: Any = Engine()
-    served = Offer(lambda: engine)
+    server = StateServer(lambda: engine)
     weights = {"a": torch.arange(4.0), "b": torch.ones(3)}
 
     def swapped(name: str, data: memoryview) -> TensorEntry:
@@ -163,20 +159,24 @@ def test_other_weights_are_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
         return describe(name, data)
 
     with monkeypatch.context() as patch:
-        patch.setattr(offer, "describe", swapped)
-        served.place(7, {})
-        served.show(frozenset([ONE]), {"began": 5}, weights)
-        served.settle([])
-    assert not served.suffices(frozenset([ONE]))
+        patch.setattr(state_server, "describe", swapped)
+        server.serve_position(7, {})
+        server.serve_state(frozenset([ONE]), {"began": 5}, weights)
+        server.before_update([])
+    assert not server.covers(frozenset([ONE]))
     weights["b"].data.fill_(1.0)
-    served.show(frozenset([ONE]), {"began": 5}, weights)
-    served.settle([])
-    assert served.suffices(frozenset([ONE]))
+    server.serve_state(frozenset([ONE]), {"began": 5}, weights)
+    server.before_update([])
+    assert server.covers(frozenset([ONE]))
     assert engine.manifest.tensors[1] == describe("b", bytes_of(torch.ones(3)))
 
 
-def test_who_follows_says_how_far_it_has_come() -> None:
-    assert received(following(70_000, 12), 70_000) == 12
-    assert received(following(70_000, 12), 69_999) == 0
-    assert received(0, 70_000) == received(following(3, EVERYTHING + 5), 3) == EVERYTHING
-    assert 0 < following(0, 0) < following((1 << 40) - 2, EVERYTHING) < 1 << 64
+def test_a_progress_note_round_trips() -> None:
+    assert decode_progress(encode_progress(70_000, 12), 70_000) == 12
+    assert decode_progress(encode_progress(70_000, 12), 69_999) == 0
+    assert (
+        decode_progress(0, 70_000)
+        == decode_progress(encode_progress(3, ALL_TENSORS + 5), 3)
+        == ALL_TENSORS
+    )
+    assert 0 < encode_progress(0, 0) < encode_progress((1 << 40) - 2, ALL_TENSORS) < 1 << 64

@@ -1,4 +1,4 @@
-"""Loops written for torch's DistributedDataParallel give its results, or a message that helps."""
+"""Loops written for torch's DistributedDataParallel give the same results, or a clear error."""
 
 import copy
 import threading
@@ -7,11 +7,15 @@ from dataclasses import dataclass, field
 
 import pytest
 import torch
-from harness import Coordinator
 from hypothesis import given
 from hypothesis import strategies as st
-from test_replica_checkpoints import settings_of
-from test_replicas import PATIENCE_S, Group, join
+from replica_threads import (
+    PATIENCE_S,
+    STANDALONE,
+    ReplicaJob,
+    checkpoint_settings,
+    run_replicas,
+)
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -52,9 +56,11 @@ def set_rate(model, inner, step):
 
 @dataclass
 class Loop:
+    """A training loop with replaceable parts."""
+
     model: Callable = layers
     outputs: Callable = lambda model, x, slot: [model(x)]
-    """Each output gets a backward pass of its own."""
+    """Each output gets a separate backward pass."""
     edit: Callable = lambda model, inner, step: None
     inner: Callable = lambda ps: torch.optim.SGD(ps, lr=0.01, momentum=0.9, weight_decay=0.1)
     options: dict = field(default_factory=dict)
@@ -63,13 +69,13 @@ class Loop:
         for output in self.outputs(model, batch(step, slot), slot):
             (scale * output.sin().mean()).backward()
 
-    def replica(self, session, is_over):
+    def replica(self, session, is_done):
         """Returns the model's state after each step."""
         model, states = seeded(self.model()), {}
         inner = self.inner(model.parameters())
         ddp = atoll.FaultTolerantDDP(session, model, bucket_mib=1e-4, **self.options)
         optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
-        while not is_over(states):
+        while not is_done(states):
             optimizer.zero_grad()
             for slot in ddp.micro_batches() if "batch" in self.options else [ddp.slot]:
                 self.backward(model, ddp.step, slot)
@@ -108,21 +114,6 @@ LOOPS = {
 }
 
 
-def together(*works):
-    """Runs each work(session) as a founding replica, and returns the results."""
-    found, group = {}, Group()
-
-    def run(number):
-        with join(coordinator.port, str(number)) as session:
-            found[number] = works[number](session)
-
-    with Coordinator(min_islands=len(works)) as coordinator:
-        for number in range(len(works)):
-            group.start(lambda number=number: run(number))
-        group.wait()
-    return [found[number] for number in range(len(works))]
-
-
 @pytest.mark.parametrize("name", LOOPS)
 def test_two_replicas_train_as_plain_torch_does_on_both_batches(name):
     loop = LOOPS[name]
@@ -134,7 +125,7 @@ def test_two_replicas_train_as_plain_torch_does_on_both_batches(name):
             loop.backward(model, step, slot, scale=0.5)
         loop.edit(model, inner, step)
         inner.step()
-    first, second = together(*[lambda s: loop.replica(s, lambda states: 3 in states)] * 2)
+    first, second = run_replicas(lambda s: loop.replica(s, lambda states: 3 in states))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     torch.testing.assert_close(first[3], model.state_dict())
 
@@ -145,28 +136,26 @@ JOINED["batch norm"] = Loop(model=lambda: nn.Sequential(nn.Linear(4, 4), nn.Batc
 
 @pytest.mark.parametrize("name", JOINED)
 def test_a_joiner_has_the_same_bits(name):
-    begun, enough, found, group = threading.Event(), threading.Event(), {}, Group()
+    started, stop = threading.Event(), threading.Event()
 
-    def run(island, reached):
-        def is_over(states):
+    def work(session):
+        def is_done(states):
             if len(states) == 4:
-                reached.set()
-            return enough.is_set()
+                (started if session.island == "old" else stop).set()
+            return stop.is_set()
 
-        with join(coordinator.port, island) as session:
-            found[island] = JOINED[name].replica(session, is_over)
-
-    with Coordinator(min_islands=1) as coordinator:
-        group.start(lambda: run("old", begun))
-        assert begun.wait(PATIENCE_S)
         try:
-            run("new", enough)
+            return JOINED[name].replica(session, is_done)
         finally:
-            enough.set()
-        group.wait()
-    assert min(found["new"]) > 4
-    for step, state in found["new"].items():
-        torch.testing.assert_close(state, found["old"][step], rtol=0, atol=0)
+            stop.set()
+
+    with ReplicaJob(founders=1) as job:
+        job.start(["old"], work)
+        assert started.wait(PATIENCE_S)
+        job.start(["new"], work)
+    assert min(job.results["new"]) > 4
+    for step, state in job.results["new"].items():
+        torch.testing.assert_close(state, job.results["old"][step], rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("alike", [True, False])
@@ -181,7 +170,7 @@ def test_weights_loaded_later_must_be_the_same_everywhere(alike):
         except MismatchError as error:
             return str(error)
 
-    first, second = sorted(together(work, work), key=lambda one: isinstance(one, str))
+    first, second = sorted(run_replicas(work), key=lambda one: isinstance(one, str))
     if alike:
         torch.testing.assert_close(first, second, rtol=0, atol=0)
     else:
@@ -201,26 +190,29 @@ def test_weights_loaded_later_must_be_the_same_everywhere(alike):
         ),
     ],
 )
-def test_what_cannot_work_is_refused(loop, message):
-    with atoll.join({"metrics_port": -1}) as session, pytest.raises(MisuseError, match=message):
+def test_unsupported_loops_are_rejected(loop, message):
+    with atoll.join(STANDALONE) as session, pytest.raises(MisuseError, match=message):
         loop.replica(session, lambda states: 3 in states)
 
 
 def test_a_checkpoint_with_wrapped_names_opens(tmp_path, monkeypatch):
-    loop = Loop(model=lambda: torch.compile(layers()), outputs=lambda m, x, slot: [m._orig_mod(x)])
-    with monkeypatch.context() as former, atoll.join(settings_of(tmp_path)) as session:
+    loop = Loop(
+        model=lambda: torch.compile(layers(), backend="eager"),
+        outputs=lambda m, x, slot: [m._orig_mod(x)],
+    )
+    with monkeypatch.context() as former, atoll.join(checkpoint_settings(tmp_path)) as session:
         former.setattr(tensors, "_WRAPPER_LEVELS", ())
         loop.replica(session, lambda states: 2 in states)
-    with atoll.join(settings_of(tmp_path)) as session:
+    with atoll.join(checkpoint_settings(tmp_path)) as session:
         assert list(loop.replica(session, lambda states: 3 in states)) == [3]
-    with atoll.join(settings_of(tmp_path)) as session:
+    with atoll.join(checkpoint_settings(tmp_path)) as session:
         resumed = Loop().replica(session, lambda states: 4 in states)
-    with atoll.join({"metrics_port": -1}) as session:
+    with atoll.join(STANDALONE) as session:
         wanted = Loop().replica(session, lambda states: 4 in states)
     torch.testing.assert_close(resumed, {4: wanted[4]}, rtol=0, atol=0)
 
 
 @given(st.integers(0, 1 << 300), st.booleans(), st.binary(), st.binary())
-def test_a_memo_comes_back_as_it_was(unused, asks_audit, sample, buffers):
+def test_a_memo_round_trips(unused, asks_audit, sample, buffers):
     memo = StepMemo(unused=unused, asks_audit=asks_audit, sample=sample, buffers=buffers)
     assert decode(memo.encode()) == memo

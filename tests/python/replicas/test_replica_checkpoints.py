@@ -1,4 +1,4 @@
-"""Checkpoints of replicas: whatever has died, a job that is started anew continues to the bit."""
+"""A replica job that restarts from a checkpoint continues bit for bit."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +13,17 @@ import pytest
 import safetensors.torch
 import torch
 from harness import Coordinator
-from replica_worker import AFTER, compute, held, loss_of, replica, train
-from test_replicas import Group, join, one_thread
-from test_replicas_processes import PATIENCE_S, slots, start, steps
+from replica_threads import (
+    CHECKPOINT_EVERY,
+    PATIENCE_S,
+    STANDALONE,
+    checkpoint_settings,
+    run_replicas,
+    train_standalone,
+    train_until,
+)
+from replica_worker import AFTER, compute, loss_of, replica, train
+from test_replicas_processes import slots, start, steps
 
 import atoll
 from atoll.checkpoint import part_store
@@ -27,57 +34,25 @@ from atoll.errors import ConfigError, MismatchError
 from atoll_launcher.main import main as command
 from launched import until
 
-EVERY = 4
-
-
-def settings_of(url: Path, **more: object) -> dict[str, object]:
-    return {
-        "job": "reef",
-        "metrics_port": -1,
-        "checkpoint_url": str(url),
-        "checkpoint_every": EVERY,
-        "checkpoint_keep": 100,
-        **more,
-    }
-
 
 def steps_at(url: Path) -> list[int]:
     return [entry.round for entry in survey(open_storage(str(url)))]
 
 
-def alone(settings: dict[str, object], batch: str, end: int) -> dict[int, str]:
-    """What a single replica holds after each of its steps."""
-    found = {}
-    with atoll.join(settings) as session:
-        model, ddp, optimizer = replica(session, batch)
-        while ddp.step < end:
-            optimizer.zero_grad()
-            compute(ddp, batch)
-            optimizer.step()
-            found[ddp.step] = held(model, optimizer.inner)
-    return found
-
-
-@pytest.fixture(autouse=True)
-def single() -> Iterator[None]:
-    with one_thread():
-        yield
-
-
 @pytest.mark.parametrize("batch", ["constant", "scaled", "fixed"])
 def test_a_restarted_job_continues_to_the_bit(tmp_path: Path, batch: str) -> None:
     url = tmp_path / "run"
-    wanted = alone({"metrics_port": -1}, batch, 9)
-    first = alone(settings_of(url), batch, 6)
-    assert steps_at(url) == [6, 4]  # as often as is due, and once more at the end
-    second = alone(settings_of(url), batch, 9)
+    wanted = train_standalone(STANDALONE, batch, 9)
+    first = train_standalone(checkpoint_settings(url), batch, 6)
+    assert steps_at(url) == [6, 4]  # periodic, plus one at the end
+    second = train_standalone(checkpoint_settings(url), batch, 9)
     assert sorted(second) == [7, 8, 9]
     assert first | second == wanted
     assert steps_at(url) == [9, 8, 6, 4]
 
 
 class Normed(torch.nn.Module):
-    """Batch norm's buffers, one that torch does not save, one parameter that is not trained."""
+    """A model with batch-norm buffers, a non-persistent buffer and a frozen parameter."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -90,7 +65,7 @@ class Normed(torch.nn.Module):
         return self.head(self.inner(x) * self.inner.made)
 
 
-def normed(session: Any, **options: Any) -> tuple[Normed, Any, Any]:
+def normed_replica(session: Any, **options: Any) -> tuple[Normed, Any, Any]:
     torch.manual_seed(3)
     model = Normed()
     ddp = atoll.FaultTolerantDDP(session, model, **options)
@@ -98,12 +73,12 @@ def normed(session: Any, **options: Any) -> tuple[Normed, Any, Any]:
     return model, ddp, atoll.FaultTolerantOptimizer(ddp, inner)
 
 
-def test_what_is_in_one_and_what_is_made_of_it(
+def test_a_checkpoint_can_be_verified_exported_and_restored(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = tmp_path / "run"
-    with atoll.join(settings_of(url)) as session:
-        model, ddp, optimizer = normed(session)
+    with atoll.join(checkpoint_settings(url)) as session:
+        model, ddp, optimizer = normed_replica(session)
         for step in range(3):
             loss_of(ddp, step, 0).backward()
             assert optimizer.step()
@@ -123,35 +98,41 @@ def test_what_is_in_one_and_what_is_made_of_it(
     assert exported.keys() == saved.keys()
     assert all(torch.equal(exported[name], tensor) for name, tensor in saved.items())
 
-    with atoll.join(settings_of(url)) as session:
-        model, ddp, optimizer = normed(session)
+    with atoll.join(checkpoint_settings(url)) as session:
+        model, ddp, optimizer = normed_replica(session)
         assert ddp.step == 3
-        found = model.state_dict()
-        assert all(torch.equal(found[name], tensor) for name, tensor in saved.items())
+        loaded = model.state_dict()
+        assert all(torch.equal(loaded[name], tensor) for name, tensor in saved.items())
         assert model.inner.made.equal(torch.ones(8))
 
 
-def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
+def test_an_incompatible_checkpoint_is_rejected(tmp_path: Path) -> None:
     url = tmp_path / "run"
-    alone(settings_of(url), "constant", 2)
-    with atoll.join(settings_of(url)) as session, pytest.raises(MismatchError, match="batch ="):
-        replica(session, "scaled")
-    with atoll.join(settings_of(url)) as session, pytest.raises(MismatchError, match="is torch"):
-        normed(session)
+    train_standalone(checkpoint_settings(url), "constant", 2)
     with (
-        atoll.join(settings_of(url, job="atoll")) as session,
+        atoll.join(checkpoint_settings(url)) as session,
+        pytest.raises(MismatchError, match="batch ="),
+    ):
+        replica(session, "scaled")
+    with (
+        atoll.join(checkpoint_settings(url)) as session,
+        pytest.raises(MismatchError, match="is torch"),
+    ):
+        normed_replica(session)
+    with (
+        atoll.join(checkpoint_settings(url, job="atoll")) as session,
         pytest.raises(ConfigError, match="checkpoints of job 'reef'"),
     ):
         replica(session, "constant")
-    with atoll.join(settings_of(url)) as session:  # other buckets are another exchange, no more
+    with atoll.join(checkpoint_settings(url)) as session:  # the bucket size may change
         assert replica(session, "constant", bucket_mib=1.0)[1].step == 2
     assert steps_at(url) == [2]
 
 
-def test_the_copy_is_of_its_step_while_training_goes_on(
+def test_a_snapshot_is_not_changed_by_later_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Writing waits until all steps are over; who goes without says so once."""
+    """The write is delayed until training ends. Skipped checkpoints are logged once."""
     go, write = threading.Event(), writing.write
 
     def slow(*args: Any, **kwargs: Any) -> Any:
@@ -160,72 +141,63 @@ def test_the_copy_is_of_its_step_while_training_goes_on(
 
     monkeypatch.setattr(part_store, "write", slow)
     url = tmp_path / "run"
-    with atoll.join(settings_of(url)) as session, caplog.at_level(logging.WARNING):
+    with atoll.join(checkpoint_settings(url)) as session, caplog.at_level(logging.WARNING):
         model, ddp, optimizer = replica(session, "constant")
         states = {}
-        while ddp.step < 3 * EVERY:
+        while ddp.step < 3 * CHECKPOINT_EVERY:
             optimizer.zero_grad()
             compute(ddp, "constant")
             optimizer.step()
             states[ddp.step] = [p.detach().clone() for p in model.parameters()]
         go.set()
-    told = [r.getMessage() for r in caplog.records if "under way" in r.getMessage()]
-    assert len(told) == 1
-    assert told[0].startswith("step 8: no checkpoint")
-    assert steps_at(url) == [3 * EVERY, EVERY]
+    warnings = [r.getMessage() for r in caplog.records if "under way" in r.getMessage()]
+    assert len(warnings) == 1
+    assert warnings[0].startswith("step 8: no checkpoint")
+    assert steps_at(url) == [3 * CHECKPOINT_EVERY, CHECKPOINT_EVERY]
     for entry in survey(open_storage(str(url))):
-        found = safetensors.torch.load_file(url / entry.name / "parameters-00000.safetensors")
+        loaded = safetensors.torch.load_file(url / entry.name / "parameters-00000.safetensors")
         names = [name for name, _ in model.named_parameters()]
         assert all(
-            torch.equal(found[name], wanted)
+            torch.equal(loaded[name], wanted)
             for name, wanted in zip(names, states[entry.round], strict=True)
         )
 
 
 @pytest.mark.processes
 def test_the_next_oldest_writes_when_the_writer_leaves(tmp_path: Path) -> None:
-    url, group = tmp_path / "run", Group()
-    writers: dict[str, str] = {}
-    gone = threading.Event()
+    url, oldest_is_done = tmp_path / "run", threading.Event()
 
-    def member(port: int, name: str) -> None:
-        options = {"coordinator": f"127.0.0.1:{port}", "island": name}
-        with atoll.join(settings_of(url, **options)) as session:
-            _, ddp, optimizer = replica(session, "fixed")
-            first = session.rank == 0
-            while ddp.step < (EVERY + 1 if first else 4 * EVERY):
-                optimizer.zero_grad()
-                compute(ddp, "fixed")
-                optimizer.step()
-                if ddp.step == EVERY + 1 and not first:
-                    assert gone.wait(PATIENCE_S)
-            writers["first" if first else "second"] = name
-            if first:
-                gone.set()
+    def work(session):
+        parts = replica(session, "fixed")
+        rank = session.rank
+        train_until(CHECKPOINT_EVERY + 1, "fixed", *parts)
+        if rank == 0:
+            oldest_is_done.set()
+        else:
+            assert oldest_is_done.wait(PATIENCE_S)
+            train_until(4 * CHECKPOINT_EVERY, "fixed", *parts)
+        return rank, session.island
 
-    with Coordinator(min_islands=2) as coordinator:
-        for name in "ab":
-            group.start(lambda name=name: member(coordinator.port, name))
-        group.wait()
-    by_step = {e.round: e.manifest.island for e in survey(open_storage(str(url))) if e.manifest}
-    assert by_step[EVERY] == writers["first"]
-    assert by_step[4 * EVERY] == writers["second"]
+    island_of = dict(run_replicas(work, settings=checkpoint_settings(url)))
+    writers = {e.round: e.manifest.island for e in survey(open_storage(str(url))) if e.manifest}
+    assert writers[CHECKPOINT_EVERY] == island_of[0]
+    assert writers[4 * CHECKPOINT_EVERY] == island_of[1]
 
 
 @pytest.mark.processes
 @pytest.mark.timeout(150)
-def test_all_are_killed_at_once_and_the_job_starts_anew(
+def test_the_job_resumes_after_all_replicas_are_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With one replica more."""
-    url, group = tmp_path / "run", Group()
+    """The restarted job has one more replica."""
+    url = tmp_path / "run"
     monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(url))
-    monkeypatch.setenv("ATOLL_CHECKPOINT_EVERY", str(EVERY))
+    monkeypatch.setenv("ATOLL_CHECKPOINT_EVERY", str(CHECKPOINT_EVERY))
     with Coordinator(min_islands=2) as coordinator:
         running = [start(tmp_path, coordinator.port, name, "fixed", -1) for name in "ab"]
         try:
             until(
-                lambda: len(slots(tmp_path / "a.steps")) >= 3 * EVERY and steps_at(url),
+                lambda: len(slots(tmp_path / "a.steps")) >= 3 * CHECKPOINT_EVERY and steps_at(url),
                 "the replicas' steps",
             )
         finally:
@@ -235,19 +207,16 @@ def test_all_are_killed_at_once_and_the_job_starts_anew(
     assert codes == [-signal.SIGKILL] * 2
     newest = steps_at(url)[0]
 
-    def again(port: int, name: str) -> None:
-        with join(port, name) as session, (tmp_path / f"{name}.steps").open("w") as out:
+    def resume(session):
+        with (tmp_path / f"{session.island}.steps").open("w") as out:
             train(session, "fixed", -1, out, None)
 
-    with Coordinator(min_islands=3) as coordinator:
-        for name in "cde":
-            group.start(lambda name=name: again(coordinator.port, name))
-        group.wait()
+    run_replicas(resume, "cde")
     monkeypatch.delenv("ATOLL_CHECKPOINT_URL")
-    told = steps(tmp_path, "c")
-    assert told == steps(tmp_path, "d") == steps(tmp_path, "e")
-    assert [line["step"] for line in told] == list(range(newest + 1, newest + 1 + AFTER))
-    assert {line["slots"] for line in told} == {3}
-    wanted = alone({"metrics_port": -1}, "fixed", newest + AFTER)
-    assert {line["step"]: line["held"] for line in told}.items() <= wanted.items()
+    lines = steps(tmp_path, "c")
+    assert lines == steps(tmp_path, "d") == steps(tmp_path, "e")
+    assert [line["step"] for line in lines] == list(range(newest + 1, newest + 1 + AFTER))
+    assert {line["slots"] for line in lines} == {3}
+    wanted = train_standalone(STANDALONE, "fixed", newest + AFTER)
+    assert {line["step"]: line["digest"] for line in lines}.items() <= wanted.items()
     assert steps_at(url)[0] == newest + AFTER

@@ -1,157 +1,86 @@
-"""Replicas in threads of this process, with a real coordinator: joins in the middle of a step, and
-what a loop may do."""
+"""Replicas as threads with a real coordinator: joins in mid-step, unusual steps and misuse."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any, cast
 
 import pytest
 import torch
-from harness import Coordinator
-from replica_worker import MICRO_BATCHES, Model, compute, held, loss_of, replica
+from replica_threads import (
+    PATIENCE_S,
+    STANDALONE,
+    ReplicaJob,
+    run_replicas,
+    train_standalone,
+    train_until,
+)
+from replica_worker import MICRO_BATCHES, Model, loss_of, replica, state_digest
 
 import atoll
 from atoll.errors import AtollError, DeadlineExceeded, MisuseError, TensorError, ViewChanged
-from atoll.replicas.exchange import Exchange
-from atoll.replicas.position import Position
+from atoll.replicas.exchange import StepExchange
 
 pytestmark = pytest.mark.processes
 
-PATIENCE_S = 60.0
 STEPS = 6
 PARAMETERS = 6
 
 
-@contextmanager
-def one_thread() -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
-
-
-def join(port: int, name: str) -> Any:
-    return atoll.join(
-        {
-            "coordinator": f"127.0.0.1:{port}",
-            "job": "reef",
-            "island": name,
-            "metrics_port": -1,
-        }
-    )
-
-
-class Group:
-    """Threads, each one a replica, which all raise what any of them raised."""
-
-    def __init__(self) -> None:
-        self._threads: list[threading.Thread] = []
-        self._errors: list[BaseException] = []
-
-    def start(self, work: Callable[[], None]) -> None:
-        def run() -> None:
-            try:
-                work()
-            except BaseException as error:  # noqa: BLE001 - the thread's top: raised by wait()
-                self._errors.append(error)
-
-        thread = threading.Thread(target=run, daemon=True)
-        self._threads.append(thread)
-        thread.start()
-
-    def wait(self) -> None:
-        for thread in self._threads:
-            thread.join(PATIENCE_S)
-        if self._errors:
-            raise self._errors[0]
-        assert not any(thread.is_alive() for thread in self._threads)
-
-
-def alone(batch: str) -> dict[int, str]:
-    with atoll.join({"metrics_port": -1}) as session:
-        model, ddp, optimizer = replica(session, batch)
-        return run(model, ddp, optimizer, batch)
-
-
-def run(model: Any, ddp: Any, optimizer: Any, batch: str) -> dict[int, str]:
-    found = {}
-    while ddp.step < STEPS:
-        optimizer.zero_grad()
-        compute(ddp, batch)
-        optimizer.step()
-        found[ddp.step] = held(model, optimizer.inner)
-    return found
-
-
 @pytest.mark.parametrize("batch", ["constant", "fixed"])
-@pytest.mark.parametrize("place", [0, 3, PARAMETERS - 1])
-def test_somebody_comes_in_the_middle_of_a_step(
-    batch: str, place: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("parameter_index", [0, 3, PARAMETERS - 1])
+def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(
+    batch: str, parameter_index: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While one waits at a parameter's gradient in its third step; nobody's numbers differ."""
-    states: dict[str, dict[int, str]] = {}
-    entered: list[Position] = []
-    group = Group()
+    """It joins while a member is paused in a gradient hook of its third step."""
+    entered, joiner_ids, is_ready = [], [], threading.Event()
+    seek = StepExchange.seek
 
-    def joiner(port: int, told: threading.Event, peer: list[bytes]) -> None:
-        with join(port, "c") as session:
-            peer.append(session.peer_id)
-            ready = session._client.ready
-            session._client.ready = lambda: (ready(), told.set())
-            stand_at = Exchange.stand_at
+    def record_seek(self, op_number, position, **options):
+        if self.session.island == "c":
+            entered.append(position)
+        seek(self, op_number, position, **options)
 
-            def stands(self: Exchange, op_number: int, position: Position, **began: int) -> None:
-                if self.session is session:
-                    entered.append(position)
-                stand_at(self, op_number, position, **began)
+    monkeypatch.setattr(StepExchange, "seek", record_seek)
 
-            monkeypatch.setattr(Exchange, "stand_at", stands)
-            model, ddp, optimizer = replica(session, batch)
-            states["c"] = run(model, ddp, optimizer, batch)
+    def joiner(session):
+        joiner_ids.append(session.peer_id)
+        ready = session._client.ready
+        session._client.ready = lambda: (ready(), is_ready.set())
+        return train_until(STEPS, batch, *replica(session, batch))
 
-    def member(port: int, name: str) -> None:
-        with join(port, name) as session:
-            model, ddp, optimizer = replica(session, batch)
-            done: list[bool] = []
+    def member(session):
+        model, ddp, optimizer = replica(session, batch)
 
-            def halt(gradient: torch.Tensor) -> None:
-                if ddp.step != 2 or done:
-                    return
-                done.append(True)
-                told, peer = threading.Event(), list[bytes]()
-                group.start(lambda: joiner(port, told, peer))
-                assert told.wait(PATIENCE_S)
-                with suppress(DeadlineExceeded):  # it comes in when the op under way is over
-                    session._client.wait(lambda now: peer[0] in now.view.ids, 0.3)
+        def pause(gradient):
+            if ddp.step != 2 or is_ready.is_set():
+                return
+            job.start("c", joiner)
+            assert is_ready.wait(PATIENCE_S)
+            with suppress(DeadlineExceeded):  # it enters after the op in flight
+                session._client.wait(lambda now: joiner_ids[0] in now.view.ids, 0.3)
 
-            if name == "a":
-                parameter = list(model.parameters())[place]
-                parameter.register_post_accumulate_grad_hook(halt)
-            states[name] = run(model, ddp, optimizer, batch)
+        if session.island == "a":
+            list(model.parameters())[parameter_index].register_post_accumulate_grad_hook(pause)
+        return train_until(STEPS, batch, model, ddp, optimizer)
 
-    with one_thread(), Coordinator(min_islands=2) as coordinator:
-        for name in "ab":
-            group.start(lambda name=name: member(coordinator.port, name))
-        group.wait()
-    assert sorted(states["a"]) == list(range(1, STEPS + 1))
-    assert states["a"] == states["b"]
-    assert states["c"].items() <= states["a"].items()
+    with ReplicaJob(founders=2) as job:
+        job.start("ab", member)
+    a, b, c = (job.results[name] for name in "abc")
+    assert sorted(a) == list(range(1, STEPS + 1))
+    assert a == b
+    assert c.items() <= a.items()
     assert entered
-    if batch == "constant" and place == 0:  # backward comes to it last: buckets were under way
+    if batch == "constant" and parameter_index == 0:  # its hook runs last, with buckets in flight
         assert 0 < len(entered[-1].todo) < entered[-1].buckets
     if batch == "fixed":
-        with one_thread():
-            assert states["a"] == alone("fixed")
+        assert a == train_standalone(STANDALONE, "fixed", STEPS)
 
 
 @pytest.mark.parametrize("error", [ViewChanged("it", 3, 2), DeadlineExceeded("its own")])
-def test_an_op_that_fails_while_nobody_looks_says_with_what(error: AtollError) -> None:
-    """A look is over; before the next one, the op is."""
+def test_an_op_that_fails_between_polls_raises_its_own_error(error: AtollError) -> None:
+    """The op fails just after a poll has timed out."""
     served: list[bool] = []
 
     class Late:
@@ -164,75 +93,52 @@ def test_an_op_that_fails_while_nobody_looks_says_with_what(error: AtollError) -
 
     handle: Any = Late()
     with pytest.raises(type(error)) as caught:
-        Exchange(cast("Any", None), [], channel=1)._waited(handle)
+        StepExchange(cast("Any", None), [], channel=1)._wait(handle)
     assert caught.value is error
 
 
-def test_a_step_by_hand() -> None:
-    """With two replicas no_sync adds up, weights count, unused parameters get none, scaled
-    divides."""
-    grads: dict[str, list[torch.Tensor]] = {}
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({}, (1 * 2 + 3 * 4) / 4), ({"batch": "scaled", "replicas": 4}, (2 + 4) / 4)],
+)
+def test_accumulated_gradients_are_weighted_or_scaled(options, expected):
+    """The replicas accumulate gradients of 2 and 4, with the weights 1 and 3."""
 
-    def work(port: int, name: str, options: dict[str, Any], weight: float) -> None:
-        with join(port, name) as session:
-            model = torch.nn.ModuleDict(
-                {"used": torch.nn.Linear(3, 1, bias=False), "idle": torch.nn.Linear(2, 1)}
-            )
-            inner = torch.optim.SGD(model.parameters(), lr=0.0)
-            ddp = atoll.FaultTolerantDDP(session, model, **options)
-            ddp.weight = weight
-            optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
-            x = torch.full((1, 3), float(ddp.slot + 1))
-            with ddp.no_sync():
-                model["used"](x).sum().backward()
-            model["used"](x).sum().backward()
-            assert optimizer.step()
-            grads[f"{ddp.slot}"] = [
-                parameter.grad.clone()
-                for parameter in model.parameters()
-                if parameter.grad is not None
-            ]
+    def work(session):
+        used, unused = torch.nn.Linear(3, 1, bias=False), torch.nn.Linear(2, 1)
+        ddp = atoll.FaultTolerantDDP(session, torch.nn.ModuleList([used, unused]), **options)
+        optimizer = atoll.FaultTolerantOptimizer(ddp, torch.optim.SGD(ddp.parameters(), lr=0.0))
+        ddp.weight = (1.0, 3.0)[ddp.slot]
+        x = torch.full((1, 3), float(ddp.slot + 1))
+        with ddp.no_sync():
+            used(x).sum().backward()
+        used(x).sum().backward()
+        assert optimizer.step()
+        assert all(parameter.grad is None for parameter in unused.parameters())
+        return used.weight.grad.tolist()
 
-    for options, wanted in (({}, (2 * 1 + 3 * 4) / 4), ({"batch": "scaled", "replicas": 4}, 6 / 4)):
-        with Coordinator(min_islands=2) as coordinator:
-            group = Group()
-            weights = {}
-            with_slot_weight = (1.0, 3.0)
-            for name, weight in zip("ab", with_slot_weight, strict=True):
-                weights[name] = weight
-                group.start(
-                    lambda name=name, weight=weight, options=options: work(
-                        coordinator.port, name, options, weight
-                    )
-                )
-            group.wait()
-        used = grads["0"][0]
-        assert torch.equal(used, grads["1"][0])
-        # Who is slot 0 depends on who registered first.
-        either = {wanted} if options else {wanted, (3 * 2 + 1 * 4) / 4}
-        assert float(used[0, 0]) in either
-        assert len(grads["0"]) == 1
+    assert run_replicas(work) == [[[expected] * 3]] * 2
 
 
-def test_what_is_not_finite_is_left_out() -> None:
-    with atoll.join({"metrics_port": -1}) as session:
+def test_a_non_finite_gradient_is_skipped() -> None:
+    with atoll.join(STANDALONE) as session:
         model, ddp, optimizer = replica(session, "constant")
-        before = held(model, optimizer.inner)
+        before = state_digest(model, optimizer.inner)
         (loss_of(ddp, 0, 0) * float("inf")).backward()
         assert optimizer.step()
         assert (ddp.step, optimizer.skipped) == (1, 1)
-        assert held(model, optimizer.inner) == before
+        assert state_digest(model, optimizer.inner) == before
 
 
-def test_a_step_without_gradients_is_no_step() -> None:
-    with atoll.join({"metrics_port": -1}) as session:
+def test_a_step_without_gradients_does_not_count() -> None:
+    with atoll.join(STANDALONE) as session:
         _, ddp, optimizer = replica(session, "constant")
         assert not optimizer.step()
         assert ddp.step == 0
 
 
-def test_misuse() -> None:
-    with atoll.join({"metrics_port": -1}) as session:
+def test_misuse_raises_a_helpful_error() -> None:
+    with atoll.join(STANDALONE) as session:
         for options, message in (
             ({"batch": "fixd"}, "did you mean 'fixed'"),
             ({"batch": "fixed"}, 'micro_batches goes with batch="fixed"'),
@@ -253,7 +159,7 @@ def test_misuse() -> None:
         loss_of(ddp, 0, 0).backward()
         with pytest.raises(MisuseError, match="backward ran twice"):
             loss_of(ddp, 0, 0).backward()
-    with atoll.join({"metrics_port": -1}) as session:
+    with atoll.join(STANDALONE) as session:
         ddp = atoll.FaultTolerantDDP(session, Model(), batch="fixed", micro_batches=MICRO_BATCHES)
         atoll.FaultTolerantOptimizer(ddp, torch.optim.SGD(ddp.parameters(), lr=0.1))
         with pytest.raises(MisuseError, match=r"iterate over ddp\.micro_batches"):

@@ -1,4 +1,4 @@
-"""Three real replicas; one is killed in the middle of a step, a new one takes its place."""
+"""Three replica processes; one is killed in mid-step, and a new one replaces it."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ def steps(folder: Path, name: str) -> list[dict[str, Any]]:
 
 
 def slots(path: Path) -> list[int]:
-    """Of a replica that still writes: its last line may be cut off."""
+    """Returns the slot counts logged so far, ignoring the last line, which may be partial."""
     lines = path.read_text().splitlines()[:-1] if path.exists() else []
     return [json.loads(line)["slots"] for line in lines]
 
 
-def undisturbed(folder: Path, count: int) -> dict[int, str]:
-    """By step, what one replica alone holds: all micro-batches are its own."""
+def reference_run(folder: Path, count: int) -> dict[int, str]:
+    """Returns the state digests of a standalone replica, by step."""
     command = [WORKER, "fixed", "-1", str(folder / "alone.steps"), str(count)]
     assert forked.start(command, env={**os.environ}, log=folder / "alone.log").wait(PATIENCE_S) == 0
-    return {line["step"]: line["held"] for line in steps(folder, "alone")}
+    return {line["step"]: line["digest"] for line in steps(folder, "alone")}
 
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("batch", ["constant", "scaled", "fixed"])
-def test_one_is_killed_in_a_step_and_a_new_one_heals_live(
+def test_a_replica_killed_in_mid_step_is_replaced_during_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batch: str, device: str
 ) -> None:
     monkeypatch.setenv("WORKER_DEVICE", device)
@@ -69,21 +69,21 @@ def test_one_is_killed_in_a_step_and_a_new_one_heals_live(
                 process.kill()
                 process.wait()
     a, b, c, d = (steps(tmp_path, name) for name in "abcd")
-    # Also which steps were done again, and among how many.
-    other = [pair for pair in zip(a, b, strict=True) if pair[0] != pair[1]]
-    assert not other, f"{len(other)} lines, from {other[0]}"
-    by_step = {line["step"]: line["held"] for line in a}
+    # The survivors also agree on which steps were repeated, and on the slot counts.
+    different = [pair for pair in zip(a, b, strict=True) if pair[0] != pair[1]]
+    assert not different, f"{len(different)} lines, from {different[0]}"
+    by_step = {line["step"]: line["digest"] for line in a}
     assert [line["step"] for line in c] == list(range(1, DIES_AT + 1))
-    assert all(by_step[line["step"]] == line["held"] for line in c + d)
-    # Nobody's step but the one in which it died: once again with fixed, otherwise not even that.
-    again = [line for line in a if not line["done"]]
-    assert all(line["slots"] == 2 for line in again[:1])
-    assert len(again) <= (2 if batch == "fixed" else 0)
+    assert all(by_step[line["step"]] == line["digest"] for line in c + d)
+    # Only the interrupted step is repeated, and only with batch="fixed".
+    repeated = [line for line in a if not line["done"]]
+    assert all(line["slots"] == 2 for line in repeated[:1])
+    assert len(repeated) <= (2 if batch == "fixed" else 0)
     assert [line["slots"] for line in a if line["done"]][:DIES_AT] == [3] * DIES_AT
     assert a[-1]["slots"] == 3
     assert len(d) >= replica_worker.AFTER
     assert sorted(by_step) == list(range(1, a[-1]["step"] + 1))
     if batch == "fixed":
-        alone = undisturbed(tmp_path, a[-1]["step"])
-        other = [line for line in a if line["held"] != alone.get(line["step"])]
-        assert not other, f"{len(other)} lines, from {other[0]}; after {again}"
+        alone = reference_run(tmp_path, a[-1]["step"])
+        different = [line for line in a if line["digest"] != alone.get(line["step"])]
+        assert not different, f"{len(different)} lines, from {different[0]}; after {repeated}"

@@ -1,4 +1,4 @@
-"""FSDP inside, fault tolerance outside: two replicas of two processes, beside one process."""
+"""Replicas of two processes each, sharded by FSDP2."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def reference() -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_each_shard_exchanges_with_its_twin(
+def test_sharded_replicas_train_like_one_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, device: str
 ) -> None:
     monkeypatch.setenv("WORKER_DEVICE", device)
@@ -48,8 +48,8 @@ PATIENCE_S = 60.0
 
 
 def start(folder: Path, port: int, island: str, die_at: int) -> list[forked.Popen]:
-    """Both shards of a replica."""
-    found = []
+    """Starts both processes of a replica."""
+    shards = []
     for rank in ("0", "1"):
         environment = {
             **os.environ,
@@ -60,12 +60,12 @@ def start(folder: Path, port: int, island: str, die_at: int) -> list[forked.Pope
             **{"ATOLL_SHARD": rank, "ATOLL_SHARDS": "2", "RANK": rank, "WORLD_SIZE": "2"},
         }
         log = folder / f"{island}.{rank}.log"
-        found.append(forked.start([SCRIPT, folder, die_at], env=environment, log=log))
-    return found
+        shards.append(forked.start([SCRIPT, folder, die_at], env=environment, log=log))
+    return shards
 
 
 def steps(folder: Path, island: str) -> list[dict[str, Any]]:
-    """As both shards say."""
+    """Returns a replica's step log, on which both shards must agree."""
     first, second = ((folder / f"{island}.{rank}").read_text().splitlines() for rank in "01")
     assert first == second
     return [json.loads(line) for line in first]
@@ -74,7 +74,7 @@ def steps(folder: Path, island: str) -> list[dict[str, Any]]:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("clips", ["", "clips"])
-def test_after_a_replica_is_lost_another_one_heals_live(tmp_path, monkeypatch, device, clips):
+def test_a_lost_replica_is_replaced_during_training(tmp_path, monkeypatch, device, clips):
     monkeypatch.setenv("WORKER_CLIPS", clips)
     monkeypatch.setenv("WORKER_DEVICE", device)
     with Coordinator(min_islands=3) as coordinator:
@@ -95,9 +95,9 @@ def test_after_a_replica_is_lost_another_one_heals_live(tmp_path, monkeypatch, d
                 process.wait()
     a, b, c, d = (steps(tmp_path, name) for name in "abcd")
     assert a == b
-    by_step = {line["step"]: line["held"] for line in a}
+    by_step = {line["step"]: line["digest"] for line in a}
     assert sorted(by_step) == list(range(1, a[-1]["step"] + 1))
     assert [line["step"] for line in c] == list(range(1, DIES_AT + 1))
     assert len(d) == AFTER
-    assert all(by_step[line["step"]] == line["held"] for line in c + d)
+    assert all(by_step[line["step"]] == line["digest"] for line in c + d)
     assert [line["slots"] for line in a][-AFTER:] == [3] * AFTER

@@ -1,17 +1,20 @@
-"""Models and optimizers that trip up distributed training resume to the bit, with either
-wrapper."""
+"""Unusual models and optimizers resume bit for bit, with FaultTolerantDDP and with DiLoCo."""
 
 import pytest
 import torch
-from test_like_ddp import Loop, batch, layers, seeded, together
-from test_replica_checkpoints import settings_of
+from replica_threads import (
+    STANDALONE,
+    checkpoint_settings,
+    run_replicas,
+)
+from test_like_ddp import Loop, batch, layers, seeded
 from torch import nn
 from torch.ao.quantization import FakeQuantize, MovingAveragePerChannelMinMaxObserver
 
 import atoll
 
 
-def observed():
+def with_observer():
     quantizer = FakeQuantize(MovingAveragePerChannelMinMaxObserver, ch_axis=1)
     quantizer(batch(0, 0))  # gives its buffers their shapes
     return nn.Sequential(nn.Linear(4, 4), quantizer)
@@ -36,7 +39,7 @@ LOOPS = {
         outputs=lambda m, x, slot: [m(x) + m(-x)],
     ),
     "spectral norm": Loop(model=lambda: nn.utils.spectral_norm(nn.Linear(4, 4))),
-    "quantization observers": Loop(model=observed),
+    "quantization observers": Loop(model=with_observer),
     "scripted": Loop(model=lambda: torch.jit.script(nn.BatchNorm1d(4))),
     "bfloat16": Loop(
         model=lambda: nn.BatchNorm1d(4).bfloat16(), outputs=lambda m, x, slot: [m(x.bfloat16())]
@@ -46,7 +49,7 @@ LOOPS = {
 }
 
 
-def trained(loop, wrapper, settings, end):
+def train(loop, wrapper, settings, end):
     torch.manual_seed(0)
     with atoll.join(settings) as session:
         if wrapper == "replicas":
@@ -67,11 +70,11 @@ def trained(loop, wrapper, settings, end):
 @pytest.mark.parametrize("wrapper", ["replicas", "DiLoCo"])
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_restart_changes_no_bit(tmp_path, name, wrapper):
-    _, wanted = trained(LOOPS[name], wrapper, {"metrics_port": -1}, 4)
-    trained(LOOPS[name], wrapper, settings_of(tmp_path), 2)
-    steps, found = trained(LOOPS[name], wrapper, settings_of(tmp_path), 4)
+    _, wanted = train(LOOPS[name], wrapper, STANDALONE, 4)
+    train(LOOPS[name], wrapper, checkpoint_settings(tmp_path), 2)
+    steps, actual = train(LOOPS[name], wrapper, checkpoint_settings(tmp_path), 4)
     assert steps == 2
-    torch.testing.assert_close(found, wanted, rtol=0, atol=0)
+    torch.testing.assert_close(actual, wanted, rtol=0, atol=0)
 
 
 def test_accumulation_by_flag_with_a_bad_batch_and_a_replica_that_skips_one():
@@ -88,4 +91,4 @@ def test_accumulation_by_flag_with_a_bad_batch_and_a_replica_that_skips_one():
             assert optimizer.step()
         return model.weight.item(), optimizer.skipped
 
-    assert together(work, work) == [(-35.0, 1)] * 2
+    assert run_replicas(work) == [(-35.0, 1)] * 2
