@@ -1,4 +1,4 @@
-"""A backend for torch.distributed. Importing this makes it known:
+"""A backend for torch.distributed. Importing this package registers it:
 
     import torch.distributed as dist
 
@@ -6,7 +6,13 @@
 
     dist.init_process_group("atoll")
 
-docs/pytorch.md has the rest.
+See docs/pytorch.md. A call passes through these modules, from top to bottom:
+
+    group, calls, metadata  `ProcessGroup`, which implements torch's interface
+    staging, pinned_pool    copy accelerator tensors to the host and back
+    host, pairs             turn collectives and point-to-point calls into engine ops
+    fixed, rendezvous       own the engine, and link the members
+    work, deferred          represent the call while it is in flight
 """
 
 from __future__ import annotations
@@ -17,15 +23,15 @@ from typing import Any
 
 import torch.distributed as dist
 
-from atoll.distributed.beside_gloo import GroupBesideGloo
 from atoll.distributed.group import ProcessGroup
+from atoll.distributed.mixed_backend import MixedBackendGroup
 
 __all__ = ["NAME", "ProcessGroup", "register"]
 
 NAME = "atoll"
 
 
-def _create(asked: Any, options: Any) -> ProcessGroup:
+def _create(request: Any, options: Any) -> ProcessGroup:
     # torch does not tell a backend which others share its group; only the calling frame knows.
     config = sys._getframe(1).f_locals.get("backend_config")
     backends: dict[str, str] = {} if config is None else config.get_device_backend_map()
@@ -37,18 +43,18 @@ def _create(asked: Any, options: Any) -> ProcessGroup:
                 "new_group(backend='atoll')",
                 stacklevel=2,
             )
-    of_gloo = [device for device, backend in backends.items() if backend == "gloo"]
+    gloo_devices = [device for device, backend in backends.items() if backend == "gloo"]
     group = (
-        GroupBesideGloo(of_gloo, timeout=asked.timeout, options=options)
-        if of_gloo
-        else ProcessGroup(timeout=asked.timeout, options=options)
+        MixedBackendGroup(gloo_devices, timeout=request.timeout, options=options)
+        if gloo_devices
+        else ProcessGroup(timeout=request.timeout, options=options)
     )
-    group.configure(asked.store, asked.group_rank, asked.group_size)
+    group.configure(request.store, request.group_rank, request.group_size)
     return group
 
 
 def register() -> None:
-    """Makes `init_process_group("atoll")` possible; importing this package does it."""
+    """Registers the backend "atoll" with torch.distributed. Importing this package calls it."""
     if NAME.upper() not in dist.Backend._plugins:
         dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
 

@@ -14,16 +14,16 @@ Tensors = list[torch.Tensor]
 
 
 def nanos_of(timeout: timedelta) -> int:
-    """Converts a timeout to nanoseconds, at least a millisecond's worth."""
+    """Converts a timeout to nanoseconds, with a minimum of one millisecond."""
     return max(1_000_000, int(timeout.total_seconds() * 1e9))
 
 
-def listed(tensors: torch.Tensor | Tensors) -> Tensors:
-    """One tensor is a list of one."""
+def as_list(tensors: torch.Tensor | Tensors) -> Tensors:
+    """Wraps a single tensor in a list, and returns a list unchanged."""
     return [tensors] if isinstance(tensors, torch.Tensor) else tensors
 
 
-def lists(tensors: list[Tensors] | Tensors) -> list[Tensors]:
+def as_nested_list(tensors: list[Tensors] | Tensors) -> list[Tensors]:
     """Returns a list of lists of tensors, also if the caller gave a single list."""
     if tensors and isinstance(tensors[0], torch.Tensor):
         return [tensors]
@@ -42,10 +42,9 @@ def root_of(opts: Any, root: int | None) -> int:
 def parts_of(
     name: str, tensor: torch.Tensor, sizes: Sequence[int], members: int
 ) -> Sequence[torch.Tensor]:
-    """Returns rows of a tensor for each member, as many as `sizes` says; equally many when it is
-    empty.
+    """Splits a tensor's rows among the members by `sizes`, or evenly if `sizes` is empty.
 
-    Raises TensorError when that does not come out.
+    Raises TensorError if the rows cannot be split that way.
     """
     rows = tensor.shape[0] if tensor.dim() else 0
     if not sizes:

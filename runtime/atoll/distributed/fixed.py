@@ -1,11 +1,12 @@
-"""A group whose members stay the same: one engine and one view, until the first member is lost.
+"""A group with fixed members: one engine and one view, without a coordinator.
 
-It has no coordinator. A member that is lost ends it for those who notice: every op in flight fails
-at once, and so does every later one, with the reason. A member that leaves in good order has done
-its part of what is over for it: it ends the collectives, and what is between it and others.
+Losing a member ends the group for every member that detects the loss. All ops in flight fail
+immediately with the reason, and so do later ones. A member that leaves gracefully has done its part
+of the ops that it completed. Its departure ends collectives and its own transfers, but the
+remaining members can still send to one another.
 
-Threads: every method may be called from any thread. The thread `atoll-group` drains the engine's
-events, wakes those who await ops, and runs their callbacks.
+Thread: any. The thread `atoll-group` drains the engine's events, wakes the tasks that await ops,
+and runs the ops' callbacks.
 """
 
 from __future__ import annotations
@@ -37,16 +38,16 @@ logger = logging.getLogger(__name__)
 
 EPOCH = 1
 """The epoch of the only view that has all members."""
-_OVER = (errors.ViewChanged, errors.SessionClosed, errors.PeerLost, errors.OpAborted)
-_LAST_WORDS_S = 1.0
+_GROUP_ENDED_ERRORS = (errors.ViewChanged, errors.SessionClosed, errors.PeerLost, errors.OpAborted)
+_LINGER_S = 1.0
 """Links stay open this long after a departure or a loss. The leaver's last frames can then arrive,
-and others blame the lost member and not the first one that noticed."""
-_PATIENCE_MS = 1000
-"""Quiet events are taken after this time at the latest."""
+and other members blame the lost member instead of the first one to detect the loss."""
+_POLL_TIMEOUT_MS = 1000
+"""The longest delay for quiet events, which do not signal the engine's eventfd."""
 
 
 class Listener(Protocol):
-    """Called by the group's thread."""
+    """Receives unmatched sends and periodic ticks, on the group's thread."""
 
     def offered(self, rank: int, number: int) -> None: ...
     def tick(self, now_s: float) -> None: ...
@@ -69,12 +70,12 @@ class FixedGroup:
         self._closed = False
         self._pid = os.getpid()
         self._listener: Listener | None = None
-        self._left: dict[int, errors.GroupBroken] = {}
-        self._left_s = math.inf
+        self._departures: dict[int, errors.GroupBroken] = {}
+        self._first_departure_s = math.inf
         self._broken_s = math.inf
         self._running: deque[Handle[Any]] = deque()
         self._transfers: WeakKeyDictionary[Handle[Any], int] = WeakKeyDictionary()
-        self._bell, self._ring = os.pipe()
+        self._stop_reader, self._stop_writer = os.pipe()
         self._thread = threading.Thread(target=self._run, name="atoll-group", daemon=True)
         self._thread.start()
 
@@ -88,9 +89,9 @@ class FixedGroup:
         timeout_s: float,
         settings: SessionSettings,
     ) -> FixedGroup:
-        """Meets the other members through the store and links up with all of them.
+        """Finds the other members through the store and connects to all of them.
 
-        Raises DeadlineExceeded and CannotJoin; both say who is missing.
+        Raises DeadlineExceeded or CannotJoin, naming the members at fault.
         """
         if not 0 <= rank < size:
             raise errors.MisuseError(f"rank {rank} is none of a group of {size}")
@@ -109,7 +110,7 @@ class FixedGroup:
             engine.close()
             raise
         try:
-            group._link(records, rendezvous.left_s)
+            group._connect(records, rendezvous.left_s)
         except BaseException:
             group.close("it could not link with all members")
             raise
@@ -122,33 +123,33 @@ class FixedGroup:
 
     @property
     def fault(self) -> errors.AtollError | None:
-        """Returns why there are no more collectives; None while there are."""
-        return self._fault or next(iter(self._left.values()), None)
+        """The error that prevents collectives, or None while they work."""
+        return self._fault or next(iter(self._departures.values()), None)
 
     @property
-    def alone(self) -> errors.AtollError | None:
-        """Returns why nobody is there to send anything; None while somebody is."""
-        return self.fault if self._fault or len(self._left) == self.size - 1 > 0 else None
+    def any_source_fault(self) -> errors.AtollError | None:
+        """The error that prevents receiving from any member, or None while a sender remains."""
+        return self.fault if self._fault or len(self._departures) == self.size - 1 > 0 else None
 
     def check(self) -> None:
-        """Raises why there are no more collectives, if so."""
+        """Raises `fault`, if there is one."""
         fault = self.fault
         if fault is not None:
             raise fault
 
     def check_with(self, rank: int | None) -> None:
-        """Raises why nothing can come from this member, or go there. None: from anybody."""
-        fault = self.alone if rank is None else self._fault or self._left.get(rank)
+        """Raises the error that prevents transfers with `rank`, or with any member if None."""
+        fault = self.any_source_fault if rank is None else self._fault or self._departures.get(rank)
         if fault is not None:
             raise fault
 
     def started(self, handle: Handle[Any]) -> None:
-        """A collective is under way."""
+        """Registers a collective, so that it is aborted if a member leaves."""
         running = self._running
         running.append(handle)
         while running[0].done() and len(running) > 1:
             running.popleft()
-        if self._left:  # a member left after the caller's check
+        if self._departures:  # a member left after the caller's check
             handle.abort()
 
     def transfer(
@@ -160,7 +161,7 @@ class FixedGroup:
         tag: int,
         timeout_ns: int,
     ) -> Handle[torch.Tensor]:
-        """Sends a contiguous host tensor to one member, or receives it."""
+        """Starts sending a contiguous host tensor to one member, or receiving it."""
         handle = self.ops.transfer(
             kind,
             tensor,
@@ -173,7 +174,7 @@ class FixedGroup:
         # The core fails only those transfers that had begun when the member's link ended.
         with self._changed:
             self._transfers[handle] = rank
-            if rank in self._left:
+            if rank in self._departures:
                 handle.abort()
         return handle
 
@@ -182,18 +183,20 @@ class FixedGroup:
         return f"rank {rank} ({self._addresses[rank]})"
 
     def listen(self, channel: int, listener: Listener) -> None:
-        """Tells `listener` of sends on this channel that come before their receipts. A group has
-        one listener."""
+        """Notifies `listener` of sends on `channel` that arrive before their receives.
+
+        A group has at most one listener.
+        """
         self._listener = listener
         self.engine.listen(channel)
 
     def close(self, why: str, *, fault: errors.AtollError | None = None) -> None:
-        """Ends everything; ops in flight fail. Idempotent.
+        """Closes the engine and stops the group's thread. Idempotent.
 
-        The other members hear it, and their ops fail as well.
+        Ops in flight fail, here and on the other members.
         """
         if os.getpid() != self._pid:
-            return  # a forked child that exits must not ring its parent's bell
+            return  # an exiting forked child must not stop its parent's thread
         with self._changed:
             if self._closed:
                 return
@@ -203,14 +206,15 @@ class FixedGroup:
             self._changed.notify_all()
         self.engine.close()
         self.ops.close()
-        os.write(self._ring, b"x")
+        os.write(self._stop_writer, b"x")
         if threading.current_thread() is not self._thread:
             self._thread.join()
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _link(self, records: list[Record], timeout_s: float) -> None:
-        end_s = time.monotonic() + timeout_s
+    def _connect(self, records: list[Record], timeout_s: float) -> None:
+        """Dials the lower ranks, accepts the higher ones, and waits for all links."""
+        deadline = time.monotonic() + timeout_s
         self.engine.install(EPOCH, list(self.peers), {}, "abort")
         for rank, record in enumerate(records):
             if rank > self.rank:
@@ -221,7 +225,7 @@ class FixedGroup:
             while len(self._linked) < self.size:
                 if self._fault is not None:
                     raise self._fault
-                if not self._changed.wait(max(0.0, end_s - time.monotonic())):
+                if not self._changed.wait(max(0.0, deadline - time.monotonic())):
                     missing = [
                         self.name(rank)
                         for rank, peer in enumerate(self.peers)
@@ -233,29 +237,33 @@ class FixedGroup:
                     )
 
     def _explain(self, fault: errors.AtollError) -> errors.AtollError:
-        """An op that ended because the group did says why the group did."""
-        known = self.fault
-        return known if known is not None and isinstance(fault, _OVER) else fault
+        """Replaces an op's error with the group's, if the end of the group caused it."""
+        group_fault = self.fault
+        return (
+            group_fault
+            if group_fault is not None and isinstance(fault, _GROUP_ENDED_ERRORS)
+            else fault
+        )
 
     def _run(self) -> None:
         poll = select.poll()
-        poll.register(self._bell, select.POLLIN)
+        poll.register(self._stop_reader, select.POLLIN)
         poll.register(self.engine.event_fd, select.POLLIN)
         while True:
-            pending = min(self._left_s, self._broken_s) < math.inf
-            patience_ms = _PATIENCE_MS // 10 if pending else _PATIENCE_MS
-            ready = {fd for fd, _ in poll.poll(patience_ms)}
+            pending = min(self._first_departure_s, self._broken_s) < math.inf
+            timeout_ms = _POLL_TIMEOUT_MS // 10 if pending else _POLL_TIMEOUT_MS
+            ready = {fd for fd, _ in poll.poll(timeout_ms)}
             for event in self.engine.take_events():
-                self._take(event)
+                self._handle_event(event)
             self._tick(time.monotonic())
-            if self._bell in ready:
+            if self._stop_reader in ready:
                 break
         if self._listener is not None:
             self._listener.tick(time.monotonic())
-        os.close(self._bell)
-        os.close(self._ring)
+        os.close(self._stop_reader)
+        os.close(self._stop_writer)
 
-    def _take(self, event: _core.Event) -> None:
+    def _handle_event(self, event: _core.Event) -> None:
         from atoll import _core
 
         match event:
@@ -267,66 +275,66 @@ class FixedGroup:
                     self._changed.notify_all()
             case _core.LinkDown():
                 if event.reason != "dropped":
-                    self._lost(event.peer, event.reason, event.message)
+                    self._on_link_down(event.peer, event.reason, event.message)
             case _core.Offered():
                 if self._listener is not None:
                     self._listener.offered(self.peers.index(event.peer), event.tag)
             case _core.Fenced():
-                self._fenced(event.progress)
+                self._on_fenced(event.progress)
             case _core.Refused() | _core.NotLocal():
                 logger.warning("%s", event.message)
             case _:
                 pass
 
-    def _lost(self, peer: bytes, reason: str, message: str) -> None:
-        """The first loss ends the group. Its links stay for a moment, so that the others learn who
-        was lost, and not who told them."""
+    def _on_link_down(self, peer: bytes, reason: str, message: str) -> None:
+        """Handles a closed link. The first lost member ends the group."""
         rank = self.peers.index(peer)
         if reason == "bye":
-            self._departed(peer)
+            self._on_departure(peer)
             return
         with self._changed:
             self._linked.discard(peer)
             if self._fault is None:
-                _, _, seen = message.rpartition(f"{peer.hex()[:8]}: ")
-                self._fault = errors.GroupBroken(rank, self._addresses[rank], reason, seen)
+                _, _, detail = message.rpartition(f"{peer.hex()[:8]}: ")
+                self._fault = errors.GroupBroken(rank, self._addresses[rank], reason, detail)
                 logger.warning("%s", self._fault)
             self._changed.notify_all()
-        self._break(time.monotonic())
+        self._abort_view(time.monotonic())
 
-    def _departed(self, peer: bytes) -> None:
+    def _on_departure(self, peer: bytes) -> None:
         """Aborts the ops that still need a member that has left."""
         rank = self.peers.index(peer)
         with self._changed:
             address = self._addresses[rank]
-            self._left[rank] = errors.GroupBroken(rank, address, "bye", "it left the group")
-            self._left_s = min(self._left_s, time.monotonic())
+            self._departures[rank] = errors.GroupBroken(rank, address, "bye", "it left the group")
+            self._first_departure_s = min(self._first_departure_s, time.monotonic())
             if len(self._linked) < self.size and self._fault is None:
-                self._fault = self._left[rank]  # while the group was formed
+                self._fault = self._departures[rank]  # the group was still forming
             self._linked.discard(peer)
             self._changed.notify_all()
-            stranded = [handle for handle, to in self._transfers.items() if to == rank]
+            stranded = [handle for handle, partner in self._transfers.items() if partner == rank]
         for handle in (*self._running, *stranded):
             handle.abort()
 
     def _tick(self, now_s: float) -> None:
-        if now_s > self._left_s + _LAST_WORDS_S:
-            self._left_s = math.inf
+        """Acts on departures and losses once `_LINGER_S` has passed."""
+        if now_s > self._first_departure_s + _LINGER_S:
+            self._first_departure_s = math.inf
             if not all(handle.done() for handle in list(self._running)):
                 self._fault = self.fault
-                self._break(now_s)
-        if now_s > self._broken_s + _LAST_WORDS_S:
+                self._abort_view(now_s)
+        if now_s > self._broken_s + _LINGER_S:
             self._broken_s = math.inf
-            for peer in self.peers:  # members that have not noticed would wait in vain
+            for peer in self.peers:  # unblock members that have not detected the loss
                 self.engine.drop(peer)
         if self._listener is not None:
             self._listener.tick(now_s)
 
-    def _break(self, now_s: float) -> None:
+    def _abort_view(self, now_s: float) -> None:
         self._broken_s = now_s
         self.engine.fence(1, "abort")  # answered with Fenced
 
-    def _fenced(self, progress: dict[int, tuple[int, int, int]]) -> None:
-        """Settles the frozen ops: those whose result is here succeed, and all others fail."""
-        starts = {channel: done for channel, (_, done, _) in progress.items()}
-        self.engine.install(EPOCH + 1, [self.peers[self.rank]], starts, "abort")
+    def _on_fenced(self, progress: dict[int, tuple[int, int, int]]) -> None:
+        """Resolves the fenced ops: those with a local result succeed, and all others fail."""
+        first_ops = {channel: done for channel, (_, done, _) in progress.items()}
+        self.engine.install(EPOCH + 1, [self.peers[self.rank]], first_ops, "abort")

@@ -1,4 +1,4 @@
-"""torch.distributed's process group over the core: `atoll.distributed.ProcessGroup`."""
+"""`atoll.distributed.ProcessGroup`: a torch process group that runs on atoll's engine."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from atoll.distributed.calls import TorchCalls
 from atoll.distributed.fixed import FixedGroup
 from atoll.distributed.host import HostCalls
 from atoll.distributed.pairs import PointToPoint
-from atoll.distributed.staging import Line
+from atoll.distributed.staging import CallQueue
 
 DEFAULT_TIMEOUT = timedelta(minutes=30)
 FLUSH_S = 5.0
 
 
 class ProcessGroup(TorchCalls):
-    """A group of processes, or of threads, that torch.distributed's functions take.
+    """A group of processes or threads for use with torch.distributed's functions.
 
-        dist.init_process_group("atoll")                       # one of all processes
+        dist.init_process_group("atoll")                # the default group
 
-        group = atoll.distributed.ProcessGroup()               # by hand
-        group.configure(store, rank, world_size)               # again and again, for other members
+        group = atoll.distributed.ProcessGroup()        # or create one directly
+        group.configure(store, rank, world_size)        # call again to change the members
 
-    A member that is gone ends the group: what is in flight fails at once with GroupBroken, which
-    names it, and so does every later call, until `configure`. A deadline fails one op, on all
-    members alike, and the group goes on.
+    Losing a member ends the group. Ops in flight fail immediately with GroupBroken, which names the
+    member, and so does every later call until the next `configure`. A timeout fails only one op, on
+    all members, and the group remains usable.
 
-    Thread: calls of one group must not overlap; works may be waited for anywhere.
+    Thread: calls on one group must not overlap. Any thread may wait for a work.
     """
 
     def __init__(
@@ -43,9 +43,13 @@ class ProcessGroup(TorchCalls):
         timeout: timedelta = DEFAULT_TIMEOUT,
         options: Mapping[str, object] | None = None,
     ) -> None:
-        """timeout: of every op that has none of its own. options: settings by name, as
-        `atoll.join` takes them (bind_host, tls_dir, ...); those not given come from ATOLL_*.
-        Raises ConfigError."""
+        """Creates a group without members. Raises ConfigError for invalid options.
+
+        Args:
+            timeout: The default timeout of ops.
+            options: Settings by name, as for `atoll.join` (bind_host, tls_dir, ...). The rest come
+                from the ATOLL_* variables.
+        """
         super().__init__(dict(options or {}))
         self._timeout_ns = nanos_of(timeout)
         self._settings = session_settings(self._options)
@@ -53,37 +57,46 @@ class ProcessGroup(TorchCalls):
         self._host: HostCalls | None = None
         self._pairs: PointToPoint | None = None
         self._splits = 0
-        self._line = Line()
-        self._dropped: weakref.finalize[..., Any] | None = None
+        self._queue = CallQueue()
+        self._finalizer: weakref.finalize[..., Any] | None = None
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def configure(self, store: Store, rank: int, world_size: int) -> None:
-        """Forms a group of these members. A previous group ends, and its ops fail.
+        """Forms the group with new members. Any previous group ends, and its ops fail.
 
-        store: where the members meet; of members that were not all here the last time, with a
-        prefix of its own. Waits for all of them, `form_timeout_s` or the group's timeout at most.
-        Raises DeadlineExceeded and CannotJoin, which say who is missing; then the group is closed.
+        Waits for all members, for at most `form_timeout_s` or the group's timeout. On failure the
+        group is closed, and DeadlineExceeded or CannotJoin names the members at fault.
+
+        Args:
+            store: The rendezvous store. Use a new prefix unless all members also took part in the
+                previous call.
         """
         self._leave("it is formed anew")
         limit_s = min(self._settings.form_timeout_s, self._timeout_ns / 1e9)
         fixed = FixedGroup.form(
             store, rank=rank, size=world_size, timeout_s=limit_s, settings=self._settings
         )
-        # Dropping the group, or exiting, leaves it.
-        self._dropped = weakref.finalize(self, fixed.close, "dropped")
+        # Leave the group when this object is collected or the interpreter exits.
+        self._finalizer = weakref.finalize(self, fixed.close, "dropped")
         self._store, self._splits = store, 0
         self._host, self._pairs = HostCalls(fixed), PointToPoint(fixed)
         self._fixed = fixed
 
     def abort(self) -> None:
-        """Fails everything in flight, here with OpAborted, and on all members: it is over."""
+        """Ends the group. Ops in flight fail on all members, and on this one with OpAborted."""
         self._leave("aborted", fault=errors.OpAborted("this process group was aborted"))
 
     def shutdown(self) -> None:
-        """Leaves the group; ops in flight fail, but small sends, whose receivers have
-        `FLUSH_S` more. Idempotent."""
-        if self._pairs is not None and self._fixed is not None and self._fixed.alone is None:
+        """Leaves the group. Idempotent.
+
+        Small buffered sends get `FLUSH_S` seconds to be received. Other ops in flight fail.
+        """
+        if (
+            self._pairs is not None
+            and self._fixed is not None
+            and self._fixed.any_source_fault is None
+        ):
             self._pairs.flush(FLUSH_S)
         self._leave("shut down")
 
@@ -96,32 +109,33 @@ class ProcessGroup(TorchCalls):
         group_desc: str | None = None,
         device_types: Any = None,
     ) -> ProcessGroup | None:
-        """Returns a group of some of this one's ranks, in this order; None for the others.
+        """Returns a subgroup of `new_ranks`, in that order, or None on ranks that are not in it.
 
-        Every member calls it; several groups of ranks apart may be made by one call of each.
+        Every member must call this. Members may pass disjoint lists to create several subgroups in
+        one call.
         """
-        self._formed().check()
+        self._require_formed().check()
         self._splits += 1
         if self.rank() not in new_ranks:
             return None
         ranks = "-".join(map(str, new_ranks))
         name = group_name or f"{self.group_name}:split:{self._splits}:{ranks}"
-        part = ProcessGroup(
+        subgroup = ProcessGroup(
             timeout=timeout or timedelta(microseconds=self._timeout_ns // 1000),
             options=self._options if opts is None else opts,
         )
-        part.setGroupName(name)
-        part.setGroupDesc(group_desc or f"{self.group_desc}:split:{self._splits}")
+        subgroup.setGroupName(name)
+        subgroup.setGroupDesc(group_desc or f"{self.group_desc}:split:{self._splits}")
         store = PrefixStore(f"split/{self._splits}/{ranks}", self.get_group_store())
-        part.configure(store, list(new_ranks).index(self.rank()), len(new_ranks))
-        return part
+        subgroup.configure(store, list(new_ranks).index(self.rank()), len(new_ranks))
+        return subgroup
 
     def errored(self) -> errors.AtollError | None:
-        """Returns what ended the group; None while it can be used."""
+        """Returns the error that ended the group, or None while it is usable."""
         return None if self._fixed is None else self._fixed.fault
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Sets the timeout of later ops that have none of their own."""
+        """Sets the default timeout of later ops."""
         self._timeout_ns = nanos_of(timeout)
 
     _set_default_timeout = set_timeout
@@ -136,17 +150,17 @@ class ProcessGroup(TorchCalls):
 
     getRank, getSize = rank, size  # torch's C++ calls these names
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _leave(self, why: str, *, fault: errors.AtollError | None = None) -> None:
         if self._fixed is not None:
             self._fixed.close(why, fault=fault)
-            if self._dropped is not None:
-                self._dropped.detach()
-            self._line.close()
-            self._line = Line()
+            if self._finalizer is not None:
+                self._finalizer.detach()
+            self._queue.close()
+            self._queue = CallQueue()
 
-    def _formed(self) -> FixedGroup:
+    def _require_formed(self) -> FixedGroup:
         if self._fixed is None:
             raise errors.MisuseError(
                 "this process group has no members yet; call configure(store, rank, world_size)"
@@ -155,10 +169,10 @@ class ProcessGroup(TorchCalls):
 
     @property
     def _calls(self) -> HostCalls:
-        self._formed().check()
+        self._require_formed().check()
         return cast(HostCalls, self._host)
 
     @property
     def _pair_calls(self) -> PointToPoint:
-        self._formed()
+        self._require_formed()
         return cast(PointToPoint, self._pairs)

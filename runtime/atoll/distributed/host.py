@@ -1,10 +1,11 @@
-"""The collectives of a fixed group over tensors on the host: each becomes ops of the core.
+"""Turns a fixed group's collectives on host tensors into engine ops.
 
-All members call them in the same order, so the n-th runs on the same of the core's channels
-everywhere: a few of them at once. What has a size of its own for every pair of members (gather,
-scatter, all-to-all) becomes sends and receipts, told apart by n, beside a barrier.
+Collectives are spread round-robin over a few channels, so that they can overlap. All members make
+the same calls in the same order, so the n-th call uses the same channel everywhere. Collectives
+whose size may differ for each pair of members (gather, scatter, all-to-all) become sends and
+receives with tag n, plus a barrier.
 
-Thread: the caller's; calls of one group must not overlap, as torch.distributed asks.
+Thread: the caller's. Calls on one group must not overlap, as torch.distributed requires.
 """
 
 from __future__ import annotations
@@ -16,28 +17,28 @@ from typing import Any
 import torch
 
 from atoll.collectives.handle import Handle
-from atoll.collectives.tensors import as_moved
+from atoll.collectives.tensors import wire_dtype
+from atoll.distributed.deferred import Pending
 from atoll.distributed.fixed import EPOCH, FixedGroup
-from atoll.distributed.later import Pending
 from atoll.distributed.memory import (
     check_count,
     check_dense,
     check_same,
-    flat,
-    joined,
+    flat_view,
+    flatten,
+    make_contiguous,
     overlap,
-    plain,
 )
-from atoll.distributed.reduction import Reduction, folded
+from atoll.distributed.reduction import Reduction, fold_rows
 
 CHANNELS = 4
-"""This many collectives of a group run at once."""
+"""The number of a group's collectives that can run concurrently."""
 PAIR_CHANNEL = CHANNELS
 """The transfers of gather, scatter and all-to-all use this channel."""
 
 
 class Batch:
-    """The ops of one call, and what is to be done when all of them have ended well."""
+    """The ops of one call, and the steps to run once all of them have succeeded."""
 
     __slots__ = ("_after", "handles", "timeout_ns")
 
@@ -51,10 +52,10 @@ class Batch:
         self._after.append(finish)
 
     def copy_after(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        """Copies at the end; `source` is reshaped."""
+        """Registers a step that reshapes `source` and copies it into `target`."""
         self._after.append(partial(_copy, target, source))
 
-    def landing(self, tensor: torch.Tensor) -> torch.Tensor:
+    def receive_buffer(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns contiguous memory to receive into: `tensor`, or a buffer that is copied to it."""
         if tensor.is_contiguous():
             return tensor
@@ -64,59 +65,62 @@ class Batch:
 
     def finish(self) -> None:
         """Runs the registered steps."""
-        for each in self._after:
+        for step in self._after:
             with torch.inference_mode():  # the caller's tensors may have been made in that mode
-                each()
+                step()
 
 
 class HostCalls:
-    """Starts collectives on host tensors. Every call adds its ops to a batch and returns at once;
-    all raise TensorError, and what ended the group."""
+    """Starts collectives on host tensors of any shape.
+
+    Every method adds its ops to a batch and returns immediately. It raises TensorError for invalid
+    tensors, and the group's error if the group has ended.
+    """
 
     def __init__(self, group: FixedGroup) -> None:
         self._group = group
         self._engine = group.engine
-        self._calls = 0
+        self._call_count = 0
 
     def all_reduce(self, batch: Batch, tensor: torch.Tensor, rule: Reduction) -> None:
-        """tensor: any shape; in place."""
+        """Reduces `tensor` in place on all members."""
         self.reduce(batch, tensor, rule, root=None)
 
     def reduce(
         self, batch: Batch, tensor: torch.Tensor, rule: Reduction, *, root: int | None
     ) -> None:
-        """tensor: any shape; the root's becomes the reduction (None: everybody's)."""
+        """Reduces `tensor` in place on the root, or on all members if `root` is None."""
         check_dense(tensor)
         source = rule.source(tensor)
-        wanted = root is None or root == self._group.rank
+        needs_result = root is None or root == self._group.rank
         if rule.fold is not None:
             rows = source.new_empty((self._group.size, *source.shape))
-            self._gather_all(batch, source, rows)
-            if wanted:
-                batch.after(lambda: rule.store(tensor, folded(rows, rule)))
+            self._start_all_gather(batch, source, rows)
+            if needs_result:
+                batch.after(lambda: rule.store(tensor, fold_rows(rows, rule)))
             return
-        direct = wanted and tensor.is_contiguous() and rule.wide is None
+        direct = needs_result and tensor.is_contiguous() and rule.wide is None
         target = rule.numbers(tensor) if direct else torch.empty_like(source)
-        self._reduce_all(batch, source, target, rule)
-        if wanted and not direct:
+        self._start_all_reduce(batch, source, target, rule)
+        if needs_result and not direct:
             batch.after(lambda: rule.store(tensor, target))
 
     def broadcast(self, batch: Batch, tensor: torch.Tensor, *, root: int) -> None:
-        """tensor: any shape; becomes the root's."""
+        """Overwrites `tensor` with the root's."""
         check_dense(tensor)
-        here = root == self._group.rank
-        moved = plain(tensor) if here else batch.landing(tensor)
-        dtype, width = as_moved(moved)
-        engine, channel = self._engine, self._channel()
+        is_root = root == self._group.rank
+        buffer = make_contiguous(tensor) if is_root else batch.receive_buffer(tensor)
+        dtype, width = wire_dtype(buffer)
+        engine, channel = self._engine, self._next_channel()
         self._start(
             batch,
             "broadcast",
-            (moved,),
+            (buffer,),
             lambda: engine.broadcast(
                 channel,
-                moved if here else None,
-                moved,
-                moved.numel() * width,
+                buffer if is_root else None,
+                buffer,
+                buffer.numel() * width,
                 self._group.peers[root],
                 dtype=dtype,
                 epoch=EPOCH,
@@ -129,69 +133,71 @@ class HostCalls:
     def all_gather(
         self, batch: Batch, outputs: Sequence[torch.Tensor], source: torch.Tensor
     ) -> None:
-        """source: any shape; outputs: a tensor for each rank, of that rank's size."""
+        """Gathers each rank's `source` into `outputs[rank]`. Sizes may differ between ranks."""
         check_same([*outputs], source, "all-gather")
         check_count("outputs", source, outputs[self._group.rank].numel(), "that is this rank's")
-        view = joined(outputs)
-        rows = source.new_empty(sum(each.numel() for each in outputs)) if view is None else view
-        counts = [each.numel() for each in outputs]
-        self._gather_all(batch, plain(source), rows, counts)
+        view = flat_view(outputs)
+        rows = source.new_empty(sum(tensor.numel() for tensor in outputs)) if view is None else view
+        counts = [tensor.numel() for tensor in outputs]
+        self._start_all_gather(batch, make_contiguous(source), rows, counts)
         if view is None:
             for output, row in zip(outputs, torch.split(rows, counts), strict=True):
                 batch.copy_after(output, row)
 
     def all_gather_single(self, batch: Batch, output: torch.Tensor, source: torch.Tensor) -> None:
-        """source: any shape; output: the members' sources, one after the other."""
+        """Concatenates the members' sources into `output`."""
         check_same([output], source, "all-gather")
-        why = f"everybody of {self._group.size} has {source.numel()}"
-        check_count("output", output, source.numel() * self._group.size, why)
-        self._gather_all(batch, plain(source), batch.landing(output))
+        reason = f"everybody of {self._group.size} has {source.numel()}"
+        check_count("output", output, source.numel() * self._group.size, reason)
+        self._start_all_gather(batch, make_contiguous(source), batch.receive_buffer(output))
 
     def reduce_scatter(
         self, batch: Batch, output: torch.Tensor, inputs: Sequence[torch.Tensor], rule: Reduction
     ) -> None:
-        """inputs: a tensor for each rank; output: the reduction of this rank's."""
+        """Reduces the members' `inputs[rank]` into that rank's `output`."""
         check_same([output], inputs[0], "reduce-scatter")
         check_same(inputs, inputs[0], "reduce-scatter")
-        counts = [each.numel() for each in inputs]
+        counts = [tensor.numel() for tensor in inputs]
         check_count("output", output, counts[self._group.rank], "that is this rank's input")
         if len(set(counts)) == 1:
-            self.reduce_scatter_single(batch, output, flat([*inputs]), rule)
+            self.reduce_scatter_single(batch, output, flatten([*inputs]), rule)
             return
-        whole = torch.cat([each.reshape(-1) for each in inputs])
+        whole = torch.cat([tensor.reshape(-1) for tensor in inputs])
         self.all_reduce(batch, whole, rule)
         batch.copy_after(output, torch.split(whole, counts)[self._group.rank])
 
     def reduce_scatter_single(
         self, batch: Batch, output: torch.Tensor, source: torch.Tensor, rule: Reduction
     ) -> None:
-        """source: a part for each rank, one after the other; output: this rank's, reduced."""
+        """Works like `reduce_scatter`, with equal parts concatenated in `source`."""
         check_same([output], source, "reduce-scatter")
         size, rank = self._group.size, self._group.rank
-        why = f"each of {size} gets {output.numel()}"
-        check_count("input", source, output.numel() * size, why)
-        read = rule.source(source)
+        reason = f"each of {size} gets {output.numel()}"
+        check_count("input", source, output.numel() * size, reason)
+        send_buffer = rule.source(source)
         if rule.fold is not None:
-            rows = read.new_empty((size, size, read.numel() // size))
-            self._gather_all(batch, read, rows)
-            batch.after(lambda: rule.store(output, folded(rows[:, rank], rule)))
+            rows = send_buffer.new_empty((size, size, send_buffer.numel() // size))
+            self._start_all_gather(batch, send_buffer, rows)
+            batch.after(lambda: rule.store(output, fold_rows(rows[:, rank], rule)))
             return
-        direct = output.is_contiguous() and rule.wide is None and not overlap(output, read)
-        into = rule.numbers(output) if direct else read.new_empty(read.numel() // size)
+        direct = output.is_contiguous() and rule.wide is None and not overlap(output, send_buffer)
+        target = (
+            rule.numbers(output) if direct else send_buffer.new_empty(send_buffer.numel() // size)
+        )
         if not direct:
-            batch.after(lambda: rule.store(output, into))
-        engine, channel = self._engine, self._channel()
+            batch.after(lambda: rule.store(output, target))
+        engine, channel = self._engine, self._next_channel()
         self._start(
             batch,
             "reduce-scatter",
-            (read, into),
+            (send_buffer, target),
             lambda: engine.reduce_scatter(
                 channel,
-                read,
-                into,
-                read.numel(),
-                into.numel(),
-                dtype=as_moved(read)[0],
+                send_buffer,
+                target,
+                send_buffer.numel(),
+                target.numel(),
+                dtype=wire_dtype(send_buffer)[0],
                 reduction=rule.op,
                 epoch=EPOCH,
                 timeout_ns=batch.timeout_ns,
@@ -202,31 +208,33 @@ class HostCalls:
     def all_to_all(
         self, batch: Batch, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]
     ) -> None:
-        """inputs: a tensor for each rank; outputs: one from each rank, of its size."""
+        """Sends `inputs[rank]` to each rank and receives `outputs[rank]`. Sizes may differ."""
         check_same([*outputs, *inputs], inputs[0], "all-to-all")
-        here = self._group.rank
-        check_count("output", outputs[here], inputs[here].numel(), "that is what stays here")
-        self._transfer(batch, self._of_others(inputs), self._of_others(outputs))
-        self._keep(outputs[here], inputs[here])
+        own_rank = self._group.rank
+        check_count(
+            "output", outputs[own_rank], inputs[own_rank].numel(), "that is what stays here"
+        )
+        self._transfer(batch, self._by_other_rank(inputs), self._by_other_rank(outputs))
+        self._copy_own_part(outputs[own_rank], inputs[own_rank])
 
     def all_to_all_single(self, batch: Batch, output: torch.Tensor, source: torch.Tensor) -> None:
-        """source: as many elements for each rank, in order; output: as many from each."""
+        """Works like `all_to_all`, with equal parts concatenated in `source` and `output`."""
         check_same([output], source, "all-to-all")
         check_count("output", output, source.numel(), "that is what the input has")
-        read, into = plain(source), batch.landing(output)
-        if overlap(read, into):
-            read = read.clone()
-        dtype, width = as_moved(read)
-        total = read.numel() * width
-        engine, channel = self._engine, self._channel()
+        send_buffer, target = make_contiguous(source), batch.receive_buffer(output)
+        if overlap(send_buffer, target):
+            send_buffer = send_buffer.clone()
+        dtype, width = wire_dtype(send_buffer)
+        total = send_buffer.numel() * width
+        engine, channel = self._engine, self._next_channel()
         self._start(
             batch,
             "all-to-all",
-            (read, into),
+            (send_buffer, target),
             lambda: engine.all_to_all(
                 channel,
-                read,
-                into,
+                send_buffer,
+                target,
                 total // self._group.size,
                 total,
                 dtype=dtype,
@@ -239,32 +247,32 @@ class HostCalls:
     def gather(
         self, batch: Batch, outputs: Sequence[torch.Tensor], source: torch.Tensor, *, root: int
     ) -> None:
-        """source: any shape; outputs: at the root, a tensor for each rank, of its size."""
+        """Gathers each rank's `source` into the root's `outputs[rank]`. Sizes may differ."""
         if self._group.rank != root:
             check_dense(source)
             self._transfer(batch, {root: source}, {})
             return
         check_same(outputs, source, "gather")
         check_count("output", outputs[root], source.numel(), "that is what stays here")
-        self._transfer(batch, {}, self._of_others(outputs))
-        self._keep(outputs[root], source)
+        self._transfer(batch, {}, self._by_other_rank(outputs))
+        self._copy_own_part(outputs[root], source)
 
     def scatter(
         self, batch: Batch, output: torch.Tensor, inputs: Sequence[torch.Tensor], *, root: int
     ) -> None:
-        """inputs: at the root, a tensor for each rank; output: this rank's."""
+        """Sends the root's `inputs[rank]` to each rank's `output`."""
         if self._group.rank != root:
             check_dense(output)
             self._transfer(batch, {}, {root: output})
             return
         check_same(inputs, output, "scatter")
         check_count("output", output, inputs[root].numel(), "that is what stays here")
-        self._transfer(batch, self._of_others(inputs), {})
-        self._keep(output, inputs[root])
+        self._transfer(batch, self._by_other_rank(inputs), {})
+        self._copy_own_part(output, inputs[root])
 
     def barrier(self, batch: Batch) -> None:
         """Completes when all members have called it."""
-        engine, channel = self._engine, self._channel()
+        engine, channel = self._engine, self._next_channel()
         self._start(
             batch,
             "barrier",
@@ -272,16 +280,19 @@ class HostCalls:
             lambda: engine.barrier(channel, epoch=EPOCH, timeout_ns=batch.timeout_ns, quiet=True),
         )
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
-    def _channel(self) -> int:
-        self._calls += 1
-        return self._calls % CHANNELS
+    def _next_channel(self) -> int:
+        self._call_count += 1
+        return self._call_count % CHANNELS
 
-    def _of_others(self, tensors: Sequence[torch.Tensor]) -> dict[int, torch.Tensor]:
-        """Each member begins with the rank after its own, so that not all meet at one."""
-        size, here = self._group.size, self._group.rank
-        return {rank % size: tensors[rank % size] for rank in range(here + 1, here + size)}
+    def _by_other_rank(self, tensors: Sequence[torch.Tensor]) -> dict[int, torch.Tensor]:
+        """Returns the other members' tensors by rank, starting after this member's rank.
+
+        The rotation keeps the members from all sending to the same rank first.
+        """
+        size, own_rank = self._group.size, self._group.rank
+        return {rank % size: tensors[rank % size] for rank in range(own_rank + 1, own_rank + size)}
 
     def _start(
         self, batch: Batch, kind: str, buffers: tuple[Any, ...], submit: Callable[[], int]
@@ -293,10 +304,10 @@ class HostCalls:
         batch.handles.append(handle)
         self._group.started(handle)
 
-    def _reduce_all(
+    def _start_all_reduce(
         self, batch: Batch, source: torch.Tensor, target: torch.Tensor, rule: Reduction
     ) -> None:
-        engine, channel = self._engine, self._channel()
+        engine, channel = self._engine, self._next_channel()
         self._start(
             batch,
             "all-reduce",
@@ -306,7 +317,7 @@ class HostCalls:
                 source,
                 target,
                 source.numel(),
-                dtype=as_moved(source)[0],
+                dtype=wire_dtype(source)[0],
                 reduction=rule.op,
                 epoch=EPOCH,
                 timeout_ns=batch.timeout_ns,
@@ -315,27 +326,27 @@ class HostCalls:
             ),
         )
 
-    def _gather_all(
+    def _start_all_gather(
         self,
         batch: Batch,
         source: torch.Tensor,
         rows: torch.Tensor,
         counts: Sequence[int] = (),
     ) -> None:
-        """rows: contiguous; may hold `source`."""
-        read = source.clone() if overlap(source, rows) else source
-        dtype, width = as_moved(read)
-        engine, channel = self._engine, self._channel()
+        """Gathers into `rows`, which must be contiguous and may overlap `source`."""
+        send_buffer = source.clone() if overlap(source, rows) else source
+        dtype, width = wire_dtype(send_buffer)
+        engine, channel = self._engine, self._next_channel()
         uneven = len(set(counts)) > 1
         self._start(
             batch,
             "all-gather",
-            (read, rows),
+            (send_buffer, rows),
             lambda: engine.all_gather(
                 channel,
-                read,
+                send_buffer,
                 rows,
-                read.numel() * width,
+                send_buffer.numel() * width,
                 rows.numel() * width,
                 counts=[count * width for count in counts] if uneven else [],
                 dtype=dtype,
@@ -346,31 +357,36 @@ class HostCalls:
         )
 
     def _transfer(
-        self, batch: Batch, sends: Mapping[int, torch.Tensor], receipts: Mapping[int, torch.Tensor]
+        self, batch: Batch, sends: Mapping[int, torch.Tensor], receives: Mapping[int, torch.Tensor]
     ) -> None:
         """Runs a collective that consists of transfers, by rank.
 
-        A member that knows of a departure starts nothing, and its partners would wait for it. So a
-        barrier runs beside the transfers: it fails unless all members take part, and ends them.
+        A member that knows of a departure starts nothing, and its partners would wait for it. A
+        barrier therefore runs alongside: it fails unless all members take part, and then aborts the
+        transfers.
         """
         group = self._group
-        sources = {rank: plain(tensor) for rank, tensor in sends.items()}
-        targets = {rank: batch.landing(tensor) for rank, tensor in receipts.items()}
+        sources = {rank: make_contiguous(tensor) for rank, tensor in sends.items()}
+        targets = {rank: batch.receive_buffer(tensor) for rank, tensor in receives.items()}
         self.barrier(batch)
-        how = (PAIR_CHANNEL, self._calls, batch.timeout_ns)
-        handles = [group.transfer("recv", each, rank, *how) for rank, each in targets.items()]
-        handles += [group.transfer("send", each, rank, *how) for rank, each in sources.items()]
+        options = (PAIR_CHANNEL, self._call_count, batch.timeout_ns)
+        handles = [
+            group.transfer("recv", tensor, rank, *options) for rank, tensor in targets.items()
+        ]
+        handles += [
+            group.transfer("send", tensor, rank, *options) for rank, tensor in sources.items()
+        ]
 
-        def end_if_failed(barrier: Handle[None]) -> None:
+        def abort_if_failed(barrier: Handle[None]) -> None:
             if barrier.outcome is not None and barrier.outcome.code != "ok":
                 for handle in handles:
                     handle.abort()
 
-        batch.handles[-1].add_done_callback(end_if_failed)
+        batch.handles[-1].add_done_callback(abort_if_failed)
         batch.handles += handles
 
     @staticmethod
-    def _keep(output: torch.Tensor, source: torch.Tensor) -> None:
+    def _copy_own_part(output: torch.Tensor, source: torch.Tensor) -> None:
         if output.data_ptr() != source.data_ptr() or not output.is_contiguous():
             output.copy_(source.view(output.shape))
 

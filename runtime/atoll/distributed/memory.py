@@ -1,4 +1,4 @@
-"""Checks and views of tensors' memory. Pure."""
+"""Checks and views of tensor memory, used to avoid copies before and after an op. Pure."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def check_dense(tensor: torch.Tensor) -> None:
         raise errors.TensorError(f"a tensor is {tensor.layout}; pass it dense: tensor.to_dense()")
 
 
-def plain(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns the same numbers in contiguous memory."""
+def make_contiguous(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a contiguous tensor with lazy conjugation and negation applied."""
     return tensor.resolve_conj().resolve_neg().contiguous()
 
 
@@ -26,32 +26,32 @@ def overlap(one: torch.Tensor, other: torch.Tensor) -> bool:
     return first < second + other.nbytes and second < first + one.nbytes
 
 
-def joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
-    """Returns the tensors as one flat tensor, if they lie one after the other in one storage."""
+def flat_view(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
+    """Returns one flat view of the tensors if they are adjacent in one storage, else None."""
     first = tensors[0]
-    at = first.data_ptr()
+    address = first.data_ptr()
     storage = first.untyped_storage().data_ptr()
     for tensor in tensors:
         if (
             not tensor.is_contiguous()
-            or tensor.data_ptr() != at
+            or tensor.data_ptr() != address
             or tensor.dtype != first.dtype
             or tensor.untyped_storage().data_ptr() != storage
         ):
             return None
-        at += tensor.nbytes
+        address += tensor.nbytes
     count = sum(tensor.numel() for tensor in tensors)
     return first.as_strided((count,), (1,))
 
 
-def flat(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns the tensors as one flat tensor: a view where that is possible, else a copy."""
-    view = joined(tensors)
+    view = flat_view(tensors)
     return torch.cat([tensor.reshape(-1) for tensor in tensors]) if view is None else view
 
 
 def check_same(tensors: Sequence[torch.Tensor], like: torch.Tensor, what: str) -> None:
-    """Raises TensorError unless all are of `like`'s dtype."""
+    """Raises TensorError unless all tensors are dense and have `like`'s dtype."""
     for tensor in tensors:
         check_dense(tensor)
         if tensor.dtype != like.dtype:

@@ -1,10 +1,10 @@
-"""Sends and receipts between two members, as torch.distributed has them.
+"""Point-to-point sends and receives with torch.distributed's semantics.
 
-The messages of one pair, direction and tag arrive in the order in which they were sent. The core
-tells ops by a number, so both sides count: the tag is the upper half of it, the count the lower.
+Messages with the same sender, receiver and tag arrive in order. The engine matches ops by a 64-bit
+tag, so both sides count their messages: torch's tag is the upper half and the count the lower.
 
-A small send is buffered and over at once, as with gloo: who sends before it receives need not wait
-for a partner that does the same.
+A small send is buffered and completes immediately, as with gloo. Two members that both send before
+they receive therefore do not deadlock.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ import torch
 
 from atoll import errors
 from atoll.collectives.handle import Handle
-from atoll.distributed.anybody import AnyReceipt, Waiting
+from atoll.distributed.any_source import AnySourceMatcher, AnySourceReceive
 from atoll.distributed.fixed import FixedGroup
 from atoll.distributed.host import PAIR_CHANNEL, Batch
-from atoll.distributed.memory import check_dense, plain
+from atoll.distributed.memory import check_dense, make_contiguous
 
 CHANNEL = PAIR_CHANNEL + 1
 BUFFERED_BYTES = 64 << 10
-_COUNT = 0xFFFFFFFF
+_COUNT_MASK = 0xFFFFFFFF
 
 
 class PointToPoint:
-    """Runs one group's sends and receipts. Thread: any."""
+    """Runs one group's sends and receives. Thread: any."""
 
     def __init__(self, group: FixedGroup) -> None:
         self._group = group
@@ -39,21 +39,21 @@ class PointToPoint:
         self._sent: defaultdict[tuple[int, int], int] = defaultdict(int)
         self._received: defaultdict[tuple[int, int], int] = defaultdict(int)
         self._buffered: list[Handle[torch.Tensor]] = []
-        self._waiting: Waiting | None = None
+        self._matcher: AnySourceMatcher | None = None
 
     def send(self, batch: Batch, tensor: torch.Tensor, rank: int, tag: int) -> None:
         """Sends a tensor of any shape and dtype."""
         self.check(rank, tag)
         check_dense(tensor)
-        moved = plain(tensor)
-        buffered = moved.nbytes <= BUFFERED_BYTES
-        if buffered and moved.data_ptr() == tensor.data_ptr():
-            moved = moved.clone()
+        payload = make_contiguous(tensor)
+        buffered = payload.nbytes <= BUFFERED_BYTES
+        if buffered and payload.data_ptr() == tensor.data_ptr():
+            payload = payload.clone()
         with self._lock:
-            number = self._number(self._sent, rank, tag)
-            handle = self._group.transfer("send", moved, rank, CHANNEL, number, batch.timeout_ns)
+            number = self._next_engine_tag(self._sent, rank, tag)
+            handle = self._group.transfer("send", payload, rank, CHANNEL, number, batch.timeout_ns)
             if buffered:
-                self._buffered = [each for each in self._buffered if not each.done()]
+                self._buffered = [send for send in self._buffered if not send.done()]
                 self._buffered.append(handle)
         if not buffered:
             batch.handles.append(handle)
@@ -61,81 +61,85 @@ class PointToPoint:
     def receive(self, batch: Batch, tensor: torch.Tensor, rank: int, tag: int) -> None:
         """Receives into a tensor that has the sender's number of elements."""
         self.check(rank, tag)
-        begin = self._receipt(batch, tensor)
+        begin = self._prepare_receive(batch, tensor)
         with self._lock:
-            number = self._number(self._received, rank, tag)
-            if self._waiting is not None:
-                self._waiting.received(rank, tag, number & _COUNT)
+            number = self._next_engine_tag(self._received, rank, tag)
+            if self._matcher is not None:
+                self._matcher.received(rank, tag, number & _COUNT_MASK)
             batch.handles.append(begin(rank, number))
 
-    def receive_any(self, batch: Batch, tensor: torch.Tensor, tag: int) -> AnyReceipt:
+    def receive_any(self, batch: Batch, tensor: torch.Tensor, tag: int) -> AnySourceReceive:
         """Receives from the first member that sends with this tag."""
         self.check(None, tag)
-        receipt = AnyReceipt(self._receipt(batch, tensor), batch.timeout_ns)
+        receive = AnySourceReceive(self._prepare_receive(batch, tensor), batch.timeout_ns)
         with self._lock:
-            if self._waiting is None:
-                self._waiting = Waiting()
+            if self._matcher is None:
+                self._matcher = AnySourceMatcher()
                 self._group.listen(CHANNEL, self)
-            self._waiting.add(tag, receipt)
-        batch.handles.append(receipt)
+            self._matcher.add(tag, receive)
+        batch.handles.append(receive)
         self._match(tag)
-        return receipt
+        return receive
 
-    # --- for the group, from its thread -----------------------------------------------------------
+    # --- implements fixed.Listener ----------------------------------------------------------------
 
     def offered(self, rank: int, number: int) -> None:
-        """A send has come for which there is no receipt."""
+        """Handles a send that has no matching receive. `number` is its engine tag."""
         with self._lock:
-            assert self._waiting is not None
-            self._waiting.offered(rank, number >> 32, number & _COUNT)
+            assert self._matcher is not None
+            self._matcher.offered(rank, number >> 32, number & _COUNT_MASK)
         self._match(number >> 32)
 
     def tick(self, now_s: float) -> None:
-        """Fails the receipts from anybody that are overdue, or whose group has ended."""
-        fault = self._group.alone
+        """Fails the any-source receives that have timed out, or all if no sender is left."""
+        fault = self._group.any_source_fault
         with self._lock:
-            assert self._waiting is not None
-            late = self._waiting.take_late(now_s if fault is None else math.inf)
-        for receipt in late:
-            receipt.fail(
+            assert self._matcher is not None
+            expired = self._matcher.take_late(now_s if fault is None else math.inf)
+        for receive in expired:
+            receive.fail(
                 fault or errors.DeadlineExceeded("a receipt from anybody: nobody sent in time")
             )
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _match(self, tag: int) -> None:
-        """Receipts begin outside the lock, but in order, for each is its sender's next."""
+        """Starts all any-source receives that have a matching send.
+
+        They start outside the lock. Order is still preserved, because each has its sender's next
+        count.
+        """
         while True:
             with self._lock:
-                assert self._waiting is not None
-                found = self._waiting.match(tag, lambda rank: self._received[rank, tag])
-                if found is None:
+                assert self._matcher is not None
+                match = self._matcher.match(tag, lambda rank: self._received[rank, tag])
+                if match is None:
                     return
-                receipt, rank, count = found
+                receive, rank, count = match
                 self._received[rank, tag] = count + 1
-            receipt.take(rank, tag << 32 | count)
+            receive.take(rank, tag << 32 | count)
 
-    def _receipt(
+    def _prepare_receive(
         self, batch: Batch, tensor: torch.Tensor
     ) -> Callable[[int, int], Handle[torch.Tensor]]:
-        """Returns a function that starts the receipt, given a rank and the core's tag."""
+        """Returns a function that starts the receive, given a rank and the engine's tag."""
         check_dense(tensor)
-        into = batch.landing(tensor)
+        target = batch.receive_buffer(tensor)
         return lambda rank, number: self._group.transfer(
-            "recv", into, rank, CHANNEL, number, batch.timeout_ns
+            "recv", target, rank, CHANNEL, number, batch.timeout_ns
         )
 
     def flush(self, timeout_s: float) -> None:
         """Waits at most `timeout_s` for buffered sends to be received, and ignores failures."""
-        end_s = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         with self._lock:
-            left, self._buffered = self._buffered, []
-        for handle in left:
+            pending, self._buffered = self._buffered, []
+        for handle in pending:
             with suppress(errors.AtollError):
-                handle.wait(max(0.0, end_s - time.monotonic()))
+                handle.wait(max(0.0, deadline - time.monotonic()))
 
     def check(self, rank: int | None, tag: int) -> None:
-        """Raises MisuseError for a rank or a tag that cannot be, and what ended the group."""
+        """Raises MisuseError for an invalid rank or tag, and the group's error if it has ended."""
         if rank == self._group.rank or not 0 <= (rank or 0) < self._group.size:
             raise errors.MisuseError(
                 f"rank {rank} is no other member of this group of {self._group.size}"
@@ -145,11 +149,7 @@ class PointToPoint:
         self._group.check_with(rank)
 
     @staticmethod
-    def _number(counts: defaultdict[tuple[int, int], int], rank: int, tag: int) -> int:
+    def _next_engine_tag(counts: defaultdict[tuple[int, int], int], rank: int, tag: int) -> int:
         count = counts[rank, tag]
         counts[rank, tag] += 1
-        return tag << 32 | count & _COUNT
-
-
-PairCalls = PointToPoint
-"""The former name."""
+        return tag << 32 | count & _COUNT_MASK

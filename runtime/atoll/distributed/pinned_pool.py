@@ -1,4 +1,4 @@
-"""Reusable pinned memory for large tensors, allocated to the page.
+"""Reusable pinned memory for large tensors, with sizes rounded only to whole pages.
 
 torch's own cache rounds up to powers of two, which can double the memory that is locked.
 Thread: any.
@@ -13,20 +13,23 @@ from collections.abc import Callable
 
 import torch
 
-from atoll.collectives.lanes import Event
+from atoll.collectives.copy_stream import CopyEvent
 
 
 class PinnedPool:
-    """Lends blocks of memory. A block returns when the last view of its tensor is dropped."""
+    """Lends blocks of memory. A block returns when the last view of its tensor is dropped.
+
+    Args:
+        allocate: Returns a new uint8 tensor with the given number of bytes.
+    """
 
     def __init__(self, allocate: Callable[[int], torch.Tensor]) -> None:
-        """allocate: returns a new uint8 tensor of that many bytes."""
         self._allocate = allocate
         self._lock = threading.Lock()
         self._idle: list[torch.Tensor] = []
         # Finalizers may run while the lock is held, so they append here without it.
         self._returned: deque[torch.Tensor] = deque()
-        self._copying: list[tuple[Event, object]] = []
+        self._copying: list[tuple[CopyEvent, object]] = []
 
     def like(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns an uninitialized, contiguous host tensor of the same shape and dtype."""
@@ -37,7 +40,7 @@ class PinnedPool:
         weakref.finalize(lent, self._returned.append, block)
         return torch.from_numpy(lent).view(tensor.dtype).view(tensor.shape)
 
-    def hold(self, tensors: object, until: Event) -> None:
+    def hold(self, tensors: object, until: CopyEvent) -> None:
         """Keeps tensors from being reused while an accelerator copies from or to them."""
         with self._lock:
             self._release_copied()
@@ -47,6 +50,7 @@ class PinnedPool:
         self._copying = [entry for entry in self._copying if not entry[0].query()]
 
     def _take(self, nbytes: int) -> torch.Tensor | None:
+        """Removes and returns an idle block of up to twice `nbytes`, if there is one."""
         with self._lock:
             self._release_copied()
             while self._returned:
@@ -55,8 +59,8 @@ class PinnedPool:
             for index, block in enumerate(self._idle):
                 if nbytes <= len(block) <= 2 * nbytes:
                     return self._idle.pop(index)
-            # The new block can stand in for one that is a little smaller. Freeing that one bounds
-            # the pool when sizes vary.
+            # The caller's new block can replace one that is slightly smaller. Freeing that one
+            # bounds the pool when sizes vary.
             for index, block in enumerate(self._idle):
                 if len(block) < nbytes <= 2 * len(block):
                     del self._idle[index]

@@ -1,7 +1,7 @@
-"""The members of a fixed group find each other through torch's store, which they share.
+"""Lets the members of a fixed group find each other through a shared torch store.
 
-Every member writes one record and reads everybody's. Records are of one generation: how often the
-member of that rank has been formed from this store, so that a group can be formed again from it.
+Every member writes one record and reads all the others. Keys are prefixed with a generation, which
+counts how often that rank has used the store, so the same store can form the group again.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 class Record:
     """A member's entry in the store."""
 
-    peer: bytes  # 16, its engine's id
-    size: int  # members that it expects
+    peer: bytes  # the member's 16-byte peer id
+    size: int  # the group size that the member expects
     endpoints: tuple[tuple[str, int], ...]
 
     @property
@@ -35,7 +35,7 @@ class Record:
 
 
 def encode(record: Record) -> str:
-    """Returns a record as text."""
+    """Encodes a record as JSON."""
     return json.dumps(
         {
             "peer": record.peer.hex(),
@@ -64,43 +64,47 @@ def decode(text: bytes | str) -> Record:
 
 
 def new_identity() -> tuple[bytes, bytes]:
-    """Returns a peer's id and a secret."""
+    """Returns a random peer id and a random secret."""
     return secrets.token_bytes(16), secrets.token_bytes(32)
 
 
 class Rendezvous:
-    """One member's side of the rendezvous."""
+    """One member's side of the rendezvous.
+
+    Args:
+        store: A store that only this group uses, such as a PrefixStore.
+        timeout_s: The time limit for the whole rendezvous.
+    """
 
     def __init__(self, store: Store, *, rank: int, size: int, timeout_s: float) -> None:
-        """store: of this group alone (a PrefixStore). timeout_s: for all of the rendezvous."""
         self._store = store
         self._rank = rank
         self._size = size
-        self._end_s = time.monotonic() + timeout_s
+        self._deadline = time.monotonic() + timeout_s
         self._timeout_s = timeout_s
         self._generation = store.add(f"generation/{rank}", 1)
 
     @property
     def left_s(self) -> float:
-        """Returns seconds until the rendezvous must be over."""
-        return self._end_s - time.monotonic()
+        """The seconds that remain until the deadline."""
+        return self._deadline - time.monotonic()
 
     def secret_of_first(self, own: bytes) -> bytes:
         """Returns rank 0's secret, which all members use."""
         if self._rank == 0:
             self._store.set(self._key("secret"), own.hex())
             return own
-        self._await([self._key("secret")])
+        self._wait_for_keys([self._key("secret")])
         return bytes.fromhex(self._store.get(self._key("secret")).decode())
 
     def exchange(self, own: Record) -> list[Record]:
-        """Returns everybody's records, by rank.
+        """Publishes this member's record and returns all records, by rank.
 
-        Raises DeadlineExceeded, which names who did not come, and CannotJoin.
+        Raises DeadlineExceeded, which names the missing ranks, or CannotJoin.
         """
         keys = [self._key(str(rank)) for rank in range(self._size)]
         self._store.set(keys[self._rank], encode(own))
-        self._await(keys)
+        self._wait_for_keys(keys)
         records = [decode(text) for text in self._store.multi_get(keys)]
         for rank, record in enumerate(records):
             if record.size != self._size:
@@ -113,7 +117,7 @@ class Rendezvous:
     def _key(self, name: str) -> str:
         return f"{self._generation}/{name}"
 
-    def _await(self, keys: list[str]) -> None:
+    def _wait_for_keys(self, keys: list[str]) -> None:
         from torch.distributed import DistStoreError
 
         try:
@@ -123,13 +127,9 @@ class Rendezvous:
             names = [f"rank {key.rpartition('/')[2]}" for key in missing]
             if not missing:
                 return
-            who = ", ".join(names).replace("rank secret", "rank 0")
+            absent = ", ".join(names).replace("rank secret", "rank 0")
             raise errors.DeadlineExceeded(
                 f"rank {self._rank} met not all {self._size} members within "
-                f"{1e3 * self._timeout_s:g} ms: {who} did not come (who forms a group anew with "
+                f"{1e3 * self._timeout_s:g} ms: {absent} did not come (who forms a group anew with "
                 "other members needs a store with another prefix)"
             ) from None
-
-
-Meeting = Rendezvous
-"""The former name."""

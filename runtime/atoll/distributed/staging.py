@@ -1,10 +1,10 @@
-"""Tensors on an accelerator: through pinned memory on the host, in the order of the calls.
+"""Stages accelerator tensors through pinned host memory, preserving the order of calls.
 
-Tensors are copied to the host beside the caller's stream, which goes on. A thread of the group
-waits for the copies and starts the ops, one call after the other: while one is exchanged, the next
-is copied. Calls on host tensors that come meanwhile wait behind them, so that all members start the
-same ops in the same order. The result is copied back by the stream of whoever is first to see the
-ops over; others' streams wait for that copy.
+Inputs are copied to the host on a side stream, so the caller's stream keeps running. A thread of
+the group waits for the copies and starts the ops in call order; one call's exchange overlaps with
+the next call's copy. Calls on host tensors queue behind pending calls, so that all members start
+the same ops in the same order. The first thread to see the ops finished copies the results back on
+its current stream, and other streams wait for that copy.
 """
 
 from __future__ import annotations
@@ -17,88 +17,92 @@ from typing import TYPE_CHECKING
 import torch
 
 from atoll.accelerator.host_memory import pinned
-from atoll.collectives.lanes import lane_of
-from atoll.distributed.later import Later, Pending
+from atoll.collectives.copy_stream import copy_stream_of
+from atoll.distributed.deferred import DeferredHandle, Pending
 from atoll.distributed.memory import check_dense
 from atoll.distributed.pinned_pool import PinnedPool
 
 if TYPE_CHECKING:
-    from atoll.collectives.lanes import Event, Lane
+    from atoll.collectives.copy_stream import CopyEvent, CopyStream
 
 _POOLED_BYTES = 1 << 20
 """Smaller tensors use torch's cache of pinned memory, whose rounding costs little at that size."""
 _POOL = PinnedPool(lambda nbytes: pinned(nbytes, dtype=torch.uint8))
 
 
-class Stage:
-    """The host's side of one call's tensors, which are on one accelerator or on the host. Thread:
-    the caller's, until `copied`."""
+class HostStaging:
+    """Provides host buffers for one call's tensors, which are on one accelerator or on the host.
 
-    def __init__(self, lane: Callable[[torch.device], Lane] = lane_of) -> None:
-        """lane: returns the lane for an accelerator's copies."""
+    Thread: the caller's, until `copied` has been called.
+
+    Args:
+        copy_stream: Returns the copy stream of an accelerator.
+    """
+
+    def __init__(self, copy_stream: Callable[[torch.device], CopyStream] = copy_stream_of) -> None:
         self.device: torch.device | None = None
-        self._lane = lane
-        self._last: Event | None = None
-        self._read: list[torch.Tensor] = []
-        self._back: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._copy_stream = copy_stream
+        self._last_copy: CopyEvent | None = None
+        self._inputs: list[torch.Tensor] = []
+        self._outputs: list[tuple[torch.Tensor, torch.Tensor]] = []
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Returns an input on the host, and starts its copy."""
-        tensor = _untracked(tensor)
+        """Returns the host buffer for an input, and starts copying into it."""
+        tensor = _detach(tensor)
         if tensor.device.type == "cpu":
             return tensor
-        host = self._host(tensor)
-        self._read.append(tensor)  # its memory is not free before it was read
-        # Lazy conjugates are resolved there: here it would be done before the copy has come.
-        self._last = self._lane(tensor.device).run(
+        host = self._allocate_host(tensor)
+        self._inputs.append(tensor)  # keep it alive until the copy has finished
+        # Resolve lazy conjugates on the device. On the host that would run before the data arrived.
+        self._last_copy = self._copy_stream(tensor.device).run(
             lambda: host.copy_(tensor.resolve_conj().resolve_neg(), non_blocking=True)
         )
-        _POOL.hold(host, self._last)
+        _POOL.hold(host, self._last_copy)
         return host
 
     def written(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns host memory for an output, which `copy_back` copies to the tensor."""
-        tensor = _untracked(tensor)
+        tensor = _detach(tensor)
         if tensor.device.type == "cpu":
             return tensor
-        host = self._host(tensor)
-        self._back.append((tensor, host))
+        host = self._allocate_host(tensor)
+        self._outputs.append((tensor, host))
         return host
 
     def both(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Does both for a tensor that the call reads and writes."""
-        tensor = _untracked(tensor)
+        """Returns the host buffer for a tensor that is both input and output."""
+        tensor = _detach(tensor)
         host = self.read(tensor)
         if host is not tensor:
-            self._back.append((tensor, host))
+            self._outputs.append((tensor, host))
         return host
 
     def copied(self) -> Callable[[], None]:
         """Returns a function that waits until all inputs are on the host."""
-        last, read = self._last, self._read
-        if last is None:
+        last_copy, inputs = self._last_copy, self._inputs
+        if last_copy is None:
             return lambda: None
 
         def wait() -> None:
-            last.synchronize()
-            read.clear()
+            last_copy.synchronize()
+            inputs.clear()
 
         return wait
 
     def copy_back(self) -> torch.Event | None:
         """Queues the outputs' copies on the current stream. Returns the event that other streams
         must wait for, or None without outputs."""
-        if not self._back:
+        if not self._outputs:
             return None
         stream = torch.accelerator.current_stream(self.device)
-        for tensor, host in self._back:
+        for tensor, host in self._outputs:
             tensor.copy_(host, non_blocking=True)
-            tensor.record_stream(stream)  # which may not be the one that its memory belongs to
+            tensor.record_stream(stream)  # its memory may belong to another stream
         copied = stream.record_event()
-        _POOL.hold([host for _, host in self._back], copied)
+        _POOL.hold([host for _, host in self._outputs], copied)
         return copied
 
-    def _host(self, tensor: torch.Tensor) -> torch.Tensor:
+    def _allocate_host(self, tensor: torch.Tensor) -> torch.Tensor:
         check_dense(tensor)
         self.device = tensor.device
         if tensor.is_cuda and tensor.nbytes >= _POOLED_BYTES:
@@ -106,13 +110,13 @@ class Stage:
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
-def _untracked(tensor: torch.Tensor) -> torch.Tensor:
-    """Collectives write behind autograd's back, so a parameter may be an output."""
+def _detach(tensor: torch.Tensor) -> torch.Tensor:
+    """Detaches a tensor, so that a collective can write to a parameter without autograd."""
     return tensor.detach() if tensor.requires_grad else tensor
 
 
-class Line:
-    """Starts calls in order, on a thread of its own. It is joined from one thread at a time."""
+class CallQueue:
+    """Starts calls in order on a dedicated thread. Only one thread at a time may add calls."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -124,8 +128,10 @@ class Line:
         """Whether all queued calls have started."""
         return self._waiting == 0
 
-    def join(self, ready: Callable[[], None], start: Callable[[], list[Pending]]) -> list[Later]:
-        """Starts ops when it is their turn and `ready` has returned."""
+    def submit(
+        self, ready: Callable[[], None], start: Callable[[], list[Pending]]
+    ) -> list[DeferredHandle]:
+        """Queues a call. After the earlier calls, the thread runs `ready` and then `start`."""
         with self._lock:
             self._waiting += 1
         if self._calls is None:
@@ -133,17 +139,17 @@ class Line:
             threading.Thread(
                 target=self._run, args=(self._calls,), name="atoll-staging", daemon=True
             ).start()
-        later = Later()
+        deferred = DeferredHandle()
 
         def when_ready() -> list[Pending]:
             ready()
             return start()
 
-        self._calls.put(lambda: later.begin(when_ready))
-        return [later]
+        self._calls.put(lambda: deferred.begin(when_ready))
+        return [deferred]
 
     def close(self) -> None:
-        """Ends the thread after the queued calls, which fail if their group is over."""
+        """Stops the thread after the queued calls, which fail if their group has ended."""
         if self._calls is not None:
             self._calls.put(None)
             self._calls = None
@@ -152,6 +158,6 @@ class Line:
         while (call := calls.get()) is not None:
             with torch.inference_mode():  # the caller's tensors may have been made in that mode
                 call()
-            del call  # and its pinned memory
+            del call  # releases its pinned memory
             with self._lock:
                 self._waiting -= 1

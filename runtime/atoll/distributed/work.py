@@ -1,7 +1,8 @@
-"""A call's work, as torch.distributed hands it out: ops in flight, and what comes after them.
+"""`Work`: the object that torch.distributed returns for an asynchronous call.
 
-Threads: any. Whoever is first to see all ops over finishes the work (copies a result to where it
-belongs, say); with a future that is the thread that drains the engine's events.
+Thread: any. The first thread to see all ops finished completes the work, for example by copying
+results to the outputs. If a future was requested, that is the thread that drains the engine's
+events.
 """
 
 from __future__ import annotations
@@ -16,14 +17,20 @@ import torch
 import torch.distributed as dist
 
 from atoll import errors
-from atoll.distributed.later import Pending, when_all_done
+from atoll.distributed.deferred import Pending, when_all_done
 
 Finish = Callable[[], torch.Event | None]
 """Runs after the ops, and returns the event that streams wait for before they use the outputs."""
 
 
 class Work(dist.Work):
-    """Ops in flight of one call. Dropping it drops nothing: the ops go on."""
+    """The ops in flight of one call. They continue if this object is dropped.
+
+    Args:
+        outputs: The value of the future.
+        finish: Called once, if all ops succeed. It may queue copies on the current stream.
+        source: Returns the sender's rank, for a receive.
+    """
 
     def __init__(
         self,
@@ -33,8 +40,6 @@ class Work(dist.Work):
         source: Callable[[], int] | None = None,
         device: torch.device | None = None,
     ) -> None:
-        """outputs: what the future gives. finish: called once when all ops ended well; on a device
-        it may leave work to the current stream. source: the rank that a receipt came from."""
         super().__init__()
         self._handles = handles
         self._outputs = outputs
@@ -42,45 +47,45 @@ class Work(dist.Work):
         self._source = source
         self._device = device
         self._lock = threading.Lock()
-        self._over = False
+        self._is_complete = False
         self._copied: torch.Event | None = None
         self._error: BaseException | None = None
         self._future: torch.futures.Future[Any] | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Waits for the ops, `timeout` at most (None, zero: as long as they may take).
+        """Waits for the ops, at most for `timeout`. None or zero waits until they finish.
 
-        Raises DeadlineExceeded when that is over (the ops go on), and when the ops failed: what
-        failed them (GroupBroken when a member is gone).
+        Raises DeadlineExceeded after the timeout; the ops then continue. If an op has failed,
+        raises its error, such as GroupBroken for a lost member.
         """
         limit_s = timeout.total_seconds() if timeout else 0.0
-        end_s = time.monotonic() + limit_s if limit_s > 0 else None
+        deadline = time.monotonic() + limit_s if limit_s > 0 else None
         for handle in self._handles:
-            left_s = None if end_s is None else max(0.0, end_s - time.monotonic())
-            handle.wait(left_s)
-        self._end()
-        self._order()
+            remaining_s = None if deadline is None else max(0.0, deadline - time.monotonic())
+            handle.wait(remaining_s)
+        self._complete()
+        self._sync_stream()
         if self._error is not None:
             raise self._error
         return True
 
     def is_completed(self) -> bool:
-        """Returns whether the ops are over, well or badly."""
+        """Returns whether all ops have succeeded or failed."""
         if not all(handle.done() for handle in self._handles):
             return False
-        self._end()
+        self._complete()
         return True
 
     def is_success(self) -> bool:
-        """Returns whether the ops are over and went well."""
+        """Returns whether all ops have succeeded."""
         return self.is_completed() and self._error is None
 
     def exception(self) -> BaseException | None:
-        """Returns what failed the ops; None while they are in flight, or went well."""
+        """Returns the error of a failed work, else None."""
         return self._error if self.is_completed() else None
 
     def result(self) -> list[torch.Tensor]:
-        """Returns the tensors that the call wrote; waits for them."""
+        """Waits for the ops and returns the output tensors."""
         self.wait()
         return self._outputs
 
@@ -89,7 +94,7 @@ class Work(dist.Work):
         self.wait()
 
     def source_rank(self) -> int:
-        """Waits for a receipt, and returns the sender's rank."""
+        """Waits for a receive, and returns the sender's rank."""
         self.wait()
         if self._source is None:
             raise errors.MisuseError("only receipts come from somebody")
@@ -98,21 +103,21 @@ class Work(dist.Work):
     _source_rank = source_rank
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Returns a future of the written tensors. A failed work's has the error's text."""
+        """Returns a future of the output tensors. If the work fails, it carries the error text."""
         with self._lock:
             if self._future is not None:
                 return self._future
             devices: Any = None if self._device is None else [self._device]
-            over: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
-            # A callback's exception is an error in C++ as well, where set_exception is none.
-            self._future = over.then(lambda _: self._value())
+            trigger: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+            # C++ sees an exception from a callback as an error, but not one from set_exception.
+            self._future = trigger.then(lambda _: self._value())
             handles = self._handles
 
         def complete() -> None:
-            self._end()
-            self._order()
-            # The result holds the tensors, so that streams that take them wait for this one.
-            over.set_result(self._outputs if self._error is None else None)
+            self._complete()
+            self._sync_stream()
+            # The result holds the tensors, so that the streams that consume them wait for this one.
+            trigger.set_result(self._outputs if self._error is None else None)
 
         when_all_done(handles, complete)
         return self._future
@@ -122,25 +127,25 @@ class Work(dist.Work):
             raise self._error
         return self._outputs
 
-    def _end(self) -> None:
-        """All ops are over: finishes the work. Once."""
+    def _complete(self) -> None:
+        """Runs `finish` or records the error, once. All ops must have finished."""
         with self._lock:
-            if self._over:
+            if self._is_complete:
                 return
             try:
                 for handle in self._handles:
                     handle.wait(0)
                 self._copied = self._finish()
-            except Exception as error:  # noqa: BLE001 - whoever waits is told, in whatever thread
+            except Exception as error:  # noqa: BLE001 - `wait` re-raises it in any thread
                 self._error = error
-            self._over = True
-            self._handles, self._finish = (), _nothing  # and the memory on the host
+            self._is_complete = True
+            self._handles, self._finish = (), _no_op  # releases the host buffers
 
-    def _order(self) -> None:
-        """The current stream goes on when the result is where it belongs, whichever copies it."""
+    def _sync_stream(self) -> None:
+        """Makes the current stream wait for the output copies, which may be on another stream."""
         if self._copied is not None:
             torch.accelerator.current_stream(self._device).wait_event(self._copied)
 
 
-def _nothing() -> None:
-    """Replaces the finish of a work that has ended."""
+def _no_op() -> None:
+    """Replaces `finish` once the work is complete."""

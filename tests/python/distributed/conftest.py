@@ -11,13 +11,13 @@ from thread_group import Form, Members
 
 @pytest.fixture(scope="module")
 def members() -> Iterator[Members]:
-    """Three of them, for all tests of a module."""
+    """A group of three that all tests of a module share."""
     with Members(3) as three:
         yield three
 
 
 @pytest.fixture
 def form() -> Iterator[Form]:
-    """Makes groups that a test may break."""
+    """Creates fresh groups, for tests that break them."""
     with ExitStack() as stack:
         yield lambda count: stack.enter_context(Members(count))

@@ -1,4 +1,4 @@
-"""Tensors of a real accelerator: the same numbers as on the host, in the order of the streams."""
+"""On a real accelerator, calls give the same results as on the host and respect stream order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from device_calls import CALLS, LateMaker, Maker
+from device_calls import CALLS, LateMaker, Maker, run_call
 from thread_group import PATIENCE_S, Form, Members
 
 from atoll.distributed import ProcessGroup
@@ -18,32 +18,25 @@ from atoll.errors import AtollError, DeadlineExceeded, MismatchError, TensorErro
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an accelerator")
 
 LONG = 400_000_000
-"""Cycles: 0.2 s and more."""
+"""GPU cycles for a kernel of at least 0.2 s."""
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.uint8]
 OPS = dist.ReduceOp
 
 
 def on_host(members: Members, name: str, dtype: torch.dtype) -> list[list[torch.Tensor]]:
-    """By rank, what the call writes."""
+    """Runs a call on host tensors and returns its outputs, by rank."""
 
     def part(group: ProcessGroup, rank: int) -> list[torch.Tensor]:
-        works, written = CALLS[name](group, rank, Maker(rank, dtype, "cpu"))
-        for work in works:
-            work.wait()
-        return written
+        return run_call(name, group, rank, Maker(rank, dtype, "cpu"))
 
     return members.each(part)
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_gives_what_it_gives_on_the_host(
-    members: Members, name: str, dtype: torch.dtype
-) -> None:
+def test_results_match_those_on_the_host(members: Members, name: str, dtype: torch.dtype) -> None:
     def part(group: ProcessGroup, rank: int) -> list[torch.Tensor]:
-        works, written = CALLS[name](group, rank, Maker(rank, dtype, "cuda"))
-        for work in works:
-            work.wait()
+        written = run_call(name, group, rank, Maker(rank, dtype, "cuda"))
         assert all(tensor.is_cuda for tensor in written)
         return [tensor.cpu() for tensor in written]
 
@@ -53,14 +46,12 @@ def test_a_call_gives_what_it_gives_on_the_host(
 
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_is_ordered_behind_kernels_that_still_run(members: Members, name: str) -> None:
-    """Inputs come late, and outputs are spoilt late; what follows in the stream sees the result."""
+    """Inputs and outputs are written late; later kernels must still see the result."""
 
     def part(group: ProcessGroup, rank: int) -> list[torch.Tensor]:
         with torch.cuda.stream(torch.cuda.Stream()):
             make = LateMaker(rank, torch.float32, "cuda")
-            works, written = CALLS[name](group, rank, make)
-            for work in works:
-                work.wait()
+            written = run_call(name, group, rank, make)
             after = [tensor + 1 for tensor in written]
             torch.cuda.current_stream().synchronize()
             return [tensor.cpu() - 1 for tensor in after]
@@ -71,7 +62,7 @@ def test_a_call_is_ordered_behind_kernels_that_still_run(members: Members, name:
 
 def test_a_call_returns_while_the_kernel_runs(members: Members) -> None:
     def part(group: ProcessGroup, rank: int) -> float:
-        group.allreduce([torch.ones(4, device="cuda")]).wait()  # warm
+        group.allreduce([torch.ones(4, device="cuda")]).wait()  # warm up
         with torch.cuda.stream(torch.cuda.Stream()):
             tensor = torch.zeros(4, device="cuda")
             torch.cuda._sleep(LONG)
@@ -91,7 +82,7 @@ def test_a_call_returns_while_the_kernel_runs(members: Members) -> None:
 
 @pytest.mark.parametrize("how", ["wait", "future"])
 def test_a_stream_waits_for_the_copy_of_another(members: Members, how: str) -> None:
-    """With a future the result is copied back by the engine's thread, here behind a long kernel."""
+    """With a future, the group's thread queues the copy back, here behind a long kernel."""
     all_sent = threading.Barrier(len(members))
 
     def part(group: ProcessGroup, rank: int) -> float:
@@ -125,7 +116,7 @@ def test_a_stream_waits_for_the_copy_of_another(members: Members, how: str) -> N
 
 
 def test_a_future_is_chained_on_the_device(members: Members) -> None:
-    """As hooks of DDP do."""
+    """DDP's communication hooks do this."""
 
     def part(group: ProcessGroup, rank: int) -> float:
         with torch.cuda.stream(torch.cuda.Stream()):
@@ -138,11 +129,11 @@ def test_a_future_is_chained_on_the_device(members: Members) -> None:
     assert members.each(part) == [3.0] * 3
 
 
-def test_calls_on_both_sides_keep_their_order(members: Members) -> None:
+def test_host_and_device_calls_keep_their_order(members: Members) -> None:
     def part(group: ProcessGroup, rank: int) -> list[float]:
         with torch.cuda.stream(torch.cuda.Stream()):
             far = torch.zeros(3, device="cuda")
-            torch.cuda._sleep(LONG // 8 * rank)  # each is late by something else
+            torch.cuda._sleep(LONG // 8 * rank)  # a different delay on each rank
             far += rank
             near, other = torch.full((3,), float(rank)), torch.full((3,), float(rank))
             works = [
@@ -185,7 +176,7 @@ def test_reductions(members: Members, op: OPS.RedOpType, dtype: torch.dtype) -> 
     )
 
 
-def test_a_factor_may_lie_on_the_device(members: Members) -> None:
+def test_a_premul_factor_may_be_on_the_device(members: Members) -> None:
     def part(group: ProcessGroup, rank: int) -> list[float]:
         tensor = torch.full((3,), 2.0, device="cuda")
         scaled = dist._make_nccl_premul_sum(torch.tensor(0.5, device="cuda"))
@@ -196,7 +187,7 @@ def test_a_factor_may_lie_on_the_device(members: Members) -> None:
 
 
 def test_lazy_conjugates_and_negatives(members: Members) -> None:
-    """Of tensors so large that they are not there yet when the copy has only been asked for."""
+    """The tensors are large, so that their copies are still running when the call returns."""
 
     def part(group: ProcessGroup, rank: int) -> tuple[complex, complex, float]:
         with torch.cuda.stream(torch.cuda.Stream()):
@@ -213,7 +204,7 @@ def test_lazy_conjugates_and_negatives(members: Members) -> None:
     assert members.each(part) == [(3 - 6j, 3 - 6j, -6.0)] * 3
 
 
-def test_what_does_not_fit_fails_on_all_and_the_group_goes_on(form: Form) -> None:
+def test_a_mismatch_fails_on_all_members_and_the_group_survives(form: Form) -> None:
     two = form(2)
 
     def part(group: ProcessGroup, rank: int) -> float:
@@ -231,7 +222,7 @@ def test_what_does_not_fit_fails_on_all_and_the_group_goes_on(form: Form) -> Non
     assert two.each(part) == [2.0] * 2
 
 
-def test_a_member_that_leaves_ends_what_still_waits_for_a_kernel(form: Form) -> None:
+def test_a_departure_fails_a_call_that_waits_for_a_kernel(form: Form) -> None:
     two = form(2)
     called = threading.Event()
 
@@ -252,8 +243,8 @@ def test_a_member_that_leaves_ends_what_still_waits_for_a_kernel(form: Form) -> 
     assert two.each(part) == ["GroupBroken", ""]
 
 
-def test_host_memory_is_free_once_it_is_over(members: Members) -> None:
-    """A work that somebody keeps does not keep its pinned memory."""
+def test_a_finished_work_releases_its_host_memory(members: Members) -> None:
+    """Keeping a finished work must not keep its pinned memory."""
 
     nbytes = 4 << 20
 

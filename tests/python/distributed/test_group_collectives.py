@@ -1,4 +1,4 @@
-"""Every collective of the process group against what it must give, bit for bit."""
+"""Every collective of the process group gives the expected result, bit for bit."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from thread_group import Form, Members
 
 from atoll.distributed import ProcessGroup
 
-SIZES = [0, 1, 7, 1000, 300_001]
+SIZES = [0, 1, 7, 1000, 300_001, 9_000_001]  # the last exceeds a link's buffers and uses the ring
 
 
 def numbers(rank: int, *shape: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    """Of one member; sums of them are exact in every dtype."""
-    made = torch.Generator().manual_seed(rank)
-    return torch.randint(0, 4, shape, generator=made).to(dtype)
+    """Returns small integers whose sums are exact in every dtype."""
+    generator = torch.Generator().manual_seed(rank)
+    return torch.randint(0, 4, shape, generator=generator).to(dtype)
 
 
 def options(kind: Any, **fields: Any) -> Any:
-    made = kind()
+    result = kind()
     for name, value in fields.items():
-        setattr(made, name, value)
-    return made
+        setattr(result, name, value)
+    return result
 
 
 def run(members: Members, part: Callable[[ProcessGroup, int], dist.Work]) -> None:
@@ -36,15 +36,6 @@ def run(members: Members, part: Callable[[ProcessGroup, int], dist.Work]) -> Non
 @pytest.mark.parametrize("count", SIZES)
 def test_all_reduce(members: Members, count: int) -> None:
     tensors = [numbers(rank, count) for rank in range(3)]
-    total = sum(tensors)
-    run(members, lambda group, rank: group.allreduce([tensors[rank]], dist.AllreduceOptions()))
-    for tensor in tensors:
-        assert torch.equal(tensor, total)
-
-
-def test_all_reduce_of_more_than_a_link_holds(members: Members) -> None:
-    """The core goes around a ring."""
-    tensors = [numbers(rank, 9_000_001) for rank in range(3)]
     total = sum(tensors)
     run(members, lambda group, rank: group.allreduce([tensors[rank]], dist.AllreduceOptions()))
     for tensor in tensors:
@@ -71,7 +62,7 @@ def test_all_reduce_of_a_transposed_tensor_leaves_its_layout(members: Members) -
 
 def test_all_reduce_coalesced(members: Members) -> None:
     lists = [[numbers(rank, 5), numbers(rank + 7, 3, 2)] for rank in range(3)]
-    totals = [sum(each[place] for each in lists) for place in range(2)]
+    totals = [sum(each[index] for each in lists) for index in range(2)]
     coalesced = options(dist.AllreduceCoalescedOptions, reduceOp=dist.ReduceOp.SUM)
     run(members, lambda group, rank: group.allreduce_coalesced(lists[rank], coalesced))
     for each in lists:
@@ -83,8 +74,8 @@ def test_all_reduce_coalesced(members: Members) -> None:
 def test_reduce_leaves_the_others_as_they_were(members: Members, root: int) -> None:
     before = [numbers(rank, 9) for rank in range(3)]
     tensors = [tensor.clone() for tensor in before]
-    asked = options(dist.ReduceOptions, rootRank=root)
-    run(members, lambda group, rank: group.reduce([tensors[rank]], asked))
+    opts = options(dist.ReduceOptions, rootRank=root)
+    run(members, lambda group, rank: group.reduce([tensors[rank]], opts))
     for rank in range(3):
         assert torch.equal(tensors[rank], sum(before) if rank == root else before[rank])
 
@@ -94,8 +85,8 @@ def test_reduce_leaves_the_others_as_they_were(members: Members, root: int) -> N
 def test_broadcast(members: Members, root: int, dtype: torch.dtype) -> None:
     tensors = [numbers(rank, 4, 3, dtype=dtype).t() for rank in range(3)]
     wanted = tensors[root].clone()
-    asked = options(dist.BroadcastOptions, rootRank=root)
-    run(members, lambda group, rank: group.broadcast([tensors[rank]], asked))
+    opts = options(dist.BroadcastOptions, rootRank=root)
+    run(members, lambda group, rank: group.broadcast([tensors[rank]], opts))
     for tensor in tensors:
         assert torch.equal(tensor, wanted)
 
@@ -115,9 +106,9 @@ def test_all_gather_coalesced(members: Members) -> None:
     lists = [[[torch.zeros_like(one) for _ in range(3)] for one in own] for own in sources]
     run(members, lambda group, rank: group.allgather_coalesced(lists[rank], sources[rank]))
     for outputs in lists:
-        for place in range(2):
+        for index in range(2):
             for rank in range(3):
-                assert torch.equal(outputs[place][rank], sources[rank][place])
+                assert torch.equal(outputs[index][rank], sources[rank][index])
 
 
 def test_all_gather_into_one_tensor(members: Members) -> None:
@@ -129,7 +120,7 @@ def test_all_gather_into_one_tensor(members: Members) -> None:
 
 
 def test_all_gather_of_a_part_of_its_output(members: Members) -> None:
-    """As FSDP does it: what is gathered lies where it belongs."""
+    """As in FSDP, the input is this rank's slice of the output."""
     outputs = [torch.full((12,), -1.0) for _ in range(3)]
     for rank, output in enumerate(outputs):
         output[rank * 4 : rank * 4 + 4] = numbers(rank, 4)
@@ -152,30 +143,28 @@ def test_all_gather_into_tensors_coalesced(members: Members) -> None:
         lambda group, rank: group.all_gather_single_coalesced(outputs[rank], sources[rank]),
     )
     for both in outputs:
-        for place in range(2):
-            assert torch.equal(both[place], torch.cat([each[place] for each in sources]))
+        for index in range(2):
+            assert torch.equal(both[index], torch.cat([each[index] for each in sources]))
 
 
 @pytest.mark.parametrize("root", [0, 2])
 def test_gather_and_scatter(members: Members, root: int) -> None:
     sources = [numbers(rank, 3 + rank) for rank in range(3)]
     gathered = [torch.zeros_like(source) for source in sources]
-    asked = options(dist.GatherOptions, rootRank=root)
+    opts = options(dist.GatherOptions, rootRank=root)
     run(
         members,
-        lambda group, rank: group.gather(
-            [gathered] if rank == root else [], [sources[rank]], asked
-        ),
+        lambda group, rank: group.gather([gathered] if rank == root else [], [sources[rank]], opts),
     )
     for output, source in zip(gathered, sources, strict=True):
         assert torch.equal(output, source)
 
     outputs = [torch.zeros_like(source) for source in sources]
-    told = options(dist.ScatterOptions, rootRank=root)
+    opts = options(dist.ScatterOptions, rootRank=root)
     run(
         members,
         lambda group, rank: group.scatter(
-            [outputs[rank]], [gathered] if rank == root else [], told
+            [outputs[rank]], [gathered] if rank == root else [], opts
         ),
     )
     for output, source in zip(outputs, sources, strict=True):
@@ -193,7 +182,7 @@ def test_reduce_scatter(members: Members, uneven: bool) -> None:
 
 @pytest.mark.parametrize("inside", [False, True])
 def test_reduce_scatter_of_one_tensor(members: Members, inside: bool) -> None:
-    """inside: the result goes where this member's part was."""
+    """With `inside`, the output is this rank's slice of the input."""
     sources = [numbers(rank, 12) for rank in range(3)]
     total = sum(sources)
     outputs = [
@@ -207,17 +196,17 @@ def test_reduce_scatter_of_one_tensor(members: Members, inside: bool) -> None:
 def test_reduce_scatter_of_tensors_coalesced(members: Members) -> None:
     sources = [[numbers(rank, 6), numbers(rank + 3, 9)] for rank in range(3)]
     outputs = [[torch.zeros(2), torch.zeros(3)] for _ in range(3)]
-    asked = options(dist.ReduceScatterOptions, reduceOp=dist.ReduceOp.MAX)
+    opts = options(dist.ReduceScatterOptions, reduceOp=dist.ReduceOp.MAX)
     run(
         members,
         lambda group, rank: group.reduce_scatter_single_coalesced(
-            outputs[rank], sources[rank], asked
+            outputs[rank], sources[rank], opts
         ),
     )
-    for place, rows in enumerate((2, 3)):
-        largest = torch.stack([each[place] for each in sources]).amax(0)
+    for index, rows in enumerate((2, 3)):
+        largest = torch.stack([each[index] for each in sources]).amax(0)
         for rank in range(3):
-            assert torch.equal(outputs[rank][place], largest[rank * rows : (rank + 1) * rows])
+            assert torch.equal(outputs[rank][index], largest[rank * rows : (rank + 1) * rows])
 
 
 def test_all_to_all(members: Members) -> None:
@@ -238,7 +227,7 @@ def test_all_to_all_of_one_tensor(members: Members) -> None:
         assert torch.equal(outputs[to], wanted)
 
 
-def test_all_to_all_of_one_tensor_that_is_no_row_of_memory(members: Members) -> None:
+def test_all_to_all_of_a_non_contiguous_tensor(members: Members) -> None:
     inputs = [numbers(rank, 2, 3).t() for rank in range(3)]
     outputs = [torch.zeros(2, 3).t() for _ in range(3)]
     run(members, lambda group, rank: group.all_to_all_single(outputs[rank], inputs[rank]))
@@ -300,7 +289,7 @@ def test_futures_give_the_tensors(members: Members) -> None:
 
 
 def test_a_future_is_set_only_after_the_results_are_in_place(members: Members) -> None:
-    """All-gather copies from where it gathers; a future's callback must see the copies."""
+    """All-gather copies from an internal buffer; a future's callback must see the copies."""
     lists = [[torch.zeros(4) for _ in range(3)] for _ in range(3)]
 
     def part(group: ProcessGroup, rank: int) -> float:
@@ -310,8 +299,8 @@ def test_a_future_is_set_only_after_the_results_are_in_place(members: Members) -
     assert members.each(part) == [24.0] * 3
 
 
-def test_many_members(form: Form) -> None:
-    """So many tell each other along a tree that they are done; one of them leaves at once."""
+def test_members_of_a_large_group_may_leave_right_after_an_op(form: Form) -> None:
+    """A group this large commits along a tree."""
     ten = form(10)
     tensors = [numbers(rank, 40_000) for rank in range(10)]
     total = sum(tensors)

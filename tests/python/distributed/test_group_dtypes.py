@@ -1,4 +1,4 @@
-"""Reductions of every dtype against NumPy, and those that have no exact way."""
+"""Reductions of every dtype match NumPy, or are rejected if they cannot be exact."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OPS = {
 INTEGERS = ["int8", "uint8", "int16", "uint16", "int32", "uint32", "int64", "uint64"]
 
 
-def drawn(rank: int, dtype: str, count: int = 33) -> np.ndarray:
+def random_bits(rank: int, dtype: str, count: int = 33) -> np.ndarray:
     bits = np.random.default_rng(rank).integers(0, 256, count * 8, dtype=np.uint8)
     return bits.view(dtype)[:count].copy()
 
@@ -40,14 +40,16 @@ def drawn(rank: int, dtype: str, count: int = 33) -> np.ndarray:
         if dtype != "uint64" or op not in (dist.ReduceOp.MIN, dist.ReduceOp.MAX)
     ],
 )
-def test_integers_of_any_bits(members: Members, op: dist.ReduceOp.RedOpType, dtype: str) -> None:
-    arrays = [drawn(rank, dtype) for rank in range(3)]
+def test_integer_reductions_match_numpy(
+    members: Members, op: dist.ReduceOp.RedOpType, dtype: str
+) -> None:
+    arrays = [random_bits(rank, dtype) for rank in range(3)]
     wanted = reduce(OPS[op], arrays)
     tensors = [torch.from_numpy(array.copy()) for array in arrays]
     members.each(lambda group, rank: group.allreduce(tensors[rank], op).wait())
     for tensor in tensors:
         assert np.array_equal(tensor.numpy(), wanted)
-    # And where a part of it goes to each.
+    # The same with reduce-scatter.
     parts = [torch.from_numpy(np.zeros(11, dtype)) for _ in range(3)]
     sources = [torch.from_numpy(array.copy()) for array in arrays]
     members.each(
@@ -57,7 +59,7 @@ def test_integers_of_any_bits(members: Members, op: dist.ReduceOp.RedOpType, dty
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
-def test_floats(members: Members, dtype: torch.dtype) -> None:
+def test_float_reductions_are_exact(members: Members, dtype: torch.dtype) -> None:
     for op, wanted in [
         (dist.ReduceOp.SUM, 10.0),
         (dist.ReduceOp.AVG, 10.0 / 3),
@@ -73,7 +75,7 @@ def test_floats(members: Members, dtype: torch.dtype) -> None:
             assert tensor.item() == torch.tensor(wanted, dtype=dtype).item()
 
 
-def test_truth_values_stay_truth_values(members: Members) -> None:
+def test_bool_reductions_give_valid_bools(members: Members) -> None:
     rows = [[True, True, False], [True, False, False], [True, True, False]]
     for op, wanted in [
         (dist.ReduceOp.SUM, [True, True, False]),
@@ -102,7 +104,7 @@ def test_complex_sums(members: Members, dtype: torch.dtype) -> None:
         assert torch.equal(tensor, total)
 
 
-def test_a_sum_of_what_each_has_scaled(members: Members) -> None:
+def test_premul_sum_scales_each_input(members: Members) -> None:
     tensors = [torch.full((5,), rank + 1.0) for rank in range(3)]
 
     def part(group: ProcessGroup, rank: int) -> None:
@@ -114,7 +116,7 @@ def test_a_sum_of_what_each_has_scaled(members: Members) -> None:
 
 
 @pytest.mark.parametrize(
-    ("op", "dtype", "says"),
+    ("op", "dtype", "message"),
     [
         (dist.ReduceOp.BAND, torch.float32, "BAND of float32: bitwise reductions take integers"),
         (dist.ReduceOp.MAX, torch.complex64, "MAX of complex64: complex numbers have no order"),
@@ -123,10 +125,10 @@ def test_a_sum_of_what_each_has_scaled(members: Members) -> None:
         (dist.ReduceOp.SUM, torch.float8_e4m3fn, "SUM of float8_e4m3fn: reductions take float32"),
     ],
 )
-def test_what_has_no_exact_way_is_refused(
-    op: dist.ReduceOp.RedOpType, dtype: torch.dtype, says: str
+def test_inexact_reductions_are_rejected(
+    op: dist.ReduceOp.RedOpType, dtype: torch.dtype, message: str
 ) -> None:
-    with pytest.raises(TensorError, match=says):
+    with pytest.raises(TensorError, match=message):
         reduction_of(op, dtype)
 
 
@@ -136,7 +138,7 @@ def test_a_scaled_sum_needs_its_factor() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.bool, torch.complex128])
-def test_everything_can_be_moved(members: Members, dtype: torch.dtype) -> None:
+def test_any_dtype_can_be_gathered(members: Members, dtype: torch.dtype) -> None:
     sources = [torch.tensor([rank, 1.0]).to(dtype) for rank in range(3)]
     outputs = [torch.zeros(6).to(dtype) for _ in range(3)]
     members.each(lambda group, rank: group.all_gather_single(outputs[rank], sources[rank]).wait())

@@ -1,4 +1,4 @@
-"""What waits for an accelerator: its turn, and that of what comes behind it. There is none here."""
+"""The staging of accelerator tensors and the order of calls, tested without an accelerator."""
 
 from __future__ import annotations
 
@@ -13,76 +13,76 @@ import torch
 from thread_group import PATIENCE_S, Form
 
 from atoll.distributed import ProcessGroup, calls
-from atoll.distributed.later import Later
+from atoll.distributed.deferred import DeferredHandle
 from atoll.distributed.pinned_pool import PinnedPool
-from atoll.distributed.staging import Line, Stage
+from atoll.distributed.staging import CallQueue, HostStaging
 from atoll.errors import DeadlineExceeded, MisuseError
 
 
 def test_calls_start_one_after_the_other_when_they_are_ready() -> None:
-    line = Line()
-    assert line.idle
+    queue = CallQueue()
+    assert queue.idle
     copied = [threading.Event(), threading.Event()]
-    began: list[int] = []
+    started: list[int] = []
 
-    def start(number: int) -> list[Later]:
-        began.append(number)
+    def start(number: int) -> list[DeferredHandle]:
+        started.append(number)
         return []
 
-    (first,) = line.join(lambda: copied[0].wait(PATIENCE_S), lambda: start(1))
-    (second,) = line.join(lambda: copied[1].wait(PATIENCE_S), lambda: start(2))
+    (first,) = queue.submit(lambda: copied[0].wait(PATIENCE_S), lambda: start(1))
+    (second,) = queue.submit(lambda: copied[1].wait(PATIENCE_S), lambda: start(2))
     copied[1].set()
-    assert not line.idle
+    assert not queue.idle
     with pytest.raises(DeadlineExceeded):
         second.wait(0.01)
-    assert not began
+    assert not started
     copied[0].set()
     second.wait(PATIENCE_S)
-    assert began == [1, 2]
+    assert started == [1, 2]
     assert first.done()
-    line.close()
+    queue.close()
 
 
-def test_what_a_start_raises_is_raised_to_who_waits() -> None:
-    line = Line()
+def test_an_error_at_the_start_reaches_the_waiter() -> None:
+    queue = CallQueue()
 
-    def start() -> list[Later]:
+    def start() -> list[DeferredHandle]:
         raise MisuseError("no such thing")
 
-    (later,) = line.join(lambda: None, start)
-    told: list[object] = []
-    later.add_done_callback(told.append)
+    (deferred,) = queue.submit(lambda: None, start)
+    called: list[object] = []
+    deferred.add_done_callback(called.append)
     with pytest.raises(MisuseError, match="no such thing"):
-        later.wait(PATIENCE_S)
-    line.close()
-    later.add_done_callback(told.append)
-    assert told == [later, later]
+        deferred.wait(PATIENCE_S)
+    queue.close()
+    deferred.add_done_callback(called.append)
+    assert called == [deferred, deferred]
 
 
-def test_what_an_accelerator_raises_is_raised_to_who_waits() -> None:
-    """And the line goes on."""
-    line = Line()
+def test_a_device_error_reaches_the_waiter() -> None:
+    """Later calls still run."""
+    queue = CallQueue()
 
     def ready() -> None:
         raise RuntimeError("an illegal memory access was encountered")
 
-    (later,) = line.join(ready, lambda: [])
+    (deferred,) = queue.submit(ready, lambda: [])
     with pytest.raises(RuntimeError, match="illegal memory access"):
-        later.wait(PATIENCE_S)
-    (after,) = line.join(lambda: None, lambda: [])
+        deferred.wait(PATIENCE_S)
+    (after,) = queue.submit(lambda: None, lambda: [])
     after.wait(PATIENCE_S)
-    line.close()
+    queue.close()
 
 
-def test_host_tensors_wait_behind_what_is_on_its_way(form: Form) -> None:
-    """All members start the same ops in the same order, wherever each one's copies are."""
+def test_host_calls_queue_behind_pending_copies(form: Form) -> None:
+    """All members must start the same ops in the same order, however slow their copies are."""
     two = form(2)
     copied = threading.Event()
     tensors = [torch.full((4,), rank + 1.0) for rank in range(2)]
 
     def part(group: ProcessGroup, rank: int) -> torch.Tensor:
-        if rank == 0:  # something of its is on its way
-            group._line.join(lambda: copied.wait(PATIENCE_S), lambda: [])
+        if rank == 0:  # an earlier call is still being copied
+            group._queue.submit(lambda: copied.wait(PATIENCE_S), lambda: [])
             work = group.allreduce([tensors[0]])
             assert not work.is_completed()
             future = work.get_future()
@@ -99,7 +99,7 @@ def test_host_tensors_wait_behind_what_is_on_its_way(form: Form) -> None:
 
 
 def test_host_tensors_are_not_copied() -> None:
-    stage = Stage()
+    stage = HostStaging()
     tensor = torch.ones(3)
     assert stage.read(tensor) is tensor
     assert stage.written(tensor) is tensor
@@ -107,13 +107,13 @@ def test_host_tensors_are_not_copied() -> None:
     assert stage.device is None
 
 
-def test_a_copy_to_the_host_is_waited_for_by_the_line_alone(
+def test_staging_an_input_does_not_wait_for_its_copy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What lies on an accelerator is read beside the caller's stream, and held until it was."""
+    """The input is kept alive until its copy has finished."""
     copies: list[Callable[[], object]] = []
 
-    class Lane:
+    class CopyStream:
         def run(self, copy: Callable[[], object]) -> Any:
             copies.append(copy)
             return SimpleNamespace(
@@ -121,24 +121,24 @@ def test_a_copy_to_the_host_is_waited_for_by_the_line_alone(
             )
 
     host = torch.zeros(3)
-    monkeypatch.setattr(Stage, "_host", lambda self, tensor: host)
-    there: Any = SimpleNamespace(
+    monkeypatch.setattr(HostStaging, "_allocate_host", lambda self, tensor: host)
+    on_device: Any = SimpleNamespace(
         requires_grad=False,
         device=torch.device("cuda", 0),
         resolve_conj=lambda: SimpleNamespace(resolve_neg=lambda: torch.ones(3)),
     )
-    stage = Stage(lambda device: Lane())  # type: ignore[arg-type,return-value]
-    assert stage.read(there) is host
+    stage = HostStaging(lambda device: CopyStream())  # type: ignore[arg-type,return-value]
+    assert stage.read(on_device) is host
     ready = stage.copied()
     assert host.tolist() == [0.0] * 3
-    assert stage._read == [there]
+    assert stage._inputs == [on_device]
     ready()
     assert host.tolist() == [1.0] * 3
-    assert stage._read == []
+    assert stage._inputs == []
 
 
-class Elsewhere(Stage):
-    """As if every tensor lay on an accelerator."""
+class FakeStaging(HostStaging):
+    """Treats every tensor as if it were on an accelerator."""
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
         self.device = tensor.device
@@ -147,19 +147,19 @@ class Elsewhere(Stage):
     def written(self, tensor: torch.Tensor) -> torch.Tensor:
         self.device = tensor.device
         host = torch.full_like(tensor, -7, memory_format=torch.contiguous_format)
-        self._back.append((tensor, host))
+        self._outputs.append((tensor, host))
         return host
 
     def copied(self) -> Callable[[], None]:
         return lambda: None
 
     def copy_back(self) -> None:
-        for tensor, host in self._back:
+        for tensor, host in self._outputs:
             tensor.copy_(host)
 
 
 def test_every_call_goes_through_the_stage(form: Form, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "Stage", Elsewhere)
+    monkeypatch.setattr(calls, "HostStaging", FakeStaging)
     three = form(3)
 
     def part(group: ProcessGroup, rank: int) -> None:
@@ -196,9 +196,9 @@ def test_every_call_goes_through_the_stage(form: Form, monkeypatch: pytest.Monke
             work.wait()
         assert total[0].item() == 2.0 * ((rank + 2) % 3 + 1)
         group.send([mine], (rank + 1) % 3, 1)
-        receipt = group.recv_anysource([total], 1)
-        receipt.wait()
-        assert receipt.source_rank() == (rank + 2) % 3
+        receive = group.recv_anysource([total], 1)
+        receive.wait()
+        assert receive.source_rank() == (rank + 2) % 3
 
     three.each(part)
 
@@ -206,8 +206,8 @@ def test_every_call_goes_through_the_stage(form: Form, monkeypatch: pytest.Monke
 def test_one_bucket_is_exchanged_while_the_next_is_copied(form, monkeypatch):
     copies = [threading.Event(), threading.Event()]
     order = iter(copies * 2)
-    monkeypatch.setattr(calls, "Stage", Elsewhere)
-    monkeypatch.setattr(Elsewhere, "copied", lambda self: next(order).wait)
+    monkeypatch.setattr(calls, "HostStaging", FakeStaging)
+    monkeypatch.setattr(FakeStaging, "copied", lambda self: next(order).wait)
     first, second, *_ = (
         group.allreduce([torch.ones(4)]) for group in form(2).groups for _ in copies
     )

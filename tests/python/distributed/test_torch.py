@@ -1,4 +1,4 @@
-"""What people build on torch.distributed, over real processes; and a rank that is killed."""
+"""torch's distributed features on real processes, and ranks that are killed or stopped."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SCENARIOS = [
     "functional",
     "groups",
     "objects",
-    "beside_gloo",
+    "mixed_with_gloo",
     "forked_child",
     "many_at_once",
 ]
@@ -51,10 +51,10 @@ def start(folder: Path, device: str, *scenarios: str) -> list[subprocess.Popen[s
 
 
 @pytest.fixture(scope="module", params=DEVICES)
-def said(
+def errors_by_rank(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> list[dict[str, Any]]:
-    """By rank, the error of each scenario that it got to."""
+    """Runs all scenarios, and returns each one's error or None, by rank."""
     ranks = start(tmp_path_factory.mktemp("torch"), request.param, *SCENARIOS)
     results = []
     for rank in ranks:
@@ -66,13 +66,15 @@ def said(
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_works_with(said: list[dict[str, Any]], name: str) -> None:
-    for rank, errors in enumerate(said):
+def test_torch_feature_works_on_the_backend(
+    errors_by_rank: list[dict[str, Any]], name: str
+) -> None:
+    for rank, errors in enumerate(errors_by_rank):
         assert errors[name] is None, f"rank {rank}: {errors[name]}"
 
 
-def reduce_until_it_fails(store, rank, device, told):
-    import atoll.distributed  # noqa: F401 - makes the backend known
+def reduce_until_it_fails(store, rank, device, pipe):
+    import atoll.distributed  # noqa: F401 - registers the backend
 
     dist.init_process_group(
         "atoll",
@@ -83,24 +85,24 @@ def reduce_until_it_fails(store, rank, device, told):
     )
     tensor = torch.zeros(200_000, device=device)
     dist.all_reduce(tensor)
-    told.send("began")
+    pipe.send("began")
     try:
         while True:
             dist.all_reduce(tensor)
     except RuntimeError as error:
-        told.send(f"{type(error).__name__}: {error}")
-    told.recv()
+        pipe.send(f"{type(error).__name__}: {error}")
+    pipe.recv()
     dist.destroy_process_group()
 
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize(
-    ("sent", "says"), [(signal.SIGKILL, "process has died"), (signal.SIGSTOP, "heard")]
+    ("signal_number", "message"), [(signal.SIGKILL, "process has died"), (signal.SIGSTOP, "heard")]
 )
 def test_a_rank_that_dies_or_stops_is_named(
     tmp_path: Path,
-    sent: signal.Signals,
-    says: str,
+    signal_number: signal.Signals,
+    message: str,
     device: str,
 ) -> None:
     context = forkserver()
@@ -115,13 +117,13 @@ def test_a_rank_that_dies_or_stops_is_named(
         rank.start()
     try:
         assert all(end.poll(60) and end.recv() == "began" for end in ours)
-        os.kill(ranks[1].pid, sent)
+        os.kill(ranks[1].pid, signal_number)
         for end in ours[::2]:
             assert end.poll(20)  # far below an op's deadline
             error = end.recv()
             assert "GroupBroken: Connection closed by peer rank 1 (127.0.0.1:" in error
-            # A process with an accelerator has closed its files long before it is dead.
-            assert says in error or (device == "cuda" and "closed the connection" in error)
+            # A process that uses an accelerator closes its files long before it has exited.
+            assert message in error or (device == "cuda" and "closed the connection" in error)
         for rank, end in zip(ranks[::2], ours[::2], strict=True):
             end.send("exit")
             rank.join(30)

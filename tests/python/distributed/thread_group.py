@@ -1,4 +1,4 @@
-"""A process group whose members are threads of this process: nothing of it is global."""
+"""A process group whose members are threads of this process. It uses no global state."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ PATIENCE_S = 60.0
 
 
 class Members:
-    """Groups by rank."""
+    """The members' process groups, by rank."""
 
     def __init__(self, count: int) -> None:
         self.groups = [ProcessGroup(timeout=timedelta(seconds=30)) for _ in range(count)]
         self._store = dist.HashStore()
-        self._formed = itertools.count()
+        self._generations = itertools.count()
 
     def __enter__(self) -> Members:
         self.form(range(len(self.groups)))
@@ -37,8 +37,8 @@ class Members:
         return len(self.groups)
 
     def form(self, ranks: Any) -> None:
-        """These become a group, in this order; the others are left as they are."""
-        store = dist.PrefixStore(f"{next(self._formed)}", self._store)
+        """Forms a group of these members, in this order. The others are not affected."""
+        store = dist.PrefixStore(f"{next(self._generations)}", self._store)
         chosen = [self.groups[rank] for rank in ranks]
         self.each(lambda group, rank: group.configure(store, rank, len(chosen)), groups=chosen)
 
@@ -47,25 +47,21 @@ class Members:
         part: Callable[[ProcessGroup, int], Any],
         groups: list[ProcessGroup] | None = None,
     ) -> list[Any]:
-        """Runs `part(group, rank)` on all members at once; returns their results by rank."""
+        """Runs `part(group, rank)` on all members concurrently; returns the results by rank."""
         chosen = self.groups if groups is None else groups
         with ThreadPoolExecutor(len(chosen)) as pool:
             futures = [pool.submit(part, group, rank) for rank, group in enumerate(chosen)]
             return [future.result(PATIENCE_S) for future in futures]
 
-    def fail(
-        self,
-        part: Callable[[ProcessGroup, int], Any],
-        groups: list[ProcessGroup] | None = None,
-    ) -> list[atoll.errors.AtollError]:
-        """The errors of what must fail on all members."""
+    def fail(self, part: Callable[[ProcessGroup, int], Any]) -> list[atoll.errors.AtollError]:
+        """Works like `each` for a call that must fail on all members; returns the errors."""
 
         def caught(group: ProcessGroup, rank: int) -> atoll.errors.AtollError:
             with pytest.raises(atoll.errors.AtollError) as raised:
                 part(group, rank)
             return raised.value
 
-        return self.each(caught, groups)
+        return self.each(caught)
 
 
 Form = Callable[[int], Members]

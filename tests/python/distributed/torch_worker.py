@@ -1,9 +1,9 @@
-"""One rank of a real process group, under what people use. Started by test_torch.py.
+"""One rank that runs torch's distributed features on the backend. Started by test_torch.py.
 
-    torch_worker.py STORE RANK SIZE SCENARIO...        STORE: a file for their meeting
+    torch_worker.py STORE RANK SIZE SCENARIO...
 
-It says a line of JSON for each scenario: {"name": ..., "error": null or what went wrong}.
-WORKER_DEVICE: where its tensors are, cpu or cuda.
+STORE is the rendezvous file, and each SCENARIO names a function of this file. WORKER_DEVICE is cpu
+or cuda. The rank prints one line of JSON per scenario: {"name": ..., "error": null or a traceback}.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import json
 import os
 import sys
 import traceback
-from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
@@ -20,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-import atoll.distributed  # noqa: F401 - makes the backend known
+import atoll.distributed  # noqa: F401 - registers the backend
 
 FOLDER = Path(sys.argv[1]).parent
 DEVICE = os.environ.get("WORKER_DEVICE", "cpu")
@@ -32,7 +31,7 @@ def model() -> nn.Module:
 
 
 def batches(size: int) -> torch.Tensor:
-    """[size, 16, 8]: one for each rank."""
+    """Returns one batch per rank, [size, 16, 8]."""
     generator = torch.Generator().manual_seed(1)
     return torch.randn(size, 16, 8, generator=generator, device="cpu").to(DEVICE)
 
@@ -102,7 +101,7 @@ def dtensor(rank: int, size: int) -> None:
 
 
 def _cuts(count: int, size: int) -> list[int]:
-    """Where torch.chunk cuts."""
+    """Returns the indices at which torch.chunk splits."""
     step = -(-count // size)
     return [min(count, step * part) for part in range(1, size)]
 
@@ -171,18 +170,18 @@ def groups(rank: int, size: int) -> None:
 
 
 def objects(rank: int, size: int) -> None:
-    said: list[object] = [None] * size
-    dist.all_gather_object(said, {"rank": rank})
-    assert said == [{"rank": each} for each in range(size)]
-    told: list[object] = [["a", rank]]
-    dist.broadcast_object_list(told, src=1)
-    assert told == [["a", 1]]
-    got: list[object] | None = [None] * size if rank == 0 else None
-    dist.gather_object(rank * "x", got, dst=0)
-    assert got is None or got == [each * "x" for each in range(size)]
+    gathered: list[object] = [None] * size
+    dist.all_gather_object(gathered, {"rank": rank})
+    assert gathered == [{"rank": each} for each in range(size)]
+    shared: list[object] = [["a", rank]]
+    dist.broadcast_object_list(shared, src=1)
+    assert shared == [["a", 1]]
+    received: list[object] | None = [None] * size if rank == 0 else None
+    dist.gather_object(rank * "x", received, dst=0)
+    assert received is None or received == [each * "x" for each in range(size)]
 
 
-def beside_gloo(rank: int, size: int) -> None:
+def mixed_with_gloo(rank: int, size: int) -> None:
     for on_host, backend in (("gloo", "cpu:gloo,cuda:atoll"), ("atoll", "cpu:atoll,cuda:gloo")):
         group = dist.new_group(backend=backend)
         assert group._get_backend(torch.device("cpu")).name() == on_host
@@ -197,7 +196,7 @@ def beside_gloo(rank: int, size: int) -> None:
             wrapped = nn.parallel.DistributedDataParallel(nn.Linear(1, 1), process_group=group)
             wrapped(torch.tensor([2.0 * rank])).backward()
             assert round(wrapped.module.weight.grad.item(), 4) == size - 1
-        assert (group._formed().engine.stats().ops_committed > 0) == (on_host == "atoll")
+        assert (group._require_formed().engine.stats().ops_committed > 0) == (on_host == "atoll")
         dist.barrier(group=group)
         dist.destroy_process_group(group)
 
@@ -205,7 +204,7 @@ def beside_gloo(rank: int, size: int) -> None:
 def forked_child(rank: int, size: int) -> None:
     """The child runs the group's finalizer, as it would at its exit."""
     if (child := os.fork()) == 0:
-        dist.group.WORLD._dropped()
+        dist.group.WORLD._finalizer()
         os._exit(0)
     os.waitpid(child, 0)
     assert dist.all_reduce(torch.ones(1), async_op=True).get_future().wait()[0].item() == size
@@ -218,38 +217,20 @@ def many_at_once(rank: int, size: int) -> None:
             dist.all_reduce(tensor)
     coalesced.wait()
     assert all(tensor[0].item() == sum(range(size)) for tensor in tensors)
-    got = torch.zeros(2)
-    asked = [
+    received = torch.zeros(2)
+    ops = [
         dist.P2POp(dist.isend, torch.full((2,), float(rank)), (rank + 1) % size),
-        dist.P2POp(dist.irecv, got, (rank - 1) % size),
+        dist.P2POp(dist.irecv, received, (rank - 1) % size),
     ]
-    for work in dist.batch_isend_irecv(asked):
+    for work in dist.batch_isend_irecv(ops):
         work.wait()
-    assert got[0].item() == (rank - 1) % size
+    assert received[0].item() == (rank - 1) % size
     if rank:
         dist.send(torch.tensor([rank]), 0, tag=4)
     else:
         number = torch.zeros(1, dtype=torch.int64)
         senders = {dist.recv(number, tag=4) for _ in range(size - 1)}
         assert senders == set(range(1, size))
-
-
-SCENARIOS: dict[str, Callable[[int, int], None]] = {
-    each.__name__: each
-    for each in (
-        ddp,
-        fsdp,
-        device_mesh,
-        dtensor,
-        checkpoint,
-        functional,
-        groups,
-        objects,
-        beside_gloo,
-        forked_child,
-        many_at_once,
-    )
-}
 
 
 def main(store: str, rank: str, size: str, *scenarios: str) -> None:
@@ -267,12 +248,12 @@ def main(store: str, rank: str, size: str, *scenarios: str) -> None:
     for name in scenarios:
         error = None
         try:
-            SCENARIOS[name](int(rank), int(size))
-        except Exception:  # noqa: BLE001 - all of it is told
+            globals()[name](int(rank), int(size))
+        except Exception:  # noqa: BLE001 - the test reports it
             error = traceback.format_exc()
         print(json.dumps({"name": name, "error": error}), flush=True)
         if error is not None:
-            return  # the others wait for what this rank will not do
+            return  # the ranks are out of step now
     dist.destroy_process_group()
 
 

@@ -1,4 +1,4 @@
-"""A stand-in for the handles of ops that have not been started yet. Thread: any."""
+"""A placeholder for the handles of ops that have not been started yet. Thread: any."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Any
 from atoll import errors
 from atoll.collectives.handle import Handle
 
-_SLICE_S = 0.1
+_WAIT_SLICE_S = 0.1
 """A wait returns to the interpreter this often, so that Ctrl-C is noticed."""
 
 
-class Later:
+class DeferredHandle:
     """Behaves like one handle for all the ops that `begin` starts."""
 
     def __init__(self) -> None:
@@ -28,29 +28,29 @@ class Later:
         """Starts the ops. If `start` raises, `wait` raises the same error."""
         try:
             self._handles = start()
-        except Exception as error:  # noqa: BLE001 - an accelerator's, too; a waiter would hang
+        except Exception as error:  # noqa: BLE001 - a lost device error would hang waiters
             self._fault = error
-        self._settle()
+        self._mark_started()
 
     def fail(self, fault: Exception) -> None:
-        """Gives up on the ops, in place of `begin`."""
+        """Fails without starting the ops. Called instead of `begin`."""
         self._fault = fault
-        self._settle()
+        self._mark_started()
 
     def done(self) -> bool:
-        """Returns whether all ops have ended, well or badly."""
+        """Returns whether all ops have succeeded or failed."""
         return self._started.is_set() and all(handle.done() for handle in self._handles)
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Waits for all ops, and raises as `Handle.wait` does."""
-        end_s = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
-        while not self._started.wait(min(_SLICE_S, end_s - time.monotonic())):
-            if time.monotonic() >= end_s:
-                raise errors.DeadlineExceeded(self._overdue(timeout_s))
+        deadline = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
+        while not self._started.wait(min(_WAIT_SLICE_S, deadline - time.monotonic())):
+            if time.monotonic() >= deadline:
+                raise errors.DeadlineExceeded(self._timeout_message(timeout_s))
         if self._fault is not None:
             raise self._fault
         for handle in self._handles:
-            handle.wait(max(0.0, end_s - time.monotonic()))
+            handle.wait(max(0.0, deadline - time.monotonic()))
 
     def add_done_callback(self, function: Callable[[Any], object]) -> None:
         """Calls `function(self)` when all ops have ended."""
@@ -60,10 +60,10 @@ class Later:
                 return
         when_all_done(self._handles, lambda: function(self))
 
-    def _overdue(self, timeout_s: float | None) -> str:
+    def _timeout_message(self, timeout_s: float | None) -> str:
         return f"not started after {timeout_s} s"
 
-    def _settle(self) -> None:
+    def _mark_started(self) -> None:
         with self._lock:
             self._started.set()
             callbacks, self._callbacks = self._callbacks, []
@@ -71,20 +71,20 @@ class Later:
             self.add_done_callback(callback)
 
 
-Pending = Handle[Any] | Later
+Pending = Handle[Any] | DeferredHandle
 
 
 def when_all_done(handles: Sequence[Pending], function: Callable[[], object]) -> None:
     """Calls `function` once, when the last of the ops has ended."""
-    left = len(handles) + 1
-    counting = threading.Lock()
+    remaining = len(handles) + 1
+    lock = threading.Lock()
 
     def one_done(_: object) -> None:
-        nonlocal left
-        with counting:
-            left -= 1
-            last = left == 0
-        if last:
+        nonlocal remaining
+        with lock:
+            remaining -= 1
+            is_last = remaining == 0
+        if is_last:
             function()
 
     for handle in handles:

@@ -1,4 +1,4 @@
-"""Losses, deadlines, aborts: what fails, on whom, with what words, and how a group goes on."""
+"""How lost members, deadlines and aborts fail ops, and how a group recovers."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from atoll.errors import (
 BRIEF = timedelta(milliseconds=50)
 
 
-def within(timeout: timedelta) -> Any:
-    asked = dist.AllreduceOptions()
-    asked.timeout = timeout
-    return asked
+def with_timeout(timeout: timedelta) -> Any:
+    opts = dist.AllreduceOptions()
+    opts.timeout = timeout
+    return opts
 
 
-def test_a_member_that_is_gone_fails_what_waits_for_it_and_what_comes_later(form: Form) -> None:
+def test_a_departure_fails_pending_and_later_ops(form: Form) -> None:
     three = form(3)
     works = [group.allreduce([torch.ones(4)]) for group in three.groups[:2]]
     three.groups[2].shutdown()
@@ -48,24 +48,27 @@ def test_a_member_that_is_gone_fails_what_waits_for_it_and_what_comes_later(form
         assert group.errored() is not None
 
 
-def test_who_leaves_in_good_order_ends_only_what_it_takes_part_in(form: Form) -> None:
+def test_transfers_between_other_members_survive_a_departure(form: Form) -> None:
     three = form(3)
-    got = [torch.zeros(100_000), torch.zeros(3)]
-    works = [three.groups[1].recv([got[0]], 0), three.groups[1].recv_anysource([got[1]], 5)]
+    received = [torch.zeros(100_000), torch.zeros(3)]
+    works = [
+        three.groups[1].recv([received[0]], 0),
+        three.groups[1].recv_anysource([received[1]], 5),
+    ]
     barrier = three.groups[1].barrier()
     three.groups[2].shutdown()
     with pytest.raises(GroupBroken, match="peer rank 2"):
         barrier.wait()
     three.groups[0].send([torch.ones(100_000)], 1).wait()
     three.groups[0].send([torch.ones(3)], 1, 5).wait()
-    for work, tensor in zip(works, got, strict=True):
+    for work, tensor in zip(works, received, strict=True):
         work.wait()
         assert torch.equal(tensor, torch.ones_like(tensor))
 
 
 @pytest.mark.parametrize("call", ["all_to_all", "gather", "scatter"])
 def test_a_departure_ends_collectives_that_consist_of_transfers(form, call):
-    """Rank 1 has heard of it and starts nothing; rank 0 must not wait for rank 1."""
+    """Rank 1 knows of the departure and starts nothing; rank 0 must not wait for it."""
     first, second, third = form(3).groups
     start = {
         "all_to_all": lambda group: group.all_to_all_single(
@@ -87,7 +90,7 @@ def test_a_departure_ends_collectives_that_consist_of_transfers(form, call):
         work.wait()
 
 
-def test_a_failed_future_says_why(form: Form) -> None:
+def test_a_failed_future_carries_the_error_text(form: Form) -> None:
     three = form(3)
     future = three.groups[0].allreduce([torch.ones(4)]).get_future()
     three.groups[2].shutdown()
@@ -95,8 +98,8 @@ def test_a_failed_future_says_why(form: Form) -> None:
         future.wait()
 
 
-def test_what_a_member_holds_the_result_of_has_gone_well(form: Form) -> None:
-    """The last op of a program: whoever is through with it may leave at once."""
+def test_a_member_may_leave_as_soon_as_it_has_the_result(form: Form) -> None:
+    """This is how a program ends after its last op."""
     three = form(3)
     for _ in range(5):
 
@@ -108,20 +111,20 @@ def test_what_a_member_holds_the_result_of_has_gone_well(form: Form) -> None:
         three.form(range(3))
 
 
-def test_a_result_that_all_have_brought_stands_though_one_is_lost(form: Form) -> None:
-    """It has sent its numbers, and cannot say any more that it has everybody's."""
+def test_an_op_with_all_contributions_succeeds_despite_a_loss(form: Form) -> None:
+    """Rank 2 has sent its contribution, but can no longer acknowledge the others'."""
     three = form(3)
     mute = three.groups[2].allreduce([torch.ones(4)])
-    engines = [group._formed().engine for group in three.groups]
-    end_s = time.monotonic() + PATIENCE_S
-    while min(engine.stats().early_frames for engine in engines[:2]) < 2:  # START, numbers
-        assert time.monotonic() < end_s
+    engines = [group._require_formed().engine for group in three.groups]
+    deadline = time.monotonic() + PATIENCE_S
+    while min(engine.stats().early_frames for engine in engines[:2]) < 2:  # START and data
+        assert time.monotonic() < deadline
     engines[2].fence(7, "abort")
     with pytest.raises(ViewChanged):
         mute.wait()
     tensors = [torch.ones(4), torch.ones(4)]
     works = [three.groups[rank].allreduce([tensors[rank]]) for rank in range(2)]
-    for rank in range(2):  # what was sent before has come as well
+    for rank in range(2):  # once these arrive, so has everything sent earlier
         three.groups[rank].send([torch.ones(1)], 1 - rank)
         three.groups[1 - rank].recv([torch.zeros(1)], rank).wait()
     three.groups[2].shutdown()
@@ -130,22 +133,22 @@ def test_a_result_that_all_have_brought_stands_though_one_is_lost(form: Form) ->
         assert torch.equal(tensor, torch.full((4,), 3.0))
 
 
-def test_who_sees_no_loss_does_not_wait_for_those_who_have(form: Form) -> None:
-    """Two lose each other, and the third reaches both."""
+def test_a_broken_link_also_ends_the_group_for_other_members(form: Form) -> None:
+    """Ranks 1 and 2 lose each other, while rank 0 still reaches both."""
     three = form(3)
     work = three.groups[0].barrier()
-    one, two = (three.groups[rank]._formed() for rank in (1, 2))
-    one._lost(two.peers[2], "reset", "the connection was reset")
-    two._lost(two.peers[1], "reset", "the connection was reset")
+    one, two = (three.groups[rank]._require_formed() for rank in (1, 2))
+    one._on_link_down(two.peers[2], "reset", "the connection was reset")
+    two._on_link_down(two.peers[1], "reset", "the connection was reset")
     with pytest.raises(GroupBroken, match=r"Connection closed by peer rank [12]"):
         work.wait()
     with pytest.raises(GroupBroken, match=r"peer rank 2 .*: the connection was reset"):
         three.groups[1].barrier()
 
 
-def test_a_deadline_fails_one_op_on_all_and_the_group_goes_on(form: Form) -> None:
+def test_a_deadline_fails_one_op_and_the_group_survives(form: Form) -> None:
     three = form(3)
-    works = [group.allreduce([torch.ones(4)], within(BRIEF)) for group in three.groups[:2]]
+    works = [group.allreduce([torch.ones(4)], with_timeout(BRIEF)) for group in three.groups[:2]]
     for work in works:
         with pytest.raises(DeadlineExceeded, match="all-reduce"):
             work.wait()
@@ -156,7 +159,7 @@ def test_a_deadline_fails_one_op_on_all_and_the_group_goes_on(form: Form) -> Non
     assert all(torch.equal(tensor, torch.full((4,), 3.0)) for tensor in tensors)
 
 
-def test_a_wait_that_is_over_ends_nothing(form: Form) -> None:
+def test_a_wait_that_times_out_leaves_the_op_running(form: Form) -> None:
     two = form(2)
     work = two.groups[0].allreduce([torch.ones(4)])
     with pytest.raises(DeadlineExceeded):
@@ -191,13 +194,13 @@ def test_an_abort_ends_the_group_for_all(form: Form) -> None:
         three.groups[2].barrier().wait()
 
 
-def test_a_group_is_formed_again_of_other_members(form: Form) -> None:
+def test_a_group_can_be_reconfigured_with_other_members(form: Form) -> None:
     four = form(4)
 
     def total(count: int, ranks: list[int]) -> list[float]:
         tensors = [torch.tensor([rank + 1.0]) for rank in ranks]
         groups = [four.groups[rank] for rank in ranks]
-        four.each(lambda group, place: group.allreduce([tensors[place]]).wait(), groups)
+        four.each(lambda group, index: group.allreduce([tensors[index]]).wait(), groups)
         assert [group.rank() for group in groups] == list(range(count))
         assert {group.size() for group in groups} == {count}
         return [float(tensor) for tensor in tensors]
@@ -222,31 +225,31 @@ def test_a_group_can_be_formed_again_from_the_same_store() -> None:
         group.shutdown()
 
 
-def test_a_member_that_does_not_come_is_named() -> None:
+def test_a_rendezvous_timeout_names_the_missing_ranks() -> None:
     store = dist.HashStore()
-    alone = ProcessGroup(timeout=timedelta(milliseconds=300))
+    early = ProcessGroup(timeout=timedelta(milliseconds=300))
     with pytest.raises(
         DeadlineExceeded, match="not all 3 members within 300 ms: rank 1, rank 2 did"
     ):
-        alone.configure(store, 0, 3)
+        early.configure(store, 0, 3)
     late = ProcessGroup(timeout=timedelta(milliseconds=100))
     with pytest.raises(DeadlineExceeded, match=": rank 0 did not come"):
         late.configure(dist.HashStore(), 2, 3)
 
 
-def test_calls_that_do_not_fit_fail_on_all_and_the_group_goes_on(form: Form) -> None:
+def test_a_mismatch_fails_on_all_members_and_the_group_survives(form: Form) -> None:
     two = form(2)
     faults = two.fail(lambda group, rank: group.allreduce([torch.ones(4 + rank)]).wait())
     assert all(isinstance(fault, MismatchError) for fault in faults)
     two.each(lambda group, rank: group.barrier().wait())
 
 
-def test_a_group_without_members_says_what_to_do() -> None:
+def test_an_unconfigured_group_asks_for_configure() -> None:
     with pytest.raises(MisuseError, match=r"call configure\(store, rank, world_size\)"):
         ProcessGroup().barrier()
 
 
-def test_a_group_that_was_shut_down_says_so(form: Form) -> None:
+def test_a_group_rejects_calls_after_shutdown(form: Form) -> None:
     one = form(1)
     one.groups[0].shutdown()
     one.groups[0].shutdown()
@@ -254,7 +257,7 @@ def test_a_group_that_was_shut_down_says_so(form: Form) -> None:
         one.groups[0].barrier()
 
 
-def test_a_group_that_is_dropped_has_left(form: Form) -> None:
+def test_a_garbage_collected_member_leaves(form: Form) -> None:
     two = form(2)
     work = two.groups[0].barrier()
     del two.groups[1]

@@ -1,4 +1,4 @@
-"""Answers torch.distributed's questions about a process group's names and abilities."""
+"""The names and capability flags that torch.distributed queries on a process group."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import GroupName, Store
 
 
-class TorchNames(dist.ProcessGroup):
-    """The part of a process group that moves nothing. C++ finds the camel-case names."""
+class GroupMetadata(dist.ProcessGroup):
+    """The non-communicating part of `ProcessGroup`. torch's C++ calls the camel-case methods."""
 
     def __init__(self, options: dict[str, object]) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]
@@ -31,25 +31,25 @@ class TorchNames(dist.ProcessGroup):
 
     @property
     def supports_splitting(self) -> bool:
-        """torch.distributed.split_group works with this group."""
+        """True: `torch.distributed.split_group` works with this group."""
         return True
 
     @property
     def supports_coalescing(self) -> bool:
-        """Sends and receipts of a batch are calls of their own."""
+        """False: batched sends and receives run as separate calls."""
         return False
 
     @property
     def supports_time_estimate(self) -> bool:
-        """The group does not predict how long ops take."""
+        """False: the group does not predict how long ops take."""
         return False
 
     def supports_tensor_alloc(self, device: torch.device) -> bool:
-        """Buffers may lie anywhere."""
+        """Returns False, because buffers need no special allocator."""
         return False
 
     def get_group_store(self) -> Store:
-        """Returns the store through which the members met."""
+        """Returns the rendezvous store."""
         assert self._store is not None
         return self._store
 
@@ -61,16 +61,16 @@ class TorchNames(dist.ProcessGroup):
         return devices
 
     def _get_backend(self, device: torch.device) -> Any:
-        """The backend of every device is this group."""
+        """Returns this group, which is its own backend for every device."""
         return self
 
     def _set_sequence_number_for_group(self) -> None:
-        """The core numbers its ops by itself."""
+        """Does nothing, because the engine numbers its ops itself."""
 
     def eager_connect_single_device(self, device: torch.device | None) -> None:
-        """All members are linked when the group is formed."""
+        """Does nothing, because all members are connected when the group is formed."""
 
-    # --- its name ---------------------------------------------------------------------------------
+    # --- name and description ---------------------------------------------------------------------
 
     def getGroupName(self) -> str:
         """Returns the group's name in torch's registry."""
