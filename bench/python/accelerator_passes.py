@@ -1,9 +1,9 @@
-"""How fast an accelerator does the passes of an outer round, beside a plain copy of its memory.
+"""Measures the accelerator kernels of an outer round against a plain copy of device memory.
 
     python bench/python/accelerator_passes.py [--numbers 1000000000]
 
-bandwidth   bytes read and written a second: the median of many runs
-of a copy   that, by what torch's own copy reaches in the same run
+bandwidth   bytes read and written per second, median of many runs
+of a copy   that bandwidth relative to torch's own copy in the same run
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from atoll.methods.vectors import passes
 RUNS = 15
 
 
-def seconds(work: Callable[[], object]) -> float:
-    """Returns the median time of many runs, after two that warm up."""
+def median_s(work: Callable[[], object]) -> float:
+    """Returns the median time of RUNS runs, after two for warm-up."""
     times = []
     for _ in range(RUNS + 2):
         begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
@@ -36,14 +36,16 @@ def seconds(work: Callable[[], object]) -> float:
 
 
 def cases(numbers: int) -> dict[str, tuple[float, Callable[[], object]]]:
-    """Returns, by name, the bytes that a pass moves for each number, and the pass."""
+    """Maps each pass's name to the bytes that it moves per element, and a function to run it."""
     device = torch.device("cuda")
     a, b, c, d, e = (torch.randn(numbers, device=device) for _ in range(5))
-    model = [one.to(torch.bfloat16) for one in a.split(50_000_000)]
+    model = [tensor.to(torch.bfloat16) for tensor in a.split(50_000_000)]
     begins = range(0, numbers, 50_000_000)
-    places = [passes.place(one, at, one.dtype) for one, at in zip(model, begins, strict=True)]
+    places = [
+        passes.place(tensor, at, tensor.dtype) for tensor, at in zip(model, begins, strict=True)
+    ]
 
-    found: dict[str, tuple[float, Callable[[], object]]] = {
+    by_name: dict[str, tuple[float, Callable[[], object]]] = {
         "copy": (8, lambda: b.copy_(a)),
         "Delta, of bf16 parameters": (10, lambda: vectors.take_delta(a, places, c)),
         "parameters from theta": (6, lambda: vectors.hand_out(a, places)),
@@ -57,25 +59,28 @@ def cases(numbers: int) -> dict[str, tuple[float, Callable[[], object]]]:
     }
     for codec in sorted(codecs.CODECS):
         size = _core.encoded_bytes(codec, numbers)
-        bytes_, each = torch.empty(size, dtype=torch.uint8, device=device), size / numbers
-        codecs.encode(codec, a, bytes_)
+        encoded, encoded_per_element = (
+            torch.empty(size, dtype=torch.uint8, device=device),
+            size / numbers,
+        )
+        codecs.encode(codec, a, encoded)
 
-        def encode(codec: str = codec, bytes_: torch.Tensor = bytes_) -> None:
-            codecs.encode(codec, a, bytes_, weight=0.37)
+        def encode(codec: str = codec, encoded: torch.Tensor = encoded) -> None:
+            codecs.encode(codec, a, encoded, weight=0.37)
 
-        def decode(codec: str = codec, bytes_: torch.Tensor = bytes_) -> None:
-            codecs.decode(codec, bytes_, d)
+        def decode(codec: str = codec, encoded: torch.Tensor = encoded) -> None:
+            codecs.decode(codec, encoded, d)
 
         def feed_back(codec: str = codec) -> None:
             codecs.feed_back(codec, c, e, c, e, weight=0.37)
 
-        found[f"{codec}: encode"] = 4 + each, encode
-        found[f"{codec}: decode"] = 4 + each, decode
-        found[f"{codec}: error feedback"] = 16, feed_back
+        by_name[f"{codec}: encode"] = 4 + encoded_per_element, encode
+        by_name[f"{codec}: decode"] = 4 + encoded_per_element, decode
+        by_name[f"{codec}: error feedback"] = 16, feed_back
     host = pinned(min(numbers, 1 << 28), dtype=torch.float32)
-    found["to the host"] = 4 * host.numel() / numbers, lambda: host.copy_(a[: host.numel()])
-    found["from the host"] = 4 * host.numel() / numbers, lambda: a[: host.numel()].copy_(host)
-    return found
+    by_name["to the host"] = 4 * host.numel() / numbers, lambda: host.copy_(a[: host.numel()])
+    by_name["from the host"] = 4 * host.numel() / numbers, lambda: a[: host.numel()].copy_(host)
+    return by_name
 
 
 def main() -> None:
@@ -88,12 +93,15 @@ def main() -> None:
         raise SystemExit("this measures an accelerator, and there is none")
     print(f"{torch.cuda.get_device_name()}, {args.numbers / 1e6:,.0f} M numbers, fp32\n")
     print("| pass | time | bandwidth | of a copy |\n|---|---|---|---|")
-    copied = 0.0
+    copy_rate = 0.0
     for name, (nbytes, work) in cases(args.numbers).items():
-        took = seconds(work)
-        rate = nbytes * args.numbers / took
-        copied = copied or rate
-        print(f"| {name} | {took * 1e3:.2f} ms | {rate / 1e9:,.0f} GB/s | {rate / copied:.0%} |")
+        elapsed_s = median_s(work)
+        rate = nbytes * args.numbers / elapsed_s
+        copy_rate = copy_rate or rate
+        print(
+            f"| {name} | {elapsed_s * 1e3:.2f} ms | {rate / 1e9:,.0f} GB/s "
+            f"| {rate / copy_rate:.0%} |"
+        )
 
 
 if __name__ == "__main__":

@@ -1,13 +1,13 @@
-"""How long a blocking round stalls two islands whose models share one accelerator.
+"""Measures how long a blocking round stalls two islands that share one accelerator.
 
     python bench/python/accelerator_round.py [--parameters 3000] [--cases diloco] [--link tls]
 
-Nobody trains, and both islands end their rounds at the same moment. The run fails if their states
-differ in a bit. Times are medians.
+There is no training, and both islands end their rounds at the same moment. The run fails if their
+states differ in any bit. Times are medians.
 
 stall     from `outer.step()` until the accelerator holds the new parameters
-wire      a bare exchange of the round's bytes between the hosts' memories, in the same job
-device    bytes a parameter that the method takes there at most, and what `atoll plan` predicts
+wire      a bare host-to-host exchange of the round's bytes, in the same job
+device    the method's peak device memory in bytes per parameter, and `atoll plan`'s prediction
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from atoll.planning.job import Choice, Job, accelerator_bytes_per_param
 
 LAYERS = 96
 WARM_UP = 2
-PATIENCE_S = 120
+TIMEOUT_S = 120
 
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "localsgd": ("LocalSGD", {}),
@@ -40,7 +40,7 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "sparseloco": ("SparseLoCo", {}),
 }
 STATES = {"device": (True, True), "host": (False, False), "mixed": (True, False)}
-"""Says for each island whether its outer state lies on the accelerator."""
+"""Whether each of the two islands keeps its outer state on the accelerator."""
 
 
 def island(case: str, state: str, parameters: int, rounds: int) -> dict[str, Any]:
@@ -58,9 +58,9 @@ def island(case: str, state: str, parameters: int, rounds: int) -> dict[str, Any
     number = int(os.environ["ATOLL_ISLAND"].removeprefix("island-"))
     before, (method, options) = torch.cuda.memory_allocated(), CASES[case]
     with atoll.join({"metrics_port": -1}) as session:
-        where = "cuda" if STATES[state][number] else None
+        outer_device = "cuda" if STATES[state][number] else None
         outer = getattr(atoll, method)(
-            session, model, inner, sync_every=1, outer_device=where, **options
+            session, model, inner, sync_every=1, outer_device=outer_device, **options
         )
         torch.manual_seed(number)
 
@@ -71,16 +71,16 @@ def island(case: str, state: str, parameters: int, rounds: int) -> dict[str, Any
                     parameter.data.add_(torch.randn_like(parameter), alpha=1e-3)
                 torch.cuda.synchronize()
                 session.barrier()
-                began = time.perf_counter()
+                start_s = time.perf_counter()
                 work(turn)
                 torch.cuda.synchronize()
-                times.append(time.perf_counter() - began)
+                times.append(time.perf_counter() - start_s)
             return statistics.median(times[WARM_UP:])
 
         stall_s = median_s(lambda _: outer.step())
         sent = torch.ones(int(outer.bytes_per_round(2)), dtype=torch.uint8)
-        got, (partner,) = torch.zeros_like(sent), set(session.view.ids) - {session.peer_id}
-        wire_s = median_s(lambda n: session.exchange(sent, got, partner=partner, tag=n).wait())
+        received, (partner,) = torch.zeros_like(sent), set(session.view.ids) - {session.peer_id}
+        wire_s = median_s(lambda n: session.exchange(sent, received, partner=partner, tag=n).wait())
     return {
         "stall_s": stall_s,
         "wire_s": wire_s,
@@ -91,7 +91,7 @@ def island(case: str, state: str, parameters: int, rounds: int) -> dict[str, Any
 
 
 def predicted(case: str, state: str, parameters: int) -> str:
-    """Returns the planner's bytes a parameter on the first island's accelerator, if it has any."""
+    """Returns the planner's device bytes per parameter for the first island, or "none"."""
     method, options = CASES[case]
     if method == "LocalSGD" or "error_feedback" in options:
         return "none"
@@ -103,20 +103,20 @@ def predicted(case: str, state: str, parameters: int) -> str:
 
 
 async def row(case: str, args: argparse.Namespace) -> str:
-    asked = {"case": case, "state": args.state, "parameters": int(args.parameters * 1e6)}
+    request = {"case": case, "state": args.state, "parameters": int(args.parameters * 1e6)}
     async with atoll_group(args.link, 2, Path(__file__)) as group:
-        first, second = await group.ask(asked | {"rounds": args.rounds}, PATIENCE_S, case)
+        first, second = await group.ask(request | {"rounds": args.rounds}, TIMEOUT_S, case)
     if first["digest"] != second["digest"]:
         raise GroupError(f"{case}: the islands' states differ")
     stall_s, wire_s = (max(first[key], second[key]) for key in ("stall_s", "wire_s"))
     return (
         f"| {case} | {stall_s:.3f} s | {wire_s:.3f} s, {first['bytes'] * 8e-9 / wire_s:.0f} Gbit/s "
-        f"| {stall_s - wire_s:.3f} s | {first['device']:.1f}; {predicted(**asked)} |"
+        f"| {stall_s - wire_s:.3f} s | {first['device']:.1f}; {predicted(**request)} |"
     )
 
 
 def main() -> None:
-    if sys.argv[1:] == ["atoll"]:  # a member, as groups.py starts it
+    if sys.argv[1:] == ["atoll"]:  # started as a member by groups.py
         print(json.dumps({"ready": True}), flush=True)
         print(json.dumps(island(**json.loads(input()))), flush=True)
         return
@@ -125,10 +125,10 @@ def main() -> None:
     )
     add = parser.add_argument
     add("--cases", nargs="+", choices=CASES, default=list(CASES), help="(all)")
-    add("--parameters", type=float, default=1000, help="of the model, in millions (1000)")
-    add("--state", choices=STATES, default="device", help="where the outer state lies (device)")
-    add("--link", choices=["shm", "tcp", "tls"], default="tcp", help="between the islands (tcp)")
-    add("--rounds", type=int, default=5, help="that are counted (5)")
+    add("--parameters", type=float, default=1000, help="model size in millions (1000)")
+    add("--state", choices=STATES, default="device", help="location of the outer state (device)")
+    add("--link", choices=["shm", "tcp", "tls"], default="tcp", help="transport to use (tcp)")
+    add("--rounds", type=int, default=5, help="measured rounds (5)")
     args = parser.parse_args()
     print(f"{args.parameters:,.0f} M parameters, state: {args.state}, link: {args.link}\n")
     print("| case | stall | wire | beyond the wire | device; predicted |\n|---|---|---|---|---|")

@@ -1,11 +1,11 @@
-"""One member of a side-by-side benchmark: gloo's or ours. Started by groups.py, never by hand.
+"""One member of the all-reduce benchmark, for gloo or atoll. Started by groups.py.
 
-It joins its group, says {"ready": true}, and then measures what each line of JSON on its standard
-input asks for ({"bytes", "iterations", "warm_up", "codec"}), and answers in one line. All members
-of a group get the same lines. The end of the input is the end of the process.
+It joins its group and prints {"ready": true}. Then it reads one JSON request per line from standard
+input ({"bytes", "iterations", "warm_up", "codec"}) and prints one line of results for each. All
+members of a group get the same requests. It exits at the end of the input.
 
-    allreduce_worker.py gloo STORE RANK MEMBERS     STORE: a file for their first meeting
-    allreduce_worker.py atoll                       ATOLL_* set
+    allreduce_worker.py gloo STORE RANK MEMBERS     STORE is a file for the rendezvous
+    allreduce_worker.py atoll                       with ATOLL_* set
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ import torch
 
 from atoll.measure import timed
 
-# Grows by the number of members with every all-reduce in place: never zero, never infinite.
+# Each in-place all-reduce multiplies the values by the member count, so they start tiny.
 TINY = 2.0**-100
-# Of 8 members, and of sums that small, far more than any turn asks for.
-MOST_IN_PLACE = 70
-# What codecs of few bits may be off by, of sums of equal numbers.
+# With 8 members, the sums stay finite for this many iterations; no turn needs as many.
+MAX_IN_PLACE = 70
+# The relative error allowed to low-bit codecs on sums of equal numbers.
 TOLERANCE = 0.1
 
 Measure = Callable[[dict[str, Any]], dict[str, Any]]
 
 
 def gloo(store: str, rank: str, members: str) -> tuple[Measure, Callable[[], None]]:
-    """Measures in place, as dist.all_reduce is called."""
+    """Joins a gloo group. Returns functions to measure in-place all-reduces, and to close."""
     import torch.distributed as dist
 
     dist.init_process_group(
@@ -44,44 +44,44 @@ def gloo(store: str, rank: str, members: str) -> tuple[Measure, Callable[[], Non
     )
     tensor = torch.empty(0)
 
-    def measure(asked: dict[str, Any]) -> dict[str, Any]:
+    def measure(request: dict[str, Any]) -> dict[str, Any]:
         nonlocal tensor
-        if asked["iterations"] + asked["warm_up"] > MOST_IN_PLACE:
-            raise ValueError(f"at most {MOST_IN_PLACE} iterations a turn")
-        if tensor.nbytes != asked["bytes"]:
-            tensor = torch.empty(0)  # before the next one is made
-            tensor = torch.empty(asked["bytes"] // 4)
+        if request["iterations"] + request["warm_up"] > MAX_IN_PLACE:
+            raise ValueError(f"at most {MAX_IN_PLACE} iterations a turn")
+        if tensor.nbytes != request["bytes"]:
+            tensor = torch.empty(0)  # free it before allocating the next
+            tensor = torch.empty(request["bytes"] // 4)
         tensor.fill_(TINY)
         dist.barrier()
-        samples = timed(lambda: dist.all_reduce(tensor), asked["iterations"], asked["warm_up"])
-        grown = TINY * float(members) ** (asked["iterations"] + asked["warm_up"])
-        if not abs(tensor[-1].item() / grown - 1) < 1e-3:
-            raise ValueError(f"wrong sum: {tensor[-1].item()} is not {grown}")
+        samples = timed(lambda: dist.all_reduce(tensor), request["iterations"], request["warm_up"])
+        expected = TINY * float(members) ** (request["iterations"] + request["warm_up"])
+        if not abs(tensor[-1].item() / expected - 1) < 1e-3:
+            raise ValueError(f"wrong sum: {tensor[-1].item()} is not {expected}")
         return dataclasses.asdict(samples)
 
     return measure, dist.destroy_process_group
 
 
 def atoll() -> tuple[Measure, Callable[[], None]]:
-    """Out of place, as session.all_reduce is called."""
+    """Joins an atoll job. Returns functions to measure out-of-place all-reduces, and to close."""
     import atoll
 
     session = atoll.join({"metrics_port": -1})
     session.barrier()
     source = target = torch.empty(0)
 
-    def measure(asked: dict[str, Any]) -> dict[str, Any]:
+    def measure(request: dict[str, Any]) -> dict[str, Any]:
         nonlocal source, target
-        if source.nbytes != asked["bytes"]:
+        if source.nbytes != request["bytes"]:
             source = target = torch.empty(0)
-            source = torch.full((asked["bytes"] // 4,), 0.5)
+            source = torch.full((request["bytes"] // 4,), 0.5)
             target = torch.zeros_like(source)
-        options = {} if asked.get("codec") is None else {"codec": asked["codec"]}
+        options = {} if request.get("codec") is None else {"codec": request["codec"]}
         session.barrier()
         samples = timed(
             lambda: session.all_reduce(source, target, **options).wait(),
-            asked["iterations"],
-            asked["warm_up"],
+            request["iterations"],
+            request["warm_up"],
         )
         exact = 0.5 * session.size
         if not abs(target[-1].item() / exact - 1) < TOLERANCE:

@@ -1,11 +1,11 @@
-"""The backend `atoll` of torch.distributed beside gloo, on this machine, in one run.
+"""Compares the torch.distributed backend `atoll` with gloo, on this machine, in one run.
 
     make bench-backend                              (or: .venv/bin/python bench/python/backend.py)
     make bench-backend BACKEND_ARGS="--members 2 --sizes 1KiB --ops all_reduce --json raw.json"
     ... --device cuda         tensors of an accelerator, which all members share
 
-The backends take turns, size by size and several times over, so that what the machine does to one
-it does to all. Judge by the ratios; docs/measurements.md says how. `tcp` is ours without shared
+The backends alternate several times at each size, so that machine noise affects them equally.
+Compare the ratios rather than the times (docs/measurements.md). `tcp` is atoll without shared
 memory.
 """
 
@@ -22,7 +22,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from allreduce import cpu_s, median_s, say
+from allreduce import cpu_s, median_s, show_progress
 from groups import Group, GroupError, torch_group
 from rich.box import MARKDOWN
 from rich.console import Console
@@ -42,9 +42,9 @@ OPS = [
 ]
 BACKENDS = ["gloo", "atoll", "tcp"]
 TURNS = 5
-MOST_OF_OTHERS = 16 << 20
+MAX_BYTES_OF_OTHER_OPS = 16 << 20
 
-# (op, members, bytes, backend) -> what each turn gave
+# (op, members, bytes, backend) -> the result of each turn
 Samples = dict[tuple[str, int, int, str], list[dict[str, Any]]]
 
 
@@ -61,18 +61,20 @@ async def measure_members(members: int, args: argparse.Namespace, samples: Sampl
         }
         for op in args.ops:
             for nbytes in args.sizes:
-                if op != "all_reduce" and nbytes > MOST_OF_OTHERS:
+                if op != "all_reduce" and nbytes > MAX_BYTES_OF_OTHER_OPS:
                     continue
                 for turn in range(args.turns):
-                    # Nobody always comes after the same one.
+                    # Rotate the order, so that a different backend starts each turn.
                     first = turn % len(args.backends)
                     for name in args.backends[first:] + args.backends[:first]:
-                        say(f"{op}, {members} members, {shown_size(nbytes)}, turn {turn + 1}")
-                        one = await groups[name].measure(
+                        show_progress(
+                            f"{op}, {members} members, {shown_size(nbytes)}, turn {turn + 1}"
+                        )
+                        sample = await groups[name].measure(
                             nbytes, iterations_for(nbytes), 3 if turn == 0 else 1, None, op
                         )
-                        samples[op, members, nbytes, name].append(one)
-    say("")
+                        samples[op, members, nbytes, name].append(sample)
+    show_progress("")
 
 
 def show(samples: Samples, backends: list[str]) -> None:
@@ -98,7 +100,7 @@ def show(samples: Samples, backends: list[str]) -> None:
     console.print(shown)
 
 
-def document(samples: Samples, load: float) -> dict[str, Any]:
+def to_json(samples: Samples, load: float) -> dict[str, Any]:
     return {
         "cores": os.cpu_count(),
         "load_before": load,
@@ -127,7 +129,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--ops", nargs="+", choices=OPS, default=OPS)
     parser.add_argument("--backends", nargs="+", choices=BACKENDS, default=BACKENDS)
     parser.add_argument("--turns", type=int, default=TURNS)
-    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="of the tensors")
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="tensor device")
     parser.add_argument("--json", type=Path, metavar="FILE", help="all raw samples")
     args = parser.parse_args(arguments)
     try:
@@ -145,7 +147,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
 
 def main(arguments: list[str] | None = None) -> int:
     args = parse(arguments)
-    # Told to end, it ends its processes too.
+    # Treat SIGTERM like Ctrl-C, so that the child processes are stopped too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     load = os.getloadavg()[0]
     samples: Samples = defaultdict(list)
@@ -161,7 +163,7 @@ def main(arguments: list[str] | None = None) -> int:
     show(samples, args.backends)
     print(f"{os.cpu_count()} cores, load {load:.1f} before and {os.getloadavg()[0]:.1f} after")
     if args.json is not None:
-        args.json.write_text(json.dumps(document(samples, load)))
+        args.json.write_text(json.dumps(to_json(samples, load)))
     return 0
 
 

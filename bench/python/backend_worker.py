@@ -1,9 +1,9 @@
 """One rank of a side-by-side benchmark of torch.distributed's backends. Started by groups.py.
 
-    backend_worker.py BACKEND STORE RANK MEMBERS [DEVICE]     STORE: a file for their first meeting
+    backend_worker.py BACKEND STORE RANK MEMBERS [DEVICE]     STORE is a file for the rendezvous
 
-As allreduce_worker.py, with an "op" in what is asked for: a function of torch.distributed, called
-as its users call it, on what "bytes" says of the largest tensor of one rank.
+The protocol is that of allreduce_worker.py. A request's "op" names a function of torch.distributed,
+and "bytes" is the size of a rank's largest tensor.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ import torch.distributed as dist
 import atoll.distributed  # noqa: F401 - makes the backend known
 from atoll.measure import timed
 
-# Grows by the number of members with every all-reduce in place: never zero, never infinite.
+# Each in-place all-reduce multiplies the values by the member count, so they start tiny.
 TINY = 2.0**-100
-# Of 8 members, and of sums that small, far more than any turn asks for.
-MOST_IN_PLACE = 70
+# With 8 members, the sums stay finite for this many iterations; no turn needs as many.
+MAX_IN_PLACE = 70
 
 
-def call_of(op: str, count: int, device: str) -> Callable[[], object]:
-    """One call of `op`, on `count` floats."""
+def make_call(op: str, count: int, device: str) -> Callable[[], object]:
+    """Returns a function that runs `op` on `count` floats and waits for the device."""
     with torch.device(device):
-        call = _call_of(op, count)
+        call = _make_op(op, count)
     if device == "cpu":
         return call
 
-    def until_there() -> None:
+    def call_and_synchronize() -> None:
         call()
         torch.cuda.synchronize()
 
-    return until_there
+    return call_and_synchronize
 
 
-def _call_of(op: str, count: int) -> Callable[[], object]:
+def _make_op(op: str, count: int) -> Callable[[], object]:
     size, rank = dist.get_world_size(), dist.get_rank()
     whole = torch.full((count // size * size,), TINY)
     part = torch.full((count // size,), TINY)
@@ -59,22 +59,22 @@ def _call_of(op: str, count: int) -> Callable[[], object]:
             return lambda: dist.all_to_all_single(other, whole)
         case "barrier":
             return dist.barrier
-        case "send_recv":  # around the ring
-            got = torch.empty_like(whole)
+        case "send_recv":  # each rank sends to the next
+            received = torch.empty_like(whole)
 
-            def around() -> None:
+            def shift() -> None:
                 sent = dist.isend(whole, (rank + 1) % size)
-                dist.recv(got, (rank - 1) % size)
+                dist.recv(received, (rank - 1) % size)
                 sent.wait()
 
-            return around
+            return shift
     raise ValueError(f"unknown op {op}")
 
 
 def measure(op: str, nbytes: int, iterations: int, warm_up: int, device: str) -> dict[str, object]:
-    if iterations + warm_up > MOST_IN_PLACE:
-        raise ValueError(f"at most {MOST_IN_PLACE} iterations a turn")
-    call = call_of(op, nbytes // 4, device)
+    if iterations + warm_up > MAX_IN_PLACE:
+        raise ValueError(f"at most {MAX_IN_PLACE} iterations a turn")
+    call = make_call(op, nbytes // 4, device)
     dist.barrier()
     return dataclasses.asdict(timed(call, iterations, warm_up))
 
@@ -90,9 +90,11 @@ def main(backend: str, store: str, rank: str, members: str, device: str = "cpu")
     )
     print(json.dumps({"ready": True}), flush=True)
     for line in sys.stdin:
-        asked = json.loads(line)
-        found = measure(asked["op"], asked["bytes"], asked["iterations"], asked["warm_up"], device)
-        print(json.dumps(found), flush=True)
+        request = json.loads(line)
+        result = measure(
+            request["op"], request["bytes"], request["iterations"], request["warm_up"], device
+        )
+        print(json.dumps(result), flush=True)
     dist.destroy_process_group()
     return 0
 

@@ -1,9 +1,9 @@
-"""Writing and reading a checkpoint of some gigabytes, beside what the disk does by itself.
+"""Measures writing and reading a checkpoint of a few gigabytes against the raw disk.
 
     python bench/python/checkpoint_write.py [--gib 2] [--runs 5] [--folder /data]
 
-Prints medians: `disk` writes the same bytes with one `write` after another and syncs them; `copy`
-is one copy of the state in memory, which is what changes every step costs the training loop.
+Prints medians. `disk` writes the same bytes sequentially and syncs them. `copy` is one copy of the
+state in memory, which the training loop pays for state that changes every step.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ ORIGIN = Origin(job="bench", island="island-0", software="bench")
 
 
 def timed(work: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    start_s = time.perf_counter()
     work()
-    return time.perf_counter() - began
+    return time.perf_counter() - start_s
 
 
 def main() -> None:
@@ -69,7 +69,7 @@ def main() -> None:
             on_damaged=print,
         )
 
-    works: dict[str, Callable[[], object]] = {
+    cases: dict[str, Callable[[], object]] = {
         "disk": disk,
         "copy": copy,
         "write": lambda: write("never"),
@@ -77,15 +77,15 @@ def main() -> None:
         "read": lambda: read("never"),
         "read, compressed": lambda: read("always"),
     }
-    found: dict[str, list[float]] = {name: [] for name in works}
+    samples: dict[str, list[float]] = {name: [] for name in cases}
     try:
         for _ in range(args.runs):
-            for name, work in works.items():
-                found[name].append(timed(work))
+            for name, work in cases.items():
+                samples[name].append(timed(work))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    floor = statistics.median(found["disk"])
-    for name, seconds in found.items():
+    floor = statistics.median(samples["disk"])
+    for name, seconds in samples.items():
         median = statistics.median(seconds)
         print(
             f"{name:18} {median:6.2f} s {nbytes / median / 1e9:6.2f} GB/s {median / floor:5.2f} x"

@@ -1,4 +1,4 @@
-"""A coordinator in a process of its own, for benchmarks."""
+"""Runs a coordinator in a child process, for benchmarks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
-START_S = 120.0
+START_TIMEOUT_S = 120.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
@@ -21,33 +21,33 @@ class Coordinator:
     pid: int
 
     def cpu_s(self) -> float:
-        """Returns its processor time so far, to a hundredth of a second."""
+        """Returns its CPU time so far, with a resolution of 10 ms."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
 @contextlib.asynccontextmanager
 async def coordinating(job: str, min_islands: int) -> AsyncIterator[Coordinator]:
-    """Runs with the defaults, and a store in memory, as long as the context lasts."""
+    """Runs a coordinator with default settings and an in-memory store during the block."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "atoll.coordinator", "--listen", "127.0.0.1:0"),
         *("--job", job, "--min-islands", str(min_islands)),
         stderr=asyncio.subprocess.PIPE,
     )
     assert process.stderr is not None
-    found = None
-    while found is None:
-        line = await asyncio.wait_for(process.stderr.readline(), START_S)
+    match = None
+    while match is None:
+        line = await asyncio.wait_for(process.stderr.readline(), START_TIMEOUT_S)
         if not line:
             raise SystemExit("the coordinator did not start")
-        found = re.search(rb"listening on port (\d+)", line)
-    reading = asyncio.create_task(_drain(process.stderr))
+        match = re.search(rb"listening on port (\d+)", line)
+    drain_task = asyncio.create_task(_drain(process.stderr))
     try:
-        yield Coordinator(f"127.0.0.1:{int(found[1])}", process.pid)
+        yield Coordinator(f"127.0.0.1:{int(match[1])}", process.pid)
     finally:
         process.terminate()
         await process.wait()
-        await reading
+        await drain_task
 
 
 async def _drain(reader: asyncio.StreamReader) -> None:

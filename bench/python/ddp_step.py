@@ -1,12 +1,12 @@
-"""What a fault-tolerant step costs beside a plain one: small models, replicas on loopback.
+"""Measures the overhead of a fault-tolerant step, with small models and replicas on loopback.
 
     make bench-ddp               (or: .venv/bin/python bench/python/ddp_step.py --replicas 3)
 
-As many processes as replicas train the same small model at the same time, one thread each: first
-each by itself (forward, backward and the optimizer's step), then with torch's own
-DistributedDataParallel over gloo, then as replicas of one job with default settings. The cost is
-the difference of the medians; it holds the wait for whoever is slowest. On fewer processors than
-replicas it holds the wait for a processor as well, which the CPU time does not.
+One single-threaded process per replica trains the same small model: first independently (forward,
+backward and optimizer step), then with torch's DistributedDataParallel over gloo, then as replicas
+of one atoll job with default settings. The overhead is the difference of the medians, and includes
+waiting for the slowest replica. With fewer CPUs than replicas it also includes waiting for a CPU,
+which the CPU time does not.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ BATCHES = {
 def work(
     batch: str, width: int, layers: int, rows: int, steps: int, device: str
 ) -> list[list[float]]:
-    """Seconds, and CPU seconds, of each step of one process."""
+    """Trains in this process. Returns the wall and CPU seconds of each step."""
     import torch
 
     import atoll
@@ -52,54 +52,54 @@ def work(
     model = torch.nn.Sequential(*parts[:-1]).to(device)
     inner = torch.optim.SGD(model.parameters(), lr=1e-3)
     x = torch.randn(rows, width, device=device)
-    took: list[list[float]] = []
+    times: list[list[float]] = []
 
     def now() -> tuple[float, float]:
         if x.is_cuda:
             torch.cuda.synchronize()
         return time.perf_counter(), time.process_time()
 
-    def note(before: tuple[float, float]) -> None:
-        took.append([after - begin for begin, after in zip(before, now(), strict=True)])
+    def record(before: tuple[float, float]) -> None:
+        times.append([after - begin for begin, after in zip(before, now(), strict=True)])
 
     if batch in ("plain", "gloo"):
-        called = model
+        wrapped = model
         if batch == "gloo":
             store, rank, size = os.environ["GLOO"].split(",")
             torch.distributed.init_process_group(
                 "gloo", init_method=f"file://{store}", rank=int(rank), world_size=int(size)
             )
-            called = torch.nn.parallel.DistributedDataParallel(model)
+            wrapped = torch.nn.parallel.DistributedDataParallel(model)
         print("ready", flush=True)
         sys.stdin.readline()
         for _ in range(steps + WARM_UP):
-            began = now()
+            start = now()
             inner.zero_grad()
-            called(x).square().mean().backward()
+            wrapped(x).square().mean().backward()
             inner.step()
-            note(began)
+            record(start)
         if batch == "gloo":
             torch.distributed.destroy_process_group()
-        return took
+        return times
     with atoll.join({"metrics_port": -1}) as session:
         ddp = atoll.FaultTolerantDDP(session, model, batch=batch, **BATCHES[batch])
         optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
         print("ready", flush=True)
         sys.stdin.readline()
         while ddp.step < steps + WARM_UP:
-            began = now()
+            start = now()
             optimizer.zero_grad()
             for index in ddp.micro_batches() if batch == "fixed" else (0,):
                 ddp(x + index).square().mean().backward()
             optimizer.step()
-            note(began)
-    return took
+            record(start)
+    return times
 
 
 async def measure(
     batch: str, args: argparse.Namespace, coordinator: str, folder: str
 ) -> list[list[float]]:
-    """Milliseconds of the first process's steps, and of their CPU time."""
+    """Runs all replicas. Returns the first one's wall and CPU milliseconds per step."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     if batch not in ("plain", "gloo"):
         environment |= {"ATOLL_COORDINATOR": coordinator, "ATOLL_JOB": f"ddp-{batch}"}
@@ -130,11 +130,11 @@ async def measure(
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--replicas", type=int, default=3)
-    parser.add_argument("--width", type=int, default=64, help="of the model's layers (64)")
+    parser.add_argument("--width", type=int, default=64, help="layer width (64)")
     parser.add_argument("--layers", type=int, default=2)
-    parser.add_argument("--rows", type=int, default=8, help="of a step's input (8)")
+    parser.add_argument("--rows", type=int, default=8, help="input rows per step (8)")
     parser.add_argument("--steps", type=int, default=2000)
-    parser.add_argument("--device", default="cpu", help="which all replicas share (cpu)")
+    parser.add_argument("--device", default="cpu", help="device that all replicas share (cpu)")
     parser.add_argument("--batches", nargs="+", choices=BATCHES, default=list(BATCHES))
     parser.add_argument("--work", choices=BATCHES, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -153,12 +153,14 @@ async def main() -> None:
     for batch in args.batches:
         with tempfile.TemporaryDirectory() as folder:
             async with coordinating(f"ddp-{batch}", args.replicas) as coordinator:
-                took, cpu = await measure(batch, args, coordinator.address, folder)
-        middle = statistics.median(took)
-        plain = plain or middle
-        late = statistics.quantiles(took, n=100)[98]
-        more, busy = middle - plain, statistics.mean(cpu)
-        table.add_row(batch, f"{middle:.3f}", f"{late:.3f}", f"{more:.3f}", f"{busy:.3f}")
+                times, cpu = await measure(batch, args, coordinator.address, folder)
+        median_ms = statistics.median(times)
+        plain = plain or median_ms
+        p99_ms = statistics.quantiles(times, n=100)[98]
+        overhead_ms, cpu_ms = median_ms - plain, statistics.mean(cpu)
+        table.add_row(
+            batch, f"{median_ms:.3f}", f"{p99_ms:.3f}", f"{overhead_ms:.3f}", f"{cpu_ms:.3f}"
+        )
     Console().print(table)
 
 

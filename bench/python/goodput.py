@@ -1,10 +1,10 @@
-"""Measures the goodput of a real job with a quorum under `atoll chaos`, beside its prediction.
+"""Compares the goodput of a real quorum job under `atoll chaos` with its prediction.
 
     make bench-goodput GOODPUT_ARGS="--minutes 10 --speeds 1 1 0.5 0.25"
 
 Processes, exchanges and SIGKILLs are real. A step sleeps, as a host does while its accelerator
-computes. A step is useful if the job's journal says that its sample is in the model. The
-prediction is that of `atoll plan`, for the lifetimes and restart times that the run had.
+computes. A step is useful if the job's journal records its sample as part of the model. The
+prediction is that of `atoll plan`, given the run's actual lifetimes and restart times.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ATOLL = [sys.executable, "-m", "atoll_launcher"]
 
 
 def island(args: argparse.Namespace) -> None:
-    """Writes when it had the state, and when each step began and ended."""
+    """Runs one island. Logs when it obtained the state, and when each step began and ended."""
     import torch
 
     model = torch.nn.Sequential(*(torch.nn.Linear(256, 256, bias=False) for _ in range(4)))
@@ -54,8 +54,8 @@ def island(args: argparse.Namespace) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Life:
-    """One process from the end of its state fetch on. Its first `useful` steps are in the model."""
+class Lifetime:
+    """One process after its state fetch. Its first `useful` steps reached the model."""
 
     ready_s: float
     steps: list[tuple[float, float]]
@@ -83,27 +83,27 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[float, float, int]:
             began_s = time.time()
             chaos = [*ATOLL, "chaos", address, "--faults=kill", f"--seed={args.seed}"]
             chaos += [f"--mtbf={args.kill_s}s", f"--duration={60 * args.minutes}s"]
-            told = subprocess.check_output([*chaos, "--json"], text=True)
+            output = subprocess.check_output([*chaos, "--json"], text=True)
             ended_s = time.time()
-            time.sleep(3 * args.every * args.step_s)  # the last steps reach the model
+            time.sleep(3 * args.every * args.step_s)  # let the last steps reach the model
         finally:
             job.send_signal(signal.SIGINT)
-    faults = [json.loads(line) for line in told.splitlines() if line.startswith("{")]
+    faults = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     return began_s, ended_s, sum(bool(fault["island"]) for fault in faults)
 
 
-def lives_in(folder: Path) -> list[Life]:
+def read_lifetimes(folder: Path) -> list[Lifetime]:
     journals = journal.read(folder)
     if problems := journal.audit(journals, samples=SAMPLES, passes=0).problems:
         raise SystemExit("\n".join(problems))
     useful: Counter[str] = Counter()
-    for entry in {one.round: one for own in journals.values() for one in own}.values():
+    for entry in {one.round: one for records in journals.values() for one in records}.values():
         useful.update({peer: ledger.count(spans) for peer, spans in entry.used.items()})
     lines = {path.stem: path.read_text().splitlines() for path in folder.glob("*.steps")}
     return [
-        Life(float(own[0]), list(map(json.loads, own[1:])), useful[peer])
-        for peer, own in lines.items()
-        if own
+        Lifetime(float(records[0]), list(map(json.loads, records[1:])), useful[peer])
+        for peer, records in lines.items()
+        if records
     ]
 
 
@@ -114,12 +114,12 @@ def main() -> None:
     add = parser.add_argument
     add("--method", default="DiLoCo", help="a class of atoll that takes a quorum (DiLoCo)")
     add("--speeds", nargs="+", type=float, default=[1, 1, 0.5, 0.25], help="(1 1 0.5 0.25)")
-    add("--step-s", type=float, default=0.1, help="at speed 1 (0.1)")
+    add("--step-s", type=float, default=0.1, help="step time at speed 1 (0.1)")
     add("--every", type=int, default=20, help="steps of a round (20)")
     add("--delay-steps", type=int, default=4, help="tau (4)")
     add("--kill-s", type=float, default=30, help="mean time between two kills (30)")
     add("--minutes", type=float, default=10, help="(10)")
-    add("--seed", type=int, default=1, help="of the kills (1)")
+    add("--seed", type=int, default=1, help="seed for the kills (1)")
     add("--island", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.island:
@@ -127,18 +127,20 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as folder:
         began_s, ended_s, kills = run(args, Path(folder))
-        lives = lives_in(Path(folder))
+        lives = read_lifetimes(Path(folder))
 
     def within(begin: float, end: float) -> float:
         return max(0.0, min(end, ended_s) - max(begin, began_s))
 
-    whole_s = len(args.speeds) * (ended_s - began_s)
+    total_s = len(args.speeds) * (ended_s - began_s)
     alive_s = sum(within(life.ready_s, life.end_s) for life in lives)
     useful_s = sum(within(*step) for life in lives for step in life.steps[: life.useful])
-    waits_s = [within(one[1], then[0]) for life in lives for one, then in pairwise(life.steps)]
+    waits_s = [
+        within(one[1], following[0]) for life in lives for one, following in pairwise(life.steps)
+    ]
     first_s = [life.steps[0][0] - life.ready_s for life in lives if life.steps]
     losses = max(1, kills)
-    faults = Faults(mtbf_s=alive_s / losses, restart_s=(whole_s - alive_s) / losses, pause_s=0)
+    faults = Faults(mtbf_s=alive_s / losses, restart_s=(total_s - alive_s) / losses, pause_s=0)
     paces_s = args.step_s / np.array(args.speeds)
     predicted = goodput("quorum", paces_s, faults, every=args.every, wait_s=0).goodput
     grace_s = atoll.Quorum().gamma * args.delay_steps * args.step_s
@@ -147,7 +149,7 @@ def main() -> None:
     print(f"in the model, of the time from state fetch to death: {useful_s / alive_s:.1%}")
     print(f"longest wait between two steps: {max(waits_s):.3f} s; grace time {grace_s:.3f} s")
     print(f"longest wait of a joiner for its first samples: {max(first_s):.3f} s")
-    print(f"goodput: {useful_s / whole_s:.1%}; predicted {predicted:.1%}")
+    print(f"goodput: {useful_s / total_s:.1%}; predicted {predicted:.1%}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Draws docs/results/goodput.svg: predicted goodput beside the published one (docs/planning.md).
+"""Plots predicted against published goodput in docs/results/goodput.svg (docs/planning.md).
 
 Usage: python bench/python/goodput_curves.py
 """
@@ -21,7 +21,8 @@ CURVES = {"elastic data parallelism": "data-parallel", "decoupled": "quorum"}
 
 def main() -> None:
     matplotlib.use("svg")
-    matplotlib.rcParams["svg.hashsalt"] = "atoll"  # with no date below: always the same file
+    # makes the file reproducible, as does omitting the date
+    matplotlib.rcParams["svg.hashsalt"] = "atoll"
     import matplotlib.pyplot as plt
 
     published = json.loads((RESULTS / "goodput.json").read_text())

@@ -1,7 +1,8 @@
-"""Groups of processes that measure all-reduces in turn. One asyncio loop owns them.
+"""Groups of worker processes that take turns at measuring collectives, on one asyncio loop.
 
-A group stays while others take their turns: its members wait for a line, and use no CPU but for a
-heartbeat. Everything that goes wrong is a GroupError of one line; the processes are ended by id.
+A group stays alive during the other groups' turns. Its members then wait for a request and use no
+CPU except for heartbeats. Every failure becomes a one-line GroupError, and the processes are killed
+by id.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ WORKER = Path(__file__).with_name("allreduce_worker.py")
 TORCH_WORKER = Path(__file__).with_name("backend_worker.py")
 HIVEMIND_WORKER = Path(__file__).parent / "peers/averaging_hivemind.py"
 HIVEMIND_PYTHON = Path(__file__).parents[2] / ".venv-peers/bin/python"
-# Until all members have imported torch and met.
-START_S = 120.0
-END_S = 10.0
-# A turn that is slower than this, in bytes a second of one vector, is stuck.
-SLOWEST = 2e6
-# Answers carry a number for each iteration.
-LINE_BYTES = 1 << 20
+# The time for all members to import torch and connect.
+START_TIMEOUT_S = 120.0
+EXIT_TIMEOUT_S = 10.0
+# A turn that moves one vector more slowly than this counts as stuck.
+MIN_BYTES_PER_S = 2e6
+# Answers are long, with one number per iteration.
+MAX_LINE_BYTES = 1 << 20
 
 
 class GroupError(Exception):
-    """A group cannot go on: one line."""
+    """A group has failed. The message is one line."""
 
 
 class Group:
@@ -55,34 +56,34 @@ class Group:
         codec: str | None = None,
         op: str = "all_reduce",
     ) -> Any:
-        """Return all members' times in one list, and what they used together."""
-        asked: dict[str, Any] = {"bytes": nbytes, "iterations": iterations, "warm_up": warm_up}
-        asked |= {"codec": codec, "op": op}
-        patience_s = 30 + nbytes * (iterations + warm_up) * len(self._processes) / SLOWEST
-        answers = await self.ask(asked, patience_s, f"{nbytes} bytes, {iterations} times")
+        """Return all members' times in one list, and their total CPU time and sleeps per op."""
+        request: dict[str, Any] = {"bytes": nbytes, "iterations": iterations, "warm_up": warm_up}
+        request |= {"codec": codec, "op": op}
+        timeout_s = 30 + nbytes * (iterations + warm_up) * len(self._processes) / MIN_BYTES_PER_S
+        answers = await self.ask(request, timeout_s, f"{nbytes} bytes, {iterations} times")
         return {
             "times_s": [time_s for answer in answers for time_s in answer["times_s"]],
             "cpu_s_per_op": sum(answer["cpu_s"] for answer in answers) / iterations,
             "sleeps_per_op": sum(answer["sleeps"] for answer in answers) / iterations,
         }
 
-    async def ask(self, asked: Mapping[str, Any], patience_s: float, what: str) -> list[Any]:
+    async def ask(self, request: Mapping[str, Any], timeout_s: float, what: str) -> list[Any]:
         """Give all members one request, and return their answers."""
         for process in self._processes:
             assert process.stdin is not None
-            process.stdin.write(json.dumps(asked).encode() + b"\n")
-        return await self._answers(patience_s, what)
+            process.stdin.write(json.dumps(request).encode() + b"\n")
+        return await self._answers(timeout_s, what)
 
     async def ready(self) -> None:
-        await self._answers(START_S, "the start")
+        await self._answers(START_TIMEOUT_S, "the start")
 
-    async def _answers(self, patience_s: float, what: str) -> list[Any]:
+    async def _answers(self, timeout_s: float, what: str) -> list[Any]:
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 return [await self._answer(process) for process in self._processes]
         except TimeoutError:
             raise GroupError(
-                f"{self._name}: no answer to {what} within {patience_s:.0f} s; "
+                f"{self._name}: no answer to {what} within {timeout_s:.0f} s; "
                 "is the machine overloaded?"
             ) from None
 
@@ -90,46 +91,46 @@ class Group:
         assert process.stdout is not None
         line = await process.stdout.readline()
         if not line:
-            code = await _ended(process)
+            code = await _exit_code(process)
             died = f"killed by signal {-code}, out of memory?" if code and code < 0 else ""
-            raise GroupError(f"{self._name}: a member has ended: {died or self._complaint()}")
+            raise GroupError(f"{self._name}: a member has ended: {died or self._last_error()}")
         return json.loads(line)
 
-    def _complaint(self) -> str:
-        """Return the last line that any member wrote, which of a traceback is the error."""
+    def _last_error(self) -> str:
+        """Return the error line of a traceback in any member's log."""
         for log in sorted(self._logs.glob("*.log")):
             lines = log.read_text(errors="replace").split("\n")
-            said = [line for line in lines if line and not line[0].isspace()]
-            if said and "Error" in said[-1]:
-                return said[-1]
+            unindented = [line for line in lines if line and not line[0].isspace()]
+            if unindented and "Error" in unindented[-1]:
+                return unindented[-1]
         return "no error was printed"
 
     async def close(self) -> None:
-        """Ask all to end; kill those that do not."""
+        """Ask all members to exit, and kill those that do not."""
         for process in self._processes:
             assert process.stdin is not None
             process.stdin.close()
         for process in self._processes:
-            await _ended(process, END_S)
+            await _exit_code(process, EXIT_TIMEOUT_S)
         await self.kill()
 
     async def kill(self) -> None:
         for process in self._processes:
-            if await _ended(process) is None:
+            if await _exit_code(process) is None:
                 process.kill()
                 await process.wait()
 
 
-async def _ended(process: asyncio.subprocess.Process, patience_s: float = 0.5) -> int | None:
-    """Return the exit code of a process that ends now; None: it goes on."""
+async def _exit_code(process: asyncio.subprocess.Process, timeout_s: float = 0.5) -> int | None:
+    """Wait briefly for a process. Return its exit code, or None if it is still running."""
     with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(process.wait(), patience_s)
+        await asyncio.wait_for(process.wait(), timeout_s)
     return process.returncode
 
 
 @contextlib.asynccontextmanager
 async def gloo_group(members: int) -> AsyncIterator[Group]:
-    """Gloo over loopback. Its members meet through a file: no port can be taken by another."""
+    """Start gloo over loopback. The rendezvous uses a file, to avoid races for a port."""
     with tempfile.TemporaryDirectory() as folder:
         store = Path(folder) / "store"
         commands = [["gloo", str(store), str(rank), str(members)] for rank in range(members)]
@@ -140,7 +141,7 @@ async def gloo_group(members: int) -> AsyncIterator[Group]:
 
 @contextlib.asynccontextmanager
 async def torch_group(backend: str, members: int, device: str = "cpu") -> AsyncIterator[Group]:
-    """A process group of torch.distributed. `backend`: gloo, atoll, or tcp: atoll over TCP."""
+    """Start a process group of torch.distributed: "gloo", "atoll", or "tcp" (atoll over TCP)."""
     with tempfile.TemporaryDirectory() as folder:
         name, store = "atoll" if backend == "tcp" else backend, Path(folder) / "store"
         commands = [[name, str(store), str(rank), str(members), device] for rank in range(members)]
@@ -153,7 +154,7 @@ async def torch_group(backend: str, members: int, device: str = "cpu") -> AsyncI
 
 @contextlib.asynccontextmanager
 async def hivemind_group(members: int) -> AsyncIterator[Group]:
-    """Averagers of hivemind, in an environment of their own (`make bench-peers`)."""
+    """Start hivemind averagers in their separate environment (`make bench-peers`)."""
     with tempfile.TemporaryDirectory() as folder:
         commands = [[folder, str(rank), str(members)] for rank in range(members)]
         async with _group(
@@ -169,10 +170,10 @@ async def hivemind_group(members: int) -> AsyncIterator[Group]:
 
 @contextlib.asynccontextmanager
 async def atoll_group(transport: str, members: int, worker: Path = WORKER) -> AsyncIterator[Group]:
-    """Islands of a job of their own. `transport`: tcp, tls or shm."""
+    """Start a job with one island per member. `transport` is "tcp", "tls" or "shm"."""
     names = [f"island-{number}" for number in range(members)]
-    with tempfile.TemporaryDirectory() as made:
-        folder = Path(made)
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
         authority = folder / "certs" if transport == "tls" else None
         if authority is not None:
             make_authority("bench", authority, days=1)
@@ -222,7 +223,7 @@ async def _group(
                     stdout=asyncio.subprocess.PIPE,
                     stderr=log,
                     env={**os.environ, "OMP_NUM_THREADS": "1", **extra},
-                    limit=LINE_BYTES,
+                    limit=MAX_LINE_BYTES,
                 )
             processes.append(process)
         await group.ready()
@@ -236,11 +237,11 @@ async def floor(
     program: Path, members: int, nbytes: int, iterations: int, warm_up: int, send_buffer: int
 ) -> Any:
     """Run the native floor once; return the same as `Group.measure`."""
-    patience_s = 30 + nbytes * (iterations + warm_up) * members / SLOWEST
+    timeout_s = 30 + nbytes * (iterations + warm_up) * members / MIN_BYTES_PER_S
     process = await asyncio.create_subprocess_exec(
         *(str(program), "--members", str(members), "--bytes", str(nbytes)),
         *("--iterations", str(iterations), "--warm-up", str(warm_up)),
-        *("--timeout-s", str(int(patience_s)), "--send-buffer", str(send_buffer)),
+        *("--timeout-s", str(int(timeout_s)), "--send-buffer", str(send_buffer)),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )

@@ -1,14 +1,14 @@
-"""Whether a joiner should begin with a holder's optimizer moments or with none: the loss after it.
+"""Compares the loss after a join, with a state holder's optimizer moments and without.
 
     python bench/python/joiner_moments.py            # an accelerator: minutes
     python bench/python/joiner_moments.py --small --steps 900    # one core: 15 minutes
     python bench/python/joiner_moments.py --smoke    # seconds; proves nothing but that it runs
 
-A tiny GPT trains with DiLoCo on islands in one process (the models, data and outer step are those
-of bench/python/reproduce). In the middle islands come, and the rest of the training is run twice
-from that very state: the newcomers' AdamW begins with the first island's moments and step count, or
-empty. Everything else is equal. Prints the validation loss of the shared parameters after 1, 2, ...
-rounds, each seed and the mean, and writes them to --out.
+A tiny GPT trains with DiLoCo on islands in one process, using the models, data and outer step of
+bench/python/reproduce. Islands join midway, and the rest of the training runs twice from the same
+state: once with the first island's AdamW moments and step count on the joiners, and once with an
+empty optimizer. Prints the validation loss of the shared parameters 1, 2, ... rounds later, by seed
+and on average, and writes it to --out.
 """
 
 from __future__ import annotations
@@ -32,13 +32,16 @@ from rules import DiLoCo
 from settings import FULL, RUNS, SMOKE, Size
 from train import learning_rate, machine
 
+WITH_MOMENTS = "donor"
+"""The key, in the output, of the runs in which joiners copy a state holder's moments."""
+
 AFTER = (1, 2, 3, 5, 10, 20)
 """Rounds after the join at which the loss is read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """Names the islands that train before the join, and those that begin just after it."""
+    """The islands that train before the join, and those that join."""
 
     before: tuple[int, ...]
     new: tuple[int, ...]
@@ -51,9 +54,9 @@ CASES = {
 }
 
 
-def begin_with(islands: Islands, island: int, state: list[dict[str, Any]] | None) -> None:
-    """The island's optimizer has this state of its two leaves now; None: an empty one."""
-    islands.forget(island)
+def set_moments(islands: Islands, island: int, state: list[dict[str, Any]] | None) -> None:
+    """Replaces an island's optimizer state with a copy of `state`, or clears it if None."""
+    islands.reset_optimizer(island)
     for leaf, held in zip(islands._leaves[island], state or [], strict=state is not None):
         islands._inner.state[leaf] = {name: value.clone() for name, value in held.items()}
 
@@ -66,7 +69,7 @@ def moments(islands: Islands, island: int) -> list[dict[str, Any]]:
 
 
 class Training:
-    """DiLoCo on the active islands, step by step; can be taken back to where it was."""
+    """DiLoCo on the active islands, with snapshots to return to."""
 
     def __init__(self, size: Size, seed: int, device: torch.device) -> None:
         run = RUNS["diloco"]
@@ -84,11 +87,11 @@ class Training:
             "at": (self.step, self.used),
         }
 
-    def back_to(self, saved: dict[str, Any]) -> None:
+    def restore(self, saved: dict[str, Any]) -> None:
         for island, flat in enumerate(saved["parameters"]):
             self.islands.scatter(island, flat)
         for island, state in saved["moments"].items():
-            begin_with(self.islands, island, state)
+            set_moments(self.islands, island, state)
         self.rule.theta, self.rule.momentum, anchors = saved["outer"]
         self.rule.anchors = copy.copy(anchors)
         self.step, self.used = saved["at"]
@@ -107,22 +110,22 @@ class Training:
             self.rule.after(self.step, progress)
 
     def join(self, case: Case, state: list[dict[str, Any]] | None) -> None:
-        """The new islands have the outer parameters and this optimizer state."""
+        """Adds the case's new islands, with the outer parameters and this optimizer state."""
         self.islands.active = sorted({*case.before, *case.new})
         for island in case.new:
             self.islands.scatter(island, self.rule.theta)
             self.rule.anchors[island] = self.rule.theta
-            begin_with(self.islands, island, state)
+            set_moments(self.islands, island, state)
 
     def loss(self) -> float:
         return self.islands.validation_losses(self.rule.models(), self.data)[0]
 
 
 def measure(seed: int, size: Size, device: str, after: tuple[int, ...]) -> dict[str, Any]:
-    """Losses by case, by what newcomers begin with, and by rounds since."""
+    """Returns the losses by case, by the joiners' initial moments, and by round after the join."""
     torch.set_float32_matmul_precision("high")
-    began = time.monotonic()
-    found: dict[str, Any] = {}
+    start_s = time.monotonic()
+    by_case: dict[str, Any] = {}
     trained: dict[tuple[int, ...], tuple[Training, dict[str, Any]]] = {}
     for name, case in CASES.items():
         if case.before not in trained:
@@ -133,44 +136,45 @@ def measure(seed: int, size: Size, device: str, after: tuple[int, ...]) -> dict[
             trained[case.before] = training, training.saved()
         training, saved = trained[case.before]
         training.islands.active = list(case.before)
-        training.back_to(saved)
+        training.restore(saved)
         holder = moments(training.islands, case.before[0])
-        found[name] = {"before": training.loss()}
-        for begins_with, state in (("holder", holder), ("none", None)):
-            training.back_to(saved)
+        by_case[name] = {"before": training.loss()}
+        for begins_with, state in ((WITH_MOMENTS, holder), ("none", None)):
+            training.restore(saved)
             training.join(case, state)
             losses = {}
             for number in range(1, max(after) + 1):
                 training.round()
                 if number in after:
                     losses[number] = training.loss()
-            found[name][begins_with] = losses
+            by_case[name][begins_with] = losses
             print(f"seed {seed}, {name}, {begins_with}: {losses}", flush=True)
-    return {"seed": seed, "losses": found, "seconds": time.monotonic() - began}
+    return {"seed": seed, "losses": by_case, "seconds": time.monotonic() - start_s}
 
 
 def table(results: list[dict[str, Any]], after: tuple[int, ...]) -> str:
-    """Markdown: the mean over the seeds, and the seeds' differences."""
+    """Formats the mean losses and each seed's difference as Markdown."""
     lines = [
         "| | moments | " + " | ".join(f"{number} rounds" for number in after) + " |",
         "|---|---|" + "---|" * len(after),
     ]
     for name in CASES:
-        for begins_with in ("holder", "none"):
+        for begins_with in (WITH_MOMENTS, "none"):
             mean = [
-                sum(one["losses"][name][begins_with][number] for one in results) / len(results)
+                sum(result["losses"][name][begins_with][number] for result in results)
+                / len(results)
                 for number in after
             ]
             cells = " | ".join(f"{loss:.4f}" for loss in mean)
             lines.append(f"| {name} | {begins_with} | {cells} |")
         cells = " | ".join(
             ", ".join(
-                f"{one['losses'][name]['none'][n] - one['losses'][name]['holder'][n]:+.4f}"
-                for one in results
+                f"{losses['none'][n] - losses[WITH_MOMENTS][n]:+.4f}"
+                for losses in (result["losses"][name] for result in results)
             )
             for n in after
         )
-        lines.append(f"| | none - holder, by seed | {cells} |")
+        lines.append(f"| | none - {WITH_MOMENTS}, by seed | {cells} |")
     return "\n".join(lines)
 
 
@@ -178,7 +182,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     add = parser.add_argument
     add("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    add("--steps", type=int, default=1500, help="of an island; the join is after 60 %% of them")
+    add("--steps", type=int, default=1500, help="steps per island; the join comes after 60 %%")
     add("--device", default="cuda" if torch.cuda.is_available() else "cpu")
     add("--small", action="store_true", help="a model for a CPU")
     add("--smoke", action="store_true")
@@ -199,8 +203,8 @@ def main() -> None:
         results = [one.result() for one in waiting]
     print(table(results, after))
     if args.out is not None:
-        found = {"results": results, "machine": machine(torch.device(args.device))}
-        args.out.write_text(json.dumps(found, indent=1) + "\n")
+        document = {"results": results, "machine": machine(torch.device(args.device))}
+        args.out.write_text(json.dumps(document, indent=1) + "\n")
 
 
 if __name__ == "__main__":

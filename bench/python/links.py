@@ -1,14 +1,13 @@
-"""What links of 25 to 45 Gbit/s need, on this machine, in one run of less than five minutes.
+"""Checks in under five minutes whether this machine can drive links of 25 to 45 Gbit/s.
 
     make bench-links                       (or: .venv/bin/python bench/python/links.py)
     make bench-links LINKS_ARGS="--quick"
 
-1. The parts by the number of threads: memcpy, bare AES-GCM, sockets, TLS, sums and codecs.
+1. The building blocks by thread count: memcpy, bare AES-GCM, sockets, TLS, sums and codecs.
 2. All-reduces between two processes over TCP and TLS, with one thread each and with several.
-3. All-reduces of 4 and 8 members beside gloo's and beside bare sockets.
+3. All-reduces of 4 and 8 members, compared with gloo and with bare sockets.
 
-Both ends of everything are on this machine, so a process has half of the processors, a member of
-eight an eighth.
+All ends run on this machine, so each of N processes has 1/N of the CPUs.
 """
 
 from __future__ import annotations
@@ -30,14 +29,13 @@ GOALS = {"tls": 25.0, "tcp": 45.0}
 
 
 def available_bytes() -> int:
-    """Memory that the machine has left."""
     return os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
-def size_for(members: int, memory: int, most: int) -> int:
-    """The largest power of two of which gloo's members and ours hold three each in half of the
-    memory."""
-    size = most
+def size_for(members: int, memory: int, max_bytes: int) -> int:
+    """Returns the largest size, halving from `max_bytes`, at which three vectors for each of gloo's
+    and atoll's members fit in half of the memory."""
+    size = max_bytes
     while size > 1 << 20 and 2 * members * 3 * size > memory // 2:
         size //= 2
     return size
@@ -46,25 +44,25 @@ def size_for(members: int, memory: int, most: int) -> int:
 def run(
     command: list[Any], options: dict[str, list[Any]], title: str, threads: int | None = None
 ) -> str:
-    """Runs a program, shows what it prints as it comes, and returns it."""
+    """Runs a program, echoes its output as it arrives, and returns it."""
     words = [str(word) for word in command]
     for name, values in options.items():
         words += [f"--{name}", ",".join(map(str, values))]
     print(f"\n{title}\n", flush=True)
     env = dict(os.environ) | ({} if threads is None else {"ATOLL_LINK_THREADS": str(threads)})
-    said = []
+    output = []
     with subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         for line in process.stdout:
-            said.append(line)
+            output.append(line)
             print(line, end="", flush=True)
     if process.returncode != 0:
         raise SystemExit(f"error: {Path(words[0]).name} failed")
-    return "".join(said)
+    return "".join(output)
 
 
-def reached(table: str) -> dict[str, float]:
-    """The best rate of each transport in link_bench's table, in Gbit/s."""
+def best_rates(table: str) -> dict[str, float]:
+    """Returns the best rate of each transport in link_bench's table, in Gbit/s."""
     best: dict[str, float] = {}
     for line in table.splitlines()[1:]:
         _, _, transport, _, _, rate, *_ = line.split()
@@ -79,26 +77,31 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--quick", action="store_true", help="64 MiB, one turn")
     args = parser.parse_args(arguments)
     processors = len(os.sched_getaffinity(0))
-    most = (64 << 20) if args.quick else (1 << 30)
+    max_bytes = (64 << 20) if args.quick else (1 << 30)
     turns = 1 if args.quick else 2
 
     powers = [1 << i for i in range(processors.bit_length())]
     parts = {"threads": powers, "turns": [turns]}
     run([PROGRAMS / "threads_bench"], parts, f"Parts, {processors} processors")
 
-    size = size_for(2, available_bytes(), most)
-    several = [one for one in powers if one <= max(2, processors // 2)]
-    links = {"members": [2], "bytes": [size], "transports": ["tcp", "tls"], "threads": several}
+    size = size_for(2, available_bytes(), max_bytes)
+    thread_counts = [count for count in powers if count <= max(2, processors // 2)]
+    links = {
+        "members": [2],
+        "bytes": [size],
+        "transports": ["tcp", "tls"],
+        "threads": thread_counts,
+    }
     title = f"Two processes, {shown_size(size)}"
     pair = run([PROGRAMS / "link_bench"], links | {"turns": [1]}, title)
 
     for members in (4, 8):
-        size = size_for(members, available_bytes(), most)
+        size = size_for(members, available_bytes(), max_bytes)
         command = [sys.executable, ROOT / "bench/python/allreduce.py", "--variants", *VARIANTS]
         ops = {"members": [members], "sizes": [size], "turns": [turns], "iterations": [2]}
         run(command, ops, f"{members} members", max(1, processors // members))
     print()
-    for transport, rate in reached(pair).items():
+    for transport, rate in best_rates(pair).items():
         print(
             f"two processes, {transport}: {rate:.1f} Gbit/s each way, goal {GOALS[transport]:.0f}"
         )

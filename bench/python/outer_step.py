@@ -1,10 +1,10 @@
-"""What `outer.step()` costs: without a due exchange, and with one that goes off in the background.
+"""Measures the cost of `outer.step()`, when idle and when it starts or applies an exchange.
 
     python bench/python/outer_step.py [--elements 100000 10000000]
 
-Alone, so nothing waits for a network: what is measured is this process's own work. Medians. Then,
-with one thread for torch, how much longer a training step takes while an exchange is under way
-beside it: that wants a core to spare.
+The island is alone, so the medians show only its own work and no network. A second measurement,
+with one torch thread, shows how much a background exchange slows a training step. It needs a spare
+core.
 """
 
 from __future__ import annotations
@@ -30,53 +30,53 @@ class Blocks(torch.nn.Module):
 
 
 def measure(kind: str, elements: int, options: dict[str, object]) -> dict[str, float]:
-    """Microseconds of a step by what it did: nothing, sent something off, took something up."""
+    """Returns the median microseconds of steps that are idle, start an exchange, or apply one."""
     model = Blocks(elements)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
-    taken: dict[str, list[float]] = {"idle": [], "sends": [], "takes up": []}
+    samples: dict[str, list[float]] = {"idle": [], "sends": [], "takes up": []}
     with atoll.join({"metrics_port": -1}) as session:
         outer = getattr(atoll, kind)(session, model, inner, sync_every=100, **options)
         for _ in range(STEPS):
             launched, index = outer.rounds.launched, outer.rounds.shared.index
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             outer.step()
-            took = (time.perf_counter() - began) * 1e6
+            elapsed = (time.perf_counter() - start_s) * 1e6
             if outer.rounds.shared.index != index:
-                taken["takes up"].append(took)
+                samples["takes up"].append(elapsed)
             elif outer.rounds.launched != launched:
-                taken["sends"].append(took)
+                samples["sends"].append(elapsed)
             else:
-                taken["idle"].append(took)
-            while is_under_way(outer):  # the model computes meanwhile
+                samples["idle"].append(elapsed)
+            while is_exchanging(outer):  # stands in for the model's computation
                 time.sleep(0.01)
         outer.finish()
-    return {what: statistics.median(each) for what, each in taken.items() if each}
+    return {what: statistics.median(each) for what, each in samples.items() if each}
 
 
-def beside(elements: int, steps: int = 400) -> tuple[float, float]:
-    """Milliseconds of a training step: alone, and while an exchange is under way."""
+def measure_interference(elements: int, steps: int = 400) -> tuple[float, float]:
+    """Returns the milliseconds of a training step without and with an exchange in flight."""
     torch.set_num_threads(1)
     model, x = Blocks(elements), torch.randn(512, 512)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
-    taken: dict[bool, list[float]] = {False: [], True: []}
+    samples: dict[bool, list[float]] = {False: [], True: []}
     with atoll.join({"metrics_port": -1}) as session:
         outer = atoll.DiLoCo(session, model, inner, sync_every=40, overlap="delayed")
         for _ in range(steps):
-            began, before = time.perf_counter(), is_under_way(outer)
+            start_s, before = time.perf_counter(), is_exchanging(outer)
             for _ in range(3):
                 x = torch.tanh(x @ x)
-            took = time.perf_counter() - began
-            if is_under_way(outer) == before:
-                taken[before].append(took * 1e3)
+            elapsed = time.perf_counter() - start_s
+            if is_exchanging(outer) == before:
+                samples[before].append(elapsed * 1e3)
             outer.step()
         outer.finish()
-    if not taken[True]:
+    if not samples[True]:
         raise SystemExit("no exchange outlasted a training step; take more --elements")
-    return statistics.median(taken[False]), statistics.median(taken[True])
+    return statistics.median(samples[False]), statistics.median(samples[True])
 
 
-def is_under_way(outer: atoll.DiLoCo) -> bool:
-    return any(not under.flight.done() for under in outer.rounds.under_way)
+def is_exchanging(outer: atoll.DiLoCo) -> bool:
+    return any(not exchange.flight.done() for exchange in outer.rounds.under_way)
 
 
 def main() -> None:
@@ -90,13 +90,13 @@ def main() -> None:
     ]
     for elements in args.elements:
         for name, kind, options in methods:
-            found = measure(kind, elements, options)
-            told = ", ".join(f"{what} {value:,.1f} us" for what, value in found.items())
-            print(f"{elements:>12,} elements  {name:<28} {told}", flush=True)
-    alone, meanwhile = beside(max(args.elements))
+            medians = measure(kind, elements, options)
+            summary = ", ".join(f"{what} {value:,.1f} us" for what, value in medians.items())
+            print(f"{elements:>12,} elements  {name:<28} {summary}", flush=True)
+    idle_ms, busy_ms = measure_interference(max(args.elements))
     print(
-        f"{max(args.elements):>12,} elements: a training step takes {alone:.2f} ms, "
-        f"{meanwhile:.2f} ms ({meanwhile / alone - 1:+.1%}) while an exchange is under way"
+        f"{max(args.elements):>12,} elements: a training step takes {idle_ms:.2f} ms, "
+        f"{busy_ms:.2f} ms ({busy_ms / idle_ms - 1:+.1%}) while an exchange is under way"
     )
 
 

@@ -1,18 +1,18 @@
-"""What islands cost when they pretrain on an accelerator: examples/pretrain.py, timed step by step.
+"""Measures the overhead of islands on an accelerator by timing each step of examples/pretrain.py.
 
     python bench/python/pretrain_accelerator.py --quick     # small, to see that everything runs
     python bench/python/pretrain_accelerator.py --out FOLDER --cases diloco-int8 streaming
 
-Two islands of one process share the machine's first accelerator, so a step takes about twice as
-long as on one of its own. Each case is a job of `atoll run`; its numbers are in FOLDER as soon as
-it is over. `kill-and-join` kills an island with SIGKILL, which comes back; `fsdp2` has islands of
-two processes. Without an accelerator all of it runs on the processor, with a tiny model.
+Two single-process islands share the machine's first accelerator, so a step takes about twice as
+long as on a dedicated one. Each case is an `atoll run` job whose results are written to FOLDER as
+soon as it ends. `kill-and-join` sends SIGKILL to an island, which then restarts; `fsdp2` has
+islands of two processes. Without an accelerator everything runs on the CPU, with a tiny model.
 
-step        forward, backward and the optimizer's step: the median
-stall       what the training loop waits in `outer.step` in a round
-cost        how much longer the rounds take than as many median steps: stalls, and slower steps
-device      reserved by an island's process there, at most
-host        what the machine has in use more than before, for each island, at most
+step        the median time of forward, backward and optimizer step
+stall       the training loop's wait in `outer.step`, per round
+cost        the rounds' extra time over the same number of median steps: stalls and slower steps
+device      the peak device memory that an island's process reserves
+host        the peak growth of the machine's memory use, per island
 """
 
 from __future__ import annotations
@@ -34,38 +34,38 @@ from typing import Any
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 WARM_UP = 2
-"""Rounds that are not counted: buffers are allocated in them."""
-LEAST_FREE = 5 << 30
-"""Bytes of the host's memory: a job that leaves less is ended before the system ends anybody."""
+"""Rounds that are not counted, because they allocate buffers."""
+MIN_FREE_BYTES = 5 << 30
+"""A job that leaves less host memory is stopped before the OOM killer steps in."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """A job. `words`: for the training script. `sync_every`: steps in a round."""
+    """One job. `script_args` are passed to the training script."""
 
     method: str
     processes: int = 1
     sync_every: int = 10
     kills: bool = False
-    words: tuple[str, ...] = ()
+    script_args: tuple[str, ...] = ()
 
 
 CASES = {
     "diloco-int8": Case(method="diloco-int8"),
-    "diloco-int8-on-host": Case(method="diloco-int8", words=("--outer-on-host",)),
+    "diloco-int8-on-host": Case(method="diloco-int8", script_args=("--outer-on-host",)),
     "localsgd": Case(method="localsgd"),
     "streaming": Case(method="streaming", sync_every=50),
-    "streaming-on-host": Case(method="streaming", sync_every=50, words=("--outer-on-host",)),
+    "streaming-on-host": Case(method="streaming", sync_every=50, script_args=("--outer-on-host",)),
     "sparseloco": Case(method="sparseloco"),
     "noloco": Case(method="noloco"),
     "kill-and-join": Case(method="diloco-int8", kills=True),
-    "fsdp2": Case(method="diloco", processes=2, words=("--size", "125m")),
+    "fsdp2": Case(method="diloco", processes=2, script_args=("--size", "125m")),
 }
 
 
 @dataclass(slots=True, kw_only=True)
 class Result:
-    """Numbers of one case; None: not measured. Seconds and GiB."""
+    """The figures of one case; None where not measured."""
 
     case: str
     layers: int
@@ -86,7 +86,7 @@ class Result:
 
 
 def train_and_record(folder: Path) -> None:
-    """Runs the example, and writes down how long each step and each `outer.step` took."""
+    """Runs the example, and logs the duration of each step and each `outer.step`."""
     sys.path.insert(0, str(EXAMPLES))
     import pretrain
     import torch
@@ -94,7 +94,7 @@ def train_and_record(folder: Path) -> None:
     from atoll.methods.method import Method
 
     name = "{ATOLL_ISLAND}.{RANK}.{ATOLL_RESTART}.jsonl".format_map(os.environ)
-    plain, on_device = Method.step, torch.cuda.is_available()
+    original_step, on_device = Method.step, torch.cuda.is_available()
     ended_s: float | None = None
 
     def now_s() -> float:
@@ -105,7 +105,7 @@ def train_and_record(folder: Path) -> None:
     def step(self: Method, loss: Any = None) -> None:
         nonlocal ended_s
         began_s, before_s, round_ = now_s(), ended_s, self.running
-        plain(self, loss)
+        original_step(self, loss)
         ended_s = now_s()
         line = {
             "round": round_,
@@ -127,42 +127,48 @@ def train_and_record(folder: Path) -> None:
 
 
 class LauncherRun:
-    """A running `atoll run` of two islands, its events, and what it takes of the host's memory."""
+    """A running `atoll run` of two islands, with its events and peak host memory."""
 
-    def __init__(self, case: Case, words: list[str], folder: Path) -> None:
+    def __init__(self, case: Case, script_args: list[str], folder: Path) -> None:
         self.folder = folder
         (folder / "steps").mkdir(parents=True, exist_ok=True)
         self._events = folder / "events.jsonl"
         self._before = memory_in_use()
-        self.most_in_use = 0
+        self.peak_bytes = 0
         command = [sys.executable, "-m", "atoll_launcher", "run", "--standalone", "--islands=2"]
         command += [f"--max-restarts={int(case.kills)}", "--plain", "--metrics-port=-1"]
         command += [f"--events={self._events}", f"--log-dir={folder / 'logs'}"]
         if case.processes > 1:
             command.append(f"--nproc-per-node={case.processes}")
-        command += [__file__, "--record", str(folder / "steps"), f"--method={case.method}", *words]
-        self.process = subprocess.Popen([*command, *case.words])
+        command += [
+            __file__,
+            "--record",
+            str(folder / "steps"),
+            f"--method={case.method}",
+            *script_args,
+        ]
+        self.process = subprocess.Popen([*command, *case.script_args])
 
     def events(self) -> list[dict[str, Any]]:
         if not self._events.exists():
             return []
-        whole, _, _ = self._events.read_text().rpartition("\n")
-        return [json.loads(line) for line in whole.splitlines()]
+        complete_lines, _, _ = self._events.read_text().rpartition("\n")
+        return [json.loads(line) for line in complete_lines.splitlines()]
 
-    def watch(self, until_s: float) -> Iterator[None]:
+    def watch(self, deadline_s: float) -> Iterator[None]:
         """Yields twice a second while the job runs. Raises TimeoutError and MemoryError."""
         while self.process.poll() is None:
-            in_use, free = memory_in_use(), memory("MemAvailable")
-            self.most_in_use = max(self.most_in_use, in_use - self._before)
-            if time.monotonic() > until_s:
+            in_use, free = memory_in_use(), meminfo("MemAvailable")
+            self.peak_bytes = max(self.peak_bytes, in_use - self._before)
+            if time.monotonic() > deadline_s:
                 raise TimeoutError("ended at its time limit")
-            if free < LEAST_FREE:
+            if free < MIN_FREE_BYTES:
                 raise MemoryError("the host's memory does not suffice")
             yield
             time.sleep(0.5)
 
     def end(self) -> None:
-        """The islands end with their launcher."""
+        """Stops the launcher, and with it the islands."""
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGINT)
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -172,8 +178,8 @@ class LauncherRun:
             self.process.wait()
 
 
-def memory(name: str) -> int:
-    """A line of /proc/meminfo, in bytes."""
+def meminfo(name: str) -> int:
+    """Returns an entry of /proc/meminfo, in bytes."""
     for line in Path("/proc/meminfo").read_text().splitlines():
         if line.startswith(name + ":"):
             return int(line.split()[1]) << 10
@@ -182,16 +188,16 @@ def memory(name: str) -> int:
 
 def memory_in_use() -> int:
     """Returns the whole machine's use, because pinned memory is in no process's figures."""
-    return memory("MemTotal") - memory("MemAvailable")
+    return meminfo("MemTotal") - meminfo("MemAvailable")
 
 
-def kill_and_join(job: LauncherRun, until_s: float) -> dict[str, float]:
+def kill_and_join(job: LauncherRun, deadline_s: float) -> dict[str, float]:
     """Kills island-1 in the middle of a round; returns how long it took until it was back."""
     killed_s = 0.0
-    for _ in job.watch(until_s):
+    for _ in job.watch(deadline_s):
         events = job.events()
         if killed_s:
-            if churn := churn_of(events, killed_s):
+            if churn := recovery_times(events, killed_s):
                 return churn
         elif sum(event["kind"] == "round" for event in events) > WARM_UP + 1:
             (started,) = (e for e in events if e["kind"] == "started" and e["island"] == "island-1")
@@ -201,8 +207,8 @@ def kill_and_join(job: LauncherRun, until_s: float) -> dict[str, float]:
     raise TimeoutError("the job ended before the killed island was back")
 
 
-def churn_of(events: list[dict[str, Any]], killed_s: float) -> dict[str, float]:
-    """Seconds from the kill, and from the killed island's new start; empty until it works again."""
+def recovery_times(events: list[dict[str, Any]], killed_s: float) -> dict[str, float]:
+    """Returns the recovery's timings, or {} until the killed island contributes again."""
 
     def first(kind: str, since_s: float, **fields: object) -> float:
         """Returns the time of the first event with these fields; inf if there is none."""
@@ -217,7 +223,7 @@ def churn_of(events: list[dict[str, Any]], killed_s: float) -> dict[str, float]:
 
     started_s = first("started", killed_s, island="island-1")
     joined_s = first("joined", started_s, island="island-1")
-    works_s = next(
+    contributed_s = next(
         (
             event["time"]
             for event in events
@@ -227,22 +233,22 @@ def churn_of(events: list[dict[str, Any]], killed_s: float) -> dict[str, float]:
         ),
         math.inf,
     )
-    if works_s == math.inf:
+    if contributed_s == math.inf:
         return {}
     return {
         "from the kill to the other island's new view": first("view", killed_s) - killed_s,
         "from the kill to its next round": first("round", killed_s) - killed_s,
         "from the new start to membership": joined_s - started_s,
-        "from the new start to the first round with its work": works_s - started_s,
+        "from the new start to the first round with its work": contributed_s - started_s,
     }
 
 
-def run(name: str, args: argparse.Namespace, layers: int, until_s: float) -> Result:
-    """One job, and what was measured until it ended, however it did."""
+def run(name: str, args: argparse.Namespace, layers: int, deadline_s: float) -> Result:
+    """Runs one case. Returns the measurements even if the job fails."""
     case, result = CASES[name], Result(case=name, layers=layers)
     rounds = 1000 if case.kills else WARM_UP + args.rounds
     sync_every = args.sync_every or case.sync_every
-    words = {
+    script_args = {
         "--size": args.size,
         "--layers": layers,
         "--length": args.length,
@@ -253,33 +259,33 @@ def run(name: str, args: argparse.Namespace, layers: int, until_s: float) -> Res
         "--lr": 3e-4,
     }
     began_s = time.monotonic()
-    listed = [str(word) for pair in words.items() for word in pair]
+    listed = [str(word) for pair in script_args.items() for word in pair]
     job = LauncherRun(case, listed + ["--compile"] * args.compile, args.logs / f"{name}-{layers}")
     try:
         if case.kills:
-            result.churn = kill_and_join(job, until_s)
+            result.churn = kill_and_join(job, deadline_s)
         else:
-            for _ in job.watch(until_s):
+            for _ in job.watch(deadline_s):
                 pass
             if job.process.returncode:
                 result.note = f"failed, exit code {job.process.returncode}"
-    except (TimeoutError, MemoryError) as fault:
-        result.note = str(fault)
+    except (TimeoutError, MemoryError) as error:
+        result.note = str(error)
     finally:
         job.end()
     result.took_s = time.monotonic() - began_s
-    result.host_gib = job.most_in_use / 2**30 / 2
+    result.host_gib = job.peak_bytes / 2**30 / 2
     result.losses = [event["loss"] for event in job.events() if event["kind"] == "round"]
     read_steps(result, job.folder / "steps", sync_every)
     return result
 
 
 def read_steps(result: Result, folder: Path, sync_every: int) -> None:
-    """Takes the steps of island-0 after the warm-up, by whole rounds."""
+    """Fills in `result` from the complete rounds of island-0 after the warm-up."""
     log = folder / "island-0.0.0.jsonl"
-    whole, _, _ = log.read_text().rpartition("\n") if log.exists() else ("", "", "")
+    complete_lines, _, _ = log.read_text().rpartition("\n") if log.exists() else ("", "", "")
     rounds: dict[int, list[dict[str, Any]]] = {}
-    for line in map(json.loads, whole.splitlines()):
+    for line in map(json.loads, complete_lines.splitlines()):
         result.parameters, result.device_gib = line["parameters"], line["device"] / 2**30
         rounds.setdefault(line["round"], []).append(line)
     counted = [steps for round_, steps in rounds.items() if round_ >= WARM_UP]
@@ -293,41 +299,41 @@ def read_steps(result: Result, folder: Path, sync_every: int) -> None:
     result.cost = (sum(waited) + sum(computed)) / (len(computed) * result.step_s) - 1
 
 
-# --- all of them ----------------------------------------------------------------------------------
+# --- all cases ------------------------------------------------------------------------------------
 
 
 def table(results: list[Result], device: str) -> str:
-    """The results in Markdown."""
+    """Formats the results as Markdown."""
     lines = [
         f"{device}; two islands share it\n",
         "| case | parameters | step | stall, a round | cost | device | host | loss |",
         "|---|---|---|---|---|---|---|---|",
     ]
 
-    def shown(value: float | None, form: str) -> str:
+    def cell(value: float | None, form: str) -> str:
         return "" if value is None else form.format(value)
 
-    for one in results:
+    for result in results:
         cells = [
-            one.case,
-            f"{one.parameters / 1e6:,.0f} M",
-            shown(one.step_s, "{:.3f} s"),
-            shown(one.stall_s, "{:.3f} s"),
-            shown(one.cost, "{:.2%}"),
-            shown(one.device_gib, "{:.1f} GiB"),
-            shown(one.host_gib, "{:.1f} GiB"),
-            f"{one.losses[0]:.2f} to {one.losses[-1]:.2f}" if one.losses else "",
+            result.case,
+            f"{result.parameters / 1e6:,.0f} M",
+            cell(result.step_s, "{:.3f} s"),
+            cell(result.stall_s, "{:.3f} s"),
+            cell(result.cost, "{:.2%}"),
+            cell(result.device_gib, "{:.1f} GiB"),
+            cell(result.host_gib, "{:.1f} GiB"),
+            f"{result.losses[0]:.2f} to {result.losses[-1]:.2f}" if result.losses else "",
         ]
         lines.append("| " + " | ".join(cells) + " |")
     lines.append("")
-    for one in results:
-        lines += [f"- {one.case}: {one.note}"] * bool(one.note)
-        lines += [f"- {one.case}: {what} {s:.2f} s" for what, s in one.churn.items()]
+    for result in results:
+        lines += [f"- {result.case}: {result.note}"] * bool(result.note)
+        lines += [f"- {result.case}: {what} {s:.2f} s" for what, s in result.churn.items()]
     return "\n".join(lines) + "\n"
 
 
 def prepare(args: argparse.Namespace) -> str:
-    """Encodes the text once; returns what the machine computes on. Raises what is missing."""
+    """Tokenizes the text, fills in the defaults of `args`, and returns the setup's description."""
     sys.path.insert(0, str(EXAMPLES))
     import tokens
     import torch
@@ -337,10 +343,10 @@ def prepare(args: argparse.Namespace) -> str:
 
     cache = Path("~/.cache/atoll").expanduser()
     tokens.load(None, length=128, vocabulary=4096, cache_dir=cache)
-    has_one = torch.cuda.is_available()
-    device = torch.cuda.get_device_name() if has_one else "no accelerator"
-    args.size = args.size or ("tiny" if not has_one else "125m" if args.quick else "1b")
-    args.length = args.length or (128 if not has_one else 1024)
+    has_cuda = torch.cuda.is_available()
+    device = torch.cuda.get_device_name() if has_cuda else "no accelerator"
+    args.size = args.size or ("tiny" if not has_cuda else "125m" if args.quick else "1b")
+    args.length = args.length or (128 if not has_cuda else 1024)
     args.layers = args.layers or SIZES[args.size].layers
     if args.quick:
         args.sync_every, args.rounds = 5, 2
@@ -357,16 +363,16 @@ def arguments() -> argparse.Namespace:
     add(
         "--out", type=Path, default=Path("build-pretrain"), help="results and logs (build-pretrain)"
     )
-    add("--logs", type=Path, help="of the islands (a folder in --out)")
-    add("--size", help="as of examples/pretrain.py (1b; without an accelerator tiny)")
-    add("--layers", type=int, default=0, help="of the model (as its size has)")
+    add("--logs", type=Path, help="folder for the islands' logs (a folder in --out)")
+    add("--size", help="model size, as in examples/pretrain.py (1b; without an accelerator tiny)")
+    add("--layers", type=int, default=0, help="number of layers (by --size)")
     add("--length", type=int, help="tokens in a sequence (1024; without an accelerator 128)")
     add("--batch-size", type=int, default=8, help="sequences in a step of an island (8)")
     add("--sync-every", type=int, help="steps in a round (10; streaming 50)")
-    add("--rounds", type=int, default=4, help="that are counted, after two others (4)")
+    add("--rounds", type=int, default=4, help="measured rounds, after two for warm-up (4)")
     add("--compile", action="store_true", help="compile the layers")
-    add("--case-s", type=float, default=150, help="a case ends after so long, as it is (150)")
-    add("--budget-s", type=float, default=540, help="no case begins when so much is over (540)")
+    add("--case-s", type=float, default=150, help="time limit per case (150)")
+    add("--budget-s", type=float, default=540, help="time limit for all cases (540)")
     return parser.parse_args()
 
 
@@ -394,11 +400,11 @@ def main() -> None:
             (args.out / "table.md").write_text(table(results, device))
             if result.step_s is not None or layers < 4:
                 break
-            layers //= 2  # it does not fit
+            layers //= 2  # assume that the model did not fit
     print("\n" + table(results, device), flush=True)
-    left = set(args.cases) - {one.case for one in results}
-    if left:
-        print(f"no time was left for: {' '.join(sorted(left))}", flush=True)
+    skipped = set(args.cases) - {one.case for one in results}
+    if skipped:
+        print(f"no time was left for: {' '.join(sorted(skipped))}", flush=True)
 
 
 if __name__ == "__main__":

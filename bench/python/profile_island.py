@@ -1,11 +1,11 @@
-"""Where an island spends an all-reduce: system calls, sleeps and CPU per op, and the functions.
+"""Profiles an island's all-reduce: system calls, sleeps and CPU per op, and the hot functions.
 
     .venv/bin/python bench/python/profile_island.py --islands 2 --size 1MiB [-- --plan ring ...]
 
-Needs perf; tracepoints need root. Starts `atoll bench allreduce --standalone`, watches one island
-while it measures, and prints what an op costs it, thread by thread, and the functions of all
-islands with their callers' share. What follows `--` goes to `atoll bench`. For names of the core's
-functions build it as docs/measurements.md says.
+Needs perf, and root for tracepoints. Starts `atoll bench allreduce --standalone` and attaches to
+one island. Prints its cost per op by thread, then the functions of all islands with and without
+their callees. Arguments after `--` go to `atoll bench`. To get the core's symbols, build it as
+described in docs/measurements.md.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ EVENTS = [
     "task-clock",
 ]
 WATCH_S = 2.0
-# Interpreters that start, torch that is imported, islands that meet; for each of them.
+# The time per island to start the interpreter, import torch and connect.
 SETTLE_S = 2.5
 
 
@@ -53,7 +53,7 @@ def result_of(process: subprocess.Popen[str]) -> dict[str, Any]:
 
 
 def islands_of(process: subprocess.Popen[str], wanted: int) -> list[int]:
-    """Wait for the islands' processes to be there and at work."""
+    """Return the islands' process ids once they have started measuring."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline and process.poll() is None:
@@ -66,17 +66,17 @@ def islands_of(process: subprocess.Popen[str], wanted: int) -> list[int]:
 
 
 def watch(pid: int, *options: str) -> tuple[float, float, list[tuple[str, str, float]]]:
-    """Return when it began and ended to watch, and what `counts` found."""
+    """Run `counts`, and return its start time, end time and results."""
     began_s = time.monotonic()
-    found = list(counts(pid, *options))
-    return began_s, time.monotonic(), found
+    results = list(counts(pid, *options))
+    return began_s, time.monotonic(), results
 
 
 def ops_between(result: dict[str, Any], began_s: float, ended_s: float) -> float:
-    """Return how many ops an island has run in that time, in which perf has slowed it down."""
+    """Return the number of ops that ran while perf was counting, and slowing the island down."""
     ends = list(itertools.accumulate(result["times_s"], initial=result["began_s"]))
     ops = bisect.bisect(ends, ended_s) - bisect.bisect(ends, began_s)
-    # What perf does before and after it counts.
+    # Leave out the time that perf needs before and after counting.
     return max(1.0, ops * WATCH_S / (ended_s - began_s))
 
 
@@ -116,21 +116,21 @@ def main() -> int:
     iterations = int((SETTLE_S * args.islands + 2.5 * WATCH_S) / median_s) + 7
     process = bench(args, iterations)
     pid = islands_of(process, args.islands)[0]
-    *when, whole = watch(pid)
+    *when, totals = watch(pid)
     *when_threads, threads = watch(pid, "--per-thread")
     result = result_of(process)
-    # Which rank the island has is not known; they run in step.
+    # The island's rank is unknown, but all ranks run in lockstep.
     result |= {"times_s": result["times_s"][0], "began_s": result["began_s"][0]}
     ops = ops_between(result, *when)
     print(f"{result['median_s'] * 1e3:.3f} ms, plan {result['plan']}; one island, per op:")
-    for _, event, count in whole:
+    for _, event, count in totals:
         print(f"  {event.removeprefix('syscalls:sys_enter_'):24} {count / ops:9.2f}")
     ops = ops_between(result, *when_threads)
     for name in ("task-clock", "sched:sched_switch", "raw_syscalls:sys_enter"):
         print(f"threads, {name} per op:")
-        rows = sorted(((count / ops, who) for who, event, count in threads if event == name))
-        for count, who in reversed(rows[-5:]):
-            print(f"  {who:24} {count:9.4f}")
+        rows = sorted(((count / ops, thread) for thread, event, count in threads if event == name))
+        for count, thread in reversed(rows[-5:]):
+            print(f"  {thread:24} {count:9.4f}")
 
     process = bench(args, iterations)
     pids = islands_of(process, args.islands)

@@ -1,11 +1,10 @@
-"""One member of the recovery benchmark. Started by recovery.py, never by hand.
+"""One member of the recovery benchmark. Started by recovery.py.
 
     recovery_worker.py TIMES_FILE      with ATOLL_*, RECOVERY_BYTES and RECOVERY_STATE_MIB set
 
-It imports what it needs, says "imported", and joins when a line comes on its standard input. With
-a state, it fetches or brings that. Then it all-reduces without a pause, and writes when it began to
-join, how long fetching took and each op's end into the file, which others may read at any time,
-also after a SIGKILL. It runs until somebody ends it.
+It finishes its imports, prints "imported", and joins when it reads a line from standard input. If
+there is a shared state, it fetches or provides it. Then it all-reduces until it is killed.
+TIMES_FILE records when it began to join, how long the fetch took, and when each op ended.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import torch
 from peers.records import Records
 
 import atoll
-import atoll.control.client  # like the next ones, otherwise imported by join()
+import atoll.control.client  # preloaded, like the next ones, to keep imports out of join()
 import atoll.session.session
 import atoll.state.tensors
 from atoll import _core

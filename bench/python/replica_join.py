@@ -1,19 +1,21 @@
-"""How long a replica takes to join a `FaultTolerantDDP`, and what that costs those who train.
+"""Measures how long a replica takes to join a `FaultTolerantDDP`, and how it slows the others.
 
     make bench-join              (JOIN_ARGS="--parameters 100 --holders 2 --method diloco")
 
-Holders train a model of equal layers with AdamW, one thread each. After some steps another replica,
-which has its imports and its model, joins. With DiLoCo a step is a round of one step of SGD. The
-floor is of the same run, before anybody trains:
+State holders train a model of equal layers with AdamW, one thread each. After a few steps another
+replica joins, with its imports done and its model built. With DiLoCo, a step is a round of one SGD
+step. Two floors are measured in the same run, before training:
 
-    copy       of the state's bytes, between two places that were written to before
-    transfer   of the same bytes by `atoll.SharedTensors`, hashes included, to a process that joins
+    copy          copying the state's bytes between two buffers that are already paged in
+    transfer      sending them to a joiner with `atoll.SharedTensors`, including hashes
 
-state: from the call of `join()` until the new replica has the job's state. own step: until it has
-completed one with work of its own. longest step: of a holder, from the call until the new replica
-has the state, beside the median before. CPU: of a holder in these steps, beyond that of as many
-before. Memory: what is resident at the most, in bytes a parameter, beyond the process with its
-imports.
+The results are:
+
+    state         from the call of `join()` until the joiner has the job's state
+    own step      until it has completed a step to which it contributed
+    longest step  a holder's longest step before the joiner has the state
+    CPU           a holder's extra CPU time in those steps
+    memory        peak resident bytes per parameter, beyond the process with its imports
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ from rich.table import Table
 
 WIDTH = 1024
 BEFORE, AFTER = 8, 3
-"""Steps of the holders before the new replica comes, and of everybody with it."""
+"""The number of steps before the joiner arrives, and together with it."""
 
 
 class Transfers(logging.Handler):
-    """Seconds of each transfer of a state to this process."""
+    """Collects the duration of each state transfer to this process from atoll's log."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,23 +59,23 @@ class Transfers(logging.Handler):
             self.seconds.append(fetched.seconds)
 
 
-def say(**fields: Any) -> None:
+def report(**fields: Any) -> None:
     print(json.dumps({"at_s": time.monotonic(), **fields}), flush=True)
 
 
 def resident(peak: bool = False) -> int:
-    """Bytes of this process; peak: since the last `forget_peak`."""
+    """Returns this process's resident bytes, or their peak since the last `reset_peak`."""
     name = "VmHWM:" if peak else "VmRSS:"
     lines = Path("/proc/self/status").read_text().splitlines()
     return next(1024 * int(line.split()[1]) for line in lines if line.startswith(name))
 
 
-def forget_peak() -> None:
+def reset_peak() -> None:
     Path("/proc/self/clear_refs").write_text("5")
 
 
 def hold(nbytes: int, joins: bool) -> None:
-    """A state of so many bytes and nothing else."""
+    """Shares a bare state of `nbytes`, to measure the floors."""
     import torch
 
     import atoll
@@ -83,25 +85,25 @@ def hold(nbytes: int, joins: bool) -> None:
     tensor = torch.zeros(nbytes // 4)
     if not joins:
         tensor.uniform_()
-        other, took = tensor.clone(), []
+        other, times = tensor.clone(), []
         for _ in range(3):
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             other.copy_(tensor)
-            took.append(time.perf_counter() - began)
-        say(copy_s=min(took))
+            times.append(time.perf_counter() - start_s)
+        report(copy_s=min(times))
         del other
     with atoll.join({"metrics_port": -1}) as session:
         atoll.SharedTensors(session, {"state": tensor})
-        say(transfer_s=min(transfers.seconds, default=0.0))
+        report(transfer_s=min(transfers.seconds, default=0.0))
         sys.stdin.readline()
 
 
 STATE_BYTES = {"ddp": 12, "diloco": 8}
-"""A parameter: with AdamW's moments; with the outer momentum."""
+"""Bytes per parameter, including AdamW's moments or the outer momentum."""
 
 
 def train(parameters: int, batch: int, joins: bool, method: str) -> None:
-    """A holder, or the replica that comes when its standard input says so."""
+    """Trains as a holder, or as the joiner, which first waits for a line on standard input."""
     import torch
 
     import atoll
@@ -113,7 +115,7 @@ def train(parameters: int, batch: int, joins: bool, method: str) -> None:
 
     torch.set_num_threads(1)
     torch.manual_seed(joins)
-    empty = resident()
+    baseline = resident()
     transfers = Transfers()
     layers = max(1, round(parameters / (WIDTH * (WIDTH + 1))))
     model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
@@ -122,56 +124,56 @@ def train(parameters: int, batch: int, joins: bool, method: str) -> None:
     inner = inner(model.parameters(), lr=1e-5)
     x = torch.randn(batch, WIDTH)
     if joins:
-        say(ready=True)
+        report(ready=True)
         sys.stdin.readline()
-    say(called=True)
+    report(called=True)
     with atoll.join({"metrics_port": -1}) as session:
-        say(joined=True)
-        called: Any = atoll.FaultTolerantDDP(session, model) if is_ddp else model
+        report(joined=True)
+        wrapped: Any = atoll.FaultTolerantDDP(session, model) if is_ddp else model
         if is_ddp:
-            outer: Any = atoll.FaultTolerantOptimizer(called, inner)
+            outer: Any = atoll.FaultTolerantOptimizer(wrapped, inner)
         else:
             outer = atoll.DiLoCo(session, model, inner, sync_every=1)
-        say(held=True, transfers_s=transfers.seconds)
+        report(held=True, transfers_s=transfers.seconds)
         holders, together = session.size, 0
         while together < AFTER:
-            if not joins and (called.step if is_ddp else outer.round) == BEFORE:
-                say(memory=resident(peak=True) - empty)
-                forget_peak()
-            began, cpu_s = time.monotonic(), time.process_time()
+            if not joins and (wrapped.step if is_ddp else outer.round) == BEFORE:
+                report(memory=resident(peak=True) - baseline)
+                reset_peak()
+            start_s, cpu_s = time.monotonic(), time.process_time()
             inner.zero_grad()
-            loss = called(x).square().mean()
+            loss = wrapped(x).square().mean()
             loss.backward()
             if is_ddp:
                 outer.step()
             else:
                 inner.step()
                 outer.step(loss)
-            together += joins or (called.slots if is_ddp else session.size) > holders
-            say(
-                step=called.step if is_ddp else outer.round,
-                seconds=time.monotonic() - began,
+            together += joins or (wrapped.slots if is_ddp else session.size) > holders
+            report(
+                step=wrapped.step if is_ddp else outer.round,
+                seconds=time.monotonic() - start_s,
                 cpu_s=time.process_time() - cpu_s,
             )
-        say(memory=resident(peak=True) - empty)
+        report(memory=resident(peak=True) - baseline)
 
 
-# --- all of them ----------------------------------------------------------------------------------
+# --- the driver -----------------------------------------------------------------------------------
 
 
 class Worker:
-    """A process that says what it does in lines of JSON."""
+    """A child process that reports its progress in lines of JSON."""
 
     def __init__(self, name: str, process: asyncio.subprocess.Process) -> None:
-        self.name, self.process, self.said = name, process, list[dict[str, Any]]()
+        self.name, self.process, self.reports = name, process, list[dict[str, Any]]()
 
-    async def until(self, key: str, value: object = None) -> dict[str, Any]:
-        """The next line with this key, and value if it is given."""
+    async def wait_for(self, key: str, value: object = None) -> dict[str, Any]:
+        """Returns the next line that has this key, and this value if one is given."""
         assert self.process.stdout is not None
         while line := await self.process.stdout.readline():
-            self.said.append(json.loads(line))
-            if key in self.said[-1] and value in (None, self.said[-1][key]):
-                return self.said[-1]
+            self.reports.append(json.loads(line))
+            if key in self.reports[-1] and value in (None, self.reports[-1][key]):
+                return self.reports[-1]
         raise SystemExit(f"{self.name} has ended without {key}")
 
     def go(self) -> None:
@@ -180,7 +182,7 @@ class Worker:
 
     async def end(self) -> None:
         answer, _ = await self.process.communicate()
-        self.said += map(json.loads, answer.splitlines())
+        self.reports += map(json.loads, answer.splitlines())
         if self.process.returncode != 0:
             raise SystemExit(f"{self.name} has failed")
 
@@ -204,13 +206,13 @@ async def start(role: str, name: str, job: str, address: str, args: argparse.Nam
 
 
 async def floor(args: argparse.Namespace) -> tuple[float, float]:
-    """Seconds of the copy and of the bare transfer."""
+    """Returns the seconds of the copy and of the bare transfer."""
     async with coordinating("floor", 1) as coordinator:
         holder = await start("holds", "holder", "floor", coordinator.address, args)
-        copy = (await holder.until("copy_s"))["copy_s"]
-        await holder.until("transfer_s")
+        copy = (await holder.wait_for("copy_s"))["copy_s"]
+        await holder.wait_for("transfer_s")
         joiner = await start("fetches", "joiner", "floor", coordinator.address, args)
-        transfer = (await joiner.until("transfer_s"))["transfer_s"]
+        transfer = (await joiner.wait_for("transfer_s"))["transfer_s"]
         for worker in (joiner, holder):
             worker.go()
             await worker.end()
@@ -218,17 +220,17 @@ async def floor(args: argparse.Namespace) -> tuple[float, float]:
 
 
 async def join(args: argparse.Namespace) -> tuple[list[Worker], Worker]:
-    """The holders, and who has joined them."""
+    """Runs the job, and returns the finished holders and joiner."""
     async with AsyncExitStack() as stack:
         coordinator = await stack.enter_async_context(coordinating("join", args.holders))
         address = coordinator.address
         joiner = await start("joins", "joiner", "join", address, args)
-        await joiner.until("ready")
+        await joiner.wait_for("ready")
         holders = [
             await start("trains", f"holder-{number}", "join", address, args)
             for number in range(args.holders)
         ]
-        await asyncio.gather(*(holder.until("step", BEFORE) for holder in holders))
+        await asyncio.gather(*(holder.wait_for("step", BEFORE) for holder in holders))
         joiner.go()
         await asyncio.gather(*(worker.end() for worker in (joiner, *holders)))
     return holders, joiner
@@ -236,7 +238,7 @@ async def join(args: argparse.Namespace) -> tuple[list[Worker], Worker]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--parameters", type=float, default=100, help="of the model, in millions")
+    parser.add_argument("--parameters", type=float, default=100, help="model size in millions")
     parser.add_argument("--batch", type=int, default=256, help="rows of a step's input (256)")
     parser.add_argument("--holders", "--donors", type=int, default=1)
     parser.add_argument("--method", choices=STATE_BYTES, default="ddp")
@@ -261,13 +263,13 @@ def show(
     joiner: Worker,
 ) -> None:
     def first(worker: Worker, key: str) -> dict[str, Any]:
-        return next(line for line in worker.said if key in line)
+        return next(line for line in worker.reports if key in line)
 
     called_s, held = first(joiner, "called")["at_s"], first(joiner, "held")
     own_s = first(joiner, "seconds")["at_s"]
     before, during = list[float](), list[float]()
     cpu_before, cpu_during = list[float](), list[float]()
-    for line in (line for holder in holders for line in holder.said if "seconds" in line):
+    for line in (line for holder in holders for line in holder.reports if "seconds" in line):
         if line["at_s"] < called_s:
             before.append(line["seconds"])
             cpu_before.append(line["cpu_s"])
@@ -276,11 +278,11 @@ def show(
             cpu_during.append(line["cpu_s"])
     usual_s, longest_s = statistics.median(before[2:]), max(during)
     cpu_s = sum(cpu_during) - len(cpu_during) * statistics.median(cpu_before[2:])
-    memory = [line["memory"] for line in holders[0].said if "memory" in line]
+    memory = [line["memory"] for line in holders[0].reports if "memory" in line]
     table = Table(
         *("", "seconds", "of the transfer"),
-        title=f"{args.holders} holders, {args.parameters:g} million parameters, {args.method}; load "
-        f"{os.getloadavg()[0]:.1f}",
+        title=f"{args.holders} holders, {args.parameters:g} million parameters, {args.method}; "
+        f"load {os.getloadavg()[0]:.1f}",
         box=MARKDOWN,
     )
     for name, seconds in {
@@ -295,12 +297,16 @@ def show(
     }.items():
         table.add_row(name, f"{seconds:.2f}", f"{seconds / transfer_s:.2f}")
     Console().print(table)
-    each = [
+    bytes_per_parameter = [
         nbytes / (1e6 * args.parameters) for nbytes in (*memory, first(joiner, "memory")["memory"])
     ]
     print(f"longest step: {100 * (longest_s / usual_s - 1):+.0f} %")
     print(f"transfers to the new replica: {[round(s, 2) for s in held['transfers_s']]} s")
-    print("bytes a parameter: holder {:.0f}, with a join {:.0f}; joiner {:.0f}".format(*each))
+    print(
+        "bytes a parameter: holder {:.0f}, with a join {:.0f}; joiner {:.0f}".format(
+            *bytes_per_parameter
+        )
+    )
 
 
 if __name__ == "__main__":

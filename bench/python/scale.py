@@ -1,15 +1,17 @@
-"""What membership costs the coordinator, by the number of peers: joins, losses, heartbeats.
+"""Measures the coordinator's cost of joins, losses and heartbeats by the number of peers.
 
     make bench-scale                              # 10, 100, 1,000, 10,000
     python bench/python/scale.py --peers 100 1000
     make bench-scale SCALE_ARGS="--grpc 500"      # over real connections: scale_grpc.py
 
-The real coordinator's machine, its encoding for the store and for the wire, with scripted peers in
-place of streams: no gRPC, no disk. Everything is CPU seconds of this process, the script included.
-A join is all that the coordinator does from the newcomer's Register to the last Installed: all
-say that they have a link with it, answer a fence, install a view. A loss: from the broken stream
-and everybody's suspicion to the last Installed. `longest`: ms that one event held up all others;
-it is measured apart, and somewhat too long. `store`: ms of the whole, writing the text to save.
+It drives the real state machine, with its encodings for the store and the wire, from scripted peers
+without gRPC or disk. All times are CPU time of this process, including the script.
+
+    join     from the newcomer's Register to the last Installed: every peer reports a link to it,
+             answers a fence and installs a view
+    loss     from the broken stream and every peer's Suspect to the last Installed
+    longest  the slowest single event in ms; measured separately, and slightly overstated
+    store    the ms spent serializing the snapshot
 """
 
 from __future__ import annotations
@@ -68,24 +70,24 @@ PROGRESS = {0: Counters(started=7, done=7, committed=7)}
 
 @dataclass
 class Cost:
-    """Counts what a coordinator was asked to do since the last look."""
+    """The coordinator's work since the last call of `take_cost`."""
 
     longest_s: float = 0.0
     store_s: float = 0.0
     events: int = 0
     sent_bytes: int = 0
-    heard: list[tuple[int, object]] = field(default_factory=list)
+    unanswered: list[tuple[int, object]] = field(default_factory=list)
     spent_s: float = 0.0
 
 
 class DrivenCoordinator:
-    """A coordinator whose `count` members, one peer an island, are all linked with one another."""
+    """A coordinator with `count` fully linked members, one peer per island."""
 
     def __init__(self, count: int) -> None:
         self.now_s = 0.0
         self.cost = Cost()
         self.began_s = time.process_time()
-        self.timed = False  # event by event: that costs more than most events
+        self.timed = False  # whether to time each event, which costs more than most events
         self.encoder = Encoder()
         endpoints = (Endpoint(host="192.0.2.1", port=40000),)
         infos = tuple(
@@ -93,6 +95,7 @@ class DrivenCoordinator:
             for n in range(count)
         )
         self.ids = [info.id for info in infos]
+        self.epochs = dict.fromkeys(self.ids, 1)
         view = View(epoch=1, members=infos)
         snapshot = Snapshot(
             job="bench",
@@ -114,11 +117,11 @@ class DrivenCoordinator:
         self.outgoing: dict[int, Outgoing] = {}
         self.stream_of: dict[PeerId, int] = {}
         self.drive(Tick())
-        everybody = frozenset(self.ids)
+        all_peers = frozenset(self.ids)
         for info in infos:
             self.connect(info.id, info.island, epoch=1)
-            self.say(info.id, Linked(peers=everybody))
-        self.take()
+            self.send(info.id, Linked(peers=all_peers))
+        self.take_cost()
 
     def connect(self, peer: PeerId, island: str, *, epoch: int) -> None:
         self.stream_of[peer] = len(self.stream_of) + 1
@@ -126,9 +129,9 @@ class DrivenCoordinator:
         register = Register(
             software_version="1", job="bench", peer=peer, island=island, installed_epoch=epoch
         )
-        self.say(peer, register)
+        self.send(peer, register)
 
-    def say(self, peer: PeerId, message: PeerMessage) -> None:
+    def send(self, peer: PeerId, message: PeerMessage) -> None:
         self.drive(Received(stream=self.stream_of[peer], message=message))
 
     def drive(self, event: CoordinatorEvent) -> None:
@@ -140,7 +143,7 @@ class DrivenCoordinator:
                 data = self.outgoing[action.stream].encode(action.message)
                 cost.sent_bytes += len(data)
                 if isinstance(action.message, Fence | Install):
-                    cost.heard.append((action.stream, action.message))
+                    cost.unanswered.append((action.stream, action.message))
             elif isinstance(action, Persist):
                 before_s = time.process_time()
                 to_json(action.snapshot)
@@ -148,7 +151,7 @@ class DrivenCoordinator:
         if self.timed:
             cost.longest_s = max(cost.longest_s, time.process_time() - began_s)
 
-    def take(self) -> Cost:
+    def take_cost(self) -> Cost:
         cost, self.cost = self.cost, Cost()
         now_s = time.process_time()
         cost.spent_s, self.began_s = now_s - self.began_s, now_s
@@ -159,10 +162,10 @@ class DrivenCoordinator:
             self.now_s += 0.05
             self.drive(Tick())
 
-    def change(self) -> None:
-        """All answer the fence, then install the view."""
+    def change_view(self) -> None:
+        """Plays a change of view: all peers answer the fence and install the view."""
         peer_of = {stream: peer for peer, stream in self.stream_of.items()}
-        fences = self._heard(Fence)
+        fences = self._pop_unanswered(Fence)
         for stream, fence in fences:
             assert isinstance(fence, Fence)
             answer = Fenced(
@@ -170,70 +173,64 @@ class DrivenCoordinator:
                 epoch=self.epochs[peer_of[stream]],
                 progress=PROGRESS if self.epochs[peer_of[stream]] else {},
             )
-            self.say(peer_of[stream], answer)
-        installs = self._heard(Install)
+            self.send(peer_of[stream], answer)
+        installs = self._pop_unanswered(Install)
         assert installs, "no view was issued"
         for stream, install in installs:
             assert isinstance(install, Install)
             self.epochs[peer_of[stream]] = install.view.epoch
-            self.say(peer_of[stream], Installed(epoch=install.view.epoch))
+            self.send(peer_of[stream], Installed(epoch=install.view.epoch))
 
-    @property
-    def epochs(self) -> dict[PeerId, int]:
-        if not hasattr(self, "_epochs"):
-            self._epochs = dict.fromkeys(self.ids, 1)
-        return self._epochs
+    def _pop_unanswered(self, kind: type) -> list[tuple[int, object]]:
+        matching = [(s, m) for s, m in self.cost.unanswered if isinstance(m, kind)]
+        self.cost.unanswered = [(s, m) for s, m in self.cost.unanswered if not isinstance(m, kind)]
+        return matching
 
-    def _heard(self, kind: type) -> list[tuple[int, object]]:
-        found = [(s, m) for s, m in self.cost.heard if isinstance(m, kind)]
-        self.cost.heard = [(s, m) for s, m in self.cost.heard if not isinstance(m, kind)]
-        return found
-
-    # --- what is measured -------------------------------------------------------------------------
+    # --- measurements -----------------------------------------------------------------------------
 
     def join(self, number: int) -> Cost:
         peer, members = _id(10**6 + number), list(self.machine.view.ids)
-        self.take()
+        self.take_cost()
         self.epochs[peer] = 0
         self.connect(peer, f"joiner-{number}", epoch=0)
-        self.say(peer, Listening(endpoints=(Endpoint(host="192.0.2.2", port=1),)))
+        self.send(peer, Listening(endpoints=(Endpoint(host="192.0.2.2", port=1),)))
         for member in members:  # link by link
-            self.say(member, LinkedMore(added=frozenset((peer,))))
-            self.say(peer, LinkedMore(added=frozenset((member,))))
-        self.say(peer, Ready())
-        self.change()
-        self.say(peer, Holding())
+            self.send(member, LinkedMore(added=frozenset((peer,))))
+            self.send(peer, LinkedMore(added=frozenset((member,))))
+        self.send(peer, Ready())
+        self.change_view()
+        self.send(peer, Holding())
         assert peer in self.machine.view.ids
         assert self.machine.idle
-        return self.take()
+        return self.take_cost()
 
     def lose(self) -> Cost:
-        """Each of the others sees its link break and says so."""
+        """Loses one member. Every other member reports its broken link."""
         members = list(self.machine.view.ids)
         victim = members[len(members) // 2]
-        self.take()
+        self.take_cost()
         self.drive(StreamLost(stream=self.stream_of[victim]))
         for member in members:
             if member != victim:
-                self.say(member, Suspect(peer=victim, reason=Departure.CRASHED))
-                self.say(member, LinkedMore(removed=frozenset((victim,))))
-        self.change()
+                self.send(member, Suspect(peer=victim, reason=Departure.CRASHED))
+                self.send(member, LinkedMore(removed=frozenset((victim,))))
+        self.change_view()
         assert victim not in self.machine.view.ids
         assert self.machine.idle
-        return self.take()
+        return self.take_cost()
 
     def heartbeats(self) -> float:
-        """CPU seconds of one from everybody, and of the ticks of the seconds in between."""
+        """Returns the CPU seconds of one heartbeat period: one beat per peer, and the ticks."""
         members = list(self.machine.view.ids)
-        self.take()
+        self.take_cost()
         steps = round(HEARTBEAT_S / 0.05)
-        each = -(-len(members) // steps)
+        per_tick = -(-len(members) // steps)
         for step in range(steps):
             self.now_s += 0.05
             self.drive(Tick())
-            for member in members[step * each : (step + 1) * each]:
-                self.say(member, Heartbeat())
-        return self.take().spent_s
+            for member in members[step * per_tick : (step + 1) * per_tick]:
+                self.send(member, Heartbeat())
+        return self.take_cost().spent_s
 
 
 def _id(number: int) -> PeerId:
@@ -242,7 +239,7 @@ def _id(number: int) -> PeerId:
 
 def measure(count: int, repeats: int) -> dict[str, float]:
     job = DrivenCoordinator(count)
-    job.join(0)  # from here on everybody knows a list
+    job.join(0)  # warm up, so that every peer has a list to which differences can refer
     job.lose()
     gc.collect()
     beats = [job.heartbeats() for _ in range(max(3, repeats))]
@@ -253,9 +250,9 @@ def measure(count: int, repeats: int) -> dict[str, float]:
     job.timed = True
     longest = {"join": job.join(repeats + 1).longest_s, "loss": job.lose().longest_s}
     row: dict[str, float] = {"peers": count}
-    for name, several in costs.items():
+    for name, samples in costs.items():
         for part in ("spent_s", "store_s", "events", "sent_bytes"):
-            row[f"{name}_{part}"] = statistics.median(getattr(cost, part) for cost in several)
+            row[f"{name}_{part}"] = statistics.median(getattr(cost, part) for cost in samples)
         row[f"{name}_longest_s"] = longest[name]
     beat_s = statistics.median(beats)
     row["heartbeat_s"] = beat_s / count

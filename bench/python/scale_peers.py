@@ -1,15 +1,15 @@
-"""Many peers in one process: real machines and real gRPC streams, no data plane.
+"""Hosts many peers in one process, with real state machines and gRPC streams but no data plane.
 
-    scale_peers.py COORDINATOR JOB       started by scale_grpc.py, never by hand
+    scale_peers.py COORDINATOR JOB       started by scale_grpc.py
 
-A peer is what `atoll.control.client` makes of a machine and a stream, but all share one loop, and
-in place of an engine there is a script: whoever is to be linked is linked, fences are answered and
-views installed at once. Commands come as lines on the standard input:
+Each peer combines a machine and a stream as `atoll.control.client` does, but all share one event
+loop. A script replaces the engine: it establishes links, answers fences and installs views
+immediately. Commands arrive as lines on standard input:
 
-    join NUMBER         one more peer
-    lose NUMBER         that one is gone, wherever it is: its connection ends, its links break
+    join NUMBER         start this peer
+    lose NUMBER         close this peer's stream if it is hosted here, and break all links to it
 
-and a line on the standard output says when all peers here have installed a view.
+The process prints a line whenever all its peers have installed a view.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ from atoll.membership.peer_events import (
 )
 
 TICK_S = 0.25
-"""A session's own is 0.05 s; so many in one process would be busy with nothing else."""
-HERE = (Endpoint(host="192.0.2.1", port=40000),)
+"""A session ticks every 0.05 s, which would saturate a process with this many peers."""
+ENDPOINTS = (Endpoint(host="192.0.2.1", port=40000),)
 
 
 def peer_id(number: int) -> PeerId:
@@ -55,22 +55,22 @@ def peer_id(number: int) -> PeerId:
 
 
 class LightPeer:
-    """Thread: the loop."""
+    """A peer with a scripted engine. Thread: the event loop."""
 
-    def __init__(self, crowd: Crowd, number: int) -> None:
+    def __init__(self, host: PeerHost, number: int) -> None:
         self.machine = PeerMachine(
             peer=peer_id(number),
             island=f"island-{number}",
-            job=crowd.job,
+            job=host.job,
             software_version="bench",
             probes=False,
-            coordinators=(crowd.coordinator,),
+            coordinators=(host.coordinator,),
         )
-        self.stream = CoordinatorStream(crowd.coordinator, self.drive, lambda: True)
-        self._crowd = crowd
+        self.stream = CoordinatorStream(host.coordinator, self.drive, lambda: True)
+        self._host = host
 
     def drive(self, event: PeerEvent) -> None:
-        # The script's answers come after what the machine has said, as an engine's would.
+        # Scripted answers are queued behind the machine's actions, as an engine's would be.
         for action in self.machine.handle(event, time.monotonic()):
             self._act(action)
 
@@ -81,25 +81,25 @@ class LightPeer:
             case Reconnect(at_s=at_s, coordinator=coordinator):
                 self.stream.reopen(at_s, coordinator)
             case StartEngine():
-                self._soon(EngineStarted(endpoints=HERE), AppReady())
+                self._schedule(EngineStarted(endpoints=ENDPOINTS), AppReady())
             case Dial(peer=peer) | Expect(peer=peer):
-                if peer not in self._crowd.gone:
-                    self._soon(LinkUp(peer=peer))
+                if peer not in self._host.gone:
+                    self._schedule(LinkUp(peer=peer))
             case FenceEngine(attempt=attempt):
                 epoch = self.machine.view.epoch
-                self._soon(EngineFenced(attempt=attempt, epoch=epoch, progress={}))
+                self._schedule(EngineFenced(attempt=attempt, epoch=epoch, progress={}))
             case InstallEngine(view=view):
                 member = self.machine.peer in view.ids
-                self._soon(EngineInstalled(epoch=view.epoch, member=member))
+                self._schedule(EngineInstalled(epoch=view.epoch, member=member))
                 if view.epoch == 1:
-                    self._soon(AppHolding(epoch=1))
-                asyncio.get_running_loop().call_soon(self._crowd.look)
+                    self._schedule(AppHolding(epoch=1))
+                asyncio.get_running_loop().call_soon(self._host.report_view)
             case Ended(error=error):
                 raise SystemExit(f"a peer ended: {error}")
             case Drop() | Probe():
                 pass
 
-    def _soon(self, *events: PeerEvent) -> None:
+    def _schedule(self, *events: PeerEvent) -> None:
         for event in events:
             asyncio.get_running_loop().call_soon(self._answer, event)
 
@@ -109,7 +109,7 @@ class LightPeer:
         self.drive(event)
 
 
-class Crowd:
+class PeerHost:
     """The peers of this process."""
 
     def __init__(self, coordinator: str, job: str) -> None:
@@ -117,7 +117,7 @@ class Crowd:
         self.job = job
         self.gone: set[PeerId] = set()
         self._peers: dict[PeerId, LightPeer] = {}
-        self._told = 0
+        self._reported_epoch = 0
 
     def join(self, number: int) -> None:
         peer = self._peers[peer_id(number)] = LightPeer(self, number)
@@ -131,12 +131,12 @@ class Crowd:
         for other in self._peers.values():
             other.drive(LinkDown(peer=lost, reason="reset", message="bench"))
 
-    def look(self) -> None:
-        """Says so when all have installed one view."""
+    def report_view(self) -> None:
+        """Prints a line if all peers have installed the same new view."""
         epochs = {peer.machine.view.epoch for peer in self._peers.values()}
         epoch = min(epochs, default=0)
-        if len(epochs) == 1 and epoch > self._told:
-            self._told = epoch
+        if len(epochs) == 1 and epoch > self._reported_epoch:
+            self._reported_epoch = epoch
             print(json.dumps({"installed": epoch, "at_s": time.monotonic()}), flush=True)
 
     async def tick(self) -> None:
@@ -147,19 +147,19 @@ class Crowd:
 
 
 async def main() -> None:
-    crowd = Crowd(sys.argv[1], sys.argv[2])
+    host = PeerHost(sys.argv[1], sys.argv[2])
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    ticking = asyncio.create_task(crowd.tick())
+    ticking = asyncio.create_task(host.tick())
     print(json.dumps({"ready": True}), flush=True)
     while line := await reader.readline():
         command, number = line.split()
         if command == b"join":
-            crowd.join(int(number))
+            host.join(int(number))
         else:
-            await crowd.lose(int(number))
-        crowd.look()
+            await host.lose(int(number))
+        host.report_view()
     ticking.cancel()
 
 

@@ -1,4 +1,4 @@
-"""Measures what it costs an island to serve more shard groups than it has processes.
+"""Measures an island's cost of serving more shard groups than it has processes.
 
     ATOLL_SHARD_GROUPS=4 atoll run --standalone --nproc-per-node 2 bench/python/small_island.py fsdp
 
@@ -29,10 +29,10 @@ def main() -> None:
     with atoll.join() as session:
         outer = atoll.DiLoCo(session, model, torch.optim.SGD(model.parameters()), sync_every=STEPS)
         for _ in range(STEPS * ROUNDS):
-            began = time.process_time()
+            start_s = time.process_time()
             outer.step()
-            seconds[outer.just_synced].append(time.process_time() - began)
-    medians = torch.tensor([1000 * statistics.median(one) for one in seconds])
+            seconds[outer.just_synced].append(time.process_time() - start_s)
+    medians = torch.tensor([1000 * statistics.median(samples) for samples in seconds])
     dist.all_reduce(medians)
     if dist.get_rank() == 0:
         print(f"step {medians[0]:.3f} ms, end of a round {medians[1]:.0f} ms")

@@ -1,4 +1,4 @@
-"""How long it takes until a script's first line, beside a bare interpreter and torchrun.
+"""Measures the time to a script's first line, compared with a bare interpreter and torchrun.
 
 python bench/python/start_up.py [--turns 7]
 """
@@ -23,25 +23,25 @@ COMMANDS = {
 }
 
 
-def seconds(words: list[str], folder: Path) -> float:
+def time_to_first_line(words: list[str], folder: Path) -> float:
     # An installed package has its modules compiled; the first turn does that for a checkout.
     environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
-    began, command = time.monotonic(), [sys.executable, *words, str(folder / "time")]
-    # The exit code says nothing here: `atoll run` reports a script that never joins as a failure.
+    start_s, command = time.monotonic(), [sys.executable, *words, str(folder / "time")]
+    # Ignore the exit code: `atoll run` reports a script that never joins as a failure.
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
-    if (reached := float((folder / "time").read_text())) < began:
+    if (reached := float((folder / "time").read_text())) < start_s:
         raise SystemExit(done.stdout + done.stderr)
-    return reached - began
+    return reached - start_s
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--turns", type=int, default=7, help="the median of so many is shown (7)")
+    parser.add_argument("--turns", type=int, default=7, help="runs to take the median of (7)")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "first_line.py").write_text(SCRIPT)
         turns = [
-            {name: seconds(words, Path(folder)) for name, words in COMMANDS.items()}
+            {name: time_to_first_line(words, Path(folder)) for name, words in COMMANDS.items()}
             for _ in range(args.turns)
         ]
     for name in COMMANDS:

@@ -1,11 +1,10 @@
-"""What a stream costs a round, by the number of its shards.
+"""Measures a data stream's overhead per round, by the number of its shards.
 
     python bench/python/stream_rounds.py --shards 1000 10000 100000
 
-"commit": the time in which a member takes in what all readers have read in a round and deals anew,
-and the bytes that the ledger takes in the shared state. "round": of a real session that is alone,
-with a model of one parameter, so that a round is all overhead: 64 steps of 16 samples of two
-numbers each.
+"commit" is the time that a member needs to record all readers' progress and assign new shares.
+"ledger" is the ledger's size in the shared state. "round" is timed in a real standalone session
+whose model has one parameter, so that it is pure overhead: 64 steps of 16 samples of two numbers.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ from atoll.data.shard_plan import ShardPlan
 LENGTH, BATCH, STEPS = 1_000, 16, 64
 
 
-def commits(shards: int, islands: int, processes: int, rounds: int) -> tuple[float, int]:
-    """(median of a commit in s, bytes of the ledger): every reader takes a round of its shards."""
+def measure_commits(shards: int, islands: int, processes: int, rounds: int) -> tuple[float, int]:
+    """Returns the median seconds of a commit and the ledger's bytes, with all readers active."""
     plan = ShardPlan(shards=shards, batch_size=BATCH, steps=STEPS, processes=processes)
     peers = [bytes([index]) * 16 for index in range(islands)]
     ledger = ledgers.opened(ledgers.ShardLedger(), plan, peers)
@@ -38,15 +37,15 @@ def commits(shards: int, islands: int, processes: int, rounds: int) -> tuple[flo
             peer: [_read(ledger, peer, part, BATCH * STEPS) for part in range(processes)]
             for peer in peers
         }
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         ledger = ledgers.advanced(ledger, read, peers)
         text = json.dumps(ledgers.ledger_to_json(ledger))
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start_s)
     return statistics.median(times), len(text)
 
 
 def _read(ledger: ledgers.ShardLedger, peer: bytes, part: int, wanted: int) -> list[Piece]:
-    """Returns the report of a reader that has used so many samples."""
+    """Returns the report of a reader that has used `wanted` samples."""
     items, pieces = ledger.items_of(peer, part), []
     while wanted and items:
         first = items[0]
@@ -58,8 +57,8 @@ def _read(ledger: ledgers.ShardLedger, peer: bytes, part: int, wanted: int) -> l
     return pieces
 
 
-def rounds_of(shards: int, rounds: int) -> float:
-    """The median round of a session that is alone, in s."""
+def measure_rounds(shards: int, rounds: int) -> float:
+    """Returns the median seconds of a round in a standalone session."""
 
     def open_shard(number: int) -> Iterator[tuple[int, int]]:
         return ((number, at) for at in range(LENGTH))
@@ -69,13 +68,13 @@ def rounds_of(shards: int, rounds: int) -> float:
         inner = torch.optim.SGD(model.parameters(), lr=0.0)
         outer = atoll.DiLoCo(session, model, inner, sync_every=STEPS)
         stream = atoll.Shards(open_shard, count=shards)
-        times, began = [], time.perf_counter()
+        times, start_s = [], time.perf_counter()
         for _ in session.batches(stream, batch_size=BATCH, rounds=rounds):
             outer.step(0.0)
             if outer.just_synced:
                 now = time.perf_counter()
-                times.append(now - began)
-                began = now
+                times.append(now - start_s)
+                start_s = now
     return statistics.median(times[2:])
 
 
@@ -91,8 +90,8 @@ def main() -> None:
     print(f"{args.islands} islands of {args.processes} processes")
     print(f"{'shards':>10} {'commit, ms':>11} {'ledger, bytes':>14} {'round, ms':>10}")
     for shards in args.shards:
-        commit_s, nbytes = commits(shards, args.islands, args.processes, args.rounds)
-        round_s = rounds_of(shards, args.rounds)
+        commit_s, nbytes = measure_commits(shards, args.islands, args.processes, args.rounds)
+        round_s = measure_rounds(shards, args.rounds)
         print(f"{shards:>10,} {commit_s * 1e3:>11.2f} {nbytes:>14,} {round_s * 1e3:>10.1f}")
 
 

@@ -1,8 +1,8 @@
-"""Islands in one process: a stack of equal models, each with an inner AdamW of its own.
+"""Simulates islands in one process as a stack of models, each with its own inner AdamW.
 
-All islands compute in one batched forward and backward pass; their gradients and optimizers have
-nothing to do with one another. An island's parameters are one flat vector: first its matrices (with
-weight decay), then its other parameters.
+All islands share one batched forward and backward pass, but their gradients and optimizer states
+are independent. An island's parameters form one flat vector: first its matrices, which have weight
+decay, then the rest.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class Data:
         return torch.from_numpy(rows.copy())
 
     def take(self, position: int, islands: int, batch: int) -> Tensor:
-        """The next samples: int64 [islands, batch, block + 1]."""
+        """Returns the samples from `position` on, as int64 [islands, batch, block + 1]."""
         rows = self._order[position : position + islands * batch]
         return self._blocks[rows].view(islands, batch, -1).long()
 
 
-class Graph:
-    """A function of (leaves, tokens) recorded once as a CUDA graph: a step of so small a model
-    would else spend most of its time on launching kernels."""
+class CudaGraph:
+    """A function of (leaves, tokens), captured as a CUDA graph. Such a small model would otherwise
+    spend most of a step launching kernels."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Graph:
         self._tokens = tokens.clone()
         side = torch.cuda.Stream()
         side.wait_stream(torch.cuda.current_stream())
-        with torch.cuda.stream(side):  # libraries set themselves up outside of the recording
+        with torch.cuda.stream(side):  # warm up the libraries before the capture
             for _ in range(2):
                 function(leaves, self._tokens)
         torch.cuda.current_stream().wait_stream(side)
@@ -73,14 +73,14 @@ class Graph:
             self._losses, self._gradients = function(leaves, self._tokens)
 
     def replay(self, tokens: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """Losses and gradients, valid until the next replay."""
+        """Returns losses and gradients, which stay valid until the next replay."""
         self._tokens.copy_(tokens)
         self._graph.replay()
         return self._losses, self._gradients
 
 
 class Islands:
-    """size.islands models that begin with the same parameters."""
+    """`size.islands` models that start with the same parameters."""
 
     def __init__(self, size: Size, seed: int, lr: float, device: torch.device) -> None:
         torch.manual_seed(seed)
@@ -100,7 +100,8 @@ class Islands:
         self.first = torch.cat([p.detach().flatten() for _, p in named]).cpu()
         flat = self.first.to(device)
         self._leaves = [self._split(flat) for _ in range(size.islands)]
-        # One optimizer for all: AdamW's state and step count are each parameter's own.
+        # One optimizer serves all islands, since AdamW keeps its state and step count per
+        # parameter.
         self._inner = torch.optim.AdamW(
             [
                 {"params": [pair[0] for pair in self._leaves], "weight_decay": size.weight_decay},
@@ -110,7 +111,7 @@ class Islands:
             betas=size.betas,
             fused=device.type == "cuda",
         )
-        self._graphs: dict[int, Graph] = {}
+        self._graphs: dict[int, CudaGraph] = {}
         self.active = list(range(size.islands))
 
     def _split(self, flat: Tensor) -> tuple[nn.Parameter, nn.Parameter]:
@@ -121,38 +122,40 @@ class Islands:
 
     def slices(self) -> dict[str, slice]:
         """Locates each parameter in the flat vector."""
-        found, begin = {}, 0
+        by_name, begin = {}, 0
         for name, numel in zip(self.names, self._sizes, strict=True):
-            found[name] = slice(begin, begin + numel)
+            by_name[name] = slice(begin, begin + numel)
             begin += numel
-        return found
+        return by_name
 
-    def forget(self, island: int) -> None:
-        """It is another island from here on: its inner optimizer begins anew."""
+    def reset_optimizer(self, island: int) -> None:
+        """Clears an island's inner optimizer state, as if it had just joined."""
         for leaf in self._leaves[island]:
             self._inner.state.pop(leaf, None)
 
     def _losses(self, flat: Tensor, tokens: Tensor, *, shared: bool) -> Tensor:
-        """Mean loss of each of the models flat [K, numel]; tokens [K, B, T + 1], or [B, T + 1] for
-        all when shared."""
+        """Returns the mean loss of each model in `flat` [K, numel].
+
+        `tokens` is [K, B, T + 1], or [B, T + 1] if it is `shared` by all models.
+        """
         parts = flat.split(self._sizes, dim=1)
         parameters = {
             name: part.view(len(flat), *shape)
             for name, part, shape in zip(self.names, parts, self.shapes, strict=True)
         }
 
-        def one(parameters: dict[str, Tensor], tokens: Tensor) -> Tensor:
+        def model_loss(parameters: dict[str, Tensor], tokens: Tensor) -> Tensor:
             logits = functional_call(self._model, parameters, (tokens[:, :-1],))
             return nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
 
         # The other attention kernels cannot be batched over models on every device.
         with sdpa_kernel(SDPBackend.MATH):
-            return vmap(one, in_dims=(0, None if shared else 0))(parameters, tokens)
+            return vmap(model_loss, in_dims=(0, None if shared else 0))(parameters, tokens)
 
     def inner_step(self, tokens: Tensor, lr: float, *, averaged: bool) -> Tensor:
-        """One step of all active islands; tokens [active, B, T + 1]. Returns their losses [active].
+        """Steps all active islands on `tokens` [active, B, T + 1]. Returns their losses.
 
-        averaged: every island steps along the mean of the gradients (data parallelism).
+        If `averaged`, every island uses the mean gradient, as in data parallelism.
         """
         leaves = [leaf for island in self.active for leaf in self._leaves[island]]
         losses, gradients = self._gradients(leaves, tokens)
@@ -168,15 +171,19 @@ class Islands:
         return losses
 
     def _gradients(self, leaves: list[Tensor], tokens: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """(losses [active], gradients of the leaves); on an accelerator by a recorded graph."""
+        """Returns the losses and the leaves' gradients, through a CUDA graph if possible."""
         if self.device.type != "cuda":
-            return self._computed(leaves, tokens)
+            return self._forward_backward(leaves, tokens)
         graph = self._graphs.get(len(self.active))
         if graph is None or graph.leaves != list(map(id, leaves)):
-            graph = self._graphs[len(self.active)] = Graph(self._computed, leaves, tokens)
+            graph = self._graphs[len(self.active)] = CudaGraph(
+                self._forward_backward, leaves, tokens
+            )
         return graph.replay(tokens)
 
-    def _computed(self, leaves: list[Tensor], tokens: Tensor) -> tuple[Tensor, list[Tensor]]:
+    def _forward_backward(
+        self, leaves: list[Tensor], tokens: Tensor
+    ) -> tuple[Tensor, list[Tensor]]:
         flat = torch.stack([torch.cat(leaves[at : at + 2]) for at in range(0, len(leaves), 2)])
         losses = self._losses(flat, tokens, shared=False)
         return losses.detach(), list(torch.autograd.grad(losses.sum(), leaves))
@@ -190,12 +197,12 @@ class Islands:
 
     @torch.no_grad()
     def gather(self) -> Tensor:
-        """All islands' parameters on the host, fp32 [islands, numel]."""
+        """Returns all islands' parameters on the host, fp32 [islands, numel]."""
         return torch.stack([torch.cat(pair) for pair in self._leaves]).cpu()
 
     @torch.no_grad()
     def scatter(self, island: int, flat: Tensor) -> None:
-        """`flat` [numel] is the island's parameters now."""
+        """Sets an island's parameters to `flat` [numel]."""
         for leaf, part in zip(
             self._leaves[island],
             (flat[: self._matrices], flat[self._matrices :]),
@@ -205,7 +212,7 @@ class Islands:
 
     @torch.no_grad()
     def validation_losses(self, flat: Tensor, data: Data, batch: int = 64) -> list[float]:
-        """Returns the losses of the models flat [K, numel], nats a token."""
+        """Returns the loss of each model in `flat` [K, numel], in nats per token."""
         flat = flat.to(self.device)
         total = torch.zeros(len(flat), dtype=torch.double, device=self.device)
         for start in range(0, len(data.validation), batch):

@@ -1,8 +1,8 @@
-"""The core's kernels on tensors. Where the core is not built, NumPy does the same, to the bit.
+"""Wraps the core's kernels for tensors, with a bit-identical NumPy fallback.
 
-`CORE` says which: "atoll._core" or "numpy". The stand-in exists so that the evidence runs on a
-machine that has only Python, torch and NumPy; tests/python/reproduce/test_reproduce.py holds the
-two against each other.
+`CORE` names the implementation in use: "atoll._core" or "numpy". The fallback lets the experiments
+run on a machine that has only Python, torch and NumPy. tests/python/reproduce/test_reproduce.py
+compares the two.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ except ImportError:
     import atoll
 
 
-def _at(address: int, count: int, kind: type = ctypes.c_float) -> np.ndarray:
+def _view(address: int, count: int, kind: type = ctypes.c_float) -> np.ndarray:
     return np.ctypeslib.as_array((kind * count).from_address(address))
 
 
@@ -38,30 +38,30 @@ def numpy_nesterov(
     eta: float,
     mu: float,
 ) -> None:
-    delta = _at(total, count) * np.float32(inverse_weight)
-    velocity = np.float32(mu) * _at(momentum, count) + delta
-    _at(theta_out, count)[:] = _at(theta, count) - np.float32(eta) * (
+    delta = _view(total, count) * np.float32(inverse_weight)
+    velocity = np.float32(mu) * _view(momentum, count) + delta
+    _view(theta_out, count)[:] = _view(theta, count) - np.float32(eta) * (
         delta + np.float32(mu) * velocity
     )
-    _at(momentum_out, count)[:] = velocity
+    _view(momentum_out, count)[:] = velocity
 
 
 def numpy_descend(
     theta_out: int, theta: int, total: int, count: int, inverse_weight: float, alpha: float
 ) -> None:
-    mean = _at(total, count) * np.float32(inverse_weight)
-    _at(theta_out, count)[:] = _at(theta, count) - np.float32(alpha) * mean
+    mean = _view(total, count) * np.float32(inverse_weight)
+    _view(theta_out, count)[:] = _view(theta, count) - np.float32(alpha) * mean
 
 
 def numpy_scatter_add(
     acc: int, count: int, positions: int, values: int, entries: int, factor: float
 ) -> None:
-    added = np.float32(factor) * _at(values, entries)
-    np.add.at(_at(acc, count), _at(positions, entries, ctypes.c_int64), added)
+    added = np.float32(factor) * _view(values, entries)
+    np.add.at(_view(acc, count), _view(positions, entries, ctypes.c_int64), added)
 
 
 def numpy_fp4(x: np.ndarray) -> np.ndarray:
-    """Rounds finite numbers to fp4 in blocks of 256, as docs/codecs.md says."""
+    """Rounds finite numbers to fp4 in blocks of 256, as specified in docs/codecs.md."""
     blocks = np.zeros(-(-len(x) // 256) * 256, np.float32)
     blocks[: len(x)] = x
     rows = blocks.reshape(-1, 256)
@@ -69,7 +69,7 @@ def numpy_fp4(x: np.ndarray) -> np.ndarray:
     bounded = np.clip(amax, np.float32(2.0**-118), np.float32(float.fromhex("0x1.ffffp127")))
     mantissa, top = np.frexp(np.abs(rows))  # |x| = mantissa * 2^top, mantissa in [0.5, 1)
     scale = np.frexp(bounded)[1] - 1  # floor(log2)
-    # To the next power of two from sqrt(2) on: the square of a float is exact in double.
+    # Round up to the next power of two from sqrt(2). The square of a float is exact in double.
     exponent = top - 1 + (np.square(mantissa, dtype=np.float64) > 0.5) - scale
     magnitude = np.ldexp(np.float32(1), np.clip(exponent, -6, 0) + scale)
     magnitude = np.where((exponent < -6) | (rows == 0), np.float32(0), magnitude)
@@ -78,7 +78,7 @@ def numpy_fp4(x: np.ndarray) -> np.ndarray:
 
 
 def numpy_core() -> types.ModuleType:
-    """A module with those functions of atoll._core that the methods' steps call."""
+    """Returns a substitute for atoll._core with the functions that the outer steps call."""
     module = types.ModuleType("atoll._core")
     module.nesterov_step = numpy_nesterov  # type: ignore[attr-defined]
     module.descend = numpy_descend  # type: ignore[attr-defined]
@@ -106,7 +106,7 @@ def encoded_bytes(codec: str, count: int) -> int:
     return 4 * -(-count // 256) + 16 * whole + min(rest, 16)
 
 
-def through(codec: str, x: Tensor) -> Tensor:
+def round_trip(codec: str, x: Tensor) -> Tensor:
     """Returns x, fp32 [n], after encoding and decoding."""
     if codec == "fp32":
         return x
@@ -121,12 +121,14 @@ def through(codec: str, x: Tensor) -> Tensor:
     return out
 
 
-def directly_reduced(codec: str, deltas: list[Tensor]) -> Tensor:
-    """The mean that the core's direct plan gives with a codec, fp32 [n]: each member owns a part,
-    adds up its own numbers and the others' decoded ones, and all take what it encodes of the sum.
+def direct_all_reduce(codec: str, deltas: list[Tensor]) -> Tensor:
+    """Returns the mean, fp32 [n], as the core's direct plan computes it with a codec.
+
+    Each member owns a part. It adds the others' decoded values to its own exact ones, and encodes
+    the result for all.
     """
     numel, members = deltas[0].numel(), len(deltas)
-    sent = [through(codec, delta) for delta in deltas]
+    sent = [round_trip(codec, delta) for delta in deltas]
     bounds = [numel * part // members // 256 * 256 for part in range(members)] + [numel]
     mean = torch.empty_like(deltas[0])
     for owner in range(members):
@@ -134,14 +136,14 @@ def directly_reduced(codec: str, deltas: list[Tensor]) -> Tensor:
         total = deltas[owner][part].clone()
         for behind in range(1, members):
             total += sent[(owner - behind) % members][part]
-        mean[part] = through(codec, total / members)
+        mean[part] = round_trip(codec, total / members)
     return mean
 
 
 def nesterov(
     theta: Tensor, momentum: Tensor, total: Tensor, *, members: float, lr: float, mu: float
 ) -> tuple[Tensor, Tensor]:
-    """The outer step along total / members: (theta', momentum'), fp32 [n] each."""
+    """Returns (theta', momentum'), fp32 [n] each, after an outer step along total / members."""
     theta_out, momentum_out = torch.empty_like(theta), torch.empty_like(momentum)
     _core.nesterov_step(
         theta_out.data_ptr(),

@@ -1,7 +1,7 @@
-"""L-GreCo on the layers of a gradient: bytes of the allocation beside those of one uniform setting.
+"""Compares the bytes of L-GreCo's per-layer allocation with those of one uniform setting.
 
-Three families: how many numbers of a chunk are kept (top-k in two bits), how many bits each has
-(rounded to a grid of the layer's blocks of 256), the rank of a matrix (truncated SVD).
+There are three families of compressors: top-k (elements kept per chunk), quantization (bits per
+element, scaled per block of 256), and low rank (truncated SVD).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Setting = tuple[str, Callable[[Tensor], Tensor], Callable[[Tensor], int]]
 
 
 def top_k(k: int) -> Setting:
-    """k of 4096 numbers as they are: 12 bits for the place, 32 for the number."""
+    """Keeps k of every 4096 elements exactly, at 12 bits per index and 32 per value."""
 
     def compress(x: Tensor) -> Tensor:
         layout = sparse.SparseLayout([tuple(x.shape)], k=k)
@@ -36,7 +36,7 @@ def top_k(k: int) -> Setting:
 
 
 def bits(width: int) -> Setting:
-    """Integers of `width` bits times a scale (fp32) for every 256 numbers, as int4 and int8 are."""
+    """Quantizes to `width` bits with an fp32 scale per 256 elements, like int4 and int8."""
     levels = 2 ** (width - 1) - 1
 
     def compress(x: Tensor) -> Tensor:
@@ -54,7 +54,7 @@ def bits(width: int) -> Setting:
 
 
 def rank(count: int) -> Setting:
-    """The best matrix of a rank, sent as two factors in fp32; a vector goes as it is."""
+    """Sends the best approximation of this rank as two fp32 factors. Vectors stay dense."""
 
     def compress(x: Tensor) -> Tensor:
         if x.dim() < 2:
@@ -70,7 +70,7 @@ def rank(count: int) -> Setting:
 
 
 FAMILIES: dict[str, tuple[list[Setting], int]] = {
-    # candidates around a reference, and which one that is
+    # The candidates, and the index of the uniform reference among them.
     "top-k": ([top_k(k) for k in (8, 16, 24, 32, 48, 64, 96, 128, 192, 256, 512)], 5),
     "bits": ([bits(width) for width in (2, 3, 4, 5, 6, 7, 8)], 2),
     "rank": ([rank(count) for count in (1, 2, 4, 6, 8, 12, 16, 24, 32, 48, 64)], 4),
@@ -78,11 +78,11 @@ FAMILIES: dict[str, tuple[list[Setting], int]] = {
 
 
 def families(layers: Layers) -> dict[str, Any]:
-    """Per family: the uniform setting's bytes and error, the allocation's, and what it chose."""
-    return {family: compared(layers, *FAMILIES[family]) for family in FAMILIES}
+    """Returns, by family, the bytes and error of the uniform and of the allocated settings."""
+    return {family: compare(layers, *FAMILIES[family]) for family in FAMILIES}
 
 
-def compared(layers: Layers, settings: list[Setting], reference: int) -> dict[str, Any]:
+def compare(layers: Layers, settings: list[Setting], reference: int) -> dict[str, Any]:
     names = list(layers)
     errors = [
         [allocation.compression_error(layers[name], compress) for _, compress, _ in settings]

@@ -1,4 +1,4 @@
-"""Makes docs/results.md and its plots from the JSON files of `run.py`.
+"""Builds docs/results.md and its plots from the JSON files of `run.py`.
 
     .venv/bin/python bench/python/reproduce/report.py [--results DIR] [--page FILE]
 
@@ -40,39 +40,39 @@ Machine: {machine}.
 
 
 def load(folder: Path) -> Results:
-    found: Results = {}
+    results: Results = {}
     for path in sorted(folder.glob("*-seed*.json")):
         result = json.loads(path.read_text())
-        found.setdefault(result["name"], []).append(result)
-    return found
+        results.setdefault(result["name"], []).append(result)
+    return results
 
 
 def loss(results: Results, name: str) -> float:
     return statistics.fmean(result["validation_loss"] for result in results[name])
 
 
-def more_than(results: Results, name: str, reference: str) -> tuple[float, int]:
-    """(how much larger the loss is, relative; seeds), over the seeds that both have."""
+def excess_loss(results: Results, name: str, reference: str) -> tuple[float, int]:
+    """Returns the relative excess loss over the seeds that both runs have, and their number."""
     seeds = {r["seed"] for r in results[name]} & {r["seed"] for r in results[reference]}
     if not seeds:
         return math.nan, 0
-    of = {
+    mean_loss = {
         run: statistics.fmean(r["validation_loss"] for r in results[run] if r["seed"] in seeds)
         for run in (name, reference)
     }
-    return of[name] / of[reference] - 1, len(seeds)
+    return mean_loss[name] / mean_loss[reference] - 1, len(seeds)
 
 
 def deviation(values: list[float]) -> float:
     return statistics.stdev(values) if len(values) > 1 else 0.0
 
 
-def shown_losses(losses: list[float]) -> str:
+def format_losses(losses: list[float]) -> str:
     spread = f" ± {deviation(losses):.4f}" if len(losses) > 1 else " (one seed)"
     return f"{statistics.fmean(losses):.4f}{spread}"
 
 
-def shown_bytes(count: float) -> str:
+def format_bytes(count: float) -> str:
     for unit in ("B", "kB", "MB"):
         if count < 1000:
             return f"{count:.3g} {unit}"
@@ -80,13 +80,13 @@ def shown_bytes(count: float) -> str:
     return f"{count:.3g} GB"
 
 
-def shown_settings(result: Result) -> str:
+def format_settings(result: Result) -> str:
     options = {"lr": result["run"]["lr"], **result["run"]["options"]}
     return ", ".join(f"{key} {value}" for key, value in options.items())
 
 
 def reference_of(results: Results, goal: Goal) -> str | None:
-    """The strongest of the goal's references that were run."""
+    """Returns the goal's reference run with the lowest loss, if any was run."""
     present = [name for name in goal.reference if name in results]
     return min(present, key=lambda name: loss(results, name), default=None)
 
@@ -95,7 +95,7 @@ HEADINGS = ("run", "settings", "rounds", "validation loss", "beside", "sent", "t
 
 
 def table(results: Results) -> list[str]:
-    """All runs, each once, under the experiment that trains it first."""
+    """Lists every run once, under the first experiment that includes it."""
     lines = [f"| {' | '.join(HEADINGS)} |", "|---" * len(HEADINGS) + "|"]
     shown: set[str] = set()
     for name, experiment in present(results):
@@ -108,7 +108,7 @@ def table(results: Results) -> list[str]:
 
 
 def present(results: Results) -> list[tuple[str, Experiment]]:
-    """Lists the experiments that have a run; L-GreCo's has a table of its own."""
+    """Lists the experiments that have results, except L-GreCo, which gets a separate table."""
     return [
         (name, experiment)
         for name, experiment in EXPERIMENTS.items()
@@ -120,23 +120,23 @@ def row(results: Results, experiment: Experiment, name: str) -> str:
     goals = [goal for goal in experiment.goals if goal.run in results]
     best = (reference_of(results, goals[0]) if goals else None) or experiment.runs[0]
     runs = results[name]
-    more, _ = more_than(results, name, best)
-    sent, most = (
+    excess, _ = excess_loss(results, name, best)
+    sent, reference_sent = (
         statistics.fmean(run["sent_bytes"] for run in results[each]) for each in (name, best)
     )
     verdict = "".join(
-        f"within {goal.within:.0%}: {'met' if more <= goal.within else '**missed**'}"
+        f"within {goal.within:.0%}: {'met' if excess <= goal.within else '**missed**'}"
         for goal in goals
         if goal.run == name
     )
     cells = (
         name,
-        shown_settings(runs[0]),
+        format_settings(runs[0]),
         str(runs[0]["rounds"]),
-        shown_losses([run["validation_loss"] for run in runs]),
-        "" if name == best else f"{best}: {more:+.2%}",
-        shown_bytes(sent),
-        "" if name == best else f"{most / sent:.3g}",
+        format_losses([run["validation_loss"] for run in runs]),
+        "" if name == best else f"{best}: {excess:+.2%}",
+        format_bytes(sent),
+        "" if name == best else f"{reference_sent / sent:.3g}",
         verdict,
     )
     return f"| {' | '.join(cells)} |"
@@ -172,25 +172,25 @@ def lgreco_lines(runs: list[Result]) -> list[str]:
         "|---|---|---|---|---|---|",
     ]
     for family, first in runs[0]["families"].items():
-        all_of = [run["families"][family] for run in runs]
-        ratios = [one["ratio"] for one in all_of]
-        error = statistics.fmean(one["allocated_error"] / one["uniform_error"] for one in all_of)
+        by_seed = [run["families"][family] for run in runs]
+        ratios = [one["ratio"] for one in by_seed]
+        error = statistics.fmean(one["allocated_error"] / one["uniform_error"] for one in by_seed)
         lines.append(
-            f"| {family} | {first['reference']} | {shown_bytes(first['uniform_bytes'])} | "
-            f"{shown_bytes(first['allocated_bytes'])} | {statistics.fmean(ratios):.2f} ± "
+            f"| {family} | {first['reference']} | {format_bytes(first['uniform_bytes'])} | "
+            f"{format_bytes(first['allocated_bytes'])} | {statistics.fmean(ratios):.2f} ± "
             f"{deviation(ratios):.2f} | {error:.4f} |"
         )
     return lines
 
 
 def plot(results: Results, name: str, experiment: Experiment, folder: Path) -> bool:
-    """Writes NAME.svg: validation loss by tokens; for NoLoCo the replicas' spread beside it."""
+    """Plots validation loss by tokens in NAME.svg, and for NoLoCo the replicas' spread."""
     try:
         import matplotlib
     except ImportError:
         return False
     matplotlib.use("svg")
-    # No date and no random ids: the same results make the same file.
+    # Omit dates and random ids, so that equal results give equal files.
     matplotlib.rcParams["svg.hashsalt"] = "atoll"
     import matplotlib.pyplot as plt
 
@@ -224,19 +224,19 @@ def plot(results: Results, name: str, experiment: Experiment, folder: Path) -> b
 
 
 def page(results: Results, folder: Path, images: str) -> str:
-    """The text of the page; `images`: where the plots in `folder` are, seen from it."""
-    some = next(iter(results.values()))[0]
-    place = some["machine"]
+    """Returns the page's text. `images` is the path of `folder` relative to the page."""
+    sample = next(iter(results.values()))[0]
+    machine = sample["machine"]
     lines = [
         INTRODUCTION.format(
-            islands=some["size"]["islands"],
-            tokens=some["tokens"] / 1e6,
-            passes=some["passes"],
-            corpus=some["corpus"],
-            parameters=some["parameters"] / 1e6,
+            islands=sample["size"]["islands"],
+            tokens=sample["tokens"] / 1e6,
+            passes=sample["passes"],
+            corpus=sample["corpus"],
+            parameters=sample["parameters"] / 1e6,
             seeds=", ".join(sorted({str(r["seed"]) for runs in results.values() for r in runs})),
-            machine=f"{place['name']} ({place['device']}), {place['cores']} cores, torch "
-            f"{place['torch']}, Python {place['python']}, kernels of {place['core']}",
+            machine=f"{machine['name']} ({machine['device']}), {machine['cores']} cores, torch "
+            f"{machine['torch']}, Python {machine['python']}, kernels of {machine['core']}",
         )
     ]
     lines += [*table(results), "", *remarks(results), ""]
@@ -245,7 +245,7 @@ def page(results: Results, folder: Path, images: str) -> str:
         for name, experiment in present(results)
         if plot(results, name, experiment, folder)
     ]
-    if plots:  # two beside each other
+    if plots:  # two per row
         plots += [""] * (len(plots) % 2)
         lines += ["| | |", "|---|---|"]
         lines += [
@@ -262,7 +262,7 @@ def page(results: Results, folder: Path, images: str) -> str:
 
 
 def write(folder: Path, target: Path) -> None:
-    """Raises SystemExit when the folder has no runs, or runs of different sizes."""
+    """Writes the page. Raises SystemExit if the folder has no runs, or runs of mixed sizes."""
     results = load(folder)
     if not results:
         raise SystemExit(f"no run in {folder}; run.py writes them")

@@ -1,6 +1,6 @@
-"""The methods, each as what happens after an inner step; the arithmetic is the runtime's own.
+"""The methods as rules that run after each inner step, using the runtime's own arithmetic.
 
-A rule counts the payload bytes that one island would send, by `atoll.methods.traffic`.
+Each rule also counts the payload bytes that one island would send (`atoll.methods.traffic`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from atoll.methods.outer import outer_gradient
 
 
 class Rule:
-    """Synchronous data parallelism; the other rules differ from it."""
+    """Synchronous data parallelism, and the base class of the other rules."""
 
     averaged = True
 
@@ -31,7 +31,7 @@ class Rule:
         self.random = np.random.default_rng([seed, 2])
 
     def after(self, step: int, progress: float) -> None:
-        """Called after every inner step, counted from 1; progress: of all tokens, in [0, 1]."""
+        """Runs after inner step `step` (from 1). `progress` is the fraction of tokens used."""
         self.rounds += 1
         self.bytes += traffic.data_parallel_bytes(self.islands.numel, self.members)
 
@@ -41,7 +41,7 @@ class Rule:
 
 
 def total_of(deltas: list[Tensor]) -> Tensor:
-    """Their sum in the members' order."""
+    """Returns the sum, added in member order."""
     total = torch.zeros_like(deltas[0])
     for delta in deltas:
         total = total + delta
@@ -49,19 +49,19 @@ def total_of(deltas: list[Tensor]) -> Tensor:
 
 
 class DiLoCo(Rule):
-    """Blocking, with all, some or changing members; or overlapped by a round."""
+    """Blocking DiLoCo, optionally with dropped contributions or changing members."""
 
     averaged = False
 
     def __init__(self, islands: Islands, run: Run, seed: int) -> None:
         super().__init__(islands, run, seed)
-        o = run.options
-        self.every: int = o["sync_every"]
-        self.lr: float = o["outer_lr"]
-        self.mu: float = o["mu"]
-        self.drop: float = o.get("drop", 0.0)
-        self.dropped: str = o.get("dropped", "lost")
-        self.churn: bool = o.get("churn", False)
+        options = run.options
+        self.every: int = options["sync_every"]
+        self.lr: float = options["outer_lr"]
+        self.mu: float = options["mu"]
+        self.drop: float = options.get("drop", 0.0)
+        self.dropped: str = options.get("dropped", "lost")
+        self.churn: bool = options.get("churn", False)
         self.theta = islands.first.clone()
         self.momentum = torch.zeros_like(self.theta)
         self.anchors = [self.theta] * self.members
@@ -83,7 +83,7 @@ class DiLoCo(Rule):
                 mu=self.mu,
             )
         if self.churn:
-            self.change(progress)
+            self.apply_churn(progress)
         for island in self.islands.active:
             # A late island keeps its parameters, and its work counts in the next round.
             if self.dropped == "lost" or island in present or island not in active:
@@ -92,20 +92,20 @@ class DiLoCo(Rule):
         self.rounds += 1
         self.bytes += traffic.diloco_bytes(4 * self.islands.numel, len(active))
 
-    def change(self, progress: float) -> None:
-        """Four islands, two in the middle third of the tokens, four again."""
+    def apply_churn(self, progress: float) -> None:
+        """Keeps only two islands active during the middle third of the tokens."""
         before = self.islands.active
         self.islands.active = [0, 1] if 1 / 3 <= progress < 2 / 3 else list(range(self.members))
         for island in self.islands.active:
             if island not in before:
-                self.islands.forget(island)
+                self.islands.reset_optimizer(island)
 
     def models(self) -> Tensor:
         return self.theta[None]
 
 
 class Eager(DiLoCo):
-    """The others' part of the outer gradient is a round old, the own part is fresh."""
+    """Combines an island's fresh outer gradient with the others' from the previous round."""
 
     def __init__(self, islands: Islands, run: Run, seed: int) -> None:
         super().__init__(islands, run, seed)
@@ -135,16 +135,16 @@ class Eager(DiLoCo):
 class Delayed(DiLoCo):
     """The whole outer gradient is a round old."""
 
-    mean_before: Tensor | None = None
+    previous_mean: Tensor | None = None
 
     def after(self, step: int, progress: float) -> None:
         if step % self.every:
             return
-        deltas = [outer_gradient(self.theta, mine) for mine in self.islands.gather()]
+        deltas = [outer_gradient(self.theta, parameters) for parameters in self.islands.gather()]
         self.theta, self.momentum = outer.delayed_update(
-            self.theta, self.momentum, self.mean_before, lr=self.lr, mu=self.mu
+            self.theta, self.momentum, self.previous_mean, lr=self.lr, mu=self.mu
         )
-        self.mean_before = total_of(deltas) / self.members
+        self.previous_mean = total_of(deltas) / self.members
         for island in range(self.members):
             self.islands.scatter(island, self.theta)
         self.rounds += 1
@@ -156,21 +156,26 @@ class Streaming(Rule):
 
     def __init__(self, islands: Islands, run: Run, seed: int) -> None:
         super().__init__(islands, run, seed)
-        o = run.options
-        self.every, self.overlap = o["sync_every"], o["overlap"]
-        self.lr, self.mu, self.alpha, self.codec = o["outer_lr"], o["mu"], o["alpha"], o["codec"]
-        self.exchange: str = o["exchange"]
-        where = islands.slices()
-        places = torch.arange(islands.numel)
+        options = run.options
+        self.every, self.overlap = options["sync_every"], options["overlap"]
+        self.lr, self.mu, self.alpha, self.codec = (
+            options["outer_lr"],
+            options["mu"],
+            options["alpha"],
+            options["codec"],
+        )
+        self.exchange: str = options["exchange"]
+        slices = islands.slices()
+        indices = torch.arange(islands.numel)
         self.parts = [
-            torch.cat([places[where[name]] for name in part])
-            for part in schedule.fragments(islands.names, o["fragments"])
+            torch.cat([indices[slices[name]] for name in part])
+            for part in schedule.fragments(islands.names, options["fragments"])
         ]
         schedule.check_schedule(len(self.parts), period=self.every, delay_steps=self.overlap)
         self.offsets = schedule.offsets(len(self.parts), self.every)
         self.theta = islands.first.clone()
         self.momentum = torch.zeros_like(self.theta)
-        self.under_way: dict[int, Tensor] = {}
+        self.in_flight: dict[int, Tensor] = {}
 
     def after(self, step: int, progress: float) -> None:
         starting, applied = schedule.due(
@@ -181,32 +186,32 @@ class Streaming(Rule):
         local = self.islands.gather()
         for p in starting:
             part = self.parts[p]
-            deltas = [outer_gradient(self.theta[part], mine[part]) for mine in local]
+            deltas = [outer_gradient(self.theta[part], parameters[part]) for parameters in local]
             encoded = kernels.encoded_bytes(self.codec, len(part))
-            if self.exchange == "gather":  # the paper's: what was quantized once, added in fp32
-                sent = [kernels.through(self.codec, delta) for delta in deltas]
-                self.under_way[p] = total_of(sent) / self.members
+            if self.exchange == "gather":  # as in the paper: quantize once, add in fp32
+                sent = [kernels.round_trip(self.codec, delta) for delta in deltas]
+                self.in_flight[p] = total_of(sent) / self.members
                 self.bytes += traffic.all_gather_bytes(encoded, self.members)
             else:  # an all-reduce: the mean is quantized again on its way back
-                self.under_way[p] = kernels.directly_reduced(self.codec, deltas)
+                self.in_flight[p] = kernels.direct_all_reduce(self.codec, deltas)
                 self.bytes += traffic.all_reduce_bytes(encoded, self.members)
         for p in applied:
             part = self.parts[p]
             new, self.momentum[part] = nesterov(
                 self.theta[part],
                 self.momentum[part],
-                self.under_way.pop(p),
+                self.in_flight.pop(p),
                 members=1,
                 lr=self.lr,
                 mu=self.mu,
             )
             self.theta[part] = new
-            for mine in local:
-                mine[part] = schedule.mixed(mine[part], new, alpha=self.alpha)
+            for parameters in local:
+                parameters[part] = schedule.mixed(parameters[part], new, alpha=self.alpha)
             self.rounds += 1
         if applied:
-            for island, mine in enumerate(local):
-                self.islands.scatter(island, mine)
+            for island, parameters in enumerate(local):
+                self.islands.scatter(island, parameters)
 
     def models(self) -> Tensor:
         return self.theta[None]
@@ -217,9 +222,9 @@ class NoLoCo(Rule):
 
     def __init__(self, islands: Islands, run: Run, seed: int) -> None:
         super().__init__(islands, run, seed)
-        o = run.options
-        self.every = o["sync_every"]
-        self.alpha, self.beta, self.gamma = o["alpha"], o["beta"], o["gamma"]
+        options = run.options
+        self.every = options["sync_every"]
+        self.alpha, self.beta, self.gamma = options["alpha"], options["beta"], options["gamma"]
         gossip.check_stable(self.alpha, self.gamma)
         self.seed = seed
         self.phi = torch.stack([islands.first] * self.members)
@@ -249,8 +254,8 @@ class NoLoCo(Rule):
             self.islands.scatter(island, phi[island])
         self.rounds += 1
         self.bytes += traffic.noloco_bytes(self.islands.numel)
-        away = phi - phi.mean(dim=0)
-        self.spread.append({"progress": progress, "rms": float(away.square().mean().sqrt())})
+        deviation = phi - phi.mean(dim=0)
+        self.spread.append({"progress": progress, "rms": float(deviation.square().mean().sqrt())})
 
     def models(self) -> Tensor:
         return self.phi
@@ -261,10 +266,10 @@ class SparseLoCo(Rule):
 
     def __init__(self, islands: Islands, run: Run, seed: int) -> None:
         super().__init__(islands, run, seed)
-        o = run.options
-        self.every, self.beta, self.alpha = o["sync_every"], o["beta"], o["alpha"]
-        self.median_norm = o.get("median_norm", False)
-        self.layout = sparse.SparseLayout(islands.shapes, k=o["k"])
+        options = run.options
+        self.every, self.beta, self.alpha = options["sync_every"], options["beta"], options["alpha"]
+        self.median_norm = options.get("median_norm", False)
+        self.layout = sparse.SparseLayout(islands.shapes, k=options["k"])
         self.theta = islands.first.clone()
         self.residuals = [torch.zeros_like(self.theta)] * self.members
 
@@ -272,8 +277,8 @@ class SparseLoCo(Rule):
         if step % self.every:
             return
         decoded = []
-        for m, mine in enumerate(self.islands.gather()):
-            delta = outer_gradient(self.theta, mine)
+        for m, parameters in enumerate(self.islands.gather()):
+            delta = outer_gradient(self.theta, parameters)
             e = sparse.accumulated(self.residuals[m], delta, beta=self.beta)
             decoded.append(sparse.decode(sparse.encode(e, self.layout), self.layout))
             self.residuals[m] = sparse.residual(e, decoded[m])

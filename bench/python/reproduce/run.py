@@ -1,13 +1,13 @@
-"""What the low-communication methods lose, and what they save, on a tiny GPT; one command each.
+"""Measures the loss and the traffic of the low-communication methods on a tiny GPT.
 
     make reproduce-diloco            (also -streaming -noloco -sparseloco -eager -churn -lgreco)
     python bench/python/reproduce/run.py all --device cuda --jobs 8
 
-Four islands in one process, on CPU or an accelerator: the same functions, codecs and kernels as in
-the runtime, without its network. Every run (method, seed) writes one JSON file under --out; those
-that are there already, with the same settings, are not run again. Then `report.py` makes a page of
-them, docs/results.md by default. Needs Python 3.11, torch and NumPy; without atoll's built core
-NumPy takes its place.
+Four islands run in one process, on the CPU or an accelerator, with the runtime's functions, codecs
+and kernels but without its network. Every run (method, seed) writes one JSON file under --out, and
+is skipped if that file exists with the same settings. `report.py` then builds a page from the
+files, docs/results.md by default. Needs Python 3.11, torch and NumPy, which replaces atoll's core
+if that is not built.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ def file_of(out: Path, name: str, seed: int) -> Path:
     return out / f"{name}-seed{seed}.json"
 
 
-def present(path: Path, name: str, size: Size) -> bool:
-    """Whether the file holds this run with these settings."""
+def is_up_to_date(path: Path, name: str, size: Size) -> bool:
+    """Returns whether the file holds this run with these settings."""
     if not path.is_file():
         return False
-    found = json.loads(path.read_text())
+    record = json.loads(path.read_text())
     wanted = json.loads(json.dumps({"run": asdict(RUNS[name]), "size": asdict(size)}))
-    return all(found.get(key) == value for key, value in wanted.items())
+    return all(record.get(key) == value for key, value in wanted.items())
 
 
-def save(path: Path, found: dict[str, Any]) -> None:
-    part = path.with_suffix(".tmp")
-    part.write_text(json.dumps(found, indent=1) + "\n")
-    part.rename(path)
+def save(path: Path, record: dict[str, Any]) -> None:
+    temporary = path.with_suffix(".tmp")
+    temporary.write_text(json.dumps(record, indent=1) + "\n")
+    temporary.rename(path)
 
 
-def one(name: str, seed: int, size: Size, device: str, threads: int) -> dict[str, Any]:
-    """Trains one run, in a process of its own."""
+def train_one(name: str, seed: int, size: Size, device: str, threads: int) -> dict[str, Any]:
+    """Trains one run. Called in a worker process."""
     import torch
     import train
 
@@ -58,7 +58,7 @@ def one(name: str, seed: int, size: Size, device: str, threads: int) -> dict[str
     return train.train(name, seed, size, torch.device(device))
 
 
-def parsed() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -68,16 +68,21 @@ def parsed() -> argparse.Namespace:
     parser.add_argument("--runs", nargs="+", choices=RUNS, help="only these of the experiments")
     parser.add_argument("--device", default="auto", help="auto, cpu or cuda")
     parser.add_argument("--jobs", type=int, default=1, help="runs at a time, one process each")
-    parser.add_argument("--threads", type=int, default=1, help="of torch, in each process")
+    parser.add_argument("--threads", type=int, default=1, help="torch threads per process")
     parser.add_argument("--out", type=Path, default=None, help="default: docs/results")
     parser.add_argument(
-        "--set", type=setting, action="append", default=[], metavar="NAME=VALUE", help="of the size"
+        "--set",
+        type=parse_setting,
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="overrides a field of settings.Size",
     )
     return parser.parse_args()
 
 
-def setting(text: str) -> tuple[str, float | int]:
-    """One of Size's numbers."""
+def parse_setting(text: str) -> tuple[str, float | int]:
+    """Parses NAME=VALUE for a numeric field of `Size`."""
     name, _, value = text.partition("=")
     kinds = {each.name: each.type for each in fields(Size)}
     if kinds.get(name) not in ("int", "float"):
@@ -86,7 +91,7 @@ def setting(text: str) -> tuple[str, float | int]:
 
 
 def main() -> int:
-    arguments = parsed()
+    arguments = parse_arguments()
     import torch
 
     device = arguments.device
@@ -102,7 +107,7 @@ def main() -> int:
         for seed in arguments.seeds
         for name in names
         if (arguments.runs is None or name in arguments.runs)
-        and not present(file_of(out, name, seed), name, size)
+        and not is_up_to_date(file_of(out, name, seed), name, size)
     ]
     import kernels
     import report
@@ -111,27 +116,29 @@ def main() -> int:
     if kernels.CORE == "numpy":
         print("atoll._core is not built here: NumPy does the kernels' arithmetic, to the same bits")
     os.environ["OMP_NUM_THREADS"] = str(arguments.threads)
-    began = time.monotonic()
+    start_s = time.monotonic()
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(arguments.jobs, mp_context=spawn) as pool:
-        waiting = {
-            pool.submit(one, name, seed, size, device, arguments.threads): (name, seed)
+        futures = {
+            pool.submit(train_one, name, seed, size, device, arguments.threads): (name, seed)
             for name, seed in tasks
         }
         failed = 0
-        for done, future in enumerate(as_completed(waiting), start=1):
-            name, seed = waiting[future]
+        for done, future in enumerate(as_completed(futures), start=1):
+            name, seed = futures[future]
             if error := future.exception():
                 failed += 1
                 result = f"FAILED: {type(error).__name__}: {error}"
             else:
-                found = future.result()
-                save(file_of(out, name, seed), found)
-                loss = found.get("validation_loss")
+                record = future.result()
+                save(file_of(out, name, seed), record)
+                loss = record.get("validation_loss")
                 result = "allocated" if loss is None else f"loss {loss:.4f}"
-                result += f", {found['seconds']:.0f} s"
-            passed = time.monotonic() - began
-            print(f"[{done}/{len(tasks)}, {passed:.0f} s] {name} seed {seed}: {result}", flush=True)
+                result += f", {record['seconds']:.0f} s"
+            elapsed_s = time.monotonic() - start_s
+            print(
+                f"[{done}/{len(tasks)}, {elapsed_s:.0f} s] {name} seed {seed}: {result}", flush=True
+            )
     report.write(out, out.parent / "results.md" if out == OUT else out / "results.md")
     return 1 if failed else 0
 

@@ -1,4 +1,4 @@
-"""What is run: sizes, methods and experiments, as data."""
+"""The model sizes, methods and experiments that `run.py` runs."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ class Size:
     layers: int = 4
     heads: int = 6
     width: int = 192
-    block: int = 128  # tokens of a sequence
+    block: int = 128  # tokens per sequence
     islands: int = 4
-    batch: int = 32  # sequences of an island and step; with less, it is noise that is averaged
-    steps: int = 6000  # inner steps with all islands; with half of them sparse residuals never fill
-    warmup: float = 0.05  # of the tokens
-    pretrain: float = 0.25  # of the tokens: data parallel, before a method begins
-    last_lr: float = 0.1  # of the peak, at the end of the cosine
-    weight_decay: float = 0.1  # of matrices
+    batch: int = 32  # sequences per island and step; smaller batches mostly average noise
+    steps: int = 6000  # inner steps with all islands; sparse residuals do not fill in half as many
+    warmup: float = 0.05  # fraction of the tokens
+    pretrain: float = 0.25  # fraction of the tokens trained data parallel before a method starts
+    last_lr: float = 0.1  # fraction of the peak at the end of the cosine
+    weight_decay: float = 0.1  # applies to matrices only
     betas: tuple[float, float] = (0.9, 0.95)
     validation_blocks: int = 1024
     evaluations: int = 12
-    corpus_bytes: int | None = None  # of training text; None: all that there is
+    corpus_bytes: int | None = None  # limits the training text
 
 
 FULL = Size()
@@ -48,7 +48,7 @@ H = 30
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """One method with its settings; a seed makes it a run."""
+    """One method with its settings. It is trained once per seed."""
 
     method: str
     lr: float = LR  # of the inner AdamW
@@ -62,7 +62,7 @@ def _diloco(**options: Any) -> Run:
 def _streaming(**options: Any) -> Run:
     base = {
         "sync_every": H,
-        "fragments": 4,  # one a block, and one of the rest
+        "fragments": 4,  # one per block, and one for the rest
         "outer_lr": 0.4,
         "mu": 0.9,
         "alpha": 0.5,
@@ -101,7 +101,7 @@ RUNS: dict[str, Run] = {
     "sparseloco-h15": replace(SPARSELOCO, options={**SPARSELOCO.options, "sync_every": 15}),
     "sparseloco-median": replace(SPARSELOCO, options={**SPARSELOCO.options, "median_norm": True}),
     "eager": _diloco(overlap="eager"),
-    # A delay of one round makes large steps ring; the paper tunes the outer rate as well.
+    # A delay of one round makes large steps oscillate; the paper also tunes the outer rate.
     "eager-lr0.1": _diloco(overlap="eager", outer_lr=0.1),
     "eager-lr0.4": _diloco(overlap="eager", outer_lr=0.4),
     "delayed-lr0.4": _diloco(overlap="delayed", outer_lr=0.4),
@@ -115,7 +115,7 @@ RUNS: dict[str, Run] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Goal:
-    """`run`'s loss is at most `within` above the best of `reference`'s (relative)."""
+    """Requires the loss of `run` to exceed the best `reference` by at most the ratio `within`."""
 
     run: str
     reference: tuple[str, ...]

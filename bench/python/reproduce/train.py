@@ -1,4 +1,4 @@
-"""One run: a method, a seed, to the end of the tokens; what comes back goes into its JSON file."""
+"""Trains one method with one seed, and returns the record for its JSON file."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ import kernels
 import lgreco
 import torch
 from islands import Data, Islands
-from rules import Rule, rule_of
+from rules import SparseLoCo, rule_of
 from settings import RUNS, Size
 
 
 def learning_rate(peak: float, progress: float, size: Size) -> float:
-    """Linear warm-up, then a cosine to last_lr of the peak; by tokens, not by steps."""
+    """Returns the rate at a fraction of the tokens: linear warm-up, then a cosine to `last_lr`."""
     if progress < size.warmup:
         return peak * (progress + 1e-3) / (size.warmup + 1e-3)
-    through = (progress - size.warmup) / (1 - size.warmup)
-    return peak * (size.last_lr + (1 - size.last_lr) * (1 + math.cos(math.pi * through)) / 2)
+    decayed = (progress - size.warmup) / (1 - size.warmup)
+    return peak * (size.last_lr + (1 - size.last_lr) * (1 + math.cos(math.pi * decayed)) / 2)
 
 
 def machine(device: torch.device) -> dict[str, Any]:
@@ -43,7 +43,7 @@ def machine(device: torch.device) -> dict[str, Any]:
 
 
 def train(name: str, seed: int, size: Size, device: torch.device) -> dict[str, Any]:
-    """Trains and evaluates; everything that the result depends on is in it."""
+    """Trains and evaluates. The record includes every setting that the result depends on."""
     run = RUNS[name]
     torch.set_float32_matmul_precision("high")
     data = Data(size, seed, device)
@@ -51,8 +51,8 @@ def train(name: str, seed: int, size: Size, device: torch.device) -> dict[str, A
     samples = size.steps * size.islands * size.batch
     used = step = 0
     curve: list[dict[str, float]] = []
-    began = time.monotonic()
-    while used < size.pretrain * samples:  # as all methods do, data parallel
+    start_s = time.monotonic()
+    while used < size.pretrain * samples:  # every method starts with a data parallel phase
         tokens = data.take(used, size.islands, size.batch)
         islands.inner_step(tokens, learning_rate(run.lr, used / samples, size), averaged=True)
         used += size.islands * size.batch
@@ -75,9 +75,9 @@ def train(name: str, seed: int, size: Size, device: torch.device) -> dict[str, A
                     "validation": mean(islands.validation_losses(rule.models(), data)),
                 }
             )
-    trained_s = time.monotonic() - began
+    trained_s = time.monotonic() - start_s
     replicas = islands.validation_losses(rule.models(), data)
-    found = {
+    record = {
         "name": name,
         "seed": seed,
         "run": dataclasses.asdict(run),
@@ -97,15 +97,9 @@ def train(name: str, seed: int, size: Size, device: torch.device) -> dict[str, A
         "seconds": trained_s,
         "seconds_per_step": trained_s / step,
     }
-    return {**found, **extras(rule, islands, data)}
-
-
-def extras(rule: Rule, islands: Islands, data: Data) -> dict[str, Any]:
-    layout = getattr(rule, "layout", None)
-    found: dict[str, Any] = {}
-    if layout is not None:
-        found["payload_bytes"] = layout.payload_bytes
-    return found
+    if isinstance(rule, SparseLoCo):
+        record["payload_bytes"] = rule.layout.payload_bytes
+    return record
 
 
 def mean(values: list[float]) -> float:
@@ -113,13 +107,13 @@ def mean(values: list[float]) -> float:
 
 
 def gradients_of(seed: int, size: Size, device: torch.device, count: int) -> dict[str, Any]:
-    """L-GreCo's table: at the end of a quarter of a data-parallel training, from the mean gradient
-    of `count` batches."""
+    """Evaluates L-GreCo on the mean gradient of `count` batches, taken a quarter of the way through
+    data parallel training."""
     run = RUNS["lgreco"]
     torch.set_float32_matmul_precision("high")
     data = Data(size, seed, device)
     islands = Islands(size, seed, run.lr, device)
-    began = time.monotonic()
+    start_s = time.monotonic()
     per_step = size.islands * size.batch
     quarter = size.steps // 4
     for step in range(quarter):
@@ -147,5 +141,5 @@ def gradients_of(seed: int, size: Size, device: torch.device, count: int) -> dic
         "steps": quarter,
         "gradients": count,
         "families": lgreco.families(layers),
-        "seconds": time.monotonic() - began,
+        "seconds": time.monotonic() - start_s,
     }

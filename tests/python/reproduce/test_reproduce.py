@@ -1,4 +1,4 @@
-"""The evidence's harness: its NumPy kernels, its islands, and every method for a few steps."""
+"""Tests bench/python/reproduce: its NumPy kernels, its islands, and a short run of each method."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ def vectors(count: int) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("count", [1, 255, 4099])
-def test_the_numpy_kernels_are_the_cores_to_the_bit(count: int) -> None:
+def test_numpy_kernels_match_the_core(count: int) -> None:
     a, b, c = vectors(count)
-    found: list[list[np.ndarray]] = []
+    result: list[list[np.ndarray]] = []
     for module in (_core, kernels.numpy_core()):
         outs = [torch.zeros(count) for _ in range(3)]
         module.nesterov_step(
@@ -75,45 +75,45 @@ def test_the_numpy_kernels_are_the_cores_to_the_bit(count: int) -> None:
         module.scatter_add(
             outs[2].data_ptr(), count, at.data_ptr(), values.data_ptr(), len(at), 0.3
         )
-        found.append([out.numpy() for out in outs])
-    for core, numpy in zip(*found, strict=True):
+        result.append([out.numpy() for out in outs])
+    for core, numpy in zip(*result, strict=True):
         np.testing.assert_array_equal(core, numpy)
 
 
-def test_the_numpy_fp4_is_the_cores_to_the_bit() -> None:
+def test_numpy_fp4_matches_the_core() -> None:
     random = np.random.default_rng(5)
     x = random.standard_normal(1000).astype(np.float32)
     x[256:512] *= np.exp2(random.integers(-140, 120, 256)).astype(np.float32)
     x[512:768] = 0
     x[900:910] = np.float32(np.sqrt(2)) * np.exp2(np.arange(-9, 1, dtype=np.float32))
     x[910:920] = np.nextafter(x[900:910], np.float32(9))
-    through = kernels.through("fp4", torch.from_numpy(x)).numpy()
-    np.testing.assert_array_equal(through.view(np.uint32), kernels.numpy_fp4(x).view(np.uint32))
+    round_trip = kernels.round_trip("fp4", torch.from_numpy(x)).numpy()
+    np.testing.assert_array_equal(round_trip.view(np.uint32), kernels.numpy_fp4(x).view(np.uint32))
 
 
-def test_the_direct_plan_in_fp32_is_the_mean_and_its_parts_are_the_cores() -> None:
+def test_the_direct_plan_averages_with_the_partition_of_the_core() -> None:
     deltas = [torch.randn(3000, generator=torch.Generator().manual_seed(m)) for m in range(4)]
     mean = torch.stack(deltas).mean(dim=0)
-    torch.testing.assert_close(kernels.directly_reduced("fp32", deltas), mean)
+    torch.testing.assert_close(kernels.direct_all_reduce("fp32", deltas), mean)
     bounds = _core.part_bounds(3000, 4, "fp4")
-    found = kernels.directly_reduced("fp4", deltas)
+    result = kernels.direct_all_reduce("fp4", deltas)
     for owner in range(4):
         part = slice(bounds[owner], bounds[owner + 1])
         total = deltas[owner][part]
         for behind in (1, 2, 3):
-            total = total + kernels.through("fp4", deltas[(owner - behind) % 4])[part]
-        assert torch.equal(found[part], kernels.through("fp4", total / 4))
+            total = total + kernels.round_trip("fp4", deltas[(owner - behind) % 4])[part]
+        assert torch.equal(result[part], kernels.round_trip("fp4", total / 4))
 
 
 @pytest.mark.parametrize("count", [1, 16, 17, 31, 33, 256, 1000])
-def test_the_bytes_are_the_cores(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    wanted = [_core.encoded_bytes(codec, count) for codec in ("fp32", "fp4")]
+def test_encoded_sizes_match_the_core(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = [_core.encoded_bytes(codec, count) for codec in ("fp32", "fp4")]
     monkeypatch.setattr(kernels, "CORE", "numpy")
-    assert [kernels.encoded_bytes(codec, count) for codec in ("fp32", "fp4")] == wanted
+    assert [kernels.encoded_bytes(codec, count) for codec in ("fp32", "fp4")] == expected
 
 
-def test_islands_train_as_models_of_their_own_do() -> None:
-    """Batched over islands, against the plain model with AdamW, fed one island's samples."""
+def test_batched_islands_train_like_separate_models() -> None:
+    """Compares one of the batched islands with a plain model that is fed the same samples."""
     islands, data = Islands(TINY, 1, 1e-2, CPU), Data(TINY, 1, CPU)
     plain = Islands(TINY, 1, 1e-2, CPU)._model
     inner = torch.optim.AdamW(
@@ -133,12 +133,12 @@ def test_islands_train_as_models_of_their_own_do() -> None:
         loss.backward()
         inner.step()
     named = dict(plain.named_parameters())
-    found = torch.cat([named[name].detach().flatten() for name in islands.names])
-    torch.testing.assert_close(islands.gather()[2], found, rtol=1e-3, atol=1e-5)
+    result = torch.cat([named[name].detach().flatten() for name in islands.names])
+    torch.testing.assert_close(islands.gather()[2], result, rtol=1e-3, atol=1e-5)
     assert not torch.equal(islands.gather()[1], islands.gather()[2])
 
 
-def test_every_experiment_names_runs_that_there_are() -> None:
+def test_experiments_and_runs_refer_to_each_other() -> None:
     for experiment in EXPERIMENTS.values():
         assert set(experiment.runs) <= set(RUNS)
         for goal in experiment.goals:
@@ -148,14 +148,14 @@ def test_every_experiment_names_runs_that_there_are() -> None:
 
 @pytest.mark.training
 @pytest.mark.parametrize("name", LEARNING)
-def test_every_method_learns_and_repeats_itself(name: str) -> None:
-    found = train.train(name, 3, TINY, CPU)
-    assert found["validation_loss"] < 5.4 < float(np.log(256))  # a uniform guess
-    assert len(found["curve"]) == 3
-    assert found["sent_bytes"] > 0
+def test_every_method_learns_reproducibly(name: str) -> None:
+    result = train.train(name, 3, TINY, CPU)
+    assert result["validation_loss"] < 5.4 < float(np.log(256))  # a uniform guess
+    assert len(result["curve"]) == 3
+    assert result["sent_bytes"] > 0
     if name in ("noloco", "drop-half-late"):
         again = train.train(name, 3, TINY, CPU)
-        assert again["validation_loss"] == found["validation_loss"]
+        assert again["validation_loss"] == result["validation_loss"]
 
 
 @pytest.mark.training
@@ -163,8 +163,8 @@ def test_the_page_has_every_experiment(tmp_path: Path) -> None:
     size = replace(TINY, steps=30)
     names = ("dp", "diloco", "noloco", "sparseloco")
     for name in names:
-        found = train.train(name, 1, size, CPU)
-        (tmp_path / f"{name}-seed1.json").write_text(json.dumps(found))
+        result = train.train(name, 1, size, CPU)
+        (tmp_path / f"{name}-seed1.json").write_text(json.dumps(result))
     allocated = train.gradients_of(1, size, CPU, 2)
     assert all(one["ratio"] >= 1 for one in allocated["families"].values())
     (tmp_path / "lgreco-seed1.json").write_text(json.dumps(allocated))

@@ -42,7 +42,7 @@ class ARO(torch.optim.Optimizer):
         momentum: float = 0.95,
         weight_decay: float = 0.1,
     ) -> None:
-        """momentum is beta. Raises MisuseError for impossible settings and for DTensors."""
+        """`momentum` is beta. Raises MisuseError for invalid settings and for DTensors."""
         if not (lr >= 0 and weight_decay >= 0):
             raise MisuseError(f"lr and weight_decay must be at least 0, not {lr}, {weight_decay}")
         if not 0 <= momentum < 1:

@@ -1,4 +1,4 @@
-"""Trains one island of a trial, in a process of its own. Island 0 writes the result."""
+"""The process that trains one island of a trial. Island 0 writes the result."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Learner:
         self.curve: list[tuple[int, float]] = []
 
     def step(self, x: torch.Tensor, y: torch.Tensor, done: int) -> None:
-        """Takes a step at the rate that is due after `done` samples of all islands."""
+        """Takes a step at the learning rate scheduled for `done` samples over all islands."""
         scale = self.scale
         self.steps += 1
         progress = min(1.0, (self.first + done / scale.batch) / scale.steps)
@@ -106,18 +106,18 @@ def train_in_job(learner: Learner, address: str, number: int) -> dict[str, Any]:
         for x, y in session.batches(
             learner.data, batch_size=scale.batch // trial.islands, epochs=1
         ):
-            if (now := _committed(outer.ledger, len(learner.data))) != committed:
-                committed, since = now, 0
+            if (latest := _committed(outer.ledger, len(learner.data))) != committed:
+                committed, since = latest, 0
                 if number == 0 and learner.is_evaluation_due(committed):
                     with outer.shared_weights():
                         learner.evaluate(committed)
-            began = time.monotonic()
+            start_s = time.monotonic()
             learner.step(x, y, committed + since)
             samples, since = samples + len(x), since + scale.batch
             if recipe.slowest < 1 and learner.device.type == "cuda":
                 torch.cuda.synchronize()
             if number == trial.islands - 1:
-                time.sleep((time.monotonic() - began) * (1 / recipe.slowest - 1))
+                time.sleep((time.monotonic() - start_s) * (1 / recipe.slowest - 1))
             outer.step()
         sent = sum(session.engine.stats().payload_bytes.values())
         counts = session.all_gather(torch.tensor([samples])).result().flatten().tolist()
@@ -128,25 +128,26 @@ def train_in_job(learner: Learner, address: str, number: int) -> dict[str, Any]:
 
 
 def _committed(book: ledger.Ledger, samples: int) -> int:
+    """Returns the number of samples that committed rounds have used."""
     shares = (*book.shares, *book.ahead, *book.late)
     return samples - ledger.count(book.pool) - sum(ledger.count(one.spans) for one in shares)
 
 
 def main(trial: Trial, tokens: Path, start: Path, result: Path, address: str, number: int) -> None:
-    learner, began = Learner(trial, tokens, start, number), time.monotonic()
-    found = train_in_job(learner, address, number) if address else train_alone(learner)
+    learner, start_s = Learner(trial, tokens, start, number), time.monotonic()
+    record = train_in_job(learner, address, number) if address else train_alone(learner)
     if trial.recipe == "common":
         torch.save(learner.model.state_dict(), start)
     if number == 0:
         is_cuda = learner.device.type == "cuda"
-        found |= {
+        record |= {
             "trial": asdict(trial),
             "tokens": tokens.name,
             "parameters": sum(one.numel() for one in learner.model.parameters()),
             "device": torch.cuda.get_device_name() if is_cuda else "CPU",
             "curve": learner.curve,
-            "seconds": time.monotonic() - began,
+            "seconds": time.monotonic() - start_s,
             "cpu_seconds": time.process_time(),
         }
-        result.with_suffix(".tmp").write_text(json.dumps(found) + "\n")
+        result.with_suffix(".tmp").write_text(json.dumps(record) + "\n")
         result.with_suffix(".tmp").rename(result)

@@ -1,4 +1,4 @@
-"""Says what the comparisons of real jobs train: models, budgets and methods, as data."""
+"""The models, token budgets and methods of the studies that `study.py` runs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
-    """One way to train. Without a method, one process takes all islands' batches in each step,
-    which computes what synchronous data parallelism does."""
+    """One way to train. Without a method, a single process computes all islands' batches in each
+    step, which is equivalent to synchronous data parallelism."""
 
     method: str | None
     options: dict[str, Any] = field(default_factory=dict)
@@ -59,7 +59,7 @@ class Scale:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Study:
-    """Trains each recipe with each number of islands and rate; `repeated` ones with three seeds."""
+    """A grid of recipes, island counts and learning rates. `repeated` recipes get three seeds."""
 
     scale: Scale
     recipes: tuple[str, ...]
@@ -83,7 +83,7 @@ class Trial:
         return f"{self.recipe}-{self.islands}-lr{self.lr:g}-seed{self.seed}"
 
 
-_SIX = ("data-parallel", "diloco", "streaming-fp4", "sparseloco", "muloco", "quorum")
+_MAIN_RECIPES = ("data-parallel", "diloco", "streaming-fp4", "sparseloco", "muloco", "quorum")
 _SMALL = Scale(
     vocabulary=256,
     layers=2,
@@ -103,7 +103,7 @@ _SMALL = Scale(
 STUDIES = {
     "large": Study(
         scale=Scale(),
-        recipes=_SIX,
+        recipes=_MAIN_RECIPES,
         islands=(4, 8),
         rates=(1e-3,),
         repeated=("diloco", "streaming-fp4"),
@@ -130,7 +130,7 @@ STUDIES = {
             held_out=16,
             text_mb=1,
         ),
-        recipes=_SIX,
+        recipes=_MAIN_RECIPES,
         islands=(4, 8),
         rates=(1e-2,),
     ),
@@ -138,7 +138,7 @@ STUDIES = {
 
 
 def trials_of(study: Study) -> list[Trial]:
-    """Lists the study's jobs, first seeds first."""
+    """Lists the study's jobs, ordered by seed."""
     return [
         Trial(scale=study.scale, recipe=name, islands=islands, lr=lr, seed=seed)
         for seed in (1, 2, 3)

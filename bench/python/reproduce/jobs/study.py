@@ -4,8 +4,8 @@
     study.py inner                                          inner optimizers, on a processor
     study.py smoke                                          the large study's jobs, tiny
 
-All recipes train once on the same tokens. Islands take the visible accelerators in turn. Finished
-jobs are not run again, so an interrupted call is simply repeated.
+All recipes make one pass over the same tokens. Islands are assigned to the visible accelerators
+round-robin. Finished jobs are skipped, so an interrupted command can simply be repeated.
 """
 
 from __future__ import annotations
@@ -32,18 +32,17 @@ from studies import RECIPES, STUDIES, Trial, trials_of
 def result_of(trial: Trial, tokens: Path) -> summary.Result | None:
     """Returns the trial's result if it has run with these settings and tokens."""
     path = tokens.with_name(f"{trial.name}.json")
-    found = json.loads(path.read_text()) if path.exists() else {}
-    return (
-        found if (found.get("trial"), found.get("tokens")) == (asdict(trial), tokens.name) else None
-    )
+    result = json.loads(path.read_text()) if path.exists() else {}
+    is_current = (result.get("trial"), result.get("tokens")) == (asdict(trial), tokens.name)
+    return result if is_current else None
 
 
-async def run(trial: Trial, tokens: Path, turns: asyncio.Semaphore) -> None:
-    """Runs one job. If an island fails the others are ended, for the job would be another one."""
+async def run(trial: Trial, tokens: Path, limiter: asyncio.Semaphore) -> None:
+    """Runs one job. If an island fails, stops the others, as the result would be invalid."""
     if result_of(trial, tokens) is not None:
         return
     files = [tokens.with_name(name) for name in (f"common-{trial.seed}.pt", f"{trial.name}.json")]
-    async with turns, contextlib.AsyncExitStack() as stack:
+    async with limiter, contextlib.AsyncExitStack() as stack:
         address, processes = "", []
         if trial.recipe != "common" and RECIPES[trial.recipe].method:
             address = (
@@ -58,22 +57,24 @@ async def run(trial: Trial, tokens: Path, turns: asyncio.Semaphore) -> None:
             processes.append(process)
         while None in (codes := [one.exitcode for one in processes]) and not any(codes):
             await asyncio.sleep(0.1)
-    found = result_of(trial, tokens)
+    result = result_of(trial, tokens)
     outcome = (
-        "FAILED" if found is None else f"{found['curve'][-1][1]:.4f}, {found['seconds']:.0f} s"
+        "FAILED" if result is None else f"{result['curve'][-1][1]:.4f}, {result['seconds']:.0f} s"
     )
     print(f"{trial.name}: {outcome}", flush=True)
 
 
 async def run_all(trials: list[Trial], tokens: Path, jobs: int) -> None:
-    turns = asyncio.Semaphore(jobs)
-    common = {replace(one, recipe="common", islands=1, lr=one.scale.common_lr) for one in trials}
-    await asyncio.gather(*(run(one, tokens, turns) for one in common))
-    if all(result_of(one, tokens) for one in common):
-        await asyncio.gather(*(run(one, tokens, turns) for one in trials))
+    limiter = asyncio.Semaphore(jobs)
+    common = {
+        replace(trial, recipe="common", islands=1, lr=trial.scale.common_lr) for trial in trials
+    }
+    await asyncio.gather(*(run(trial, tokens, limiter) for trial in common))
+    if all(result_of(trial, tokens) for trial in common):
+        await asyncio.gather(*(run(trial, tokens, limiter) for trial in trials))
 
 
-def parsed() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -90,11 +91,13 @@ def parsed() -> argparse.Namespace:
 
 
 def main() -> int:
-    arguments = parsed()
-    chosen = {
+    arguments = parse_arguments()
+    overrides = {
         name: getattr(arguments, name) for name in ("recipes", "repeated", "islands", "rates")
     }
-    study = replace(STUDIES[arguments.study], **{k: v for k, v in chosen.items() if v is not None})
+    study = replace(
+        STUDIES[arguments.study], **{k: v for k, v in overrides.items() if v is not None}
+    )
     advice = "pass --text /usr/src/linux-source-*.tar.xz (Debian's package linux-source), or more"
     if arguments.study == "large" and not arguments.text:
         raise SystemExit(f"the large study needs a corpus; {advice}")
@@ -103,17 +106,17 @@ def main() -> int:
     multiprocessing.set_start_method("forkserver")
     multiprocessing.set_forkserver_preload(["atoll.session.session", "torch._dynamo"])
     tokens = text.prepare(arguments.text, scale, out)
-    there, needed = (
-        tokens.stat().st_size // 4,
-        (scale.steps * scale.batch + scale.held_out) * scale.length + 1,
-    )
-    if there < needed:
-        raise SystemExit(f"the text has {there:,} tokens, and the study needs {needed:,}; {advice}")
+    available = tokens.stat().st_size // 4
+    needed = (scale.steps * scale.batch + scale.held_out) * scale.length + 1
+    if available < needed:
+        raise SystemExit(
+            f"the text has {available:,} tokens, and the study needs {needed:,}; {advice}"
+        )
     if arguments.tokens_only:
         return 0
     trials = trials_of(study)
     asyncio.run(run_all(trials, tokens, max(1, arguments.jobs)))
-    results = [found for one in trials if (found := result_of(one, tokens))]
+    results = [result for trial in trials if (result := result_of(trial, tokens))]
     if results:
         print(table := summary.table(results))
         (out / "results.md").write_text(f"{table}\n![Validation loss](loss.png)\n")

@@ -1,4 +1,4 @@
-"""Makes a table and a graph of a study's results."""
+"""Builds a table and a plot from a study's results."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ Result = dict[str, Any]
 def table(results: Sequence[Result]) -> str:
     """Returns one row for each setting. Each is compared with the first, on the first seed."""
     rows: dict[tuple[str, int, float], list[Result]] = {}
-    for one in results:
-        trial = one["trial"]
-        rows.setdefault((trial["recipe"], trial["islands"], trial["lr"]), []).append(one)
+    for result in results:
+        trial = result["trial"]
+        rows.setdefault((trial["recipe"], trial["islands"], trial["lr"]), []).append(result)
     first = results[0]
     tokens, reference = first["curve"][-1]
     lines = [
@@ -25,7 +25,7 @@ def table(results: Sequence[Result]) -> str:
         "|---|---|---|---|---|---|",
     ]
     for (recipe, islands, lr), seeds in rows.items():
-        losses, sent = [one["curve"][-1][1] for one in seeds], seeds[0]["sent_bytes"]
+        losses, sent = [result["curve"][-1][1] for result in seeds], seeds[0]["sent_bytes"]
         loss = f"{statistics.fmean(losses):.4f}"
         if len(losses) > 1:
             loss += f" ({min(losses):.4f} to {max(losses):.4f}, {len(losses)} seeds)"
@@ -45,15 +45,15 @@ def plot(results: Sequence[Result], path: Path) -> None:
     """Draws the first seed's validation loss by tokens, one panel for each number of islands."""
     from matplotlib.figure import Figure
 
-    counts = sorted({one["trial"]["islands"] for one in results} - {1}) or [1]
+    counts = sorted({result["trial"]["islands"] for result in results} - {1}) or [1]
     figure = Figure(figsize=(5.5 * len(counts), 4), layout="tight")
     panels = figure.subplots(1, len(counts), sharey=True, squeeze=False)[0]
     for islands, axes in zip(counts, panels, strict=True):
-        for one in results:
-            trial = one["trial"]
+        for result in results:
+            trial = result["trial"]
             if trial["islands"] in (1, islands) and trial["seed"] == 1:
                 axes.plot(
-                    *zip(*one["curve"], strict=True), label=f"{trial['recipe']}, {trial['lr']:g}"
+                    *zip(*result["curve"], strict=True), label=f"{trial['recipe']}, {trial['lr']:g}"
                 )
         axes.set(title=f"{islands} islands", xlabel="tokens", ylabel="validation loss")
         axes.legend(fontsize=7)

@@ -14,25 +14,25 @@ import tokens
 from studies import Scale
 
 SUFFIXES = (".c", ".h", ".S", ".py", ".rs", ".sh", ".dts", ".dtsi", ".rst", ".txt", ".md", ".yaml")
-LARGEST_BYTES = 512 << 10
+MAX_FILE_BYTES = 512 << 10
 """Larger files are mostly generated tables, such as the kernel's register masks."""
 CHUNK_BYTES = 16 << 20
 """The vocabulary is learned on the first chunk, and a process encodes one chunk at a time."""
 
 
 def prepare(sources: Sequence[Path], scale: Scale, folder: Path) -> Path:
-    """Returns the token file, which is made once. Without sources, Python's library is the text."""
+    """Returns the token file, building it if needed. The default text is Python's library."""
     key = repr([[str(one.resolve()) for one in sources], scale.vocabulary, scale.text_mb])
     path = folder / f"tokens-{hashlib.sha256(key.encode()).hexdigest()[:12]}.bin"
     if path.exists():
         return path
-    most = scale.text_mb * 10**6
+    max_bytes = scale.text_mb * 10**6
     if sources:
-        # The order of their hashes mixes the files, and drops duplicates.
+        # Sorting by hash shuffles the files and drops duplicates.
         files = {hashlib.sha256(one).digest(): one for source in sources for one in _files(source)}
-        text = b"".join(files.pop(digest) for digest in sorted(files))[:most]
+        text = b"".join(files.pop(digest) for digest in sorted(files))[:max_bytes]
     else:
-        text = corpus.load(max_bytes=most).train.tobytes()
+        text = corpus.load(max_bytes=max_bytes).train.tobytes()
     print(f"making tokens of {len(text):,} bytes of text", flush=True)
     encode = partial(
         tokens.encode, merges=tokens.learn_merges(text[:CHUNK_BYTES], scale.vocabulary)
@@ -47,12 +47,16 @@ def prepare(sources: Sequence[Path], scale: Scale, folder: Path) -> Path:
 def _files(source: Path) -> Iterator[bytes]:
     if source.is_dir():
         for path in source.rglob("*"):
-            if path.suffix in SUFFIXES and path.is_file() and path.stat().st_size <= LARGEST_BYTES:
+            if path.suffix in SUFFIXES and path.is_file() and path.stat().st_size <= MAX_FILE_BYTES:
                 yield path.read_bytes()
     elif source.is_file() and tarfile.is_tarfile(source):
         with tarfile.open(source) as archive:
-            for one in archive:
-                if one.name.endswith(SUFFIXES) and one.isfile() and one.size <= LARGEST_BYTES:
-                    yield archive.extractfile(one).read()
+            for member in archive:
+                if (
+                    member.name.endswith(SUFFIXES)
+                    and member.isfile()
+                    and member.size <= MAX_FILE_BYTES
+                ):
+                    yield archive.extractfile(member).read()
     else:
         raise SystemExit(f"{source} is neither a folder nor a tar archive")
