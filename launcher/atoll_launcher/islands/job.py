@@ -449,6 +449,7 @@ class Job:
 
     def _start(self, action: sv.Start) -> None:
         island = self._islands[action.island]
+        self._draining.discard(island.name)  # An operator may restart a drained island.
         self._former_peers[island.name] = set(self._peers[island.name])
         if self._multi_node is None:
             self._launch(island, action.attempt, preflight.free_port())

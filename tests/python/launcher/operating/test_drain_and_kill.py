@@ -108,6 +108,18 @@ def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch
     job.end()
 
 
+def test_a_drained_island_that_was_brought_back_restarts_after_a_crash(launch: Launch) -> None:
+    job, address = training(launch)
+    assert atoll("drain", address, "island-1").returncode == 0
+    job.wait_for("gave_up", island="island-1")
+    assert atoll("restart", address, "island-1").returncode == 0
+    job.wait_for("joined", island="island-1")
+    os.kill(pid_of(job, "island-1"), signal.SIGKILL)
+    job.wait_for("exited", island="island-1")
+    job.process.send_signal(signal.SIGINT)
+    assert "island-1 starts again in 1 s" in job.end()[1]
+
+
 def test_sigterm_drains_an_island_or_the_whole_launcher(launch: Launch) -> None:
     job, _ = training(launch)
     os.kill(pid_of(job, "island-1"), signal.SIGTERM)
