@@ -1,1 +1,7 @@
-"""Decides which samples an island trains on: the ledger, the order, the batches."""
+"""Divides the training data among islands, so that every sample is used exactly once per pass.
+
+This package implements `Session.batches`. Start at `ledger`, which assigns each island its data
+share. `plan` cuts a share into batches, `order` shuffles the samples, and `batches` is the iterator
+that ties them together. `journal` records which samples were used. The subpackage `shards` does the
+same for streams, whose length is unknown.
+"""

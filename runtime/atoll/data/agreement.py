@@ -1,8 +1,9 @@
-"""One view of the data in an island: its processes begin every round with the same share.
+"""Makes all processes of an island begin each round with the same data share.
 
-They compute it from the same commits. A method without commits (NoLoCo) goes by the view, of which
-the processes hear at different moments, and so does the order to leave. So they compare notes
-before each round; where they differ, the first process is right.
+Usually they compute the same share from the same commits. A method without commits (NoLoCo) derives
+it from the view instead, and views reach the processes at different times, as does the request to
+leave. The processes therefore compare shares before each round; if they differ, all adopt the share
+of the first process.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ from atoll import errors
 from atoll.data.ledger import Span, Spans
 
 CHANNEL = 4
-"""An island's processes agree on their data over this channel. 0 is the user's, 1 that of methods,
-2 and 3 are those of elastic islands."""
+"""The channel on which an island's processes agree on their data. Channel 0 belongs to the user, 1
+to methods, 2 and 3 to elastic islands."""
 
-_BITS = 60
-"""A value has this many bits; the rest of the 64 name its topic."""
+_VALUE_BITS = 60
+"""Bits of a gathered 64-bit word that hold the value; the others hold its topic."""
 
 
-class About(IntEnum):
-    """Says what a value is about."""
+class Topic(IntEnum):
+    """The purpose of a gather. It is sent with the value to detect processes that are out of
+    step."""
 
     PART = 1
     SHARE = 2
@@ -34,13 +36,13 @@ class About(IntEnum):
     ARGUMENTS = 5
 
 
-Gather = Callable[[About, int], tuple[int, ...]]
-"""The value of every process of this island, by shard index. All of them call it, in the same
-order. Values have 60 bits, signed."""
+Gather = Callable[[Topic, int], tuple[int, ...]]
+"""An all-gather of one signed 60-bit value within the island; the result is ordered by shard index.
+All processes must make the same calls in the same order."""
 
 
-def alone(about: About, value: int) -> tuple[int, ...]:
-    """The `Gather` of an island of one process."""
+def local_gather(topic: Topic, value: int) -> tuple[int, ...]:
+    """Implements `Gather` for an island of one process."""
     return (value,)
 
 
@@ -49,58 +51,62 @@ class _Gathers(Protocol):
 
 
 def gather_of(session: _Gathers, shards: int) -> Gather:
-    """The `Gather` of this session's island, of so many processes.
+    """Returns a `Gather` over the `shards` processes of the session's island.
 
-    It raises MisuseError in all processes when their calls are about different things.
+    The gather raises MisuseError in all processes if they call it with different topics.
     """
     if shards == 1:
-        return alone
+        return local_gather
     calls = 0
 
-    def gather(about: About, value: int) -> tuple[int, ...]:
+    def gather(topic: Topic, value: int) -> tuple[int, ...]:
         nonlocal calls
         calls += 1
-        word = about << _BITS | value & (1 << _BITS) - 1
+        word = topic << _VALUE_BITS | value & (1 << _VALUE_BITS) - 1
         try:
-            said = session.gather_in_island(word, tag=calls, channel=CHANNEL)
+            words = session.gather_in_island(word, tag=calls, channel=CHANNEL)
         except errors.DeadlineExceeded as error:
-            raise errors.DeadlineExceeded(f"{error}; {_ALIKE}") from None
-        if len({one >> _BITS for one in said}) > 1:
-            raise errors.MisuseError(f"the processes of this island differ; {_ALIKE}")
-        return tuple(_signed(one) for one in said)
+            raise errors.DeadlineExceeded(f"{error}; {_SAME_CALLS_HINT}") from None
+        if len({one >> _VALUE_BITS for one in words}) > 1:
+            raise errors.MisuseError(f"the processes of this island differ; {_SAME_CALLS_HINT}")
+        return tuple(_signed(one) for one in words)
 
     return gather
 
 
-_ALIKE = (
+_SAME_CALLS_HINT = (
     "all of them must call session.batches in the same order and with the same arguments, and "
     "leave their loops at the same batch"
 )
 
 
-def check_arguments(said: Mapping[str, object], gather: Gather) -> None:
-    """Raises MisuseError in all processes of an island that call session.batches differently.
+def check_arguments(arguments: Mapping[str, object], gather: Gather) -> None:
+    """Raises MisuseError in all processes of an island if their arguments differ.
 
-    said: the arguments by name; their `repr` is compared.
+    `arguments` are those of `Session.batches`, by name. They are compared by `repr`.
     """
-    if len({*gather(About.ARGUMENTS, _digest_of(said))}) == 1:
+    if len({*gather(Topic.ARGUMENTS, _digest_of(arguments))}) == 1:
         return
-    names = [n for n, each in said.items() if len({*gather(About.ARGUMENTS, _digest_of(each))}) > 1]
-    raise errors.MisuseError(f"the processes of this island differ in {', '.join(names)}; {_ALIKE}")
+    names = [
+        n for n, each in arguments.items() if len({*gather(Topic.ARGUMENTS, _digest_of(each))}) > 1
+    ]
+    raise errors.MisuseError(
+        f"the processes of this island differ in {', '.join(names)}; {_SAME_CALLS_HINT}"
+    )
 
 
 def _digest_of(value: object) -> int:
-    """56 bits of its `repr`."""
+    """Returns a 56-bit hash of `repr(value)`."""
     return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
 
 def _signed(word: int) -> int:
-    value = word & (1 << _BITS) - 1
-    return value - (1 << _BITS) if value >> (_BITS - 1) else value
+    value = word & (1 << _VALUE_BITS) - 1
+    return value - (1 << _VALUE_BITS) if value >> (_VALUE_BITS - 1) else value
 
 
 class HasShare(Protocol):
-    """A method, as far as it says who trains on what."""
+    """The part of a method that exposes the island's data share."""
 
     @property
     def share(self) -> Spans: ...
@@ -109,23 +115,23 @@ class HasShare(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Agreed:
-    """Holds what all processes of an island begin a round with."""
+class AgreedShare:
+    """The data share with which all processes of an island begin a round."""
 
     spans: Spans
     epoch: int
-    """The pass that the spans are of."""
+    """The pass that the spans belong to."""
     leaving: bool
-    """Any of the processes was told that the island is to leave."""
+    """Whether any process of the island was asked to leave."""
 
 
-def agreed(method: HasShare, gather: Gather, *, leaving: bool) -> Agreed:
-    """leaving: whether this process was told that its island is to leave."""
+def agree_on_share(method: HasShare, gather: Gather, *, leaving: bool) -> AgreedShare:
+    """Returns the share of the island's first process, and whether any process is `leaving`."""
     numbers = [method.data_epoch, *(end for span in method.share for end in span)]
-    said = gather(About.SHARE, _digest_of(numbers) << 1 | leaving)
-    if len({one >> 1 for one in said}) > 1:
-        (length, *_) = gather(About.SPANS, len(numbers))
-        numbers = [gather(About.SPANS, n)[0] for n in (numbers + [0] * length)[:length]]
+    words = gather(Topic.SHARE, _digest_of(numbers) << 1 | leaving)
+    if len({one >> 1 for one in words}) > 1:
+        (length, *_) = gather(Topic.SPANS, len(numbers))
+        numbers = [gather(Topic.SPANS, n)[0] for n in (numbers + [0] * length)[:length]]
     epoch, *ends = numbers
     spans: tuple[Span, ...] = tuple(zip(ends[::2], ends[1::2], strict=True))
-    return Agreed(spans=spans, epoch=epoch, leaving=any(one & 1 for one in said))
+    return AgreedShare(spans=spans, epoch=epoch, leaving=any(one & 1 for one in words))

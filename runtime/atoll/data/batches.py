@@ -1,8 +1,9 @@
-"""The user's iterator over the data: batches of this process, share after share of its island.
+"""The iterator behind `Session.batches` for map-style data sets.
 
-It belongs to the user's thread. When this island has no share of the running round (it has just
-joined, or the pass is nearly over) it takes part in the round's exchange with weight zero and goes
-on with the next, so the user's loop has no code for that.
+It runs on the user's thread and yields this process's batches of each data share in turn. If the
+island has no share of a round (it has just joined, or the pass is nearly finished), the iterator
+joins that round's exchange with weight zero and continues with the next round. The user's loop
+never sees this case.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data import ledger as ledgers
-from atoll.data.agreement import Agreed, Gather, agreed, alone
+from atoll.data.agreement import AgreedShare, Gather, agree_on_share, local_gather
 from atoll.data.loading import Loader
 from atoll.data.order import order_of, permuted
 from atoll.data.parts import WHOLE, DataRank
 from atoll.data.plan import Plan, part
 from atoll.data.sampling import Pass, next_positions, sample_lists
-from atoll.data.tokens import Tokens, tokens_of
+from atoll.data.tokens import TokenCounter, tokens_of
 from atoll.membership.peer_ids import relative_size
 
 if TYPE_CHECKING:
@@ -31,14 +32,14 @@ logger = logging.getLogger(__name__)
 
 
 class RoundMethod(Protocol):
-    """Defines what a method shows to the data: the round, the ledger, and how to end a round."""
+    """The interface through which the iterator reads a method's ledger and drives its rounds."""
 
     sync_every: int
     running: int
-    """The round that this island is in; the exchanges of the one before may be under way."""
+    """The island's current round. Exchanges of the previous round may still be in flight."""
 
     turn: int
-    """Changes when this island begins with another share."""
+    """A counter that changes whenever this island starts a new share."""
 
     @property
     def ledger(self) -> ledgers.Ledger: ...
@@ -55,7 +56,7 @@ class RoundMethod(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Says what ends the data: `rounds` outer rounds or `epochs` passes of the job, whichever comes
+    """Ends the iteration after `rounds` rounds or `epochs` passes of the job, whichever is
     first."""
 
     rounds: int | None = None
@@ -67,19 +68,18 @@ class Limits:
 
 
 class Cursor:
-    """Tracks where this process is in its data. It outlives an iterator that is not read to its
-    end."""
+    """This process's position in its share. It lets a new iterator resume an abandoned one."""
 
-    def __init__(self, gather: Gather = alone) -> None:
+    def __init__(self, gather: Gather = local_gather) -> None:
         self.gather = gather
-        self.tokens = Tokens(gather)
+        self.tokens = TokenCounter(gather)
         self.plan: Plan | None = None
         """The last iterator's plan."""
         self.drawn = 0
-        """Batches of the share that was begun last."""
+        """The number of batches yielded from the current share."""
         self._turn = -1
         self._passes = 0
-        self._told = False
+        self._warned = False
 
     def limits(self, rounds: int | None, epochs: int | None) -> Limits:
         """Returns the next iterator's limits, by default one more pass."""
@@ -89,15 +89,15 @@ class Cursor:
         return Limits(rounds=rounds, epochs=epochs)
 
     def begin(self, turn: int) -> None:
-        """A share begins, or goes on after an iterator that was not read to its end."""
+        """Resets the position if `turn` starts a new share; otherwise keeps it."""
         if turn != self._turn:
             self._turn, self.drawn = turn, 0
             self.tokens.begin()
 
-    def missed_steps(self) -> None:
-        """A share's batches are over, and the method waits for more steps."""
-        if not self._told:
-            self._told = True
+    def warn_missed_steps(self) -> None:
+        """Warns once that a share ran out of batches while the method still expected steps."""
+        if not self._warned:
+            self._warned = True
             logger.warning(
                 "outer.step() was called less often than session.batches gave data for, so that a "
                 "round had fewer than sync_every optimizer steps; with gradient accumulation call "
@@ -107,8 +107,8 @@ class Cursor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source:
-    """Holds where one call's batches come from, and what it knows of the rest of its island and
-    job."""
+    """The inputs of one `Session.batches` call: the data, the method and the session's
+    callbacks."""
 
     method: RoundMethod
     loader: Loader
@@ -116,66 +116,67 @@ class Source:
     plan: Plan
     part: DataRank = WHOLE
     island_size: Fraction = Fraction(1)
-    """This island's processes, relative to those that the plan is for."""
+    """This island's number of processes, divided by the number that the plan assumes."""
     is_leaving: Callable[[], bool] = lambda: False
-    """Whether this process was told that its island is to leave."""
+    """Returns whether this process has been asked to leave the job."""
     leave: Callable[[], None] = lambda: None
     compare: Callable[[Plan, Plan | None], None] = lambda plan, before: None
-    """Compares a plan that was opened here, in the place of another, with that of other islands."""
+    """Checks a newly opened plan against other islands'. Takes the new and the previous plan."""
 
 
 class Batches(Iterator[Any]):
-    """An iterator that gives the next pass to a loop that begins after it has come to its end."""
+    """A restartable iterator: once it is exhausted, `iter()` starts the next pass."""
 
     def __init__(self, begin: Callable[[], Iterator[Any]]) -> None:
         self._begin = begin
         self._running: Iterator[Any] | None = None
-        self._is_over = False
+        self._exhausted = False
 
     def __iter__(self) -> Batches:
-        if self._is_over:
-            self._running, self._is_over = None, False
+        if self._exhausted:
+            self._running, self._exhausted = None, False
         return self
 
     def __next__(self) -> Any:
-        if self._is_over:
+        if self._exhausted:
             raise StopIteration
         if self._running is None:
             self._running = self._begin()
         try:
             return next(self._running)
         except StopIteration:
-            self._is_over = True
+            self._exhausted = True
             raise
 
 
 def iterate(source: Source, limits: Limits) -> Iterator[Any]:
-    """Batches until the limits are reached or the island is to leave; closes the loader.
+    """Yields batches until a limit is reached or the island must leave, then closes the loader.
 
-    Raises MisuseError when the data set is too small, MismatchError when it differs from that of
-    the other islands.
+    Raises:
+        MisuseError: The data set is too small.
+        MismatchError: The data set differs from that of the other islands.
     """
     method, is_open = source.method, False
     while True:
-        share = agreed(method, source.cursor.gather, leaving=source.is_leaving())
-        is_over = limits.reached(method.running, share.epoch)
-        if is_over or share.leaving:
+        share = agree_on_share(method, source.cursor.gather, leaving=source.is_leaving())
+        limit_reached = limits.reached(method.running, share.epoch)
+        if limit_reached or share.leaving:
             break
         if is_open:
-            yield from _round(source, share)
+            yield from _round_batches(source, share)
         else:
             open_ledger(source)
             is_open = True
     source.cursor.plan = source.plan
     source.loader.close()
     method.finish()
-    if not is_over:
-        # The others go on: a collective that the program still calls would not be theirs.
+    if not limit_reached:
+        # The others keep training, so any later collective of this script would not match theirs.
         source.leave()
 
 
 class _PlansDiffer(errors.MismatchError):
-    """theirs: the plan that this island's is compared with."""
+    """A mismatch that carries the other plan, so that the data set can explain the difference."""
 
     def __init__(self, message: str, theirs: Plan) -> None:
         super().__init__(message)
@@ -183,61 +184,64 @@ class _PlansDiffer(errors.MismatchError):
 
 
 def open_ledger(source: Source) -> None:
-    """Gives the islands their shares, unless the job has done that.
+    """Opens the method's ledger on this data set, or checks it against an already open ledger.
 
-    The data set, and how it is cut, may change from pass to pass. Raises MisuseError and
-    MismatchError.
+    The data set and the batch arguments may change between passes. Raises MisuseError or
+    MismatchError, as `iterate` does.
     """
     try:
         _open_ledger(source)
     except _PlansDiffer as error:
         explain = getattr(source.loader.dataset, "difference", None)
-        why = explain(error.theirs.fingerprint) if callable(explain) else ""
-        raise errors.MismatchError(f"{error}; {why}" if why else str(error)) from None
+        reason = explain(error.theirs.fingerprint) if callable(explain) else ""
+        raise errors.MismatchError(f"{error}; {reason}" if reason else str(error)) from None
 
 
 def _open_ledger(source: Source) -> None:
     method, mine = source.method, source.plan
-    if mine.samples < mine.least:
-        raise errors.MisuseError(_too_small(mine))
-    jobs = method.ledger.plan
-    if jobs is not None:
-        if not (_is_former(mine, jobs) or _has_changed(source, jobs)):
-            check_plan(mine, jobs)
-            method.open_ledger(jobs)  # Another shard group of this process may not have it yet.
+    if mine.samples < mine.min_step_size:
+        raise errors.MisuseError(_too_small_message(mine))
+    job_plan = method.ledger.plan
+    if job_plan is not None:
+        if not (_is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)):
+            check_plan(mine, job_plan)
+            method.open_ledger(job_plan)  # Another shard group of this process may not have it yet.
             return
-        if mine.batch_size == jobs.batch_size:
-            mine = replace(mine, grown=jobs.grown)
+        if mine.batch_size == job_plan.batch_size:
+            mine = replace(mine, grown=job_plan.grown)
     method.open_ledger(mine)
-    source.compare(mine, jobs)
+    source.compare(mine, job_plan)
 
 
-def _is_former(mine: Plan, jobs: Plan) -> bool:
-    """Whether a former version of atoll dealt out the data, which gave all processes of an island
-    the same batches, and knew nothing of the newer arguments."""
-    if jobs.processes or arguments_of(mine) == arguments_of(jobs):
+def _is_legacy_plan(mine: Plan, job_plan: Plan) -> bool:
+    """Returns whether the plans differ only because an older atoll wrote the job's plan.
+
+    That version gave all processes of an island the same batches, and had neither `accumulate` nor
+    `drop_last`.
+    """
+    if job_plan.processes or arguments_of(mine) == arguments_of(job_plan):
         return False
-    known = {"processes": 1, "accumulate": 1, "drop_last": False}
-    if mine.processes > 1:  # a batch was the island's, now it is a process's
-        known["batch_size"] = jobs.batch_size
-    return {**arguments_of(mine), **known} == arguments_of(jobs)
+    legacy = {"processes": 1, "accumulate": 1, "drop_last": False}
+    if mine.processes > 1:  # In a legacy plan the batch size is per island, not per process.
+        legacy["batch_size"] = job_plan.batch_size
+    return {**arguments_of(mine), **legacy} == arguments_of(job_plan)
 
 
-def _has_changed(source: Source, jobs: Plan) -> bool:
-    """Whether a pass begins for which this program asks for other data than for the last one."""
+def _switches_data(source: Source, job_plan: Plan) -> bool:
+    """Returns whether the script switches to different data at the start of a pass."""
     method, before = source.method, source.cursor.plan
     if (
         before is None
-        or arguments_of(before) != arguments_of(jobs)
-        or arguments_of(source.plan) == arguments_of(jobs)
+        or arguments_of(before) != arguments_of(job_plan)
+        or arguments_of(source.plan) == arguments_of(job_plan)
     ):
         return False
-    # NoLoCo counts its passes by itself: its data stay the same.
+    # NoLoCo counts passes outside the ledger, so its data cannot change.
     return ledgers.at_start(method.ledger) and method.data_epoch == method.ledger.epoch
 
 
 def check_plan(mine: Plan, theirs: Plan, whose: str = "the job's") -> None:
-    """Raises MismatchError that names what differs."""
+    """Raises MismatchError naming the first argument in which the plans differ."""
     others = arguments_of(theirs)
     for name, value in arguments_of(mine).items():
         if value != others[name]:
@@ -249,7 +253,7 @@ def check_plan(mine: Plan, theirs: Plan, whose: str = "the job's") -> None:
 
 
 def arguments_of(plan: Plan) -> dict[str, object]:
-    """A plan in the words of those who call `Session.batches`."""
+    """Returns the plan as the user-facing arguments of `Session.batches`."""
     return {
         "samples": plan.samples,
         "batch_size": plan.batch_size // plan.parts,
@@ -262,43 +266,44 @@ def arguments_of(plan: Plan) -> dict[str, object]:
     }
 
 
-def _too_small(plan: Plan) -> str:
+def _too_small_message(plan: Plan) -> str:
     if not plan.samples:
         return "the data set is empty"
     size = plan.batch_size // plan.parts if plan.drop_last else 1
     return (
-        f"the data set has {plan.samples} samples, and an island needs {plan.least} for one "
-        f"optimizer step: {size} for each of {plan.accumulate} batches in {plan.processes} "
+        f"the data set has {plan.samples} samples, and an island needs {plan.min_step_size} for "
+        f"one optimizer step: {size} for each of {plan.accumulate} batches in {plan.processes} "
         "processes; take more data, fewer processes or smaller batches, or leave drop_last out"
     )
 
 
-def _round(source: Source, share: Agreed) -> Iterator[Any]:
-    method, cursor, mine = source.method, source.cursor, source.part
+def _round_batches(source: Source, share: AgreedShare) -> Iterator[Any]:
+    """Yields the remaining batches of one share, then ends the round if the method has not."""
+    method, cursor, rank = source.method, source.cursor, source.part
     plan, turn = (method.ledger.plan or source.plan).scaled(source.island_size), method.turn
     steps = list(plan.cut(ledgers.count(share.spans)))
-    several = range(plan.accumulate)
-    batches = [part(*step, index, plan.accumulate) for step in steps for index in several]
+    micro_batches = range(plan.accumulate)
+    batches = [part(*step, index, plan.accumulate) for step in steps for index in micro_batches]
     cursor.begin(turn)
     method.begin_share(len(steps))
-    left = batches[cursor.drawn :]
-    own = [part(*batch, mine.index, mine.count) for batch in left]
+    remaining = batches[cursor.drawn :]
+    own = [part(*batch, rank.index, rank.count) for batch in remaining]
     order = order_of(source.loader.dataset, plan.samples)
     pass_ = Pass(samples=plan.samples, seed=plan.seed, epoch=share.epoch, order=order)
     sizes = sum(relative_size(one.peer) for one in method.ledger.shares)
     members = max(Fraction(1), sizes / source.island_size)
 
-    def following(places: Integers) -> Integers:
-        return pass_.samples_at(next_positions(share.spans, members, places))
+    def following(offsets: Integers) -> Integers:
+        return pass_.samples_at(next_positions(share.spans, members, offsets))
 
     lists = sample_lists(pass_, share.spans, own)
-    loaded = source.loader.batches(lists, following) if left else ()
-    for (begin, end), (first, last), batch in zip(left, own, loaded, strict=True):
+    loaded = source.loader.batches(lists, following) if remaining else ()
+    for (begin, end), (first, last), batch in zip(remaining, own, loaded, strict=True):
         cursor.drawn += 1
         tokens = cursor.tokens.drew(
             tokens_of(batch, last - first),
             end - begin,
-            parts=mine.count,
+            parts=rank.count,
             last=cursor.drawn == len(batches),
         )
         method.drew(end - begin, tokens)
@@ -307,11 +312,12 @@ def _round(source: Source, share: Agreed) -> Iterator[Any]:
             return
     if method.turn == turn:
         if steps:
-            cursor.missed_steps()
+            cursor.warn_missed_steps()
         method.end_round()
 
 
 def sample_at(position: int, *, samples: int, seed: int, epoch: int) -> int:
-    """The sample at a position of pass `epoch`; a negative one is of the pass before."""
+    """Returns the sample at `position` of pass `epoch`. Negative positions index the previous pass
+    from its end."""
     epoch, at = divmod(epoch * samples + position, samples)
     return permuted(at, count=samples, seed=seed, epoch=epoch)

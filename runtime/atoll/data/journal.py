@@ -1,8 +1,8 @@
-"""The journal of samples: one line per process and committed round, and the proof drawn from it.
+"""The sample journal, with one line per process and committed round, and its audit.
 
-A session writes `ledger-<island>.jsonl` into its log folder, of islands of several processes the
-others `ledger-<island>.<shard>.jsonl`. All write the same rounds; `audit` checks that they agree
-and that every position was used exactly once a pass.
+The first process of an island writes `ledger-<island>.jsonl` to its log folder; the others write
+`ledger-<island>.<shard>.jsonl`. All record the same rounds. `audit` checks that they agree and that
+every position was used exactly once per pass.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.data.ledger import Span, count, union
-from atoll.data.shard_audit import problems_of
+from atoll.data.shard_audit import audit_source
 from atoll.data.shard_items import Piece, piece_from_json, piece_to_json
 
 logger = logging.getLogger(__name__)
@@ -26,8 +26,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """One committed round as one process saw it. `used`: spans by contributor (hex peer id), of all
-    processes of the contributor's island together; negative positions are of the pass before."""
+    """One committed round, as recorded by one process.
+
+    `used` maps each contributor's hex peer id to the spans that its whole island trained on.
+    Negative positions belong to the previous pass.
+    """
 
     time_s: float
     round: int
@@ -37,21 +40,23 @@ class Entry:
     used: dict[str, tuple[Span, ...]]
     shard: int = 0
     read: dict[str, tuple[tuple[Piece, ...], ...]] = field(default_factory=dict)
-    """Maps each contributor to what it read from each source of a stream."""
+    """For streams: maps each contributor to the pieces it read, by source."""
 
     @property
     def spans(self) -> list[Span]:
         return [span for spans in self.used.values() for span in spans]
 
     def pieces(self, source: int = 0) -> list[Piece]:
-        """Returns what was read of one source of a stream."""
+        """Returns the pieces that all contributors read from one source of a stream."""
         return [p for by in self.read.values() if source < len(by) for p in by[source]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restart:
-    """The state was restored as it was after round `restored`, in view `epoch`: rounds after it
-    that were committed before are void and come again."""
+    """Records that the job was restored to the end of round `restored`, in view `epoch`.
+
+    Later rounds that committed before the restart are void and will be repeated.
+    """
 
     time_s: float
     restored: int
@@ -60,7 +65,8 @@ class Restart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Audit:
-    """`problems` is empty when all is well; `positions` counts what was used, by pass."""
+    """The result of `audit`. `positions` counts the samples used in each pass; `problems` is empty
+    if the audit passed."""
 
     rounds: int
     positions: dict[int, int]
@@ -68,7 +74,7 @@ class Audit:
 
 
 def line_of(entry: Entry | Restart) -> str:
-    """One line of JSON, without its end."""
+    """Encodes a record as one line of JSON, without the newline."""
     if isinstance(entry, Restart):
         return json.dumps({"time": entry.time_s, "restored": entry.restored, "epoch": entry.epoch})
     value: dict[str, Any] = {
@@ -88,7 +94,7 @@ def line_of(entry: Entry | Restart) -> str:
 
 
 def parse(line: str) -> Entry:
-    """The inverse of `line_of`. Raises ValueError, KeyError or TypeError for anything else."""
+    """Decodes an entry's line. Raises ValueError, KeyError or TypeError if it is malformed."""
     value = json.loads(line)
     return Entry(
         time_s=float(value["time"]),
@@ -109,22 +115,22 @@ def parse(line: str) -> Entry:
 
 
 def append(folder: Path, island: str, entry: Entry | Restart, shard: int = 0) -> None:
-    """Adds a line to a process's journal. A failure is logged, and training goes on."""
+    """Appends a record to a process's journal. I/O errors are logged, not raised."""
     name = f"{island}.{shard}" if shard else island
     path = folder / f"ledger-{name}.jsonl"
     try:
         with path.open("ab", buffering=0) as file:
-            begun = file.tell()
+            old_size = file.tell()
             data = line_of(entry).encode() + b"\n"
-            if file.write(data) != len(data):  # the disk is full: no half lines
-                file.truncate(begun)
+            if file.write(data) != len(data):  # The disk is full; remove the partial line.
+                file.truncate(old_size)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     except OSError as error:
         logger.warning("%s: %s; the journal of samples is incomplete", path, error.strerror)
 
 
 def restart_of(line: str) -> Restart | None:
-    """The restart that a line tells of; None: it is an entry's."""
+    """Decodes a restart's line. Returns None if the line holds an entry."""
     value = json.loads(line)
     if "restored" not in value:
         return None
@@ -142,11 +148,13 @@ def record_of(line: bytes) -> Entry | Restart:
 
 
 def read(*folders: Path) -> dict[str, list[Entry]]:
-    """The journals of a job by island (those of its other processes by `island.1`, ...), without
-    the rounds that a restart from a checkpoint made void. A last line cut off by a kill is left
-    out.
+    """Returns a job's journals, keyed by `island`, `island.1`, ... for an island's processes.
 
-    folders: one for each run of the job; an island's name in a later one gets the folder's number.
+    Omits rounds that a restart made void, and a last line that a kill truncated.
+
+    Args:
+        folders: The log folder of each run of the job. Keys from the second folder on end with the
+            folder's index, as in `island (1)`.
     """
     journals: dict[str, list[Entry]] = {}
     restarts: list[Restart] = []
@@ -168,8 +176,10 @@ def read(*folders: Path) -> dict[str, list[Entry]]:
 
 
 def standing(entries: Iterable[Entry], restarts: Sequence[Restart]) -> list[Entry]:
-    """Returns the entries that no later restart has made void. Compares times: the islands' clocks
-    must agree better than a restart takes."""
+    """Returns the entries that no later restart has made void.
+
+    This compares timestamps, so the clock skew between islands must be shorter than a restart.
+    """
     return [
         entry
         for entry in entries
@@ -189,9 +199,13 @@ def audit(
 ) -> Audit:
     """Checks that all processes agree on every round and that no position is used twice in a pass.
 
-    samples: positions of a pass; of a stream instead shards: of a pass, for each source if it has
-    several. passes: so many must be used up completely, but for `left` samples at the end of the
-    last one: what did not make an optimizer step goes into the next pass.
+    Args:
+        journals: The result of `read`.
+        samples: The length of a map-style data set.
+        passes: The number of passes that must be complete.
+        left: How many samples of the last complete pass may be unused. Samples that do not fill an
+            optimizer step carry over to the next pass.
+        shards: For a stream, in place of `samples`: its shard count, or one count per source.
     """
     problems: list[str] = []
     rounds: dict[int, tuple[str, Entry]] = {}
@@ -215,18 +229,18 @@ def audit(
     if shards is not None:
         sizes = [shards] if isinstance(shards, int) else shards
         entries = [entry for _, entry in rounds.values()]
-        return _of_stream(entries, sizes, passes, left, problems)
+        return _audit_stream(entries, sizes, passes, left, problems)
     if samples is None:
         raise ValueError("audit needs samples, or shards of a stream")
     spans: dict[int, list[Span]] = {}
     for _, entry in rounds.values():
         for begin, end in entry.spans:
-            for data_epoch, span in _by_pass(begin, end, entry.data_epoch, samples):
+            for data_epoch, span in _split_by_pass(begin, end, entry.data_epoch, samples):
                 spans.setdefault(data_epoch, []).append(span)
     for data_epoch in sorted({*spans, *range(passes)}):
         used = spans.get(data_epoch, [])
         missing = samples if data_epoch >= passes else left if data_epoch == passes - 1 else 0
-        problems += _of_one_pass(data_epoch, used, samples, missing)
+        problems += _audit_pass(data_epoch, used, samples, missing)
     return Audit(
         rounds=len(rounds),
         positions={data_epoch: count(used) for data_epoch, used in sorted(spans.items())},
@@ -234,40 +248,42 @@ def audit(
     )
 
 
-def _of_stream(
+def _audit_stream(
     rounds: Sequence[Entry], shards: Sequence[int], passes: int, left: int, problems: list[str]
 ) -> Audit:
     """Audits a stream. `shards` counts the shards of each source."""
     positions: Counter[int] = Counter()
     for source, size in enumerate(shards):
         read = [entry.pieces(source) for entry in rounds]
-        used, found = problems_of(read, shards=size, passes=passes, left=left)
+        used, source_problems = audit_source(read, shards=size, passes=passes, left=left)
         positions.update(used)
-        problems = [*problems, *found]
+        problems = [*problems, *source_problems]
     return Audit(
         rounds=len(rounds), positions=dict(sorted(positions.items())), problems=tuple(problems)
     )
 
 
-def _by_pass(begin: int, end: int, data_epoch: int, samples: int) -> Iterator[tuple[int, Span]]:
-    """A span's parts, each with its pass: negative positions are counted back from its end."""
+def _split_by_pass(
+    begin: int, end: int, data_epoch: int, samples: int
+) -> Iterator[tuple[int, Span]]:
+    """Splits a span into (pass, span) pairs, mapping negative positions to earlier passes."""
     while begin < 0 and data_epoch > 0:
         cut = min(end, 0)
-        yield from _by_pass(begin + samples, cut + samples, data_epoch - 1, samples)
+        yield from _split_by_pass(begin + samples, cut + samples, data_epoch - 1, samples)
         begin = cut
         if begin == end:
             return
     yield data_epoch, (begin, end)
 
 
-def _of_one_pass(data_epoch: int, used: Iterable[Span], samples: int, missing: int) -> list[str]:
+def _audit_pass(data_epoch: int, used: Iterable[Span], samples: int, missing: int) -> list[str]:
     """Audits one pass, in which `missing` samples may stay unused."""
     try:
-        together = union(used)
+        merged = union(used)
     except ValueError as error:
         return [f"pass {data_epoch}: {error}"]
-    if any(begin < 0 or end > samples for begin, end in together):
+    if any(begin < 0 or end > samples for begin, end in merged):
         return [f"pass {data_epoch}: positions outside of [0, {samples})"]
-    if samples - count(together) > missing:
-        return [f"pass {data_epoch}: {samples - count(together)} of {samples} samples were lost"]
+    if samples - count(merged) > missing:
+        return [f"pass {data_epoch}: {samples - count(merged)} of {samples} samples were lost"]
     return []

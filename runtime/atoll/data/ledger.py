@@ -1,21 +1,20 @@
-"""Tracks who trains on which samples, so that each one is used exactly once a pass, through any
-churn.
+"""Assigns samples to islands so that each is used exactly once per pass, despite joins and losses.
 
-A pure state machine that is part of the shared state and advances by commits alone. Positions are
-places in the permuted order of one pass (`order.permuted`); negative ones are places at the end of
-the pass before, which had too few samples left for one more step. A round goes like this:
-`assigned` takes a share of positions for each member out of the pool; the members train; the
-round's all-reduce commits; its weights show whose work is in the sum; `settled` marks those shares
-as used and puts the others back into the pool. All members compute the same ledger from the same
-commits.
+The ledger is a pure state machine. It is part of the shared state and advances only on commits, so
+all members compute the same ledger. It tracks positions, which are indices into the shuffled order
+of a pass (`order.permuted`). Negative positions are leftovers from the end of the previous pass
+that were too few for an optimizer step. In each round:
 
-A member is an island. Of an island of several processes each has a ledger of its own, with the ids
-of its shard group; they are equal otherwise, and the processes divide their island's share.
+1. `assigned` takes a share of positions for each member from the pool.
+2. The members train, and the exchange commits. Its weights show which members contributed.
+3. `settled` marks their shares as used and returns the other shares to the pool.
 
-With a `lead` shares are given out a round ahead, so that members can train on the next round's
-while the last one's exchange is under way. What a lost member had comes back a round later, and a
-pass ends with a round in which nobody has anything, because it is not known before whether
-something comes back.
+A member is an island. Each of its processes keeps a copy of the ledger that differs only in the
+peer ids, which are those of its shard group. The processes divide the island's share.
+
+With `lead`, shares are assigned one round ahead, so that members can train while the previous
+exchange is in flight. A lost member's share then returns a round later. A pass ends with an empty
+round, because only then is it certain that no share will return.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ Span = tuple[int, int]
 """Positions [begin, end)."""
 
 Spans = tuple[Span, ...]
-"""Sorted, disjoint, none empty, none touching."""
+"""Sorted, non-empty spans that neither overlap nor touch."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Share:
-    """Holds the positions that one member trains on in the running round."""
+    """The positions that one member trains on in one round."""
 
     peer: bytes
     spans: Spans = ()
@@ -44,25 +43,29 @@ class Share:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ledger:
-    """`plan` is None while no data set is known; shares then only name the members."""
+    """The progress of a job through its data set.
+
+    `plan` is None until a data set is known; until then the shares are empty and only list the
+    members.
+    """
 
     plan: Plan | None = None
     epoch: int = 0
-    """Passes over the data that are complete."""
+    """The number of completed passes."""
     pool: Spans = ()
     """Positions of this pass that are neither used nor assigned."""
     shares: tuple[Share, ...] = ()
     """The shares of the oldest round that is not settled."""
     share_epoch: int = 0
-    """The pass in which they were given out."""
+    """The pass in which `shares` were assigned."""
     lead: bool = False
     ahead: tuple[Share, ...] = ()
-    """With a lead, these are the shares of the round after that."""
+    """With `lead`: the shares of the following round."""
     ahead_epoch: int = 0
     at_once: bool = False
-    """With a lead, joiners get a share of the oldest round, too."""
+    """With `lead`: whether joiners also get a share of the oldest unsettled round."""
     late: tuple[Share, ...] = ()
-    """Shares of the last settled round that go on in the next one."""
+    """Shares of the last settled round that carry over to the next one."""
 
 
 def count(spans: Iterable[Span]) -> int:
@@ -71,7 +74,7 @@ def count(spans: Iterable[Span]) -> int:
 
 
 def union(*groups: Iterable[Span]) -> Spans:
-    """The spans of all groups together, normalized. The groups must be disjoint."""
+    """Returns the normalized union of the groups. Raises ValueError if any spans overlap."""
     merged: list[Span] = []
     for begin, end in sorted(span for group in groups for span in group):
         if merged and begin < merged[-1][1]:
@@ -84,7 +87,7 @@ def union(*groups: Iterable[Span]) -> Spans:
 
 
 def take(spans: Spans, wanted: int) -> tuple[Spans, Spans]:
-    """Splits the first `wanted` positions off: (taken, rest)."""
+    """Splits off the first `wanted` positions and returns (taken, rest)."""
     taken: list[Span] = []
     for index, (begin, end) in enumerate(spans):
         if end - begin > wanted:
@@ -97,89 +100,92 @@ def take(spans: Spans, wanted: int) -> tuple[Spans, Spans]:
 
 
 def positions(spans: Spans, begin: int, end: int) -> list[int]:
-    """The positions of a share from its `begin`-th to before its `end`-th."""
+    """Returns the slice [begin:end] of the positions in `spans`."""
     _, rest = take(spans, begin)
     wanted, _ = take(rest, end - begin)
     return [position for first, last in wanted for position in range(first, last)]
 
 
 def shifted(spans: Spans, by: int) -> Spans:
-    """The same spans, `by` positions further on."""
+    """Returns the spans with `by` added to every position."""
     return tuple((begin + by, end + by) for begin, end in spans)
 
 
 def opened(ledger: Ledger, plan: Plan) -> Ledger:
-    """Opens a ledger on its data set: a full pool, and shares for the members named in it.
+    """Opens the ledger on a data set: fills the pool and assigns shares to the listed members.
 
-    A ledger that is open on the same data keeps what was used, and deals out the rest by the new
-    plan. Requires then that no member has begun its share.
+    If the ledger is already open on the same data, used positions stay used and the rest are
+    reassigned under the new plan. No member may have started its share in that case.
     """
     if plan.samples < 1 or plan.batch_size < 1 or plan.steps < 1:
         raise ValueError(f"a ledger needs samples, batch size and steps of at least 1, not {plan}")
     pool: Spans = ((0, plan.samples),)
     if ledger.plan is not None and ledger.plan.same_order(plan):
-        dealt = (share.spans for share in (*ledger.shares, *ledger.ahead, *ledger.late))
-        pool = union(ledger.pool, *dealt)
+        pool = _unused(ledger)
     fresh = replace(ledger, plan=plan, pool=pool, shares=(), ahead=(), late=())
     return assigned(fresh, [share.peer for share in ledger.shares])
 
 
 def at_start(ledger: Ledger) -> bool:
-    """Whether nothing of the running pass is used."""
+    """Returns whether no position of the current pass has been used."""
     if ledger.plan is None:
         return True
-    dealt = (share.spans for share in (*ledger.shares, *ledger.ahead, *ledger.late))
-    left = union(ledger.pool, *dealt)
-    return any(begin <= 0 and end == ledger.plan.samples for begin, end in left)
+    return any(begin <= 0 and end == ledger.plan.samples for begin, end in _unused(ledger))
+
+
+def _unused(ledger: Ledger) -> Spans:
+    """Returns the positions in the pool and in all unsettled shares."""
+    unsettled = (*ledger.shares, *ledger.ahead, *ledger.late)
+    return union(ledger.pool, *(share.spans for share in unsettled))
 
 
 def assigned(ledger: Ledger, members: Sequence[bytes]) -> Ledger:
     """Gives each member its share of the next round, in whole optimizer steps.
 
-    What is left at the end of a pass is divided evenly; where it cannot be, step by step, and a
-    member may then get nothing. Requires that the last round is settled. With a lead: of the round
-    after the next one, and at the beginning of both.
+    The end of a pass is divided evenly if possible. Otherwise it is divided in whole steps, and a
+    member may get nothing. The previous round must be settled. With `lead` this assigns the round
+    after the next one; the first call assigns both.
     """
     if ledger.ahead or (ledger.shares and not ledger.lead):
         raise ValueError("the running round is not settled")
     if not ledger.shares:
-        shares, pool = _shares(ledger, members)
+        shares, pool = _take_shares(ledger, members)
         ledger = replace(ledger, shares=shares, pool=pool, share_epoch=ledger.epoch, late=())
     elif ledger.at_once and ledger.share_epoch == ledger.epoch:
-        holders = {share.peer for share in ledger.shares}
-        new = [peer for peer in members if peer not in holders]
-        shares, pool = _shares(ledger, new)
+        owners = {share.peer for share in ledger.shares}
+        new = [peer for peer in members if peer not in owners]
+        shares, pool = _take_shares(ledger, new)
         ledger = replace(ledger, shares=ledger.shares + shares, pool=pool)
     if ledger.lead:
-        shares, pool = _shares(ledger, members)
+        shares, pool = _take_shares(ledger, members)
         ledger = replace(ledger, ahead=shares, pool=pool, ahead_epoch=ledger.epoch)
     return ledger
 
 
-def _shares(ledger: Ledger, members: Sequence[bytes]) -> tuple[tuple[Share, ...], Spans]:
-    """A share for each member out of the pool, and what is left there."""
+def _take_shares(ledger: Ledger, members: Sequence[bytes]) -> tuple[tuple[Share, ...], Spans]:
+    """Takes a share for each member from the pool. Returns the shares and the remaining pool."""
     if ledger.plan is None:
         return tuple(Share(peer=peer) for peer in members), ledger.pool
     plan = ledger.plan
     late = {share.peer: share for share in ledger.late if share.peer in members}
-    gone = [share.spans for share in ledger.late if share.peer not in late]
-    pool = union(ledger.pool, *gone)
-    left = plan.steps_in(count(pool))
+    orphaned = [share.spans for share in ledger.late if share.peer not in late]
+    pool = union(ledger.pool, *orphaned)
+    steps_left = plan.steps_in(count(pool))
     sizes = [relative_size(peer) for peer in members if peer not in late]
     even = iter(
-        plan.evenly(count(pool), len(sizes))
+        plan.divide_evenly(count(pool), len(sizes))
         if all(size == 1 for size in sizes)
-        else plan.in_proportion(count(pool), sizes)
+        else plan.divide_by_size(count(pool), sizes)
     )
     shares: list[Share] = []
     for index, peer in enumerate(members):
         if peer in late:
             shares.append(late[peer])
             continue
-        fair = -(-left // (len(members) - index))
-        number = min(plan.steps, fair)
-        spans, pool = take(pool, next(even, plan.first(count(pool), number)))
-        left -= number
+        fair = -(-steps_left // (len(members) - index))
+        steps = min(plan.steps, fair)
+        spans, pool = take(pool, next(even, plan.samples_in_steps(count(pool), steps)))
+        steps_left -= steps
         shares.append(Share(peer=peer, spans=spans))
     return tuple(shares), pool
 
@@ -191,13 +197,19 @@ def settled(
     trained: Mapping[bytes, int] | None = None,
     late: Collection[bytes] = (),
 ) -> tuple[Ledger, tuple[Share, ...]]:
-    """Ends the oldest round: (ledger without its shares, the shares that are used now).
+    """Settles the oldest round. Starts the next pass if less than one optimizer step remains.
 
-    weights: by share; one whose weight is positive is in the committed sum, another goes back
-    to the pool. trained: by peer, so many of its share's first samples are in the sum, and the rest
-    goes back; who is not named trained on all. late: peers whose share, of weight 0, goes on in the
-    next round; with a lead it takes the place of what they had of that. When less than an optimizer
-    step is left the next pass begins, with that and a full pool.
+    Args:
+        ledger: The ledger before the commit.
+        weights: Each share's weight in the committed sum. A share with a positive weight is used;
+            any other returns to the pool.
+        trained: For peers that stopped early, the number of samples they trained on. The rest of
+            their shares returns to the pool.
+        late: Peers of weight 0 whose share carries over to the next round. With `lead` it replaces
+            the share that they already had of that round.
+
+    Returns:
+        The ledger without the round's shares, and the shares that were used.
     """
     if len(weights) != len(ledger.shares):
         raise ValueError(f"{len(weights)} weights for {len(ledger.shares)} shares")
@@ -216,10 +228,10 @@ def settled(
             returned.append(share.spans)
     ahead = ledger.ahead
     if ledger.lead and kept:
-        going_on = {share.peer: share for share in kept}
-        returned += [share.spans for share in ahead if share.peer in going_on]
-        ahead = tuple(going_on.pop(share.peer, share) for share in ahead)
-        returned += [share.spans for share in going_on.values()]
+        carried_over = {share.peer: share for share in kept}
+        returned += [share.spans for share in ahead if share.peer in carried_over]
+        ahead = tuple(carried_over.pop(share.peer, share) for share in ahead)
+        returned += [share.spans for share in carried_over.values()]
         kept = ()
     after = replace(
         ledger,
@@ -239,8 +251,7 @@ def settled(
 
 
 def grown(ledger: Ledger, size: int) -> Ledger:
-    """Optimizer steps of `size` samples in the shares that are given out from now on, or of a few
-    less, so that all of a step's batches are equal."""
+    """Sets the samples per optimizer step for future shares, rounded down to give equal batches."""
     plan = ledger.plan
     if plan is None or ledger.lead:
         return ledger
@@ -249,14 +260,14 @@ def grown(ledger: Ledger, size: int) -> Ledger:
 
 
 def reassigned(ledger: Ledger, members: Sequence[bytes]) -> Ledger:
-    """Begins the rounds that are not settled again with these members: no share was used."""
+    """Returns all unsettled shares to the pool and assigns new ones to `members`."""
     while ledger.shares:
         ledger, _ = settled(ledger, [0.0] * len(ledger.shares))
     return assigned(ledger, members)
 
 
 def to_json(ledger: Ledger) -> dict[str, Any]:
-    """A JSON value that `from_json` turns back into an equal ledger."""
+    """Encodes a ledger as a JSON value."""
     plan = ledger.plan
     return {
         "plan": None if plan is None else asdict(plan),
@@ -290,10 +301,10 @@ def _shares_from_json(value: Iterable[Mapping[str, Any]]) -> tuple[Share, ...]:
 
 
 def from_json(value: Mapping[str, Any]) -> Ledger:
-    """The inverse of `to_json`. Raises ValueError, KeyError or TypeError for anything else."""
+    """Decodes a ledger. Raises ValueError, KeyError or TypeError if the value is malformed."""
     plan = value["plan"]
     return Ledger(
-        # Former versions had no `processes`.
+        # Plans written by older versions lack `processes`.
         plan=None if plan is None else Plan(**{"processes": 0, **plan}),
         epoch=int(value["epoch"]),
         pool=tuple((int(begin), int(end)) for begin, end in value["pool"]),

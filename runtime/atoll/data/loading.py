@@ -1,8 +1,7 @@
-"""Turns index lists into batches: in this thread, in torch's DataLoader with its workers, or by a
-data set that reads ahead itself.
+"""Loads batches from index lists: inline, with a torch DataLoader, or through `ReadsAhead`.
 
-Which samples a batch has is settled before it is loaded, and a batch counts only when the user
-gets it. So workers may load ahead what they like of a round: what nobody got was not used.
+A batch's samples are chosen before it is loaded, and count as used only when the user receives the
+batch. Workers may therefore prefetch any part of a round.
 """
 
 from __future__ import annotations
@@ -19,34 +18,37 @@ if TYPE_CHECKING:
 
 Collate = Callable[[Any], Any]
 
-_OURS = ("batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "collate_fn")
-"""Arguments of DataLoader that say which samples a batch has."""
+_RESERVED_OPTIONS = ("batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "collate_fn")
+"""DataLoader arguments that the user may not set, because the job composes the batches."""
 
 
 class Dataset(Protocol):
-    """A map-style data set; with `__getitems__`, batches are asked for as a whole."""
+    """A map-style data set. If it has `__getitems__`, each batch is fetched in one call."""
 
     def __len__(self) -> int: ...
     def __getitem__(self, index: int, /) -> Any: ...
 
 
 Following = Callable[["Integers"], "Integers"]
-"""Samples by their places after those of the running round, int64[n]: what this process gets next,
-unless an island comes or goes."""
+"""Predicts the samples that follow the current round, assuming that no island joins or leaves. Maps
+offsets into the next share to sample indices, both int64[n]."""
 
 
 class ReadsAhead(Protocol):
-    """A data set that makes whole batches, and reads what comes next while one is used."""
+    """A data set that builds whole batches and prefetches by itself."""
 
     def read_batches(
         self, lists: Iterable[Integers], following: Following, *, pinned: bool
     ) -> Iterator[Any]:
-        """A batch for each list of samples, as `default_collate` makes it; called once a round,
-        which may end before the lists do. pinned: in memory from which accelerators copy faster."""
+        """Yields one batch per index list, in the format of `default_collate`.
+
+        Called once per round; the round may end before the lists do. `pinned` asks for pinned host
+        memory.
+        """
 
 
-class _Chosen:
-    """A batch sampler: the index lists of the running round."""
+class _RoundSampler:
+    """A batch sampler whose index lists are replaced every round."""
 
     def __init__(self) -> None:
         self.lists: Iterable[Sequence[int]] = ()
@@ -56,16 +58,21 @@ class _Chosen:
 
 
 class Loader:
-    """Loads batches, round after round; its workers live until `close`, and come back after it."""
+    """Loads batches. Worker processes persist across rounds, and restart on use after `close`."""
 
     def __init__(
         self, dataset: Dataset, collate: Collate | None, *, workers: int, options: Mapping[str, Any]
     ) -> None:
-        """collate: torch's default_collate when None. workers: processes that load ahead; 0: none.
-        options: further ones of DataLoader.
+        """Validates the data set and the options.
 
-        Raises MisuseError for a data set that is not map-style, and for options that DataLoader
-        does not have, or that are not the caller's.
+        Args:
+            dataset: A map-style data set.
+            collate: Builds a batch from samples; defaults to torch's `default_collate`.
+            workers: The number of prefetching processes, or 0.
+            options: Additional DataLoader arguments.
+
+        Raises:
+            MisuseError: The data set is not map-style, or an option is unknown or reserved.
         """
         import torch
         from torch.utils.data import default_collate
@@ -75,53 +82,55 @@ class Loader:
                 f"a {type(dataset).__name__} cannot be divided among islands: give the data set "
                 "itself, with len(dataset) and dataset[index], and no DataLoader"
             )
-        as_torch_does: Collate = default_collate
+        default: Collate = default_collate
         self.dataset = dataset
-        self._collate = collate or as_torch_does
-        self._chosen = _Chosen()
+        self._collate = collate or default
+        self._sampler = _RoundSampler()
         self._workers = workers
         self._options = dict(options)
-        self._torch = self._make() if workers or options else None
-        # As DataLoader does, which leaves it out where there is nothing to copy to.
+        self._data_loader = self._make_data_loader() if workers or options else None
+        # Like DataLoader, ignore pin_memory when there is no GPU.
         self._pinned = bool(options.get("pin_memory")) and torch.cuda.is_available()
-        # Workers do what the caller's own function takes time for.
+        # A custom collate function may be slow, so it takes the path that can use workers.
         reads_ahead = callable(getattr(dataset, "read_batches", None))
-        self._ahead: Any = dataset if reads_ahead and collate is None else None
+        self._prefetcher: Any = dataset if reads_ahead and collate is None else None
 
     def batches(self, lists: Iterable[Integers], following: Following) -> Iterator[Any]:
-        """One batch for each list of indices, in order. following: see `ReadsAhead`."""
-        if self._ahead is not None:
-            found: Iterator[Any] = self._ahead.read_batches(lists, following, pinned=self._pinned)
-            return found
-        return self._loaded(each.tolist() for each in lists)
+        """Returns an iterator with one batch per index list. `following` is a prefetch hint."""
+        if self._prefetcher is not None:
+            batches: Iterator[Any] = self._prefetcher.read_batches(
+                lists, following, pinned=self._pinned
+            )
+            return batches
+        return self._load_all(each.tolist() for each in lists)
 
-    def _loaded(self, lists: Iterable[Sequence[int]]) -> Iterator[Any]:
+    def _load_all(self, lists: Iterable[Sequence[int]]) -> Iterator[Any]:
         if not self._workers and not self._options:
             return map(self._load, lists)
-        if self._torch is None:
-            self._torch = self._make()
+        if self._data_loader is None:
+            self._data_loader = self._make_data_loader()
         # The workers' iterator discards the rest of an interrupted round by itself.
-        self._chosen.lists = lists
-        return iter(self._torch)
+        self._sampler.lists = lists
+        return iter(self._data_loader)
 
     def close(self) -> None:
-        """Ends the workers."""
-        self._torch = None
+        """Stops the worker processes."""
+        self._data_loader = None
 
     def _load(self, indices: Sequence[int]) -> Any:
-        whole = getattr(self.dataset, "__getitems__", None)
-        if whole is not None:
-            return self._collate(whole(list(indices)))
+        get_items = getattr(self.dataset, "__getitems__", None)
+        if get_items is not None:
+            return self._collate(get_items(list(indices)))
         return self._collate([self.dataset[index] for index in indices])
 
-    def _make(self) -> DataLoader[Any]:
+    def _make_data_loader(self) -> DataLoader[Any]:
         from torch.utils.data import DataLoader
 
         workers = self._workers
-        refused = sorted(set(self._options) & set(_OURS))
-        if refused:
+        reserved = sorted(set(self._options) & set(_RESERVED_OPTIONS))
+        if reserved:
             raise errors.MisuseError(
-                f"loader: {', '.join(refused)} cannot be set, the job decides which samples a "
+                f"loader: {', '.join(reserved)} cannot be set, the job decides which samples a "
                 "batch has"
             )
         options: dict[str, Any] = {
@@ -129,9 +138,9 @@ class Loader:
             "persistent_workers": workers > 0,
             **self._options,
         }
-        chosen: Any = self._chosen
+        sampler: Any = self._sampler
         dataset: Any = self.dataset
         try:
-            return DataLoader(dataset, batch_sampler=chosen, collate_fn=self._collate, **options)
+            return DataLoader(dataset, batch_sampler=sampler, collate_fn=self._collate, **options)
         except (TypeError, ValueError) as error:
             raise errors.MisuseError(f"loader: {error}") from None

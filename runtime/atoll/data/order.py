@@ -1,11 +1,11 @@
 """A seeded permutation of [0, n) as a pure function, the same on every machine.
 
-No table is kept, so a data set of any size costs nothing, and no library's random stream is part
-of the run's identity. A four-round Feistel network over the smallest even number of bits that
-holds n, walked until it lands inside (Black and Rogaway, "Ciphers with arbitrary finite domains",
-2002): fewer than four steps on average.
+It stores no table, so its cost is independent of n, and a run does not depend on any library's
+random generator. The permutation is a four-round Feistel network over the smallest even number of
+bits that holds n, with cycle walking (Black and Rogaway, "Ciphers with arbitrary finite domains",
+2002). A walk takes fewer than four steps on average.
 
-A data set may bring an order of its own: `SampleOrder`.
+A data set can replace this order by implementing `SampleOrder`.
 """
 
 from __future__ import annotations
@@ -25,21 +25,23 @@ _ROUNDS = 4
 
 
 class SampleOrder(Protocol):
-    """The order of one data set's samples, pass after pass. It must be the same on all islands, and
-    in all versions of a program that continue one job."""
+    """A data set's sample order for every pass.
+
+    It must be identical on all islands, and in every version of a script that continues the job.
+    """
 
     def __call__(self, positions: Integers, *, seed: int, epoch: int) -> Integers:
-        """The samples at these positions of pass `epoch`, all int64[n].
+        """Maps positions of pass `epoch` to sample indices, both int64[n].
 
-        Over a whole pass, 0 to the data set's length, every sample must come exactly once.
+        For each pass, the mapping must be a permutation of [0, len(dataset)).
         """
 
 
 def order_of(dataset: object, samples: int) -> SampleOrder:
-    """The method `sample_order` of a data set that has one; otherwise `permuted`."""
-    own: SampleOrder | None = getattr(dataset, "sample_order", None)
-    if callable(own):
-        return own
+    """Returns the data set's `sample_order` method, or the default shuffle if it has none."""
+    custom: SampleOrder | None = getattr(dataset, "sample_order", None)
+    if callable(custom):
+        return custom
 
     def shuffled(positions: Integers, *, seed: int, epoch: int) -> Integers:
         return permuted_all(positions, count=samples, keys=keys_of(seed, epoch))
@@ -56,7 +58,7 @@ def mix(value: int) -> int:
 
 
 def permuted(position: int, *, count: int, seed: int, epoch: int) -> int:
-    """The sample at `position` of pass `epoch` over `count` samples.
+    """Returns the sample at `position` of pass `epoch` over `count` samples.
 
     Raises ValueError when the position is not in [0, count).
     """
@@ -76,12 +78,12 @@ def permuted(position: int, *, count: int, seed: int, epoch: int) -> int:
 
 
 def keys_of(seed: int, epoch: int) -> tuple[int, ...]:
-    """The keys of one pass's permutation."""
+    """Returns the Feistel round keys of one pass."""
     return tuple(mix((seed & _MASK) ^ mix(epoch * _ROUNDS + round_)) for round_ in range(_ROUNDS))
 
 
 def mix_all(values: Words) -> Words:
-    """`mix` of each value, in place."""
+    """Applies `mix` to each value in place."""
     values += 0x9E3779B97F4A7C15
     values ^= values >> 30
     values *= 0xBF58476D1CE4E5B9
@@ -92,10 +94,10 @@ def mix_all(values: Words) -> Words:
 
 
 def permuted_all(positions: Integers, *, count: int, keys: Sequence[int | Words]) -> Integers:
-    """`permuted` for many positions, int64[n], under the keys of `keys_of`.
+    """Computes `permuted` for an array of positions, int64[n], with keys from `keys_of`.
 
-    keys: each a number, or one for every position, uint64[n]: those with equal keys are in one
-    permutation. Raises ValueError when a position is not in [0, count).
+    Each key is a scalar, or uint64[n] to select a different permutation for each position. Raises
+    ValueError if a position is not in [0, count).
     """
     import numpy as np
 
@@ -107,8 +109,8 @@ def permuted_all(positions: Integers, *, count: int, keys: Sequence[int | Words]
     low_mask = np.uint64((1 << int(half)) - 1)
     words = [np.asarray(key, dtype=np.uint64) for key in keys]
     values = positions.astype(np.uint64)
-    found = np.empty_like(values)
-    waiting = np.arange(len(values))
+    result = np.empty_like(values)
+    pending = np.arange(len(values))
     while True:
         left, right = values >> half, values & low_mask
         for key in words:
@@ -117,14 +119,14 @@ def permuted_all(positions: Integers, *, count: int, keys: Sequence[int | Words]
             mixed ^= left
             left, right = right, mixed
         values = (left << half) | right
-        found[waiting] = values
+        result[pending] = values
         outside = np.flatnonzero(values >= count)
         if not len(outside):
-            return found.astype(np.int64)
-        values, waiting = values[outside], waiting[outside]
+            return result.astype(np.int64)
+        values, pending = values[outside], pending[outside]
         words = [key[outside] if key.ndim else key for key in words]
 
 
 def _half_bits(count: int) -> int:
-    """Half of the smallest even number of bits that holds all of [0, count)."""
+    """Returns half of the smallest even number of bits that can represent [0, count)."""
     return max(1, ((count - 1).bit_length() + 1) // 2)

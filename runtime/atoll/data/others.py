@@ -1,9 +1,9 @@
-"""Whether the islands that begin a job together have the same data set.
+"""Fetches another member's data plan, to check that the first islands of a job use the same data.
 
-Who joins later gets the job's plan with the shared state. At the beginning each island opens its
-ledger by itself, and publishes it; the others read it in what the oldest one publishes.
+A later joiner receives the job's plan with the shared state. The first islands each open a ledger
+independently, so they compare their plans with the one that the oldest member publishes.
 
-Thread: the user's.
+Runs on the user's thread.
 """
 
 from __future__ import annotations
@@ -23,28 +23,30 @@ if TYPE_CHECKING:
 
 
 def plan_of(collectives: Collectives, peer: PeerId, *, timeout_s: float) -> Plan | None:
-    """The plan in the state that a member publishes now; None: it has none yet, or is gone."""
+    """Returns the plan that `peer` publishes, or None if it has none yet or is unreachable."""
     try:
-        return ledgers.from_json(_values_of(collectives, peer, timeout_s)["ledger"]).plan
+        return ledgers.from_json(_fetch_values(collectives, peer, timeout_s)["ledger"]).plan
     except (KeyError, TypeError, ValueError):
-        return None  # it shares something else than a method's state
+        return None  # Its shared state is not that of a method.
 
 
 def stream_of(
     collectives: Collectives, peer: PeerId, *, timeout_s: float
 ) -> tuple[ShardPlan, ...] | None:
-    """Works like `plan_of`, for the sources of a stream."""
+    """Returns the plan of each source of `peer`'s stream, or None as `plan_of` does."""
     try:
-        values = _values_of(collectives, peer, timeout_s)["stream"]
+        values = _fetch_values(collectives, peer, timeout_s)["stream"]
         plans = [ledger_from_json(value).plan for value in values]
     except (KeyError, TypeError, ValueError):
         return None
     return tuple(plan for plan in plans if plan is not None)
 
 
-def _values_of(collectives: Collectives, peer: PeerId, timeout_s: float) -> dict[str, Any]:
-    """Returns what a member publishes now besides tensors; nothing if it publishes nothing, or is
-    gone. Raises ValueError."""
+def _fetch_values(collectives: Collectives, peer: PeerId, timeout_s: float) -> dict[str, Any]:
+    """Returns the non-tensor values of `peer`'s shared state, or {} if they are unavailable.
+
+    Raises ValueError if the manifest is malformed.
+    """
     import torch
 
     target = torch.empty(MAX_MANIFEST_BYTES, dtype=torch.uint8, device="cpu")

@@ -1,4 +1,4 @@
-"""Estimates from the data after how many rounds a job will end. Pure."""
+"""Estimates the round in which a job will end, for progress reports. Pure."""
 
 from __future__ import annotations
 
@@ -9,15 +9,14 @@ from atoll.data.ledger import Ledger, count
 
 
 def rounds_due(limits: Limits, round_: int, ledger: Ledger) -> int:
-    """The number of the last round, after `round_` of them; 0: not known.
+    """Returns the job's total number of rounds when `round_` have finished, or 0 if unknown.
 
-    Passes are counted in rounds by the share of the data that the rounds so far have used, so the
-    number is an estimate where `limits` names passes.
+    A limit in passes is extrapolated from the data used so far, so the result is then an estimate.
     """
     ends = [] if limits.rounds is None else [limits.rounds]
     if limits.epochs is not None and ledger.plan is not None and round_ > 0:
-        dealt = (*ledger.shares, *ledger.ahead, *ledger.late)
-        left = count(ledger.pool) + sum(count(share.spans) for share in dealt)
+        unsettled = (*ledger.shares, *ledger.ahead, *ledger.late)
+        left = count(ledger.pool) + sum(count(share.spans) for share in unsettled)
         passes = ledger.epoch + 1 - left / ledger.plan.samples
         if passes > 0:
             ends.append(math.ceil(round_ * limits.epochs / passes))

@@ -1,5 +1,4 @@
-"""Decides which part of its island's data a process gets: one of its own, or the same as some
-others."""
+"""Derives a process's data-parallel rank within its island from a DeviceMesh or process group."""
 
 from __future__ import annotations
 
@@ -8,22 +7,22 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from atoll import errors
-from atoll.data.agreement import About, Gather
+from atoll.data.agreement import Gather, Topic
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
     from torch.distributed.device_mesh import DeviceMesh
 
-SHARING = {
+_MODEL_PARALLEL_DIMS = {
     *("tp", "tensor", "tensor_parallel", "sp", "sequence", "sequence_parallel"),
     *("cp", "context", "context_parallel", "pp", "pipe", "pipeline", "pipeline_parallel"),
 }
-"""Names of a mesh's dimensions along which processes work on the same samples."""
+"""Names of mesh dimensions along which all processes get the same samples."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRank:
-    """A process gets part `index` of the `count` parts of each of its island's batches."""
+    """Selects part `index` of the `count` parts into which an island splits each batch."""
 
     index: int = 0
     count: int = 1
@@ -33,7 +32,7 @@ WHOLE = DataRank()
 
 
 def part_of(data_parallel: DeviceMesh | ProcessGroup) -> DataRank:
-    """The part that a mesh or a group gives to this process. Raises MisuseError."""
+    """Returns this process's rank in a mesh or group. Raises MisuseError if it is not a member."""
     import torch.distributed as dist
     from torch.distributed.device_mesh import DeviceMesh
 
@@ -50,31 +49,34 @@ def part_of(data_parallel: DeviceMesh | ProcessGroup) -> DataRank:
             "data_parallel must be a DeviceMesh or a process group, "
             f"not {type(data_parallel).__name__}"
         )
-    place = data_parallel.get_coordinate()
-    if place is None:
+    coordinate = data_parallel.get_coordinate()
+    if coordinate is None:
         raise errors.MisuseError(
             "data_parallel: this process is not in the mesh; give one of all processes of an island"
         )
     names = data_parallel.mesh_dim_names or ("",) * data_parallel.ndim
     index, count = 0, 1
-    for name, at, size in zip(names, place, data_parallel.mesh.shape, strict=True):
-        if name not in SHARING:
+    for name, at, size in zip(names, coordinate, data_parallel.mesh.shape, strict=True):
+        if name not in _MODEL_PARALLEL_DIMS:
             index, count = index * size + at, count * size
     return DataRank(index=index, count=count)
 
 
 def check_parts(part: DataRank, gather: Gather) -> None:
-    """Raises MisuseError in all processes of an island when they do not make up whole parts."""
-    said = gather(About.PART, part.index << 20 | part.count)
-    if len(said) == 1:
+    """Raises MisuseError in all processes unless the island covers every part equally often."""
+    words = gather(Topic.PART, part.index << 20 | part.count)
+    if len(words) == 1:
         return
-    counts = {one & 0xFFFFF for one in said}
-    having = Counter(one >> 20 for one in said)
-    whole = having.keys() == set(range(part.count)) and len(set(having.values())) == 1
-    if len(counts) > 1 or not whole:
-        parts = ", ".join(f"{one >> 20} of {one & 0xFFFFF}" for one in said)
+    counts = {word & 0xFFFFF for word in words}
+    processes_per_part = Counter(word >> 20 for word in words)
+    is_balanced = (
+        processes_per_part.keys() == set(range(part.count))
+        and len(set(processes_per_part.values())) == 1
+    )
+    if len(counts) > 1 or not is_balanced:
+        parts = ", ".join(f"{word >> 20} of {word & 0xFFFFF}" for word in words)
         raise errors.MisuseError(
-            f"data_parallel does not fit this island's {len(said)} processes, which would get "
+            f"data_parallel does not fit this island's {len(words)} processes, which would get "
             f"parts {parts} of the data; give the dimensions of the DeviceMesh along which "
             'samples differ, mesh["dp"] say'
         )

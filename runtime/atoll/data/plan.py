@@ -1,8 +1,8 @@
 """Cuts a pass into an island's optimizer steps, and steps into batches. Pure.
 
-An optimizer step of an island takes `parts` batches: `accumulate` one after the other in each of
-its `processes`. Every process gets as many batches as the others, none of them empty, so that no
-collective inside the island waits for a process that has run out of data.
+One optimizer step of an island consumes `parts` batches: `accumulate` in each of its `processes`.
+All processes get the same number of batches and none is empty, so a collective inside the island
+never waits for a process that has run out of data.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ class Plan:
     samples: int
     """The length of the data set."""
     batch_size: int
-    """Samples of one optimizer step of an island."""
+    """Samples per optimizer step, over the whole island."""
     steps: int
-    """Optimizer steps of an island in one round."""
+    """Optimizer steps per round."""
     seed: int = 0
     """Seeds the order of the samples."""
     fingerprint: str = ""
-    """Identifies the data set's content, if the data set offers that."""
+    """Identifies the data set's content; empty if the data set has no fingerprint."""
     grown: int = 0
-    """Samples of an optimizer step now, if that is no longer `batch_size`."""
+    """Overrides `batch_size` once adaptive batch sizing has changed it; otherwise 0."""
     processes: int = 1
-    """This many processes of an island get batches of their own. 0: a former version did not
-    say."""
+    """The number of processes per island that get distinct batches; 0 in plans of older
+    versions."""
     accumulate: int = 1
-    """Batches of each process in one optimizer step."""
+    """Batches per process and optimizer step."""
     drop_last: bool = False
-    """All batches are full; what is left over at the end of a pass goes into the next one."""
+    """Whether all batches must be full. Leftover samples then carry over to the next pass."""
 
     @property
     def size(self) -> int:
-        """Samples of an optimizer step now."""
+        """The current number of samples per optimizer step."""
         return self.grown or self.batch_size
 
     @property
     def parts(self) -> int:
-        """Batches of an optimizer step."""
+        """The number of batches per optimizer step, over the whole island."""
         return max(1, self.processes) * self.accumulate
 
     def scaled(self, size: Fraction) -> Plan:
@@ -59,91 +59,91 @@ class Plan:
         )
 
     def same_order(self, other: Plan) -> bool:
-        """Whether a position stands for the same sample in both."""
+        """Returns whether both plans map positions to the same samples."""
         mine = (self.samples, self.seed, self.fingerprint)
         return mine == (other.samples, other.seed, other.fingerprint)
 
     @property
-    def least(self) -> int:
-        """Samples of the smallest optimizer step."""
+    def min_step_size(self) -> int:
+        """The number of samples in the smallest possible optimizer step."""
         return self.size if self.drop_last else self.parts
 
     def steps_in(self, samples: int) -> int:
-        """Returns the number of optimizer steps in these samples; the rest is less than a step."""
+        """Returns how many optimizer steps `samples` samples make."""
         if self.drop_last:
             return samples // self.size
         return min(-(-samples // self.size), samples // self.parts)
 
-    def first(self, samples: int, steps: int) -> int:
-        """Samples of the first `steps` of the optimizer steps that `samples` make.
+    def samples_in_steps(self, samples: int, steps: int) -> int:
+        """Returns how many of `samples` samples the first `steps` optimizer steps consume.
 
-        All steps are full but the last two, which share what does not fill them both: a last step
-        by itself might be a single sample, which batch normalization cannot take.
+        All steps are full except the last two, which split the remainder evenly. Otherwise the last
+        step might have a single sample, which batch normalization rejects.
         """
-        whole = self.steps_in(samples)
-        steps = min(steps, whole)
-        last_two = samples - (whole - 2) * self.size
-        if not steps or steps < whole - 1 or last_two >= 2 * self.size or self.drop_last:
+        total_steps = self.steps_in(samples)
+        steps = min(steps, total_steps)
+        last_two = samples - (total_steps - 2) * self.size
+        if not steps or steps < total_steps - 1 or last_two >= 2 * self.size or self.drop_last:
             return steps * self.size
-        return samples if steps == whole else samples - last_two // 2
+        return samples if steps == total_steps else samples - last_two // 2
 
-    def evenly(self, samples: int, islands: int) -> tuple[int, ...]:
-        """Samples of each island, if one round of equally many steps can take all of these.
+    def divide_evenly(self, samples: int, islands: int) -> tuple[int, ...]:
+        """Divides `samples` so that all islands finish them in one round of equally many steps.
 
-        So a learning-rate schedule has counted the same steps on all islands after every pass.
-        Empty: it cannot, or only with batches of a single sample.
+        This keeps learning-rate schedules in step across islands at the end of a pass. Returns each
+        island's sample count, or () if that is impossible or needs single-sample batches.
         """
         if self.drop_last or not islands:
             return ()
-        each, more = divmod(samples, islands)
-        largest = each + (more > 0)
+        each, remainder = divmod(samples, islands)
+        largest = each + (remainder > 0)
         steps = self.steps_in(each)
         if not 0 < steps <= self.steps or self.steps_in(largest) != steps:
             return ()
         for share in (each, largest):
             cut = list(self.cut(share))
-            least = min(end - begin for begin, end in cut)
-            if cut[-1][1] < share or least < min(2 * self.parts, self.size):
+            smallest = min(end - begin for begin, end in cut)
+            if cut[-1][1] < share or smallest < min(2 * self.parts, self.size):
                 return ()
-        return (largest,) * more + (each,) * (islands - more)
+        return (largest,) * remainder + (each,) * (islands - remainder)
 
-    def in_proportion(self, samples: int, sizes: Sequence[Fraction]) -> list[int]:
+    def divide_by_size(self, samples: int, sizes: Sequence[Fraction]) -> list[int]:
         """Returns how many of `samples` each island gets in one round, by its relative size.
 
-        Every process gets equally many, so all islands take about the same number of steps. When
-        too few samples are left for all islands, the last ones get none.
+        Every process gets the same number, so all islands take about equally many steps. If too few
+        samples remain for all islands, the last islands get none.
         """
         plans = [self.scaled(size) for size in sizes]
-        dealt = min(samples, sum(plan.size * plan.steps for plan in plans))
-        # What remains for the next round must make a step.
-        if dealt < samples and not self.drop_last and samples >= 2 * self._comfortable:
-            dealt = min(dealt, samples - self._comfortable)
-        needs = sum(plan._comfortable for plan in plans)
-        while len(plans) > 1 and needs > dealt:
-            needs -= plans.pop()._comfortable
+        to_assign = min(samples, sum(plan.size * plan.steps for plan in plans))
+        # Leave enough for at least one step in the next round.
+        if to_assign < samples and not self.drop_last and samples >= 2 * self._preferred_min_size:
+            to_assign = min(to_assign, samples - self._preferred_min_size)
+        needed = sum(plan._preferred_min_size for plan in plans)
+        while len(plans) > 1 and needed > to_assign:
+            needed -= plans.pop()._preferred_min_size
         shares, parts = [], sum(plan.parts for plan in plans)
         for plan in plans:
-            shares.append(plan.first(dealt * plan.parts // parts, plan.steps))
-            dealt, parts = dealt - shares[-1], parts - plan.parts
+            shares.append(plan.samples_in_steps(to_assign * plan.parts // parts, plan.steps))
+            to_assign, parts = to_assign - shares[-1], parts - plan.parts
         return shares + [0] * (len(sizes) - len(shares))
 
     @property
-    def _comfortable(self) -> int:
-        """The size of the smallest step that has no needless batch of a single sample."""
-        return max(self.least, min(2 * self.parts, self.size))
+    def _preferred_min_size(self) -> int:
+        """The size of the smallest step that avoids single-sample batches where possible."""
+        return max(self.min_step_size, min(2 * self.parts, self.size))
 
     def cut(self, samples: int) -> Iterator[tuple[int, int]]:
-        """[begin, end) of each optimizer step among so many samples."""
+        """Yields the range [begin, end) of each optimizer step within `samples` samples."""
         begin = 0
         for step in range(1, self.steps_in(samples) + 1):
-            end = self.first(samples, step)
+            end = self.samples_in_steps(samples, step)
             yield begin, end
             begin = end
 
 
 def part(begin: int, end: int, index: int, parts: int) -> tuple[int, int]:
-    """[begin, end) of one of `parts` parts of a range. The first ones are larger by one if it does
-    not divide."""
-    size, more = divmod(end - begin, parts)
-    first = begin + index * size + min(index, more)
-    return first, first + size + (index < more)
+    """Returns part `index` of [begin, end) split `parts` ways. The first parts get the
+    remainder."""
+    size, remainder = divmod(end - begin, parts)
+    first = begin + index * size + min(index, remainder)
+    return first, first + size + (index < remainder)

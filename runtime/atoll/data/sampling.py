@@ -1,6 +1,6 @@
-"""Maps places in an island's share to samples, many batches at a time. Pure.
+"""Maps offsets in an island's share to sample indices, many batches at a time. Pure.
 
-A share is a list of spans of positions; the order of the pass turns positions into samples.
+The share's spans map an offset to a position, and the order of the pass maps that to a sample.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from atoll.data.ledger import Span, Spans
 if TYPE_CHECKING:
     from atoll.data.order import Integers, SampleOrder
 
-_AT_ONCE = 1 << 14
-"""Samples whose order is computed together: NumPy's cost for a call is then spread over many."""
+_SAMPLES_PER_CALL = 1 << 14
+"""Samples permuted per NumPy call, enough to amortize the call overhead."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,53 +29,55 @@ class Pass:
     order: SampleOrder
 
     def samples_at(self, positions: Integers) -> Integers:
-        """The samples at these positions; those below 0 and from `samples` on are of the passes
-        before and after."""
+        """Returns the samples at these positions. Positions outside [0, samples) index earlier and
+        later passes."""
         if not len(positions) or (positions.min() >= 0 and positions.max() < self.samples):
             return self.order(positions, seed=self.seed, epoch=self.epoch)
         import numpy as np
 
         passes, within = np.divmod(positions, self.samples)
-        found = np.empty_like(positions)
+        indices = np.empty_like(positions)
         for other in np.unique(passes):
-            which = passes == other
+            mask = passes == other
             epoch = self.epoch + int(other)
-            found[which] = self.order(within[which], seed=self.seed, epoch=epoch)
-        return found
+            indices[mask] = self.order(within[mask], seed=self.seed, epoch=epoch)
+        return indices
 
 
-def positions_of(spans: Spans, places: Integers) -> Integers:
-    """The positions at these places of a share: its first position has place 0."""
+def positions_of(spans: Spans, offsets: Integers) -> Integers:
+    """Maps offsets within a share to positions in the pass."""
     import numpy as np
 
     begins = np.array([begin for begin, _ in spans], dtype=np.int64)
     ends = np.cumsum([end - begin for begin, end in spans], dtype=np.int64)
-    span = np.searchsorted(ends, places, side="right")
+    span = np.searchsorted(ends, offsets, side="right")
     shifts = begins - np.concatenate([[0], ends[:-1]])
-    found: Integers = places + shifts[span]
-    return found
+    positions: Integers = offsets + shifts[span]
+    return positions
 
 
-def next_positions(spans: Spans, members: Fraction | int, places: Integers) -> Integers:
-    """The positions at these places of what an island gets after this share, if no island comes or
-    goes: every one's share moves on by those of all members."""
+def next_positions(spans: Spans, members: Fraction | int, offsets: Integers) -> Integers:
+    """Predicts the positions at these offsets of the island's next share.
+
+    Assumes that no island joins or leaves, so that each share advances by the total of all shares.
+    """
     if not spans:
-        return places[:0]
-    return places + spans[-1][0] + int(members * sum(end - begin for begin, end in spans))
+        return offsets[:0]
+    return offsets + spans[-1][0] + int(members * sum(end - begin for begin, end in spans))
 
 
 def sample_lists(pass_: Pass, spans: Spans, ranges: Sequence[Span]) -> Iterator[Integers]:
-    """The samples of each batch. ranges: the places [begin, end) that each batch has in a share."""
+    """Yields the sample indices of each batch, given its offsets [begin, end) in the share."""
     import numpy as np
 
     done = 0
     while done < len(ranges):
-        first, together = done, 0
-        while done < len(ranges) and (done == first or together < _AT_ONCE):
-            together += ranges[done][1] - ranges[done][0]
+        first, size = done, 0
+        while done < len(ranges) and (done == first or size < _SAMPLES_PER_CALL):
+            size += ranges[done][1] - ranges[done][0]
             done += 1
-        places = np.concatenate([np.arange(*each) for each in ranges[first:done]])
-        found, at = pass_.samples_at(positions_of(spans, places)), 0
+        offsets = np.concatenate([np.arange(*each) for each in ranges[first:done]])
+        indices, at = pass_.samples_at(positions_of(spans, offsets)), 0
         for begin, end in ranges[first:done]:
-            yield found[at : at + end - begin]
+            yield indices[at : at + end - begin]
             at += end - begin

@@ -1,7 +1,7 @@
-"""The user's iterator over a stream: batches of this process, round after round of its island.
+"""The iterator behind `Session.batches` for streams.
 
-It belongs to the user's thread, and works as that over data with a length (`atoll.data.batches`):
-an island that has nothing to train on takes part in the exchange with weight zero.
+It runs on the user's thread and mirrors `atoll.data.batches`: an island with no data for a round
+joins the exchange with weight zero.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data import shard_ledger as ledgers
-from atoll.data.agreement import About
-from atoll.data.shard_reading import Reading
+from atoll.data.agreement import Topic
+from atoll.data.shard_reading import StreamReader
 from atoll.data.tokens import tokens_of
 
 if TYPE_CHECKING:
@@ -26,7 +26,8 @@ Plans = tuple["ShardPlan", ...]
 
 
 class StreamMethod(Protocol):
-    """Defines what a method shows to a stream."""
+    """The interface through which the iterator reads a method's stream position and drives its
+    rounds."""
 
     sync_every: int
     running: int
@@ -46,81 +47,85 @@ class StreamMethod(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamSource:
-    """Holds where one call's batches come from, and what it knows of the rest of its island and
-    job."""
+    """The inputs of one `Session.batches` call: the stream, the method and the session's
+    callbacks."""
 
     method: StreamMethod
-    reading: Reading
+    reader: StreamReader
     cursor: Cursor
     plans: Plans
     before: Plans
-    """The plans of the last stream that this program read."""
+    """The plans of the previous stream that this script read."""
     peer: bytes
     collate: Callable[[Any], Any]
     is_leaving: Callable[[], bool]
     leave: Callable[[], None]
     compare: Callable[[Plans, Plans], None]
-    """Compares plans that were opened here, in the place of others, with those of other islands."""
+    """Checks newly opened plans against other islands'. Takes the new and the previous plans."""
 
 
 def iterate(source: StreamSource, limits: Limits) -> Iterator[Any]:
-    """Batches until the limits are reached or the island is to leave; ends the reading.
+    """Yields batches until a limit is reached or the island must leave, then closes the reader.
 
-    Raises MisuseError, MismatchError when the stream differs from that of the other islands, and
-    DataError when it cannot be read here.
+    Raises:
+        MisuseError: The job already trains on a map-style data set, or the shards are too small.
+        MismatchError: The stream differs from that of the other islands.
+        DataError: This island cannot read the stream.
     """
     method, is_open = source.method, False
-    method.stream.tell = lambda: source.reading.memo(method.turn, method.running)
+    method.stream.tell = lambda: source.reader.memo(method.turn, method.running)
     while True:
-        said = source.cursor.gather(About.SHARE, method.stream.epoch << 1 | source.is_leaving())
-        is_leaving = any(one & 1 for one in said)
-        is_over = limits.reached(method.running, said[0] >> 1)
-        if is_over or is_leaving:
+        words = source.cursor.gather(Topic.SHARE, method.stream.epoch << 1 | source.is_leaving())
+        is_leaving = any(word & 1 for word in words)
+        limit_reached = limits.reached(method.running, words[0] >> 1)
+        if limit_reached or is_leaving:
             break
         if is_open:
-            yield from _round(source)
+            yield from _round_batches(source)
         else:
             open_stream(source)
             is_open = True
     method.finish()
     method.stream.tell = bytes
-    source.reading.close()
-    if not is_over:
-        # The others go on: a collective that the program still calls would not be theirs.
+    source.reader.close()
+    if not limit_reached:
+        # The others keep training, so any later collective of this script would not match theirs.
         source.leave()
 
 
 def open_stream(source: StreamSource) -> None:
-    """Gives the islands their shards, unless the job has done that.
+    """Opens the method's ledgers on this stream, or checks it against already open ledgers.
 
-    The stream, and how it is cut, may change from pass to pass. Raises MisuseError and
-    MismatchError.
+    The stream and the batch arguments may change between passes. Raises MisuseError or
+    MismatchError, as `iterate` does.
     """
     method, mine = source.method, source.plans
     if method.ledger.plan is not None:
         raise errors.MisuseError("this job's data have a length; it cannot go on with a stream")
-    jobs = tuple(ledger.plan for ledger in method.stream.sources if ledger.plan is not None)
-    if jobs == mine:
-        method.open_stream(jobs)  # Another shard group of this process may not have them yet.
+    job_plans = tuple(ledger.plan for ledger in method.stream.sources if ledger.plan is not None)
+    if job_plans == mine:
+        method.open_stream(job_plans)  # Another shard group of this process may not have them yet.
         return
-    if jobs and not (all(map(ledgers.at_start, method.stream.sources)) and _is_next(source, jobs)):
-        check_plans(mine, jobs)
+    if job_plans and not (
+        all(map(ledgers.at_start, method.stream.sources)) and _switches_stream(source, job_plans)
+    ):
+        check_plans(mine, job_plans)
     method.open_stream(mine)
-    source.compare(mine, jobs)
+    source.compare(mine, job_plans)
 
 
-def _is_next(source: StreamSource, jobs: Plans) -> bool:
-    """Whether this program had the job's stream before, and now asks for another one."""
-    return source.before == jobs
+def _switches_stream(source: StreamSource, job_plans: Plans) -> bool:
+    """Returns whether this script was reading the job's stream before it asked for another."""
+    return source.before == job_plans
 
 
-def check_plans(mine: Plans, jobs: Plans, whose: str = "the job's") -> None:
-    """Raises MismatchError that names what differs."""
-    if len(mine) != len(jobs):
+def check_plans(mine: Plans, job_plans: Plans, whose: str = "the job's") -> None:
+    """Raises MismatchError naming the first argument in which the plans differ."""
+    if len(mine) != len(job_plans):
         raise errors.MismatchError(
-            f"this island's stream has {len(mine)} sources, {whose} {len(jobs)}"
+            f"this island's stream has {len(mine)} sources, {whose} {len(job_plans)}"
         )
-    for own, other in zip(mine, jobs, strict=True):
+    for own, other in zip(mine, job_plans, strict=True):
         for name, value in arguments_of(own).items():
             theirs = arguments_of(other)[name]
             if value != theirs:
@@ -131,7 +136,7 @@ def check_plans(mine: Plans, jobs: Plans, whose: str = "the job's") -> None:
 
 
 def arguments_of(plan: ShardPlan) -> dict[str, object]:
-    """A plan in the words of those who call `Session.batches`."""
+    """Returns the plan as the user-facing arguments of `Session.batches`."""
     return {
         "shards": plan.shards,
         "batch_size": plan.batch_size,
@@ -145,28 +150,29 @@ def arguments_of(plan: ShardPlan) -> dict[str, object]:
     }
 
 
-def _round(source: StreamSource) -> Iterator[Any]:
-    method, reading, cursor = source.method, source.reading, source.cursor
-    turn, steps = method.turn, reading.plan.steps
+def _round_batches(source: StreamSource) -> Iterator[Any]:
+    """Yields the remaining batches of one round, then ends the round if the method has not."""
+    method, reader, cursor = source.method, source.reader, source.cursor
+    turn, steps = method.turn, reader.plan.steps
     cursor.begin(turn)
-    reading.begin(turn, source.peer, method.stream.sources, method.round)
+    reader.begin(turn, source.peer, method.stream.sources, method.round)
     method.begin_share(steps)
-    while reading.steps < steps:
-        step = reading.next_step()
+    while reader.steps < steps:
+        step = reader.next_step()
         if step is None:
             break
         batches, counts = step
         for number, (samples, count) in enumerate(zip(batches, counts, strict=True), 1):
             batch = source.collate(samples)
-            is_last = reading.steps == steps and number == len(batches)
+            is_last = reader.steps == steps and number == len(batches)
             tokens = cursor.tokens.drew(
-                tokens_of(batch, len(samples)), count, parts=reading.part.count, last=is_last
+                tokens_of(batch, len(samples)), count, parts=reader.part.count, last=is_last
             )
             method.drew(count, tokens)
             yield batch
             if method.turn != turn:
                 return
     if method.turn == turn:
-        if reading.steps >= steps:
-            cursor.missed_steps()
+        if reader.steps >= steps:
+            cursor.warn_missed_steps()
         method.end_round()

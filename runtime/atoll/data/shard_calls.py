@@ -1,4 +1,4 @@
-"""The calls of `session.batches` with a stream: what a session remembers from one to the next."""
+"""The entry point of `Session.batches` for streams."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
-from atoll.data.agreement import About
+from atoll.data.agreement import Topic
 from atoll.data.shard_batches import Plans, StreamSource, iterate
-from atoll.data.shard_island import GathersInIsland, Island
-from atoll.data.shard_reading import Reading
+from atoll.data.shard_island import GathersInIsland, IslandChannel
+from atoll.data.shard_reading import StreamReader
 
 if TYPE_CHECKING:
     from atoll.data.batches import Cursor, Limits
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 Collate = Callable[[Any], Any]
 
-_PATIENCE_S = 2.0
+_CLOSE_TIMEOUT_S = 2.0
 
 
 class InIsland(GathersInIsland, Protocol):
-    """A session, as far as a stream needs it."""
+    """The part of a session that streams need."""
 
     @property
     def peer_id(self) -> bytes: ...
@@ -36,7 +36,8 @@ class InIsland(GathersInIsland, Protocol):
 
 
 class StreamCalls:
-    """Keeps one session's readers between calls."""
+    """Keeps a session's stream reader open between calls, so that a call can resume the last
+    one."""
 
     def __init__(
         self,
@@ -45,12 +46,12 @@ class StreamCalls:
         leave: Callable[[], None],
         compare: Callable[[Plans, Plans], None],
     ) -> None:
-        """leave, compare: as in `StreamSource`."""
+        """`leave` and `compare` are passed on to `StreamSource`."""
         self._session, self._cursor = session, cursor
         self._leave, self._compare = leave, compare
-        self._island = Island(session, session.shards)
-        self._reading: Reading | None = None
-        # The last call had these arguments.
+        self._island = IslandChannel(session, session.shards)
+        self._reader: StreamReader | None = None
+        # The arguments of the previous call.
         self._data: object = None
         self._plans: Plans = ()
 
@@ -64,28 +65,29 @@ class StreamCalls:
         collate: Collate | None,
         limits: Limits,
     ) -> Iterator[Any]:
-        """The batches of one call. data: what the caller gave."""
+        """Returns the batches of one call. Reuses the open reader if `data`, the user's stream
+        object, and the arguments are unchanged."""
         if collate is None:
             from torch.utils.data import default_collate
 
-            as_torch_does: Collate = default_collate
-            collate = as_torch_does
-        before, reading = self._plans, self._reading
-        goes_on = (
-            reading is not None
-            and not reading.is_over
+            default: Collate = default_collate
+            collate = default
+        before, reader = self._plans, self._reader
+        can_resume = (
+            reader is not None
+            and not reader.is_closed
             and self._data is data
-            and (self._plans, reading.part) == (plans, part)
+            and (self._plans, reader.part) == (plans, part)
         )
-        if reading is None or not goes_on:
-            if reading is not None:
-                reading.close()
-            parts = self._cursor.gather(About.PART, part.index)
-            reading = Reading(sources, plans, part, self._island, parts)
-            self._reading, self._data, self._plans = reading, data, plans
+        if reader is None or not can_resume:
+            if reader is not None:
+                reader.close()
+            parts = self._cursor.gather(Topic.PART, part.index)
+            reader = StreamReader(sources, plans, part, self._island, parts)
+            self._reader, self._data, self._plans = reader, data, plans
         source = StreamSource(
             method=method,
-            reading=reading,
+            reader=reader,
             cursor=self._cursor,
             plans=plans,
             before=before,
@@ -98,14 +100,14 @@ class StreamCalls:
         return iterate(source, limits)
 
     def close(self) -> None:
-        """Ends the reading. Waits a moment for the stream to let go of its threads, which may not
-        survive the interpreter's end."""
-        if self._reading is not None:
-            self._reading.close(_PATIENCE_S)
+        """Closes the reader. Waits briefly for its threads, which may crash if they are still
+        running at interpreter exit."""
+        if self._reader is not None:
+            self._reader.close(_CLOSE_TIMEOUT_S)
 
 
 def plans_of(base: ShardPlan, sources: Sequence[Shards], weights: Sequence[float]) -> Plans:
-    """A plan for each source of a stream."""
+    """Returns a plan for each source of a stream."""
     return tuple(
         replace(
             base,
@@ -113,14 +115,14 @@ def plans_of(base: ShardPlan, sources: Sequence[Shards], weights: Sequence[float
             fingerprint=source.fingerprint,
             weight=weight,
             endless=len(sources) > 1,
-            seed=base.seed + number,  # those of the same size would have the same order
+            seed=base.seed + number,  # Otherwise sources of equal size would share one order.
         )
         for number, (source, weight) in enumerate(zip(sources, weights, strict=True))
     )
 
 
 def check_options(workers: int, options: Mapping[str, Any]) -> None:
-    """Raises MisuseError: a DataLoader of the session's own is for data with a length."""
+    """Raises MisuseError if DataLoader options are given; they apply only to map-style data."""
     if workers or options:
         raise errors.MisuseError(
             "num_workers and loader are for data with a length; a stream is read ahead by a "

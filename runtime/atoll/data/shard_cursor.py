@@ -1,10 +1,10 @@
-"""One open shard: where its reader is, and how it gets there.
+"""Reads one shard, starting at any sample.
 
-The exact rule is the number of the sample, counted from the shard's beginning. Where the iterable
-can load a state, a reader goes on from one that another had taken, and compares the next sample; if
-that is another one it reads the shard from its beginning instead.
+A position is the index of a sample within the shard. If the shard's iterable supports
+`load_state_dict`, the cursor seeks by loading the previous reader's state, and verifies the next
+sample against that reader's digest. Otherwise, or on a mismatch, it skips from the beginning.
 
-Thread: the reader's.
+Seeking and reading run on the feed's background thread.
 """
 
 from __future__ import annotations
@@ -18,114 +18,112 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.data.shard_items import Mark, Piece
+from atoll.data.shard_items import Piece, ResumeMark
 
 if TYPE_CHECKING:
     from atoll.data.shard_source import Shards
 
 logger = logging.getLogger(__name__)
 
-MAX_STATE = 1024
-"""Characters of a state that is told to others: it travels with every round."""
+MAX_STATE_CHARS = 1024
+"""The longest packed shard state that is sent to other islands. It is sent every round."""
 
-_MOST_BYTES = 4096
+_MAX_DIGEST_BYTES = 4096
 """A digest reads at most this many bytes of a tensor or text."""
 
-_MOST_ITEMS = 64
+_MAX_DIGEST_ITEMS = 64
 
 
-class Warnings:
+class StreamWarnings:
     """Logs each warning once for a stream, however many shards it applies to."""
 
     def __init__(self) -> None:
-        self._told: set[str] = set()
-        self.varies = False
-        """The stream gives other samples every time, even here: they cannot be compared."""
+        self._logged: set[str] = set()
+        self.nondeterministic = False
+        """Whether the stream yields different samples on every read, making digests useless."""
 
-        self.has_no_state = False
-        """The shard has no state that could be sent to other islands."""
+        self.state_disabled = False
+        """Whether shard states have turned out to be too large, or not JSON."""
 
-    def without_state(self) -> None:
-        """The state is not told any more."""
-        self.has_no_state = True
+    def disable_state(self) -> None:
+        """Stops sending shard states to other islands, with a warning."""
+        self.state_disabled = True
         self.once(
             "the state of this stream is not JSON of some hundred bytes, so it is not told to "
             "other islands: whoever goes on in the middle of a shard reads it from its beginning"
         )
 
     def once(self, text: str, *values: object) -> None:
-        if text not in self._told:
-            self._told.add(text)
+        if text not in self._logged:
+            self._logged.add(text)
             logger.warning(text, *values)
 
 
 class ShardCursor:
     """Reads one shard forward, from any of its samples."""
 
-    def __init__(self, source: Shards, number: int, epoch: int, warnings: Warnings) -> None:
+    def __init__(self, source: Shards, number: int, epoch: int, warnings: StreamWarnings) -> None:
         self.number, self.at = number, 0
-        """The shard, and the number of the next sample."""
+        """The shard's number, and the index of the next sample."""
         self._source, self._epoch, self._warnings = source, epoch, warnings
         self._shard: Any = None
         self._samples: Iterator[Any] | None = None
 
-    def go_to(self, start: int, mark: Mark | None = None) -> None:
-        """Moves to sample number `start`. `mark` describes an earlier sample that was read before.
+    def seek(self, start: int, mark: ResumeMark | None = None) -> None:
+        """Advances to sample `start`. `mark` describes an earlier sample as its reader saw it.
 
-        Raises DataError when the shard is not what it was, and whatever the stream raises.
+        Raises DataError if the shard has changed since then. The stream's own exceptions propagate.
         """
         if self._samples is None:
-            self._open(start, mark)
+            self._open_at_mark(start, mark)
         while self.at < start:
             if next(self, _END) is _END:
-                break  # The next read finds out.
+                break  # The next read reports the end.
 
     def __iter__(self) -> Iterator[Any]:
         return self
 
     def __next__(self) -> Any:
         if self._samples is None:
-            self._begin(None)
+            self._open(None)
         assert self._samples is not None
         sample = next(self._samples)
         self.at += 1
         return sample
 
     def state(self) -> str:
-        """Returns what `state_dict()` says now, as JSON; empty: nothing that can be told to
-        others."""
+        """Returns the shard's `state_dict()` as JSON, or "" if it has no state that can be sent."""
         state_dict = getattr(self._shard, "state_dict", None)
-        if not callable(state_dict) or not self.at or self._warnings.has_no_state:
+        if not callable(state_dict) or not self.at or self._warnings.state_disabled:
             return ""
         try:
             return json.dumps(state_dict())
         except (TypeError, ValueError):
-            self._warnings.without_state()
+            self._warnings.disable_state()
             return ""
 
     def close(self) -> None:
-        """Lets go of the shard."""
+        """Closes the shard's iterator."""
         close = getattr(self._samples, "close", None)
         if callable(close):
             close()
         self._samples = self._shard = None
 
-    # --- within -----------------------------------------------------------------------------------
-
-    def _open(self, start: int, mark: Mark | None) -> None:
+    def _open_at_mark(self, start: int, mark: ResumeMark | None) -> None:
+        """Opens the shard just after the marked sample, and checks that the sample is unchanged."""
         if mark is None or mark.at >= start:
             return
-        if mark.state and self._loads(mark):
+        if mark.state and self._try_load_state(mark):
             return
-        found = self._digest_at(mark.at)
-        if found == mark.digest or self._warnings.varies:
+        digest = self._digest_at(mark.at)
+        if digest == mark.digest or self._warnings.nondeterministic:
             return
-        if found is None:
+        if digest is None:
             raise errors.DataError(
                 f"shard {self.number} has only {self.at} samples now, and had more before"
             )
-        if self._digest_at(mark.at) != found:
-            self._warnings.varies = True
+        if self._digest_at(mark.at) != digest:
+            self._warnings.nondeterministic = True
             self._warnings.once(
                 "this stream gives other samples every time it is opened; what counts is their "
                 "number"
@@ -136,35 +134,36 @@ class ShardCursor:
             "before"
         )
 
-    def _loads(self, mark: Mark) -> bool:
-        """Whether the state leads to the sample that it led to before."""
+    def _try_load_state(self, mark: ResumeMark) -> bool:
+        """Loads the mark's state. Returns whether the next sample matches the mark."""
         try:
-            self._begin(_unpacked(mark.state))
+            self._open(_unpack_state(mark.state))
             self.at = mark.at
-            if digest_of(next(self, _END)) == mark.digest or self._warnings.varies:
+            if digest_of(next(self, _END)) == mark.digest or self._warnings.nondeterministic:
                 return True
-            why: object = "it leads to another sample"
+            reason: object = "it leads to another sample"
         except (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError) as error:
-            why = repr(error)
+            reason = repr(error)
         self._warnings.once(
             "the state of shard %d that another process had taken is no use here (%s); it is read "
             "from its beginning",
             self.number,
-            why,
+            reason,
         )
         return False
 
     def _digest_at(self, at: int) -> int | None:
-        """Reads the shard from its beginning, up to and with sample `at`. None: it ends before."""
+        """Rereads the shard through sample `at` and returns its digest, or None if there is
+        none."""
         self.close()
-        self._begin(None)
+        self._open(None)
         while self.at < at:
             if next(self, _END) is _END:
                 return None
         sample = next(self, _END)
         return None if sample is _END else digest_of(sample)
 
-    def _begin(self, state: Any) -> None:
+    def _open(self, state: Any) -> None:
         self._shard, self.at = self._source.open(self.number, self._epoch), 0
         if state is not None:
             self._shard.load_state_dict(state)
@@ -172,26 +171,26 @@ class ShardCursor:
 
 
 class _End:
-    """Comes after the last sample."""
+    """The sentinel for the end of a shard."""
 
 
 _END = _End()
 
 
-def told(piece: Piece, warnings: Warnings) -> Piece:
-    """A piece as others hear of it, with its state packed; without, if that is too long."""
+def pack_state(piece: Piece, warnings: StreamWarnings) -> Piece:
+    """Compresses a piece's shard state for sending, or drops the state if it is too long."""
     mark = piece.mark
     if mark is None or not mark.state:
         return piece
     state = base64.b64encode(zlib.compress(mark.state.encode())).decode()
-    if len(state) > MAX_STATE:
-        warnings.without_state()
+    if len(state) > MAX_STATE_CHARS:
+        warnings.disable_state()
         state = ""
     return replace(piece, mark=replace(mark, state=state))
 
 
-def _unpacked(text: str) -> Any:
-    """The state in a piece that was `told`. Raises ValueError."""
+def _unpack_state(text: str) -> Any:
+    """Decodes a state written by `pack_state`. Raises ValueError if it is malformed."""
     try:
         return json.loads(zlib.decompress(base64.b64decode(text)))
     except zlib.error as error:
@@ -199,26 +198,27 @@ def _unpacked(text: str) -> Any:
 
 
 def digest_of(sample: object) -> int:
-    """Hashes a sample's numbers, texts and the beginnings of its tensors into 32 bits."""
+    """Returns a 32-bit hash of a sample. Long strings, tensors and containers contribute a
+    prefix."""
     return _digest(sample, 0)
 
 
 def _digest(value: object, crc: int) -> int:
     match value:
         case str():
-            return zlib.crc32(value[:_MOST_BYTES].encode("utf-8", "replace"), crc)
+            return zlib.crc32(value[:_MAX_DIGEST_BYTES].encode("utf-8", "replace"), crc)
         case bytes() | bytearray():
-            return zlib.crc32(value[:_MOST_BYTES], crc)
+            return zlib.crc32(value[:_MAX_DIGEST_BYTES], crc)
         case bool() | int() | float() | None:
             return zlib.crc32(repr(value).encode(), crc)
         case Mapping():
-            for key, one in list(value.items())[:_MOST_ITEMS]:
-                crc = _digest(one, _digest(key, crc))
+            for key, element in list(value.items())[:_MAX_DIGEST_ITEMS]:
+                crc = _digest(element, _digest(key, crc))
             return crc
         case Sequence():
             crc = zlib.crc32(str(len(value)).encode(), crc)
-            for one in value[:_MOST_ITEMS]:
-                crc = _digest(one, crc)
+            for element in value[:_MAX_DIGEST_ITEMS]:
+                crc = _digest(element, crc)
             return crc
     return _digest_of_array(value, crc)
 
@@ -230,10 +230,10 @@ def _digest_of_array(value: object, crc: int) -> int:
     if callable(numpy) and getattr(getattr(value, "device", None), "type", "") == "cpu":
         try:
             array = numpy()
-        except (RuntimeError, TypeError):  # bfloat16, or part of a graph
+        except (RuntimeError, TypeError):  # It is bfloat16, or requires grad.
             array = None
     flat = getattr(array, "ravel", None)
     if flat is None or getattr(getattr(array, "dtype", None), "kind", "O") not in "biufc":
         return zlib.crc32(type(value).__name__.encode(), crc)
     crc = zlib.crc32(repr(array.shape).encode(), crc)
-    return zlib.crc32(array.reshape(-1)[: _MOST_BYTES // array.itemsize].tobytes(), crc)
+    return zlib.crc32(array.reshape(-1)[: _MAX_DIGEST_BYTES // array.itemsize].tobytes(), crc)

@@ -1,8 +1,8 @@
-"""Decides who reads which shards next. Pure, and the same on all members.
+"""Distributes the unread parts of a stream among readers. Pure, so all members get the same result.
 
-A reader keeps what it has. One that will soon have nothing gets more: first of what nobody reads,
-then half of the shards that the reader with the most has not opened. When there are none left, an
-open shard is shared: each of its readers takes every n-th sample, and reads past the others'.
+A reader keeps its items. When it runs low it gets more: first from the pool of unassigned items,
+then half of the unopened shards of the reader that has the most. If no unopened shards remain,
+readers share an open one: each takes every n-th sample and skips the others.
 """
 
 from __future__ import annotations
@@ -12,174 +12,182 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from atoll.data.shard_items import Item, Move, Opened, Seat, Unopened, split
+from atoll.data.shard_items import Handover, Item, Opened, ReaderId, Unopened, split
 from atoll.data.shard_plan import ShardPlan
 
-_UNKNOWN = 1 << 40
-"""Samples of a shard, while nobody has come to the end of one."""
+_UNKNOWN_LENGTH = 1 << 40
+"""The assumed number of samples per shard until some shard has been read to its end."""
 
-_READ_PAST = 16
-"""A reader may skip this many samples for one that is used, when an open shard is shared: reading
-is that much faster than training, or the data would be too slow anyway."""
+_MAX_SKIP_RATIO = 16
+"""How many samples a reader may skip per sample gained when it joins an open shard. Reading is at
+least that much faster than training, or the stream would be the bottleneck anyway."""
 
 _Taker = TypeVar("_Taker")
 _Giver = TypeVar("_Giver")
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
-class Hand:
-    """A reader while it is dealt to. busy: it is in the middle of what it has, which stays as it
-    is. going: what it gives up when the next round commits."""
+class ReaderQueue:
+    """A reader's items during balancing.
 
-    seat: Seat
+    A `busy` reader is still in the round, so its items must not change. `outgoing` lists the items
+    that it hands over when the next round commits.
+    """
+
+    reader_id: ReaderId
     items: list[Item]
     busy: bool = False
-    going: list[Move] = field(default_factory=list)
+    outgoing: list[Handover] = field(default_factory=list)
 
     @property
     def peer(self) -> bytes:
-        return self.seat[0]
+        return self.reader_id[0]
 
     @property
     def unopened(self) -> int:
         return sum(item.end - item.begin for item in self.items if isinstance(item, Unopened))
 
 
-class Table:
-    """Deals `pool` out to `hands`, which it changes both."""
+class Balancer:
+    """Moves items from a pool to readers, and between readers. Modifies the queues in place."""
 
     def __init__(
         self,
         plan: ShardPlan,
-        hands: Sequence[Hand],
+        queues: Sequence[ReaderQueue],
         pool: Iterable[Item],
         *,
         mean: int | None,
         lead: bool,
     ) -> None:
-        """mean: samples of a shard; None: nobody knows. lead: readers give up nothing at once."""
+        """`mean` is the mean shard length in samples, or None if unknown. With `lead`, moves
+        between readers are deferred to the next commit."""
         self.pool = list(pool)
-        self._hands = {hand.seat: hand for hand in hands}
+        self._queues = {queue.reader_id: queue for queue in queues}
         self._plan, self._mean, self._lead = plan, mean, lead
-        self._free = [hand for hand in hands if not hand.busy]
-        self._waits = any(hand.busy and (hand.items or hand.going) for hand in hands)
-        self._low = plan.round_size * (3 if lead else 2)
+        self._free = [queue for queue in queues if not queue.busy]
+        self._busy_have_items = any(
+            queue.busy and (queue.items or queue.outgoing) for queue in queues
+        )
+        self._low_watermark = plan.round_size * (3 if lead else 2)
 
-    def move(self, moves: Iterable[Move]) -> None:
-        """Carries out what was decided. The part of a reader that is gone is nobody's."""
+    def move(self, moves: Iterable[Handover]) -> None:
+        """Carries out moves. Parts meant for a reader that has left go to the pool."""
         for move in moves:
             item = move.item
             parts: Sequence[Item] = (item,)
             if isinstance(item, Opened):
                 parts = split(item, len(move.to))
-            for seat, part in zip(move.to, parts, strict=False):
-                hand = self._hands.get(seat)
-                (self.pool if hand is None else hand.items).append(part)
+            for reader_id, part in zip(move.to, parts, strict=False):
+                queue = self._queues.get(reader_id)
+                (self.pool if queue is None else queue.items).append(part)
 
-    def give(self) -> None:
-        """Deals out the pool, but for what everybody has refused."""
-        self._spread()
-        self._give_opened()
-        self._give_unopened()
+    def assign_pool(self) -> None:
+        """Assigns the pool's items, except those that every island has failed to read."""
+        self._split_pool()
+        self._assign_opened()
+        self._assign_unopened()
 
-    def share(self) -> None:
-        """Moves items from rich readers to those that have too little."""
+    def redistribute(self) -> None:
+        """Moves items from readers with a surplus to those that are running low."""
         self._share_unopened()
         self._share_opened()
 
     @property
-    def wanted(self) -> int:
-        """Samples that readers could do with, and that are not there."""
+    def shortfall(self) -> int:
+        """The number of samples that readers are short of and that the pool cannot supply."""
         if any(isinstance(item, Unopened) for item in self.pool):
             return 0
-        return sum(max(0, self._low - self._left(hand)) for hand in self._free)
+        return sum(max(0, self._low_watermark - self._remaining(queue)) for queue in self._free)
 
     @property
     def is_stuck(self) -> bool:
-        """Whether no island can take another step with what it has."""
-        if self._waits or any(hand.going for hand in self._free):
+        """Whether no island has enough samples for another step."""
+        if self._busy_have_items or any(queue.outgoing for queue in self._free):
             return False
-        able: dict[bytes, bool] = {}
-        for hand in self._free:
-            able[hand.peer] = able.get(hand.peer, True) and self._may_step(hand)
-        return bool(able) and not any(able.values())
+        can_step: dict[bytes, bool] = {}
+        for queue in self._free:
+            can_step[queue.peer] = can_step.get(queue.peer, True) and self._may_step(queue)
+        return bool(can_step) and not any(can_step.values())
 
-    def collect(self) -> bool:
-        """Gives the oldest island all that is left over. Returns whether it can take a step then.
+    def collect_leftovers(self) -> bool:
+        """Moves all leftovers to the oldest island. Returns whether it can then take a step.
 
-        Requires that no island can.
+        Requires `is_stuck`.
         """
-        items = [item for hand in self._free for item in hand.items if isinstance(item, Opened)]
-        oldest = [hand for hand in self._free if hand.peer == self._free[0].peer]
-        if sum(map(self.size, items)) < len(oldest) * self._plan.least:
+        items = [item for queue in self._free for item in queue.items if isinstance(item, Opened)]
+        oldest = [queue for queue in self._free if queue.peer == self._free[0].peer]
+        if sum(map(self.size, items)) < len(oldest) * self._plan.min_step_size:
             return False
-        for hand in self._free:
-            hand.items = [item for item in hand.items if isinstance(item, Unopened)]
+        for queue in self._free:
+            queue.items = [item for item in queue.items if isinstance(item, Unopened)]
         for item in items:
-            turn = self._poorest(oldest)
+            turn = self._emptiest(oldest)
             for index, part in enumerate(split(item, len(oldest)), turn):
                 oldest[index % len(oldest)].items.append(part)
         return not self.is_stuck
 
     def size(self, item: Item) -> int:
-        """Samples of an item, as far as is known."""
+        """Returns an item's number of samples, estimated if the shard's length is unknown."""
         mean = self._mean
         if isinstance(item, Unopened):
-            return (item.end - item.begin) * (_UNKNOWN if mean is None else mean)
+            return (item.end - item.begin) * (_UNKNOWN_LENGTH if mean is None else mean)
         if item.size is not None:
             return item.size
         if mean is None:
-            return _UNKNOWN // item.step
+            return _UNKNOWN_LENGTH // item.step
         return max(mean - item.start, mean // 4, item.step) // item.step
 
-    # --- within -----------------------------------------------------------------------------------
+    def _remaining(self, queue: ReaderQueue) -> int:
+        return sum(map(self.size, queue.items))
 
-    def _left(self, hand: Hand) -> int:
-        return sum(map(self.size, hand.items))
+    def _may_step(self, queue: ReaderQueue) -> bool:
+        """Returns False only if the reader certainly lacks the samples for a step."""
+        is_known = all(isinstance(item, Opened) and item.end is not None for item in queue.items)
+        return not is_known or self._remaining(queue) >= self._plan.min_step_size
 
-    def _may_step(self, hand: Hand) -> bool:
-        is_known = all(isinstance(item, Opened) and item.end is not None for item in hand.items)
-        return not is_known or self._left(hand) >= self._plan.least
+    def _has_opened(self, queue: ReaderQueue) -> bool:
+        """Returns whether the reader's open shards alone are expected to fill a step."""
+        opened = sum(self.size(item) for item in queue.items if isinstance(item, Opened))
+        return opened >= self._plan.min_step_size
 
-    def _has_opened(self, hand: Hand) -> bool:
-        opened = sum(self.size(item) for item in hand.items if isinstance(item, Opened))
-        return opened >= self._plan.least
+    def _emptiest(self, queues: Sequence[ReaderQueue]) -> int:
+        return min(range(len(queues)), key=lambda index: self._remaining(queues[index]))
 
-    def _poorest(self, hands: Sequence[Hand]) -> int:
-        return min(range(len(hands)), key=lambda index: self._left(hands[index]))
-
-    def _dry(self) -> list[Hand]:
+    def _starved(self) -> list[ReaderQueue]:
         """Returns the readers that cannot fill a step, which stops their islands."""
-        return [hand for hand in self._free if not self._may_step(hand)]
+        return [queue for queue in self._free if not self._may_step(queue)]
 
-    def _hungry(self) -> list[Hand]:
-        """Returns the readers that have too little for the coming rounds, the poorest first."""
-        return sorted((h for h in self._free if self._left(h) < self._low), key=self._left)
+    def _running_low(self) -> list[ReaderQueue]:
+        """Returns the readers with too few samples for the coming rounds, fewest first."""
+        return sorted(
+            (q for q in self._free if self._remaining(q) < self._low_watermark), key=self._remaining
+        )
 
-    def _spread(self) -> None:
-        """Divides what nobody reads if more readers have nothing than there are shards."""
-        dry = len(self._dry())
+    def _split_pool(self) -> None:
+        """Splits the pool's shards if there are more starved readers than shards."""
+        starved = len(self._starved())
         units: list[Opened] = []
         for item in self.pool:
             if isinstance(item, Unopened):
-                first = range(item.begin, min(item.end, item.begin + dry))
+                first = range(item.begin, min(item.end, item.begin + starved))
                 units += [Opened(place=place) for place in first]
-            elif any(hand.peer not in item.refused for hand in self._free):
+            elif any(queue.peer not in item.refused for queue in self._free):
                 units.append(item)
-        if not 0 < len(units) < dry:
+        if not 0 < len(units) < starved:
             return
-        among_own = self._plan.processes > 1
-        groups = _matched(
-            range(dry - len(units)),
+        within_island = self._plan.processes > 1
+        groups = _match(
+            range(starved - len(units)),
             units,
-            lambda item, parts: self._gain(item, parts, among_own=among_own),
+            lambda item, parts: self._gain(item, parts, within_island=within_island),
         )
         for item, more in zip(units, groups, strict=True):
             if more:
-                self._drop(item)
+                self._remove_from_pool(item)
                 self.pool += split(item, len(more) + 1)
 
-    def _drop(self, shard: Opened) -> None:
+    def _remove_from_pool(self, shard: Opened) -> None:
         """Takes a shard out of the pool, open or not."""
         for index, item in enumerate(self.pool):
             if isinstance(item, Unopened) and item.begin <= shard.place < item.end:
@@ -188,155 +196,156 @@ class Table:
                 return
         self.pool.remove(shard)
 
-    def _give_opened(self) -> None:
-        """Hands out at once the shards that a lost island was reading."""
+    def _assign_opened(self) -> None:
+        """Assigns all open shards in the pool, such as those that a lost island was reading."""
         opened = [item for item in self.pool if isinstance(item, Opened)]
         self.pool = [item for item in self.pool if isinstance(item, Unopened)]
-        # The poorest first, and among equals the oldest.
-        heap = [(self._left(hand), index) for index, hand in enumerate(self._free)] * bool(opened)
+        if not opened:
+            return
+        # Prefer the reader with the fewest samples, and on a tie the oldest.
+        heap = [(self._remaining(queue), index) for index, queue in enumerate(self._free)]
         heapq.heapify(heap)
         for item in opened:
-            passed = []
+            skipped = []
             while heap and self._free[heap[0][1]].peer in item.refused:
-                passed.append(heapq.heappop(heap))
+                skipped.append(heapq.heappop(heap))
             if heap:
                 left, index = heap[0]
                 self._free[index].items.append(item)
                 heapq.heapreplace(heap, (left + self.size(item), index))
             else:
                 self.pool.append(item)
-            for one in passed:
-                heapq.heappush(heap, one)
+            for entry in skipped:
+                heapq.heappush(heap, entry)
 
-    def _give_unopened(self) -> None:
-        hungry = self._hungry()
-        for index, hand in enumerate(hungry):
+    def _assign_unopened(self) -> None:
+        low = self._running_low()
+        for index, queue in enumerate(low):
             left = sum(i.end - i.begin for i in self.pool if isinstance(i, Unopened))
-            hand.items += _cut(self.pool, -(-left // (len(hungry) - index)), last=False)
+            queue.items += _take_unopened(self.pool, -(-left // (len(low) - index)), from_end=False)
 
     def _share_unopened(self) -> None:
-        """Lets poor readers take shards that others have not opened."""
+        """Lets readers that are running low take unopened shards from others."""
 
-        def gain(giver: Hand, parts: int) -> float:
-            # With enough of an open shard a reader can do without others.
-            share = (giver.unopened + self._has_opened(giver)) / parts
-            return share if share >= 1 else 0
+        def gain(giver: ReaderQueue, parts: int) -> float:
+            # An open shard with enough samples left counts as one more shard.
+            portion = (giver.unopened + self._has_opened(giver)) / parts
+            return portion if portion >= 1 else 0
 
-        givers = [hand for hand in self._free if hand.unopened]
-        dry = set(map(id, self._dry()))
-        groups = _matched([hand for hand in self._free if id(hand) in dry], givers, gain)
-        # The others are in no hurry.
+        givers = [queue for queue in self._free if queue.unopened]
+        starved = self._starved()
+        groups = _match(starved, givers, gain)
+        # Readers that can still take a step only take from those with a large surplus.
         rich = [
             giver
             for giver, group in zip(givers, groups, strict=True)
-            if not group and self._left(giver) > 4 * self._low
+            if not group and self._remaining(giver) > 4 * self._low_watermark
         ]
-        patient = [hand for hand in self._hungry() if id(hand) not in dry] if rich else []
+        not_starved = [q for q in self._running_low() if self._may_step(q)] if rich else []
         pairs = [*zip(givers, groups, strict=True)]
-        pairs += zip(rich, _matched(patient, rich, gain), strict=True)
+        pairs += zip(rich, _match(not_starved, rich, gain), strict=True)
         for giver, group in pairs:
             more = self._has_opened(giver) * len(group)
-            share = (giver.unopened + more) // (len(group) + 1)
+            portion = (giver.unopened + more) // (len(group) + 1)
             for taker in group:
-                given = _cut(giver.items, share, last=True)
-                self._give_up(giver, [Move(item, (taker.seat,)) for item in given])
+                given = _take_unopened(giver.items, portion, from_end=True)
+                self._hand_over(giver, [Handover(item, (taker.reader_id,)) for item in given])
 
     def _share_opened(self) -> None:
-        """Lets readers that still have nothing share an open shard, preferably in their own
-        island."""
-        dry = self._dry()
-        left: list[Hand] = []
-        for peer in dict.fromkeys(hand.peer for hand in dry):
-            island = [hand for hand in self._free if hand.peer == peer]
-            takers = [hand for hand in dry if hand.peer == peer]
-            left += self._share_among(takers, island, among_own=True)
-        if left:
-            self._share_among(left, self._free, among_own=False)
+        """Lets starved readers share an open shard, preferably within their own island."""
+        starved = self._starved()
+        unserved: list[ReaderQueue] = []
+        for peer in dict.fromkeys(queue.peer for queue in starved):
+            island = [queue for queue in self._free if queue.peer == peer]
+            takers = [queue for queue in starved if queue.peer == peer]
+            unserved += self._share_among(takers, island, within_island=True)
+        if unserved:
+            self._share_among(unserved, self._free, within_island=False)
 
     def _share_among(
-        self, takers: Sequence[Hand], givers: Iterable[Hand], *, among_own: bool
-    ) -> list[Hand]:
-        """Returns who has got nothing."""
-        held: list[tuple[Hand, Opened, Item]] = []
-        for hand in givers:
-            for item in hand.items:
+        self, takers: Sequence[ReaderQueue], givers: Iterable[ReaderQueue], *, within_island: bool
+    ) -> list[ReaderQueue]:
+        """Splits the givers' shards with the takers. Returns the takers that got nothing."""
+        held: list[tuple[ReaderQueue, Opened, Item]] = []
+        for queue in givers:
+            for item in queue.items:
                 if isinstance(item, Opened):
-                    held.append((hand, item, item))
-                elif hand.unopened == 1:
-                    held.append((hand, Opened(place=item.begin), item))
-        groups = _matched(
+                    held.append((queue, item, item))
+                elif queue.unopened == 1:
+                    held.append((queue, Opened(place=item.begin), item))
+        groups = _match(
             takers,
             held,
-            lambda one, parts: self._gain(one[1], parts, among_own=among_own),
-            lambda taker, one: taker is not one[0] and taker.peer not in one[1].refused,
+            lambda entry, parts: self._gain(entry[1], parts, within_island=within_island),
+            lambda taker, entry: taker is not entry[0] and taker.peer not in entry[1].refused,
         )
-        helped = set()
+        served: set[ReaderQueue] = set()
         for (giver, shard, item), group in zip(held, groups, strict=True):
             if group:
-                helped |= set(map(id, group))
+                served.update(group)
                 giver.items.remove(item)
-                seats = tuple(hand.seat for hand in (giver, *group))
-                self._give_up(giver, [Move(shard, seats)])
-        return [hand for hand in takers if id(hand) not in helped]
+                reader_ids = tuple(queue.reader_id for queue in (giver, *group))
+                self._hand_over(giver, [Handover(shard, reader_ids)])
+        return [queue for queue in takers if queue not in served]
 
-    def _give_up(self, giver: Hand, moves: list[Move]) -> None:
+    def _hand_over(self, giver: ReaderQueue, moves: list[Handover]) -> None:
         if self._lead:
-            giver.going += moves
+            giver.outgoing += moves
         else:
             self.move(moves)
 
-    def _gain(self, item: Opened, parts: int, *, among_own: bool) -> float:
+    def _gain(self, item: Opened, parts: int, *, within_island: bool) -> float:
         """Returns the samples that each of `parts` readers gets from a shard, or 0 if sharing does
-        not pay. Inside an island it always pays, because a process without data stops the
-        others."""
-        share = self.size(item) / parts
-        if among_own:
-            return share if item.size is None or share >= self._plan.least else 0
+        not pay. Inside an island it pays whenever it fills a step, because a process without data
+        stops the others."""
+        portion = self.size(item) / parts
+        if within_island:
+            return portion if item.size is None or portion >= self._plan.min_step_size else 0
         step = self._plan.batch_size * self._plan.accumulate
-        return share if share >= step + item.start // _READ_PAST else 0
+        return portion if portion >= step + item.start // _MAX_SKIP_RATIO else 0
 
 
-def _matched(
+def _match(
     takers: Iterable[_Taker],
     givers: Sequence[_Giver],
     gain: Callable[[_Giver, int], float],
-    may: Callable[[_Taker, _Giver], bool] = lambda taker, giver: True,
+    allowed: Callable[[_Taker, _Giver], bool] = lambda taker, giver: True,
 ) -> list[list[_Taker]]:
     """Assigns each taker to the giver where it gets the most. `gain(giver, n)` is what each of n
     readers gets, the giver included, or 0 if sharing does not pay."""
-    found: list[list[_Taker]] = [[] for _ in givers]
+    groups: list[list[_Taker]] = [[] for _ in givers]
     heap = [(-gain(giver, 2), index) for index, giver in enumerate(givers)]
-    heap = [one for one in heap if one[0]]
+    heap = [entry for entry in heap if entry[0]]
     heapq.heapify(heap)
     for taker in takers:
-        passed = []
-        while heap and not may(taker, givers[heap[0][1]]):
-            passed.append(heapq.heappop(heap))
+        skipped = []
+        while heap and not allowed(taker, givers[heap[0][1]]):
+            skipped.append(heapq.heappop(heap))
         if heap:
             index = heap[0][1]
-            found[index].append(taker)
-            left = gain(givers[index], len(found[index]) + 2)
-            if left:
-                heapq.heapreplace(heap, (-left, index))
+            groups[index].append(taker)
+            next_gain = gain(givers[index], len(groups[index]) + 2)
+            if next_gain:
+                heapq.heapreplace(heap, (-next_gain, index))
             else:
                 heapq.heappop(heap)
-        for one in passed:
-            heapq.heappush(heap, one)
-    return found
+        for entry in skipped:
+            heapq.heappush(heap, entry)
+    return groups
 
 
-def _cut(items: list[Item], wanted: int, *, last: bool) -> list[Item]:
-    """Takes so many unopened shards out of the items, from their end or their beginning."""
+def _take_unopened(items: list[Item], count: int, *, from_end: bool) -> list[Item]:
+    """Removes up to `count` unopened shards from the start or end of `items` and returns them."""
     given: list[Item] = []
-    for item in [each for each in items if isinstance(each, Unopened)][:: -1 if last else 1]:
-        number = min(wanted, item.end - item.begin)
+    for item in [each for each in items if isinstance(each, Unopened)][:: -1 if from_end else 1]:
+        number = min(count, item.end - item.begin)
         if not number:
             break
         at = items.index(item)
-        border = item.end - number if last else item.begin + number
+        border = item.end - number if from_end else item.begin + number
         parts = (Unopened(item.begin, border), Unopened(border, item.end))
-        kept, taken = parts if last else parts[::-1]
+        kept, taken = parts if from_end else parts[::-1]
         items[at : at + 1] = [kept] if kept.begin < kept.end else []
         given.append(taken)
-        wanted -= number
+        count -= number
     return given

@@ -1,11 +1,10 @@
-"""Lets the processes of an island tell one another how much each has for the next step, and what
-each has read.
+"""Exchanges step sizes and read reports among the processes of an island.
 
-Each reads shards of its own, so each knows something else. All of them must take the same number of
-steps, or the next collective inside the island would wait for ever. So they agree on a step before
-anybody gets it, ahead of time where they can.
+Each process reads different shards and may run out at a different time. All must take the same
+number of steps, or the next collective inside the island would hang. They therefore agree on each
+step before yielding it, one step ahead where possible.
 
-Thread: the user's.
+Runs on the user's thread.
 """
 
 from __future__ import annotations
@@ -23,77 +22,77 @@ CHANNEL = 6
 """Streams use this channel (`atoll.data.agreement` lists the others)."""
 
 FAILED = (1 << 64) - 1
-"""Said instead of a size by a process that is about to raise an error."""
+"""Sent in place of a size by a process that is about to raise an error."""
 
-_WORDS = 1 << 16  # tags of one message, at most
+_TAGS_PER_MESSAGE = 1 << 16
 
 
 class GathersInIsland(Protocol):
-    """A session, as far as its processes talk."""
+    """The part of a session that gathers values within the island."""
 
     def begin_gather_in_island(
         self, value: int, *, tag: int, channel: int = 0, timeout_s: float | None = None
     ) -> Handle[None]: ...
 
 
-class Island:
-    """The processes of this session's island."""
+class IslandChannel:
+    """Gathers values from all processes of this session's island."""
 
     def __init__(self, session: GathersInIsland, shards: int) -> None:
         self._session, self._shards = session, shards
         self._messages = 0
         self._steps = 0
-        self._asked: Handle[None] | None = None
+        self._pending: Handle[None] | None = None
 
     @property
-    def is_alone(self) -> bool:
+    def is_single_process(self) -> bool:
         return self._shards == 1
 
-    def say(self, size: int) -> None:
-        """This process has so much for the next step. Returns at once; only the first call for a
-        step counts."""
-        if self._asked is None and not self.is_alone:
+    def announce(self, size: int) -> None:
+        """Sends this process's sample count for the next step, without blocking. Further calls for
+        the same step are ignored."""
+        if self._pending is None and not self.is_single_process:
             self._steps += 1
-            tag = self._steps * _WORDS + _WORDS - 1
-            self._asked = self._begin(size, tag)
+            tag = self._steps * _TAGS_PER_MESSAGE + _TAGS_PER_MESSAGE - 1
+            self._pending = self._begin(size, tag)
 
     @property
-    def has_said(self) -> bool:
-        return self._asked is not None
+    def has_announced(self) -> bool:
+        return self._pending is not None
 
     def sizes(self, size: int) -> tuple[int, ...]:
-        """Returns what all processes have for the next step, by shard index. size: as in `say`."""
-        if self.is_alone:
+        """Announces `size` and returns every process's count for the next step, by shard index."""
+        if self.is_single_process:
             return (size,)
-        self.say(size)
-        assert self._asked is not None
-        asked, self._asked = self._asked, None
-        sizes = tuple(asked.wait().notes)
+        self.announce(size)
+        assert self._pending is not None
+        pending, self._pending = self._pending, None
+        sizes = tuple(pending.wait().notes)
         if FAILED in sizes and size != FAILED:
             raise errors.DataError(
                 f"process {sizes.index(FAILED)} of this island cannot read its part of the stream"
             )
         return sizes
 
-    def drop(self) -> None:
-        """There is no next step in this round. Requires that the others drop it as well."""
-        self.say(0)
-        self._asked = None
+    def abandon_step(self) -> None:
+        """Abandons the next step because the round has ended. All processes must call this."""
+        self.announce(0)
+        self._pending = None
 
     def gather(self, data: bytes) -> Sequence[bytes]:
-        """The data of all processes, by shard index."""
-        if self.is_alone:
+        """Returns every process's `data`, by shard index. It is sent 8 bytes per gather."""
+        if self.is_single_process:
             return [data]
         self._messages += 1
-        first = self._messages * _WORDS
+        first = self._messages * _TAGS_PER_MESSAGE
         lengths = self._begin(len(data), first).wait().notes
         words = [
             self._begin(int.from_bytes(data[at : at + 8], "little"), first + 1 + at // 8)
             for at in range(0, max(lengths), 8)
         ]
-        said = [word.wait().notes for word in words]
+        gathered = [word.wait().notes for word in words]
         return [
-            b"".join(word[shard].to_bytes(8, "little") for word in said)[:length]
+            b"".join(word[shard].to_bytes(8, "little") for word in gathered)[:length]
             for shard, length in enumerate(lengths)
         ]
 

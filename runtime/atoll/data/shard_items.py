@@ -1,9 +1,9 @@
-"""Parts of a stream: shards that nobody has opened, and what is left of those that are open. Pure.
+"""The value types that describe unread items and read pieces of a stream. Pure.
 
-Nobody knows how long a shard is before somebody has come to its end. So an open shard is a first
-sample and a step, without an end until that is known.
+A shard's length is unknown until it has been read to its end. The rest of an open shard is
+therefore a start index and a stride, with an optional end.
 
-A place is a shard of a pass: pass * count + position in the order of that pass.
+A *place* identifies a shard within a pass: pass * shard count + position in that pass's order.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mark:
-    """A sample that was read, by which the next reader knows that it has the same shard.
+class ResumeMark:
+    """The digest of sample `at`, with which a later reader verifies that it sees the same shard.
 
-    state: what `state_dict()` gave just before that sample, as JSON text; empty: nothing.
+    `state` is the shard's `state_dict()` just before that sample, as text, or empty.
     """
 
     at: int
@@ -37,7 +37,7 @@ class Unopened:
 class Opened:
     """The samples start, start + step, ... of one shard, before `end` if that is known.
 
-    refused: islands that could not read on from here.
+    `refused` lists the islands that failed to read from `start`.
     """
 
     place: int
@@ -45,34 +45,34 @@ class Opened:
     step: int = 1
     end: int | None = None
     refused: tuple[bytes, ...] = ()
-    mark: Mark | None = None
+    mark: ResumeMark | None = None
 
     @property
     def size(self) -> int | None:
-        """Returns the number of samples, or None while it is unknown."""
+        """The number of samples, or None while it is unknown."""
         return None if self.end is None else max(0, -(-(self.end - self.start) // self.step))
 
 
 Item = Unopened | Opened
 
 
-Seat = tuple[bytes, int]
-"""A reader: its island, and which part of the island's data it gets."""
+ReaderId = tuple[bytes, int]
+"""Identifies a reader by its island's peer id and its data-parallel rank in the island."""
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
-    """An item that these readers get in equal parts."""
+class Handover:
+    """An item to be split evenly among the readers `to`."""
 
     item: Item
-    to: tuple[Seat, ...]
+    to: tuple[ReaderId, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Piece:
-    """Holds what was read of one shard: the samples start, start + step, ..., `count` of them.
+    """The `count` samples start, start + step, ... that were read from one shard.
 
-    length: of the shard, if its end is known. failed: the sample after these cannot be read.
+    `length` is the shard's length, if known. `failed` means that the next sample could not be read.
     """
 
     place: int
@@ -81,65 +81,65 @@ class Piece:
     count: int = 0
     length: int | None = None
     failed: bool = False
-    mark: Mark | None = None
+    mark: ResumeMark | None = None
 
     @property
     def next(self) -> int:
-        """The sample after these."""
+        """The index of the sample that follows the piece."""
         return self.start + self.count * self.step
 
 
-def joined(pieces: Iterable[Piece]) -> tuple[Piece, ...]:
-    """The same samples in as few pieces as can be. The order stays."""
-    found: list[Piece] = []
+def merge_pieces(pieces: Iterable[Piece]) -> tuple[Piece, ...]:
+    """Merges consecutive pieces that continue one another, preserving their order."""
+    merged: list[Piece] = []
     for piece in pieces:
-        last = found[-1] if found else None
+        last = merged[-1] if merged else None
         follows = last is not None and (last.place, last.next, last.step) == (
             piece.place,
             piece.start,
             piece.step,
         )
         if last is None or not follows or last.failed:
-            found.append(piece)
+            merged.append(piece)
         else:
-            found[-1] = replace(
+            merged[-1] = replace(
                 last,
                 count=last.count + piece.count,
                 length=last.length if piece.length is None else piece.length,
                 failed=piece.failed,
                 mark=piece.mark or last.mark,
             )
-    return tuple(found)
+    return tuple(merged)
 
 
-def without(item: Item, piece: Piece, by: bytes = b"") -> tuple[tuple[Item, ...], int] | None:
-    """Returns what is left of an item when a piece was read, and how many samples of the piece were
-    in it; None: it begins with something else.
+def _subtract(item: Item, piece: Piece, by: bytes = b"") -> tuple[tuple[Item, ...], int] | None:
+    """Subtracts a piece that island `by` has read from an item.
 
-    by: the island that read it.
+    Returns the remaining items and the number of samples removed, or None if the piece does not
+    start within the item.
     """
     if isinstance(item, Unopened):
         if not item.begin <= piece.place < item.end:
             return None
-        found = without(Opened(place=piece.place), piece, by)
-        if found is None:
+        result = _subtract(Opened(place=piece.place), piece, by)
+        if result is None:
             return None
         around = (Unopened(item.begin, piece.place), Unopened(piece.place + 1, item.end))
-        return (*found[0], *(each for each in around if each.begin < each.end)), found[1]
-    is_of_it = (
+        return (*result[0], *(each for each in around if each.begin < each.end)), result[1]
+    starts_in_item = (
         (piece.place, piece.step) == (item.place, item.step)
         and piece.start >= item.start
         and (piece.start - item.start) % item.step == 0
     )
-    if not is_of_it:
+    if not starts_in_item:
         return None
     count = piece.count
-    if item.end is not None:  # another item may go on where this one ends
+    if item.end is not None:  # The piece may continue in another item.
         count = min(count, len(range(piece.start, item.end, item.step)))
         if not count and piece.start >= item.end:
             return None
     next_ = piece.start + count * piece.step
-    before = replace(item, end=_least(piece.start, item.end))
+    before = replace(item, end=_min_end(piece.start, item.end))
     after = replace(
         item,
         start=next_,
@@ -149,30 +149,31 @@ def without(item: Item, piece: Piece, by: bytes = b"") -> tuple[tuple[Item, ...]
     return tuple(each for each in (before, after) if each.size != 0), count
 
 
-def _least(end: int, other: int | None) -> int:
+def _min_end(end: int, other: int | None) -> int:
     return end if other is None else min(end, other)
 
 
 def unread(items: Iterable[Item], pieces: Iterable[Piece], by: bytes = b"") -> tuple[Item, ...]:
-    """Returns what is left of the items. Pieces of something else say no more than how long a shard
-    is."""
+    """Returns the items minus the pieces that island `by` has read.
+
+    A piece that matches no item still contributes its shard's length.
+    """
     left, pieces = list(items), list(pieces)
     for piece in pieces:
         rest: Piece | None = piece
         while rest is not None:
-            rest = _take(left, rest, by)
+            rest = _subtract_prefix(left, rest, by)
     lengths = lengths_of(pieces)
-    return tuple(item for each in left for item in ending(each, lengths))
+    return tuple(item for each in left for item in trim_to_length(each, lengths))
 
 
-def _take(items: list[Item], piece: Piece, by: bytes) -> Piece | None:
-    """Takes the beginning of a piece out of the item that has it; returns the rest of the piece, if
-    there is any that another item may have."""
+def _subtract_prefix(items: list[Item], piece: Piece, by: bytes) -> Piece | None:
+    """Subtracts the piece from the item in which it starts. Returns any rest of the piece."""
     for index, item in enumerate(items):
-        found = without(item, piece, by)
-        if found is None:
+        result = _subtract(item, piece, by)
+        if result is None:
             continue
-        items[index : index + 1], count = found
+        items[index : index + 1], count = result
         if count == piece.count:
             return None
         start = piece.start + count * piece.step
@@ -185,41 +186,43 @@ def lengths_of(pieces: Iterable[Piece]) -> dict[int, int]:
     return {piece.place: piece.length for piece in pieces if piece.length is not None}
 
 
-def ending(item: Item, lengths: Mapping[int, int]) -> tuple[Item, ...]:
-    """The item, now that so many samples are known to be in the shards at these places."""
+def trim_to_length(item: Item, lengths: Mapping[int, int]) -> tuple[Item, ...]:
+    """Trims an item to its shard's length, if `lengths` has it. Returns () if nothing remains."""
     if isinstance(item, Unopened) or item.place not in lengths:
         return (item,)
-    item = replace(item, end=_least(lengths[item.place], item.end))
+    item = replace(item, end=_min_end(lengths[item.place], item.end))
     return (item,) if item.size else ()
 
 
 def split(item: Opened, parts: int) -> tuple[Opened, ...]:
-    """The samples of an item, dealt out in turn. An empty part is left out."""
-    found = (
+    """Splits an item's samples round-robin into `parts` items, omitting empty ones."""
+    strided = (
         replace(item, start=item.start + item.step * index, step=item.step * parts)
         for index in range(parts)
     )
-    return tuple(each for each in found if each.size != 0)
+    return tuple(each for each in strided if each.size != 0)
 
 
 def to_json(item: Item) -> list[Any]:
-    """A JSON value that `from_json` turns back into an equal item."""
+    """Encodes an item as a JSON value."""
     if isinstance(item, Unopened):
         return [item.begin, item.end]
     mark = item.mark
-    told = [] if mark is None else [mark.at, mark.digest, mark.state]
+    mark_fields = [] if mark is None else [mark.at, mark.digest, mark.state]
     refused = [peer.hex() for peer in item.refused]
-    return [item.place, item.start, item.step, item.end, refused, told]
+    return [item.place, item.start, item.step, item.end, refused, mark_fields]
 
 
 def from_json(value: Any) -> Item:
-    """The inverse of `to_json`. Raises ValueError or TypeError for anything else."""
+    """Decodes an item. Raises ValueError or TypeError if the value is malformed."""
     if len(value) == 2:
         return Unopened(int(value[0]), int(value[1]))
-    place, start, step, end, refused, told = value
+    place, start, step, end, refused, mark_fields = value
     mark = None
-    if told:
-        mark = Mark(at=int(told[0]), digest=int(told[1]), state=str(told[2]))
+    if mark_fields:
+        mark = ResumeMark(
+            at=int(mark_fields[0]), digest=int(mark_fields[1]), state=str(mark_fields[2])
+        )
     if int(step) < 1:
         raise ValueError(f"a step of {step}")
     return Opened(
@@ -238,7 +241,7 @@ def piece_to_json(piece: Piece) -> list[int | None]:
 
 
 def piece_from_json(value: Any) -> Piece:
-    """The inverse of `piece_to_json`, without marks."""
+    """Decodes a journal piece, which has no mark."""
     place, start, step, count, length = value
     return Piece(
         place=int(place),

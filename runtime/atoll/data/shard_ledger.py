@@ -1,17 +1,16 @@
-"""Tracks what is left of a stream, and who reads it. A pure state machine, advanced by commits
-alone.
+"""Tracks the unread parts of a stream and their readers. A pure state machine driven by commits.
 
-A stream has shards, each of a length that nobody knows. The readers are the processes of the
-islands. Each holds items: ranges of shards that it will open, and the rest of those that it has
-open. When a round commits, everybody learns which samples each reader used, takes them out of its
-items, and deals anew (`shard_deal`). So all members have the same ledger, and it is as large as
-there are readers, whatever the number of shards.
+A stream consists of shards of unknown length, and its readers are the islands' processes. Each
+reader holds items: ranges of unopened shards, and the rest of its open ones. When a round commits,
+every member learns which samples each reader used, subtracts them, and rebalances the items
+(`Balancer`). All members thus have the same ledger, and its size grows with the number of readers,
+not of shards.
 
-With a `lead` the next round has begun when a round commits. What a reader is to give up it may
-still read in the round that is under way; others get it with the next commit (`Reader.going`).
+With `lead`, the next round has already begun when a round commits. A reader may then still be
+reading an item that it must hand over, so the move waits for the next commit (`Reader.outgoing`).
 
-Of an island of several processes each has a ledger of its own, with the ids of its shard group;
-they are equal otherwise.
+Each process of an island keeps a copy of the ledger that differs only in the peer ids, which are
+those of its shard group.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from dataclasses import asdict, dataclass, replace
 from fractions import Fraction
 from typing import Any
 
-from atoll.data.shard_deal import Hand, Table
+from atoll.data.shard_deal import Balancer, ReaderQueue
 from atoll.data.shard_items import (
+    Handover,
     Item,
-    Move,
     Opened,
     Piece,
-    Seat,
+    ReaderId,
     Unopened,
-    ending,
     from_json,
     lengths_of,
     to_json,
+    trim_to_length,
     unread,
 )
 from atoll.data.shard_plan import ShardPlan as ShardPlan
@@ -41,107 +40,113 @@ from atoll.membership.peer_ids import relative_size
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reader:
-    """A process of an island, and what it reads."""
+    """A reader and the items assigned to it."""
 
-    seat: Seat
-    """Pairs the island's id in this shard group with the process's part of the data; several
-    processes may get the same."""
+    reader_id: ReaderId
+    """The island's peer id in this shard group, and a data-parallel rank. Several processes may
+    have the same rank."""
     items: tuple[Item, ...] = ()
-    going: tuple[Move, ...] = ()
-    """With a lead, the reader gives these up after the round that is under way."""
+    outgoing: tuple[Handover, ...] = ()
+    """With `lead`: the items that the reader hands over after the current round."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardLedger:
-    """`plan` is None while no stream is known."""
+    """The progress of a job through one source. `plan` is None until a stream is opened."""
 
     plan: ShardPlan | None = None
     passes: int = 0
-    """Counts the passes whose shards have been dealt out."""
+    """The number of passes that have been started."""
     pool: tuple[Item, ...] = ()
-    """No reader holds these items."""
+    """Items that are assigned to no reader."""
     readers: tuple[Reader, ...] = ()
     ended: tuple[int, int] = (0, 0)
-    """Shards whose end is known, and the samples in them."""
+    """The number of shards of known length, and their total number of samples."""
     lead: bool = False
 
     def items_of(self, peer: bytes, part: int) -> tuple[Item, ...]:
-        """Returns what a reader is to read from the next round on."""
-        return next((r.items for r in self.readers if r.seat == (peer, part)), ())
+        """Returns a reader's items for the next round."""
+        return next((r.items for r in self.readers if r.reader_id == (peer, part)), ())
 
 
 def epoch(ledger: ShardLedger) -> int:
-    """Passes over the stream that are complete, but for samples that did not make a step."""
+    """Returns the number of completed passes, ignoring leftovers that did not fill a step."""
     plan = ledger.plan
     if plan is None or not ledger.passes:
         return 0
     if not plan.endless:
         return ledger.passes - 1
-    places = [item.begin if isinstance(item, Unopened) else item.place for item in items_of(ledger)]
+    places = [
+        item.begin if isinstance(item, Unopened) else item.place for item in all_items(ledger)
+    ]
     return min(places, default=ledger.passes * plan.shards) // plan.shards
 
 
-def items_of(ledger: ShardLedger) -> list[Item]:
-    """All that has not been read."""
+def all_items(ledger: ShardLedger) -> list[Item]:
+    """Returns all unread items, assigned or not."""
     held = [item for reader in ledger.readers for item in reader.items]
-    going = [move.item for reader in ledger.readers for move in reader.going]
-    return [*ledger.pool, *held, *going]
+    outgoing = [move.item for reader in ledger.readers for move in reader.outgoing]
+    return [*ledger.pool, *held, *outgoing]
 
 
 def opened(ledger: ShardLedger, plan: ShardPlan, members: Sequence[bytes]) -> ShardLedger:
-    """Opens a ledger on its stream, and deals out the first pass.
+    """Opens the ledger on a stream and assigns the first pass.
 
-    One that is open on the same stream keeps what was read, and deals out the rest by the new plan.
+    If the ledger is already open on the same stream, used samples stay used and the rest are
+    reassigned under the new plan.
     """
     if plan.shards < 1 or plan.batch_size < 1 or plan.steps < 1:
         raise ValueError(f"a stream needs shards, batch size and steps of at least 1, not {plan}")
     if ledger.plan is None or not ledger.plan.same_order(plan):
-        # Passes are counted on: a later one may be over another stream.
+        # The pass count continues when the job switches to another stream.
         ledger = ShardLedger(lead=ledger.lead, passes=epoch(ledger))
     return reassigned(replace(ledger, plan=plan), members)
 
 
 def at_start(ledger: ShardLedger) -> bool:
-    """Whether nothing of the running pass has been read."""
+    """Returns whether no sample of the current pass has been read."""
     plan = ledger.plan
     if plan is None:
         return True
-    begin, whole = (ledger.passes - 1) * plan.shards, Fraction(0)
-    for item in items_of(ledger):
+    begin, untouched = (ledger.passes - 1) * plan.shards, Fraction(0)
+    for item in all_items(ledger):
         if isinstance(item, Unopened):
-            whole += max(0, item.end - max(begin, item.begin))
+            untouched += max(0, item.end - max(begin, item.begin))
         elif item.place >= begin and item.start < item.step:
-            whole += Fraction(1, item.step)
-    return whole == plan.shards
+            untouched += Fraction(1, item.step)
+    return untouched == plan.shards
 
 
 def reassigned(ledger: ShardLedger, members: Sequence[bytes]) -> ShardLedger:
     """Assigns all shards to these members, which have not begun to read. Each keeps its shards or
     inherits a lost member's. A member that failed to read a shard may try again."""
-    before = dict.fromkeys(reader.seat[0] for reader in ledger.readers)
+    before = dict.fromkeys(reader.reader_id[0] for reader in ledger.readers)
     gone = [peer for peer in before if peer not in members]
     heirs = dict(zip(gone, (peer for peer in members if peer not in before), strict=False))
 
-    def inherited(seat: Seat) -> Seat:
-        return heirs.get(seat[0], seat[0]), seat[1]
+    def inherited(reader_id: ReaderId) -> ReaderId:
+        return heirs.get(reader_id[0], reader_id[0]), reader_id[1]
 
     after = replace(
         ledger,
-        pool=tuple(map(_anew, ledger.pool)),
+        pool=tuple(map(_clear_refusals, ledger.pool)),
         readers=tuple(
-            Reader(seat=inherited(reader.seat), items=tuple(map(_anew, reader.items)))
+            Reader(
+                reader_id=inherited(reader.reader_id),
+                items=tuple(map(_clear_refusals, reader.items)),
+            )
             for reader in ledger.readers
         ),
     )
     moves = [
-        Move(_anew(move.item), tuple(map(inherited, move.to)))
+        Handover(_clear_refusals(move.item), tuple(map(inherited, move.to)))
         for reader in ledger.readers
-        for move in reader.going
+        for move in reader.outgoing
     ]
-    return _dealt(after, members, moves=moves)
+    return _rebalance(after, members, moves=moves)
 
 
-def _anew(item: Item) -> Item:
+def _clear_refusals(item: Item) -> Item:
     return replace(item, refused=()) if isinstance(item, Opened) and item.refused else item
 
 
@@ -151,108 +156,116 @@ def advanced(
     members: Sequence[bytes],
     late: Collection[bytes] = (),
 ) -> ShardLedger:
-    """A round has committed.
+    """Applies a committed round and assigns the next one.
 
-    read: by island, the pieces that each of its parts used. members: who has a part in the next
-    round, oldest first. late: islands that are still in the round; what they hold stays theirs.
+    Args:
+        ledger: The ledger before the commit.
+        read: The pieces used, by island and data-parallel rank.
+        members: The islands of the next round, oldest first.
+        late: Islands that are still in the round; they keep their items.
     """
     if ledger.plan is None:
         return ledger
     pieces = [piece for parts in read.values() for part in parts for piece in part]
     lengths = lengths_of(pieces)
-    was_known = {i.place for i in items_of(ledger) if isinstance(i, Opened) and i.end is not None}
-    new = [length for place, length in lengths.items() if place not in was_known]
+    was_known = {i.place for i in all_items(ledger) if isinstance(i, Opened) and i.end is not None}
+    new_lengths = [length for place, length in lengths.items() if place not in was_known]
     pool, readers, moves = list(ledger.pool), [], []
     for reader in ledger.readers:
-        peer, part = reader.seat
+        peer, part = reader.reader_id
         parts = read.get(peer, ())
         own = parts[part] if part < len(parts) else ()
         kept: list[Item] = []
         for item in unread(reader.items, own, peer):
-            # Others get the shards that it could not read.
+            # Shards that this island failed to read go to another one.
             refused = isinstance(item, Opened) and peer in item.refused
             (pool if refused else kept).append(item)
-        going = [
-            Move(item, move.to)
-            for move in reader.going
+        outgoing = [
+            Handover(item, move.to)
+            for move in reader.outgoing
             for left in unread([move.item], own, peer)
-            for item in ending(left, lengths)
+            for item in trim_to_length(left, lengths)
         ]
-        items = tuple(item for left in kept for item in ending(left, lengths))
-        if peer not in late:  # a late reader may still be reading what it is to give up
-            moves += going
-            going = []
-        readers.append(replace(reader, items=items, going=tuple(going)))
+        items = tuple(item for left in kept for item in trim_to_length(left, lengths))
+        if peer not in late:  # A late reader may still be reading the items to hand over.
+            moves += outgoing
+            outgoing = []
+        readers.append(replace(reader, items=items, outgoing=tuple(outgoing)))
     after = replace(
         ledger,
-        pool=tuple(item for left in pool for item in ending(left, lengths)),
+        pool=tuple(item for left in pool for item in trim_to_length(left, lengths)),
         readers=tuple(readers),
-        ended=(ledger.ended[0] + len(new), ledger.ended[1] + sum(new)),
+        ended=(ledger.ended[0] + len(new_lengths), ledger.ended[1] + sum(new_lengths)),
     )
-    return _dealt(after, members, late, moves)
+    return _rebalance(after, members, late, moves)
 
 
-def _dealt(
+def _rebalance(
     ledger: ShardLedger,
     members: Sequence[bytes],
     late: Collection[bytes] = (),
-    moves: Sequence[Move] = (),
+    moves: Sequence[Handover] = (),
 ) -> ShardLedger:
-    """Gives the members what they read next; begins the next pass when this one is over."""
+    """Balances the items among `members`, and starts the next pass when they run out."""
     plan = ledger.plan
     if plan is None:
         return ledger
-    held = {reader.seat: reader.items for reader in ledger.readers}
-    seats = [
+    held = {reader.reader_id: reader.items for reader in ledger.readers}
+    reader_ids = [
         (peer, part)
         for peer in members
         for part in range(int(plan.processes * relative_size(peer)))
     ]
-    going = {reader.seat: reader.going for reader in ledger.readers}
-    hands = [
-        Hand(
-            seat=seat,
-            items=list(held.pop(seat, ())),
-            busy=seat[0] in late,
-            going=list(going.get(seat, ())),
+    outgoing = {reader.reader_id: reader.outgoing for reader in ledger.readers}
+    queues = [
+        ReaderQueue(
+            reader_id=reader_id,
+            items=list(held.pop(reader_id, ())),
+            busy=reader_id[0] in late,
+            outgoing=list(outgoing.get(reader_id, ())),
         )
-        for seat in seats
+        for reader_id in reader_ids
     ]
     pool = [*ledger.pool, *(item for items in held.values() for item in items)]
     shards, samples = ledger.ended
     mean = max(1, samples // shards) if shards else None
-    table, passes = Table(plan, hands, pool, mean=mean, lead=ledger.lead), ledger.passes
-    table.move(moves)
-    table.give()
+    balancer, passes = Balancer(plan, queues, pool, mean=mean, lead=ledger.lead), ledger.passes
+    balancer.move(moves)
+    balancer.assign_pool()
     if not plan.endless:
-        table.share()
-    while table.wanted if plan.endless else table.is_stuck and not table.collect():
-        # All members have refused the pool's shards for a whole pass.
-        more = -(-table.wanted // (plan.shards * mean)) if plan.endless and mean else 1
-        table.pool = [Unopened(passes * plan.shards, (passes + more) * plan.shards)]
-        passes += more
-        table.give()
+        balancer.redistribute()
+    while (
+        balancer.shortfall
+        if plan.endless
+        else balancer.is_stuck and not balancer.collect_leftovers()
+    ):
+        # Anything still in the pool was unreadable for all members, and is dropped.
+        new_passes = -(-balancer.shortfall // (plan.shards * mean)) if plan.endless and mean else 1
+        balancer.pool = [Unopened(passes * plan.shards, (passes + new_passes) * plan.shards)]
+        passes += new_passes
+        balancer.assign_pool()
         if not plan.endless:
-            table.share()
+            balancer.redistribute()
     readers = tuple(
-        Reader(seat=hand.seat, items=tuple(hand.items), going=tuple(hand.going)) for hand in hands
+        Reader(reader_id=queue.reader_id, items=tuple(queue.items), outgoing=tuple(queue.outgoing))
+        for queue in queues
     )
-    return replace(ledger, passes=passes, pool=tuple(table.pool), readers=readers)
+    return replace(ledger, passes=passes, pool=tuple(balancer.pool), readers=readers)
 
 
 def ledger_to_json(ledger: ShardLedger) -> dict[str, Any]:
-    """A JSON value that `ledger_from_json` turns back into an equal ledger."""
+    """Encodes a ledger as a JSON value."""
     return {
         "plan": None if ledger.plan is None else asdict(ledger.plan),
         "passes": ledger.passes,
         "pool": [to_json(item) for item in ledger.pool],
         "readers": [
             {
-                "seat": _seat_to_json(reader.seat),
+                "seat": _reader_id_to_json(reader.reader_id),
                 "items": [to_json(item) for item in reader.items],
                 "going": [
-                    [to_json(move.item), [_seat_to_json(seat) for seat in move.to]]
-                    for move in reader.going
+                    [to_json(move.item), [_reader_id_to_json(reader_id) for reader_id in move.to]]
+                    for move in reader.outgoing
                 ],
             }
             for reader in ledger.readers
@@ -263,8 +276,7 @@ def ledger_to_json(ledger: ShardLedger) -> dict[str, Any]:
 
 
 def ledger_from_json(value: Mapping[str, Any]) -> ShardLedger:
-    """The inverse of `ledger_to_json`. Raises ValueError, KeyError or TypeError for anything
-    else."""
+    """Decodes a ledger. Raises ValueError, KeyError or TypeError if the value is malformed."""
     plan = value["plan"]
     shards, samples = value["ended"]
     return ShardLedger(
@@ -273,10 +285,10 @@ def ledger_from_json(value: Mapping[str, Any]) -> ShardLedger:
         pool=tuple(map(from_json, value["pool"])),
         readers=tuple(
             Reader(
-                seat=_seat_from_json(reader["seat"]),
+                reader_id=_reader_id_from_json(reader["seat"]),
                 items=tuple(map(from_json, reader["items"])),
-                going=tuple(
-                    Move(from_json(item), tuple(map(_seat_from_json, to)))
+                outgoing=tuple(
+                    Handover(from_json(item), tuple(map(_reader_id_from_json, to)))
                     for item, to in reader["going"]
                 ),
             )
@@ -287,9 +299,9 @@ def ledger_from_json(value: Mapping[str, Any]) -> ShardLedger:
     )
 
 
-def _seat_to_json(seat: Seat) -> list[str | int]:
-    return [seat[0].hex(), seat[1]]
+def _reader_id_to_json(reader_id: ReaderId) -> list[str | int]:
+    return [reader_id[0].hex(), reader_id[1]]
 
 
-def _seat_from_json(value: Sequence[Any]) -> Seat:
+def _reader_id_from_json(value: Sequence[Any]) -> ReaderId:
     return bytes.fromhex(value[0]), int(value[1])

@@ -1,12 +1,15 @@
-"""Encodes what an island has read, for the exchange that ends a round. Pure.
+"""The wire format of the memo in which an island reports the pieces it read in a round. Pure.
 
-Numbers are varints (7 bits a byte, the lowest first): for each part of the island's data, for each
-source, the number of pieces, and for each piece
+The memo travels with the exchange that ends the round. All numbers are varints (7 bits per byte,
+least significant first), and a list is preceded by its length:
 
-    place, start, step, count, length + 1 (0: not known), what else there is: 1 failed, 2 a mark
-    of a mark: at, digest, characters of the state, and these
+    memo  = list of parts, one per data-parallel rank
+    part  = list of sources, each a list of pieces
+    piece = place, start, step, count, length + 1 (0 if unknown), flags, [mark]
+    flags = 1 if failed | 2 if a mark follows
+    mark  = at, digest, length of the state, state in ASCII
 
-A decoder raises ValueError for anything else.
+The decoders raise ValueError for malformed input.
 """
 
 from __future__ import annotations
@@ -14,37 +17,36 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from atoll.data.shard_items import Mark, Piece
+from atoll.data.shard_items import Piece, ResumeMark
 
 Read = tuple[tuple[Piece, ...], ...]
-"""Lists what one process has read, by source."""
+"""The pieces that one process has read, by source."""
 
 MAX_BYTES = 64 << 10
 """The core limits a memo to this size."""
 
 _FAILED = 1
 _MARKED = 2
-_MOST_BITS = 63
+_MAX_BITS = 63
 
 
 def encode(parts: Sequence[Read]) -> bytes:
-    """The memo of an island."""
-    return _number(len(parts)) + b"".join(map(encode_part, parts))
+    """Encodes an island's memo."""
+    return _encode_varint(len(parts)) + b"".join(map(encode_part, parts))
 
 
 def encode_part(read: Read) -> bytes:
-    """One part's share of the memo."""
-    found = [_number(len(read))]
+    """Encodes one data-parallel rank's part of the memo."""
+    fields = [_encode_varint(len(read))]
     for pieces in read:
-        found.append(_number(len(pieces)))
-        found += map(_piece, pieces)
-    return b"".join(found)
+        fields.append(_encode_varint(len(pieces)))
+        fields += map(_encode_piece, pieces)
+    return b"".join(fields)
 
 
-def fitted(read: Read, most: int) -> Read:
-    """The same in at most so many bytes, if that can be: without the states, with which others
-    would only be faster."""
-    if len(encode_part(read)) <= most:
+def shrink_to_fit(read: Read, max_bytes: int) -> Read:
+    """Drops the shard states if the part exceeds `max_bytes`; they only speed up seeking."""
+    if len(encode_part(read)) <= max_bytes:
         return read
     return tuple(
         tuple(
@@ -56,50 +58,50 @@ def fitted(read: Read, most: int) -> Read:
 
 
 def decode(memo: bytes) -> tuple[Read, ...]:
-    """The inverse of `encode`; nothing of an empty memo."""
+    """Decodes an island's memo. An empty memo has no parts."""
     if not memo:
         return ()
     reader = _Reader(memo)
     parts = tuple(reader.part() for _ in range(reader.count()))
-    reader.end()
+    reader.expect_end()
     return parts
 
 
 def decode_part(data: bytes) -> Read:
-    """The inverse of `encode_part`."""
+    """Decodes one part of a memo."""
     reader = _Reader(data)
     part = reader.part()
-    reader.end()
+    reader.expect_end()
     return part
 
 
-def _number(value: int) -> bytes:
-    found = bytearray()
+def _encode_varint(value: int) -> bytes:
+    encoded = bytearray()
     while value > 0x7F:
-        found.append(value & 0x7F | 0x80)
+        encoded.append(value & 0x7F | 0x80)
         value >>= 7
-    found.append(value)
-    return bytes(found)
+    encoded.append(value)
+    return bytes(encoded)
 
 
-def _piece(piece: Piece) -> bytes:
+def _encode_piece(piece: Piece) -> bytes:
     length = 0 if piece.length is None else piece.length + 1
     mark = piece.mark
-    more = _FAILED * piece.failed | _MARKED * (mark is not None)
-    numbers = [piece.place, piece.start, piece.step, piece.count, length, more]
+    flags = _FAILED * piece.failed | _MARKED * (mark is not None)
+    numbers = [piece.place, piece.start, piece.step, piece.count, length, flags]
     if mark is None:
-        return b"".join(map(_number, numbers))
+        return b"".join(map(_encode_varint, numbers))
     state = mark.state.encode("ascii")
-    return b"".join(map(_number, [*numbers, mark.at, mark.digest, len(state)])) + state
+    return b"".join(map(_encode_varint, [*numbers, mark.at, mark.digest, len(state)])) + state
 
 
 class _Reader:
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data, self._offset = data, 0
 
-    def number(self) -> int:
+    def varint(self) -> int:
         value = 0
-        for shift in range(0, _MOST_BITS, 7):
+        for shift in range(0, _MAX_BITS, 7):
             byte = self.take(1)[0]
             value |= (byte & 0x7F) << shift
             if byte < 0x80:
@@ -108,38 +110,38 @@ class _Reader:
 
     def count(self) -> int:
         """Reads a count of items, each of which takes at least a byte."""
-        value = self.number()
-        if value > len(self._data) - self._at:
-            raise ValueError(f"{value} things in {len(self._data) - self._at} bytes")
+        value = self.varint()
+        if value > len(self._data) - self._offset:
+            raise ValueError(f"{value} things in {len(self._data) - self._offset} bytes")
         return value
 
     def take(self, size: int) -> bytes:
-        self._at += size
-        if self._at > len(self._data):
+        self._offset += size
+        if self._offset > len(self._data):
             raise ValueError("it is cut off")
-        return self._data[self._at - size : self._at]
+        return self._data[self._offset - size : self._offset]
 
     def part(self) -> Read:
         return tuple(tuple(self.piece() for _ in range(self.count())) for _ in range(self.count()))
 
     def piece(self) -> Piece:
-        place, start, step, count, length, more = (self.number() for _ in range(6))
-        if not step or more & ~(_FAILED | _MARKED):
+        place, start, step, count, length, flags = (self.varint() for _ in range(6))
+        if not step or flags & ~(_FAILED | _MARKED):
             raise ValueError("a piece without a step, or of an unknown kind")
         mark = None
-        if more & _MARKED:
-            at, digest, size = (self.number() for _ in range(3))
-            mark = Mark(at=at, digest=digest, state=self.take(size).decode("ascii"))
+        if flags & _MARKED:
+            at, digest, size = (self.varint() for _ in range(3))
+            mark = ResumeMark(at=at, digest=digest, state=self.take(size).decode("ascii"))
         return Piece(
             place=place,
             start=start,
             step=step,
             count=count,
             length=length - 1 if length else None,
-            failed=bool(more & _FAILED),
+            failed=bool(flags & _FAILED),
             mark=mark,
         )
 
-    def end(self) -> None:
-        if self._at != len(self._data):
-            raise ValueError(f"{len(self._data) - self._at} bytes too many")
+    def expect_end(self) -> None:
+        if self._offset != len(self._data):
+            raise ValueError(f"{len(self._data) - self._offset} bytes too many")

@@ -1,32 +1,32 @@
-"""Decides from which source of a mixture each sample comes. Pure."""
+"""Interleaves the sources of a `ShardMixture` by weight. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 
-class Mix:
-    """The source that lags most behind its part of the samples gives the next one."""
+class Interleaver:
+    """Draws each sample from the source that is furthest behind its target proportion."""
 
     def __init__(self, weights: Sequence[float]) -> None:
-        """weights: sum up to 1."""
+        """`weights` must sum to 1."""
         self._weights = weights
-        self._given = [0] * len(weights)
+        self._drawn = [0] * len(weights)
 
-    def next(self, count: int) -> list[int]:
-        """The sources of the next samples."""
+    def peek(self, count: int) -> list[int]:
+        """Returns the source of each of the next `count` samples, without advancing."""
         if len(self._weights) == 1:
             return [0] * count
-        given, found = list(self._given), []
-        total = sum(given)
+        drawn, sources = list(self._drawn), []
+        total = sum(drawn)
         for at in range(total + 1, total + count + 1):
-            lags = [at * weight - had for weight, had in zip(self._weights, given, strict=True)]
+            lags = [at * weight - n for weight, n in zip(self._weights, drawn, strict=True)]
             source = max(range(len(lags)), key=lags.__getitem__)
-            given[source] += 1
-            found.append(source)
-        return found
+            drawn[source] += 1
+            sources.append(source)
+        return sources
 
-    def took(self, sources: Sequence[int]) -> None:
-        """These were given."""
+    def advance(self, sources: Sequence[int]) -> None:
+        """Records that one sample was drawn from each entry of `sources`."""
         for source in sources:
-            self._given[source] += 1
+            self._drawn[source] += 1

@@ -1,6 +1,6 @@
-"""A method's place in a stream: the ledgers of its sources, part of the state that islands share.
+"""A method's position in a stream, which is part of the islands' shared state.
 
-Thread: the method's.
+Runs on the method's thread.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ Read = dict[bytes, tuple[tuple[Piece, ...], ...]]
 
 
 class StreamPosition:
-    """Empty while the job's data are no stream."""
+    """One ledger per source of the stream; none if the job does not read a stream."""
 
     def __init__(self, *, lead: bool) -> None:
-        """lead: the next round has begun when a round commits."""
+        """`lead` means that the next round has already begun when a round commits."""
         self.sources: tuple[ShardLedger, ...] = ()
         self.tell: Callable[[], bytes] = bytes
-        """The memo of this island about the running round: what its data have given out."""
+        """Returns this island's memo for the current round. The iterator sets it."""
         self._lead = lead
 
     @property
@@ -42,7 +42,7 @@ class StreamPosition:
         return min(map(ledgers.epoch, self.sources), default=0)
 
     def open(self, plans: Sequence[ShardPlan], members: Sequence[bytes]) -> None:
-        """Gives the members their shards of these sources."""
+        """Opens a ledger for each source and assigns its shards to `members`."""
         before = self.sources
         if len(before) != len(plans):
             before = (ShardLedger(lead=self._lead, passes=self.epoch),) * len(plans)
@@ -53,40 +53,43 @@ class StreamPosition:
 
     def settle(
         self,
-        told: Mapping[bytes, bytes],
+        island_memos: Mapping[bytes, bytes],
         weights: Mapping[bytes, float],
         members: Sequence[bytes],
         late: Collection[bytes],
     ) -> Read:
-        """A round has committed; returns what was read in it.
+        """Applies a committed round and returns the pieces read in it.
 
-        told, weights: by island its memo, and what its contribution counted; members: who has a
-        part in the next round.
+        Args:
+            island_memos: Each island's encoded memo.
+            weights: Each island's weight in the committed sum.
+            members: The islands of the next round.
+            late: Islands that are still in the round.
         """
         if not self.sources:
             return {}
         read: dict[bytes, tuple[memos.Read, ...]] = {}
-        for peer, memo in told.items():
+        for peer, memo in island_memos.items():
             try:
                 parts = memos.decode(memo)
             except ValueError as error:
                 logger.error("what an island has read counts for nothing: %s", error)
                 continue
             if weights.get(peer, 0.0) <= 0:
-                # It brought nothing, but may know where shards end.
+                # Its samples were not used, but its shard lengths and failures still count.
                 parts = tuple(
-                    tuple(tuple(piece for piece in one if not piece.count) for one in part)
+                    tuple(tuple(piece for piece in pieces if not piece.count) for pieces in part)
                     for part in parts
                 )
             read[peer] = parts
         after = []
         for index, ledger in enumerate(self.sources):
-            of_it = {
+            source_pieces = {
                 peer: [part[index] if index < len(part) else () for part in parts]
                 for peer, parts in read.items()
             }
-            after.append(ledgers.advanced(ledger, of_it, members, late))
-            _tell_lost(ledger, after[-1])
+            after.append(ledgers.advanced(ledger, source_pieces, members, late))
+            _log_skipped_shards(ledger, after[-1])
         self.sources = tuple(after)
         return {
             peer: tuple(
@@ -97,15 +100,15 @@ class StreamPosition:
         }
 
     def reassign(self, members: Sequence[bytes]) -> None:
-        """Nobody has begun to read: the members get everything anew."""
+        """Reassigns all unread items to `members`, none of which may have started reading."""
         self.sources = tuple(ledgers.reassigned(ledger, members) for ledger in self.sources)
 
     def values(self) -> list[dict[str, Any]]:
-        """JSON that `take` understands."""
+        """Encodes the ledgers as JSON values."""
         return [ledgers.ledger_to_json(ledger) for ledger in self.sources]
 
     def take(self, values: Sequence[Mapping[str, Any]]) -> None:
-        """Raises MismatchError for what is not from `values`."""
+        """Restores the ledgers from `values`. Raises MismatchError if they are malformed."""
         try:
             self.sources = tuple(ledgers.ledger_from_json(value) for value in values)
         except (KeyError, TypeError, ValueError) as error:
@@ -114,12 +117,12 @@ class StreamPosition:
             ) from None
 
 
-def _tell_lost(before: ShardLedger, after: ShardLedger) -> None:
-    """A pass is over, and some of it nobody could read."""
+def _log_skipped_shards(before: ShardLedger, after: ShardLedger) -> None:
+    """Logs the shards that a finished pass skipped because no island could read them."""
     plan = after.plan
     if plan is None or after.passes == before.passes:
         return
-    left = {item.place for item in ledgers.items_of(after) if isinstance(item, Opened)}
+    left = {item.place for item in ledgers.all_items(after) if isinstance(item, Opened)}
     for item in before.pool:
         if isinstance(item, Opened) and item.refused and item.place not in left:
             epoch, at = divmod(item.place, plan.shards)

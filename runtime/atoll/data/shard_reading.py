@@ -1,7 +1,7 @@
-"""Holds what one process has of a stream: the steps that it gets, and what it has read of each
-source.
+"""Assembles one process's optimizer steps from a stream's feeds, and records the pieces used.
 
-It outlives an iterator that is not read to its end. Thread: the user's.
+The reader outlives an abandoned iterator, so that the next one can resume. It runs on the user's
+thread.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ from typing import TYPE_CHECKING, Any
 from atoll import errors
 from atoll.data import shard_memo as memos
 from atoll.data.plan import part as part_of_range
-from atoll.data.shard_feed import Feed
-from atoll.data.shard_island import FAILED, Island
-from atoll.data.shard_items import Item, Opened, Piece, joined, unread
-from atoll.data.shard_mix import Mix
+from atoll.data.shard_feed import ShardFeed
+from atoll.data.shard_island import FAILED, IslandChannel
+from atoll.data.shard_items import Item, Opened, Piece, merge_pieces, unread
+from atoll.data.shard_mix import Interleaver
 
 if TYPE_CHECKING:
     from atoll.data.parts import DataRank
     from atoll.data.shard_ledger import ShardLedger, ShardPlan
     from atoll.data.shard_source import Shards
 
-AHEAD = 2
-"""Steps that lie ready, besides the one that is trained on."""
+_PREFETCH_STEPS = 2
+"""The number of steps to prefetch beyond the current one."""
 
-_STATES = 16 << 10
+_MAX_STATE_BYTES = 16 << 10
 """Shard states may fill an island's memo up to this size."""
 
 _PIECE_BYTES = 16
 """A piece takes about this many bytes in a memo."""
 
 
-class Reading:
+class StreamReader:
     """Reads the sources of one stream."""
 
     def __init__(
@@ -44,42 +44,42 @@ class Reading:
         sources: Sequence[Shards],
         plans: Sequence[ShardPlan],
         part: DataRank,
-        island: Island,
+        island: IslandChannel,
         parts: Sequence[int],
     ) -> None:
-        """parts: which part of the data each process of the island gets, by shard index."""
+        """`parts` is the data-parallel rank of each process of the island, by shard index."""
         self.plan = plans[0]
         self.part, self._island, self._parts = part, island, parts
         self.step_size = self.plan.batch_size * self.plan.accumulate
         self._feeds = [
-            Feed(
+            ShardFeed(
                 source,
                 seed=plan.seed,
                 chunk=plan.batch_size,
-                ahead=math.ceil(AHEAD * self.step_size * plan.weight),
+                ahead=math.ceil(_PREFETCH_STEPS * self.step_size * plan.weight),
             )
             for source, plan in zip(sources, plans, strict=True)
         ]
-        self._mix = Mix([plan.weight for plan in plans])
-        self._most = memos.MAX_BYTES // len(set(parts)) - 8
-        # Every process hears the states of all others of its island, 8 bytes at a time.
-        self._room = min(self._most, _STATES // len(set(parts)))
+        self._mix = Interleaver([plan.weight for plan in plans])
+        self._max_memo_bytes = memos.MAX_BYTES // len(set(parts)) - 8
+        # States are gathered within the island 8 bytes at a time, so keep them small.
+        self._max_bytes_with_states = min(self._max_memo_bytes, _MAX_STATE_BYTES // len(set(parts)))
         self._used: list[list[Piece]] = [[] for _ in sources]
         self._unsettled: dict[int, memos.Read] = {}
         self._turn = -1
-        self.is_over = False
+        self.is_closed = False
         self.steps = 0
-        """Given out in the running round."""
+        """The number of steps yielded in the current round."""
 
     def begin(self, turn: int, peer: bytes, ledgers: Sequence[ShardLedger], settled: int) -> None:
-        """A round begins, or goes on after an iterator that was not read to its end.
+        """Starts a round, unless `turn` is the round that an abandoned iterator already started.
 
-        settled: rounds that the ledgers have taken in.
+        `settled` is the number of rounds that the ledgers already reflect.
         """
         if turn == self._turn:
             return
-        if self._turn >= 0 and self._may_go_on():
-            self._island.drop()
+        if self._turn >= 0 and self._may_have_next_step():
+            self._island.abandon_step()
         self._turn, self.steps = turn, 0
         self._used = [[] for _ in self._feeds]
         self._unsettled = {at: read for at, read in self._unsettled.items() if at >= settled}
@@ -87,13 +87,15 @@ class Reading:
             items: tuple[Item, ...] = ledger.items_of(peer, self.part.index)
             for read in self._unsettled.values():
                 items = unread(items, read[index], peer)
-            feed.follow([i for i in items if not (isinstance(i, Opened) and peer in i.refused)])
+            feed.set_items([i for i in items if not (isinstance(i, Opened) and peer in i.refused)])
 
     def next_step(self) -> tuple[list[list[Any]], list[int]] | None:
-        """This process's batches of the next optimizer step, and how many samples each has in the
-        whole island. None: the island has no further step in this round. Raises DataError."""
+        """Returns this process's batches of the next step, and each batch's island-wide size.
+
+        Returns None if the island has no further step in this round. Raises DataError.
+        """
         size, fault = 0, None
-        if not self._island.has_said:
+        if not self._island.has_announced:
             try:
                 size = self._available(wait=True) or 0
             except errors.DataError as error:
@@ -102,118 +104,116 @@ class Reading:
         if fault is not None:
             raise fault
         by_part: dict[int, int] = {}
-        for index, one in zip(self._parts, sizes, strict=True):
-            if by_part.setdefault(index, one) != one and min(one, by_part[index]):
+        for index, count in zip(self._parts, sizes, strict=True):
+            if by_part.setdefault(index, count) != count and min(count, by_part[index]):
                 raise errors.DataError(
                     "processes that get the same samples read another number of them; the stream "
                     "must give the same samples every time"
                 )
-            by_part[index] = min(one, by_part[index])
-        if min(by_part.values()) < self._least:
+            by_part[index] = min(count, by_part[index])
+        if min(by_part.values()) < self._min_step_size:
             return None
         samples = self._take(by_part[self.part.index])
         self.steps += 1
-        if self._may_go_on() and not self._island.is_alone:
-            # The next step is agreed upon while this one is trained on.
-            with contextlib.suppress(errors.DataError):  # which comes again when it is due
+        if self._may_have_next_step() and not self._island.is_single_process:
+            # Agree on the next step while this one trains.
+            with contextlib.suppress(errors.DataError):  # The next call raises it again.
                 ready = self._available(wait=False)
                 if ready is not None:
-                    self._island.say(ready)
-        several = range(self.plan.accumulate)
-        cuts = [part_of_range(0, len(samples), at, self.plan.accumulate) for at in several]
-        counts = [
-            sum(end - begin for begin, end in parts)
-            for parts in zip(
-                *(
-                    [part_of_range(0, one, at, self.plan.accumulate) for at in several]
-                    for one in by_part.values()
-                ),
-                strict=True,
-            )
-        ]
-        return [samples[begin:end] for begin, end in cuts], counts
+                    self._island.announce(ready)
+        counts = [0] * self.plan.accumulate
+        for count in by_part.values():
+            for index, (begin, end) in enumerate(self._batch_ranges(count)):
+                counts[index] += end - begin
+        return [samples[begin:end] for begin, end in self._batch_ranges(len(samples))], counts
 
     def memo(self, turn: int, round_: int) -> bytes:
-        """Returns what the island has read in this round. All its processes must call this."""
+        """Returns the island's memo for this round. All its processes must call this."""
         if turn != self._turn:
-            return b""  # the program goes on without data
-        own = memos.fitted(
+            return b""  # The script is stepping without drawing batches.
+        own = memos.shrink_to_fit(
             tuple(
-                tuple(feed.told(_without_mark(piece)) for piece in joined([*used, *feed.found()]))
+                tuple(
+                    feed.pack_state(_drop_final_mark(piece))
+                    for piece in merge_pieces([*used, *feed.observations()])
+                )
                 for used, feed in zip(self._used, self._feeds, strict=True)
             ),
-            self._room,
+            self._max_bytes_with_states,
         )
-        if len(memos.encode_part(own)) > self._most:
+        if len(memos.encode_part(own)) > self._max_memo_bytes:
             raise errors.MisuseError(
                 f"a step has samples of {sum(map(len, own))} shards, more than others can be told "
                 "of; make larger ones"
             )
         self._unsettled[round_] = own
-        if self._island.is_alone:
+        if self._island.is_single_process:
             return memos.encode([own])
-        found: dict[int, memos.Read] = {}
+        by_part: dict[int, memos.Read] = {}
         for index, data in zip(
             self._parts, self._island.gather(memos.encode_part(own)), strict=True
         ):
             read = memos.decode_part(data)
-            if index in found:  # it has the same samples, but may know other ends
+            if index in by_part:  # The same samples, but it may have seen other shard lengths.
                 more = (tuple(piece for piece in one if not piece.count) for one in read)
-                read = tuple((*a, *b) for a, b in zip(found[index], more, strict=True))
-            found[index] = read
-        return memos.encode([found[index] for index in sorted(found)])
+                read = tuple((*a, *b) for a, b in zip(by_part[index], more, strict=True))
+            by_part[index] = read
+        return memos.encode([by_part[index] for index in sorted(by_part)])
 
-    def close(self, patience_s: float = 0.0) -> None:
-        """Ends the reading; waits so long for each source's thread."""
-        self.is_over = True
+    def close(self, timeout_s: float = 0.0) -> None:
+        """Closes the feeds, waiting up to `timeout_s` for each thread."""
+        self.is_closed = True
         for feed in self._feeds:
-            feed.close(patience_s)
-
-    # --- within -----------------------------------------------------------------------------------
+            feed.close(timeout_s)
 
     @property
-    def _least(self) -> int:
+    def _min_step_size(self) -> int:
         is_full = self.plan.drop_last or self.plan.endless
         return self.step_size if is_full else self.plan.accumulate
 
-    def _may_go_on(self) -> bool:
-        """Whether the round may have another step, of which others may have spoken already."""
+    def _batch_ranges(self, samples: int) -> list[tuple[int, int]]:
+        """Splits one process's step of `samples` samples into its accumulated batches."""
+        batches = self.plan.accumulate
+        return [part_of_range(0, samples, index, batches) for index in range(batches)]
+
+    def _may_have_next_step(self) -> bool:
+        """Returns whether the round may have another step, which others may have announced."""
         return 0 < self.steps < self.plan.steps
 
     def _available(self, *, wait: bool) -> int | None:
-        """Returns how many samples the next step has here."""
-        if sum(map(len, self._used)) * _PIECE_BYTES > self._most // 2:
+        """Returns how many samples this process has for the next step."""
+        if sum(map(len, self._used)) * _PIECE_BYTES > self._max_memo_bytes // 2:
             return 0  # The memo has no room for more shards.
-        sources = self._mix.next(self.step_size)
-        has: dict[int, int] = {}
+        sources = self._mix.peek(self.step_size)
+        remaining: dict[int, int] = {}
         for source, wanted in Counter(sources).items():
-            found = self._feeds[source].available(wanted, wait=wait)
-            if found is None:
+            count = self._feeds[source].available(wanted, wait=wait)
+            if count is None:
                 return None
-            has[source] = found
+            remaining[source] = count
         for at, source in enumerate(sources):
-            if not has[source]:
+            if not remaining[source]:
                 return at
-            has[source] -= 1
+            remaining[source] -= 1
         return len(sources)
 
     def _take(self, size: int) -> list[Any]:
-        sources = self._mix.next(size)
-        self._mix.took(sources)
+        sources = self._mix.peek(size)
+        self._mix.advance(sources)
         samples: dict[int, list[Any]] = {}
         for source, wanted in Counter(sources).items():
             chunks = self._feeds[source].take(wanted)
             self._used[source] = list(
-                joined([*self._used[source], *(chunk.piece for chunk in chunks)])
+                merge_pieces([*self._used[source], *(chunk.piece for chunk in chunks)])
             )
             samples[source] = [sample for chunk in chunks for sample in chunk.samples]
         if len(samples) == 1:
             return next(iter(samples.values()))
-        order = {source: iter(found) for source, found in samples.items()}
+        order = {source: iter(taken) for source, taken in samples.items()}
         return [next(order[source]) for source in sources]
 
 
-def _without_mark(piece: Piece) -> Piece:
-    """Nobody goes on in a shard that is over."""
-    is_over = piece.length is not None and piece.next >= piece.length
-    return replace(piece, mark=None) if is_over else piece
+def _drop_final_mark(piece: Piece) -> Piece:
+    """Drops the mark of a piece that reaches its shard's end, since no reader resumes there."""
+    is_finished = piece.length is not None and piece.next >= piece.length
+    return replace(piece, mark=None) if is_finished else piece

@@ -1,5 +1,4 @@
-"""Defines what a stream is to atoll: shards that can be opened one by one, each an iterable of
-samples."""
+"""The user-facing stream types, and adapters for torch and Hugging Face iterable data sets."""
 
 from __future__ import annotations
 
@@ -16,19 +15,25 @@ OpenShard = Callable[[int], Iterable[Any]]
 
 
 class Shards:
-    """A stream: samples that come in shards, of which nobody knows how many samples they have.
+    """A stream of samples, divided into shards of unknown length.
 
     stream = atoll.Shards(open_shard, count=1024)
     for batch in session.batches(stream, batch_size=16): ...
     """
 
     def __init__(self, open_shard: OpenShard, count: int, *, fingerprint: str = "") -> None:
-        """open_shard: returns an iterable of the samples of shard 0 .. count - 1, the same samples
-        in the same order every time. It may have `state_dict()` and `load_state_dict()`, by which
-        another process goes on in the middle of the shard without reading its beginning, and
-        `set_epoch(pass_)`. fingerprint: any text; islands with another one are refused.
+        """Defines the stream; no shard is opened yet.
 
-        Raises MisuseError.
+        Args:
+            open_shard: Takes a shard number in [0, count) and returns an iterable that yields the
+                same samples in the same order every time. If the iterable has `state_dict()` and
+                `load_state_dict()`, another process can resume it without rereading the beginning.
+                If it has `set_epoch(epoch)`, that is called with the number of the pass.
+            count: The number of shards.
+            fingerprint: Any text. An island whose fingerprint differs from the job's is refused.
+
+        Raises:
+            MisuseError: `open_shard` is not callable, or `count` is less than 1.
         """
         if not callable(open_shard):
             raise errors.MisuseError(f"open_shard must be a function, not {open_shard!r}")
@@ -42,7 +47,7 @@ class Shards:
         return f"Shards({self._open_shard!r}, count={self.count})"
 
     def open(self, number: int, epoch: int) -> Iterable[Any]:
-        """The samples of a shard in a pass. Raises whatever the stream does."""
+        """Opens shard `number` for pass `epoch`. Exceptions of `open_shard` propagate."""
         shard = self._open_shard(number)
         set_epoch = getattr(shard, "set_epoch", None)
         if callable(set_epoch):
@@ -51,31 +56,31 @@ class Shards:
 
 
 class ShardMixture:
-    """Several streams as one, each of which gives a fixed part of the samples.
+    """Combines several streams, each of which provides a fixed fraction of the samples.
 
         stream = atoll.ShardMixture([web, code], weights=[0.8, 0.2])
 
-    Each stream goes through passes of its own, and begins the next one as soon as it is through.
+    Each stream starts its next pass as soon as it finishes one, independently of the others.
     """
 
     def __init__(self, sources: Iterable[Any], weights: Iterable[float]) -> None:
-        """sources: `Shards`, or whatever else `session.batches` takes as a stream. Raises
-        MisuseError."""
+        """Each source is a `Shards` or any other stream that `session.batches` accepts. Raises
+        MisuseError unless every source has a positive weight."""
         given, parts = list(sources), [float(weight) for weight in weights]
         if len(given) != len(parts) or not given:
             raise errors.MisuseError(f"{len(given)} sources cannot have {len(parts)} weights")
         if not all(weight > 0 and math.isfinite(weight) for weight in parts):
             raise errors.MisuseError(f"weights must be above 0, not {parts}")
-        found = [shards_of(source) for source in given]
-        for source, shards in zip(given, found, strict=True):
+        converted = [shards_of(source) for source in given]
+        for source, shards in zip(given, converted, strict=True):
             if shards is None:
                 raise errors.MisuseError(f"a {type(source).__name__} is no stream of shards")
-        self.sources = tuple(shards for shards in found if shards is not None)
+        self.sources = tuple(shards for shards in converted if shards is not None)
         self.weights = tuple(weight / math.fsum(parts) for weight in parts)
 
 
 def sources_of(data: Any) -> tuple[Sequence[Shards], Sequence[float]] | None:
-    """The sources of a stream, and the part of the samples that each gives; None: it is none."""
+    """Returns a stream's sources and their weights, or None if `data` is not a stream."""
     if isinstance(data, ShardMixture):
         return data.sources, data.weights
     shards = shards_of(data)
@@ -83,7 +88,10 @@ def sources_of(data: Any) -> tuple[Sequence[Shards], Sequence[float]] | None:
 
 
 def shards_of(data: Any) -> Shards | None:
-    """A stream as shards; None: it is none. Raises MisuseError for what can only be iterated."""
+    """Converts a stream to `Shards`; returns None if `data` is not a stream.
+
+    Raises MisuseError for a plain iterable, which cannot be divided among islands.
+    """
     if isinstance(data, Shards):
         return data
     from torch.utils.data import IterableDataset
@@ -92,7 +100,7 @@ def shards_of(data: Any) -> Shards | None:
     if hasattr(data, "__len__") and not only_iterates:
         return None
     if callable(getattr(data, "shard", None)) and hasattr(data, "num_shards"):
-        return _of_datasets(data)
+        return _from_hugging_face(data)
     if isinstance(data, IterableDataset):
         logger.warning(
             "every process reads all of this %s and keeps its share, so it must give the same "
@@ -109,8 +117,8 @@ def shards_of(data: Any) -> Shards | None:
     return None
 
 
-def _of_datasets(data: Any) -> Shards:
-    """An `IterableDataset` of Hugging Face's `datasets`, each of its shards by itself."""
+def _from_hugging_face(data: Any) -> Shards:
+    """Wraps an `IterableDataset` of Hugging Face's `datasets`, keeping its shards."""
     count = int(data.num_shards)
 
     def open_shard(number: int) -> Iterable[Any]:

@@ -1,18 +1,19 @@
-"""Tokens of an island's batches: the same number in all its processes, so that they weigh alike.
+"""Counts an island's tokens so that all of its processes get the same number, and thus weight.
 
-Each process knows the tokens of its own batches. The processes add theirs up at the end of every
-share; until then a batch counts by the tokens that a sample had on average.
+A process knows only the tokens of its own batches. The processes sum their counts at the end of
+each share; until then they estimate from the average number of tokens per sample.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from atoll.data.agreement import About, Gather
+from atoll.data.agreement import Gather, Topic
 
 
 def tokens_of(batch: Any, samples: int) -> int:
-    """Tokens of a batch: the elements of its first tensor if that holds integers, else samples."""
+    """Returns the element count of the batch's first tensor if it holds integers, else
+    `samples`."""
     first = batch
     while isinstance(first, (tuple, list)) and first:
         first = first[0]
@@ -25,29 +26,32 @@ def tokens_of(batch: Any, samples: int) -> int:
     return int(numel())
 
 
-class Tokens:
+class TokenCounter:
     """Counts the tokens of one island's share, batch by batch."""
 
     def __init__(self, gather: Gather) -> None:
         self._gather = gather
-        self._own = self._samples = self._told = 0
-        self._known = (0, 0)  # tokens, and the samples that had them
+        self._own = self._samples = self._reported = 0
+        self._measured = (0, 0)  # (tokens, samples) at the last gather
 
     def begin(self) -> None:
-        """A share begins."""
-        self._own = self._samples = self._told = 0
+        """Resets the counts for a new share."""
+        self._own = self._samples = self._reported = 0
 
     def drew(self, own: int, samples: int, *, parts: int, last: bool) -> int:
-        """Tokens of the island's next batch, of `samples` samples in all its processes together.
+        """Counts one batch and returns its estimated tokens over the whole island.
 
-        own: of this process's part. parts: into which the batch is divided; several processes may
-        have the same one. last: of the share.
+        Args:
+            own: The tokens in this process's part of the batch.
+            samples: The samples in the batch, over the whole island.
+            parts: The number of distinct parts; several processes may have the same part.
+            last: Whether this is the last batch of the share.
         """
         self._own += own
         self._samples += samples
-        if last or not self._known[1]:
-            said = self._gather(About.TOKENS, self._own)
-            self._known = sum(said) * parts // len(said), self._samples
-        tokens = max(0, self._samples * self._known[0] // self._known[1] - self._told)
-        self._told += tokens
+        if last or not self._measured[1]:
+            counts = self._gather(Topic.TOKENS, self._own)
+            self._measured = sum(counts) * parts // len(counts), self._samples
+        tokens = max(0, self._samples * self._measured[0] // self._measured[1] - self._reported)
+        self._reported += tokens
         return tokens

@@ -1,40 +1,39 @@
-"""A reader of a stream as simple as can be: it goes through its items and says what it used."""
+"""A deliberately naive stream reader, as a reference for the shard ledger and the feed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
 from atoll.data.order import permuted
-from atoll.data.shard_items import Item, Opened, Piece, Unopened, joined, unread
+from atoll.data.shard_items import Item, Opened, Piece, Unopened, merge_pieces, unread
 from atoll.data.shard_plan import ShardPlan
 
 Sample = tuple[int, int]
-"""Place and number."""
+"""(shard's place, index in the shard)"""
 
 
 def length_of(place: int, lengths: Sequence[int]) -> int:
-    """Of the shard at this place: every pass has another order, as streams do."""
+    """Returns the length of the shard at `place`. Passes after the first are shuffled."""
     epoch, at = divmod(place, len(lengths))
     return lengths[permuted(at, count=len(lengths), seed=0, epoch=epoch) if epoch else at]
 
 
 def samples_of(items: Iterable[Item], lengths: Sequence[int]) -> list[Sample]:
-    """Everything in the items, in the order of reading. lengths: of the shards of a pass."""
-    found = []
+    """Returns all samples of the items in reading order, given the shard `lengths`."""
+    samples = []
     for item in items:
         if isinstance(item, Unopened):
             places = range(item.begin, item.end)
-            found += [(p, n) for p in places for n in range(length_of(p, lengths))]
+            samples += [(p, n) for p in places for n in range(length_of(p, lengths))]
         else:
             end = length_of(item.place, lengths)
             end = end if item.end is None else min(end, item.end)
-            found += [(item.place, n) for n in range(item.start, end, item.step)]
-    return found
+            samples += [(item.place, n) for n in range(item.start, end, item.step)]
+    return samples
 
 
 def pieces_of(items: Iterable[Item], lengths: Sequence[int], wanted: int) -> list[Piece]:
-    """What a reader reports that has used so many samples. It has come to the end of every shard
-    that has no more for it."""
+    """Returns a reader's report after `wanted` samples, with the length of each finished shard."""
     pieces = []
     for item in items:
         shards = (
@@ -47,15 +46,15 @@ def pieces_of(items: Iterable[Item], lengths: Sequence[int], wanted: int) -> lis
             end = length if shard.end is None else min(length, shard.end)
             size = len(range(shard.start, end, shard.step))
             count = min(size, wanted)
-            is_over = count == size and shard.end is None
+            reached_end = count == size and shard.end is None
             piece = Piece(
                 place=shard.place,
                 start=shard.start,
                 step=shard.step,
                 count=count,
-                length=length if is_over else None,
+                length=length if reached_end else None,
             )
-            if count or is_over:
+            if count or reached_end:
                 pieces.append(piece)
             wanted -= count
             if count < size:
@@ -66,28 +65,28 @@ def pieces_of(items: Iterable[Item], lengths: Sequence[int], wanted: int) -> lis
 def rounds_of(
     parts: Sequence[Iterable[Item]], lengths: Sequence[int], plan: ShardPlan, steps: int
 ) -> list[list[Piece]]:
-    """What the parts of an island use in a round of at most so many steps."""
+    """Returns the pieces that each rank of an island uses in a round of up to `steps` steps."""
     left = [tuple(items) for items in parts]
     used: list[list[Piece]] = [[] for _ in parts]
     step = plan.batch_size * plan.accumulate
     for _ in range(steps):
         sizes = [min(step, len(samples_of(items, lengths))) for items in left]
-        able = min(sizes, default=0) >= plan.least
+        can_step = min(sizes, default=0) >= plan.min_step_size
         for part, size in enumerate(sizes):
-            if able:
+            if can_step:
                 pieces = pieces_of(left[part], lengths, size)
-            else:  # whoever has too little has looked for more
+            else:  # A reader that is short has read its shards to the end.
                 pieces = _ends(left[part], lengths) if size < step else []
             used[part] += pieces
             left[part] = unread(left[part], pieces)
-        if not able:
+        if not can_step:
             break
-    return [list(joined(pieces)) for pieces in used]
+    return [list(merge_pieces(pieces)) for pieces in used]
 
 
 def _ends(items: Iterable[Item], lengths: Sequence[int]) -> list[Piece]:
-    """Of a reader that has read everything ahead, and used none of it."""
-    found = []
+    """Returns the report of a reader that has prefetched all its items and used none."""
+    pieces = []
     for item in items:
         if isinstance(item, Opened):
             shards = [item]
@@ -96,7 +95,7 @@ def _ends(items: Iterable[Item], lengths: Sequence[int]) -> list[Piece]:
         for shard in shards:
             if shard.end is None:
                 length = length_of(shard.place, lengths)
-                found.append(
+                pieces.append(
                     Piece(place=shard.place, start=shard.start, step=shard.step, length=length)
                 )
-    return found
+    return pieces

@@ -1,4 +1,4 @@
-"""An island that trains on a stream, slowly enough to be killed in the middle."""
+"""A script that trains on a stream, slowly enough to be killed midway."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from island_job import Found, command_line, launch
+from island_job import Outcome, by_round, command_line, launch, read_logs
 from island_worker import LENGTHS
 
 from atoll.data.journal import Entry, audit
@@ -19,35 +19,27 @@ from atoll.data.order import permuted
 def run(
     folder: Path, worker: list[str], *, shards: int, passes: int, left: int = 0,
     islands: int = 2, processes: int = 2, kills: int = 0, seed: int = 0,
-) -> Found:  # fmt: skip
-    """One job to its end. shards, passes, left: as in `journal.audit`."""
+) -> Outcome:  # fmt: skip
+    """Runs a job to its end and audits it. `shards`, `passes` and `left` go to `journal.audit`."""
     worker = ["--shards", str(shards), "--epochs", str(passes), *worker]
-    found, journals = launch(
+    outcome, journals = launch(
         folder, worker, islands=islands, processes=processes, kills=kills, seed=seed
     )
     checked = audit(journals, shards=shards, passes=passes, left=left)
-    found.rounds = checked.rounds
-    found.problems += checked.problems
-    _compare(journals, folder / "seen", shards, found, worker)
-    return found
+    outcome.rounds = checked.rounds
+    outcome.problems += checked.problems
+    _compare(journals, folder / "seen", shards, outcome, worker)
+    return outcome
 
 
 def _compare(
-    journals: dict[str, list[Entry]], seen: Path, shards: int, found: Found, worker: list[str]
+    journals: dict[str, list[Entry]], seen: Path, shards: int, outcome: Outcome, worker: list[str]
 ) -> None:
-    """What the processes wrote down is what the journals say: together, in every round."""
+    """Checks that in every round the processes trained on exactly the journaled samples."""
     same = "--same-samples" in worker
-    drawn: dict[tuple[int, str], list[int]] = {}
-    for path in seen.iterdir():
-        for line in path.read_text().splitlines():
-            round_, _, *which = map(int, line.split())
-            drawn.setdefault((round_, path.name), []).extend(which)
-    rounds: dict[int, dict[int, Entry]] = {}
-    for entries in journals.values():
-        for entry in entries:
-            rounds.setdefault(entry.round, {})[entry.shard] = entry
-    for number, entry_of in sorted(rounds.items()):
-        # Of processes that get the same samples one stands for all.
+    drawn, _ = read_logs(seen)
+    for number, entry_of in by_round(journals):
+        # If all processes get the same samples, count only the first.
         parts = [entry_of[0]] if same else entry_of.values()
         contributors = {
             peer for entry in parts for peer, sources in entry.read.items()
@@ -59,15 +51,15 @@ def _compare(
             epoch, at = divmod(piece.place, shards)
             shard = permuted(at, count=shards, seed=0, epoch=epoch)
             samples = [10_000 * shard + n for n in range(piece.start, piece.next, piece.step)]
-            found.by_pass.setdefault(epoch, Counter()).update(samples)
+            outcome.by_pass.setdefault(epoch, Counter()).update(samples)
             used += samples
-        # What a late island has trained on counts in a later round.
+        # A late island's samples are journaled in a later round.
         if trained != sorted(used) and "straggler_s" not in "".join(worker):
-            found.problems.append(f"round {number}: {len(trained)} trained, {len(used)} used")
+            outcome.problems.append(f"round {number}: {len(trained)} trained, {len(used)} used")
 
 
 def samples_in(shards: int) -> int:
-    """Of a pass."""
+    """Returns the number of samples in one pass."""
     return sum(LENGTHS[number % len(LENGTHS)] for number in range(shards))
 
 

@@ -1,4 +1,4 @@
-"""The processes of an island have one view of their data, or all of them get the same error."""
+"""The processes of an island agree on their data, or all raise the same error."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ import pytest
 from atoll import errors
 from atoll.data.agreement import (
     CHANNEL,
-    About,
-    Agreed,
+    AgreedShare,
     Gather,
-    agreed,
+    Topic,
+    agree_on_share,
     check_arguments,
     gather_of,
 )
 from atoll.data.ledger import Spans
 from atoll.data.parts import DataRank, check_parts
-from atoll.data.tokens import Tokens
+from atoll.data.tokens import TokenCounter
 
 T = TypeVar("T")
 
 
 class Island:
-    """Processes as threads, joined by what `Session.gather_in_island` promises."""
+    """Fakes `Session.gather_in_island`, with one thread per process."""
 
     def __init__(self, count: int) -> None:
         self._barrier = threading.Barrier(count, timeout=10)
-        self._said = [(0, 0, 0)] * count
+        self._calls = [(0, 0, 0)] * count
         self._count = count
 
     def session(self, shard: int) -> Any:
@@ -41,21 +41,21 @@ class Island:
         class Session:
             def gather_in_island(self, value: int, *, tag: int, channel: int) -> tuple[int, ...]:
                 assert 0 <= value < 1 << 64
-                island._said[shard] = (value, tag, channel)
+                island._calls[shard] = (value, tag, channel)
                 island._barrier.wait()
-                said = tuple(island._said)
+                calls = tuple(island._calls)
                 island._barrier.wait()
-                assert {each[1:] for each in said} == {(tag, channel)}
+                assert {each[1:] for each in calls} == {(tag, channel)}
                 assert channel == CHANNEL
-                return tuple(each[0] for each in said)
+                return tuple(each[0] for each in calls)
 
         return Session()
 
-    def run(self, do: Callable[[int, Gather], T]) -> list[T]:
-        """What each process returns; the first error is raised."""
+    def run(self, body: Callable[[int, Gather], T]) -> list[T]:
+        """Runs `body` in every process and returns the results, or raises the first error."""
 
         def process(shard: int) -> T:
-            return do(shard, gather_of(self.session(shard), self._count))
+            return body(shard, gather_of(self.session(shard), self._count))
 
         with ThreadPoolExecutor(self._count) as pool:
             return list(pool.map(process, range(self._count)))
@@ -75,54 +75,58 @@ class Method:
         [Method((), 2), Method(((0, 8), (9, 10), (12, 14)), 1)],
     ],
 )
-def test_the_first_process_is_right(methods: list[Method]) -> None:
-    found = Island(2).run(lambda shard, gather: agreed(methods[shard], gather, leaving=shard == 1))
-    right = Agreed(spans=methods[0].share, epoch=methods[0].data_epoch, leaving=True)
-    assert found == [right, right]
+def test_all_processes_adopt_the_share_of_the_first(methods: list[Method]) -> None:
+    results = Island(2).run(
+        lambda shard, gather: agree_on_share(methods[shard], gather, leaving=shard == 1)
+    )
+    expected = AgreedShare(spans=methods[0].share, epoch=methods[0].data_epoch, leaving=True)
+    assert results == [expected, expected]
 
 
-def test_processes_that_are_at_different_data_are_told_so() -> None:
-    def do(shard: int, gather: Gather) -> str:
-        with pytest.raises(errors.MisuseError, match="leave their loops at the same batch") as it:
-            gather(About.TOKENS if shard else About.SHARE, 3)
-        return str(it.value)
+def test_processes_that_gather_different_topics_all_raise() -> None:
+    def body(shard: int, gather: Gather) -> str:
+        with pytest.raises(
+            errors.MisuseError, match="leave their loops at the same batch"
+        ) as caught:
+            gather(Topic.TOKENS if shard else Topic.SHARE, 3)
+        return str(caught.value)
 
-    assert len(set(Island(2).run(do))) == 1
+    assert len(set(Island(2).run(body))) == 1
 
 
 def test_arguments_that_differ_are_named() -> None:
-    said = [{"batch_size": 8, "seed": seed, "rounds": None} for seed in (0, 0, 1)]
-    alike = Island(2).run(lambda shard, gather: check_arguments(said[shard], gather))
+    arguments = [{"batch_size": 8, "seed": seed, "rounds": None} for seed in (0, 0, 1)]
+    alike = Island(2).run(lambda shard, gather: check_arguments(arguments[shard], gather))
     assert alike == [None, None]
     with pytest.raises(errors.MisuseError, match="processes of this island differ in seed; all"):
-        Island(3).run(lambda shard, gather: check_arguments(said[shard], gather))
+        Island(3).run(lambda shard, gather: check_arguments(arguments[shard], gather))
 
 
-def test_one_process_needs_nobody() -> None:
-    assert gather_of(None, 1)(About.SHARE, 5) == (5,)  # type: ignore[arg-type]
+def test_a_single_process_gathers_without_a_session() -> None:
+    assert gather_of(None, 1)(Topic.SHARE, 5) == (5,)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     "parts",
     [[(0, 2), (0, 2)], [(0, 1), (0, 2)], [(0, 2), (1, 2), (1, 2)], [(0, 3), (1, 3)]],
 )
-def test_parts_that_are_not_the_whole_are_refused_in_all_processes(
+def test_incomplete_or_unbalanced_ranks_are_refused_in_all_processes(
     parts: list[tuple[int, int]],
 ) -> None:
-    def do(shard: int, gather: Gather) -> str:
+    def body(shard: int, gather: Gather) -> str:
         index, count = parts[shard]
-        with pytest.raises(errors.MisuseError, match="give the dimensions of the") as it:
+        with pytest.raises(errors.MisuseError, match="give the dimensions of the") as caught:
             check_parts(DataRank(index=index, count=count), gather)
-        return str(it.value)
+        return str(caught.value)
 
-    (message,) = set(Island(len(parts)).run(do))
+    (message,) = set(Island(len(parts)).run(body))
     assert ", ".join(f"{index} of {count}" for index, count in parts) in message
 
 
 @pytest.mark.parametrize(
     "parts", [[(0, 2), (1, 2)], [(0, 1), (0, 1)], [(1, 2), (0, 2), (0, 2), (1, 2)]]
 )
-def test_parts_that_are_the_whole(parts: list[tuple[int, int]]) -> None:
+def test_balanced_ranks_are_accepted(parts: list[tuple[int, int]]) -> None:
     Island(len(parts)).run(
         lambda shard, gather: check_parts(
             DataRank(index=parts[shard][0], count=parts[shard][1]), gather
@@ -130,16 +134,16 @@ def test_parts_that_are_the_whole(parts: list[tuple[int, int]]) -> None:
     )
 
 
-def test_batches_weigh_alike_in_all_processes_whoever_has_the_longer_texts() -> None:
-    """Four processes, of which two each have the same part, with 10 and 30 tokens in a sample."""
+def test_token_counts_are_equal_in_all_processes() -> None:
+    """Four processes form two parts, with 10 and 30 tokens per sample."""
 
-    def do(shard: int, gather: Gather) -> list[int]:
-        tokens, found = Tokens(gather), []
+    def body(shard: int, gather: Gather) -> list[int]:
+        tokens, results = TokenCounter(gather), []
         for _ in range(2):
             tokens.begin()
             for number in range(3):
                 own = 4 * (10, 30)[shard // 2]
-                found.append(tokens.drew(own, 8, parts=2, last=number == 2))
-        return found
+                results.append(tokens.drew(own, 8, parts=2, last=number == 2))
+        return results
 
-    assert Island(4).run(do) == [[160] * 6] * 4
+    assert Island(4).run(body) == [[160] * 6] * 4

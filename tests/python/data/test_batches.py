@@ -1,4 +1,4 @@
-"""An island whose data differs from the job's is told what differs."""
+"""An island whose data differs from the job's gets an error that names the difference."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from atoll.data.batches import check_plan, open_ledger
 from atoll.data.ledger import Plan
 from atoll.data.loading import Loader
 
-JOBS = Plan(samples=100, batch_size=4, steps=5, seed=1, fingerprint="abc")
+JOB_PLAN = Plan(samples=100, batch_size=4, steps=5, seed=1, fingerprint="abc")
 
 
 @pytest.mark.parametrize(
@@ -26,20 +26,20 @@ JOBS = Plan(samples=100, batch_size=4, steps=5, seed=1, fingerprint="abc")
 )
 def test_a_difference_is_named(change: dict[str, object], message: str) -> None:
     with pytest.raises(errors.MismatchError, match=message):
-        check_plan(replace(JOBS, **change), JOBS)  # type: ignore[arg-type]
+        check_plan(replace(JOB_PLAN, **change), JOB_PLAN)  # type: ignore[arg-type]
 
 
-def test_the_same_is_accepted() -> None:
-    check_plan(replace(JOBS), JOBS)
+def test_an_equal_plan_is_accepted() -> None:
+    check_plan(replace(JOB_PLAN), JOB_PLAN)
 
 
-def test_a_data_set_says_more_of_the_difference() -> None:
+def test_a_data_set_can_explain_the_difference() -> None:
     class Files(list[int]):
         def difference(self, fingerprint: str) -> str:
             return f"b.bin is not in {fingerprint}"
 
     method = Rounds(5)
-    method.open_ledger(JOBS)
+    method.open_ledger(JOB_PLAN)
     source = source_of(method, Loader(Files(range(99)), None, workers=0, options={}))
     with pytest.raises(errors.MismatchError, match=r"samples = 99, .*; b\.bin is not in abc"):
         open_ledger(source)

@@ -1,4 +1,4 @@
-"""Islands of two processes that DDP joins use every sample of a stream once, through kills."""
+"""Two-process DDP islands use every sample of a stream exactly once, despite kills."""
 
 from __future__ import annotations
 
@@ -13,35 +13,36 @@ from atoll.data.journal import audit
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
-
-def test_a_process_is_killed(tmp_path: Path) -> None:
-    slowly = ["--step-s", "0.05"]  # an island is back before the others are through
-    found = run(tmp_path, slowly, shards=24, passes=1, left=1, kills=1, seed=1)
-    assert found.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert found.kills == 1
-    assert found.by_pass[0].total() >= samples_in(24) - 1
+SLOWLY = ["--step-s", "0.05", "--hurry"]  # so that killed islands have time to rejoin
 
 
-def test_what_one_island_cannot_read_another_one_reads(tmp_path: Path) -> None:
-    found = run(tmp_path, ["--bad-shards", "2", "5"], shards=8, passes=1, left=1)
-    assert found.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
+def test_a_kill_loses_and_repeats_no_sample(tmp_path: Path) -> None:
+    outcome = run(tmp_path, SLOWLY, shards=24, passes=1, left=1, kills=1, seed=1)
+    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
+    assert outcome.kills == 1
+    assert outcome.by_pass[0].total() >= samples_in(24) - 1
+
+
+def test_a_shard_that_one_island_cannot_read_goes_to_another(tmp_path: Path) -> None:
+    outcome = run(tmp_path, ["--bad-shards", "2", "5"], shards=8, passes=1, left=1)
+    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
 
 
 @pytest.mark.slow
 def test_a_mixture_is_read_through_a_kill(tmp_path: Path) -> None:
-    """Of two streams, the smaller of which comes again and again: no sample twice in a pass."""
-    worker = ["--shards", "24", "--mixture", "3", "--epochs", "1", "--step-s", "0.05"]
-    found, journals = launch(tmp_path, worker, islands=2, processes=2, kills=1, seed=1)
-    assert found.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert found.kills == 1
+    """The smaller of two streams repeats, but no sample is used twice in one of its passes."""
+    worker = ["--shards", "24", "--mixture", "3", "--epochs", "1", *SLOWLY]
+    outcome, journals = launch(tmp_path, worker, islands=2, processes=2, kills=1, seed=1)
+    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
+    assert outcome.kills == 1
     rounds = {entry.round: entry for entries in journals.values() for entry in entries}
-    of_both = [
+    by_source = [
         sum(piece.count for entry in rounds.values() for piece in entry.pieces(source))
         for source in range(2)
     ]
     assert audit(journals, shards=[24, 3], passes=0).problems == ()
-    assert abs(of_both[0] / sum(of_both) - 0.75) < 0.02
-    assert of_both[0] >= samples_in(24)
+    assert abs(by_source[0] / sum(by_source) - 0.75) < 0.02
+    assert by_source[0] >= samples_in(24)
 
 
 @pytest.mark.slow
@@ -50,15 +51,17 @@ def test_a_mixture_is_read_through_a_kill(tmp_path: Path) -> None:
     [
         (["--settings", '{"straggler_s": 0.2}', "--uneven"], 24),
         (["--settings", '{"every": "0.15s"}', "--sync-every", "40"], 24),
-        (["--same-samples"], 24),
+        (["--same-samples", "--hurry"], 24),
         (["--uneven"], 2),
     ],
     ids=["late", "by-the-clock", "same-samples", "few-shards"],
 )
-def test_rounds_and_islands_of_all_kinds(tmp_path: Path, worker: list[str], shards: int) -> None:
+def test_irregular_rounds_and_islands_use_every_sample_once(
+    tmp_path: Path, worker: list[str], shards: int
+) -> None:
     worker = [*worker, "--step-s", "0.03"]
-    found = run(tmp_path, worker, shards=shards, passes=1, left=2, kills=1, seed=3)
-    assert found.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
+    outcome = run(tmp_path, worker, shards=shards, passes=1, left=2, kills=1, seed=3)
+    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
 
 
 @pytest.mark.slow
@@ -74,7 +77,7 @@ def test_rounds_and_islands_of_all_kinds(tmp_path: Path, worker: list[str], shar
 def test_every_method_with_common_rounds_reads_streams(
     tmp_path: Path, method: str, settings: dict[str, object]
 ) -> None:
-    worker = ["--method", method, "--settings", json.dumps(settings), "--step-s", "0.05"]
-    found = run(tmp_path, worker, shards=24, passes=2, left=3, processes=1, kills=2, seed=2)
-    assert found.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert found.kills == 2
+    worker = ["--method", method, "--settings", json.dumps(settings), *SLOWLY]
+    outcome = run(tmp_path, worker, shards=24, passes=2, left=3, processes=1, kills=2, seed=2)
+    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
+    assert outcome.kills == 2

@@ -1,4 +1,4 @@
-"""The audit of journals finds what must not be, and only that."""
+"""The audit reports lost, repeated and inconsistent samples, and nothing else."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def entry(round_: int, begin: int, end: int, data_epoch: int = 0) -> Entry:
 GOOD = [entry(1, 0, 4), entry(2, 4, 10), entry(3, 0, 2, data_epoch=1)]
 
 
-def test_all_is_well() -> None:
-    found = audit({"a": GOOD, "b": GOOD[1:]}, samples=10, passes=1)
-    assert found.problems == ()
-    assert found.positions == {0: 10, 1: 2}
+def test_consistent_journals_pass() -> None:
+    result = audit({"a": GOOD, "b": GOOD[1:]}, samples=10, passes=1)
+    assert result.problems == ()
+    assert result.positions == {0: 10, 1: 2}
 
 
-def test_twice_lost_and_outside() -> None:
+def test_repeated_lost_and_out_of_range_positions_are_reported() -> None:
     twice = audit({"a": [entry(1, 0, 4), entry(2, 3, 10)]}, samples=10, passes=1)
     lost = audit({"a": [entry(1, 0, 4), entry(2, 5, 10)]}, samples=10, passes=1)
     outside = audit({"a": [entry(1, 0, 14)]}, samples=10, passes=1)
@@ -38,17 +38,17 @@ def test_twice_lost_and_outside() -> None:
     assert "outside" in outside.problems[0]
 
 
-def test_a_pass_that_never_began_is_lost() -> None:
+def test_an_unfinished_pass_is_reported() -> None:
     assert audit({"a": GOOD}, samples=10, passes=2).problems == (
         "pass 1: 8 of 10 samples were lost",
     )
 
 
-def test_what_was_left_over_is_used_in_the_next_pass() -> None:
+def test_leftovers_count_for_the_pass_they_came_from() -> None:
     """Positions 8 and 9 of pass 0 are -2 and -1 in pass 1."""
     rounds = [entry(1, 0, 8), entry(2, -2, 6, data_epoch=1), entry(3, 6, 9, data_epoch=1)]
-    found = audit({"a": rounds}, samples=10, passes=2, left=1)
-    assert (found.problems, found.positions) == ((), {0: 10, 1: 9})
+    result = audit({"a": rounds}, samples=10, passes=2, left=1)
+    assert (result.problems, result.positions) == ((), {0: 10, 1: 9})
     assert audit({"a": rounds}, samples=10, passes=2).problems == (
         "pass 1: 1 of 10 samples were lost",
     )
@@ -60,8 +60,8 @@ def test_what_was_left_over_is_used_in_the_next_pass() -> None:
     assert "outside" in audit({"a": [entry(1, -2, 10)]}, samples=10, passes=1).problems[0]
 
 
-def test_processes_of_an_island_that_differ() -> None:
-    """Each shard group has peers and parameters of its own, and the same samples."""
+def test_processes_of_an_island_must_use_the_same_samples() -> None:
+    """Shard groups differ in peer ids and parameters, but must use the same samples."""
     other = [replace(each, digest="x", used={"bb": each.spans[:]}, shard=1) for each in GOOD]  # type: ignore[arg-type]
     assert audit({"a": GOOD, "a.1": other}, samples=10, passes=1).problems == ()
     wrong = [replace(other[0], used={"bb": ((0, 3),)}), *other[1:]]
@@ -70,7 +70,7 @@ def test_processes_of_an_island_that_differ() -> None:
     )
 
 
-def test_islands_that_differ() -> None:
+def test_differing_digests_are_reported() -> None:
     other = [replace(GOOD[0], digest="x"), *GOOD[1:]]
     assert audit({"a": GOOD, "b": other}, samples=10, passes=1).problems == (
         "round 1: a and b differ",
@@ -81,8 +81,8 @@ def read_by(round_: int, *pieces: Piece) -> Entry:
     return replace(entry(round_, 0, 0), used={}, read={"aa": (pieces,)})
 
 
-def test_streams() -> None:
-    """Two shards of 5 and 0 samples, the first of which two readers share."""
+def test_streams_are_audited_by_shard() -> None:
+    """The stream has shards of 5 and 0 samples, and two readers share the first."""
     good = [
         read_by(1, Piece(place=0, count=2), Piece(place=1, length=0)),
         read_by(
@@ -91,8 +91,8 @@ def test_streams() -> None:
             Piece(place=0, start=3, step=2, count=1),
         ),
     ]
-    found = audit({"a": good, "b": good[1:]}, shards=2, passes=1)
-    assert (found.problems, found.positions) == ((), {0: 5})
+    result = audit({"a": good, "b": good[1:]}, shards=2, passes=1)
+    assert (result.problems, result.positions) == ((), {0: 5})
     assert audit({"a": good[1:]}, shards=2, passes=0).problems == ("round 1: nobody has it",)
     lost = audit(
         {"a": [good[0], read_by(2, Piece(place=0, start=3, count=2, length=5))]}, shards=2, passes=1
@@ -108,11 +108,11 @@ def test_streams() -> None:
     assert parse(line_of(good[1])) == good[1]
 
 
-def test_a_missing_round() -> None:
+def test_a_missing_round_is_reported() -> None:
     assert audit({"a": GOOD[1:]}, samples=10, passes=0).problems == ("round 1: nobody has it",)
 
 
-def test_files_with_a_torn_end(tmp_path: Path) -> None:
+def test_a_truncated_last_line_is_ignored(tmp_path: Path) -> None:
     text = "\n".join(map(line_of, GOOD)) + "\n" + line_of(GOOD[0])[:20]
     (tmp_path / "ledger-island-0.jsonl").write_text(text)
     assert read(tmp_path) == {"island-0": GOOD}
@@ -120,8 +120,8 @@ def test_files_with_a_torn_end(tmp_path: Path) -> None:
         assert parse(line_of(each)) == each
 
 
-def test_rounds_that_a_restart_made_void(tmp_path: Path) -> None:
-    """Rounds 3 and 4 were done twice; those of before the restart do not count."""
+def test_a_restart_voids_later_rounds(tmp_path: Path) -> None:
+    """Rounds 3 and 4 ran twice; the runs before the restart do not count."""
     first, second = tmp_path / "first", tmp_path / "second"
     before = [entry(1, 0, 2), entry(2, 2, 4), entry(3, 4, 6), entry(4, 6, 8)]
     after = [replace(entry(3, 4, 7), time_s=9.0, digest="x"), replace(entry(4, 7, 9), time_s=9.5)]
@@ -132,7 +132,7 @@ def test_rounds_that_a_restart_made_void(tmp_path: Path) -> None:
         folder.mkdir()
         text = "".join(line_of(line) + "\n" for line in lines)
         (folder / "ledger-island-0.jsonl").write_text(text)
-    found = read(first, second)
-    assert found == {"island-0": before[:2], "island-0 (1)": after}
-    assert audit(found, samples=9, passes=1).problems == ()
+    result = read(first, second)
+    assert result == {"island-0": before[:2], "island-0 (1)": after}
+    assert audit(result, samples=9, passes=1).problems == ()
     assert audit(read(first), samples=8, passes=1).problems == ()

@@ -15,7 +15,7 @@ from atoll.membership.peer_ids import peer_id, relative_size
 PEERS = [bytes([index]) * 16 for index in range(6)]
 
 
-def begun(members: int, samples: int, batch_size: int, steps: int) -> Ledger:
+def open_ledger(members: int, samples: int, batch_size: int, steps: int) -> Ledger:
     named = ledgers.assigned(Ledger(), PEERS[:members])
     return ledgers.opened(named, Plan(samples=samples, batch_size=batch_size, steps=steps))
 
@@ -52,13 +52,13 @@ def positions(shares: tuple[Share, ...]) -> list[int]:
 
 
 def test_a_round_takes_from_the_front() -> None:
-    ledger = begun(3, samples=100, batch_size=4, steps=2)
+    ledger = open_ledger(3, samples=100, batch_size=4, steps=2)
     assert [share.spans for share in ledger.shares] == [((0, 8),), ((8, 16),), ((16, 24),)]
     assert ledger.pool == ((24, 100),)
 
 
 def test_a_lost_members_share_is_given_away_next() -> None:
-    ledger = begun(3, samples=100, batch_size=4, steps=2)
+    ledger = open_ledger(3, samples=100, batch_size=4, steps=2)
     after, used = ledgers.settled(ledger, [8.0, 0.0, 8.0])
     assert positions(used) == [*range(8), *range(16, 24)]
     again = ledgers.assigned(after, [PEERS[0], PEERS[2]])
@@ -66,12 +66,12 @@ def test_a_lost_members_share_is_given_away_next() -> None:
 
 
 def test_the_end_of_a_pass_is_spread_over_the_members() -> None:
-    ledger = begun(3, samples=10, batch_size=4, steps=5)
+    ledger = open_ledger(3, samples=10, batch_size=4, steps=5)
     assert [ledgers.count(share.spans) for share in ledger.shares] == [4, 3, 3]
 
 
-def test_all_members_take_as_many_steps_in_a_pass() -> None:
-    ledger = begun(2, samples=6000, batch_size=16, steps=10)
+def test_all_members_take_equally_many_steps_in_a_pass() -> None:
+    ledger = open_ledger(2, samples=6000, batch_size=16, steps=10)
     taken = dict.fromkeys(PEERS[:2], 0)
     while ledger.epoch == 0:
         for share in ledger.shares:
@@ -84,7 +84,7 @@ def test_all_members_take_as_many_steps_in_a_pass() -> None:
 
 
 def test_a_pass_ends_only_when_all_is_used() -> None:
-    ledger = begun(2, samples=8, batch_size=4, steps=5)
+    ledger = open_ledger(2, samples=8, batch_size=4, steps=5)
     after, _ = ledgers.settled(ledger, [4.0, 0.0])
     assert (after.epoch, after.pool) == (0, ((4, 8),))
     after, _ = ledgers.settled(ledgers.assigned(after, PEERS[:1]), [4.0])
@@ -95,7 +95,7 @@ def test_a_pass_ends_only_when_all_is_used() -> None:
     plan=PLANS,
     members=st.integers(1, 4),
     lead=st.booleans(),
-    go_on=st.booleans(),
+    carry_over=st.booleans(),
     at_once=st.booleans(),
     rounds=ROUNDS,
 )
@@ -103,34 +103,36 @@ def test_every_position_is_used_exactly_once_a_pass(
     plan: Plan,
     members: int,
     lead: bool,
-    go_on: bool,
+    carry_over: bool,
     at_once: bool,
     rounds: list[tuple[list[bool], list[bytes], list[int]]],
 ) -> None:
-    """Rounds with losses, joiners that are in the view without a share, and islands that train on
-    a part of theirs, or go on with it when they are late; then without. What is left of a pass is
-    less than a step, and goes into the next one: over two passes nothing is used twice, and nothing
-    but the last rest is not used."""
+    """Runs rounds with losses, joiners, partly trained shares and late islands, then calm ones.
+
+    Over two passes no position is used twice, and only a final rest of less than a step is unused.
+    """
     ledger = ledgers.opened(
         ledgers.assigned(Ledger(lead=lead, at_once=lead and at_once), PEERS[:members]), plan
     )
-    # Every round without losses uses a step at least; with a lead, every other one.
+    # Every calm round uses at least one step; with a lead, every second one does.
     undisturbed = [([True] * len(PEERS), PEERS[:2], [4] * len(PEERS))] * (5 * plan.samples + 5)
     seen: list[int] = []
     for survives, present, steps in [*rounds, *undisturbed]:
         if any(share.spans for share in ledger.ahead):
-            # Whoever trains ahead knows the pass without waiting for what is not settled.
+            # An island that trains ahead knows its pass before earlier rounds settle.
             assert ledger.ahead_epoch == ledger.epoch
         weights, trained = [], {}
         for share, lives, number in zip(ledger.shares, survives, steps, strict=False):
-            trained[share.peer] = plan.first(ledgers.count(share.spans), number)
+            trained[share.peer] = plan.samples_in_steps(ledgers.count(share.spans), number)
             weights.append(1.0 if trained[share.peer] and lives else 0.0)
         late = [
             each.peer for each, lives in zip(ledger.shares, survives, strict=False) if not lives
         ]
         before, shares = ledger.epoch, ledger.shares
-        ledger, used = ledgers.settled(ledger, weights, trained=trained, late=late if go_on else ())
-        if go_on and lead:
+        ledger, used = ledgers.settled(
+            ledger, weights, trained=trained, late=late if carry_over else ()
+        )
+        if carry_over and lead:
             kept = [each for each in shares if each.peer in late and each.spans]
             stay = {each.peer for each in ledger.shares}
             assert all(each in ledger.shares for each in kept if each.peer in stay)
@@ -141,7 +143,7 @@ def test_every_position_is_used_exactly_once_a_pass(
         assert ledgers.from_json(json.loads(json.dumps(ledgers.to_json(ledger)))) == ledger
     assert ledger.epoch == 2
     left = [2 * plan.samples + at for begin, _ in ledger.pool for at in range(begin, 0)]
-    assert len(left) < plan.least
+    assert len(left) < plan.min_step_size
     assert sorted(seen + left) == list(range(2 * plan.samples))
 
 
@@ -152,7 +154,7 @@ def test_every_position_is_used_exactly_once_a_pass(
     st.integers(0, 3),
     st.lists(st.sampled_from(PEERS), min_size=1, unique=True),
 )
-def test_a_round_that_begins_again_with_others_loses_nothing(
+def test_reassigning_to_other_members_loses_nothing(
     plan: Plan, rounds: int, members: list[bytes]
 ) -> None:
     ledger = ledgers.opened(ledgers.assigned(Ledger(), PEERS), plan)
@@ -191,7 +193,7 @@ def test_unequal_islands_use_every_position_once(plan, sizes, lead) -> None:
     for _ in range(2 * plan.samples + 2):
         for share in ledger.shares:  # An island gets no more than it trains on in a round.
             own, samples = plan.scaled(relative_size(share.peer)), ledgers.count(share.spans)
-            assert own.first(samples, own.steps) == samples
+            assert own.samples_in_steps(samples, own.steps) == samples
         ledger, used = ledgers.settled(ledger, [1.0] * len(members))
         seen += positions(used)
         if ledger.epoch:
@@ -199,10 +201,10 @@ def test_unequal_islands_use_every_position_once(plan, sizes, lead) -> None:
         ledger = ledgers.assigned(ledger, members)
     assert sorted(seen) == list(range(len(seen)))
     is_flexible = not plan.drop_last and plan.size >= 4 * plan.parts and plan.steps > 1
-    assert plan.samples - len(seen) < (1 if is_flexible else plan.least)
+    assert plan.samples - len(seen) < (1 if is_flexible else plan.min_step_size)
 
 
-def test_members_without_a_data_set() -> None:
+def test_members_can_be_reassigned_without_a_data_set() -> None:
     assert ledgers.reassigned(Ledger(), PEERS[:2]) == ledgers.assigned(Ledger(), PEERS[:2])
 
 

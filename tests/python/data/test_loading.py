@@ -1,4 +1,4 @@
-"""Batches by torch's workers: the same as without them, and only what was got counts."""
+"""DataLoader workers give the same batches as inline loading, and only delivered batches count."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ class Pairs:
         }
 
 
-class Whole(Pairs):
-    """Says how it was asked."""
+class BatchedPairs(Pairs):
+    """Can only be read a batch at a time."""
 
     def __getitem__(self, index: int) -> Any:
         raise AssertionError("one by one")
 
     def __getitems__(self, indices: list[int]) -> list[Any]:
-        return [super(Whole, self).__getitem__(index) for index in indices]
+        return [super(BatchedPairs, self).__getitem__(index) for index in indices]
 
 
 class Rounds:
-    """A method of two members that ends a round when `early` says so, or with its share."""
+    """A fake method with two members. `early` maps a round to the step that ends it early."""
 
     def __init__(self, steps: int, early: dict[int, int] | None = None) -> None:
         self.sync_every = steps
@@ -91,8 +91,8 @@ class Rounds:
         pass
 
 
-def nothing(places: np.ndarray) -> np.ndarray:
-    """Of the samples that come next none are known."""
+def no_lookahead(places: np.ndarray) -> np.ndarray:
+    """Implements `Following` without predicting any sample."""
     return places[:0]
 
 
@@ -110,7 +110,7 @@ def run(method: Rounds, workers: int, dataset: Any = None, **options: Any) -> li
     return got
 
 
-@pytest.mark.parametrize("dataset", [Pairs(), Whole()])
+@pytest.mark.parametrize("dataset", [Pairs(), BatchedPairs()])
 def test_workers_load_the_same_batches_in_the_same_order(dataset: Any) -> None:
     plain = run(Rounds(3), 0, dataset)
     loaded = run(Rounds(3), 2, dataset, prefetch_factor=4)
@@ -122,7 +122,7 @@ def test_workers_load_the_same_batches_in_the_same_order(dataset: Any) -> None:
     assert {int(batch["worker"][0]) for batch in loaded} == {0, 1}
 
 
-def test_what_was_loaded_ahead_and_not_got_is_not_used() -> None:
+def test_prefetched_but_undelivered_samples_stay_unused() -> None:
     """The second round ends after one of its three batches; two more have been loaded."""
     method = Rounds(3, early={1: 1})
     got = run(method, 2, prefetch_factor=4)
@@ -135,22 +135,25 @@ def test_what_was_loaded_ahead_and_not_got_is_not_used() -> None:
     assert seen == torch.cat([batch["x"][:, 0] for batch in plain]).tolist()
 
 
-def test_workers_end_with_the_data() -> None:
+def test_close_stops_the_workers() -> None:
     loader = Loader(Pairs(), default_collate, workers=1, options={})
-    assert len(list(loader.batches([np.array([0, 1]), np.array([2])], nothing))) == 2
-    assert loader._torch is not None
-    iterator: Any = loader._torch._iterator
+    assert len(list(loader.batches([np.array([0, 1]), np.array([2])], no_lookahead))) == 2
+    assert loader._data_loader is not None
+    iterator: Any = loader._data_loader._iterator
     (worker,) = iterator._workers
     del iterator
     loader.close()
     worker.join(20)
     assert worker.exitcode == 0
+    assert worker.pid != os.getpid()
 
 
 def test_an_error_of_the_data_set_reaches_the_user() -> None:
     loader = Loader(Pairs(), default_collate, workers=1, options={})
     with pytest.raises(TypeError, match="can't multiply"):
-        list(loader.batches([np.array(["nonsense"])], nothing))
+        list(loader.batches([np.array(["nonsense"])], no_lookahead))
+    # The traceback keeps the iterator in a cycle, whose collection would block for 5 s.
+    loader._data_loader._iterator._shutdown_workers()
     loader.close()
 
 
@@ -162,22 +165,12 @@ def test_an_error_of_the_data_set_reaches_the_user() -> None:
         ({"prefetch_factor": -1, "num_workers": 0}, "prefetch_factor"),
     ],
 )
-def test_options_that_cannot_be(options: dict[str, Any], message: str) -> None:
+def test_reserved_and_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(errors.MisuseError, match=message):
         Loader(Pairs(), default_collate, workers=1, options=options)
 
 
-def test_what_is_no_data_set() -> None:
+def test_iterators_and_data_loaders_are_refused() -> None:
     for wrong in (iter([1, 2]), DataLoader(Pairs())):
         with pytest.raises(errors.MisuseError, match="cannot be divided among islands"):
             Loader(cast(Any, wrong), None, workers=0, options={})
-
-
-def test_the_workers_are_processes() -> None:
-    pids = {int(batch["pid"][0]) for batch in run(Rounds(3), 1, Pids())}
-    assert os.getpid() not in pids
-
-
-class Pids(Pairs):
-    def __getitem__(self, index: int) -> dict[str, Any]:
-        return {"pid": os.getpid()}

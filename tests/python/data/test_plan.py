@@ -1,4 +1,4 @@
-"""How samples are cut: every process has as many batches as the others, and none is empty."""
+"""A plan gives every process the same number of batches, none of them empty."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from hypothesis import strategies as st
 from atoll.data.plan import Plan, part
 
 
-def plan(batch: int, *, processes: int = 1, accumulate: int = 1, drop_last: bool = False) -> Plan:
-    """Batches of `batch` samples."""
+def make_plan(
+    batch: int, *, processes: int = 1, accumulate: int = 1, drop_last: bool = False
+) -> Plan:
+    """Returns a plan with `batch` samples per process and batch."""
     return Plan(
         samples=1000,
         batch_size=batch * processes * accumulate,
@@ -29,17 +31,17 @@ def sizes(plan: Plan, samples: int) -> list[int]:
     ("samples", "steps"),
     [(16, [8, 8]), (17, [8, 5, 4]), (23, [8, 8, 7]), (9, [5, 4]), (5, [5]), (1, [1]), (0, [])],
 )
-def test_the_last_two_steps_share_what_does_not_fill_them(samples: int, steps: list[int]) -> None:
-    assert sizes(plan(8), samples) == steps
+def test_the_last_two_steps_split_the_remainder(samples: int, steps: list[int]) -> None:
+    assert sizes(make_plan(8), samples) == steps
 
 
-def test_full_ones_leave_the_rest() -> None:
-    assert sizes(plan(4, processes=2, drop_last=True), 23) == [8, 8]
+def test_drop_last_leaves_the_remainder() -> None:
+    assert sizes(make_plan(4, processes=2, drop_last=True), 23) == [8, 8]
 
 
-def test_a_step_without_a_sample_for_every_process_is_none() -> None:
-    assert sizes(plan(4, processes=3), 2) == []
-    assert sizes(plan(1, processes=3), 8) == [3, 3]
+def test_every_step_has_a_sample_for_every_process() -> None:
+    assert sizes(make_plan(4, processes=3), 2) == []
+    assert sizes(make_plan(1, processes=3), 8) == [3, 3]
 
 
 @pytest.mark.parametrize(
@@ -53,28 +55,30 @@ def test_a_step_without_a_sample_for_every_process_is_none() -> None:
         (0, 2, ()),
     ],
 )
-def test_the_rest_of_a_pass_is_as_many_steps_for_all(
+def test_the_end_of_a_pass_gives_all_islands_equally_many_steps(
     samples: int, islands: int, shares: tuple[int, ...]
 ) -> None:
-    it = plan(8)
-    assert it.evenly(samples, islands) == shares
-    assert len({it.steps_in(share) for share in shares}) <= 1
+    plan = make_plan(8)
+    assert plan.divide_evenly(samples, islands) == shares
+    assert len({plan.steps_in(share) for share in shares}) <= 1
 
 
 @given(st.integers(0, 200), st.integers(1, 6), st.integers(1, 5), st.integers(1, 4), st.booleans())
-def test_all_batches_have_samples_and_none_too_many(
+def test_no_batch_is_empty_or_too_large(
     samples: int, batch: int, processes: int, accumulate: int, drop_last: bool
 ) -> None:
-    it = plan(batch, processes=processes, accumulate=accumulate, drop_last=drop_last)
-    steps = list(it.cut(samples))
-    batches = [part(*step, index, it.parts) for step in steps for index in range(it.parts)]
+    plan = make_plan(batch, processes=processes, accumulate=accumulate, drop_last=drop_last)
+    steps = list(plan.cut(samples))
+    batches = [part(*step, index, plan.parts) for step in steps for index in range(plan.parts)]
     at = 0
     for begin, end in batches:
         assert begin == at
         assert end - begin == batch if drop_last else 1 <= end - begin <= batch
         at = end
-    assert samples - at < it.least
-    # A share is cut by itself, from what `first` counts of a pool: into as many steps.
+    assert samples - at < plan.min_step_size
+    # Splitting a share off the pool must preserve the number of steps on both sides.
     for number in range(len(steps) + 1):
-        assert it.steps_in(it.first(samples, number)) == number
-        assert it.steps_in(samples - it.first(samples, number)) == len(steps) - number
+        assert plan.steps_in(plan.samples_in_steps(samples, number)) == number
+        assert (
+            plan.steps_in(samples - plan.samples_in_steps(samples, number)) == len(steps) - number
+        )

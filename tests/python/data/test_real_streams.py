@@ -1,4 +1,4 @@
-"""Streams of real libraries: whatever happens to the islands, each sample is read once."""
+"""Streams of `datasets` and torchdata yield each sample once when readers take over mid-shard."""
 
 from __future__ import annotations
 
@@ -8,37 +8,37 @@ from typing import Any
 
 import pytest
 
-from atoll.data.shard_feed import Feed
-from atoll.data.shard_items import Item, Opened, Unopened, joined, unread
+from atoll.data.shard_feed import ShardFeed
+from atoll.data.shard_items import Item, Opened, Unopened, merge_pieces, unread
 from atoll.data.shard_source import Shards, shards_of
 
 SHARDS, ROWS = 3, 200
 
 
-def all_read(source: Shards, kept: list[int]) -> list[Any]:
-    """The samples that readers get who take over from each other in the middle of a shard.
+def read_all(source: Shards, kept: list[int]) -> list[Any]:
+    """Reads a stream with a succession of readers, and returns all samples.
 
-    kept: by reader how many samples it gives out before it is lost.
+    `kept` holds the number of samples that each reader delivers before it is lost.
     """
     items: tuple[Item, ...] = (Unopened(0, source.count),)
-    found: list[Any] = []
+    samples: list[Any] = []
     for wanted in [*kept, SHARDS * ROWS]:
-        feed = Feed(source, seed=0, chunk=7, ahead=40)
-        feed.follow(items)
+        feed = ShardFeed(source, seed=0, chunk=7, ahead=40)
+        feed.set_items(items)
         chunks = feed.take(feed.available(wanted) or 0)
-        found += [sample for chunk in chunks for sample in chunk.samples]
-        pieces = map(feed.told, joined(chunk.piece for chunk in chunks))
-        items = unread(items, [*pieces, *feed.found()])
+        samples += [sample for chunk in chunks for sample in chunk.samples]
+        pieces = map(feed.pack_state, merge_pieces(chunk.piece for chunk in chunks))
+        items = unread(items, [*pieces, *feed.observations()])
         feed.close()
     assert items == ()
-    return found
+    return samples
 
 
 @pytest.fixture
 def parquet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Files of 200 rows each."""
+    """Returns a folder of Parquet files with 200 rows each."""
     datasets = pytest.importorskip("datasets", reason="pip install datasets")
-    # At the end of every shuffled shard, so that its threads are over before the process is.
+    # By default `datasets` sleeps after every shuffled shard, to let its threads end.
     monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 0)
     import pyarrow as pa
     from pyarrow.parquet import write_table
@@ -56,7 +56,7 @@ def loaded(folder: Path) -> Any:
     return datasets.load_dataset("parquet", data_files=files, split="train", streaming=True)
 
 
-EVERY = sorted(f"{number}-{row}" for number in range(SHARDS) for row in range(ROWS))
+ALL_ROWS = sorted(f"{number}-{row}" for number in range(SHARDS) for row in range(ROWS))
 
 
 @pytest.mark.parametrize(
@@ -64,12 +64,12 @@ EVERY = sorted(f"{number}-{row}" for number in range(SHARDS) for row in range(RO
     [
         (lambda data: data, True),
         (lambda data: data.map(lambda row: {"text": row["text"], "length": 1}), True),
-        # What lies in the buffer is in no state.
+        # The state does not include the shuffle buffer.
         (lambda data: data.shuffle(seed=1, buffer_size=30), False),
     ],
     ids=["plain", "mapped", "shuffled"],
 )
-def test_datasets(
+def test_hugging_face_streams_yield_each_sample_once(
     parquet: Path,
     change: Callable[[Any], Any],
     has_state: bool,
@@ -78,12 +78,12 @@ def test_datasets(
     source = shards_of(change(loaded(parquet)))
     assert source is not None
     assert source.count == SHARDS
-    found = all_read(source, [30, 93, 150, 7])
-    assert sorted(row["text"] for row in found) == EVERY
+    samples = read_all(source, [30, 93, 150, 7])
+    assert sorted(row["text"] for row in samples) == ALL_ROWS
     assert ("is no use here" in caplog.text) != has_state
 
 
-def test_datasets_are_shuffled_anew_in_every_pass(parquet: Path) -> None:
+def test_hugging_face_streams_are_reshuffled_every_pass(parquet: Path) -> None:
     source = shards_of(loaded(parquet).shuffle(seed=1, buffer_size=30))
     assert source is not None
     first, again, second = ([row["text"] for row in source.open(0, epoch)] for epoch in (0, 0, 1))
@@ -92,8 +92,10 @@ def test_datasets_are_shuffled_anew_in_every_pass(parquet: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_stateful_data_loaders(workers: int, caplog: pytest.LogCaptureFixture) -> None:
-    """The second reader goes on where the first one was, without reading the shard's beginning."""
+def test_stateful_data_loaders_resume_from_their_state(
+    workers: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The second reader resumes from the first one's state, without rereading the shard."""
     loaders = pytest.importorskip("torchdata.stateful_dataloader", reason="pip install torchdata")
     from torch.utils.data import IterableDataset
 
@@ -118,21 +120,21 @@ def test_stateful_data_loaders(workers: int, caplog: pytest.LogCaptureFixture) -
         )
         return loader
 
-    found = all_read(Shards(open_shard, count=SHARDS), [30, 93])
-    assert sorted(map(int, found)) == list(range(SHARDS * ROWS))
+    samples = read_all(Shards(open_shard, count=SHARDS), [30, 93])
+    assert sorted(map(int, samples)) == list(range(SHARDS * ROWS))
     assert caplog.text == ""
-    feed = Feed(Shards(open_shard, count=1), seed=0, chunk=10, ahead=100)
-    feed.follow([Unopened(0, 1)])
+    feed = ShardFeed(Shards(open_shard, count=1), seed=0, chunk=10, ahead=100)
+    feed.set_items([Unopened(0, 1)])
     feed.available(95)
-    (piece,) = joined(chunk.piece for chunk in feed.take(95))
-    (item,) = unread([Unopened(0, 1)], [feed.told(piece)])
+    (piece,) = merge_pieces(chunk.piece for chunk in feed.take(95))
+    (item,) = unread([Unopened(0, 1)], [feed.pack_state(piece)])
     feed.close()
     assert isinstance(item, Opened)
     assert item.mark is not None
     assert item.mark.state
 
 
-def test_what_has_no_shards_is_explained() -> None:
+def test_a_plain_iterator_is_refused_with_advice() -> None:
     from atoll import errors
 
     with pytest.raises(errors.MisuseError, match=r"atoll.Shards\(open_shard, count=...\)"):

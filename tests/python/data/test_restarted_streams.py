@@ -1,4 +1,4 @@
-"""A job that loses everything goes on in its stream, with another number of islands."""
+"""A job that is killed entirely resumes its stream, with a different number of islands."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def start() -> Iterator[Callable[..., StreamRun]]:
     yield from starting(StreamRun)
 
 
-def test_everything_dies_twice(start: Callable[..., StreamRun], tmp_path: Path) -> None:
+def test_two_restarts_lose_and_repeat_no_sample(
+    start: Callable[..., StreamRun], tmp_path: Path
+) -> None:
     url, runs = str(tmp_path / "run"), []
     for number, islands in enumerate((3, 1, 2)):
         run = start(tmp_path / str(number), url, islands)
@@ -33,6 +35,6 @@ def test_everything_dies_twice(start: Callable[..., StreamRun], tmp_path: Path) 
             run.kill()
     assert runs[-1].process.wait(60) == 0, runs[-1].log()
     assert all(len(run.events("restored")) == 1 for run in runs[1:])
-    found = audit(read(*(run.folder for run in runs)), shards=SHARDS, passes=1)
-    assert found.problems == ()
-    assert found.positions == {0: sum(LENGTHS)}
+    result = audit(read(*(run.folder for run in runs)), shards=SHARDS, passes=1)
+    assert result.problems == ()
+    assert result.positions == {0: sum(LENGTHS)}

@@ -1,4 +1,4 @@
-"""From places in a share to samples: the same as one by one."""
+"""The vectorized mapping from share offsets to samples equals the scalar one."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ SAMPLES = 500
 SPANS = st.lists(st.integers(-300, SAMPLES), min_size=2, max_size=12, unique=True).map(
     lambda ends: tuple(zip(sorted(ends)[::2], sorted(ends)[1::2], strict=False))
 )
-"""Negative positions are of the pass before."""
+"""Negative positions belong to the previous pass."""
 
 
 @given(SPANS)
 def test_positions_are_those_of_the_ledger(spans: ledgers.Spans) -> None:
     whole = ledgers.count(spans)
-    found = positions_of(spans, np.arange(whole))
-    assert found.tolist() == ledgers.positions(spans, 0, whole)
+    actual = positions_of(spans, np.arange(whole))
+    assert actual.tolist() == ledgers.positions(spans, 0, whole)
 
 
 @given(SPANS, st.integers(0, 3), st.integers(1, 3), st.data())
-def test_each_batch_has_the_samples_of_its_places(
+def test_each_batch_has_the_samples_at_its_offsets(
     spans: ledgers.Spans, seed: int, epoch: int, data: st.DataObject
 ) -> None:
     whole = ledgers.count(spans)
     cuts = sorted(data.draw(st.lists(st.integers(0, whole), min_size=2, max_size=9)))
     ranges = list(zip(cuts[::2], cuts[1::2], strict=False))
     pass_ = Pass(samples=SAMPLES, seed=seed, epoch=epoch, order=order_of((), SAMPLES))
-    found = sample_lists(pass_, spans, ranges)
-    assert [each.tolist() for each in found] == [
+    actual = sample_lists(pass_, spans, ranges)
+    assert [each.tolist() for each in actual] == [
         [
             sample_at(position, samples=SAMPLES, seed=seed, epoch=epoch)
             for position in ledgers.positions(spans, begin, end)
@@ -59,14 +59,14 @@ def test_long_shares_are_computed_in_pieces() -> None:
     assert max(asked) == 17_000
 
 
-def test_what_an_island_gets_next() -> None:
+def test_the_next_share_is_predicted() -> None:
     """Three members with 10 positions each: the second one's next share begins at 40."""
     shares = [((at, at + 10),) for at in range(0, 60, 10)]
     assert next_positions(shares[1], 3, np.arange(0, 6, 2)).tolist() == [40, 42, 44]
     assert not len(next_positions((), 3, np.arange(4)))
 
 
-def test_positions_after_the_end_are_of_the_next_pass() -> None:
+def test_out_of_range_positions_index_adjacent_passes() -> None:
     pass_ = Pass(samples=SAMPLES, seed=1, epoch=1, order=order_of((), SAMPLES))
     assert pass_.samples_at(np.array([-1, 2, SAMPLES + 3])).tolist() == [
         sample_at(at, samples=SAMPLES, seed=1, epoch=epoch)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, replace
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from plain_reader import Sample, pieces_of, rounds_of, samples_of
 
 from atoll.data import shard_ledger as ledgers
-from atoll.data.shard_items import Opened, Piece, Unopened, joined, split, unread
+from atoll.data.shard_items import Opened, Piece, Unopened, merge_pieces, split, unread
 from atoll.data.shard_ledger import ShardLedger
 from atoll.data.shard_plan import ShardPlan
 
@@ -29,53 +28,50 @@ PLANS = st.builds(
 
 
 @dataclass(frozen=True)
-class Happens:
-    """To the islands in one round, by index."""
+class RoundEvents:
+    """The events of one round. Islands are identified by their index in PEERS."""
 
     steps: tuple[int, ...]
-    """That each takes, at most."""
+    """The most steps that each island takes."""
     left_out: frozenset[int]
-    """Whose contribution does not count."""
+    """Islands whose contribution does not count."""
     late: frozenset[int]
     present: tuple[int, ...]
     """Members of the next round."""
-    failing: frozenset[int]
-    """Who cannot read the sample after the last one that it used."""
 
 
 SOME = st.frozensets(st.integers(0, len(PEERS) - 1), max_size=2)
 ROUNDS = st.lists(
     st.builds(
-        Happens,
+        RoundEvents,
         steps=st.tuples(*[st.integers(0, 5)] * len(PEERS)),
         left_out=SOME,
         late=SOME,
         present=st.lists(st.integers(0, len(PEERS) - 1), min_size=1, max_size=4, unique=True).map(
             tuple
         ),
-        failing=SOME,
     ),
     max_size=12,
 )
-CALM = Happens((99,) * len(PEERS), frozenset(), frozenset(), (0, 1), frozenset())
+CALM = RoundEvents((99,) * len(PEERS), frozenset(), frozenset(), (0, 1))
 
 
 class Job:
-    """Islands that read a stream by a ledger, and a list of every sample that is left."""
+    """Simulates islands that read a stream through a ledger, and accounts for every sample."""
 
     def __init__(self, plan: ShardPlan, lengths: list[int], members: int, *, lead: bool) -> None:
         self.plan, self.lengths = plan, lengths
         self.ledger = ledgers.opened(ShardLedger(lead=lead), plan, PEERS[:members])
         self.known = self.ledger
-        """By which the round under way was begun."""
+        """The ledger with which the current round began."""
         self.used: list[Sample] = []
         self.unsettled: dict[bytes, list[list[Piece]]] = {}
         self.held_back: dict[bytes, list[list[Piece]]] = {}
-        """Late islands have read these pieces, and tell of them in a later round."""
+        """Pieces that late islands have read and will report in a later round."""
         self.check()
 
     def check(self) -> None:
-        left = samples_of(ledgers.items_of(self.ledger), self.lengths)
+        left = samples_of(ledgers.all_items(self.ledger), self.lengths)
         everything = samples_of([Unopened(0, self.ledger.passes * self.plan.shards)], self.lengths)
         assert sorted(left + self.used) == everything
         again = ledgers.ledger_from_json(
@@ -84,28 +80,28 @@ class Job:
         assert again == self.ledger
 
     def read(self, ledger: ShardLedger, peer: bytes, steps: int) -> list[list[Piece]]:
-        """By an island that knows this ledger, and what it has used since."""
+        """Returns the pieces that an island reads from `ledger`, minus its unsettled ones."""
         before = self.unsettled.get(peer, [[]] * self.plan.processes)
         items = [
             unread(ledger.items_of(peer, part), before[part]) for part in range(self.plan.processes)
         ]
         return rounds_of(items, self.lengths, self.plan, min(steps, self.plan.steps))
 
-    def round(self, happens: Happens) -> int:
+    def round(self, events: RoundEvents) -> int:
         """Returns how many samples were used."""
         known, self.known = (self.known if self.ledger.lead else self.ledger), self.ledger
-        # Whoever was put out comes back under another name.
-        stayed = {reader.seat[0] for reader in self.ledger.readers}
-        inside = dict.fromkeys(r.seat[0] for r in known.readers if r.seat[0] in stayed)
-        read = {p: self.read(known, p, happens.steps[PEERS.index(p)]) for p in inside}
-        members = [PEERS[index] for index in happens.present]
-        late = [PEERS[i] for i in happens.late if PEERS[i] in members]
+        # An expelled island returns with a new peer id.
+        stayed = {reader.reader_id[0] for reader in self.ledger.readers}
+        inside = dict.fromkeys(r.reader_id[0] for r in known.readers if r.reader_id[0] in stayed)
+        read = {p: self.read(known, p, events.steps[PEERS.index(p)]) for p in inside}
+        members = [PEERS[index] for index in events.present]
+        late = [PEERS[i] for i in events.late if PEERS[i] in members]
         read |= self.held_back
         self.held_back = {peer: read[peer] for peer in late if peer in read}
         counts = {
             peer: pieces
             for peer, pieces in read.items()
-            if PEERS.index(peer) not in happens.left_out and peer in members and peer not in late
+            if PEERS.index(peer) not in events.left_out and peer in members and peer not in late
         }
         self.unsettled = counts if self.ledger.lead else {}
         self.ledger = ledgers.advanced(self.ledger, counts, members, late)
@@ -124,20 +120,22 @@ class Job:
     rounds=ROUNDS,
 )
 def test_every_sample_is_used_exactly_once_a_pass(
-    plan: ShardPlan, lengths: list[int], members: int, lead: bool, rounds: list[Happens]
+    plan: ShardPlan, lengths: list[int], members: int, lead: bool, rounds: list[RoundEvents]
 ) -> None:
-    """Rounds with losses, joiners, islands that are late or left out; then without. What is left of
-    a pass is less than a step of an island, and goes into the next one."""
+    """Runs rounds with losses, joiners, and late or excluded islands, then calm ones.
+
+    The rest of a pass is less than one step of an island, and carries over to the next pass.
+    """
     plan = replace(plan, shards=len(lengths))
     job = Job(plan, [*lengths[:-1], lengths[-1] + 24], members, lead=lead)
-    for happens in rounds:
-        job.round(happens)
+    for events in rounds:
+        job.round(events)
     idle = 0
     while ledgers.epoch(job.ledger) < 3:
         idle = 0 if job.round(CALM) else idle + 1
         assert idle < (12 if lead else 6)
-    left = [s for s in samples_of(ledgers.items_of(job.ledger), job.lengths) if s[0] < plan.shards]
-    assert len(left) < plan.processes * plan.least
+    left = [s for s in samples_of(ledgers.all_items(job.ledger), job.lengths) if s[0] < plan.shards]
+    assert len(left) < plan.processes * plan.min_step_size
 
 
 @given(
@@ -147,14 +145,14 @@ def test_every_sample_is_used_exactly_once_a_pass(
     lead=st.booleans(),
     rounds=ROUNDS,
 )
-def test_a_source_among_others_never_ends(
-    plan: ShardPlan, lengths: list[int], weight: float, lead: bool, rounds: list[Happens]
+def test_a_source_of_a_mixture_never_ends(
+    plan: ShardPlan, lengths: list[int], weight: float, lead: bool, rounds: list[RoundEvents]
 ) -> None:
-    """The next pass begins before this one is over, so that everybody can always go on."""
+    """The next pass starts before this one ends, so that no reader runs dry."""
     plan = replace(plan, shards=len(lengths), endless=True, weight=weight)
     job = Job(plan, [*lengths[:-1], lengths[-1] + 5], 2, lead=lead)
-    for happens in rounds:
-        job.round(happens)
+    for events in rounds:
+        job.round(events)
     idle = 0
     while ledgers.epoch(job.ledger) < 3:
         idle = 0 if job.round(CALM) else idle + 1
@@ -169,26 +167,26 @@ def test_a_source_among_others_never_ends(
     rounds=ROUNDS,
 )
 def test_a_restart_loses_nothing(
-    plan: ShardPlan, lengths: list[int], members: list[bytes], lead: bool, rounds: list[Happens]
+    plan: ShardPlan, lengths: list[int], members: list[bytes], lead: bool, rounds: list[RoundEvents]
 ) -> None:
-    """The same number of islands goes on with what they had; any other number shares it."""
+    """An equal number of islands inherits the items unchanged; any other number shares them."""
     job = Job(replace(plan, shards=len(lengths)), lengths, 2, lead=lead)
-    for happens in rounds:
-        job.round(happens)
+    for events in rounds:
+        job.round(events)
     before = job.ledger
     job.ledger = ledgers.reassigned(before, members)
     job.check()
-    assert {reader.seat[0] for reader in job.ledger.readers} == set(members)
-    islands = {reader.seat[0] for reader in before.readers}
+    assert {reader.reader_id[0] for reader in job.ledger.readers} == set(members)
+    islands = {reader.reader_id[0] for reader in before.readers}
     are_others = len(islands) == len(members) and not islands & set(members)
     if are_others and not before.pool and not lead:
         assert [r.items for r in job.ledger.readers] == [r.items for r in before.readers]
 
 
-def test_pieces() -> None:
+def test_items_split_and_pieces_merge() -> None:
     item = Opened(place=3, start=2, step=3)
     assert split(item, 2) == (Opened(place=3, start=2, step=6), Opened(place=3, start=5, step=6))
-    assert joined([Piece(place=3, count=2), Piece(place=3, start=2, count=1, length=3)]) == (
+    assert merge_pieces([Piece(place=3, count=2), Piece(place=3, start=2, count=1, length=3)]) == (
         Piece(place=3, count=3, length=3),
     )
     assert pieces_of([Unopened(0, 3)], [2, 3], 4) == [
@@ -197,14 +195,10 @@ def test_pieces() -> None:
     ]
 
 
-if __name__ == "__main__":
-    pytest.main([__file__])
-
-
-def test_a_late_reader_keeps_what_it_was_to_give_to_a_joiner() -> None:
+def test_a_late_reader_defers_its_handover_to_a_joiner() -> None:
     job = Job(ShardPlan(shards=1, batch_size=2, steps=2), [100], 1, lead=True)
     job.round(CALM)
-    assert job.ledger.readers[0].going
-    for happens in [replace(CALM, late=frozenset({0}))] * 3 + [CALM] * 3:
-        job.round(happens)
+    assert job.ledger.readers[0].outgoing
+    for events in [replace(CALM, late=frozenset({0}))] * 3 + [CALM] * 3:
+        job.round(events)
     assert len(job.used) == len(set(job.used)) > 12

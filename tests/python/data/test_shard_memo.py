@@ -1,4 +1,4 @@
-"""What an island tells the others of its reading comes back as it was."""
+"""The wire format of the memo in which an island reports the pieces it has read."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.data.shard_items import Mark, Piece
-from atoll.data.shard_memo import decode, decode_part, encode, encode_part, fitted
+from atoll.data.shard_items import Piece, ResumeMark
+from atoll.data.shard_memo import decode, decode_part, encode, encode_part, shrink_to_fit
 
 NUMBERS = st.integers(0, (1 << 62) - 1)
 MARKS = st.builds(
-    Mark, at=NUMBERS, digest=st.integers(0, (1 << 32) - 1), state=st.text("abc=+/", max_size=9)
+    ResumeMark,
+    at=NUMBERS,
+    digest=st.integers(0, (1 << 32) - 1),
+    state=st.text("abc=+/", max_size=9),
 )
 PIECES = st.builds(
     Piece,
@@ -31,14 +34,14 @@ PARTS = st.lists(
 
 
 @given(PARTS)
-def test_it_comes_back_as_it_was(parts: tuple[tuple[tuple[Piece, ...], ...], ...]) -> None:
+def test_a_memo_round_trips(parts: tuple[tuple[tuple[Piece, ...], ...], ...]) -> None:
     assert decode(encode(parts)) == parts
     for part in parts:
         assert decode_part(encode_part(part)) == part
 
 
 @given(PARTS, st.data())
-def test_other_bytes_are_refused(
+def test_truncated_and_extended_memos_are_refused(
     parts: tuple[tuple[tuple[Piece, ...], ...], ...], data: st.DataObject
 ) -> None:
     memo = encode(parts)
@@ -54,7 +57,7 @@ def test_any_bytes_are_refused_or_read(memo: bytes) -> None:
         decode(memo)
 
 
-def test_what_does_not_fit_goes_without_states() -> None:
-    piece = Piece(place=1, count=2, mark=Mark(at=1, digest=5, state="a" * 100))
-    assert fitted(((piece,),), 50)[0][0].mark == Mark(at=1, digest=5)
-    assert fitted(((piece,),), 200) == ((piece,),)
+def test_states_are_dropped_from_an_oversized_memo() -> None:
+    piece = Piece(place=1, count=2, mark=ResumeMark(at=1, digest=5, state="a" * 100))
+    assert shrink_to_fit(((piece,),), 50)[0][0].mark == ResumeMark(at=1, digest=5)
+    assert shrink_to_fit(((piece,),), 200) == ((piece,),)

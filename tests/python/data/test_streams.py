@@ -1,4 +1,4 @@
-"""Streams in a job of one island: passes, steps, mixtures, bad shards, what is refused."""
+"""Streams in a single-island job: passes, steps, mixtures, bad shards and invalid arguments."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LENGTHS = [7, 0, 30, 12, 55, 3, 18, 44]
 
 
 def stream_of(lengths: Sequence[int], first: int = 0, broken: Sequence[int] = ()) -> atoll.Shards:
-    """Sample n of shard s is first + 1000 s + n. broken: shards whose fourth sample is bad."""
+    """Sample n of shard s is first + 1000 s + n. The `broken` shards fail at their fourth."""
 
     def open_shard(number: int) -> Iterator[int]:
         for at in range(lengths[number]):
@@ -38,7 +38,7 @@ def flat(batches: list[list[int]]) -> list[int]:
 
 
 class Job:
-    """One island, which writes down what it trains on."""
+    """A single island with a tiny model."""
 
     def __init__(self, folder: Path, **settings: Any) -> None:
         self.folder = folder
@@ -48,17 +48,17 @@ class Job:
         self.outer = atoll.DiLoCo(self.session, self.model, self.inner, sync_every=5, **settings)
 
     def train(self, stream: Any, **options: Any) -> list[list[int]]:
-        """The batches of one call."""
-        found = []
+        """Trains on one call of `session.batches` and returns the batches."""
+        seen = []
         options = {"batch_size": 4, **options}
         for number, batch in enumerate(self.session.batches(stream, **options), 1):
-            found.append(batch.tolist())
+            seen.append(batch.tolist())
             self.model(batch.float().sin().unsqueeze(1)).square().mean().backward()
             if number % options.get("accumulate", 1) == 0:
                 self.inner.step()
                 self.inner.zero_grad()
                 self.outer.step()
-        return found
+        return seen
 
 
 @pytest.fixture
@@ -78,8 +78,8 @@ def test_every_call_gives_a_pass(job: Job) -> None:
     assert (checked.problems, checked.positions) == ((), dict.fromkeys(range(3), sum(LENGTHS)))
 
 
-def test_steps_of_full_batches(job: Job) -> None:
-    """What does not make a step of 2 x 4 samples goes into the next pass."""
+def test_drop_last_gives_only_full_steps(job: Job) -> None:
+    """Samples that do not fill a step of 2 x 4 carry over to the next pass."""
     batches = job.train(stream_of(LENGTHS), accumulate=2, drop_last=True, epochs=3)
     assert {len(batch) for batch in batches} == {4}
     assert len(batches) % 2 == 0
@@ -90,22 +90,22 @@ def test_steps_of_full_batches(job: Job) -> None:
     assert audit(read(job.folder), shards=8, passes=3, left=left).problems == ()
 
 
-def test_a_loop_that_is_left_in_the_middle_goes_on(job: Job) -> None:
-    stream, found = stream_of(LENGTHS), []
+def test_a_new_iterator_resumes_an_abandoned_one(job: Job) -> None:
+    stream, seen = stream_of(LENGTHS), []
     for batch in job.session.batches(stream, batch_size=4, epochs=1):
-        found += batch.tolist()
+        seen += batch.tolist()
         job.outer.step()
-        if len(found) > 50:
+        if len(seen) > 50:
             break
     for _ in range(12):  # without data
         job.outer.step()
-    found += flat(job.train(stream, epochs=1))
-    assert sorted(found) == samples_of(LENGTHS)
+    seen += flat(job.train(stream, epochs=1))
+    assert sorted(seen) == samples_of(LENGTHS)
     assert audit(read(job.folder), shards=8, passes=1).problems == ()
 
 
 def test_a_mixture_has_its_proportions(job: Job) -> None:
-    """Of three streams, the smallest of which comes many times."""
+    """The smallest of the three streams repeats many times."""
     lengths = [[40] * 8, [9, 4], [1]]
     sources = [stream_of(each, first=100_000 * n) for n, each in enumerate(lengths)]
     mixture = atoll.ShardMixture(sources, weights=[6, 3, 1])
@@ -118,14 +118,14 @@ def test_a_mixture_has_its_proportions(job: Job) -> None:
     assert set(samples_of(lengths[0])) <= set(used)
     counts = Counter(used)
     for n, each in enumerate(lengths):
-        of_it = [counts[sample] for sample in samples_of(each, first=100_000 * n)]
-        assert max(of_it) - min(of_it) <= 2  # passes may overlap by a few samples
+        uses = [counts[sample] for sample in samples_of(each, first=100_000 * n)]
+        assert max(uses) - min(uses) <= 2  # passes may overlap by a few samples
     checked = audit(read(job.folder), shards=[8, 2, 1], passes=0)
     assert checked.problems == ()
 
 
 def test_a_bad_shard_is_named_and_left_out(job: Job, caplog: pytest.LogCaptureFixture) -> None:
-    """By an island that is alone, which therefore cannot give it to another one."""
+    """A single island cannot pass the shard to another one."""
     job.train(stream_of(LENGTHS), epochs=1)
     stream = stream_of(LENGTHS, broken=[4])
     used = flat(job.train(stream))
@@ -142,7 +142,7 @@ def test_a_stream_that_is_broken_raises(job: Job) -> None:
         job.train(stream_of(LENGTHS, broken=[2, 3, 4, 6, 7]))
 
 
-def test_what_is_refused(job: Job) -> None:
+def test_invalid_arguments_are_refused(job: Job) -> None:
     for options, message in (
         ({"num_workers": 2}, "let open_shard return a DataLoader"),
         ({"batch_size": 0}, "batch_size must be at least 1"),
@@ -158,7 +158,7 @@ def test_what_is_refused(job: Job) -> None:
         job.train([1, 2, 3])
 
 
-def test_another_method_says_what_to_take(tmp_path: Path) -> None:
+def test_a_method_without_streams_names_an_alternative(tmp_path: Path) -> None:
     with atoll.join() as session:
         model = torch.nn.Linear(1, 1)
         atoll.NoLoCo(session, model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -166,8 +166,8 @@ def test_another_method_says_what_to_take(tmp_path: Path) -> None:
             next(session.batches(stream_of(LENGTHS), batch_size=4))
 
 
-def test_the_journal_keeps_no_secrets_of_marks(job: Job) -> None:
-    """One line a round, of some hundred bytes."""
+def test_journal_lines_stay_short(job: Job) -> None:
+    """Each round takes one line of a few hundred bytes."""
     job.train(stream_of(LENGTHS))
     (path,) = job.folder.glob("ledger-*.jsonl")
     lines = path.read_text().splitlines()
