@@ -1,1 +1,9 @@
-"""Token files as training data: indexed, cut into sequences, shuffled by blocks, read ahead."""
+"""Reads token files as training data: `atoll.TokenFiles` and `atoll.Mixture`.
+
+Start at `token_files`. The layers below it, from the bottom up:
+
+- `files` lists files and reads byte ranges, locally or through fsspec and a disk cache.
+- `segments` turns each file format into tokens, and `stream` concatenates them.
+- `blocks` cuts the tokens into sequences and blocks, and `block_order` shuffles them.
+- `read_ahead` builds batches from the blocks that `block_memory` prefetches.
+"""

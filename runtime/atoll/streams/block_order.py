@@ -1,11 +1,11 @@
-"""An order in which neighbours come from few blocks: random, and cheap to read.
+"""A shuffle that is cheap to read, because nearby positions come from few blocks.
 
-Blocks of sequences are laid end to end in a random order, and this row is cut into windows, in
-each of which the sequences are shuffled. So whoever reads a window needs its blocks alone, and a
-batch has sequences of many of them. The order is a pure function, and a permutation for every size.
+Blocks of sequences are concatenated in random order. The result is cut into windows, and the
+sequences are shuffled within each window. Reading a window thus needs only its own blocks, while a
+batch still mixes many of them. The order is a pure function, and a permutation for every size.
 
-Some blocks can only be read together (those of a Parquet file's row group). They stay together in
-the row: such a *run* is laid down as a whole.
+Blocks that can only be read together, such as those of a Parquet row group, form a *run*. A run
+stays contiguous when the blocks are shuffled.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from atoll.data.order import Integers
 
 WINDOW_BLOCKS = 16
-"""Blocks of a window."""
+"""Blocks per shuffle window."""
 
-_KEPT = 8
-"""Windows whose order is remembered: a round's samples are asked for in several pieces."""
+_CACHED_WINDOWS = 8
+"""Windows are cached because a round requests its samples in several calls."""
 
 
 class BlockOrder:
-    """A `SampleOrder` over `samples` sequences. Thread: any."""
+    """A `SampleOrder` over `samples` sequences. Thread-safe."""
 
     def __init__(
         self, *, samples: int, block: int, runs: Integers | None = None, window: int = WINDOW_BLOCKS
@@ -37,55 +37,54 @@ class BlockOrder:
         of each run, int64[r], ascending from 0; without it every block is a run."""
         self._samples = samples
         self._block = block
-        self._size = window * block
-        self._starts = None if runs is None else runs * block
-        self._window = lru_cache(maxsize=_KEPT)(self._shuffled)
-        self._laid = lru_cache(maxsize=4)(self._lay)
+        self._window_size = window * block
+        self._run_starts = None if runs is None else runs * block
+        self._window = lru_cache(maxsize=_CACHED_WINDOWS)(self._shuffle_window)
+        self._run_layout = lru_cache(maxsize=4)(self._compute_run_layout)
 
     def __call__(self, positions: Integers, *, seed: int, epoch: int) -> Integers:
-        """The sequences at these positions of a pass, int64[n]."""
-        windows, at = np.divmod(positions, self._size)
-        found = np.empty_like(positions)
+        """Returns the sequence indices at these positions of a pass, int64[n]."""
+        windows, offsets = np.divmod(positions, self._window_size)
+        sequences = np.empty_like(positions)
         for number in np.unique(windows).tolist():
-            which = windows == number
-            found[which] = self._window(number, seed, epoch)[at[which]]
-        return found
+            mask = windows == number
+            sequences[mask] = self._window(number, seed, epoch)[offsets[mask]]
+        return sequences
 
-    def _shuffled(self, number: int, seed: int, epoch: int) -> Integers:
-        """The sequences of a window, in order: sorted by numbers that are random, and all
-        different, as `mix` is one to one."""
-        begin = number * self._size
-        count = min(self._size, self._samples - begin)
+    def _shuffle_window(self, number: int, seed: int, epoch: int) -> Integers:
+        """Returns a window's sequences, sorted by random keys. `mix` is a bijection, so the keys
+        have no ties."""
+        begin = number * self._window_size
+        count = min(self._window_size, self._samples - begin)
         key = mix(keys_of(mix(seed), epoch)[0] ^ number)
-        random = mix_all(np.arange(count, dtype=np.uint64) ^ np.uint64(key))
-        row = np.arange(begin, begin + count)
-        blocks = self._of_blocks if self._starts is None else self._of_runs
-        return blocks(row, seed, epoch)[np.argsort(random)]
+        sort_keys = mix_all(np.arange(count, dtype=np.uint64) ^ np.uint64(key))
+        positions = np.arange(begin, begin + count)
+        permute = self._permute_blocks if self._run_starts is None else self._permute_runs
+        return permute(positions, seed, epoch)[np.argsort(sort_keys)]
 
-    def _of_blocks(self, row: Integers, seed: int, epoch: int) -> Integers:
-        """The sequences at neighbouring places of the row, when blocks are laid down one by one. A
-        last one that is not full stays the last."""
-        whole = self._samples // self._block
-        blocks, at = np.divmod(row, self._block)
+    def _permute_blocks(self, positions: Integers, seed: int, epoch: int) -> Integers:
+        """Maps consecutive positions to sequences, permuting blocks. A partial block stays last."""
+        full_blocks = self._samples // self._block
+        blocks, offsets = np.divmod(positions, self._block)
         first = int(blocks[0])
-        laid = np.arange(first, int(blocks[-1]) + 1)
-        full = laid[laid < whole]
-        laid[: len(full)] = permuted_all(full, count=whole, keys=keys_of(seed, epoch))
-        at += laid[blocks - first] * self._block
-        return at
+        permuted = np.arange(first, int(blocks[-1]) + 1)
+        full = permuted[permuted < full_blocks]
+        permuted[: len(full)] = permuted_all(full, count=full_blocks, keys=keys_of(seed, epoch))
+        offsets += permuted[blocks - first] * self._block
+        return offsets
 
-    def _of_runs(self, row: Integers, seed: int, epoch: int) -> Integers:
-        """Does what `_of_blocks` does when runs are laid down as a whole."""
-        ends, shifts = self._laid(seed, epoch)
-        found: Integers = row + shifts[np.searchsorted(ends, row, side="right")]
-        return found
+    def _permute_runs(self, positions: Integers, seed: int, epoch: int) -> Integers:
+        """Maps positions to sequences, permuting whole runs."""
+        ends, shifts = self._run_layout(seed, epoch)
+        sequences: Integers = positions + shifts[np.searchsorted(ends, positions, side="right")]
+        return sequences
 
-    def _lay(self, seed: int, epoch: int) -> tuple[Integers, Integers]:
-        """The runs of a pass in their order: where each ends in the row, int64[r], and how far its
-        sequences lie from their places there."""
-        assert self._starts is not None
-        count = len(self._starts)
+    def _compute_run_layout(self, seed: int, epoch: int) -> tuple[Integers, Integers]:
+        """Shuffles the runs of a pass. Returns each run's end position, and the offset from its
+        positions to its sequence indices, both int64[runs]."""
+        assert self._run_starts is not None
+        count = len(self._run_starts)
         order = permuted_all(np.arange(count), count=count, keys=keys_of(seed, epoch))
-        sizes = np.diff(self._starts, append=self._samples)[order]
+        sizes = np.diff(self._run_starts, append=self._samples)[order]
         ends = np.cumsum(sizes)
-        return ends, self._starts[order] - (ends - sizes)
+        return ends, self._run_starts[order] - (ends - sizes)

@@ -1,7 +1,7 @@
-"""Cuts a long stream of tokens into sequences of one length, and these into blocks. Pure.
+"""Cuts a token stream into fixed-length sequences, and groups the sequences into blocks. Pure.
 
-A block is what is read at once and shuffled as a whole. Sequence s has the tokens from
-`s * length` on; with targets it has one token more, which is the next sequence's first.
+A block is the unit of reading and of coarse shuffling. Sequence s starts at token `s * length`.
+With targets it also includes the first token of the next sequence.
 """
 
 from __future__ import annotations
@@ -9,22 +9,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 BLOCK_BYTES = 2 << 20
-"""The approximate size of a block. An object store serves 2 MiB in some 70 ms, half of which is its
-answer's first byte; and a shuffled window takes 16 of them into memory."""
+"""The approximate size of a block. An object store serves 2 MiB in about 70 ms, half of which is
+time to first byte. A shuffle window keeps 16 blocks in memory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blocks:
-    """The cuts of one stream."""
+    """The division of one stream into sequences and blocks."""
 
     tokens: int
     """The length of the stream."""
     length: int
-    """Tokens of a sequence."""
+    """Tokens per sequence."""
     targets: bool
     """Whether a sequence also has the token that follows it."""
     size: int
-    """Sequences of a block; the last one may have fewer."""
+    """Sequences per block; the last block may have fewer."""
 
     @property
     def sequences(self) -> int:
@@ -37,13 +37,13 @@ class Blocks:
         return -(-self.sequences // self.size)
 
     def tokens_of(self, block: int) -> tuple[int, int]:
-        """The tokens [begin, end) of a block's sequences."""
+        """Returns the token range [begin, end) of a block."""
         begin = block * self.size * self.length
         last = min((block + 1) * self.size, self.sequences)
         return begin, last * self.length + self.targets
 
 
 def blocks_of(*, tokens: int, length: int, targets: bool, itemsize: int) -> Blocks:
-    """Blocks of about `BLOCK_BYTES`. itemsize: bytes of a stored token."""
+    """Returns blocks of about `BLOCK_BYTES`, for tokens of `itemsize` bytes."""
     size = max(1, BLOCK_BYTES // (length * itemsize))
     return Blocks(tokens=tokens, length=length, targets=targets, size=size)

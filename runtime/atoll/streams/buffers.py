@@ -1,7 +1,7 @@
-"""Memory that is used again, for tensors that a training loop gets and soon drops.
+"""Recycles the memory of the short-lived tensors that hold batches.
 
-Fresh memory is expensive: the kernel clears every page when it is first touched, which takes longer
-than to fill it with tokens.
+Fresh memory is expensive: the kernel zeroes every page on first access, which takes longer than
+filling it with tokens.
 """
 
 from __future__ import annotations
@@ -16,39 +16,41 @@ import numpy.typing as npt
 if TYPE_CHECKING:
     from torch import Tensor
 
-_ALIGNED = 64
+_ALIGNMENT = 64
 """The alignment in bytes. The kernel copies up to five times slower to unaligned addresses."""
 
-_SPARE = 4
-"""Buffers that are kept while nobody has them."""
+_MAX_SPARE = 4
+"""The number of unused buffers to keep."""
 
 
-def aligned(count: int, dtype: np.dtype[Any]) -> npt.NDArray[Any]:
+def empty_aligned(count: int, dtype: np.dtype[Any]) -> npt.NDArray[Any]:
     """Allocates an aligned, uninitialized array."""
     size = count * dtype.itemsize
-    memory = np.empty(size + _ALIGNED, np.uint8)
-    start = -memory.ctypes.data % _ALIGNED
+    memory = np.empty(size + _ALIGNMENT, np.uint8)
+    start = -memory.ctypes.data % _ALIGNMENT
     return memory[start : start + size].view(dtype)
 
 
-class Buffers:
-    """A pool of int64 tensors on the host. Thread: any."""
+class TensorPool:
+    """A pool of int64 tensors on the host. Thread-safe."""
 
     def __init__(self) -> None:
-        self._spare: deque[npt.NDArray[np.int64]] = deque(maxlen=_SPARE)
+        self._spare: deque[npt.NDArray[np.int64]] = deque(maxlen=_MAX_SPARE)
 
     def take(self, rows: int, columns: int) -> tuple[Tensor, npt.NDArray[np.int64]]:
-        """A tensor of this shape, not cleared, and the same memory as an array. It comes back when
-        nobody has the tensor or a view of it any more."""
+        """Returns an uninitialized tensor and a NumPy view of it.
+
+        The memory returns to the pool when the tensor and all its views have been released.
+        """
         import torch
 
         try:
             memory = self._spare.pop()
         except IndexError:
-            memory = aligned(0, np.dtype(np.int64))
+            memory = empty_aligned(0, np.dtype(np.int64))
         if memory.size < rows * columns:
-            memory = aligned(rows * columns, np.dtype(np.int64))
-        lent = memory[: rows * columns].reshape(rows, columns)
-        back = weakref.finalize(lent, self._spare.append, memory)
-        back.atexit = False
-        return torch.from_numpy(lent), lent
+            memory = empty_aligned(rows * columns, np.dtype(np.int64))
+        array = memory[: rows * columns].reshape(rows, columns)
+        finalizer = weakref.finalize(array, self._spare.append, memory)
+        finalizer.atexit = False
+        return torch.from_numpy(array), array

@@ -1,7 +1,7 @@
 """Tracks the blocks in memory, and decides which to read next. Pure.
 
-A *cell* is the memory for one block. A *stretch* is a row of batches whose blocks all fit into half
-of the memory. While one is used, the blocks of the next one are read into the other half.
+A *cell* is the memory for one block. Consecutive batches are grouped so that a group's blocks fit
+into half of the cells. While one group is consumed, the next is read into the other half.
 """
 
 from __future__ import annotations
@@ -17,97 +17,102 @@ if TYPE_CHECKING:
     from atoll.data.order import Integers
 
 
-_ENOUGH = 8192
-"""Samples that are looked at together, to spread NumPy's cost for a call."""
+_LOOKAHEAD_SAMPLES = 8192
+"""The number of samples to collect before grouping, to amortize NumPy's call overhead."""
 
-_BATCHES = 512
-"""The most batches that are looked at together, where batches are small."""
+_LOOKAHEAD_BATCHES = 512
+"""Bounds the lookahead when batches are small."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stretch:
-    """Batches, one after the other."""
+class BatchGroup:
+    """Consecutive batches, and the location of their samples."""
 
     lengths: tuple[int, ...]
-    """Samples of each batch."""
+    """The number of samples in each batch."""
     blocks: Integers
-    """The blocks of all of them, each once."""
+    """The distinct blocks that the batches need."""
     block: Integers
-    """The block of each sample: its index in `blocks`."""
-    place: Integers
+    """Each sample's block, as an index into `blocks`."""
+    offset: Integers
     """The index of each sample in its block."""
 
 
-def stretches(lists: Iterable[Integers], *, size: int, most: int) -> Iterator[Stretch]:
-    """Stretches of `most` blocks at most; a batch that needs more is one by itself.
+def group_batches(lists: Iterable[Integers], *, size: int, max_blocks: int) -> Iterator[BatchGroup]:
+    """Yields groups of at most `max_blocks` blocks. A batch that needs more is its own group.
 
-    lists: the samples of each batch. size: samples of a block.
+    `lists` holds the sample indices of each batch, and `size` is the number of samples per block.
     """
     waiting: list[Integers] = []
     count = 0
     for each in lists:
         waiting.append(each)
         count += len(each)
-        while count >= _ENOUGH or len(waiting) >= _BATCHES:
-            stretch = _first(waiting, size, most)
-            del waiting[: len(stretch.lengths)]
-            count -= sum(stretch.lengths)
-            yield stretch
+        while count >= _LOOKAHEAD_SAMPLES or len(waiting) >= _LOOKAHEAD_BATCHES:
+            group = _first_group(waiting, size, max_blocks)
+            del waiting[: len(group.lengths)]
+            count -= sum(group.lengths)
+            yield group
     while waiting:
-        stretch = _first(waiting, size, most)
-        del waiting[: len(stretch.lengths)]
-        yield stretch
+        group = _first_group(waiting, size, max_blocks)
+        del waiting[: len(group.lengths)]
+        yield group
 
 
-def _first(batches: Sequence[Integers], size: int, most: int) -> Stretch:
-    """A stretch of as many of the first batches as possible."""
+def _first_group(batches: Sequence[Integers], size: int, max_blocks: int) -> BatchGroup:
+    """Returns the longest prefix of `batches` that forms a group."""
     ends = np.cumsum([len(each) for each in batches])
-    blocks, place = np.divmod(np.concatenate(batches), size)
-    found, firsts, index = np.unique(blocks, return_index=True, return_inverse=True)
-    if len(found) > most:
-        # The first sample that needs one block too many, and the batches that end before it.
-        one_too_many = int(np.sort(firsts)[most])
-        whole = max(1, int(np.searchsorted(ends, one_too_many, side="right")))
-        end = int(ends[whole - 1])
-        ends, place = ends[:whole], place[:end]
-        found, index = np.unique(blocks[:end], return_inverse=True)
-    return Stretch(
-        lengths=tuple(np.diff(ends, prepend=0).tolist()), blocks=found, block=index, place=place
+    blocks, offset = np.divmod(np.concatenate(batches), size)
+    distinct, firsts, index = np.unique(blocks, return_index=True, return_inverse=True)
+    if len(distinct) > max_blocks:
+        # Keep the batches that end before the first sample that needs one block too many.
+        one_too_many = int(np.sort(firsts)[max_blocks])
+        fitting = max(1, int(np.searchsorted(ends, one_too_many, side="right")))
+        end = int(ends[fitting - 1])
+        ends, offset = ends[:fitting], offset[:end]
+        distinct, index = np.unique(blocks[:end], return_inverse=True)
+    return BatchGroup(
+        lengths=tuple(np.diff(ends, prepend=0).tolist()),
+        blocks=distinct,
+        block=index,
+        offset=offset,
     )
 
 
 class Cells:
-    """Gives blocks places in memory, and takes those that were used longest ago away."""
+    """Assigns cells to blocks, evicting the least recently used block."""
 
     def __init__(self, count: int) -> None:
         self._cells: OrderedDict[int, int] = OrderedDict()
-        """The cell of each block, in the order of use."""
+        """Maps blocks to cells, least recently used first."""
         self._free = list(range(count))
 
     def __getitem__(self, block: int) -> int:
-        """The cell of a block. Raises KeyError when it has none."""
+        """Returns a block's cell. Raises KeyError if it has none."""
         return self._cells[block]
 
-    def place(self, now: Sequence[int], soon: Iterable[int]) -> list[tuple[int, int]]:
-        """Makes room for all blocks that are used now, and as many as possible of those that are
-        soon. Returns what is to be read: blocks and their cells, the most urgent first."""
-        soon = [*dict.fromkeys(soon)]
-        kept = {*now, *soon}
-        for block in [*reversed(soon), *now]:
+    def assign(self, needed: Sequence[int], upcoming: Iterable[int]) -> list[tuple[int, int]]:
+        """Assigns cells to all `needed` blocks, and to as many `upcoming` ones as fit.
+
+        Returns the (block, cell) pairs that must be read, most urgent first.
+        """
+        upcoming = [*dict.fromkeys(upcoming)]
+        kept = {*needed, *upcoming}
+        for block in [*reversed(upcoming), *needed]:
             if block in self._cells:
                 self._cells.move_to_end(block)
-        read = []
-        for block in dict.fromkeys([*now, *soon]):
+        to_read = []
+        for block in dict.fromkeys([*needed, *upcoming]):
             if block in self._cells:
                 continue
             if not self._free:
                 oldest = next(iter(self._cells))
-                if oldest in kept and block not in now:
+                if oldest in kept and block not in needed:
                     break
                 self._free.append(self._cells.pop(oldest))
             self._cells[block] = self._free.pop()
-            read.append((block, self._cells[block]))
-        return read
+            to_read.append((block, self._cells[block]))
+        return to_read
 
     def forget(self, block: int) -> None:
         """Frees the cell of a block that could not be read."""

@@ -1,7 +1,7 @@
-"""Row groups of Parquet files as segments that can be read from anywhere.
+"""Provides random access to Parquet row groups by caching their decoded tokens on disk.
 
-A row group is decoded once on a machine, into pieces in its cache: as the blocks need them, so that
-each is read with one look at the disk.
+Each row group is decoded once per machine and cached in pieces that match the blocks, so that each
+piece takes a single disk read.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from atoll.streams.disk_cache import DiskCache
 from atoll.streams.parquet import RowGroups
 from atoll.streams.segments import Tokens
 
-_PATIENCE_S = 600.0
-"""The longest that a process waits for another one that decodes the same row group."""
+_LOCK_TIMEOUT_S = 600.0
+"""How long a process waits for another one that is decoding the same row group."""
 
 Span = tuple[int, int]
 """Tokens [begin, end) of a segment."""
@@ -25,17 +25,17 @@ Span = tuple[int, int]
 class DecodedSegments:
     """Implements `Segments` with one segment for each row group."""
 
-    rows_are_cheap = False
+    cheap_random_reads = False
 
     def __init__(self, groups: RowGroups, blocks: Blocks, cache: DiskCache) -> None:
         self._groups, self._blocks, self._cache = groups, blocks, cache
         self.tokens, self.dtype = groups.tokens, groups.dtype
-        self._firsts = np.cumsum(groups.tokens) - groups.tokens
+        self._offsets = np.cumsum(groups.tokens) - groups.tokens
 
     def name(self, segment: int) -> str:
         return self._groups.name(segment)
 
-    def read_at_once(self, segment: int, begin: int, out: Tokens) -> bool:
+    def read_nowait(self, segment: int, begin: int, out: Tokens) -> bool:
         return False
 
     def read(self, segment: int, begin: int, out: Tokens) -> None:
@@ -43,11 +43,11 @@ class DecodedSegments:
         data = out.data.cast("B")
         if self._cache.read(f"{key} {wanted}", data):
             return
-        with self._cache.alone(key, _PATIENCE_S):
+        with self._cache.lock(key, _LOCK_TIMEOUT_S):
             if self._cache.read(f"{key} {wanted}", data):
                 return
             head, own = pieces_of(
-                self._blocks, int(self._firsts[segment]), int(self.tokens[segment])
+                self._blocks, int(self._offsets[segment]), int(self.tokens[segment])
             )
             # A block that begins in an earlier row group needs only the head of this one.
             is_head = wanted == head
@@ -76,9 +76,9 @@ def pieces_of(blocks: Blocks, first: int, tokens: int) -> tuple[Span | None, lis
 
 
 def cut(arrays: Iterable[Tokens], pieces: Sequence[Span]) -> Iterator[tuple[Span, Tokens]]:
-    """Cuts spans out of consecutive arrays.
+    """Yields each span of `pieces` with its tokens from the concatenation of `arrays`.
 
-    pieces: in order; neighbours may have tokens in common.
+    The spans must be sorted; adjacent ones may overlap.
     """
     at, done, filled = 0, 0, dict[Span, Tokens]()
     for array in arrays:

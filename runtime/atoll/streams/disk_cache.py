@@ -1,13 +1,13 @@
-"""Pieces of remote and decoded files on this machine's disk, for all processes of all jobs there.
+"""A disk cache for fetched and decoded data, shared by all processes and jobs on a machine.
 
     <folder>/<name>        one piece: its bytes, then 8 bytes of checksum
     <folder>/.new-<any>    a piece being written; its writer holds a lock on it
     <folder>/.lock-<n>     the holder of lock n fetches; others wait for the piece
 
-A piece appears by a rename, so it is whole or not there; after a power cut the checksum tells. A
-process that is killed gives its locks back, and whoever tidies up next removes what it was writing.
+A piece is published by an atomic rename, and its checksum detects damage from a power failure. A
+killed process releases its locks, and the next eviction removes its partial files.
 
-Thread: any.
+Thread-safe.
 """
 
 from __future__ import annotations
@@ -28,32 +28,32 @@ logger = logging.getLogger(__name__)
 _LOCKS = 1024
 """The number of lock files. Two pieces that share one are fetched one after the other."""
 
-_LOOK_S = 0.01
-"""The interval at which a process checks whether another one has fetched a piece."""
+_POLL_INTERVAL_S = 0.01
+"""The interval between attempts to take a lock."""
 
-_SUM_BYTES = 8
+_CHECKSUM_BYTES = 8
 
 
 class DiskCache:
-    """A folder of pieces, of `limit_bytes` at most; those used longest ago go first."""
+    """A folder of at most `limit_bytes` of pieces, with least-recently-used eviction."""
 
     def __init__(self, folder: Path, limit_bytes: int) -> None:
-        """The folder is made when it is first written to."""
+        """The folder is created on the first write."""
         self._folder = folder
         self.limit_bytes = limit_bytes
-        # Several processes write before one tidies up: together they stay within the limit.
-        self._patience = limit_bytes // 64
-        self._written = self._patience
-        self._told = False
+        # Evict often enough that several writers together stay within the limit.
+        self._eviction_interval_bytes = limit_bytes // 64
+        self._written = self._eviction_interval_bytes
+        self._warned = False
 
     def read(self, key: str, out: memoryview) -> bool:
-        """Fills `out` with the piece of this key; False: it is not there."""
+        """Fills `out` with the piece for `key`. Returns False on a cache miss."""
         path = self._folder / _name(key)
-        sum_ = bytearray(_SUM_BYTES)
+        checksum = bytearray(_CHECKSUM_BYTES)
         try:
             with path.open("rb", buffering=0) as file:
-                got = os.preadv(file.fileno(), [out, sum_], 0)
-                if got == len(out) + _SUM_BYTES and xxhash.xxh3_64_digest(out) == sum_:
+                got = os.preadv(file.fileno(), [out, checksum], 0)
+                if got == len(out) + _CHECKSUM_BYTES and xxhash.xxh3_64_digest(out) == checksum:
                     os.utime(file.fileno())
                     return True
             path.unlink(missing_ok=True)  # damaged
@@ -66,56 +66,57 @@ class DiskCache:
     def write(self, key: str, data: memoryview) -> None:
         """Stores a piece. A failure to write is logged once and otherwise ignored."""
         name = _name(key)
-        new = self._folder / f".new-{os.urandom(8).hex()}"
+        temporary = self._folder / f".new-{os.urandom(8).hex()}"
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._tidy(len(data))
-            with new.open("wb", buffering=0) as file:
-                _locked(file.fileno())
+            self._maybe_evict(len(data))
+            with temporary.open("wb", buffering=0) as file:
+                _try_lock(file.fileno())
                 for part in (data, memoryview(xxhash.xxh3_64_digest(data))):
                     while part:
                         part = part[file.write(part) or 0 :]
-                with contextlib.suppress(FileNotFoundError):  # tidied away before it was locked
-                    new.rename(self._folder / name)
+                # Another process may have evicted it before the lock was taken.
+                with contextlib.suppress(FileNotFoundError):
+                    temporary.rename(self._folder / name)
         except OSError as error:
             with contextlib.suppress(OSError):
-                new.unlink(missing_ok=True)
-            if not self._told:
-                self._told = True
+                temporary.unlink(missing_ok=True)
+            if not self._warned:
+                self._warned = True
                 logger.warning(
                     "%s: %s; this process fetches without a cache", self._folder, error.strerror
                 )
 
     @contextlib.contextmanager
-    def alone(self, key: str, patience_s: float) -> Iterator[None]:
-        """Waits until no other thread of any process is in here with this key.
+    def lock(self, key: str, timeout_s: float) -> Iterator[None]:
+        """Holds a machine-wide lock for `key`.
 
-        After `patience_s` it waits no longer: that process may be stopped, and to fetch a piece
-        twice does no harm.
+        Proceeds without the lock after `timeout_s`: its holder may be stopped, and fetching a piece
+        twice is harmless.
         """
         number = int.from_bytes(hashlib.sha256(key.encode()).digest()[:4], "little") % _LOCKS
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             file = (self._folder / f".lock-{number}").open("wb")
         except OSError:
-            yield  # `write` says what is wrong with the folder
+            yield  # `write` reports the problem with the folder.
             return
         with file:
-            end = time.monotonic() + patience_s
-            while not _locked(file.fileno()) and time.monotonic() < end:
-                time.sleep(_LOOK_S)
+            deadline = time.monotonic() + timeout_s
+            while not _try_lock(file.fileno()) and time.monotonic() < deadline:
+                time.sleep(_POLL_INTERVAL_S)
             yield
 
-    def _tidy(self, more: int) -> None:
-        """Makes room, now and then: removes what was used longest ago, and what was left behind."""
-        self._written += more
-        if self._written < self._patience:
+    def _maybe_evict(self, nbytes: int) -> None:
+        """Counts a write, and periodically removes the oldest pieces and abandoned files."""
+        self._written += nbytes
+        if self._written < self._eviction_interval_bytes:
             return
         self._written = 0
         pieces = []
         for entry in os.scandir(self._folder):
             if entry.name.startswith(".new-"):
-                _remove_if_left(Path(entry.path))
+                _remove_if_abandoned(Path(entry.path))
             elif not entry.name.startswith("."):
                 with contextlib.suppress(FileNotFoundError):
                     stat = entry.stat()
@@ -132,8 +133,9 @@ def _name(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()[:32]
 
 
-def _locked(fd: int) -> bool:
-    """Tries to take the lock. Where there are no locks, processes may fetch a piece twice."""
+def _try_lock(fd: int) -> bool:
+    """Tries to lock a file. Also succeeds if locks are unsupported, at the cost of extra
+    fetches."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -143,9 +145,9 @@ def _locked(fd: int) -> bool:
     return True
 
 
-def _remove_if_left(path: Path) -> None:
-    """Removes a piece that is not whole, unless its writer lives."""
+def _remove_if_abandoned(path: Path) -> None:
+    """Removes a partial file unless its writer is still alive."""
     # NFS gives an exclusive lock only for a file that is open for writing.
     with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
-        if _locked(file.fileno()):
+        if _try_lock(file.fileno()):
             path.unlink(missing_ok=True)

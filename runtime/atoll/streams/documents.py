@@ -1,8 +1,8 @@
 """Reads token files document by document, so that no sequence holds parts of two documents.
 
-Nobody knows where documents begin without reading them, so they form a stream of shards. A shard is
-a range of blocks. It owns the documents that follow an end token inside the range, and reads on
-beyond the range to finish the last one. Thread: any.
+Document boundaries are unknown until the tokens are read, so the documents form a stream of shards.
+A shard is a range of blocks. It owns the documents that follow an end token inside the range, and
+reads past the range to finish the last one. Thread-safe.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from atoll.streams.blocks import Blocks
 from atoll.streams.segments import Tokens
 from atoll.streams.stream import TokenStream
 
-_MOST_BLOCKS = 16
+_MAX_SHARD_BLOCKS = 16
 """A shard reads one block more than it owns, which adds 6 % at this size."""
 
-_ENOUGH_SHARDS = 256
-"""Shards are smaller until there are this many, so that every process gets some."""
+_TARGET_SHARDS = 256
+"""Small data sets get smaller shards, aiming at this many, so that every process gets some."""
 
 
 class Documents:
@@ -27,36 +27,40 @@ class Documents:
 
     def __init__(self, stream: TokenStream, blocks: Blocks, *, tokens: int, end: int) -> None:
         self._stream, self._blocks, self._tokens, self._end = stream, blocks, tokens, end
-        self._span = blocks.size * blocks.length
-        self._count = -(-tokens // self._span)
-        self._each = max(1, min(_MOST_BLOCKS, self._count // _ENOUGH_SHARDS))
-        self.shards = -(-self._count // self._each)
+        self._block_tokens = blocks.size * blocks.length
+        self._block_count = -(-tokens // self._block_tokens)
+        self._blocks_per_shard = max(1, min(_MAX_SHARD_BLOCKS, self._block_count // _TARGET_SHARDS))
+        self.shards = -(-self._block_count // self._blocks_per_shard)
 
     def has_ends(self) -> bool:
         """Returns whether the end token occurs in the first blocks."""
-        return any(self._end in self._block(n) for n in range(min(self._count, _MOST_BLOCKS)))
+        return any(
+            self._end in self._block(n) for n in range(min(self._block_count, _MAX_SHARD_BLOCKS))
+        )
 
     def rows(self, shard: int) -> Iterator[Tokens]:
-        """Yields a shard's documents in rows of at most a sequence. With targets a row has one
-        token more, which begins the next row. Raises DataError."""
-        length, more = self._blocks.length, int(self._blocks.targets)
+        """Yields a shard's documents, cut into rows of at most one sequence.
+
+        With targets, a row also includes the first token of the next row. Raises DataError.
+        """
+        length, overlap = self._blocks.length, int(self._blocks.targets)
         rest: Tokens = np.empty(0, self._stream.dtype)
         for piece in self._pieces(shard):
             rest = np.concatenate([rest, piece])
-            is_over = bool(len(piece)) and piece[-1] == self._end
-            while len(rest) >= (1 if is_over else length) + more:
-                yield rest[: length + more]
+            ends_document = bool(len(piece)) and piece[-1] == self._end
+            while len(rest) >= (1 if ends_document else length) + overlap:
+                yield rest[: length + overlap]
                 rest = rest[length:]
-            if is_over:
+            if ends_document:
                 rest = rest[:0]
-        if len(rest) > more:  # the last document need not have an end token
+        if len(rest) > overlap:  # the last document need not have an end token
             yield rest
 
     def _pieces(self, shard: int) -> Iterator[Tokens]:
-        """Yields the tokens that a shard owns, cut behind every end token and every block."""
-        first, is_owned = shard * self._each, shard == 0
-        for number in range(first, self._count):
-            is_beyond = number >= first + self._each
+        """Yields the tokens that a shard owns, split after every end token and every block."""
+        first, is_owned = shard * self._blocks_per_shard, shard == 0
+        for number in range(first, self._block_count):
+            is_beyond = number >= first + self._blocks_per_shard
             if is_beyond and not is_owned:
                 return
             tokens = self._block(number)
@@ -74,4 +78,4 @@ class Documents:
         begin, end = self._blocks.tokens_of(number)
         tokens: Tokens = np.empty(end - begin, self._stream.dtype)
         self._stream.read(begin, tokens)
-        return tokens[: min(self._span, self._tokens - begin)]
+        return tokens[: min(self._block_tokens, self._tokens - begin)]

@@ -1,8 +1,9 @@
-"""Files of a data set: which there are, and how their bytes are read.
+"""Lists the files of a data set and reads their bytes, locally or at a URL.
 
-files = open_files(["/data/corpus/*.bin"])            # or s3://bucket/corpus/*.bin
-found = files.found                                   # the same order on every machine
-files.read(found[0], 1024, buffer)
+Example:
+    files = open_files("s3://bucket/corpus/*.bin", cache=cache)
+    first = files.listing[0]  # the same order on every machine
+    files.read(first, 1024, buffer)
 """
 
 from __future__ import annotations
@@ -22,56 +23,63 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SUFFIXES = (".bin", ".npy", ".parquet")
-"""The suffixes of the files that are taken from a folder."""
+"""The file suffixes that are included when the user names a folder."""
 
-_TOGETHER = 16
-"""The number of remote files that are inspected at once."""
+_MAX_WORKERS = 16
+"""The number of remote files that are inspected concurrently."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataFile:
-    """One file. `name` is its path below the folder that all files of the data set are in, so that
-    machines that keep the same files in different places agree."""
+    """One file of a data set.
+
+    `name` is relative to the common parent folder of all files, so it is the same on machines that
+    store the data set in different locations.
+    """
 
     name: str
     path: str
     size: int
     version: str = ""
-    """An ETag or a modification time, if there is one. Copies elsewhere may have another."""
+    """An ETag or modification time, if available. It may differ between copies of the file."""
 
 
 class Files(Protocol):
-    """Found files. Thread: any."""
+    """Read access to a fixed list of files. Thread-safe."""
 
-    found: tuple[DataFile, ...]
+    listing: tuple[DataFile, ...]
     """Sorted by name."""
-    rows_are_cheap: bool
-    """Whether a few thousand bytes can be read by themselves, from anywhere."""
+    cheap_random_reads: bool
+    """Whether small random reads, of a few kilobytes, are efficient."""
 
     def read(self, file: DataFile, offset: int, out: memoryview) -> None:
-        """Fills `out` with the file's bytes from `offset` on. Raises DataError that names the file
-        when it is gone, unreadable, or no longer as it was found."""
+        """Fills `out` with the file's bytes at `offset`.
 
-    def read_at_once(self, file: DataFile, offset: int, out: memoryview) -> bool:
-        """Does what `read` does if the bytes are in memory already; False: they may not be."""
+        Raises DataError if the file is missing, unreadable, or has changed since it was listed.
+        """
+
+    def read_nowait(self, file: DataFile, offset: int, out: memoryview) -> bool:
+        """Reads like `read` if the bytes are known to be in memory; otherwise returns False."""
 
     def fetch(self, file: DataFile, begin: int, end: int) -> bytes:
-        """The bytes [begin, end), which are not kept in any cache. Raises DataError when there are
-        none, or too few; `check` says whether they are still those of the file that was found."""
+        """Returns the bytes [begin, end), bypassing the cache. Raises DataError on a short read.
+
+        Call `check` afterwards to verify that the file has not changed.
+        """
 
     def check(self, file: DataFile) -> None:
-        """Raises DataError when the file is no longer as it was found."""
+        """Raises DataError if the file has changed since it was listed."""
 
     def url(self, file: DataFile) -> str:
-        """The file's path or URL, for people, and to tell it from all others."""
+        """Returns the file's full path or URL, for messages and cache keys."""
 
 
-def of_each(files: Files, look: Callable[[DataFile], T]) -> list[T]:
-    """Applies `look` to each file, to remote files in parallel."""
-    if files.rows_are_cheap:
-        return [look(file) for file in files.found]
-    with ThreadPoolExecutor(_TOGETHER) as threads:
-        return list(threads.map(look, files.found))
+def map_files(files: Files, function: Callable[[DataFile], T]) -> list[T]:
+    """Applies `function` to each file; in parallel if the files are remote."""
+    if files.cheap_random_reads:
+        return [function(file) for file in files.listing]
+    with ThreadPoolExecutor(_MAX_WORKERS) as threads:
+        return list(threads.map(function, files.listing))
 
 
 def open_files(
@@ -80,10 +88,10 @@ def open_files(
     cache: DiskCache,
     options: Mapping[str, Any] | None = None,
 ) -> Files:
-    """Finds the files of all patterns: paths, folders or globs, on this machine or at URLs.
+    """Lists the files that match the given paths, folders, globs or URLs.
 
-    cache: keeps pieces of remote ones. options: of fsspec's driver. Raises MisuseError when a
-    pattern fits nothing, DataError when it cannot be looked up.
+    Remote files are read through `cache`, and `options` go to their fsspec driver. Raises
+    MisuseError if a pattern matches nothing, and DataError if listing fails.
     """
     given = [patterns] if isinstance(patterns, str | Path) else list(patterns)
     texts = [os.fspath(each) for each in given]
@@ -104,20 +112,20 @@ def open_files(
     return RemoteFiles(texts, cache=cache, options=options or {})
 
 
-def named(found: Iterable[tuple[str, int, str]]) -> tuple[DataFile, ...]:
-    """Files by path, size and version, each once, in the order of their names."""
-    by_path = {path: (size, version) for path, size, version in found}
+def make_listing(entries: Iterable[tuple[str, int, str]]) -> tuple[DataFile, ...]:
+    """Builds a sorted listing without duplicates from (path, size, version) tuples."""
+    by_path = {path: (size, version) for path, size, version in entries}
     folders = [path.split("/")[:-1] for path in by_path]
-    shared = 0
-    while all(len(each) > shared for each in folders) and len({e[shared] for e in folders}) == 1:
-        shared += 1
+    depth = 0  # of the deepest folder that contains all files
+    while all(len(f) > depth for f in folders) and len({f[depth] for f in folders}) == 1:
+        depth += 1
     return tuple(
-        DataFile(name="/".join(path.split("/")[shared:]), path=path, size=size, version=version)
+        DataFile(name="/".join(path.split("/")[depth:]), path=path, size=size, version=version)
         for path, (size, version) in sorted(by_path.items())
     )
 
 
-def nothing_fits(pattern: str, reason: str = "") -> MisuseError:
+def no_match_error(pattern: str, reason: str = "") -> MisuseError:
     """Makes the error for a pattern that matches no file."""
     return MisuseError(
         f"{pattern}: no such file{reason and f' ({reason})'}; give files, a glob or a folder with "

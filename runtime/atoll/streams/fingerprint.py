@@ -1,8 +1,8 @@
 """Fingerprints a list of files, and finds the file by which two lists differ. Pure.
 
-Islands compare short texts, as they cannot send each other lists of 100,000 files. The text has a
-sum over all files. If one file is missing, too many, or of another size, the difference of two sums
-is that of this file alone, and the island that has the list finds it.
+Islands compare short fingerprints because a list may have 100,000 files. A fingerprint contains the
+sum of all files' hashes. If exactly one file is missing, extra or of a different size, the
+difference of two sums depends on that file alone, so an island can find it in its own list.
 """
 
 from __future__ import annotations
@@ -13,38 +13,40 @@ from collections.abc import Sequence
 
 from atoll.streams.files import DataFile
 
-_FORM = re.compile(r"([\d,]+) files of ([\d,]+) bytes, \w+-(\w+)")
+_PATTERN = re.compile(r"([\d,]+) files of ([\d,]+) bytes, \w+-(\w+)")
 _MASK = (1 << 64) - 1
 
 
 def fingerprint_of(files: Sequence[DataFile], rest: bytes) -> str:
     """Fingerprints the files' names and sizes together with `rest`."""
     digest = hashlib.sha256(rest).hexdigest()[:16]
-    whole = sum(file.size for file in files)
-    return f"{len(files):,} files of {whole:,} bytes, {digest}-{_sum(files):016x}"
+    total_bytes = sum(file.size for file in files)
+    return f"{len(files):,} files of {total_bytes:,} bytes, {digest}-{_sum(files):016x}"
 
 
 def difference(files: Sequence[DataFile], theirs: str) -> str:
-    """The file that makes the difference between these files and others' fingerprint, for people;
-    empty when it is not one alone."""
-    found = _FORM.match(theirs)
-    if found is None:
+    """Describes the one file by which `files` differ from another island's fingerprint.
+
+    Returns "" if no single file explains the difference.
+    """
+    parsed = _PATTERN.match(theirs)
+    if parsed is None:
         return ""
-    count, whole = (int(found[group].replace(",", "")) for group in (1, 2))
-    more = whole - sum(file.size for file in files)
-    missing = (int(found[3], 16) - _sum(files)) & _MASK
+    count, total_bytes = (int(parsed[group].replace(",", "")) for group in (1, 2))
+    size_delta = total_bytes - sum(file.size for file in files)
+    sum_delta = (int(parsed[3], 16) - _sum(files)) & _MASK
     if count == len(files) + 1:
-        return f"a file of {more:,} bytes is missing here"
+        return f"a file of {size_delta:,} bytes is missing here"
     for file in files:
         own = _hash(file.name, file.size)
-        if count == len(files) - 1 and missing == -own & _MASK:
+        if count == len(files) - 1 and sum_delta == -own & _MASK:
             return f"{file.path} is not among them"
         if (
             count == len(files)
-            and more
-            and missing == _hash(file.name, file.size + more) - own & _MASK
+            and size_delta
+            and sum_delta == _hash(file.name, file.size + size_delta) - own & _MASK
         ):
-            return f"{file.path} has {file.size:,} bytes here, and {file.size + more:,} there"
+            return f"{file.path} has {file.size:,} bytes here, and {file.size + size_delta:,} there"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""Files of this machine, or of what is mounted there."""
+"""Reads token files from a local or mounted file system."""
 
 from __future__ import annotations
 
@@ -11,50 +11,54 @@ from io import FileIO
 from pathlib import Path
 
 from atoll.errors import DataError
-from atoll.streams.files import SUFFIXES, DataFile, named, nothing_fits
+from atoll.streams.files import SUFFIXES, DataFile, make_listing, no_match_error
 from atoll.streams.per_process import PerProcess
 
-_AT_ONCE = getattr(os, "RWF_NOWAIT", 0)
-"""Asks Linux for what is in its page cache alone."""
+_NOWAIT = getattr(os, "RWF_NOWAIT", 0)
+"""Makes Linux read only from its page cache; 0 where the flag is unavailable."""
 
-_OPEN = 64
-"""Files that are kept open, of the 1,024 that a process may usually have."""
+_MAX_OPEN_FILES = 64
+"""Stays well below the usual limit of 1,024 file descriptors per process."""
 
 
 class LocalFiles:
     """Implements `Files` with positional reads."""
 
-    rows_are_cheap = True
+    cheap_random_reads = True
 
     def __init__(self, patterns: Iterable[str]) -> None:
-        """Raises MisuseError when one of them fits nothing."""
-        found = []
+        """Raises MisuseError if a pattern matches no file."""
+        all_paths = []
         for pattern in patterns:
-            paths = _paths(os.path.expanduser(pattern))
+            paths = _expand(os.path.expanduser(pattern))
             if not paths:
-                raise nothing_fits(pattern)
-            found += paths
-        stats = [(path, os.stat(path)) for path in found]
-        self.found = named((path, stat.st_size, str(stat.st_mtime_ns)) for path, stat in stats)
-        self._open = PerProcess(_Open)
+                raise no_match_error(pattern)
+            all_paths += paths
+        stats = [(path, os.stat(path)) for path in all_paths]
+        self.listing = make_listing(
+            (path, stat.st_size, str(stat.st_mtime_ns)) for path, stat in stats
+        )
+        self._open_files = PerProcess(_OpenFiles)
 
     def read(self, file: DataFile, offset: int, out: memoryview) -> None:
         try:
-            opened = self._open().file(file)
+            opened = self._open_files().file(file)
             while out:
                 got = os.preadv(opened.fileno(), [out], offset)
                 if not got:
-                    raise _changed(file, os.fstat(opened.fileno()).st_size)
+                    raise _changed_error(file, os.fstat(opened.fileno()).st_size)
                 out, offset = out[got:], offset + got
         except OSError as error:
             raise DataError(f"{file.path}: {error.strerror}") from None
 
-    def read_at_once(self, file: DataFile, offset: int, out: memoryview) -> bool:
-        if not _AT_ONCE:
+    def read_nowait(self, file: DataFile, offset: int, out: memoryview) -> bool:
+        if not _NOWAIT:
             return False
         try:
-            return os.preadv(self._open().file(file).fileno(), [out], offset, _AT_ONCE) == len(out)
-        except OSError:  # it would take a while, the file system cannot say, or `read` says why not
+            return os.preadv(self._open_files().file(file).fileno(), [out], offset, _NOWAIT) == len(
+                out
+            )
+        except OSError:  # Not cached, not supported, or an error that `read` will report.
             return False
 
     def fetch(self, file: DataFile, begin: int, end: int) -> bytes:
@@ -63,49 +67,49 @@ class LocalFiles:
         return bytes(data)
 
     def check(self, file: DataFile) -> None:
-        self._open().file(file)
+        self._open_files().file(file)
 
     def url(self, file: DataFile) -> str:
         return file.path
 
 
-class _Open:
-    """Files that were read from lately. Thread: any."""
+class _OpenFiles:
+    """A least-recently-used cache of open files. Thread-safe."""
 
     def __init__(self) -> None:
         self._files: OrderedDict[str, FileIO] = OrderedDict()
         self._lock = threading.Lock()
 
     def file(self, file: DataFile) -> FileIO:
-        """The file, open. Raises DataError when it has another size, OSError."""
+        """Returns the open file. Raises OSError, or DataError if its size has changed."""
         with self._lock:
-            known = self._files.get(file.path)
-            if known is not None:
+            cached = self._files.get(file.path)
+            if cached is not None:
                 self._files.move_to_end(file.path)
-                return known
+                return cached
         opened = FileIO(file.path)
         size = os.fstat(opened.fileno()).st_size
         if size != file.size:
-            raise _changed(file, size)
+            raise _changed_error(file, size)
         with self._lock:
             self._files[file.path] = opened
-            if len(self._files) > _OPEN:
-                self._files.popitem(last=False)  # closed when the last thread has read from it
+            if len(self._files) > _MAX_OPEN_FILES:
+                self._files.popitem(last=False)  # It closes when the last reader drops it.
         return opened
 
 
-def _paths(pattern: str) -> list[str]:
-    """Absolute paths of the files that a path, folder or glob stands for."""
+def _expand(pattern: str) -> list[str]:
+    """Expands a path, folder or glob to absolute file paths."""
     path = os.path.abspath(pattern)
     if os.path.isfile(path):
         return [path]
     if os.path.isdir(path):
-        within = Path(path).rglob("[!.]*")  # macOS puts a hidden ._NAME beside each file
+        within = Path(path).rglob("[!.]*")  # Skips the hidden ._NAME files of macOS.
         return [str(each) for each in within if each.suffix in SUFFIXES and each.is_file()]
     return [each for each in glob.glob(path, recursive=True) if os.path.isfile(each)]
 
 
-def _changed(file: DataFile, size: int) -> DataError:
+def _changed_error(file: DataFile, size: int) -> DataError:
     return DataError(
         f"{file.path}: has {size:,} bytes, and had {file.size:,} when this process began; a job's "
         "files must not change"

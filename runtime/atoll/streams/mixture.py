@@ -1,4 +1,4 @@
-"""Several data sets as one, in fixed proportions: `atoll.Mixture`."""
+"""`atoll.Mixture`, which combines map-style data sets in fixed proportions."""
 
 from __future__ import annotations
 
@@ -24,15 +24,20 @@ class Mixture:
         data = atoll.Mixture([web, code], weights=[0.8, 0.2])
         for tokens in session.batches(data, batch_size=16): ...
 
-    Each data set goes through passes of its own: all its samples come once, in an order of its own,
-    before one comes again. A pass of the mixture has as many samples as all of them together.
+    Each data set is shuffled independently and repeats only after all its samples have been used.
+    One pass of the mixture has as many samples as all data sets together.
     """
 
     def __init__(self, sources: Iterable[Dataset], weights: Iterable[float]) -> None:
-        """sources: `TokenFiles`, or any data sets with a length whose samples can be in one batch.
-        weights: the part of the samples that is from each, exact to 1 in 10,000.
+        """Combines the data sets.
 
-        Raises MisuseError.
+        Args:
+            sources: `TokenFiles`, or any map-style data sets whose samples can share a batch.
+            weights: Each source's fraction of the samples, honoured to 1 in 10,000.
+
+        Raises:
+            MisuseError: A source is empty or lacks a positive weight, or the sources differ in
+                `length` or `targets`.
         """
         self._sources, given = list(sources), list(weights)
         if len(self._sources) != len(given) or not given:
@@ -50,102 +55,102 @@ class Mixture:
         self._orders = [
             order_of(source, size) for source, size in zip(self._sources, self._sizes, strict=True)
         ]
-        self._firsts = np.cumsum([0, *self._sizes])
-        prints = [str(getattr(source, "fingerprint", "")) for source in self._sources]
-        digest = hashlib.sha256(repr([quotas, self._sizes, prints]).encode()).hexdigest()[:16]
+        self._offsets = np.cumsum([0, *self._sizes])
+        fingerprints = [str(getattr(source, "fingerprint", "")) for source in self._sources]
+        digest = hashlib.sha256(repr([quotas, self._sizes, fingerprints]).encode()).hexdigest()[:16]
         self.fingerprint = f"{len(quotas)} sources, {digest}"
-        """Differs when the weights, or the fingerprints of the sources, do."""
+        """Identifies the weights, and the sizes and fingerprints of the sources."""
         read_ahead = all(callable(getattr(s, "read_batches", None)) for s in self._sources)
         self.read_batches = self._read_batches if read_ahead else None
-        """Reads ahead if all sources can; otherwise None."""
+        """Yields prefetched batches; None unless every source has `read_batches`."""
 
     def __len__(self) -> int:
-        return int(self._firsts[-1])
+        return int(self._offsets[-1])
 
     def __getitem__(self, index: int) -> Any:
-        """The sample `index`, counted through all sources."""
+        """Returns sample `index` of the concatenated sources."""
         if not 0 <= index < len(self):
             raise IndexError(f"a sample outside of the {len(self):,} that there are")
-        source = int(np.searchsorted(self._firsts, index, side="right")) - 1
-        return self._sources[source][index - int(self._firsts[source])]
+        source = int(np.searchsorted(self._offsets, index, side="right")) - 1
+        return self._sources[source][index - int(self._offsets[source])]
 
     def sample_order(self, positions: Integers, *, seed: int, epoch: int) -> Integers:
-        """See `atoll.data.order.SampleOrder`."""
-        sources, places = self._proportions(positions + epoch * len(self))
-        found = np.empty_like(positions)
+        """Maps positions of a pass to sample indices; see `atoll.data.order.SampleOrder`."""
+        sources, source_positions = self._proportions(positions + epoch * len(self))
+        indices = np.empty_like(positions)
         for source, (size, order) in enumerate(zip(self._sizes, self._orders, strict=True)):
             which = np.flatnonzero(sources == source)
-            passes, at = np.divmod(places[which], size)
-            for own in np.unique(passes):
-                now = passes == own
-                # Sources of the same size would have the same order by the same seed.
-                samples = order(at[now], seed=mix(seed) ^ source, epoch=int(own))
-                found[which[now]] = samples + self._firsts[source]
-        return found
+            passes, at = np.divmod(source_positions[which], size)
+            for source_epoch in np.unique(passes):
+                in_pass = passes == source_epoch
+                # Vary the seed, or sources of equal size would share one order.
+                samples = order(at[in_pass], seed=mix(seed) ^ source, epoch=int(source_epoch))
+                indices[which[in_pass]] = samples + self._offsets[source]
+        return indices
 
     def _read_batches(
         self, lists: Iterable[Integers], following: Following, *, pinned: bool = False
     ) -> Iterator[Any]:
-        dealt = _Dealt(lists, self._firsts)
+        splitter = _ListSplitter(lists, self._offsets)
 
         def following_of(number: int) -> Following:
-            return lambda places: dealt.own(following(places), number)
+            return lambda ahead: splitter.local_indices(following(ahead), number)
 
         readers: list[Any] = self._sources
         parts = [
-            reader.read_batches(dealt.of(number), following_of(number), pinned=False)
+            reader.read_batches(splitter.lists_of(number), following_of(number), pinned=False)
             for number, reader in enumerate(readers)
         ]
-        for places in dealt:
-            yield _together([next(part) for part in parts], places, pinned)
+        for rows in splitter:
+            yield _merge_batches([next(part) for part in parts], rows, pinned)
 
 
-class _Dealt:
-    """Lists of samples, dealt out to their sources, which look ahead at different times."""
+class _ListSplitter:
+    """Splits index lists by source, buffering them because sources prefetch at different rates."""
 
-    def __init__(self, lists: Iterable[Integers], firsts: Integers) -> None:
-        """firsts: the first sample of each source, and the end."""
-        self._lists, self._firsts = iter(lists), firsts
-        self._lists_of: list[deque[Integers]] = [deque() for _ in firsts[1:]]
-        self._places: deque[list[Integers]] = deque()
+    def __init__(self, lists: Iterable[Integers], offsets: Integers) -> None:
+        """`offsets` holds each source's first sample index, followed by the total."""
+        self._lists, self._offsets = iter(lists), offsets
+        self._queues: list[deque[Integers]] = [deque() for _ in offsets[1:]]
+        self._rows: deque[list[Integers]] = deque()
 
-    def own(self, samples: Integers, source: int) -> Integers:
-        """Returns one source's samples under its own indices."""
-        first, end = self._firsts[source : source + 2]
+    def local_indices(self, samples: Integers, source: int) -> Integers:
+        """Selects the samples of one source and converts them to its local indices."""
+        first, end = self._offsets[source : source + 2]
         mine: Integers = samples[(samples >= first) & (samples < end)] - first
         return mine
 
-    def of(self, source: int) -> Iterator[Integers]:
-        """One source's part of each list."""
-        while self._lists_of[source] or self._deal():
-            yield self._lists_of[source].popleft()
+    def lists_of(self, source: int) -> Iterator[Integers]:
+        """Yields one source's part of each list."""
+        while self._queues[source] or self._split_next():
+            yield self._queues[source].popleft()
 
     def __iter__(self) -> Iterator[list[Integers]]:
-        """Returns for each list the places that the samples of every source have in it."""
-        while self._places or self._deal():
-            yield self._places.popleft()
+        """Yields, for each list, the batch rows that each source fills."""
+        while self._rows or self._split_next():
+            yield self._rows.popleft()
 
-    def _deal(self) -> bool:
-        """Deals out one more list; False: there is none."""
+    def _split_next(self) -> bool:
+        """Splits the next list. Returns False if there is none."""
         samples = next(self._lists, None)
         if samples is None:
             return False
-        sources = np.searchsorted(self._firsts, samples, side="right") - 1
-        places = [np.flatnonzero(sources == source) for source in range(len(self._lists_of))]
-        for source, which in enumerate(places):
-            self._lists_of[source].append(samples[which] - self._firsts[source])
-        self._places.append(places)
+        sources = np.searchsorted(self._offsets, samples, side="right") - 1
+        rows = [np.flatnonzero(sources == source) for source in range(len(self._queues))]
+        for source, which in enumerate(rows):
+            self._queues[source].append(samples[which] - self._offsets[source])
+        self._rows.append(rows)
         return True
 
 
-def _together(parts: Sequence[Any], places: Sequence[Integers], pinned: bool) -> Any:
-    """One batch of the sources' parts, each at its places."""
+def _merge_batches(parts: Sequence[Any], rows: Sequence[Integers], pinned: bool) -> Any:
+    """Scatters each source's partial batch to its rows of one batch."""
     if isinstance(parts[0], tuple):
-        return tuple(_together(each, places, pinned) for each in zip(*parts, strict=True))
+        return tuple(_merge_batches(each, rows, pinned) for each in zip(*parts, strict=True))
     import torch
 
     shape = sum(map(len, parts)), *parts[0].shape[1:]
     batch = torch.empty(shape, dtype=parts[0].dtype, device="cpu", pin_memory=pinned)
-    for part, where in zip(parts, places, strict=True):
+    for part, where in zip(parts, rows, strict=True):
         batch[torch.from_numpy(where)] = part
     return batch

@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from atoll.data.order import Integers
 
 
-_ROW_GROUPS = 3
-"""The number of row groups that have to be on the disk together: a window may begin in one and end
-in another, and the next window is decoded."""
+_CACHED_ROW_GROUPS = 3
+"""The number of row groups that the cache must hold: a window may span two, while a third is
+decoded for the next window."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Opened:
-    """A stream, ready to be read."""
+class OpenedStream:
+    """A token stream with its blocks and its identity."""
 
     stream: TokenStream
     blocks: Blocks
@@ -39,7 +39,7 @@ class Opened:
     """The first block of each row group; None for files that need no decoding."""
     files: tuple[DataFile, ...]
     fingerprint: str
-    """A digest of all that the order of the samples depends on."""
+    """A digest of everything that the sample order depends on."""
 
 
 def open_stream(
@@ -51,40 +51,41 @@ def open_stream(
     column: str | None,
     vocabulary: int | None,
     cache: DiskCache,
-) -> Opened:
-    """Arguments: those of `TokenFiles`. Raises MisuseError and DataError."""
-    suffix = _suffix(files.found)
+) -> OpenedStream:
+    """Indexes the files. The arguments and errors are those of `TokenFiles`."""
+    suffix = _suffix(files.listing)
     runs = None
     segments: Segments
     if suffix == ".parquet":
         from atoll.streams.decoded import DecodedSegments
 
         groups = RowGroups(files, column)
-        _check_room(groups, cache)
-        blocks = _cut(groups.tokens, groups.dtype, length, targets)
+        _check_cache_size(groups, cache)
+        blocks = _make_blocks(groups.tokens, groups.dtype, length, targets)
         segments = DecodedSegments(groups, blocks, cache)
-        firsts = np.cumsum(groups.tokens) - groups.tokens
-        starts = np.unique(-(-firsts // (blocks.size * blocks.length)))
+        offsets = np.cumsum(groups.tokens) - groups.tokens
+        starts = np.unique(-(-offsets // (blocks.size * blocks.length)))
         runs = starts[starts < blocks.count]
     else:
         from atoll.streams.arrays import bin_segments, npy_segments
 
         segments = npy_segments(files) if suffix == ".npy" else bin_segments(files, dtype)
-        blocks = _cut(segments.tokens, segments.dtype, length, targets)
-    return Opened(
+        blocks = _make_blocks(segments.tokens, segments.dtype, length, targets)
+    return OpenedStream(
         stream=TokenStream(segments, vocabulary),
         blocks=blocks,
         runs=runs,
-        files=files.found,
+        files=files.listing,
         fingerprint=_fingerprint(files, blocks),
     )
 
 
-def _suffix(found: Sequence[DataFile]) -> str:
-    suffixes = {PurePosixPath(file.name).suffix for file in found}
+def _suffix(listing: Sequence[DataFile]) -> str:
+    """Returns the suffix that all files share. Raises MisuseError if it is mixed or unknown."""
+    suffixes = {PurePosixPath(file.name).suffix for file in listing}
     if len(suffixes) == 1 and suffixes <= {*SUFFIXES}:
         return suffixes.pop()
-    unknown = next((f.path for f in found if PurePosixPath(f.name).suffix not in SUFFIXES), None)
+    unknown = next((f.path for f in listing if PurePosixPath(f.name).suffix not in SUFFIXES), None)
     if unknown is not None:
         raise MisuseError(f"{unknown}: token files end with {', '.join(SUFFIXES)}")
     raise MisuseError(
@@ -93,28 +94,28 @@ def _suffix(found: Sequence[DataFile]) -> str:
     )
 
 
-def _check_room(groups: RowGroups, cache: DiskCache) -> None:
-    """Raises MisuseError when row groups would be decoded again and again."""
+def _check_cache_size(groups: RowGroups, cache: DiskCache) -> None:
+    """Raises MisuseError if the cache is so small that row groups would be decoded repeatedly."""
     largest = int(groups.tokens.max(initial=0)) * groups.dtype.itemsize
-    if _ROW_GROUPS * largest > cache.limit_bytes:
+    if _CACHED_ROW_GROUPS * largest > cache.limit_bytes:
         name = groups.name(int(groups.tokens.argmax()))
         raise MisuseError(
             f"{name}: has a row group of {largest:,} bytes of tokens; say cache_bytes="
-            f"{2 * _ROW_GROUPS * largest:,} or more, or write smaller row groups"
+            f"{2 * _CACHED_ROW_GROUPS * largest:,} or more, or write smaller row groups"
         )
 
 
-def _cut(tokens: Integers, dtype: np.dtype, length: int, targets: bool) -> Blocks:
+def _make_blocks(tokens: Integers, dtype: np.dtype, length: int, targets: bool) -> Blocks:
     return blocks_of(
         tokens=int(tokens.sum()), length=length, targets=targets, itemsize=dtype.itemsize
     )
 
 
 def _fingerprint(files: Files, blocks: Blocks) -> str:
-    """Hashes all files' names and sizes, the first tokens, and the cuts."""
-    cuts = (blocks.tokens, blocks.length, blocks.targets, blocks.size, WINDOW_BLOCKS)
-    first = next((file for file in files.found if file.size), None)
+    """Hashes the files' names and sizes, the first tokens, and the block geometry."""
+    geometry = (blocks.tokens, blocks.length, blocks.targets, blocks.size, WINDOW_BLOCKS)
+    first = next((file for file in files.listing if file.size), None)
     head = bytearray(0 if first is None else min(HEAD_BYTES, first.size))
     if first is not None:
         files.read(first, 0, memoryview(head))
-    return fingerprint_of(files.found, repr(cuts).encode() + head)
+    return fingerprint_of(files.listing, repr(geometry).encode() + head)

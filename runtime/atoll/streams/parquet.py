@@ -1,7 +1,7 @@
-"""Parquet files with a column of tokens: lists, as `datasets` writes them, or one token a row.
+"""Reads a Parquet column of token lists, as `datasets` writes them, or of one token per row.
 
-Their footers say how many tokens each row group has. A row group is compressed, so it is decoded
-from its beginning on.
+The footers give the token count of each row group. Row groups are compressed, so decoding always
+starts at the beginning of one.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from typing import Any
 import numpy as np
 
 from atoll.errors import DataError, MisuseError
-from atoll.streams.files import DataFile, Files, of_each
-from atoll.streams.segments import Tokens, copy_checked, narrowest
+from atoll.streams.files import DataFile, Files, map_files
+from atoll.streams.segments import Tokens, copy_checked, token_dtype
 
-_USUAL = ("input_ids", "tokens", "token_ids")
-"""Names of the column, if there are several of integers."""
+_DEFAULT_COLUMNS = ("input_ids", "tokens", "token_ids")
+"""Column names to try, in order, if a file has several integer columns."""
 
-_AT_ONCE = 1 << 20
-"""Tokens that are decoded at once, about."""
+_DECODE_TOKENS = 1 << 20
+"""The approximate number of tokens to decode at a time."""
 
-_NOTHING = np.dtype(np.bool_)
-"""Stands for the type of a column in which all lists are empty."""
+_NULL_DTYPE = np.dtype(np.bool_)
+"""A placeholder dtype for a column in which all lists are empty."""
 
-_PIECE_BYTES = 1 << 20
-"""Read at once where only the beginning of a row group is wanted."""
+_PARTIAL_READ_BYTES = 1 << 20
+"""The read size when only the beginning of a row group is needed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowGroup:
-    """One row group. `index`: in its file."""
+    """The metadata of row group `index` of a file."""
 
     file: DataFile
     index: int
@@ -44,7 +44,7 @@ class RowGroup:
 
 
 class RowGroups:
-    """All row groups of the files, in order. Thread: any."""
+    """All row groups of the files, in order. Thread-safe."""
 
     def __init__(self, files: Files, column: str | None) -> None:
         """Guesses the column if none is given. Raises MisuseError when pyarrow is missing,
@@ -56,10 +56,10 @@ class RowGroups:
                 "Parquet files need pyarrow; install it with: pip install 'atoll[parquet]'"
             ) from None
         self._files = files
-        found = of_each(files, lambda file: _row_groups(files, file, column))
-        self.all = tuple(group for groups in found for group in groups)
+        by_file = map_files(files, lambda file: _row_groups(files, file, column))
+        self.all = tuple(group for groups in by_file for group in groups)
         self.tokens = np.array([group.tokens for group in self.all], dtype=np.int64)
-        self.dtype = narrowest({group.dtype for group in self.all if group.tokens})
+        self.dtype = token_dtype({group.dtype for group in self.all if group.tokens})
 
     def name(self, segment: int) -> str:
         """Returns the file's name for messages."""
@@ -72,11 +72,17 @@ class RowGroups:
         return f"{file} {group.index} {group.column} {self.dtype}"
 
     def decoded(self, segment: int, *, whole: bool) -> Iterator[Tokens]:
-        """A row group's tokens, piece by piece. whole: all will be read. Raises DataError."""
+        """Yields a row group's tokens in chunks. Raises DataError if the file is damaged.
+
+        Pass `whole` if all chunks will be consumed; the column is then fetched in one request.
+        """
         group, name = self.all[segment], self.name(segment)
-        rows = max(1, _AT_ONCE * group.rows // max(1, group.tokens))
+        rows = max(1, _DECODE_TOKENS * group.rows // max(1, group.tokens))
         count = 0
-        with _opened(self._files, group.file, 0 if whole else _PIECE_BYTES) as file, _named(name):
+        with (
+            _open(self._files, group.file, 0 if whole else _PARTIAL_READ_BYTES) as file,
+            _as_data_error(name),
+        ):
             for batch in file.iter_batches(
                 rows, row_groups=[group.index], columns=[group.column], use_threads=False
             ):
@@ -102,32 +108,32 @@ class RowGroups:
 
 def _row_groups(files: Files, file: DataFile, column: str | None) -> list[RowGroup]:
     name = files.url(file)
-    with _opened(files, file, 0, kept=True) as opened, _named(name):
+    with _open(files, file, 0, cached=True) as opened, _as_data_error(name):
         chosen, dtype = _column(name, opened.schema_arrow, column)
         metadata = opened.metadata
-        found = []
+        groups = []
         for index in range(metadata.num_row_groups):
             group = metadata.row_group(index)
             leaves = [group.column(at) for at in range(group.num_columns)]
             (leaf,) = (each for each in leaves if each.path_in_schema.split(".")[0] == chosen)
-            # An empty list counts as a value, and as a null one.
+            # Parquet counts an empty list as one null value.
             statistics = leaf.statistics
             nulls = statistics.null_count if statistics and statistics.has_null_count else 0
-            found.append(
+            groups.append(
                 RowGroup(
                     file=file,
                     index=index,
                     rows=group.num_rows,
-                    tokens=0 if dtype == _NOTHING else leaf.num_values - nulls,
+                    tokens=0 if dtype == _NULL_DTYPE else leaf.num_values - nulls,
                     dtype=dtype,
                     column=chosen,
                 )
             )
-    return found
+    return groups
 
 
 def _column(name: str, schema: Any, wanted: str | None) -> tuple[str, np.dtype[Any]]:
-    """The column of tokens, and their type. Raises DataError."""
+    """Returns the name and dtype of the token column. Raises DataError if there is none."""
     import pyarrow
 
     integers = {}
@@ -136,23 +142,23 @@ def _column(name: str, schema: Any, wanted: str | None) -> tuple[str, np.dtype[A
         if pyarrow.types.is_integer(type_):
             integers[field.name] = np.dtype(type_.to_pandas_dtype())
         elif pyarrow.types.is_null(type_):
-            integers[field.name] = _NOTHING
+            integers[field.name] = _NULL_DTYPE
     if wanted is None:
-        usual = [each for each in _USUAL if each in integers]
+        usual = [each for each in _DEFAULT_COLUMNS if each in integers]
         wanted = next(iter(usual or integers), None) if usual or len(integers) == 1 else None
     if wanted is None or wanted not in integers:
-        has = ", ".join(f"{field.name} ({field.type})" for field in schema)
+        available = ", ".join(f"{field.name} ({field.type})" for field in schema)
         which = "no column" if wanted is None else f"no column {wanted}"
-        raise DataError(f"{name}: {which} of integers; say column=..., it has {has}")
+        raise DataError(f"{name}: {which} of integers; say column=..., it has {available}")
     return wanted, integers[wanted]
 
 
-class _Ranges(io.RawIOBase):
-    """A file as pyarrow reads it."""
+class _RangeFile(io.RawIOBase):
+    """Adapts `Files` to the seekable file object that pyarrow expects."""
 
-    def __init__(self, files: Files, file: DataFile, kept: bool) -> None:
-        """kept: what is read is kept for the machine's other processes."""
-        self._files, self._file, self._kept, self._at = files, file, kept, 0
+    def __init__(self, files: Files, file: DataFile, cached: bool) -> None:
+        """With `cached`, reads go through the machine's disk cache."""
+        self._files, self._file, self._cached, self._position = files, file, cached, 0
 
     def seekable(self) -> bool:
         return True
@@ -161,17 +167,17 @@ class _Ranges(io.RawIOBase):
         return True
 
     def tell(self) -> int:
-        return self._at
+        return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: self._file.size}[whence]
-        self._at = start + offset
-        return self._at
+        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._file.size}[whence]
+        self._position = start + offset
+        return self._position
 
     def read(self, size: int = -1) -> bytes:
-        end = self._file.size if size < 0 else min(self._at + size, self._file.size)
-        begin, self._at = self._at, max(self._at, end)
-        if not self._kept or begin == self._at:
+        end = self._file.size if size < 0 else min(self._position + size, self._file.size)
+        begin, self._position = self._position, max(self._position, end)
+        if not self._cached or begin == self._position:
             return self._files.fetch(self._file, begin, end) if begin < end else b""
         data = bytearray(end - begin)
         self._files.read(self._file, begin, memoryview(data))
@@ -179,8 +185,8 @@ class _Ranges(io.RawIOBase):
 
 
 @contextlib.contextmanager
-def _named(name: str) -> Iterator[None]:
-    """Turns pyarrow's error for a damaged file into a DataError with its name."""
+def _as_data_error(name: str) -> Iterator[None]:
+    """Converts pyarrow's errors to a DataError that names the file."""
     import pyarrow
 
     try:
@@ -190,9 +196,9 @@ def _named(name: str) -> Iterator[None]:
         raise DataError(f"{name}: no whole Parquet file, or a damaged one: {reason}") from None
 
 
-def _opened(files: Files, file: DataFile, buffer_bytes: int, *, kept: bool = False) -> Any:
-    """A pyarrow ParquetFile. buffer_bytes: what is read at once; 0: a whole column chunk."""
+def _open(files: Files, file: DataFile, buffer_bytes: int, *, cached: bool = False) -> Any:
+    """Returns a pyarrow ParquetFile that reads `buffer_bytes` at a time; 0 reads whole chunks."""
     from pyarrow.parquet import ParquetFile
 
-    with _named(files.url(file)):
-        return ParquetFile(_Ranges(files, file, kept), buffer_size=buffer_bytes)
+    with _as_data_error(files.url(file)):
+        return ParquetFile(_RangeFile(files, file, cached), buffer_size=buffer_bytes)

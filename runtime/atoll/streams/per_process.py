@@ -10,18 +10,18 @@ T = TypeVar("T")
 
 
 class PerProcess(Generic[T]):
-    """A value that each process makes for itself, when it first asks for it.
+    """A value that each process creates on first use.
 
-    Thread: any. If two ask at once, both may make one, and one of them is kept.
+    Thread-safe. If two threads race, both may create a value, and one of the values is kept.
     """
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
-        self._made: tuple[int, T] | None = None
+        self._cached: tuple[int, T] | None = None
 
     def __call__(self) -> T:
-        """The value. Raises what making it raises."""
-        made = self._made
-        if made is None or made[0] != os.getpid():
-            made = self._made = os.getpid(), self._make()
-        return made[1]
+        """Returns this process's value, creating it if necessary."""
+        cached = self._cached
+        if cached is None or cached[0] != os.getpid():
+            cached = self._cached = os.getpid(), self._make()
+        return cached[1]

@@ -11,28 +11,28 @@ import numpy as np
 if TYPE_CHECKING:
     from atoll.data.order import Integers
 
-FINEST = 10_000
-"""Weights are rounded to multiples of 1 / FINEST."""
+RESOLUTION = 10_000
+"""Weights are rounded to multiples of 1 / RESOLUTION."""
 
 
 def quotas_of(weights: Sequence[float]) -> list[int]:
-    """Positions of each source in one cycle, the shortest that has these proportions."""
+    """Returns each source's number of positions in the shortest cycle with these proportions."""
     total = sum(weights)
-    exact = [weight / total * FINEST for weight in weights]
+    exact = [weight / total * RESOLUTION for weight in weights]
     quotas = [max(1, int(each)) for each in exact]
-    # The largest remainders get what is missing (Hamilton's method).
-    by_rest = sorted(range(len(exact)), key=lambda at: (int(exact[at]) - exact[at], at))
-    for at in by_rest[: max(0, FINEST - sum(quotas))]:
+    # Leftover positions go to the largest remainders (Hamilton's method).
+    by_remainder = sorted(range(len(exact)), key=lambda at: (int(exact[at]) - exact[at], at))
+    for at in by_remainder[: max(0, RESOLUTION - sum(quotas))]:
         quotas[at] += 1
     common = gcd(*quotas)
     return [quota // common for quota in quotas]
 
 
 class Proportions:
-    """Positions dealt out in cycles, each of which has every source's quota.
+    """A repeating schedule in which each source gets its quota of positions per cycle.
 
-    Among the first n positions each source has its exact part of n, up to less than one (R.
-    Tijdeman, "The chairman assignment problem", 1980).
+    In every prefix, each source's count differs from its exact share by less than one (R. Tijdeman,
+    "The chairman assignment problem", 1980).
     """
 
     def __init__(self, quotas: Sequence[int]) -> None:
@@ -56,7 +56,7 @@ class Proportions:
         self._sources, self._ranks = np.array(sources), np.array(ranks)
 
     def __call__(self, positions: Integers) -> tuple[Integers, Integers]:
-        """The source of each position, and how many positions before it the source has."""
+        """Returns each position's source, and the number of earlier positions of that source."""
         cycles, at = np.divmod(positions, len(self._sources))
         sources = self._sources[at]
         return sources, cycles * self._quotas[sources] + self._ranks[at]

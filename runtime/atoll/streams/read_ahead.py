@@ -1,6 +1,6 @@
-"""Batches of sequences out of a stream, whose blocks are read while the model trains.
+"""Builds batches from a token stream whose blocks are prefetched while the model trains.
 
-Thread: the user's.
+Runs on the user's thread.
 """
 
 from __future__ import annotations
@@ -14,65 +14,70 @@ from atoll.data.loading import Following
 from atoll.streams.block_memory import CELLS, BlockMemory, Sequences
 from atoll.streams.block_order import WINDOW_BLOCKS
 from atoll.streams.blocks import Blocks
-from atoll.streams.cells import Stretch, stretches
+from atoll.streams.cells import BatchGroup, group_batches
 from atoll.streams.segments import Tokens
 from atoll.streams.stream import TokenStream
 
 if TYPE_CHECKING:
     from atoll.data.order import Integers
 
-_LOOKS = 2048
-"""Samples of the next window that are looked at, to see which blocks it has."""
+_PROBES = 2048
+"""The number of samples of the next window that are probed to find its blocks."""
 
 
 class ReadAhead:
-    """Reads a stream's sequences. Use it in the process that made it."""
+    """Reads a stream's sequences. Not usable after a fork."""
 
     def __init__(self, stream: TokenStream, blocks: Blocks) -> None:
         self._stream, self._blocks = stream, blocks
         self._memory = BlockMemory(stream, blocks)
         window = blocks.size * WINDOW_BLOCKS
-        self._next = np.arange(0, window, max(1, window // _LOOKS))
-        """Places after those of a round, spread over as many samples as a window has."""
+        self._probe_offsets = np.arange(0, window, max(1, window // _PROBES))
+        """Offsets into the next round's share, spread evenly over one window."""
 
     def batches(self, lists: Iterable[Integers], following: Following) -> Iterator[Sequences]:
-        """The sequences of each list of samples. following: asked when the last of these are used.
-        Raises DataError."""
-        rest = stretches(lists, size=self._blocks.size, most=CELLS // 2)
-        now = next(rest, None)
-        while now is not None:
-            then = next(rest, None)
-            soon = following(self._next) // self._blocks.size if then is None else then.blocks
-            if len(now.blocks) > CELLS:  # one batch, which does not go by the order of the blocks
-                yield self.rows(now.blocks[now.block] * self._blocks.size + now.place)
+        """Yields the sequences of each index list. Raises DataError if a read fails.
+
+        During the last group of batches, `following` predicts the blocks to prefetch.
+        """
+        groups = group_batches(lists, size=self._blocks.size, max_blocks=CELLS // 2)
+        group = next(groups, None)
+        while group is not None:
+            next_group = next(groups, None)
+            upcoming = (
+                following(self._probe_offsets) // self._blocks.size
+                if next_group is None
+                else next_group.blocks
+            )
+            if len(group.blocks) > CELLS:  # One batch that is scattered over too many blocks.
+                yield self.rows(group.blocks[group.block] * self._blocks.size + group.offset)
             else:
-                yield from self._together(now, soon)
-            now = then
+                yield from self._read_group(group, upcoming)
+            group = next_group
 
     def rows(self, samples: Integers) -> Sequences:
-        """The sequences of these samples, from anywhere: slower than `batches`. Raises
-        DataError."""
+        """Reads arbitrary samples without prefetching. Raises DataError if a read fails."""
         length, targets = self._blocks.length, self._blocks.targets
-        found: Tokens = np.empty((len(samples), length + targets), self._stream.dtype)
-        if self._stream.rows_are_cheap:
-            for row, sample in zip(found, samples.tolist(), strict=True):
+        tokens: Tokens = np.empty((len(samples), length + targets), self._stream.dtype)
+        if self._stream.cheap_random_reads:
+            for row, sample in zip(tokens, samples.tolist(), strict=True):
                 self._stream.read(sample * length, row)
-            return found[:, :length], found[:, length:]
-        blocks, places = np.divmod(samples, self._blocks.size)
+            return tokens[:, :length], tokens[:, length:]
+        blocks, offsets = np.divmod(samples, self._blocks.size)
         for block in np.unique(blocks).tolist():
-            which = blocks == block
-            (first,) = self._memory.present([block], [])
-            found[which, :length], found[which, length:] = self._memory.sequences(
-                first + places[which]
+            mask = blocks == block
+            (first,) = self._memory.ensure_loaded([block], [])
+            tokens[mask, :length], tokens[mask, length:] = self._memory.sequences(
+                first + offsets[mask]
             )
-        return found[:, :length], found[:, length:]
+        return tokens[:, :length], tokens[:, length:]
 
-    def _together(self, now: Stretch, soon: Integers) -> Iterator[Sequences]:
-        placed, at = -1, 0
-        for length in now.lengths:
-            if placed != self._memory.placed:  # another iterator may have taken places since
-                first_rows = self._memory.present(now.blocks.tolist(), soon.tolist())
-                rows, placed = first_rows[now.block] + now.place, self._memory.placed
+    def _read_group(self, group: BatchGroup, upcoming: Integers) -> Iterator[Sequences]:
+        generation, at = -1, 0
+        for length in group.lengths:
+            if generation != self._memory.generation:  # Another iterator may have evicted blocks.
+                first_rows = self._memory.ensure_loaded(group.blocks.tolist(), upcoming.tolist())
+                rows, generation = first_rows[group.block] + group.offset, self._memory.generation
             yield self._memory.sequences(rows[at : at + length])
             at += length
-            self._memory.go_on()
+            self._memory.prefetch()

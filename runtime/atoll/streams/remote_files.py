@@ -1,7 +1,7 @@
-"""Files at a URL of fsspec: object stores and web servers.
+"""Reads token files from object stores and web servers through fsspec.
 
-Ranges are asked for, again and again while the store fails, and kept in the machine's cache, so
-that its processes fetch each one once.
+Range requests are retried while the store fails. Their results go into the disk cache, so each
+range is fetched once per machine.
 """
 
 from __future__ import annotations
@@ -15,33 +15,33 @@ from typing import Any, TypeVar
 from atoll.errors import DataError, MisuseError
 from atoll.streams.blocks import BLOCK_BYTES
 from atoll.streams.disk_cache import DiskCache
-from atoll.streams.files import SUFFIXES, DataFile, named, nothing_fits
+from atoll.streams.files import SUFFIXES, DataFile, make_listing, no_match_error
 from atoll.streams.per_process import PerProcess
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
-PATIENCE_S = 600.0
-"""The time for which a store may fail before the island gives up. The others wait for it, or go on
-without it when their patience is over (`op_timeout_s`, half an hour)."""
+RETRY_TIMEOUT_S = 600.0
+"""How long requests are retried before the island gives up. The other islands wait for it for up to
+`op_timeout_s` (half an hour by default)."""
 
-_REQUEST_S = 60.0
-"""A request is repeated after this time for each `BLOCK_BYTES` that it asks for."""
+_REQUEST_TIMEOUT_S = 60.0
+"""The timeout of one request, per `BLOCK_BYTES` requested."""
 
-_PAUSES_S = (0.1, 0.3, 1.0, 3.0, 10.0)
+_BACKOFF_S = (0.1, 0.3, 1.0, 3.0, 10.0)
 """The pauses between attempts. The last one repeats."""
 
-_FINAL = (FileNotFoundError, PermissionError, IsADirectoryError)
+_PERMANENT_ERRORS = (FileNotFoundError, PermissionError, IsADirectoryError)
 """These errors are not retried, unless a connection error has caused them."""
 
-_VERSIONS = ("ETag", "etag", "generation", "content_md5", "md5Hash", "mtime")
+_VERSION_KEYS = ("ETag", "etag", "generation", "content_md5", "md5Hash", "mtime")
 """The keys under which drivers report a file's version."""
 
 
 class RemoteFiles:
     """Implements `Files` with range requests."""
 
-    rows_are_cheap = False
+    cheap_random_reads = False
 
     def __init__(
         self,
@@ -52,29 +52,29 @@ class RemoteFiles:
         pause: Callable[[float], object] = time.sleep,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Raises MisuseError when fsspec or the driver is missing, or when a URL fits nothing."""
+        """Raises MisuseError if fsspec or the driver is missing, or a URL matches no file."""
         self._url, self._options, self._cache = urls[0], dict(options), cache
         self._pause, self._now = pause, now
         self._driver = PerProcess(self._make_driver)
-        self.found = named(each for url in urls for each in self._find(url))
+        self.listing = make_listing(each for url in urls for each in self._find(url))
 
     def read(self, file: DataFile, offset: int, out: memoryview) -> None:
         begin, end = offset, offset + len(out)
         key = f"{self.url(file)} {file.size} {file.version} {begin}-{end}"
         if self._cache.read(key, out):
             return
-        with self._cache.alone(key, patience_s=2 * _REQUEST_S):
+        with self._cache.lock(key, timeout_s=2 * _REQUEST_TIMEOUT_S):
             if not self._cache.read(key, out):
                 out[:] = self.fetch(file, begin, end)
-                self.check(file)  # what was sent before is then of the same file
+                self.check(file)  # Checking after the fetch proves that the bytes are current.
                 self._cache.write(key, out)
 
-    def read_at_once(self, file: DataFile, offset: int, out: memoryview) -> bool:
+    def read_nowait(self, file: DataFile, offset: int, out: memoryview) -> bool:
         return False
 
     def fetch(self, file: DataFile, begin: int, end: int) -> bytes:
         fs = self._driver()
-        data = self._persist(file, lambda: _range(fs, file.path, begin, end))
+        data = self._retry(file, lambda: _range(fs, file.path, begin, end))
         if len(data) != end - begin:
             raise DataError(
                 f"{self.url(file)}: the store sent {len(data):,} bytes when it was asked for "
@@ -84,7 +84,7 @@ class RemoteFiles:
 
     def check(self, file: DataFile) -> None:
         fs = self._driver()
-        info = self._persist(file, lambda: fs.info(file.path))
+        info = self._retry(file, lambda: fs.info(file.path))
         if (int(info["size"]), _version(info)) != (file.size, file.version):
             raise DataError(
                 f"{self.url(file)}: has changed since this process began (it has "
@@ -95,7 +95,7 @@ class RemoteFiles:
         return str(self._driver().unstrip_protocol(file.path))
 
     def _make_driver(self) -> Any:
-        """Raises MisuseError."""
+        """Returns the fsspec file system. Raises MisuseError if it cannot be created."""
         try:
             from fsspec.core import url_to_fs
         except ImportError:
@@ -110,40 +110,42 @@ class RemoteFiles:
         return fs
 
     def _find(self, url: str) -> Iterable[tuple[str, int, str]]:
-        """Path, size and version of the files that a URL stands for. Raises MisuseError."""
+        """Returns (path, size, version) of each file at a URL. Raises MisuseError or DataError."""
         fs = self._driver()
         path = fs._strip_protocol(url)
         try:
             if glob.has_magic(url.replace("?", "")):
-                found = fs.glob(path, detail=True)
+                infos = fs.glob(path, detail=True)
             else:
                 info = fs.info(path)
-                found = {path: info}
+                infos = {path: info}
                 if info["type"] == "directory":
                     every = fs.find(path, detail=True)
-                    found = {name: each for name, each in every.items() if name.endswith(SUFFIXES)}
+                    infos = {name: each for name, each in every.items() if name.endswith(SUFFIXES)}
         except FileNotFoundError as error:
-            # Some drivers say so of a server that does not answer.
-            why = error.__cause__
-            raise nothing_fits(url, _reason(why) if isinstance(why, Exception) else "") from None
+            # Some drivers also raise this when the server does not respond.
+            cause = error.__cause__
+            raise no_match_error(
+                url, _reason(cause) if isinstance(cause, Exception) else ""
+            ) from None
         except Exception as error:
             raise DataError(f"{url}: {_reason(error)}") from error
-        files = [(name, info) for name, info in found.items() if info["type"] == "file"]
+        files = [(name, info) for name, info in infos.items() if info["type"] == "file"]
         if not files:
-            raise nothing_fits(url)
-        return [self._listed(fs, name, info) for name, info in files]
+            raise no_match_error(url)
+        return [self._describe(fs, name, info) for name, info in files]
 
-    def _listed(self, fs: Any, path: str, info: Mapping[str, Any]) -> tuple[str, int, str]:
-        """Path, size and version of a file in a listing. Raises MisuseError."""
-        if info.get("size") is None:  # a page of links
+    def _describe(self, fs: Any, path: str, info: Mapping[str, Any]) -> tuple[str, int, str]:
+        """Returns (path, size, version) of a listed file. Raises MisuseError if it has no size."""
+        if info.get("size") is None:  # HTTP index pages list no sizes.
             info = fs.info(path)
         if info.get("size") is None:
             raise MisuseError(f"{path}: the server does not say how long it is")
         return path, int(info["size"]), _version(info)
 
-    def _persist(self, file: DataFile, call: Callable[[], T]) -> T:
-        """Calls until it works. Raises DataError when it never will, or not in `PATIENCE_S`."""
-        end, attempt = self._now() + PATIENCE_S, 0
+    def _retry(self, file: DataFile, call: Callable[[], T]) -> T:
+        """Retries `call`. Raises DataError on a permanent error or after `RETRY_TIMEOUT_S`."""
+        deadline, attempt = self._now() + RETRY_TIMEOUT_S, 0
         while True:
             try:
                 return call()
@@ -151,30 +153,32 @@ class RemoteFiles:
                 raise
             except Exception as error:
                 reason = _reason(error)
-                if isinstance(error, _FINAL) and not isinstance(error.__cause__, OSError):
+                if isinstance(error, _PERMANENT_ERRORS) and not isinstance(
+                    error.__cause__, OSError
+                ):
                     raise DataError(f"{self.url(file)}: {reason}") from error
-                if self._now() >= end:
+                if self._now() >= deadline:
                     raise DataError(
-                        f"{self.url(file)}: {reason}; tried for {PATIENCE_S:.0f} s"
+                        f"{self.url(file)}: {reason}; tried for {RETRY_TIMEOUT_S:.0f} s"
                     ) from error
-            pause = _PAUSES_S[min(attempt, len(_PAUSES_S) - 1)]
+            pause = _BACKOFF_S[min(attempt, len(_BACKOFF_S) - 1)]
             attempt += 1
             logger.warning("%s: %s; trying again in %g s", self.url(file), reason, pause)
             self._pause(pause)
 
 
 def _range(fs: Any, path: str, begin: int, end: int) -> bytes:
-    """One request; drivers that are not asynchronous know no deadline."""
-    deadline_s = _REQUEST_S * max(1.0, (end - begin) / BLOCK_BYTES)
-    deadline = {"timeout": deadline_s} if getattr(fs, "async_impl", False) else {}
-    return bytes(fs.cat_file(path, start=begin, end=end, **deadline))
+    """Makes one range request. Only asynchronous drivers support a timeout."""
+    timeout_s = _REQUEST_TIMEOUT_S * max(1.0, (end - begin) / BLOCK_BYTES)
+    options = {"timeout": timeout_s} if getattr(fs, "async_impl", False) else {}
+    return bytes(fs.cat_file(path, start=begin, end=end, **options))
 
 
 def _version(info: Mapping[str, Any]) -> str:
-    return next((str(info[name]) for name in _VERSIONS if info.get(name)), "")
+    return next((str(info[name]) for name in _VERSION_KEYS if info.get(name)), "")
 
 
 def _reason(error: Exception) -> str:
-    """The first line of what a driver raised."""
+    """Returns the first line of an exception's message, or its type if that is empty."""
     text = str(error).strip().partition("\n")[0]
     return text or type(error).__name__

@@ -1,4 +1,4 @@
-"""The interface of all file formats: consecutive segments that hold tokens."""
+"""The interface that every file format implements: a sequence of segments that hold tokens."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy.typing as npt
 from atoll.errors import DataError
 
 Tokens = npt.NDArray[Any]
-"""Unsigned integers."""
+"""An array of unsigned integer token ids."""
 
 
 class Segments(Protocol):
@@ -19,30 +19,30 @@ class Segments(Protocol):
     tokens: npt.NDArray[np.int64]
     """The number of tokens in each segment."""
     dtype: np.dtype[Any]
-    """The dtype of the tokens that `read` gives: uint16 or uint32."""
-    rows_are_cheap: bool
-    """Works as in `Files`."""
+    """The dtype that `read` produces: uint16 or uint32."""
+    cheap_random_reads: bool
+    """Whether small random reads are efficient."""
 
     def read(self, segment: int, begin: int, out: Tokens) -> None:
-        """Fills `out` with a segment's tokens from `begin` on. Raises DataError. Thread: any."""
+        """Fills `out` with a segment's tokens from index `begin`. Thread-safe. Raises DataError."""
 
-    def read_at_once(self, segment: int, begin: int, out: Tokens) -> bool:
-        """Does what `read` does if the tokens are in memory already; False: they may not be."""
+    def read_nowait(self, segment: int, begin: int, out: Tokens) -> bool:
+        """Reads like `read` if the tokens are known to be in memory; otherwise returns False."""
 
     def name(self, segment: int) -> str:
-        """The file of a segment, for people."""
+        """Returns the name of a segment's file, for messages."""
 
 
-def narrowest(dtypes: set[np.dtype[Any]]) -> np.dtype[Any]:
-    """uint16 if it holds all that these unsigned types do, otherwise uint32."""
+def token_dtype(dtypes: set[np.dtype[Any]]) -> np.dtype[Any]:
+    """Returns uint16 if it can represent all of these dtypes, otherwise uint32."""
     small = all(each.kind == "u" and each.itemsize <= 2 for each in dtypes)
     return np.dtype(np.uint16 if small else np.uint32)
 
 
 def copy_checked(name: str, stored: Tokens, out: Tokens) -> None:
-    """Copies tokens of another type. Raises DataError for what does not fit."""
+    """Copies tokens to another dtype. Raises DataError if a value is out of range."""
     if len(stored) and not np.can_cast(stored.dtype, out.dtype):
-        least, most = int(stored.min()), int(stored.max())
-        if least < 0 or most > np.iinfo(out.dtype).max:
-            raise DataError(f"{name}: holds {least if least < 0 else most}, which is no token")
+        low, high = int(stored.min()), int(stored.max())
+        if low < 0 or high > np.iinfo(out.dtype).max:
+            raise DataError(f"{name}: holds {low if low < 0 else high}, which is no token")
     np.copyto(out, stored, casting="unsafe")

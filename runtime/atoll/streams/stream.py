@@ -1,4 +1,4 @@
-"""One long stream of tokens: all segments of all files, end to end."""
+"""Concatenates the segments of all files into one stream of tokens."""
 
 from __future__ import annotations
 
@@ -11,45 +11,47 @@ from atoll.streams.segments import Segments, Tokens
 
 
 class TokenStream:
-    """Reads ranges of tokens across segments, and checks them. Thread: any."""
+    """Reads token ranges across segments and validates them. Thread-safe."""
 
     def __init__(self, segments: Segments, vocabulary: int | None = None) -> None:
-        """vocabulary: every token read must be below it; None: any will do."""
+        """If `vocabulary` is given, every token must be less than it."""
         self._segments = segments
         self._ends = np.cumsum(segments.tokens)
         self._vocabulary = vocabulary
         self.dtype = segments.dtype
-        self.rows_are_cheap = segments.rows_are_cheap
+        self.cheap_random_reads = segments.cheap_random_reads
 
     def read(self, begin: int, out: Tokens) -> None:
-        """Fills `out` with the tokens from the `begin`-th on. Raises DataError that names the file
-        that is damaged, gone, or holds what is no token."""
-        for segment, within, here in self._pieces(begin, out):
-            self._segments.read(segment, within, here)
-            self._check(segment, here)
+        """Fills `out` with the tokens from index `begin`.
 
-    def read_at_once(self, begin: int, out: Tokens) -> bool:
-        """Does what `read` does if the tokens are in memory already; False: they may not be."""
-        for segment, within, here in self._pieces(begin, out):
-            if not self._segments.read_at_once(segment, within, here):
+        Raises DataError naming a file that is damaged, missing, or holds an invalid token.
+        """
+        for segment, offset, target in self._pieces(begin, out):
+            self._segments.read(segment, offset, target)
+            self._check(segment, target)
+
+    def read_nowait(self, begin: int, out: Tokens) -> bool:
+        """Reads like `read` if the tokens are known to be in memory; otherwise returns False."""
+        for segment, offset, target in self._pieces(begin, out):
+            if not self._segments.read_nowait(segment, offset, target):
                 return False
-            self._check(segment, here)
+            self._check(segment, target)
         return True
 
     def _pieces(self, begin: int, out: Tokens) -> Iterator[tuple[int, int, Tokens]]:
-        """The segments that these tokens are in, where in them, and what they are to fill."""
+        """Splits a read into (segment, offset in the segment, slice of `out`)."""
         segment = int(np.searchsorted(self._ends, begin, side="right"))
         while len(out):
             end = int(self._ends[segment])
-            here = out[: end - begin]
-            if len(here):
-                yield segment, begin - (end - int(self._segments.tokens[segment])), here
-            out, begin, segment = out[len(here) :], begin + len(here), segment + 1
+            target = out[: end - begin]
+            if len(target):
+                yield segment, begin - (end - int(self._segments.tokens[segment])), target
+            out, begin, segment = out[len(target) :], begin + len(target), segment + 1
 
     def _check(self, segment: int, tokens: Tokens) -> None:
-        if self._vocabulary is None or (most := int(tokens.max())) < self._vocabulary:
+        if self._vocabulary is None or (largest := int(tokens.max())) < self._vocabulary:
             return
         raise DataError(
-            f"{self._segments.name(segment)}: holds token {most:,}, and the vocabulary has "
+            f"{self._segments.name(segment)}: holds token {largest:,}, and the vocabulary has "
             f"{self._vocabulary:,}; the file is of another tokenizer, or of another dtype"
         )

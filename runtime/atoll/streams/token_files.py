@@ -1,4 +1,4 @@
-"""Files of tokens as one data set of sequences: `atoll.TokenFiles`."""
+"""`atoll.TokenFiles`, which presents token files as a data set of fixed-length sequences."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from atoll.data.shard_source import Shards
 from atoll.errors import DataError, MisuseError
 from atoll.streams.block_memory import Sequences
 from atoll.streams.block_order import BlockOrder
-from atoll.streams.buffers import Buffers
+from atoll.streams.buffers import TensorPool
 from atoll.streams.disk_cache import DiskCache
 from atoll.streams.documents import Documents
 from atoll.streams.files import open_files
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from atoll.data.order import Integers
 
-    Sample = Union[Tensor, tuple[Tensor, Tensor]]  # noqa: UP007 - evaluated by no version
+    Sample = Union[Tensor, tuple[Tensor, Tensor]]  # noqa: UP007 - never evaluated
 
 
 class TokenFiles:
@@ -40,8 +40,7 @@ class TokenFiles:
         for tokens in session.batches(data, batch_size=16):
             loss = model(input_ids=tokens, labels=tokens).loss
 
-    The files are one long stream in the order of their names. What is left at its end, less than a
-    sequence, is not used.
+    The files are concatenated in name order. A final partial sequence is not used.
     """
 
     def __init__(
@@ -57,16 +56,24 @@ class TokenFiles:
         cache: str | Path = "~/.cache/atoll/tokens",
         cache_bytes: int = 4 << 30,
     ) -> None:
-        """files: paths, folders, globs or URLs of `.bin`, `.npy` or `.parquet` files, the same on
-        all islands. length: tokens of a sequence.
+        """Lists and indexes the files.
 
-        targets: a sample is (x, y), and `y[t]` the token after `x[t]`; without, it is the tokens
-        alone. dtype: of `.bin` files, "uint16" or "uint32"; None: found out. column: of Parquet
-        files; None: `input_ids`, or the only one of integers. vocabulary: tokens must be below it;
-        None: not checked. storage_options: of fsspec's driver. cache, cache_bytes: a folder of this
-        machine for what was fetched or decoded, and how large it may grow.
+        Args:
+            files: Paths, folders, globs or URLs of `.bin`, `.npy` or `.parquet` files. All islands
+                must have the same files.
+            length: Tokens per sequence.
+            targets: If true, a sample is a pair (x, y) where `y[t]` is the token after `x[t]`.
+            dtype: The token type of `.bin` files, "uint16" or "uint32". Detected by default.
+            column: The token column of Parquet files. Defaults to `input_ids`, or to the only
+                integer column.
+            vocabulary: If given, every token must be less than this.
+            storage_options: Options for the fsspec driver.
+            cache: A local folder for fetched and decoded data.
+            cache_bytes: The maximum size of that folder.
 
-        Raises MisuseError when no file is found, DataError for one that cannot be used.
+        Raises:
+            MisuseError: No file matches, or an argument is invalid.
+            DataError: A file cannot be used.
         """
         self._arguments = dict(locals())
         del self._arguments["self"]
@@ -75,7 +82,7 @@ class TokenFiles:
         if dtype not in (None, "uint16", "uint32"):
             raise MisuseError(f'dtype must be "uint16" or "uint32", not {dtype!r}')
         self.length = length
-        """Tokens of a sequence."""
+        """Tokens per sequence."""
         self.targets = targets
         """Whether a sample is (x, y)."""
         disk = DiskCache(Path(cache).expanduser(), cache_bytes)
@@ -89,13 +96,13 @@ class TokenFiles:
             cache=disk,
         )
         self.fingerprint = self._opened.fingerprint
-        """Differs when the files' names or sizes do, or the length."""
-        self._buffers = Buffers()
+        """Identifies the files' names and sizes, and the sequence length."""
+        self._buffers = TensorPool()
         stream, blocks = self._opened.stream, self._opened.blocks
-        self._ahead = PerProcess(lambda: ReadAhead(stream, blocks))
-        self._keep(self._opened.blocks.sequences)
+        self._reader = PerProcess(lambda: ReadAhead(stream, blocks))
+        self._truncate(self._opened.blocks.sequences)
 
-    def _keep(self, samples: int) -> None:
+    def _truncate(self, samples: int) -> None:
         """Restricts the data set to its first `samples` sequences."""
         self._samples = samples
         block, runs = self._opened.blocks.size, self._opened.runs
@@ -104,9 +111,9 @@ class TokenFiles:
         self._order = BlockOrder(samples=samples, block=block, runs=runs)
 
     def split(self, held_out: float) -> tuple[TokenFiles, Subset[Sample]]:
-        """Two data sets: what is trained on, and the last sequences, which are not.
+        """Splits off the last sequences for evaluation and returns (training set, held-out set).
 
-        held_out: their part of all, between 0 and 1; at least one sequence is.
+        `held_out` is a fraction between 0 and 1. At least one sequence is held out.
         """
         from torch.utils.data import Subset
 
@@ -115,75 +122,85 @@ class TokenFiles:
         first = len(self) - max(1, round(len(self) * held_out))
         if first < 1:
             raise MisuseError(f"{len(self)} sequences are too few to hold some of them out")
-        rest: Any = self
-        held = Subset(rest, range(first, len(self)))
+        unsplit: Any = self
+        held = Subset(unsplit, range(first, len(self)))
         train = copy.copy(self)
-        train._keep(first)
+        train._truncate(first)
         train.fingerprint = f"{self.fingerprint}, the first {first:,} sequences"
         return train, held
 
     def documents(self, *, end: int, pad: int | None = None) -> Shards:
-        """Returns the same tokens unpacked, as a stream: each document begins a sequence of its
-        own.
+        """Returns the tokens as an unpacked stream, in which each document starts a new sequence.
 
-        end: the token that ends a document. pad: fills up a document's last sequence; `end` by
-        default. A sample is (x, labels), both int64[length]. The labels are x, or with targets the
-        following tokens; at padding they are -100, which `cross_entropy` ignores.
+        A sample is (x, labels), both int64[length]. The labels equal x, or with `targets` the next
+        tokens. At padding they are -100, which `cross_entropy` ignores.
 
-        Raises MisuseError when the files' first 32 MiB hold no token `end`.
+        Args:
+            end: The token that ends a document.
+            pad: The token that pads a document's last sequence. Defaults to `end`.
+
+        Raises:
+            MisuseError: `end` does not occur in the first 32 MiB.
         """
         import torch
 
         opened, length, shift = self._opened, self.length, int(self.targets)
-        found = Documents(opened.stream, opened.blocks, tokens=len(self) * length, end=end)
-        if not found.has_ends():
+        documents = Documents(opened.stream, opened.blocks, tokens=len(self) * length, end=end)
+        if not documents.has_ends():
             raise MisuseError(f"no document ends with token {end}; pass your tokenizer's end token")
 
         def open_shard(number: int) -> Iterator[tuple[Tensor, Tensor]]:
-            for row in found.rows(number):
+            for row in documents.rows(number):
                 count = len(row) - shift
                 x = np.full(length, end if pad is None else pad, np.int64)
                 labels = np.full(length, -100, np.int64)
                 x[:count], labels[:count] = row[:count], row[shift:]
                 yield torch.from_numpy(x), torch.from_numpy(labels)
 
-        return Shards(open_shard, found.shards, fingerprint=f"{self.fingerprint}, end {end}")
+        return Shards(open_shard, documents.shards, fingerprint=f"{self.fingerprint}, end {end}")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A process that is not forked finds the files anew."""
-        return _again, (self._arguments, len(self), self.fingerprint)
+        """Pickles only the arguments, so that a spawned process reopens the files."""
+        return _unpickle, (self._arguments, len(self), self.fingerprint)
 
     def __len__(self) -> int:
         return self._samples
 
     def __getitem__(self, index: int) -> Sample:
-        """One sample, int64[length]; with targets two of them."""
+        """Returns one sequence, int64[length], or a pair of them with `targets`."""
         (sample,) = self.__getitems__([index])
         return sample
 
     def __getitems__(self, indices: Sequence[int]) -> list[Sample]:
-        """Several samples; torch's DataLoader calls it."""
+        """Returns several samples in one call, for torch's DataLoader."""
         samples = np.asarray(indices, dtype=np.int64)
         if len(samples) and not (-len(self) <= samples.min() and samples.max() < len(self)):
             raise IndexError(f"a sample outside of the {len(self):,} that there are")
-        batch = self._tensors(self._ahead().rows(samples % max(1, len(self))), pinned=False)
+        batch = self._tensors(self._reader().rows(samples % max(1, len(self))), pinned=False)
         return [*zip(*batch, strict=True)] if isinstance(batch, tuple) else [*batch]
 
     def difference(self, fingerprint: str) -> str:
-        """The file by which another island's files differ from these, for people; empty when it is
-        not one alone."""
+        """Describes the one file by which these files differ from another island's `fingerprint`.
+
+        Returns "" if no single file explains the difference.
+        """
         return difference(self._opened.files, fingerprint)
 
     def sample_order(self, positions: Integers, *, seed: int, epoch: int) -> Integers:
-        """See `atoll.data.order.SampleOrder`: neighbours lie in few blocks of the files."""
+        """Maps positions of a pass to sample indices, so that nearby positions share few blocks.
+
+        See `atoll.data.order.SampleOrder`.
+        """
         return self._order(positions, seed=seed, epoch=epoch)
 
     def read_batches(
         self, lists: Iterable[Integers], following: Following, *, pinned: bool = False
     ) -> Iterator[Sample]:
-        """A batch for each list of samples, [batch, length]; with targets two. See
-        `atoll.data.loading.ReadsAhead`."""
-        for sequences in self._ahead().batches(lists, following):
+        """Yields a tensor [batch, length], or a pair with `targets`, for each index list.
+
+        See `atoll.data.loading.ReadsAhead`.
+        """
+        for sequences in self._reader().batches(lists, following):
             yield self._tensors(sequences, pinned=pinned)
 
     def _tensors(self, sequences: Sequences, *, pinned: bool) -> Sample:
@@ -207,11 +224,11 @@ class TokenFiles:
         return tensor, tensor.numpy()
 
 
-def _again(arguments: Mapping[str, Any], samples: int, fingerprint: str) -> TokenFiles:
+def _unpickle(arguments: Mapping[str, Any], samples: int, fingerprint: str) -> TokenFiles:
     """Reopens a pickled data set. Raises DataError when the files have changed."""
-    made = TokenFiles(**arguments)
-    if not fingerprint.startswith(made.fingerprint):
+    dataset = TokenFiles(**arguments)
+    if not fingerprint.startswith(dataset.fingerprint):
         raise DataError(f"{arguments['files']}: the files have changed since the job began")
-    made._keep(samples)
-    made.fingerprint = fingerprint
-    return made
+    dataset._truncate(samples)
+    dataset.fingerprint = fingerprint
+    return dataset

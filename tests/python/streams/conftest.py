@@ -1,4 +1,4 @@
-"""Small blocks, so that a few thousand tokens have many of them."""
+"""Shrinks blocks, so that a few thousand tokens span many of them."""
 
 from __future__ import annotations
 

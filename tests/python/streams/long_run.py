@@ -1,11 +1,12 @@
-"""What a long run goes through, in some minutes: token files and checkpoints in an object store,
-islands of two processes that are killed and added every 20 seconds, twice everything at once, and
-another number of islands at the end.
+"""Compresses the events of a long training run into a few minutes.
+
+Token files and checkpoints are in an object store. Two-process islands are killed or added every 20
+seconds, the whole job is killed twice, and it finishes with a different number of islands.
 
     python tests/python/streams/long_run.py --mb 2000
 
-Checks that each sequence was used once, that the loss goes on where it was after every restart, and
-that a plain program loads the exported model.
+Checks that each sequence was used once, that the loss continues after every restart, and that a
+program without atoll can load the exported model.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import atoll
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE), str(HERE.parent), str(HERE.parent / "data")]
 
-from island_job import Found, compare  # noqa: E402
+from island_job import Outcome, compare  # noqa: E402
 from long_run_worker import LENGTH, make_tokens  # noqa: E402
 
 from atoll.data.journal import audit, read  # noqa: E402
@@ -37,7 +38,7 @@ from launched import Job  # noqa: E402
 from object_store import object_store  # noqa: E402
 
 FILE_SEQUENCES = 16_384
-"""32 MB a file."""
+"""Gives files of 32 MB."""
 
 PAUSE_S = 20.0
 CHECKPOINTS = "s3://runs/long"
@@ -53,11 +54,11 @@ y = (x * 5 + 7) % 250
 chance = model(x).softmax(1)
 print(float(sum(chance[x, (y + step) % 250] for step in range(4)).mean()))
 """
-"""Prints how likely the model takes what can follow: 1 at best, 0.016 before training."""
+"""Prints the probability that the model gives to valid successors: 0.016 untrained, 1 at best."""
 
 
-class Life(Job):
-    """A launcher and its islands, from their start to their end."""
+class Launch(Job):
+    """One launcher and its islands."""
 
     def __init__(self, folder: Path, islands: int, joins: str = "") -> None:
         words = [
@@ -69,11 +70,11 @@ class Life(Job):
         super().__init__(folder, *words, imported=None)
 
     def rounds(self) -> list[float]:
-        """Their losses."""
+        """Returns the loss of each round."""
         return [event["loss"] for event in self.events("round")]
 
     def kill(self) -> None:
-        """Everything, at once."""
+        """Kills the launcher and all islands."""
         pids = [self.process.pid, *(pid for own in self.alive().values() for pid in own)]
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
@@ -81,36 +82,38 @@ class Life(Job):
         self.process.wait()
 
 
-def live(life: Life, chance: random.Random, found: Found, rounds: int | None) -> None:
-    """Kills an island or adds one every 20 seconds, until so many rounds are over, or all of it."""
-    more: Life | None = None
+def churn(launch: Launch, rng: random.Random, outcome: Outcome, rounds: int | None) -> None:
+    """Kills or adds an island every 20 seconds, for `rounds` rounds or until the job ends."""
+    joiner: Launch | None = None
     at, seen_at, number = time.monotonic(), time.monotonic(), 0
-    while life.process.poll() is None and (rounds is None or len(life.rounds()) < rounds):
+    while launch.process.poll() is None and (rounds is None or len(launch.rounds()) < rounds):
         time.sleep(0.2)
         now = time.monotonic()
-        if len(life.rounds()) > number:
-            number, seen_at = len(life.rounds()), now
+        if len(launch.rounds()) > number:
+            number, seen_at = len(launch.rounds()), now
         if now - seen_at > 240:
-            found.problems.append(f"{life.folder.name}: hung after {number} rounds")
+            outcome.problems.append(f"{launch.folder.name}: hung after {number} rounds")
             break
-        # Two others must have had time to take the state.
+        # The other two islands need time to fetch the state.
         if not number or now - at < PAUSE_S:
             continue
         at = now
-        if more is not None:
-            more.kill()
-            more = None
-        elif chance.random() < 0.3:
-            address = life.events("listening")[0]["address"]
-            more = Life(life.folder.with_name(f"{life.folder.name}-more-{number}"), 1, address)
+        if joiner is not None:
+            joiner.kill()
+            joiner = None
+        elif rng.random() < 0.3:
+            address = launch.events("listening")[0]["address"]
+            joiner = Launch(
+                launch.folder.with_name(f"{launch.folder.name}-more-{number}"), 1, address
+            )
             continue
         else:
-            for pid in chance.choice(sorted(life.alive().values())):
+            for pid in rng.choice(sorted(launch.alive().values())):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        found.kills += 1
-    if more is not None:
-        more.kill()
+        outcome.kills += 1
+    if joiner is not None:
+        joiner.kill()
 
 
 def main() -> int:
@@ -122,7 +125,7 @@ def main() -> int:
         parser.error("--mb must be 200 or more, or everything is killed before a checkpoint exists")
     import s3fs
 
-    began, found, chance = time.monotonic(), Found(), random.Random(args.seed)
+    began, outcome, rng = time.monotonic(), Outcome(), random.Random(args.seed)
     samples = args.mb * 10**6 // (2 * LENGTH)
     with tempfile.TemporaryDirectory(prefix="atoll-long-") as name, object_store() as environment:
         folder = Path(name)
@@ -139,41 +142,41 @@ def main() -> int:
         losses: list[list[float]] = []
         logs = []
         for number, (islands, rounds) in enumerate(((3, third), (3, third), (2, None)), start=1):
-            life = Life(folder / f"life-{number}", islands)
-            live(life, chance, found, rounds)
-            life.kill()
-            losses.append(life.rounds())
-            logs.append(life.folder)
+            launch = Launch(folder / f"life-{number}", islands)
+            churn(launch, rng, outcome, rounds)
+            launch.kill()
+            losses.append(launch.rounds())
+            logs.append(launch.folder)
             logs += sorted(folder.glob(f"life-{number}-more-*"))
             print(f"life {number}: {len(losses[-1])} rounds, loss {losses[-1][-1]:.3f}", flush=True)
-            if rounds is None and life.process.returncode:
-                found.problems.append(f"the launcher exited with {life.process.returncode}")
+            if rounds is None and launch.process.returncode:
+                outcome.problems.append(f"the launcher exited with {launch.process.returncode}")
         for before, after in pairwise(losses):
             first, last = sum(after[:3]) / 3, sum(before[-3:]) / 3
             if first > last + 0.05:
-                found.problems.append(f"the loss was {last:.3f}, and {first:.3f} after a restart")
+                outcome.problems.append(f"the loss was {last:.3f}, and {first:.3f} after a restart")
         journals = read(*logs)
-        found.problems += audit(journals, samples=samples, passes=1, left=4).problems
+        outcome.problems += audit(journals, samples=samples, passes=1, left=4).problems
         data = atoll.TokenFiles("s3://corpus/*.bin", LENGTH, cache=folder / "cache")
         order = data.sample_order(np.arange(samples), seed=0, epoch=0).tolist()
-        compare(journals, folder / "seen", samples, found, lambda at, **_: order[at])
+        compare(journals, folder / "seen", samples, outcome, lambda at, **_: order[at])
         export = [sys.executable, "-m", "atoll_launcher.main", "export", CHECKPOINTS, "--to"]
         subprocess.run([*export, str(folder / "model")], check=True)
         plain = [sys.executable, "-c", PLAIN, str(folder / "model")]
         likely = float(subprocess.run(plain, check=True, capture_output=True, text=True).stdout)
         if likely < 0.9:
-            found.problems.append(f"the exported model is right in {likely:.0%} of its guesses")
-        if found.problems:
+            outcome.problems.append(f"the exported model is right in {likely:.0%} of its guesses")
+        if outcome.problems:
             for path in sorted(folder.glob("life-*/launcher.log")):
                 print(path.read_text(errors="replace")[-3000:])
-    used = sum(found.by_pass.get(0, {}).values())
+    used = sum(outcome.by_pass.get(0, {}).values())
     print(
-        f"{args.mb} MB: {used:,} of {samples:,} sequences used once, {found.kills} kills, all "
+        f"{args.mb} MB: {used:,} of {samples:,} sequences used once, {outcome.kills} kills, all "
         f"killed twice, the exported model right in {likely:.1%}, "
         f"{time.monotonic() - began:.0f} s, "
-        f"{len(found.problems)} problems"
+        f"{len(outcome.problems)} problems"
     )
-    return found.status()
+    return outcome.status()
 
 
 if __name__ == "__main__":

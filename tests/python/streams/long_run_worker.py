@@ -1,9 +1,8 @@
-"""A process of a long run: a small language model over token files, and much that is its island's
-own.
+"""The script of `long_run.py`: a small language model on token files, with per-island state.
 
     long_run_worker.py FOLDER URL CACHE
 
-Every line of FOLDER/<peer id>: the round, 0, and the numbers of the sequences in a batch.
+Each line of FOLDER/<peer id> holds the round, 0, and the numbers of a batch's sequences.
 """
 
 from __future__ import annotations
@@ -21,22 +20,21 @@ import atoll
 
 LENGTH = 1024
 SYMBOLS = 250
-"""After a symbol come four others, equally often: the best loss is log 4 = 1.386."""
+"""Each symbol has four equally likely successors, so the best loss is log 4 = 1.386."""
 
 NUMBER = 60_000
 EVERY = 8
-"""One position of so many is trained on: the run is about the data's way, not about arithmetic."""
+"""Only every n-th position is trained on, because the run tests the data path, not compute."""
 
 
 def make_tokens(first: int, count: int) -> np.ndarray:
-    """Sequences `first` and on, which begin with their number in two tokens: uint16[count,
-    LENGTH]."""
-    chance = np.random.default_rng(first)
+    """Returns uint16[count, LENGTH]. Each sequence starts with its number, in two tokens."""
+    rng = np.random.default_rng(first)
     tokens = np.empty((count, LENGTH), dtype=np.uint16)
     number = np.arange(first, first + count)
     tokens[:, 0], tokens[:, 1] = number % NUMBER, number // NUMBER
-    tokens[:, 2] = chance.integers(SYMBOLS, size=count)
-    steps = chance.integers(4, size=(count, LENGTH), dtype=np.uint8)
+    tokens[:, 2] = rng.integers(SYMBOLS, size=count)
+    steps = rng.integers(4, size=(count, LENGTH), dtype=np.uint8)
     for at in range(3, LENGTH):
         tokens[:, at] = (tokens[:, at - 1] * 5 + 7 + steps[:, at]) % SYMBOLS
     return tokens

@@ -1,9 +1,9 @@
-"""Islands read token files from an object store while they are killed; checks the data.
+"""Kills islands while they read token files from an object store, and audits the samples used.
 
     python tests/python/streams/stream_job.py --mb 300 --kills 5 --seed 1
 
-Two islands of two processes; those to be killed are taken at random, at random moments, and the
-launcher starts their islands again.
+The job has two islands of two processes. Victims and times are random, and the launcher restarts
+the killed islands.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ import atoll
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE), str(HERE.parent), str(HERE.parent / "data")]
 
-from island_job import Found, run  # noqa: E402
+from island_job import Outcome, run  # noqa: E402
 from stream_worker import LENGTH, make_tokens  # noqa: E402
 
 from object_store import object_store  # noqa: E402
 
 FILE_TOKENS = 4_000_037
-"""Of a file: 8 MB, and not a whole number of sequences."""
+"""Gives files of 8 MB that do not end on a sequence boundary."""
 
 
-def stream(folder: Path, *, megabytes: int, kills: int, seed: int, worker: list[str]) -> Found:
-    """A job over one pass of so many megabytes. What the islands need comes from the store."""
+def stream(folder: Path, *, megabytes: int, kills: int, seed: int, worker: list[str]) -> Outcome:
+    """Uploads `megabytes` of tokens and trains on them for one pass."""
     import s3fs
 
     samples = megabytes * 10**6 // (2 * LENGTH)
     tokens = make_tokens(samples)
     with object_store() as environment, patch.dict(os.environ, environment):
-        s3fs.S3FileSystem.clear_instance_cache()  # of another server
+        s3fs.S3FileSystem.clear_instance_cache()  # It may point to an earlier server.
         s3fs.S3FileSystem().mkdir("corpus")
         for number, at in enumerate(range(0, len(tokens), FILE_TOKENS)):
             part = tokens[at : at + FILE_TOKENS].tobytes()
@@ -72,17 +72,17 @@ def main() -> int:
     parser.add_argument("worker", nargs="*")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="atoll-streams-") as name:
-        found = stream(
+        outcome = stream(
             Path(name), megabytes=args.mb, kills=args.kills, seed=args.seed, worker=args.worker
         )
-        if found.problems:
+        if outcome.problems:
             print((Path(name) / "launcher.log").read_text(errors="replace")[-6000:])
-    used = sum(found.by_pass.get(0, {}).values())
+    used = sum(outcome.by_pass.get(0, {}).values())
     print(
-        f"{args.mb} MB: {used:,} sequences used in {found.rounds} rounds, {found.kills} kills, "
-        f"{len(found.problems)} problems"
+        f"{args.mb} MB: {used:,} sequences used in {outcome.rounds} rounds, {outcome.kills} kills, "
+        f"{len(outcome.problems)} problems"
     )
-    return found.status()
+    return outcome.status()
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""A job of islands of two processes that reads token files, and writes down what each process got.
+"""A DDP training script that reads token files and logs the sequences that each process gets.
 
     stream_worker.py FOLDER URL [--epochs N] [--batch-size N] ...
 
-Every line of FOLDER/<peer id>: the round, the pass of this program's loop, and samples. In URL,
-ISLAND stands for the island's name.
+Each line of FOLDER/<peer id> holds the round, the script's epoch and a batch's samples. The word
+ISLAND in URL is replaced by the island's name.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LENGTH = 1024
 
 
 def make_tokens(samples: int) -> np.ndarray:
-    """Sequences that say which they are: their number in two tokens, and a row that begins there.
+    """Builds self-identifying sequences: the number in two tokens, then a count up from it.
 
     Returns uint16[samples * LENGTH].
     """
@@ -37,7 +37,7 @@ def make_tokens(samples: int) -> np.ndarray:
 
 
 def numbers_of(tokens: Tensor) -> list[int]:
-    """Which sequences these are. Raises AssertionError when any token is wrong."""
+    """Returns the numbers of these sequences, and asserts that all their tokens are intact."""
     number = tokens[:, 0] + tokens[:, 1] * 60_000
     wanted = (number[:, None] + torch.arange(LENGTH)) % 60_000
     assert torch.equal(tokens[:, 2:], wanted[:, 2:]), "sequences are not as they were written"
@@ -54,6 +54,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=1)
     parser.add_argument("--sync-every", type=int, default=8)
     parser.add_argument("--step-s", type=float, default=0.01)
+    parser.add_argument("--hurry", action="store_true", help="no --step-s once all have rejoined")
     parser.add_argument("--block-bytes", type=int, default=blocks.BLOCK_BYTES)
     parser.add_argument("--cut-off", type=Path, help="a file that is damaged after a few rounds")
     args = parser.parse_args()
@@ -77,7 +78,8 @@ def main() -> None:
             loss.backward()
             inner.step()
             inner.zero_grad()
-            time.sleep(args.step_s)
+            if not (args.hurry and (args.folder.parent / "recovered").exists()):
+                time.sleep(args.step_s)
             outer.step(loss)
     session.close()
     dist.destroy_process_group()

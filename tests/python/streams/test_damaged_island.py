@@ -1,4 +1,4 @@
-"""One island's files are damaged while it trains: it says which, and the other gets its samples."""
+"""An island whose file is damaged during training names it, and the other gets its samples."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def test_the_others_get_its_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             half = tokens[number * len(tokens) // 2 :][: len(tokens) // 2]
             half.tofile(tmp_path / island / f"{number}.bin")
     damaged = tmp_path / "island-1/1.bin"
-    # Small ones, or all would have been read before the damage.
+    # With large blocks, everything would be read before the damage.
     monkeypatch.setattr(blocks, "BLOCK_BYTES", 64 << 10)
     data = atoll.TokenFiles(tmp_path / "island-0", LENGTH)
     order = data.sample_order(np.arange(SAMPLES), seed=0, epoch=0).tolist()
-    found = run(
+    outcome = run(
         tmp_path,
         [
             *(f"{tmp_path}/ISLAND", "--cache", str(tmp_path / "cache")),
@@ -43,5 +43,5 @@ def test_the_others_get_its_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         order=lambda position, *, samples, seed, epoch: order[position],
     )
     log = (tmp_path / "launcher.log").read_text()
-    assert found.problems == [], log[-4000:]
+    assert outcome.problems == [], log[-4000:]
     assert f"DataError: {damaged}: has 1,001 bytes" in log

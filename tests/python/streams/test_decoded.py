@@ -1,4 +1,4 @@
-"""Row groups in pieces: what each block needs, and nothing twice."""
+"""Row groups are cut into exactly the pieces that the blocks need."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ def test_each_block_gets_its_tokens(
 
 
 @given(st.lists(st.integers(0, 9), min_size=1), st.integers(1, 9), st.booleans())
-def test_pieces_are_cut_out_of_a_row_of_arrays(
+def test_pieces_are_cut_across_array_boundaries(
     lengths: list[int], size: int, overlap: bool
 ) -> None:
     whole = np.arange(sum(lengths))
     arrays = np.split(whole, np.cumsum(lengths)[:-1])
     ends = [(at, min(at + size + overlap, len(whole))) for at in range(0, len(whole), size)]
-    found = [(piece, tokens.tolist()) for piece, tokens in cut(arrays, ends)]
-    assert found == [((begin, end), [*range(begin, end)]) for begin, end in ends]
+    actual = [(piece, tokens.tolist()) for piece, tokens in cut(arrays, ends)]
+    assert actual == [((begin, end), [*range(begin, end)]) for begin, end in ends]

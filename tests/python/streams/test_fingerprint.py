@@ -1,4 +1,4 @@
-"""Islands whose files differ are told which one it is."""
+"""A fingerprint identifies the single file by which two lists differ."""
 
 from __future__ import annotations
 
@@ -34,6 +34,6 @@ def test_one_file_that_differs_is_named(sizes: dict[str, int], data: st.DataObje
 
 
 @pytest.mark.parametrize("theirs", ["", "of another data set", "2 files of 30 bytes, aa-bb"])
-def test_nothing_is_made_up(theirs: str) -> None:
+def test_other_differences_name_no_file(theirs: str) -> None:
     assert difference(files({"a": 10, "b": 20}), theirs) == ""
     assert difference(files({"a": 1, "b": 2}), fingerprint_of(files({"a": 2, "b": 3}), b"")) == ""

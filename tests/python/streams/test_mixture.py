@@ -1,4 +1,5 @@
-"""Mixtures: exact proportions, passes of each source's own, batches in the order that is asked."""
+"""A mixture has exact proportions, independent passes per source, and batches in the given
+order."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from test_token_files import nothing
+from test_token_files import no_lookahead
 
 import atoll
 from atoll import errors
@@ -23,25 +24,25 @@ LENGTH = 8
     st.lists(st.tuples(st.integers(1, 60), st.integers(1, 9)), min_size=1, max_size=4),
     st.integers(0, 5),
 )
-def test_each_source_goes_through_passes_of_its_own(
+def test_each_source_repeats_only_after_a_full_pass(
     sources: list[tuple[int, int]], seed: int
 ) -> None:
     data = atoll.Mixture([range(size) for size, _ in sources], [weight for _, weight in sources])
     assert len(data) == sum(size for size, _ in sources)
     positions = np.arange(len(data))
-    found = np.concatenate([data.sample_order(positions, seed=seed, epoch=at) for at in range(4)])
+    drawn = np.concatenate([data.sample_order(positions, seed=seed, epoch=at) for at in range(4)])
     first = 0
     for size, weight in sources:
-        own = found[(found >= first) & (found < first + size)] - first
-        wanted = len(found) * weight / sum(weight for _, weight in sources)
-        assert abs(len(own) - wanted) < 1
+        own = drawn[(drawn >= first) & (drawn < first + size)] - first
+        expected = len(drawn) * weight / sum(weight for _, weight in sources)
+        assert abs(len(own) - expected) < 1
         for at in range(0, len(own) - size + 1, size):
             assert sorted(own[at : at + size].tolist()) == [*range(size)]
         assert max(Counter(own[len(own) // size * size :].tolist()).values(), default=1) == 1
         first += size
 
 
-def test_sources_of_one_size_have_orders_of_their_own() -> None:
+def test_sources_of_equal_size_have_different_orders() -> None:
     data = atoll.Mixture([range(50), range(50)], [1, 1])
     order = data.sample_order(np.arange(100), seed=1, epoch=0)
     assert order[order < 50].tolist() != (order[order >= 50] - 50).tolist()
@@ -54,17 +55,17 @@ def files(folder: Path, name: str, count: int, *, targets: bool = False) -> atol
 
 
 @pytest.mark.parametrize("targets", [False, True])
-def test_batches_of_several_sources(tmp_path: Path, targets: bool) -> None:
+def test_prefetched_batches_equal_collated_samples(tmp_path: Path, targets: bool) -> None:
     sizes = {"web": 9000, "code": 4000, "small": 50}
     sources = [files(tmp_path, name, size, targets=targets) for name, size in sizes.items()]
     data = atoll.Mixture(sources, weights=[0.7, 0.28, 0.02])
     order = data.sample_order(np.arange(1500), seed=1, epoch=0)
     lists = np.split(order, range(7, 1500, 7))
     assert data.read_batches is not None
-    for samples, batch in zip(lists, data.read_batches(lists, nothing), strict=True):
+    for samples, batch in zip(lists, data.read_batches(lists, no_lookahead), strict=True):
         one_by_one = [data[sample] for sample in samples.tolist()]
-        wanted: Any = torch.utils.data.default_collate(one_by_one)
-        for mine, theirs in zip(batch, wanted, strict=True):
+        expected: Any = torch.utils.data.default_collate(one_by_one)
+        for mine, theirs in zip(batch, expected, strict=True):
             assert torch.equal(mine, theirs)
 
 
@@ -76,7 +77,7 @@ def test_other_data_sets_are_read_one_by_one() -> None:
         data[30]
 
 
-def test_what_cannot_be_mixed(tmp_path: Path) -> None:
+def test_invalid_sources_and_weights_are_refused(tmp_path: Path) -> None:
     for sources, weights, reason in [
         ([range(3)], [1, 2], "cannot have 2 weights"),
         ([range(3), range(4)], [1, 0], "must be above 0"),
@@ -87,7 +88,7 @@ def test_what_cannot_be_mixed(tmp_path: Path) -> None:
             atoll.Mixture(sources, weights)  # type: ignore[arg-type]
 
 
-def test_the_fingerprint_is_of_weights_and_sources(tmp_path: Path) -> None:
+def test_the_fingerprint_covers_weights_and_sources(tmp_path: Path) -> None:
     one, two = files(tmp_path, "a", 50), files(tmp_path, "b", 60)
     prints = {
         atoll.Mixture([one, two], [1, 1]).fingerprint,

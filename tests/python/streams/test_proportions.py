@@ -1,4 +1,4 @@
-"""A mixture's sources: exact proportions, at every moment."""
+"""The sources of a mixture keep their proportions in every prefix."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from atoll.streams.proportions import Proportions, quotas_of
 
 
 @given(st.lists(st.integers(1, 30), min_size=1, max_size=7))
-def test_each_source_has_its_part_of_any_beginning(quotas: list[int]) -> None:
+def test_every_prefix_has_the_right_proportions(quotas: list[int]) -> None:
     sources, places = Proportions(quotas)(np.arange(3 * sum(quotas)))
     for source, quota in enumerate(quotas):
-        had = np.cumsum(sources == source)
-        wanted = np.arange(1, len(sources) + 1) * quota / sum(quotas)
-        assert np.abs(had - wanted).max() < 1
+        counts = np.cumsum(sources == source)
+        expected = np.arange(1, len(sources) + 1) * quota / sum(quotas)
+        assert np.abs(counts - expected).max() < 1
         assert places[sources == source].tolist() == [*range(3 * quota)]
 
 
@@ -31,5 +31,5 @@ def test_each_source_has_its_part_of_any_beginning(quotas: list[int]) -> None:
         ([5], [1]),
     ],
 )
-def test_quotas(weights: list[float], quotas: list[int]) -> None:
+def test_weights_reduce_to_the_smallest_quotas(weights: list[float], quotas: list[int]) -> None:
     assert quotas_of(weights) == quotas

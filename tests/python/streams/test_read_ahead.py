@@ -1,4 +1,4 @@
-"""Blocks are read before they are needed, and never over one another."""
+"""Blocks are prefetched, and a late read never overwrites another block."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-from test_token_files import nothing
+from test_token_files import no_lookahead
 
 from atoll.streams import block_memory
 from atoll.streams.block_memory import CELLS
@@ -16,21 +16,21 @@ from atoll.streams.blocks import Blocks
 from atoll.streams.read_ahead import ReadAhead
 
 LENGTH, SIZE = 4, 8
-LONG_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Numbers:
-    """A stream in which token i is i. `before` and `after` are called with the block."""
+    """A stream in which token i is i. The hooks `before` and `after` get each block's number."""
 
     dtype = np.dtype(np.uint32)
-    rows_are_cheap = False
+    cheap_random_reads = False
 
     def __init__(
         self, before: Callable[[int], None], after: Callable[[int], None] = lambda block: None
     ) -> None:
         self._before, self._after = before, after
 
-    def read_at_once(self, begin: int, out: np.ndarray) -> bool:
+    def read_nowait(self, begin: int, out: np.ndarray) -> bool:
         return False
 
     def read(self, begin: int, out: np.ndarray) -> None:
@@ -56,9 +56,9 @@ def test_the_next_blocks_are_read_while_a_batch_is_used() -> None:
         if len(read) == CELLS:
             enough.set()
 
-    found = reader_of(before).batches(batches_of(range(60)), nothing)
-    next(found)
-    assert enough.wait(LONG_S)
+    iterator = reader_of(before).batches(batches_of(range(60)), no_lookahead)
+    next(iterator)
+    assert enough.wait(TIMEOUT_S)
     assert read == {*range(CELLS)}
 
 
@@ -71,21 +71,20 @@ def test_the_next_round_is_read_while_the_last_batch_is_used() -> None:
             enough.set()
 
     lists, following = batches_of(range(1)), lambda places: places[: 2 * SIZE] + 50 * SIZE
-    found = reader_of(before).batches(lists, following)
-    next(found)
-    assert enough.wait(LONG_S)
+    iterator = reader_of(before).batches(lists, following)
+    next(iterator)
+    assert enough.wait(TIMEOUT_S)
 
 
-def test_a_block_waits_for_what_is_still_read_into_its_place() -> None:
-    """Block 99 was read ahead and is not needed after all. It is slow, and others take its place:
-    what comes late must not overwrite them."""
-    begun, others, late = threading.Event(), threading.Event(), threading.Event()
+def test_a_read_waits_for_an_earlier_read_into_its_cell() -> None:
+    """The slow prefetch of block 99 is evicted, and must not overwrite its cell's next block."""
+    started, others, late = threading.Event(), threading.Event(), threading.Event()
     read = set[int]()
 
     def before(block: int) -> None:
         if block == 99:
-            begun.set()
-            others.wait(0.5)  # in vain: one of them waits for this one
+            started.set()
+            others.wait(0.5)  # Times out, because one of the others waits for this read.
 
     def after(block: int) -> None:
         read.add(block)
@@ -96,15 +95,15 @@ def test_a_block_waits_for_what_is_still_read_into_its_place() -> None:
 
     reader = reader_of(before, after)
     next(reader.batches(batches_of(range(1)), lambda places: places[:1] + 99 * SIZE))
-    assert begun.wait(LONG_S)
-    found = reader.batches([np.concatenate(batches_of(range(CELLS)))] * 2, nothing)
-    next(found)
-    assert late.wait(LONG_S)
-    tokens, _ = next(found)
+    assert started.wait(TIMEOUT_S)
+    iterator = reader.batches([np.concatenate(batches_of(range(CELLS)))] * 2, no_lookahead)
+    next(iterator)
+    assert late.wait(TIMEOUT_S)
+    tokens, _ = next(iterator)
     assert tokens.reshape(-1).tolist() == [*range(CELLS * SIZE * LENGTH)]
 
 
-def test_an_error_reaches_whoever_needs_the_block_and_it_is_read_again() -> None:
+def test_a_read_error_is_raised_on_use_and_the_block_is_retried() -> None:
     fails = [OSError("gone")]
 
     def before(block: int) -> None:
@@ -112,20 +111,20 @@ def test_an_error_reaches_whoever_needs_the_block_and_it_is_read_again() -> None
             raise fails.pop()
 
     reader = reader_of(before)
-    found = reader.batches(batches_of(range(2)), nothing)
+    iterator = reader.batches(batches_of(range(2)), no_lookahead)
     with pytest.raises(OSError, match="gone"):
-        list(found)
-    assert len(list(reader.batches(batches_of(range(2)), nothing))) == 2
+        list(iterator)
+    assert len(list(reader.batches(batches_of(range(2)), no_lookahead))) == 2
 
 
-def test_the_log_says_when_training_waits(
+def test_a_slow_read_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(block_memory, "_SLOW_S", 0.0)
+    monkeypatch.setattr(block_memory, "_SLOW_WAIT_S", 0.0)
     reader = reader_of(lambda block: None)
     with caplog.at_level(logging.WARNING):
-        list(reader.batches(batches_of(range(1)), nothing))
+        list(reader.batches(batches_of(range(1)), no_lookahead))
         assert not caplog.records  # the first blocks
         for block in (1, 2, 3):
-            list(reader.batches(batches_of(range(block, block + 1)), nothing))
+            list(reader.batches(batches_of(range(block, block + 1)), no_lookahead))
     assert [record.message[:16] for record in caplog.records] == ["training waited "]

@@ -1,4 +1,4 @@
-"""Files at URLs: found, read through the cache, asked for again while the store fails."""
+"""Remote files are listed, read through the cache, and retried while the store fails."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import fsspec
 import numpy as np
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
-from test_token_files import in_order, make
+from test_token_files import assert_one_pass, in_order, make
 
 import atoll
 from atoll import errors
@@ -22,12 +22,12 @@ LENGTH = 8
 
 
 class Store(MemoryFileSystem):
-    """A store in memory that counts its answers, and fails when it is told to."""
+    """An in-memory store that logs its requests and raises the errors queued in `fails`."""
 
     protocol = "store"
     store: dict[str, Any] = {}  # noqa: RUF012 - as its parent's
     cachable = False
-    asked: list[str] = []  # noqa: RUF012
+    requests: list[str] = []  # noqa: RUF012
     fails: list[Exception] = []  # noqa: RUF012
 
     @classmethod
@@ -35,7 +35,7 @@ class Store(MemoryFileSystem):
         return super()._strip_protocol(path.replace("store://", "memory://"))
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        self.asked.append(f"{path} {start}-{end}")
+        self.requests.append(f"{path} {start}-{end}")
         if self.fails:
             raise self.fails.pop(0)
         return bytes(super().cat_file(path, start=start, end=end))
@@ -45,7 +45,7 @@ class Store(MemoryFileSystem):
 def store(tmp_path: Path) -> Iterator[Store]:
     fsspec.register_implementation("store", Store, clobber=True)
     Store.store.clear()
-    Store.asked.clear()
+    Store.requests.clear()
     Store.fails.clear()
     yield Store()
     assert Store.fails == []
@@ -60,44 +60,41 @@ def put(store: Store, folder: Path, suffix: str) -> np.ndarray:
 
 
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
-def test_the_same_as_from_a_disk(store: Store, tmp_path: Path, suffix: str) -> None:
+def test_remote_files_read_like_local_ones(store: Store, tmp_path: Path, suffix: str) -> None:
     tokens = put(store, tmp_path / "files", suffix)
     here = atoll.TokenFiles(tmp_path / "files", LENGTH, cache=tmp_path / "other")
     data = atoll.TokenFiles(f"store://corpus/*{suffix}", LENGTH, cache=tmp_path / "cache")
     assert data.fingerprint == here.fingerprint
-    lists, batches = in_order(data)
-    rows = tokens[: len(data) * LENGTH].reshape(-1, LENGTH)
-    for samples, batch in zip(lists, batches, strict=True):
-        assert batch.tolist() == rows[samples].tolist()
+    assert_one_pass(data, tokens)
 
 
 def test_a_machine_fetches_everything_once(store: Store, tmp_path: Path) -> None:
     put(store, tmp_path / "files", ".bin")
     cache = tmp_path / "cache"
     data = atoll.TokenFiles("store://corpus", LENGTH, cache=cache)
-    head = [*store.asked]
+    head = [*store.requests]
     in_order(data)
-    ranges = [each.rpartition(" ")[2].split("-") for each in store.asked[len(head) :]]
+    ranges = [each.rpartition(" ")[2].split("-") for each in store.requests[len(head) :]]
     assert sum(int(end) - int(begin) for begin, end in ranges) == len(data) * LENGTH * 2
-    store.asked.clear()
+    store.requests.clear()
     in_order(atoll.TokenFiles("store://corpus", LENGTH, cache=cache))
-    assert store.asked == []
+    assert store.requests == []
 
 
-def test_a_store_that_fails_is_asked_again(store: Store, tmp_path: Path) -> None:
+def test_failed_requests_are_retried_with_backoff(store: Store, tmp_path: Path) -> None:
     put(store, tmp_path / "files", ".bin")
     paused: list[float] = []
     files = RemoteFiles(
         ["store://corpus"], cache=DiskCache(tmp_path, 1 << 20), options={}, pause=paused.append
     )
     unreachable = FileNotFoundError("/corpus/part-0.bin")
-    unreachable.__cause__ = ConnectionRefusedError()  # as HTTP's driver says it
+    unreachable.__cause__ = ConnectionRefusedError()  # as the HTTP driver reports it
     store.fails += [TimeoutError(), unreachable, RuntimeError("driver's own")] * 3
-    assert len(files.fetch(files.found[0], 2, 12)) == 10
+    assert len(files.fetch(files.listing[0], 2, 12)) == 10
     assert paused == [0.1, 0.3, 1.0, 3.0, 10.0, 10.0, 10.0, 10.0, 10.0]
 
 
-def test_a_store_that_fails_for_long_is_named(store: Store, tmp_path: Path) -> None:
+def test_retrying_times_out_and_names_the_file(store: Store, tmp_path: Path) -> None:
     put(store, tmp_path / "files", ".bin")
     clock = [0.0]
 
@@ -113,7 +110,7 @@ def test_a_store_that_fails_for_long_is_named(store: Store, tmp_path: Path) -> N
     )
     store.fails += [OSError("503 Slow down")] * 65
     with pytest.raises(errors.DataError, match=r"part-0\.bin: 503 Slow down; tried for 600 s"):
-        files.fetch(files.found[0], 2, 12)
+        files.fetch(files.listing[0], 2, 12)
 
 
 @pytest.mark.parametrize("change", ["gone", "longer", "shorter"])
@@ -130,7 +127,7 @@ def test_a_file_that_changes_while_the_job_runs_is_named(
         in_order(data)
 
 
-def test_what_is_not_there(store: Store, tmp_path: Path) -> None:
+def test_missing_files_and_unusable_urls_are_refused(store: Store, tmp_path: Path) -> None:
     for url in ("store://nothing", "store://nothing/*.bin"):
         with pytest.raises(errors.MisuseError, match=r"store://nothing.*: no such file"):
             atoll.TokenFiles(url, LENGTH)
@@ -147,4 +144,4 @@ def test_a_server_that_serves_no_ranges_is_named(
     monkeypatch.setattr(remote_files, "_range", lambda fs, path, begin, end: fs.cat_file(path))
     files = RemoteFiles(["store://corpus"], cache=DiskCache(tmp_path, 1 << 20), options={})
     with pytest.raises(errors.DataError, match="must serve ranges"):
-        files.fetch(files.found[0], 2, 12)
+        files.fetch(files.listing[0], 2, 12)

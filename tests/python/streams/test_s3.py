@@ -1,4 +1,4 @@
-"""Token files in an object store: moto's server, s3fs as its driver."""
+"""Token files in S3, with moto as the server and s3fs as the driver."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from test_token_files import in_order, make
+from test_token_files import assert_one_pass, in_order, make
 
 import atoll
 from atoll import errors
@@ -32,7 +32,7 @@ def bucket() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
-def test_the_same_as_from_a_disk(bucket: str, tmp_path: Path, suffix: str) -> None:
+def test_s3_files_read_like_local_ones(bucket: str, tmp_path: Path, suffix: str) -> None:
     import s3fs
 
     files = tmp_path / "files"
@@ -43,14 +43,11 @@ def test_the_same_as_from_a_disk(bucket: str, tmp_path: Path, suffix: str) -> No
     here = atoll.TokenFiles(files, LENGTH, cache=tmp_path / "other")
     data = atoll.TokenFiles(f"{bucket}/{suffix[1:]}", LENGTH, cache=tmp_path / "cache")
     assert data.fingerprint == here.fingerprint
-    lists, batches = in_order(data)
-    rows = tokens[: len(data) * LENGTH].reshape(-1, LENGTH)
-    for samples, batch in zip(lists, batches, strict=True):
-        assert batch.tolist() == rows[samples].tolist()
+    assert_one_pass(data, tokens)
 
 
-def test_a_file_that_was_written_anew_is_named(bucket: str, tmp_path: Path) -> None:
-    """It has the same size, and other content."""
+def test_an_overwritten_file_is_named(bucket: str, tmp_path: Path) -> None:
+    """The new file has the same size but different content."""
     import s3fs
 
     s3fs.S3FileSystem().pipe_file(f"{bucket}/new/a.bin", bytes(1000))

@@ -15,11 +15,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 
 @pytest.fixture(autouse=True)
 def small_blocks() -> None:
-    """The islands have none: their order is that of large ones."""
+    """Disables conftest's fixture, because the islands use the default block size."""
 
 
-def test_islands_are_killed_while_they_read(tmp_path: Path) -> None:
-    slowly = ["--step-s", "0.05"]  # an island is back before the others are through
-    found = stream(tmp_path, megabytes=60, kills=2, seed=1, worker=slowly)
-    assert found.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert found.kills  # on a slow machine the job may end before the second one
+def test_kills_lose_and_repeat_no_sequence(tmp_path: Path) -> None:
+    slowly = ["--step-s", "0.05", "--hurry"]  # so that killed islands have time to rejoin
+    outcome = stream(tmp_path, megabytes=60, kills=2, seed=1, worker=slowly)
+    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
+    assert outcome.kills  # on a slow machine the job may end before the second one

@@ -1,4 +1,4 @@
-"""Token files as people save them: each sequence is what NumPy would cut out of all of them."""
+"""In every file format, TokenFiles yields the slices of the concatenated files."""
 
 from __future__ import annotations
 
@@ -37,39 +37,45 @@ def save(path: Path, tokens: np.ndarray) -> np.ndarray:
 def make(
     folder: Path, suffix: str, dtype: Any = np.uint16, sizes: tuple[int, ...] = (1003, 0, 5, 2999)
 ) -> np.ndarray:
-    chance = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     return np.concatenate(
         [
-            save(folder / f"part-{number}{suffix}", chance.integers(0, 50_000, size).astype(dtype))
+            save(folder / f"part-{number}{suffix}", rng.integers(0, 50_000, size).astype(dtype))
             for number, size in enumerate(sizes)
         ]
     ).astype(np.int64)
 
 
-def nothing(places: np.ndarray) -> np.ndarray:
-    """Of the samples that come next none are known."""
+def no_lookahead(places: np.ndarray) -> np.ndarray:
+    """Implements `Following` without predicting any sample."""
     return places[:0]
 
 
 def in_order(data: atoll.TokenFiles, batch_size: int = 5) -> tuple[list[np.ndarray], list[Any]]:
-    """The samples of each batch of a pass, and the batches."""
+    """Returns the index lists of one pass, and the batches read for them."""
     order = data.sample_order(np.arange(len(data)), seed=3, epoch=1)
     lists = np.split(order, range(batch_size, len(order), batch_size))
-    return lists, list(data.read_batches(lists, nothing))
+    return lists, list(data.read_batches(lists, no_lookahead))
 
 
-@pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
-@pytest.mark.parametrize("dtype", [np.uint16, np.uint32])
-def test_every_sequence_once(tmp_path: Path, suffix: str, dtype: Any) -> None:
-    tokens = make(tmp_path, suffix, dtype)
-    data = atoll.TokenFiles(tmp_path, LENGTH, cache=tmp_path / "cache")
-    assert len(data) == len(tokens) // LENGTH
+def assert_one_pass(data: atoll.TokenFiles, tokens: np.ndarray) -> None:
+    """Asserts that a pass yields each of the first `len(data)` sequences of `tokens` once."""
     rows = tokens[: len(data) * LENGTH].reshape(-1, LENGTH)
     lists, batches = in_order(data)
     assert sorted(np.concatenate(lists).tolist()) == [*range(len(data))]
     for samples, batch in zip(lists, batches, strict=True):
         assert batch.dtype == torch.int64
         assert batch.tolist() == rows[samples].tolist()
+
+
+@pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
+@pytest.mark.parametrize("dtype", [np.uint16, np.uint32])
+def test_a_pass_has_every_sequence_once(tmp_path: Path, suffix: str, dtype: Any) -> None:
+    tokens = make(tmp_path, suffix, dtype)
+    data = atoll.TokenFiles(tmp_path, LENGTH, cache=tmp_path / "cache")
+    assert len(data) == len(tokens) // LENGTH
+    assert_one_pass(data, tokens)
+    rows = tokens[: len(data) * LENGTH].reshape(-1, LENGTH)
     assert data[7].tolist() == rows[7].tolist()
     assert data[-1].tolist() == rows[-1].tolist()
 
@@ -92,7 +98,7 @@ def test_targets_are_the_next_tokens(tmp_path: Path, suffix: str) -> None:
 def test_a_torch_loader_with_workers_reads_them_too(tmp_path: Path) -> None:
     tokens = make(tmp_path, ".bin")
     data = atoll.TokenFiles(tmp_path, LENGTH, targets=True)
-    assert data[0][0].tolist() == tokens[:LENGTH].tolist()  # threads that a child does not have
+    assert data[0][0].tolist() == tokens[:LENGTH].tolist()  # Starts threads before the fork.
     loader = DataLoader(data, batch_size=50, shuffle=True, num_workers=2)  # type: ignore[arg-type]
     rows = [tuple(row) for x, _ in loader for row in x.tolist()]
     assert sorted(rows) == sorted(map(tuple, tokens[: len(rows) * LENGTH].reshape(-1, LENGTH)))
@@ -102,7 +108,7 @@ def test_a_torch_loader_with_workers_reads_them_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "dtype", [">u2", ">i4", np.int16, np.int32, np.int64, np.uint8], ids=lambda t: np.dtype(t).str
 )
-def test_arrays_of_any_integers(tmp_path: Path, dtype: Any) -> None:
+def test_npy_files_may_have_any_integer_dtype(tmp_path: Path, dtype: Any) -> None:
     tokens = np.arange(120, dtype=dtype).reshape(10, 12)
     np.save(tmp_path / "a.npy", tokens)
     np.save(tmp_path / "b.npy", np.arange(120, dtype=np.uint32))
@@ -110,7 +116,7 @@ def test_arrays_of_any_integers(tmp_path: Path, dtype: Any) -> None:
     assert data[0].tolist() == data[1].tolist() == [*range(120)]
 
 
-def test_a_header_of_llmc_is_no_text(tmp_path: Path) -> None:
+def test_an_llmc_header_is_skipped(tmp_path: Path) -> None:
     for number, dtype in enumerate((np.uint16, np.uint16)):
         header = np.zeros(256, dtype=np.int32)
         header[:3] = 20240520, 1, 100 + number
@@ -142,13 +148,7 @@ def test_the_end_can_be_held_out(tmp_path: Path, suffix: str) -> None:
     train, held_out = whole.split(0.1)
     assert (len(whole), len(train), len(held_out)) == (500, 450, 50)
     assert held_out[0].tolist() == tokens[450 * LENGTH :][:LENGTH].tolist()
-    lists, batches = in_order(train)
-    rows = tokens[: 450 * LENGTH].reshape(-1, LENGTH)
-    assert sorted(np.concatenate(lists).tolist()) == [*range(450)]
-    assert all(
-        batch.tolist() == rows[samples].tolist()
-        for samples, batch in zip(lists, batches, strict=True)
-    )
+    assert_one_pass(train, tokens)
     assert train.fingerprint != whole.fingerprint
     with pytest.raises(IndexError):
         train[450]
@@ -156,17 +156,17 @@ def test_the_end_can_be_held_out(tmp_path: Path, suffix: str) -> None:
         whole.split(1)
 
 
-def test_a_parquet_file_that_is_written_anew_is_decoded_anew(tmp_path: Path) -> None:
-    """Other tokens, and as many bytes."""
-    path, found = tmp_path / "a.parquet", []
+def test_a_rewritten_parquet_file_is_decoded_again(tmp_path: Path) -> None:
+    """The new file has different tokens but the same size."""
+    path, seen = tmp_path / "a.parquet", []
     for token in (7, 8):
         save(path, np.full(100, token, dtype=np.uint16))
         data = atoll.TokenFiles(path, LENGTH, cache=tmp_path / "cache")
-        found.append((path.stat().st_size, int(data[0][0])))
-    assert found == [(found[0][0], 7), (found[0][0], 8)]
+        seen.append((path.stat().st_size, int(data[0][0])))
+    assert seen == [(seen[0][0], 7), (seen[0][0], 8)]
 
 
-def test_a_process_that_is_not_forked_opens_the_files_anew(tmp_path: Path) -> None:
+def test_unpickling_reopens_and_verifies_the_files(tmp_path: Path) -> None:
     make(tmp_path, ".bin")
     data, _ = atoll.TokenFiles(tmp_path, LENGTH).split(0.1)
     again = pickle.loads(pickle.dumps(data))
@@ -177,7 +177,7 @@ def test_a_process_that_is_not_forked_opens_the_files_anew(tmp_path: Path) -> No
         pickle.loads(pickle.dumps(data))
 
 
-def test_two_iterators_at_once_do_not_mix(tmp_path: Path) -> None:
+def test_interleaved_iterators_do_not_interfere(tmp_path: Path) -> None:
     tokens = make(tmp_path, ".bin", sizes=(24_000,))
     data = atoll.TokenFiles(tmp_path, LENGTH)
     rows = tokens.reshape(-1, LENGTH)
@@ -185,7 +185,7 @@ def test_two_iterators_at_once_do_not_mix(tmp_path: Path) -> None:
         np.split(data.sample_order(np.arange(len(data)), seed=seed, epoch=0), 500)
         for seed in (1, 2)
     ]
-    both = [data.read_batches(each, nothing) for each in lists]
+    both = [data.read_batches(each, no_lookahead) for each in lists]
     for first, second in zip(*lists, strict=True):
         assert next(both[0]).tolist() == rows[first].tolist()
         assert next(both[1]).tolist() == rows[second].tolist()
@@ -226,14 +226,14 @@ def test_a_file_with_a_header_that_is_cut_off_is_named(
         (np.array([1, "a"], dtype=object), "holds object"),
     ],
 )
-def test_arrays_that_are_no_tokens(tmp_path: Path, array: Any, reason: str) -> None:
+def test_unsuitable_arrays_are_refused(tmp_path: Path, array: Any, reason: str) -> None:
     np.save(tmp_path / "bad.npy", array)
     message = refused(tmp_path)
     assert str(tmp_path / "bad.npy") in message
     assert reason in message
 
 
-def test_what_is_found(tmp_path: Path) -> None:
+def test_missing_unknown_and_mixed_files_are_refused(tmp_path: Path) -> None:
     assert "no such file" in refused(tmp_path / "missing")
     assert "no such file" in refused(tmp_path)
     (tmp_path / "a.txt").write_text("a")
@@ -245,7 +245,7 @@ def test_what_is_found(tmp_path: Path) -> None:
     assert len(atoll.TokenFiles(tmp_path, LENGTH)) == 0
 
 
-def test_row_groups_that_are_too_large_for_the_cache(tmp_path: Path) -> None:
+def test_row_groups_too_large_for_the_cache_are_refused(tmp_path: Path) -> None:
     make(tmp_path, ".parquet")
     message = refused(tmp_path, cache=tmp_path / "cache", cache_bytes=2000)
     assert "has a row group of" in message
@@ -284,10 +284,10 @@ def test_tokens_beyond_the_vocabulary_are_named(tmp_path: Path, suffix: str) -> 
         in_order(atoll.TokenFiles(tmp_path, LENGTH, vocabulary=99, cache=cache))
 
 
-def test_uint32_is_found_out(tmp_path: Path) -> None:
+def test_uint32_is_detected(tmp_path: Path) -> None:
     tokens = np.random.default_rng(0).integers(0, 128_000, 1000).astype(np.uint32)
     tokens.tofile(tmp_path / "a.bin")
     assert len(atoll.TokenFiles(tmp_path, 1000)) == 1
     assert len(atoll.TokenFiles(tmp_path, 1000, dtype="uint16")) == 2
-    (tmp_path / "a.bin").write_bytes(bytes(np.arange(1000, dtype=np.uint16) % 4))  # of a genome
+    (tmp_path / "a.bin").write_bytes(bytes(np.arange(1000, dtype=np.uint16) % 4))  # a genome
     assert len(atoll.TokenFiles(tmp_path, 1000)) == 1
