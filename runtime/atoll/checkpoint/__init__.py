@@ -1,1 +1,7 @@
-"""Durable checkpoints of the shared state: written in the background, verified when read."""
+"""Durable checkpoints, written in the background and verified when read (docs/checkpoints.md).
+
+A checkpoint has one *part* per process of an island, and is *whole* when all parts exist. Start at
+`island_checkpoints`, which a session calls. It uses `checkpointer` to schedule writes, `part_store`
+for the shared state, and `own_store` for each island's own state. `parts` and `rules` make the
+decisions; `write`, `read` and `storage` do the I/O.
+"""

@@ -1,11 +1,11 @@
-"""Writes checkpoints in the background, when they are due.
+"""Schedules checkpoints and writes them on a background thread.
 
-The user's thread lends the state at the end of a round. A thread `atoll-checkpoint` of its own
-writes it. A round that calls for a checkpoint while the last one is still being written goes
-without, and is counted. Whatever goes wrong while writing is told (log, metric, event) and never
-ends the training.
+At the end of a round the user's thread takes a snapshot, and the thread `atoll-checkpoint` writes
+it. A checkpoint that falls due while the previous one is still being written is skipped and
+counted. Write failures are reported in the log, in metrics and as events, but never stop training.
 
-Thread: the user's, but for what `_write` does. A `Checkpointer` owns the writing thread.
+`_write` runs on the background thread, which the `Checkpointer` owns. All other methods are called
+from the user's thread.
 """
 
 from __future__ import annotations
@@ -29,42 +29,48 @@ Tell = Callable[[str, str], None]
 """Reports an event (kind, message) to the user, from any thread."""
 
 
-class Store(Protocol):
-    """Stores one part. Its methods raise OSError. is_counted: in the metrics of checkpoints."""
+class PartWriter(Protocol):
+    """The destination of one part. Its methods raise OSError.
 
-    is_counted: bool
+    `counts_in_metrics` is whether its writes count as checkpoints in the metrics.
+    """
+
+    counts_in_metrics: bool
 
     @property
     def url(self) -> str: ...
     @property
-    def what(self) -> str:
-        """Names what is written, for messages."""
+    def description(self) -> str:
+        """A description of the contents, for messages."""
 
     def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> Written: ...
-    def is_news(self, written: Written) -> bool:
+    def completes_checkpoint(self, written: Written) -> bool:
         """Returns whether this part completes a checkpoint, which is then reported."""
 
     def retire(self, written: Written, keep: int) -> object:
-        """Deletes what nobody needs any more."""
+        """Deletes the parts that are no longer needed after this write."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lent:
-    """A state to be written. `epoch` names the view of its round, and `line` this start of the job
-    (`atoll.checkpoint.parts`)."""
+    """A snapshot and the store to write it to.
 
-    store: Store
+    `epoch` is the view in which its round committed, and `line` identifies this run of the job (see
+    `atoll.checkpoint.parts`).
+    """
+
+    store: PartWriter
     snapshot: Snapshot
     epoch: int
     line: str
 
 
-Lend = Callable[[], Sequence[Lent]]
-"""Called by the user's thread when something is to be written, in this order."""
+TakeSnapshots = Callable[[], Sequence[Lent]]
+"""Takes the snapshots of a checkpoint, in writing order. Called on the user's thread."""
 
 
 class Checkpointer:
-    """Writes and restores the checkpoints of one process."""
+    """Writes one process's checkpoints, and reports writes, restores and failures."""
 
     def __init__(
         self,
@@ -76,54 +82,55 @@ class Checkpointer:
         metrics: CheckpointMetrics | None = None,
         counts: str = "round",
     ) -> None:
-        """every: rounds between two checkpoints. keep: complete ones that stay, at least 1. counts:
-        what they are counted by, "round" or "step"."""
+        """Writes a checkpoint every `every` rounds and retains the newest `keep`, at least one.
+
+        `counts` names the unit in messages: "round" or "step".
+        """
         self.origin = origin
         self.counts = counts
         self._every, self._keep = every, keep
-        self._tell, self._metrics = tell, metrics
+        self._report, self._metrics = tell, metrics
         self._thread: threading.Thread | None = None
-        self._began_s = 0.0
-        self._begun: int | None = None  # the last round of which a write was begun
-        self._missed = 0  # rounds that went without while this write was under way
+        self._started_s = 0.0
+        self._last_started: int | None = None  # the round of the last write
+        self._skipped = 0  # checkpoints skipped during the current write
 
     def is_due(self, round_: int) -> bool:
-        """Whether the end of this round calls for a checkpoint."""
+        """Returns whether a checkpoint is due at the end of this round."""
         return rules.is_due(round_, self._every)
 
-    def round_over(self, round_: int, lend: Lend) -> None:
-        """A round has come to its end: writes what is lent, if it is due."""
-        if not self.is_due(round_) or round_ == self._begun:
+    def round_over(self, round_: int, take_snapshots: TakeSnapshots) -> None:
+        """Starts a checkpoint of the round if one is due and no write is in progress."""
+        if not self.is_due(round_) or round_ == self._last_started:
             return
-        if self._writing():
-            if not self._missed:  # steps may be short: once for each write
+        if self._is_writing():
+            if not self._skipped:  # Warn once per write, since steps may be short.
                 logger.warning(
                     "%s %d: no checkpoint, the one before has been under way for %.0f s",
                     self.counts,
                     round_,
-                    time.monotonic() - self._began_s,
+                    time.monotonic() - self._started_s,
                 )
-            self._missed += 1
+            self._skipped += 1
             self._count("skipped")
             return
-        if rules.is_due(round_, parts.stride(self._every, self._missed)):
-            self._begin(round_, lend)
+        if rules.is_due(round_, parts.stride(self._every, self._skipped)):
+            self._start_write(round_, take_snapshots)
 
-    def finish(self, round_: int, lend: Lend, timeout_s: float) -> bool:
-        """Waits for the write under way; then writes the last round, if it is not yet. round_: 0
-        for none.
+    def finish(self, round_: int, take_snapshots: TakeSnapshots, timeout_s: float) -> bool:
+        """Waits for the current write, then writes `round_` unless it is 0 or already written.
 
-        Returns whether all is written in time.
+        Returns whether the writes ended within `timeout_s`.
         """
-        end = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         self.wait(timeout_s)
-        if self._writing():
+        if self._is_writing():
             self.fail(f"the checkpoint was not written within {timeout_s:g} s of closing")
             return False
-        if round_ > 0 and round_ != self._begun:
-            self._begin(round_, lend)
-            self.wait(max(0.0, end - time.monotonic()))
-            if self._writing():
+        if round_ > 0 and round_ != self._last_started:
+            self._start_write(round_, take_snapshots)
+            self.wait(max(0.0, deadline - time.monotonic()))
+            if self._is_writing():
                 self.fail(
                     f"{self.counts} {round_}: the last checkpoint was not written within "
                     f"{timeout_s:g} s of closing"
@@ -140,78 +147,79 @@ class Checkpointer:
         """Logs, counts and reports a failure."""
         logger.error("%s", text)
         self._count("failed")
-        self._tell("checkpoint_failed", text)
+        self._report("checkpoint_failed", text)
 
     def damaged(self, name: str, problem: str) -> None:
         """Reports that a damaged checkpoint is skipped."""
         text = f"checkpoint {name} is damaged ({problem}); taking the one before"
         logger.error("%s", text)
         self._count("damaged")
-        self._tell("checkpoint_damaged", text)
+        self._report("checkpoint_damaged", text)
 
     def restored(self, round_: int, place: str, *, is_news: bool) -> None:
-        """Logs a restore. With `is_news` it becomes an event too."""
+        """Logs a restore, and with `is_news` also reports it as an event."""
         text = f"restored {self.counts} {round_} from {place}"
         logger.info("%s", text)
         if is_news:
-            self._tell("restored", text)
+            self._report("restored", text)
 
-    # --- within -----------------------------------------------------------------------------------
-
-    def _writing(self) -> bool:
+    def _is_writing(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def _begin(self, round_: int, lend: Lend) -> None:
-        lent = list(lend())
-        self._begun = round_
-        self._missed = 0
-        self._began_s = time.monotonic()
+    def _start_write(self, round_: int, take_snapshots: TakeSnapshots) -> None:
+        requests = list(take_snapshots())
+        self._last_started = round_
+        self._skipped = 0
+        self._started_s = time.monotonic()
         thread = threading.Thread(
-            target=self._write, args=(lent,), name="atoll-checkpoint", daemon=True
+            target=self._write, args=(requests,), name="atoll-checkpoint", daemon=True
         )
         thread.start()
         self._thread = thread  # set after the start, because another thread may join it
 
-    def _write(self, lent: list[Lent]) -> None:
-        while lent:
-            self._write_one(lent.pop(0))  # then its tensors can be used again
+    def _write(self, requests: list[Lent]) -> None:
+        while requests:
+            self._write_one(requests.pop(0))  # Popping releases the snapshot's tensors early.
 
-    def _write_one(self, one: Lent) -> None:
-        store, round_ = one.store, one.snapshot.round
+    def _write_one(self, request: Lent) -> None:
+        store, round_ = request.store, request.snapshot.round
         try:
-            written = store.write(one.snapshot, self.origin, epoch=one.epoch, line=one.line)
-        except Exception as error:  # noqa: BLE001 - the thread's top: training goes on
+            written = store.write(
+                request.snapshot, self.origin, epoch=request.epoch, line=request.line
+            )
+        except Exception as error:  # noqa: BLE001 - a failed write must not stop training
             self.fail(
-                f"{self.counts} {round_}: no {store.what} at {store.url}: {_text(error)}; training "
-                "goes on"
+                f"{self.counts} {round_}: no {store.description} at {store.url}: "
+                f"{_error_text(error)}; training goes on"
             )
             return
-        del one
+        del request
         text = (
-            f"{store.what} of {self.counts} {round_}: {written.manifest.nbytes / 1e6:.1f} MB in "
-            f"{written.seconds:.2f} s, {store.url}/{written.name}"
+            f"{store.description} of {self.counts} {round_}: "
+            f"{written.manifest.nbytes / 1e6:.1f} MB in {written.seconds:.2f} s, "
+            f"{store.url}/{written.name}"
         )
         logger.info("%s", text)
         if self._metrics is not None:
             self._metrics.bytes.inc(written.manifest.nbytes)
-        if self._metrics is not None and store.is_counted:
+        if self._metrics is not None and store.counts_in_metrics:
             self._metrics.written.inc()
             self._metrics.seconds.observe(written.seconds)
             self._metrics.last_success.set(written.manifest.created_s)
             self._metrics.last_round.set(round_)
         try:
-            if store.is_news(written):
-                self._tell("checkpoint", text)
+            if store.completes_checkpoint(written):
+                self._report("checkpoint", text)
             store.retire(written, self._keep)
         except Exception as error:  # noqa: BLE001 - as above
-            self.fail(f"older checkpoints at {store.url} were not deleted: {_text(error)}")
+            self.fail(f"older checkpoints at {store.url} were not deleted: {_error_text(error)}")
 
-    def _count(self, what: str) -> None:
+    def _count(self, counter: str) -> None:
         if self._metrics is not None:
-            getattr(self._metrics, what).inc()
+            getattr(self._metrics, counter).inc()
 
 
-def _text(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
     return str(error) or type(error).__name__

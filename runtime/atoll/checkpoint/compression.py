@@ -1,14 +1,17 @@
 """Compresses files of floats by grouping the bytes that hold sign and exponent.
 
-In trained weights and an optimizer's moments, the exponents are much alike and the rest is noise.
-So the highest byte of each number goes through zstandard, and the others are stored as they
-are:
+In trained weights and optimizer moments the exponents are similar and the mantissas are noise. Only
+the highest byte of each number therefore goes through zstandard. The format, little-endian:
 
-    "ATZ1", width (1 byte), 0 (3 bytes), bytes of the whole file, bytes of the compressed part (8
-    each) the compressed part: every width-th byte, the last one of each number the other bytes, in
-    their order
+    4 bytes   "ATZ1"
+    1 byte    bytes per number (the width)
+    3 bytes   zero
+    8 bytes   size of the original file
+    8 bytes   size of the compressed plane
+    ...       the compressed plane, made of the last byte of each number
+    ...       the other bytes, uncompressed
 
-Pure functions, but for `Pace`, which measures. Thread: any.
+The functions are pure and thread-safe. `CompressionPolicy` decides when compressing saves time.
 """
 
 from __future__ import annotations
@@ -18,27 +21,29 @@ from dataclasses import dataclass
 from typing import Any, Literal, cast
 
 Mode = Literal["auto", "always", "never"]
-"""With auto a file is compressed if that saves time, except parameters, which other tools read."""
+"""In mode "auto" a file is compressed if that saves time, except for parameters, which other tools
+must be able to read."""
 
 SUFFIX = ".atz"
 """The suffix of a compressed file's name."""
 
-LEAST_BYTES = 1 << 20
-"""Smaller files are not worth it."""
+MIN_BYTES = 1 << 20
+"""Smaller files are not worth compressing."""
 
-_HEAD = struct.Struct("<4sB3xQQ")
+_HEADER = struct.Struct("<4sB3xQQ")
 _MAGIC = b"ATZ1"
 
 
 def mode_of(text: str) -> Mode:
-    """Raises ValueError for any other text."""
+    """Parses a compression mode. Raises ValueError if it is unknown."""
     if text not in ("auto", "always", "never"):
         raise ValueError(f"expected auto, always or never, not {text!r}")
     return cast("Mode", text)
 
 
-def compressed(data: bytes | bytearray | memoryview, width: int) -> list[memoryview]:
-    """The file's bytes, in parts. width: bytes of a number, 2, 4 or 8."""
+def compress(data: bytes | bytearray | memoryview, width: int) -> list[memoryview]:
+    """Returns the compressed file as a list of chunks. `width` is the bytes per number: 2, 4 or
+    8."""
     import numpy as np
     import zstandard
 
@@ -48,90 +53,96 @@ def compressed(data: bytes | bytearray | memoryview, width: int) -> list[memoryv
     count = len(source) // width
     planes = np.empty(count * width, dtype=np.uint8)
     _core.split_planes(source, len(planes), width, planes)
-    # Repeats are rare in such data: short tables are quicker, and the entropy coder finds all there
-    # is.
-    how = zstandard.ZstdCompressionParameters(
+    # Such data has few repeats. Small tables are faster, and entropy coding gives all the gain.
+    parameters = zstandard.ZstdCompressionParameters(
         window_log=17, hash_log=6, chain_log=6, search_log=1, min_match=7, strategy=1
     )
-    others = len(planes) - count
-    packed = zstandard.ZstdCompressor(compression_params=how).compress(_view(planes[others:]))
-    head = _HEAD.pack(_MAGIC, width, len(source), len(packed))
+    raw_bytes = len(planes) - count
+    packed = zstandard.ZstdCompressor(compression_params=parameters).compress(
+        _view(planes[raw_bytes:])
+    )
+    header = _HEADER.pack(_MAGIC, width, len(source), len(packed))
     rest = _view(source[len(planes) :])
-    return [memoryview(head), memoryview(packed), _view(planes[:others]), rest]
+    return [memoryview(header), memoryview(packed), _view(planes[:raw_bytes]), rest]
 
 
-def restored(data: bytes | bytearray | memoryview) -> bytearray:
-    """Decompresses a file. Raises ValueError for bytes that `compressed` has not made."""
+def decompress(data: bytes | bytearray | memoryview) -> bytearray:
+    """Decompresses a file. Raises ValueError if it is malformed."""
     import numpy as np
     import zstandard
 
     from atoll import _core
 
     view = memoryview(data)
-    if len(view) < _HEAD.size:
+    if len(view) < _HEADER.size:
         raise ValueError("a compressed file is shorter than its header")
-    magic, width, nbytes, packed = _HEAD.unpack(view[: _HEAD.size])
+    magic, width, nbytes, packed = _HEADER.unpack(view[: _HEADER.size])
     if magic != _MAGIC or width not in (2, 4, 8):
         raise ValueError("this is not a file that was compressed here")
     count = nbytes // width
-    if len(view) - _HEAD.size - packed != nbytes - count:
+    if len(view) - _HEADER.size - packed != nbytes - count:
         raise ValueError("a compressed file has another length than it says")
-    begin, others = _HEAD.size + packed, count * (width - 1)
+    begin, raw_bytes = _HEADER.size + packed, count * (width - 1)
     try:
-        high = zstandard.ZstdDecompressor().decompress(view[_HEAD.size : begin], count)
+        high = zstandard.ZstdDecompressor().decompress(view[_HEADER.size : begin], count)
     except zstandard.ZstdError as error:
         raise ValueError(f"a compressed file cannot be read: {error}") from None
     if len(high) != count:
         raise ValueError("a compressed file has another length than it says")
     planes = np.empty(count * width, dtype=np.uint8)
-    planes[:others] = np.frombuffer(view[begin : begin + others], dtype=np.uint8)
-    planes[others:] = np.frombuffer(high, dtype=np.uint8)
-    found = bytearray(nbytes)
-    target = np.frombuffer(found, dtype=np.uint8)
+    planes[:raw_bytes] = np.frombuffer(view[begin : begin + raw_bytes], dtype=np.uint8)
+    planes[raw_bytes:] = np.frombuffer(high, dtype=np.uint8)
+    result = bytearray(nbytes)
+    target = np.frombuffer(result, dtype=np.uint8)
     _core.join_planes(planes, len(planes), width, target)
-    found[len(planes) :] = view[begin + others :]
-    return found
+    result[len(planes) :] = view[begin + raw_bytes :]
+    return result
 
 
 def _view(array: Any) -> memoryview:
     return memoryview(array)
 
 
-def pays(*, link: float, compressor: float, ratio: float) -> bool:
-    """Whether a file is there sooner when it is compressed first. link, compressor: bytes a second.
-    ratio: what is left of a byte."""
+def saves_time(*, link: float, compressor: float, ratio: float) -> bool:
+    """Returns whether compressing and writing is faster than writing uncompressed.
+
+    `link` and `compressor` are throughputs in bytes per second; `ratio` is the compressed size
+    divided by the original size.
+    """
     return 1 / compressor + ratio / link < 1 / link
 
 
 @dataclass(slots=True)
-class Pace:
-    """Tracks how fast files were written to one place, and compressed, lately."""
+class CompressionPolicy:
+    """Decides whether to compress, from the recent throughput of one storage and of zstandard."""
 
     mode: Mode = "auto"
     link: float = 0.0
     compressor: float = 0.0
     ratio: float = 1.0
 
-    def compresses(self, nbytes: int) -> bool:
-        """Whether the next file is to be compressed. The first two are tried: one as it is, one
-        compressed."""
-        if self.mode != "auto" or nbytes < LEAST_BYTES:
+    def should_compress(self, nbytes: int) -> bool:
+        """Returns whether to compress the next file.
+
+        In mode "auto" the first large file measures the link, and the second the compressor.
+        """
+        if self.mode != "auto" or nbytes < MIN_BYTES:
             return self.mode == "always"
         if not self.link or not self.compressor:
             return bool(self.link)
-        return pays(link=self.link, compressor=self.compressor, ratio=self.ratio)
+        return saves_time(link=self.link, compressor=self.compressor, ratio=self.ratio)
 
-    def wrote(self, nbytes: int, seconds: float) -> None:
-        """Notes how long that many bytes took over the link."""
-        if nbytes >= LEAST_BYTES:
+    def record_write(self, nbytes: int, seconds: float) -> None:
+        """Records the duration of a write."""
+        if nbytes >= MIN_BYTES:
             self.link = _smoothed(self.link, nbytes / max(seconds, 1e-9))
 
-    def packed(self, nbytes: int, left: int, seconds: float) -> None:
-        """A file was compressed, to `left` bytes."""
+    def record_compression(self, nbytes: int, compressed_bytes: int, seconds: float) -> None:
+        """Records the duration and the result of a compression."""
         self.compressor = _smoothed(self.compressor, nbytes / max(seconds, 1e-9))
-        self.ratio = left / nbytes
+        self.ratio = compressed_bytes / nbytes
 
 
-def _smoothed(before: float, now: float) -> float:
-    """Returns a moving average, so that one slow write decides nothing."""
-    return now if not before else before + (now - before) / 4
+def _smoothed(average: float, sample: float) -> float:
+    """Returns a moving average, so that one slow write does not change the decision."""
+    return sample if not average else average + (sample - average) / 4

@@ -1,7 +1,7 @@
-"""A checkpoint's parameters as a folder of Hugging Face, or as one file of safetensors.
+"""Exports a checkpoint's parameters as a Hugging Face model folder, for `atoll export`.
 
-What a checkpoint does not hold comes from a folder of the model: its configuration, its tokenizer,
-and the tensors that were not trained. No library is needed but safetensors.
+The configuration, the tokenizer and any untrained tensors are copied from a base model's folder.
+Without one, only a safetensors file is written. `transformers` is not required.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ WEIGHTS = "model.safetensors"
 GROUP = "parameters"
 BUFFERS = "buffers"
 """The group of the model's buffers, such as batch norm statistics."""
-_BESIDE = {".json", ".jinja", ".model", ".py", ".txt"}
-"""Suffixes of what is copied: configurations, tokenizers, templates, a model's own code."""
+_COPIED_SUFFIXES = {".json", ".jinja", ".model", ".py", ".txt"}
+"""Files copied from the base model: configurations, tokenizers, templates and custom code."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exported:
-    """Describes a finished export of the checkpoint `name`. `added` tensors and the files in
-    `beside` were copied from the model's folder."""
+    """The result of exporting checkpoint `name`. `added` counts the tensors, and `beside` lists the
+    files, that were copied from the base model."""
 
     name: str
     round: int
@@ -52,14 +52,20 @@ class Exported:
 def export(
     url: str, to: Path, *, model: Path | None, on_damaged: Callable[[str, str], None]
 ) -> Exported:
-    """Writes folder `to`, which appears as a whole; no training need be over for it.
+    """Writes the folder `to` atomically. The job may still be running.
 
-    url: of a job's checkpoints, of which the newest whole one is taken, or of a single one; of
-    islands of several processes that of the job, whose shards' parts are put together. model:
-    a folder with config.json, and weights if something of the model was not trained; None: the
-    parameters alone are written. `on_damaged(name, problem)` hears of those that are passed over.
-    Raises MisuseError for folders that do not fit, CheckpointError when there is no whole
-    checkpoint, ConfigError for a URL that cannot be used.
+    Args:
+        url: A job's checkpoint URL, whose newest whole checkpoint is exported, or the URL of one
+            checkpoint. Checkpoints of several parts need the job's URL.
+        to: A new or empty folder.
+        model: The base model's folder, with config.json and the weights of any untrained tensors.
+            If None, only the checkpoint's tensors are written.
+        on_damaged: Called with (name, problem) for each checkpoint that is skipped.
+
+    Raises:
+        MisuseError: `to`, `model` or `url` is the wrong kind of folder.
+        CheckpointError: There is no whole checkpoint.
+        ConfigError: The URL is unusable.
     """
     import safetensors.torch
 
@@ -67,12 +73,11 @@ def export(
         raise MisuseError(f"{to} is there already; name a new or an empty folder")
     if model is not None and not (model / "config.json").is_file():
         raise MisuseError(f"{model} has no config.json; name a folder that save_pretrained wrote")
-    name, round_, tensors = _newest_whole(url, on_damaged)
-    tensors = {
-        plain_name(key): one for key, one in tensors.items()
-    }  # former versions kept wrappers
+    name, round_, tensors = _load_newest(url, on_damaged)
+    # Older versions saved names with the prefixes of wrapper modules.
+    tensors = {plain_name(key): tensor for key, tensor in tensors.items()}
     trained = len(tensors)
-    beside: tuple[str, ...] = ()
+    copied: tuple[str, ...] = ()
     if model is not None:
         tensors |= _untrained(model, tensors)
     to.parent.mkdir(parents=True, exist_ok=True)
@@ -81,8 +86,8 @@ def export(
     try:
         safetensors.torch.save_file(tensors, draft / WEIGHTS, {"format": "pt"})
         if model is not None:
-            beside = _copy_beside(model, draft)
-        os.replace(draft, to)  # over an empty folder, too
+            copied = _copy_model_files(model, draft)
+        os.replace(draft, to)  # This also replaces an empty folder.
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return Exported(
@@ -90,43 +95,47 @@ def export(
         round=round_,
         nbytes=sum(tensor.nbytes for tensor in tensors.values()),
         added=len(tensors) - trained,
-        beside=beside,
+        beside=copied,
     )
 
 
-_Found = tuple[str, int, "dict[str, torch.Tensor]"]
+_Loaded = tuple[str, int, "dict[str, torch.Tensor]"]
 """The checkpoint's name and round, and the tensors."""
 
 
-def _newest_whole(url: str, on_damaged: Callable[[str, str], None]) -> _Found:
+def _load_newest(url: str, on_damaged: Callable[[str, str], None]) -> _Loaded:
     above, _, last = url.rstrip("/").rpartition("/")
     single = last if rules.round_of(last) is not None else None
     try:
-        found = catalog.survey((above or ".") if single else url)
+        checkpoints = catalog.survey((above or ".") if single else url)
     except OSError as error:
         raise CheckpointError(f"{url}: cannot be listed: {error.strerror or error}") from None
-    if any(one.by_workers for one in found):
+    if any(checkpoint.by_workers for checkpoint in checkpoints):
         raise MisuseError(
             f"{url} holds what an elastic island's workers have written: atoll.load_layers puts it "
             "into a model"
         )
     problem = "there is no checkpoint"
-    for one in found:
-        if not one.is_whole:
+    for checkpoint in checkpoints:
+        if not checkpoint.is_whole:
             problem = "there is no checkpoint of which all shards have a part"
             continue
-        parts = one.in_order
+        parts = checkpoint.in_order
         name = parts[0].entry.name
-        if one.count > 1:
-            name = f"round {one.key[0]} of {one.count} shards"
-        elif _is_of_several(parts[0].entry):
+        if checkpoint.count > 1:
+            name = f"round {checkpoint.key[0]} of {checkpoint.count} shards"
+        elif _is_sharded(parts[0].entry):
             raise MisuseError(
                 f"{url} holds the parts of one shard of several; name the folder above, which has "
                 "all"
             )
         if single in (None, name):
             try:
-                return name, one.key[0], _own_buffers(one, on_damaged) | _put_together(parts)
+                return (
+                    name,
+                    checkpoint.key[0],
+                    _own_buffers(checkpoint, on_damaged) | _assemble_parts(parts),
+                )
             except CheckpointError as error:
                 problem = str(error)
                 on_damaged(name, problem)
@@ -136,25 +145,25 @@ def _newest_whole(url: str, on_damaged: Callable[[str, str], None]) -> _Found:
 def _own_buffers(
     checkpoint: Checkpoint, on_damaged: Callable[[str, str], None]
 ) -> dict[str, torch.Tensor]:
-    """Returns the first island's buffers, which stand in for those too large to be shared."""
+    """Returns the first island's buffers, as a fallback for those too large to be shared."""
     for _, (own, *_) in sorted(checkpoint.own.items()):
         entry = entry_of(own.storage, own.name)
         try:
-            return _tensors(own.storage, entry, (BUFFERS,))[BUFFERS]
+            return _load_groups(own.storage, entry, (BUFFERS,))[BUFFERS]
         except CheckpointError as error:
             on_damaged(own.name, str(error))
     return {}
 
 
-def _is_of_several(entry: Entry) -> bool:
+def _is_sharded(entry: Entry) -> bool:
     part = None if entry.manifest is None else entry.manifest.part
     return part is not None and part.shards > 1
 
 
-def _put_together(parts: Sequence[Located]) -> dict[str, torch.Tensor]:
-    found = []
+def _assemble_parts(parts: Sequence[Located]) -> dict[str, torch.Tensor]:
+    shards = []
     for part in parts:
-        tensors = _parameters(part.storage, part.entry)
+        tensors = _load_parameters(part.storage, part.entry)
         if len(parts) == 1:
             return tensors
         assert part.entry.manifest is not None  # it has parameters
@@ -163,32 +172,32 @@ def _put_together(parts: Sequence[Located]) -> dict[str, torch.Tensor]:
                 f"{part.storage.url}/{part.entry.name} does not say how parameters are split; "
                 f"atoll {part.entry.manifest.software} wrote it"
             )
-        found.append((part.entry.manifest.pieces, tensors))
+        shards.append((part.entry.manifest.pieces, tensors))
     try:
-        return assembled(found)
+        return assembled(shards)
     except ValueError as error:
         raise CheckpointError(str(error)) from None
 
 
-def _parameters(storage: Storage, entry: Entry) -> dict[str, torch.Tensor]:
+def _load_parameters(storage: Storage, entry: Entry) -> dict[str, torch.Tensor]:
     """Reads a part's parameters and buffers. Raises CheckpointError for a checkpoint that is
     damaged, or holds no parameters."""
-    found = _tensors(storage, entry, (GROUP, BUFFERS))
-    if not found[GROUP]:
+    groups = _load_groups(storage, entry, (GROUP, BUFFERS))
+    if not groups[GROUP]:
         raise CheckpointError(f"{storage.url}/{entry.name} holds no group {GROUP}")
     assert entry.manifest is not None  # it has parameters
-    if shared := entry.manifest.values.get(BUFFERS):  # an outer method's (atoll.model.buffers)
-        found[BUFFERS] = {
+    # Saved by an outer method (atoll.model.buffers).
+    if shared := entry.manifest.values.get(BUFFERS):
+        groups[BUFFERS] = {
             name: one.clone() for name, one in tensors_in(base64.b64decode(shared)).items()
         }
-    return found[GROUP] | found[BUFFERS]
+    return groups[GROUP] | groups[BUFFERS]
 
 
-def _tensors(
+def _load_groups(
     storage: Storage, entry: Entry, groups: Sequence[str]
 ) -> dict[str, dict[str, torch.Tensor]]:
-    """Reads a part's tensors by group and name. Raises CheckpointError for a part that is
-    damaged."""
+    """Reads a part's tensors by group and name. Raises CheckpointError if it is damaged."""
     import torch
 
     files = () if entry.manifest is None else entry.manifest.files
@@ -204,34 +213,36 @@ def _tensors(
 
 
 def _untrained(model: Path, trained: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """The model's tensors that are not in the checkpoint; but not copies of a trained tensor there
-    (tied embeddings), of which the checkpoint has the new value."""
+    """Returns the base model's tensors that the checkpoint lacks.
+
+    Omits tensors that are tied to a trained one, such as tied embeddings, since they are stale.
+    """
     from safetensors import safe_open
 
-    found: dict[str, torch.Tensor] = {}
-    for path in _weights_of(model):
+    base: dict[str, torch.Tensor] = {}
+    for path in _weight_files(model):
         with safe_open(path, "pt") as file:
-            found |= {plain_name(name): file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-    if found and not found.keys() & trained.keys():
+            base |= {plain_name(name): file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+    if base and not base.keys() & trained.keys():
         raise MisuseError(
-            f"{model} is another model's: none of its tensors ({min(found)}, ...) is in the "
+            f"{model} is another model's: none of its tensors ({min(base)}, ...) is in the "
             f"checkpoint ({min(trained)}, ...)"
         )
     for name, tensor in trained.items():
-        if name in found and found[name].shape != tensor.shape:
+        if name in base and base[name].shape != tensor.shape:
             raise MisuseError(
-                f"{model} is another model's: {name} is {list(found[name].shape)} there, "
+                f"{model} is another model's: {name} is {list(base[name].shape)} there, "
                 f"{list(tensor.shape)} in the checkpoint"
             )
-    old = [found[name] for name in trained if name in found]
+    old = [base[name] for name in trained if name in base]
     return {
         name: tensor
-        for name, tensor in found.items()
-        if name not in trained and not any(_is_copy(tensor, one) for one in old)
+        for name, tensor in base.items()
+        if name not in trained and not any(_is_tied(tensor, one) for one in old)
     }
 
 
-def _is_copy(tensor: torch.Tensor, other: torch.Tensor) -> bool:
+def _is_tied(tensor: torch.Tensor, other: torch.Tensor) -> bool:
     """Detects a tied tensor. Constant tensors, such as fresh norms, are equal without being
     tied."""
     if tensor.shape != other.shape or not tensor.numel():
@@ -240,7 +251,7 @@ def _is_copy(tensor: torch.Tensor, other: torch.Tensor) -> bool:
     return not is_constant and bool((tensor == other).all())
 
 
-def _weights_of(model: Path) -> list[Path]:
+def _weight_files(model: Path) -> list[Path]:
     index = model / f"{WEIGHTS}.index.json"
     if index.is_file():
         names = set(json.loads(index.read_bytes())["weight_map"].values())
@@ -248,11 +259,13 @@ def _weights_of(model: Path) -> list[Path]:
     return [model / WEIGHTS] if (model / WEIGHTS).is_file() else []
 
 
-def _copy_beside(model: Path, draft: Path) -> tuple[str, ...]:
+def _copy_model_files(model: Path, draft: Path) -> tuple[str, ...]:
     names = sorted(
         path.name
         for path in model.iterdir()
-        if path.is_file() and path.suffix in _BESIDE and not path.name.endswith(".index.json")
+        if path.is_file()
+        and path.suffix in _COPIED_SUFFIXES
+        and not path.name.endswith(".index.json")
     )
     for name in names:
         shutil.copyfile(model / name, draft / name)

@@ -1,10 +1,10 @@
 """Names the folders that hold the parts of checkpoints, below a job's URL. Pure.
 
-    round-.../                     the state that islands share, where each has one process
-    shard-0-of-2/round-.../        a part of it, written by the first of two processes
-    own-ISLAND-0-of-2/round-.../   what the first of two processes of an island has for itself
+    round-.../                     the shared state, if islands have one process
+    shard-0-of-2/round-.../        the first of two parts of the shared state
+    own-ISLAND-0-of-2/round-.../   the first of two parts of an island's own state
 
-`part-00000` are folders of elastic islands, in which former versions wrote.
+Older versions wrote the parts of elastic islands to `part-00000`, `part-00001` and so on.
 """
 
 from __future__ import annotations
@@ -16,46 +16,46 @@ from urllib.parse import quote
 _SHARED = re.compile(r"shard-(\d{1,5})-of-(\d{1,5})")
 _OWN = re.compile(r"own-(.+)-(\d{1,5})-of-(\d{1,5})")
 _WORKER = re.compile(r"part-(\d{5})")
-_LONGEST = 150
-"""Characters of an island's name in a folder's: file systems take 255."""
+_MAX_NAME_CHARS = 150
+"""Limits an island's name within a folder name; file systems allow 255 characters in all."""
 
 
 def folder_of(number: int, count: int) -> str:
-    """The folder of part `number` of `count` of the shared state; empty: the URL itself."""
+    """Returns the folder for part `number` of `count` of the shared state; "" is the URL itself."""
     return "" if count == 1 else f"shard-{number}-of-{count}"
 
 
 def shard_of(folder: str) -> tuple[int, int] | None:
-    """(number, count) of the part that is written there; None: it is another folder."""
+    """Parses a shared-state folder's name as (number, count), or returns None."""
     match = _SHARED.fullmatch(folder)
     return (int(match[1]), int(match[2])) if match else None
 
 
 def worker_of(folder: str) -> int | None:
-    """The number of the elastic island's worker that wrote there; None: it is another folder."""
+    """Parses a legacy elastic folder's name as a worker number, or returns None."""
     match = _WORKER.fullmatch(folder)
     return int(match[1]) if match else None
 
 
 def own_name_of(island: str) -> str:
-    """An island's name as folders have it."""
+    """Escapes and shortens an island's name for use in a folder name."""
     name = quote(island, safe="")
-    if len(name) <= _LONGEST:
+    if len(name) <= _MAX_NAME_CHARS:
         return name
-    return f"{name[: _LONGEST - 17]}-{hashlib.sha256(island.encode()).hexdigest()[:16]}"
+    return f"{name[: _MAX_NAME_CHARS - 17]}-{hashlib.sha256(island.encode()).hexdigest()[:16]}"
 
 
 def own_folder_of(name: str, number: int, count: int) -> str:
-    """Returns the folder for the own state of process `number` of `count`. name: `own_name_of`."""
+    """Returns the folder for part `number` of `count` of an own state; see `own_name_of`."""
     return f"own-{name}-{number}-of-{count}"
 
 
 def owner_of(folder: str) -> tuple[str, int, int] | None:
-    """(name, number, count) of `own_folder_of`; None: it is another folder."""
+    """Parses an own-state folder's name as (name, number, count), or returns None."""
     match = _OWN.fullmatch(folder)
     return (match[1], int(match[2]), int(match[3])) if match else None
 
 
-def below(url: str, folder: str) -> str:
-    """The URL of a folder below another one."""
+def join_url(url: str, folder: str) -> str:
+    """Returns the URL of `folder` within `url`."""
     return f"{url.rstrip('/')}/{folder}" if folder else url

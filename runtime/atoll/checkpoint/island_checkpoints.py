@@ -1,7 +1,7 @@
-"""The checkpoints of one island's session: what is saved, when, and what a job begins from.
+"""Connects a session to its checkpoints: restores one at the start, and saves them after rounds.
 
-A committed round is the same on all members of its view, so the oldest of them writes the shared
-state. Each writes what it has for itself. Thread: the user's.
+All members of a view have the same state after a commit, so only the oldest writes the shared
+state. Every island writes its own state. Runs on the user's thread.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from atoll.checkpoint.checkpointer import Checkpointer, Lent, Tell
 from atoll.checkpoint.compression import mode_of
 from atoll.checkpoint.own_store import Beginning, OwnStore
-from atoll.checkpoint.part_store import Alone, Gatherer, PartStore
+from atoll.checkpoint.part_store import Gatherer, LocalGatherer, PartStore
 from atoll.checkpoint.write import Origin, Snapshot
 from atoll.errors import MismatchError
 
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 Members = Callable[[], Sequence[tuple[str, str]]]
-"""The present view: ids in hex and islands, by rank."""
+"""Returns (hex peer id, island name) for each member of the current view, by rank."""
 
 
 class Saved(Protocol):
-    """The interface through which checkpoints save and restore a state. Called by the user's thread
-    only."""
+    """A state that can be saved to and restored from checkpoints. Used on the user's thread."""
 
     line: str
-    """Identifies this start of the job (atoll.checkpoint.parts). A joiner receives it with the
+    """Identifies this run of the job (see `atoll.checkpoint.parts`). Joiners fetch it with the
     state."""
 
     beginning: Beginning | None
-    """Says where the job has begun, until its first round is over. A joiner receives it, too."""
+    """The checkpoint that the job resumed from, until its first round ends. Joiners fetch it
+    too."""
 
     @property
     def round(self) -> int:
@@ -47,42 +47,45 @@ class Saved(Protocol):
 
     @property
     def counts(self) -> str:
-        """Names the unit of `round` in messages: "round" or "step"."""
+        """The unit of `round` in messages: "round" or "step"."""
 
     def snapshot(self) -> Snapshot:
-        """The shared state at the end of the last round, lent for as long as the snapshot lives."""
+        """Returns the shared state after the last round. It is unchanged while the snapshot
+        lives."""
 
     def restoring(self, values: dict[str, Any]) -> Targets:
-        """Returns the targets for the tensors of a checkpoint with these values. Raises
-        MismatchError for another model's."""
+        """Returns the tensors to fill from a checkpoint whose manifest has these `values`.
+
+        Raises MismatchError if the checkpoint belongs to another model.
+        """
 
     def restored(self, values: dict[str, Any]) -> None:
-        """Makes the filled targets the present state."""
+        """Adopts the filled tensors as the current state."""
 
     def own_snapshot(self) -> Snapshot | None:
         """Copies this island's own state, if it has any."""
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:
-        """Does for `own_snapshot` what `restoring` does for the shared state."""
+        """Returns the tensors to fill from a saved `own_snapshot`."""
 
     def restored_own(self) -> None:
-        """The targets are filled. Raises MismatchError when it does not fit."""
+        """Adopts the filled own state. Raises MismatchError if it does not fit."""
 
 
 class IslandCheckpoints:
-    """The checkpoints of one session, if it writes any."""
+    """Saves and restores one session's state. Does nothing unless `checkpoint_url` is set."""
 
     def __init__(self, is_oldest: Callable[[int], bool], members: Members) -> None:
-        """is_oldest: whether this island was the oldest of the view of an epoch."""
+        """`is_oldest(epoch)` returns whether this island was the oldest member of that view."""
         self.saved: Saved | None = None
-        """The state that they hold."""
+        """The state to save."""
         self._is_oldest, self._members = is_oldest, members
         self._job = ""
         self._checkpointer: Checkpointer | None = None
         self._shared: PartStore | None = None
         self._own: OwnStore | None = None
         self._keeps_own = False
-        self._gatherer: Gatherer = Alone()
+        self._gatherer: Gatherer = LocalGatherer()
         self._epoch = 0  # the view in which the last round ended
 
     def open(
@@ -128,41 +131,45 @@ class IslandCheckpoints:
             metrics=_metrics(metrics),
         )
 
-    # --- beginning --------------------------------------------------------------------------------
+    # --- restoring --------------------------------------------------------------------------------
 
     def restore(self, saved: Saved) -> bool:
-        """The members start from this island's state: the newest checkpoint, if it is newer.
+        """Loads the newest checkpoint into `saved` if it is newer, and returns whether it did.
 
-        Returns whether it was. Raises what `PartStore.restore` does; its errors are told, too.
+        Called on the island whose state the other members will fetch. Reports damaged checkpoints,
+        and raises the errors of `PartStore.restore`.
         """
         checkpointer, shared, own = self._checkpointer, self._shared, self._own
         if checkpointer is None or shared is None or own is None:
             return False
         checkpointer.counts = saved.counts
-        found = shared.restore(
+        restored = shared.restore(
             job=self._job,
             newer_than=saved.round,
             begin=saved.restoring,
             on_damaged=checkpointer.damaged,
             gatherer=self._gatherer,
         )
-        if found is not None:
-            saved.restored(found.manifest.values)
+        if restored is not None:
+            saved.restored(restored.manifest.values)
             checkpointer.restored(
-                found.manifest.round,
-                f"{shared.url}/{found.name}",
-                is_news=shared.number == 0,  # all begin with the same
+                restored.manifest.round,
+                f"{shared.url}/{restored.name}",
+                is_news=shared.number == 0,  # One event per island is enough.
             )
             try:
-                saved.beginning = own.beginning(found.name, self._members())
+                saved.beginning = own.beginning(restored.name, self._members())
             except OSError as error:
                 logger.warning("%s: what the islands had for themselves: %s", shared.job_url, error)
         saved.line = shared.line
-        return found is not None
+        return restored is not None
 
     def restore_own(self, saved: Saved, peer: str) -> bool:
-        """Loads the own state that was assigned to this island, if the job began from a checkpoint.
-        peer: this process's id, in hex. Returns whether it does."""
+        """Loads the own state that is assigned to `peer`, this process's id in hex.
+
+        Returns False if the job did not resume from a checkpoint, no state is assigned, or loading
+        fails.
+        """
         beginning = saved.beginning
         if self._own is None or beginning is None or beginning.round != saved.round:
             return False
@@ -188,33 +195,32 @@ class IslandCheckpoints:
     # --- writing ----------------------------------------------------------------------------------
 
     def round_over(self, epoch: int) -> None:
-        """A round has committed in view `epoch`: writes it, if it is due."""
+        """Starts a checkpoint, if one is due, of the round that committed in view `epoch`."""
         self._epoch = epoch
         checkpointer, saved = self._checkpointer, self.saved
         if checkpointer is not None and saved is not None and checkpointer.is_due(saved.round):
-            checkpointer.round_over(saved.round, self._lend)
+            checkpointer.round_over(saved.round, self._take_snapshots)
 
     def finish(self, timeout_s: float) -> None:
-        """Completes what is being written, and writes the last round; no longer than
-        `timeout_s`."""
+        """Finishes the current write and saves the last round, waiting at most `timeout_s`."""
         if self._checkpointer is not None:
             round_ = 0 if self.saved is None or not self._epoch else self.saved.round
-            self._checkpointer.finish(round_, self._lend, timeout_s)
+            self._checkpointer.finish(round_, self._take_snapshots, timeout_s)
 
-    def _lend(self) -> list[Lent]:
+    def _take_snapshots(self) -> list[Lent]:
         saved, shared, own = self.saved, self._shared, self._own
-        assert saved is not None  # it is due
+        assert saved is not None  # Only a saved state makes a checkpoint due.
         assert shared is not None
         assert own is not None
-        lent = []
+        requests = []
         if self._is_oldest(self._epoch):
-            lent.append(
+            requests.append(
                 Lent(store=shared, snapshot=saved.snapshot(), epoch=self._epoch, line=saved.line)
             )
         snapshot = saved.own_snapshot() if self._keeps_own else None
         if snapshot is not None:
-            lent.append(Lent(store=own, snapshot=snapshot, epoch=self._epoch, line=saved.line))
-        return lent
+            requests.append(Lent(store=own, snapshot=snapshot, epoch=self._epoch, line=saved.line))
+        return requests
 
 
 def _metrics(metrics: IslandMetrics | None) -> CheckpointMetrics | None:

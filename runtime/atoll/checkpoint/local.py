@@ -1,9 +1,9 @@
-"""Checkpoints in a folder: a temporary folder is filled, synced and renamed as a whole.
+"""Checkpoint storage in a folder. A part is written to a temporary folder, synced and renamed.
 
-A writer holds a lock (flock) on its temporary folder, which ends with its process, whatever ends
-it. So a folder without a lock is abandoned, if its writer ran on this machine. On NFS, other
-machines do not see a folder's lock. So a temporary folder's name says on which machine its writer
-runs, and others leave it alone for a day.
+The writer holds an flock on its temporary folder, which the kernel releases however the process
+ends. An unlocked folder is therefore abandoned, provided that its writer ran on this machine. On
+NFS other machines cannot see the lock, so the folder's name identifies the writer's machine, and
+other machines wait a day before they remove it.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ logger = logging.getLogger(__name__)
 
 TEMPORARY = ".tmp-"
 STALE_S = 60.0
-"""A new folder is left alone for this time, because its writer may not hold the lock yet."""
+"""The age before an unlocked folder is removed; a new one may not have been locked yet."""
 FOREIGN_STALE_S = 86_400.0
-"""Another machine's folder is left alone for this time, which no single file takes to write."""
+"""The age before another machine's folder is removed; no single file takes this long to write."""
 _DELETED = "deleted-"
 
 
@@ -44,7 +44,7 @@ def machine() -> str:
 
 
 def sync_folder(path: Path) -> None:
-    """Makes the names in a folder durable."""
+    """Makes a folder's entries durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -53,12 +53,13 @@ def sync_folder(path: Path) -> None:
 
 
 class LocalStorage:
-    """A folder of this machine's file system (which may be shared, as NFS is)."""
+    """Implements `Storage` on a mounted file system, which may be shared, like NFS."""
 
     reads_are_cheap = True
 
     def __init__(self, path: str) -> None:
-        # No shell expands "~" in a configuration file. Former versions made a folder of that name.
+        # Expand "~", since no shell does so in a configuration file. Older versions created a
+        # folder literally named "~"; keep using it if it exists.
         self.root = Path(path if Path("~").is_dir() else os.path.expanduser(path)).absolute()
         self.url = str(self.root)
 
@@ -74,7 +75,7 @@ class LocalStorage:
     def draft(self, name: str) -> LocalDraft:
         if not self.root.is_dir():
             self.root.mkdir(parents=True, exist_ok=True)
-            with contextlib.suppress(OSError):  # not ours to open, perhaps
+            with contextlib.suppress(OSError):  # The parent may not be readable.
                 sync_folder(self.root.parent)
         return LocalDraft(self.root, name)
 
@@ -92,7 +93,7 @@ class LocalStorage:
 
     def clean(self) -> None:
         for path in self.root.glob(f"{TEMPORARY}*"):
-            with contextlib.suppress(OSError):  # gone meanwhile, or not ours
+            with contextlib.suppress(OSError):  # It may be gone already, or another user's.
                 if _is_abandoned(path, time.time() - path.stat().st_mtime):
                     logger.info("removing %s, which a writer that died has left", path)
                     shutil.rmtree(path, ignore_errors=True)
@@ -106,7 +107,7 @@ class LocalDraft:
         self._path = root / f"{TEMPORARY}{machine()}-{name}"
         self._path.mkdir()
         self._lock = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
-        with contextlib.suppress(OSError):  # a file system without locks: see _is_abandoned
+        with contextlib.suppress(OSError):  # Locks may be unsupported; see _is_abandoned.
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def write(self, file: str, chunks: Iterable[memoryview]) -> None:
@@ -148,7 +149,7 @@ def _is_abandoned(path: Path, age_s: float) -> bool:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
-    except OSError:  # no locks here
+    except OSError:  # The file system has no locks.
         return age_s > FOREIGN_STALE_S
     finally:
         os.close(fd)

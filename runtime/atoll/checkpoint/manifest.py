@@ -1,7 +1,7 @@
-"""Encodes and decodes a checkpoint's `manifest.json`. Pure functions; docs/checkpoints.md lists it.
+"""Encodes and decodes a part's `manifest.json`, as specified in docs/checkpoints.md. Pure.
 
-The manifest carries the size and the digest of every file, and a digest of itself, so that a cut
-file, a flipped byte and a missing file are all found out before anything is restored.
+The manifest holds the size and digest of every file, and a digest of itself, so that a restore
+detects truncated, corrupt and missing files.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MAX_BYTES = 64 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileEntry:
-    """A safetensors file: the tensors in it (name to [dtype, shape]), by their group."""
+    """One safetensors file of a tensor group. `tensors` maps each name to [dtype, shape]."""
 
     name: str
     group: str
@@ -35,9 +35,11 @@ class FileEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Part:
-    """Identifies one part of a checkpoint of several processes. `line` names the start of the job
-    that wrote it (atoll.checkpoint.parts). `whole` is the newest round for which the writer had
-    seen all parts, or 0."""
+    """Identifies a part within its checkpoint.
+
+    `line` identifies the run of the job that wrote it (see `atoll.checkpoint.parts`). `whole` is
+    the newest round for which the writer had seen all parts, or 0.
+    """
 
     shard: int
     shards: int
@@ -56,9 +58,11 @@ class Piece:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """Describes one part. `values` holds the method's round, ledger and identity as JSON. `pieces`
-    locates the parameters of which this part has only a piece. `part` and `pieces` are None where a
-    former version left them out."""
+    """The metadata of one part.
+
+    `values` holds the method's round, ledger and identity as JSON. `pieces` locates the parameters
+    of which this part has only a piece. Older versions wrote neither `part` nor `pieces`.
+    """
 
     job: str
     round: int
@@ -79,7 +83,7 @@ class Manifest:
 
 
 def digest(data: bytes | memoryview) -> str:
-    """xxh3, 128 bits, hex: finds accidents, not forgers."""
+    """Returns the 128-bit xxh3 hash in hex. It detects corruption, not tampering."""
     return xxhash.xxh3_128_hexdigest(data)
 
 
@@ -96,17 +100,17 @@ def encode(manifest: Manifest) -> bytes:
 
 
 def decode(data: bytes) -> Manifest:
-    """Raises ValueError with one clause that says what is wrong with these bytes."""
+    """Parses and verifies a manifest. Raises ValueError with a short clause naming the problem."""
     try:
         value = json.loads(data)
         if not isinstance(value, dict):
             raise ValueError("not a manifest")
         if value.get("format") != FORMAT:
             raise ValueError(f"format {value.get('format')}, this release reads {FORMAT}")
-        found = value.pop("digest", None)
-        if found != digest(_canonical(value)):
+        stored_digest = value.pop("digest", None)
+        if stored_digest != digest(_canonical(value)):
             raise ValueError("the manifest's digest does not match")
-        return _parsed(value)
+        return _parse_manifest(value)
     except (UnicodeDecodeError, json.JSONDecodeError, RecursionError):
         raise ValueError("the manifest is not JSON (cut off?)") from None
     except (LookupError, TypeError, AttributeError, OverflowError) as error:
@@ -117,7 +121,7 @@ def _canonical(value: Mapping[str, Any]) -> bytes:
     return json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
 
 
-def _parsed(value: Mapping[str, Any]) -> Manifest:
+def _parse_manifest(value: Mapping[str, Any]) -> Manifest:
     manifest = Manifest(
         job=str(value["job"]),
         round=int(value["round"]),
@@ -137,19 +141,19 @@ def _parsed(value: Mapping[str, Any]) -> Manifest:
             )
             for entry in value["files"]
         ),
-        part=_part(value.get("part")),
-        pieces=_pieces(value.get("pieces")),
+        part=_parse_part(value.get("part")),
+        pieces=_parse_pieces(value.get("pieces")),
     )
     names = [entry.name for entry in manifest.files]
-    wrong = next((name for name in names if not is_file_name(name)), None)
-    if wrong is not None:
-        raise ValueError(f"the manifest names a file {wrong!r}")
+    invalid = next((name for name in names if not is_file_name(name)), None)
+    if invalid is not None:
+        raise ValueError(f"the manifest names a file {invalid!r}")
     if len(set(names)) != len(names) or manifest.round < 0 or not math.isfinite(manifest.created_s):
         raise ValueError("the manifest names a file twice, or its numbers make no sense")
     return manifest
 
 
-def _part(value: Mapping[str, Any] | None) -> Part | None:
+def _parse_part(value: Mapping[str, Any] | None) -> Part | None:
     if value is None:
         return None
     return Part(
@@ -160,7 +164,7 @@ def _part(value: Mapping[str, Any] | None) -> Part | None:
     )
 
 
-def _pieces(value: Mapping[str, Any] | None) -> dict[str, Piece] | None:
+def _parse_pieces(value: Mapping[str, Any] | None) -> dict[str, Piece] | None:
     if value is None:
         return None
     return {

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-_SECONDS = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000, 3000)
+_BUCKETS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000, 3000)
 
 
 class CheckpointMetrics:
-    """Counts writes, failures and bytes. Thread: any."""
+    """Counts writes, failures and bytes. Thread-safe."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         from prometheus_client import Counter, Gauge, Histogram
@@ -31,7 +31,7 @@ class CheckpointMetrics:
             "atoll_checkpoints_damaged", "Passed over while restoring.", registry=registry
         )
         self.seconds = Histogram(
-            "atoll_checkpoint_seconds", "Time of one write.", buckets=_SECONDS, registry=registry
+            "atoll_checkpoint_seconds", "Time of one write.", buckets=_BUCKETS_S, registry=registry
         )
         self.bytes = Counter("atoll_checkpoint_bytes", "Bytes written.", registry=registry)
         self.last_success = Gauge(

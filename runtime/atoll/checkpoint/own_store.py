@@ -1,7 +1,8 @@
-"""Stores an island's own state, one part for each process. A stamp ties each part to a checkpoint
-of the shared state. docs/checkpoints.md.
+"""Stores an island's own state, such as its inner optimizer, in one part per process.
 
-Thread: `restore` is the user's; what writes is the checkpoint thread's.
+Each part carries the stamp of the shared checkpoint that it belongs to (docs/checkpoints.md).
+
+Reading runs on the user's thread, writing on the checkpoint thread.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from atoll.checkpoint import read as reading
-from atoll.checkpoint.folders import below, own_folder_of, own_name_of, owner_of
+from atoll.checkpoint.folders import join_url, own_folder_of, own_name_of, owner_of
 from atoll.checkpoint.manifest import Part
 from atoll.checkpoint.part_store import Begin, delete, problem_with
-from atoll.checkpoint.parts import stamp_of, surplus
+from atoll.checkpoint.parts import obsolete_own_parts, stamp_of
 from atoll.checkpoint.read import Entry
 from atoll.checkpoint.rules import round_of
 from atoll.checkpoint.storage import open_storage
@@ -37,7 +38,7 @@ _DIGITS = re.compile(r"([0-9]+)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Beginning:
-    """The checkpoint that the running job began from. `heirs` maps each member's id, in hex, to the
+    """The checkpoint that the job resumed from. `heirs` maps each member's hex peer id to the
     island whose own state it takes over."""
 
     round: int
@@ -45,12 +46,12 @@ class Beginning:
     heirs: Mapping[str, str]
 
     def to_json(self) -> dict[str, Any]:
-        """The form in which members send it to each other."""
+        """Encodes it as a JSON value for the shared state."""
         return {"round": self.round, "stamp": self.stamp, "heirs": dict(self.heirs)}
 
 
 def beginning_from(value: Mapping[str, Any]) -> Beginning:
-    """The inverse of `to_json`. Raises KeyError, TypeError or ValueError for anything else."""
+    """Decodes the result of `to_json`. Raises KeyError, TypeError or ValueError if malformed."""
     return Beginning(
         round=int(value["round"]),
         stamp=str(value["stamp"]),
@@ -58,30 +59,35 @@ def beginning_from(value: Mapping[str, Any]) -> Beginning:
     )
 
 
-def heirs(members: Sequence[tuple[str, str]], there: Collection[str]) -> dict[str, str]:
-    """Assigns the saved own states to members. `members` has ids and islands by rank; `there` has
-    the own names of the islands that saved a state.
+def assign_heirs(members: Sequence[tuple[str, str]], saved: Collection[str]) -> dict[str, str]:
+    """Assigns saved own states to members, and returns the state's name for each peer id.
 
-    An island takes what one of its name has left. The others take the rest, by rank and by name;
-    a member that gets none begins as a joiner does, and surplus states stay unused.
+    An island gets the state that was saved under its name. The remaining members, by rank, get the
+    remaining states, by name. A member without a state starts like a joiner.
+
+    Args:
+        members: (peer id, island name) of each member, by rank.
+        saved: The `own_name_of` each island that saved a state.
     """
-    found = {peer: own_name_of(island) for peer, island in members if own_name_of(island) in there}
-    rest = sorted(set(there) - set(found.values()), key=_natural)
-    empty = [peer for peer, _ in members if peer not in found]
-    return found | dict(zip(empty, rest, strict=False))
+    by_name = {
+        peer: own_name_of(island) for peer, island in members if own_name_of(island) in saved
+    }
+    unclaimed = sorted(set(saved) - set(by_name.values()), key=_natural_sort_key)
+    unassigned = [peer for peer, _ in members if peer not in by_name]
+    return by_name | dict(zip(unassigned, unclaimed, strict=False))
 
 
-def _natural(name: str) -> list[tuple[int, str]]:
+def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     return [(int(part) if part.isdecimal() else -1, part) for part in _DIGITS.split(name)]
 
 
 class OwnStore:
     """Writes and reads one process's part of its island's own state."""
 
-    is_counted = False
+    counts_in_metrics = False
 
     def __init__(self, shared: PartStore, island: str) -> None:
-        """shared: where the same process writes its part of the shared state."""
+        """`shared` is the store for this process's part of the shared state."""
         self._shared = shared
         self._number, self._count = shared.number, shared.count
         self._storage = self._storage_of(own_name_of(island), self._number)
@@ -93,15 +99,17 @@ class OwnStore:
         return self._storage.url
 
     @property
-    def what(self) -> str:
+    def description(self) -> str:
         return "checkpoint of this island's own state"
 
     def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> Written:
         part = Part(shard=self._number, shards=self._count, line=line, whole=0)
-        pace = self._shared.pace
-        return write(self._storage, snapshot, origin, epoch=epoch, part=part, pace=pace)
+        compression = self._shared.compression
+        return write(
+            self._storage, snapshot, origin, epoch=epoch, part=part, compression=compression
+        )
 
-    def is_news(self, written: Written) -> bool:
+    def completes_checkpoint(self, written: Written) -> bool:
         return False
 
     def retire(self, written: Written, keep: int) -> list[str]:
@@ -110,10 +118,10 @@ class OwnStore:
         if problem is not None:
             raise OSError(problem)
         names, shared = self._storage.names(), self._shared.storage.names()
-        gone = surplus(names, shared=shared, keep=keep)
-        delete(self._storage, gone)
+        obsolete = obsolete_own_parts(names, shared=shared, keep=keep)
+        delete(self._storage, obsolete)
         self._storage.clean()
-        return gone
+        return obsolete
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -121,32 +129,34 @@ class OwnStore:
         """Assigns own states to the members that resume from this part of the shared state. All
         processes of an island get the same result. Raises OSError."""
         round_, stamp = round_of(name) or 0, stamp_of(name)
-        complete: dict[str, int] = {}
+        part_counts: dict[str, int] = {}
         root = open_storage(self._shared.job_url)
         for folder in root.folders() if stamp else ():
-            place = owner_of(folder)
-            if place is not None and place[2] == self._count:
-                names = open_storage(below(self._shared.job_url, folder)).names()
-                there = any((round_of(one), stamp_of(one)) == (round_, stamp) for one in names)
-                complete[place[0]] = complete.get(place[0], 0) + there
-        left = [owner for owner, parts in complete.items() if parts == self._count]
-        return Beginning(round=round_, stamp=stamp, heirs=heirs(members, left))
+            parsed = owner_of(folder)
+            if parsed is not None and parsed[2] == self._count:
+                names = open_storage(join_url(self._shared.job_url, folder)).names()
+                has_part = any((round_of(one), stamp_of(one)) == (round_, stamp) for one in names)
+                part_counts[parsed[0]] = part_counts.get(parsed[0], 0) + has_part
+        saved_islands = [owner for owner, parts in part_counts.items() if parts == self._count]
+        return Beginning(round=round_, stamp=stamp, heirs=assign_heirs(members, saved_islands))
 
     def restore(self, beginning: Beginning, peer: str, begin: Begin) -> str:
-        """Copies what this member is to go on from into the targets that `begin` gives for its
-        values. Returns the problem, one clause; "" if there is none, or nothing for it."""
+        """Loads the own state assigned to `peer` into the tensors that `begin` returns.
+
+        Returns a description of the problem, or "" on success or if no state is assigned.
+        """
         name = beginning.heirs.get(peer)
         if name is None:
             return ""
-        # Each process has saved one slice of the state that several of them hold alike.
+        # State that is replicated across processes was saved in slices, one per process.
         numbers = [self._number, *(n for n in range(self._count) if n != self._number)]
         missing: dict[str, dict[str, torch.Tensor]] = {}
         try:
             for number in numbers:
                 storage = self._storage_of(name, number)
-                entry = _entry_of(storage, beginning)
+                entry = _find_entry(storage, beginning)
                 if number == self._number:
-                    assert entry.manifest is not None  # `_entry_of` looks
+                    assert entry.manifest is not None  # checked by `_find_entry`
                     missing = {group: {**t} for group, t in begin(entry.manifest.values).items()}
                 for group, key in reading.load_some(storage, entry, missing):
                     del missing[group][key]
@@ -157,13 +167,15 @@ class OwnStore:
         return f"{name}: {min(key for tensors in missing.values() for key in tensors)} is missing"
 
     def _storage_of(self, name: str, number: int) -> Storage:
-        return open_storage(below(self._shared.job_url, own_folder_of(name, number, self._count)))
+        return open_storage(
+            join_url(self._shared.job_url, own_folder_of(name, number, self._count))
+        )
 
 
-def _entry_of(storage: Storage, beginning: Beginning) -> Entry:
-    """The part that goes with the shared state. Raises CheckpointError when there is none."""
+def _find_entry(storage: Storage, beginning: Beginning) -> Entry:
+    """Returns the part that belongs to the resumed checkpoint, or raises CheckpointError."""
     for entry in reading.survey(storage):
-        is_its = (entry.round, stamp_of(entry.name)) == (beginning.round, beginning.stamp)
-        if is_its and entry.manifest is not None:
+        matches = (entry.round, stamp_of(entry.name)) == (beginning.round, beginning.stamp)
+        if matches and entry.manifest is not None:
             return entry
     raise CheckpointError(f"{storage.url} has nothing whole of round {beginning.round}")

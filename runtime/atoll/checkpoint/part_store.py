@@ -1,8 +1,8 @@
-"""One part of a job's checkpoints, as the process that holds it sees them: it writes its own part,
-and begins from a checkpoint of which all can read theirs. docs/checkpoints.md.
+"""Writes, prunes and restores one process's part of the shared state (docs/checkpoints.md).
 
-An island of one process has the only part, number 0 of 1. Thread: `restore` is the user's; what
-writes is the checkpoint thread's.
+Each process of an island writes its part independently. To restore, they agree on the newest
+checkpoint of which each can read its part. A single-process island has part 0 of 1. Reading runs on
+the user's thread, writing on the checkpoint thread.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
-from atoll.checkpoint import parts as rules
+from atoll.checkpoint import parts
 from atoll.checkpoint import read as reading
-from atoll.checkpoint.compression import Mode, Pace
-from atoll.checkpoint.folders import below, folder_of, owner_of, shard_of, worker_of
+from atoll.checkpoint.compression import CompressionPolicy, Mode
+from atoll.checkpoint.folders import folder_of, join_url, owner_of, shard_of, worker_of
 from atoll.checkpoint.manifest import Manifest, Part
 from atoll.checkpoint.read import Damaged, Entry, Targets
 from atoll.checkpoint.rules import Known, round_of
@@ -28,17 +28,18 @@ from atoll.errors import CheckpointError, ConfigError
 logger = logging.getLogger(__name__)
 
 Begin = Callable[[dict[str, Any]], Targets]
+"""Returns the tensors that a restore should fill, given the `values` of a manifest."""
 
 
 class Gatherer(Protocol):
-    """Lets the holders of all parts tell each other what they found."""
+    """An all-gather among the processes that hold a checkpoint's parts."""
 
     def gather(self, produce: Callable[[], Any]) -> list[Any]:
-        """Returns every holder's JSON value, by part. All holders must call it equally often."""
+        """Returns each process's `produce()`, a JSON value, by part. All processes must call it."""
 
 
-class Alone:
-    """The `Gatherer` of the only holder."""
+class LocalGatherer:
+    """Implements `Gatherer` for a single process."""
 
     def gather(self, produce: Callable[[], Any]) -> list[Any]:
         return [produce()]
@@ -57,36 +58,34 @@ class Restored:
 class PartStore:
     """Writes and reads part `number` of `count` of the shared state."""
 
-    is_counted = True
+    counts_in_metrics = True
 
     def __init__(
         self, url: str, number: int = 0, count: int = 1, *, compress: Mode = "never"
     ) -> None:
-        """`url` holds all the job's checkpoints; `compress` applies to their files. Raises
-        ConfigError."""
+        """`url` is the job's checkpoint URL. Raises ConfigError if it is unusable."""
         self.job_url = url
         self.number, self.count = number, count
         self._root = open_storage(url)
-        self._storages = [open_storage(below(url, folder_of(n, count))) for n in range(count)]
+        self._storages = [open_storage(join_url(url, folder_of(n, count))) for n in range(count)]
         self.storage = self._storages[number]
-        """Holds this part's versions."""
-        self.pace = Pace(mode=compress)
-        """Tracks the speed of writing, which decides whether to compress."""
+        """The folder that holds this part of every checkpoint."""
+        self.compression = CompressionPolicy(mode=compress)
         self.line = ""
-        """The line of checkpoints that `restore` has begun."""
+        """Identifies this run of the job; set by `restore`."""
         self.floor: int | None = None
-        """A round of which a whole checkpoint stays, and all newer ones: other islands need it."""
+        """If set, checkpoints are kept back to this round, because other islands need them."""
 
     # --- writing ----------------------------------------------------------------------------------
 
     @property
     def url(self) -> str:
-        """Names the location of this part's versions in messages."""
+        """The location of this part, for messages."""
         return self.storage.url
 
     @property
-    def what(self) -> str:
-        """Names what is written, for messages."""
+    def description(self) -> str:
+        """A description of the contents, for messages."""
         return (
             "checkpoint"
             if self.count == 1
@@ -94,75 +93,85 @@ class PartStore:
         )
 
     def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> Written:
-        """Writes this part of a round's checkpoint. Raises OSError; nothing remains then."""
+        """Writes this part of a checkpoint. On OSError, nothing is left behind."""
         whole = max((version.round for version in self.whole()), default=0)
         part = Part(shard=self.number, shards=self.count, line=line, whole=whole)
-        return write(self.storage, snapshot, origin, epoch=epoch, part=part, pace=self.pace)
+        return write(
+            self.storage, snapshot, origin, epoch=epoch, part=part, compression=self.compression
+        )
 
-    def is_news(self, written: Written) -> bool:
-        """Whether all other parts are there, too. At least the last of several concurrent writers
-        sees that. Raises OSError."""
+    def completes_checkpoint(self, written: Written) -> bool:
+        """Returns whether all other parts of the checkpoint exist too. Raises OSError.
+
+        Among concurrent writers, at least the last one gets True.
+        """
         return any(written.name in version.names for version in self.whole())
 
-    def whole(self) -> list[rules.Version]:
-        """The checkpoints of which all parts are there, newest first, by their names alone."""
+    def whole(self) -> list[parts.Version]:
+        """Returns the whole checkpoints, newest first, without reading any manifest."""
         listed = [
             [Known(name=name, round=round_of(name) or 0, created_s=0.0) for name in storage.names()]
             for storage in self._storages
         ]
-        return rules.versions(listed)
+        return parts.versions(listed)
 
     def retire(self, written: Written, keep: int) -> list[str]:
-        """Deletes those versions of this part that no whole checkpoint needs, down to the newest
-        `keep`, and what former islands left of the same age; returns the names of the former.
+        """Deletes this process's parts that are older than the newest `keep` whole checkpoints.
 
-        Raises OSError when the one just written cannot be read back. Nothing is deleted then, but
-        for that one if there are other parts: their holders are not to count on it.
+        Returns their names. Equally old parts of departed islands and of earlier layouts are
+        deleted too.
+
+        Raises OSError if the part just written cannot be read back. Older parts are then kept. If
+        the checkpoint has other parts, the bad one is deleted so that their writers do not count
+        it.
         """
         problem = problem_with(self.storage, written)
         if problem is not None:
-            there = self.storage.names()
-            if written.name not in there and any(name > written.name for name in there):
+            existing = self.storage.names()
+            if written.name not in existing and any(name > written.name for name in existing):
                 logger.info("%s was deleted by a writer that is ahead", written.name)
                 return []
             if self.count > 1:
                 delete(self.storage, [written.name])
             raise OSError(problem)
-        assert written.manifest.part is not None  # `write` made it
+        assert written.manifest.part is not None  # set by `write`
         line = written.manifest.part.line
         entries = reading.survey(self.storage)
         names = [storage.names() for storage in self._storages]
-        bad = {entry.name for entry in entries if entry.manifest is None}
-        names[self.number] = [name for name in names[self.number] if name not in bad]
-        needed = rules.needed(
+        unreadable = {entry.name for entry in entries if entry.manifest is None}
+        names[self.number] = [name for name in names[self.number] if name not in unreadable]
+        retention = parts.retention(
             names,
             number=self.number,
             keep=keep,
-            sure=written.name,
+            verified=written.name,
             line=[entry.name for entry in entries if _line_of(entry) == line],
             floor=self.floor,
         )
-        if needed is None:
+        if retention is None:
             return []
-        gone = needed.expendable([*names[self.number], *bad])
-        delete(self.storage, gone)
+        obsolete = retention.expendable([*names[self.number], *unreadable])
+        delete(self.storage, obsolete)
         self.storage.clean()
-        if self.number == 0 and self.count > 1:  # a single part lies in no folder
-            delete(self._root, needed.expendable(self._root.names()))
+        if self.number == 0 and self.count > 1:  # Single-part checkpoints are in the root.
+            delete(self._root, retention.expendable(self._root.names()))
         for folder in self._root.folders():
-            if self._looks_after(folder):
-                storage = open_storage(below(self.job_url, folder))
-                delete(storage, needed.expendable(storage.names()))
-        return gone
+            if self._prunes(folder):
+                storage = open_storage(join_url(self.job_url, folder))
+                delete(storage, retention.expendable(storage.names()))
+        return obsolete
 
-    def _looks_after(self, folder: str) -> bool:
-        """Whether old parts there are this holder's to delete: those of islands with this part's
-        number, which may have left, and of checkpoints of another number of parts."""
-        own, place, worker = owner_of(folder), shard_of(folder), worker_of(folder)
+    def _prunes(self, folder: str) -> bool:
+        """Returns whether this process prunes the folder.
+
+        It prunes its part of every island's own state, since the island may have left, and its
+        share of the folders written with another number of parts.
+        """
+        own, shard, worker = owner_of(folder), shard_of(folder), worker_of(folder)
         if own is not None:
             return own[1:] == (self.number, self.count)
-        if place is not None:
-            number, count = place
+        if shard is not None:
+            number, count = shard
             return count != self.count and number % self.count == self.number
         return worker is not None and worker % self.count == self.number
 
@@ -177,44 +186,54 @@ class PartStore:
         on_damaged: Callable[[str, str], None],
         gatherer: Gatherer | None = None,
     ) -> Restored | None:
-        """Copies this part of the newest checkpoint that all can read into the targets that `begin`
-        gives for its values. None: there is none after round `newer_than`.
+        """Loads this part of the newest checkpoint that all processes can read, and sets `line`.
 
-        All holders call it, and return the same round, or raise. gatherer: theirs; None: there is
-        one. `on_damaged(name, problem)` hears of each part that is passed over. Sets `line`.
-        Raises ConfigError when another job wrote here, or islands of another number of processes;
-        CheckpointError when nothing can be read or no checkpoint is whole; and what `begin` raises.
+        All processes of the island must call this. They restore the same round, or all raise.
+
+        Args:
+            job: The job's name, which the checkpoints must match.
+            newer_than: The round of the state that this process already has.
+            begin: Returns the tensors to fill, given a manifest's values. Its errors propagate.
+            on_damaged: Called with (name, problem) for each damaged part of this process.
+            gatherer: Connects the processes; None for a single process.
+
+        Returns:
+            The restored part, or None if there is no newer checkpoint.
+
+        Raises:
+            ConfigError: Another job, or islands of another size, wrote to this URL.
+            CheckpointError: The URL cannot be listed, or no checkpoint is whole.
         """
-        gatherer = gatherer or Alone()
+        gatherer = gatherer or LocalGatherer()
         entries: dict[str, Entry] = {}
 
-        def found() -> dict[str, Any]:
+        def list_parts() -> dict[str, Any]:
             entries.update((entry.name, entry) for entry in self._survey(job))
-            return _as_json(list(entries.values()), newer_than)
+            return _listing_to_json(list(entries.values()), newer_than)
 
-        told = gatherer.gather(found)
-        self.line = rules.line_of(each["token"] for each in told)
-        listings = [_listing(each) for each in told]
-        choice = rules.choose(listings)
+        reports = gatherer.gather(list_parts)
+        self.line = parts.line_of(report["token"] for report in reports)
+        listings = [_listing_from_json(report) for report in reports]
+        choice = parts.choose(listings)
         if choice.problem:
             raise CheckpointError(
                 f"{self._root.url}: {choice.problem}; bring it back from a backup, or name another "
                 "URL to begin anew"
             )
         newest = choice.versions[0].round if choice.versions else newer_than
-        for round_, missing in rules.torn([listing.parts for listing in listings]):
+        for round_, missing in parts.torn([listing.parts for listing in listings]):
             if round_ > newest:
                 lacking = ", ".join(map(str, missing))
                 logger.warning("round %d: no part of shard %s; passed over", round_, lacking)
         damaged: list[tuple[str, str]] = []
         for version in choice.versions:
             entry = entries[version.names[self.number]]
-            problems = gatherer.gather(partial(self._problem, entry, begin))
-            wrong = [(number, problem) for number, problem in enumerate(problems) if problem]
-            if not wrong:
+            problems = gatherer.gather(partial(self._try_load, entry, begin))
+            failures = [(number, problem) for number, problem in enumerate(problems) if problem]
+            if not failures:
                 assert entry.manifest is not None  # it was loaded
                 return Restored(name=entry.name, manifest=entry.manifest, damaged=tuple(damaged))
-            number, problem = wrong[0]
+            number, problem = failures[0]
             damaged.append((version.names[number], problem))
             if problems[self.number]:
                 on_damaged(entry.name, problems[self.number])
@@ -233,12 +252,12 @@ class PartStore:
         self._require_count()
         entries = reading.listed(self.storage, lambda: reading.survey(self.storage))
         reading.require_job(self.storage, entries, job)
-        return [self._own(entry) for entry in entries]
+        return [self._check_part_number(entry) for entry in entries]
 
     def _require_count(self) -> None:
         """Raises ConfigError when islands of another number of processes wrote here."""
-        places = map(shard_of, reading.listed(self._root, self._root.folders))
-        others = {place[1] for place in places if place is not None} - {self.count}
+        shards = map(shard_of, reading.listed(self._root, self._root.folders))
+        others = {shard[1] for shard in shards if shard is not None} - {self.count}
         if self.count > 1 and reading.listed(self._root, self._root.names):
             others.add(1)
         for other in sorted(others):
@@ -249,8 +268,8 @@ class PartStore:
                 f"with ATOLL_SHARD_GROUPS={other}"
             )
 
-    def _own(self, entry: Entry) -> Entry:
-        """A folder that was copied under another's name is damage."""
+    def _check_part_number(self, entry: Entry) -> Entry:
+        """Returns the entry, marked as damaged if it was copied from another part's folder."""
         part = entry.manifest.part if entry.manifest is not None else None
         if entry.manifest is None or (part is None and self.count == 1):
             return entry
@@ -259,8 +278,8 @@ class PartStore:
         whose = "of no shard" if part is None else f"of shard {part.shard} of {part.shards}"
         return Entry(name=entry.name, manifest=None, problem=f"the manifest is {whose}")
 
-    def _problem(self, entry: Entry, begin: Begin) -> str:
-        """Loads a part, and returns what is wrong with it, or ""."""
+    def _try_load(self, entry: Entry, begin: Begin) -> str:
+        """Loads a part. Returns "" on success, or else a description of the damage."""
         try:
             reading.load(self.storage, entry, begin)
         except Damaged as error:
@@ -269,7 +288,7 @@ class PartStore:
 
 
 def problem_with(storage: Storage, written: Written) -> str | None:
-    """Why the part just written cannot be read back; None: it can."""
+    """Returns the reason why a part just written cannot be read back, or None if it can."""
     problem = reading.problem_of(
         storage, written.name, written.manifest, digests=storage.reads_are_cheap
     )
@@ -289,25 +308,25 @@ def _processes(number: int) -> str:
     return "1 process" if number == 1 else f"{number} processes"
 
 
-def _as_json(entries: list[Entry], held: int) -> dict[str, Any]:
-    parts = [entry.manifest.part for entry in entries if entry.manifest is not None]
+def _listing_to_json(entries: list[Entry], held: int) -> dict[str, Any]:
+    stored = [entry.manifest.part for entry in entries if entry.manifest is not None]
     return {
         "token": secrets.token_hex(8),
         "held": held,
-        "whole": max((part.whole for part in parts if part is not None), default=0),
+        "whole": max((part.whole for part in stored if part is not None), default=0),
         "parts": [
             [entry.name, entry.known.created_s, entry.manifest is not None] for entry in entries
         ],
     }
 
 
-def _listing(told: dict[str, Any]) -> rules.Listing:
-    return rules.Listing(
-        held=told["held"],
-        whole=told["whole"],
+def _listing_from_json(report: dict[str, Any]) -> parts.Listing:
+    return parts.Listing(
+        held=report["held"],
+        whole=report["whole"],
         parts=tuple(
             Known(name=name, round=round_of(name) or 0, created_s=created_s, sound=sound)
-            for name, created_s, sound in told["parts"]
+            for name, created_s, sound in report["parts"]
         ),
     )
 

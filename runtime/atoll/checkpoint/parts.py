@@ -1,12 +1,12 @@
 """Decides which parts form a checkpoint, which checkpoint to restore, and which to delete. Pure.
 
-A checkpoint is written in parts, one for each process that holds one, and is whole when all are
-there. Each part is called `round-0000000120-` and 24 digits: 16 are the *stamp*, which all parts of
-one checkpoint have in common, 8 its writer's. The stamp says of which line and in which view the
-round was made. A line is what follows from one beginning: parts that a job left before it was
-restarted never fit what it writes after that, though the rounds have the same numbers.
+A checkpoint has one part per process, and is *whole* when all parts exist. A part's name is its
+round (`round-0000000120-`) and 24 hex digits. The first 16 are the *stamp*, which all parts of the
+checkpoint share; the writer draws the last 8. The stamp hashes the round's view and the *line*, a
+random id of one run of the job. Parts from before a restart therefore never combine with later
+parts of the same round.
 
-Former versions gave a checkpoint of a single part 8 digits alone.
+Older versions named single-part checkpoints with only 8 digits and no stamp.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from atoll.checkpoint.rules import Known, round_of
 
 _PART = re.compile(r"round-\d{10,19}-([0-9a-f]{16})[0-9a-f]{8}")
 
-MOST_AHEAD = 20
-"""Whole checkpoints that are kept for islands which have been away since."""
+MAX_AHEAD = 20
+"""The maximum number of whole checkpoints to keep for the sake of islands that are away."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Version:
-    """A checkpoint of which all parts are there. names: the parts', by number."""
+    """A whole checkpoint, with the names of its parts in order."""
 
     round: int
     stamp: str
@@ -36,9 +36,11 @@ class Version:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listing:
-    """Lists the versions that the holder of one part has. held: the round of the state that it
-    holds already, 0: none. whole: the newest round that any of its parts' writers knew to be
-    whole."""
+    """The parts that one process found in its folder.
+
+    `held` is the round of the state that the process already has, or 0. `whole` is the newest round
+    that any of the parts' writers knew to be whole.
+    """
 
     held: int
     whole: int
@@ -47,8 +49,11 @@ class Listing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """The checkpoints to try, in order; without any, the processes keep their state. `may_keep`
-    allows that too if all are damaged. `problem` says why the job cannot begin, or is empty."""
+    """The checkpoints to try, in order. If there are none, the processes keep their state.
+
+    With `may_keep` they also keep it if all checkpoints are damaged. A non-empty `problem` explains
+    why the job cannot start.
+    """
 
     versions: tuple[Version, ...] = ()
     may_keep: bool = False
@@ -62,59 +67,59 @@ def token_of(line: str, epoch: int, own: str) -> str:
 
 
 def line_of(tokens: Iterable[str]) -> str:
-    """The line that begins with these tokens, one that the holder of each part has drawn."""
+    """Derives a line from the random tokens that the processes have drawn, one each."""
     return xxhash.xxh3_64_hexdigest(" ".join(tokens).encode())
 
 
 def stamp_of(name: str) -> str:
-    """The stamp in a part's name; "" when it is not one of a part."""
+    """Returns the stamp in a part's name, or "" if it has none."""
     match = _PART.fullmatch(name)
     return match[1] if match else ""
 
 
 def versions(parts: Sequence[Iterable[Known]]) -> list[Version]:
-    """The checkpoints of which all parts are there, newest first. parts: by number."""
+    """Returns the whole checkpoints, newest first. `parts` is indexed by part number."""
     return [
         _version(key, by_number)
-        for key, by_number in _newest_first(_together(parts))
+        for key, by_number in _newest_first(_group_parts(parts))
         if len(by_number) == len(parts)
     ]
 
 
 def torn(parts: Sequence[Iterable[Known]]) -> list[tuple[int, list[int]]]:
-    """Rounds of which some parts are there and others not, and which are missing; newest first."""
+    """Returns (round, missing part numbers) for each incomplete checkpoint, newest first."""
     return [
         (round_, [shard for shard in range(len(parts)) if shard not in by_number])
-        for (round_, _), by_number in _newest_first(_together(parts))
+        for (round_, _), by_number in _newest_first(_group_parts(parts))
         if len(by_number) < len(parts)
     ]
 
 
 def choose(listings: Sequence[Listing]) -> Choice:
-    """Chooses the checkpoint from which an island begins. listings: by part."""
+    """Chooses the checkpoints from which an island may start, given each process's listing."""
     parts = [listing.parts for listing in listings]
     held = [listing.held for listing in listings]
-    found = versions(parts)
-    if len(set(held)) > 1:  # one had fetched what another had not, when their holders were lost
-        if found:
-            return Choice(versions=tuple(found))
+    whole = versions(parts)
+    if len(set(held)) > 1:  # The state holders were lost before all processes had fetched.
+        if whole:
+            return Choice(versions=tuple(whole))
         rounds = ", ".join(map(str, held))
         return Choice(problem=f"the shards hold different rounds ({rounds}), and none is saved")
-    newer = tuple(version for version in found if version.round > held[0])
-    if newer or found or held[0]:
+    newer = tuple(version for version in whole if version.round > held[0])
+    if newer or whole or held[0]:
         return Choice(versions=newer, may_keep=held[0] > 0)
     missing = torn(parts)
     if not missing or not any(listing.whole for listing in listings):
-        return Choice()  # the job was ended before its first checkpoint was whole
-    round_, without = missing[0]
+        return Choice()  # The job ended before its first checkpoint was whole.
+    round_, absent = missing[0]
     return Choice(
         problem=f"of none of {len(missing)} checkpoints the parts of all shards are there (of the "
-        f"newest, round {round_}, {_named(without)} none)"
+        f"newest, round {round_}, {_shards_have(absent)} none)"
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Needed:
+class Retention:
     """Parts before round `oldest` may be deleted, except for `names`."""
 
     oldest: int
@@ -125,56 +130,60 @@ class Needed:
         return sorted(n for n in names if (round_of(n) or 0) < self.oldest and n not in self.names)
 
 
-def needed(
+def retention(
     names: Sequence[Collection[str]],
     *,
     number: int,
     keep: int,
-    sure: str,
+    verified: str,
     line: Collection[str],
     floor: int | None = None,
-) -> Needed | None:
-    """Returns which parts of this number must stay: the newest `keep` checkpoints that are whole,
-    and what is newer. None: nothing may be deleted yet.
+) -> Retention | None:
+    """Returns the parts that must be kept, or None if nothing may be deleted yet.
 
-    names: of all parts, by number. sure: the part just written and read back; where there are
-    others, they may still be under way, so its checkpoint does not count. line: those parts of this
-    number that the running job has written: the newest of them that is whole stays, since newer
-    ones of others may be damaged. Before there is one, nothing goes. floor: the newest one up to
-    this round stays, and everything newer, as long as that is not more than `MOST_AHEAD`; nothing
-    goes while there is none.
+    Args:
+        names: The names of all stored parts, indexed by part number.
+        number: The part number to decide for.
+        keep: How many of the newest whole checkpoints to keep, along with any newer parts.
+        sure: The part that was just written and verified. If its checkpoint has other parts, it
+            does not count, since those may still be in progress.
+        line: The parts with this number that the current run wrote. The newest whole one is kept,
+            because newer ones of other runs may be damaged. Nothing is deleted until there is one.
+        floor: Keeps everything from the newest checkpoint at or before this round, or all parts if
+            there is none. Ignored once more than `MAX_AHEAD` checkpoints are newer.
     """
     parts = [[_known(name) for name in own] for own in names]
-    alone = len(names) == 1
-    whole = [version for version in versions(parts) if alone or sure not in version.names]
+    single_part = len(names) == 1
+    whole = [version for version in versions(parts) if single_part or verified not in version.names]
     own = [version.names[number] for version in whole if version.names[number] in line]
     if not own:
         return None
     oldest = min(version.round for version in whole[: max(1, keep)])
-    if floor is not None and sum(version.round > floor for version in whole) <= MOST_AHEAD:
+    if floor is not None and sum(version.round > floor for version in whole) <= MAX_AHEAD:
         common = [version.round for version in whole if version.round <= floor]
         if not common:
             return None
         oldest = min(oldest, common[0])
-    return Needed(oldest=oldest, names=frozenset((sure, own[0])))
+    return Retention(oldest=oldest, names=frozenset((verified, own[0])))
 
 
-def surplus(names: Collection[str], *, shared: Collection[str], keep: int) -> list[str]:
-    """Returns the own parts that an island may delete after a write: those that match no part in
-    `shared`, except the newest.
+def obsolete_own_parts(names: Collection[str], *, shared: Collection[str], keep: int) -> list[str]:
+    """Returns the own parts that may be deleted because no part in `shared` matches them.
 
-    Shared ones of the newest rounds may still be under way, or lie where this island cannot see
-    them.
+    The newest few are kept: their shared parts may still be in progress, or in a location that this
+    island cannot see.
     """
     stamps = {(round_of(name), stamp_of(name)) for name in shared}
-    alone = [name for name in names if (round_of(name), stamp_of(name)) not in stamps]
-    return sorted(alone, key=lambda name: round_of(name) or 0)[: -(max(1, keep) + 2)]
+    unmatched = [name for name in names if (round_of(name), stamp_of(name)) not in stamps]
+    return sorted(unmatched, key=lambda name: round_of(name) or 0)[: -(max(1, keep) + 2)]
 
 
 def stride(every: int, missed: int) -> int:
-    """Rounds between two checkpoints when the last one took so long that `missed` were due
-    meanwhile. Writers that are slow at different moments meet again on the coarser grid: each would
-    otherwise write rounds that the others leave out."""
+    """Returns the checkpoint interval after a write during which `missed` others fell due.
+
+    The interval grows by powers of two, so writers that are slow at different times still pick
+    common rounds. Otherwise each might write only rounds that the others skip.
+    """
     return every << missed.bit_length()
 
 
@@ -183,31 +192,31 @@ def _known(name: str) -> Known:
 
 
 _Key = tuple[int, str]
-"""Round and stamp; of a single part without a stamp its name."""
+"""(round, stamp). A single-part checkpoint uses its name in place of the stamp."""
 
 
-def _together(parts: Sequence[Iterable[Known]]) -> dict[_Key, dict[int, Known]]:
+def _group_parts(parts: Sequence[Iterable[Known]]) -> dict[_Key, dict[int, Known]]:
     """Groups parts by checkpoint and number. If a part was written twice, the later readable one
     wins. A single part is a checkpoint by itself."""
-    found: dict[_Key, dict[int, Known]] = {}
+    groups: dict[_Key, dict[int, Known]] = {}
     for number, own in enumerate(parts):
-        for one in sorted(own, key=lambda one: (one.sound, one.created_s, one.name)):
-            stamp = one.name if len(parts) == 1 else stamp_of(one.name)
+        for part in sorted(own, key=lambda part: (part.sound, part.created_s, part.name)):
+            stamp = part.name if len(parts) == 1 else stamp_of(part.name)
             if stamp:
-                found.setdefault((one.round, stamp), {})[number] = one
-    return found
+                groups.setdefault((part.round, stamp), {})[number] = part
+    return groups
 
 
 def _newest_first(
-    found: dict[_Key, dict[int, Known]],
+    groups: dict[_Key, dict[int, Known]],
 ) -> list[tuple[_Key, dict[int, Known]]]:
     """Sorts by round, then by time of writing."""
 
     def age(item: tuple[_Key, dict[int, Known]]) -> tuple[int, float, str]:
         (round_, stamp), by_number = item
-        return round_, max(one.created_s for one in by_number.values()), stamp
+        return round_, max(part.created_s for part in by_number.values()), stamp
 
-    return sorted(found.items(), key=age, reverse=True)
+    return sorted(groups.items(), key=age, reverse=True)
 
 
 def _version(key: _Key, by_number: dict[int, Known]) -> Version:
@@ -216,6 +225,6 @@ def _version(key: _Key, by_number: dict[int, Known]) -> Version:
     return Version(round=round_, stamp=stamp, names=names)
 
 
-def _named(shards: Sequence[int]) -> str:
+def _shards_have(shards: Sequence[int]) -> str:
     listed = ", ".join(map(str, shards))
     return f"shard {listed} has" if len(shards) == 1 else f"shards {listed} have"

@@ -22,14 +22,17 @@ def _piece_of(tensor: Any) -> Piece:
 
     offsets: tuple[int, ...] | None = None
     if {type(placement) for placement in tensor.placements} <= {Shard, Replicate}:
-        (chunk,) = tensor.__create_chunk_list__()  # what torch's own checkpoints ask for
+        # The hook that torch.distributed.checkpoint uses.
+        (chunk,) = tensor.__create_chunk_list__()
         offsets = tuple(chunk.offsets)
     return Piece(shape=tuple(tensor.shape), offsets=offsets)
 
 
 def rows_of(tensor: torch.Tensor, piece: Piece | None, *, dim: int, begin: int) -> Piece:
-    """Returns where the rows from `begin` on, along `dim`, of what this process has of a tensor lie
-    in the whole one. piece: where all that it has lies; None: it has all."""
+    """Locates the slice of this process's local tensor that starts at `begin` along `dim`.
+
+    `piece` locates the local tensor within the whole one; None means that it is the whole one.
+    """
     shape = tuple(tensor.shape)
     offsets = (0,) * len(shape) if piece is None else piece.offsets
     if offsets is not None:
@@ -40,24 +43,24 @@ def rows_of(tensor: torch.Tensor, piece: Piece | None, *, dim: int, begin: int) 
 def assembled(
     parts: Sequence[tuple[Mapping[str, Piece], Mapping[str, torch.Tensor]]],
 ) -> dict[str, torch.Tensor]:
-    """Assembles the whole tensors. `parts` holds every shard's pieces and its tensors; what is not
-    among the pieces is whole, and the first shard's is taken.
+    """Assembles whole tensors from each shard's (pieces, tensors).
 
-    Raises ValueError, with one clause, when something is missing or does not fit.
+    A tensor without a piece is not split, and is taken from the first shard. Raises ValueError if a
+    piece is missing or does not fit.
     """
-    found: dict[str, torch.Tensor] = {}
+    result: dict[str, torch.Tensor] = {}
     boxes: dict[str, set[tuple[tuple[int, ...], tuple[int, ...]]]] = {}
     for pieces, tensors in parts:
         for name, tensor in tensors.items():
             piece = pieces.get(name)
-            if name in found and (piece is None) != (name not in boxes):
+            if name in result and (piece is None) != (name not in boxes):
                 raise ValueError(f"{name} is split in one part and not in another")
             if piece is None:
-                found.setdefault(name, tensor)
+                result.setdefault(name, tensor)
                 continue
             if piece.offsets is None:
                 raise ValueError(f"{name} is split in a way that cannot be put together")
-            whole = found.setdefault(name, tensor.new_empty(piece.shape))
+            whole = result.setdefault(name, tensor.new_empty(piece.shape))
             shape = tuple(tensor.shape)
             if not _fits(piece, shape) or whole.shape != piece.shape or whole.dtype != tensor.dtype:
                 raise ValueError(f"{name}: a piece of {list(shape)} does not fit the others")
@@ -65,10 +68,10 @@ def assembled(
                 whole[tuple(map(slice, piece.offsets, _ends(piece.offsets, shape)))] = tensor
             boxes.setdefault(name, set()).add((piece.offsets, shape))
     for name, known in boxes.items():
-        there, wanted = sum(math.prod(shape) for _, shape in known), found[name].numel()
-        if there != wanted:
-            raise ValueError(f"of {name} there are {there} of {wanted} elements")
-    return found
+        covered, expected = sum(math.prod(shape) for _, shape in known), result[name].numel()
+        if covered != expected:
+            raise ValueError(f"of {name} there are {covered} of {expected} elements")
+    return result
 
 
 def _ends(offsets: Sequence[int], shape: Sequence[int]) -> list[int]:

@@ -1,4 +1,4 @@
-"""Reading parts of checkpoints: what is in a folder, whether it is whole, and its tensors."""
+"""Lists, verifies and loads the parts of checkpoints."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from atoll.checkpoint import manifest as manifests
 from atoll.checkpoint import rules
-from atoll.checkpoint.compression import SUFFIX, restored
+from atoll.checkpoint.compression import SUFFIX, decompress
 from atoll.checkpoint.manifest import FileEntry, Manifest
 from atoll.checkpoint.rules import Known
 from atoll.checkpoint.tensor_files import tensors_in
@@ -26,12 +26,12 @@ Targets = Mapping[str, Mapping[str, "torch.Tensor"]]
 
 
 class Damaged(Exception):
-    """A part is not what its manifest says; the text is one clause."""
+    """A part does not match its manifest. The message is a clause to embed in other messages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """A part that is there: with its manifest, or with what is wrong with that."""
+    """A stored part, with either its manifest or the reason why that cannot be read."""
 
     name: str
     manifest: Manifest | None
@@ -56,7 +56,7 @@ def survey(storage: Storage) -> list[Entry]:
     entries = []
     for name in storage.names():
         entry = entry_of(storage, name)
-        # Deleted since it was listed, or damaged: only the second is still listed.
+        # An unreadable part is damaged if it is still listed; otherwise it was just deleted.
         if entry.manifest is not None or name in storage.names():
             entries.append(entry)
     by_name = {entry.name: entry for entry in entries}
@@ -64,7 +64,7 @@ def survey(storage: Storage) -> list[Entry]:
 
 
 def entry_of(storage: Storage, name: str) -> Entry:
-    """The part of this name, with its manifest or what is wrong with that."""
+    """Reads a part's manifest. Errors are returned in the entry, not raised."""
     try:
         nbytes = storage.size(name, manifests.FILE)
         if nbytes > manifests.MAX_BYTES:
@@ -82,16 +82,16 @@ def entry_of(storage: Storage, name: str) -> Entry:
 def problem_of(
     storage: Storage, name: str, manifest: Manifest, *, digests: bool = True
 ) -> str | None:
-    """Says what is wrong with the first file that is not as the manifest says; None: it is whole.
+    """Describes the first file that does not match the manifest, or returns None if all do.
 
-    digests: False compares sizes alone.
+    With `digests=False` only the sizes are compared.
     """
     for entry in manifest.files:
         try:
             if digests:
-                _file(storage, name, entry)
+                _read_verified(storage, name, entry)
             elif storage.size(name, entry.name) != entry.nbytes:
-                return _sizes(entry, storage.size(name, entry.name))
+                return _size_mismatch(entry, storage.size(name, entry.name))
         except Damaged as error:
             return str(error)
         except OSError as error:
@@ -100,17 +100,17 @@ def problem_of(
 
 
 def require_job(storage: Storage, entries: list[Entry], job: str) -> None:
-    """Raises ConfigError when another job wrote here."""
-    others = {entry.manifest.job for entry in entries if entry.manifest is not None} - {job}
-    if others:
+    """Raises ConfigError if any entry belongs to another job."""
+    other_jobs = {entry.manifest.job for entry in entries if entry.manifest is not None} - {job}
+    if other_jobs:
         raise ConfigError(
-            f"{storage.url} holds checkpoints of job '{min(others)}', this is job '{job}'; "
+            f"{storage.url} holds checkpoints of job '{min(other_jobs)}', this is job '{job}'; "
             "name another checkpoint_url, or the same job"
         )
 
 
 def listed(storage: Storage, listing: Callable[[], T]) -> T:
-    """Calls `listing`. Raises CheckpointError when the storage cannot be listed."""
+    """Calls `listing`, converting OSError to CheckpointError."""
     try:
         return listing()
     except OSError as error:
@@ -121,42 +121,42 @@ def listed(storage: Storage, listing: Callable[[], T]) -> T:
 
 
 def load(storage: Storage, entry: Entry, begin: Callable[[dict[str, Any]], Targets]) -> Manifest:
-    """Copies every tensor to its target, which `begin` gives. Raises Damaged."""
+    """Loads all of a part's tensors into the targets that `begin` returns. Raises Damaged."""
     if entry.manifest is None:
         raise Damaged(entry.problem)
     targets = begin(entry.manifest.values)
     missing = {(group, key) for group, tensors in targets.items() for key in tensors}
-    missing -= _copy(storage, entry.name, entry.manifest, targets, others=False)
+    missing -= _copy(storage, entry.name, entry.manifest, targets, skip_unknown=False)
     if missing:
         raise Damaged(f"{min(missing)[1]} is in none of its files")
     return entry.manifest
 
 
 def load_some(storage: Storage, entry: Entry, targets: Targets) -> set[tuple[str, str]]:
-    """Copies those tensors that `targets` name; returns their groups and names.
+    """Loads only the tensors named in `targets`, and returns (group, name) of each one found.
 
-    Raises CheckpointError when the checkpoint is not whole, or its tensors have other shapes.
+    Raises CheckpointError if the part is damaged or a shape or dtype differs.
     """
     try:
         if entry.manifest is None:
             raise Damaged(entry.problem)
-        return _copy(storage, entry.name, entry.manifest, targets, others=True)
+        return _copy(storage, entry.name, entry.manifest, targets, skip_unknown=True)
     except Damaged as error:
         raise CheckpointError(f"{storage.url}/{entry.name} is damaged: {error}") from error
 
 
 def _copy(
-    storage: Storage, name: str, manifest: Manifest, targets: Targets, *, others: bool
+    storage: Storage, name: str, manifest: Manifest, targets: Targets, *, skip_unknown: bool
 ) -> set[tuple[str, str]]:
-    """Fills the targets. With `others`, tensors without a target are skipped. Raises Damaged."""
-    found = set()
+    """Fills the targets. A tensor without one raises Damaged unless `skip_unknown` is set."""
+    loaded = set()
     for entry in manifest.files:
-        if others and not targets.get(entry.group, {}).keys() & entry.tensors.keys():
+        if skip_unknown and not targets.get(entry.group, {}).keys() & entry.tensors.keys():
             continue
         try:
-            data: bytes | bytearray = _file(storage, name, entry)
+            data: bytes | bytearray = _read_verified(storage, name, entry)
             if entry.name.endswith(SUFFIX):
-                data = restored(data)
+                data = decompress(data)
             tensors = tensors_in(data)
         except OSError as error:
             raise Damaged(f"{entry.name}: {_reason(error)}") from error
@@ -164,27 +164,27 @@ def _copy(
             raise Damaged(f"{entry.name}: {error}") from error
         for key, tensor in tensors.items():
             target = targets.get(entry.group, {}).get(key)
-            if target is None and others:
+            if target is None and skip_unknown:
                 continue
             if target is None or target.shape != tensor.shape or target.dtype != tensor.dtype:
                 raise Damaged(f"{entry.name}: {key} is not a tensor of this model")
             target.copy_(tensor)
-            found.add((entry.group, key))
-    return found
+            loaded.add((entry.group, key))
+    return loaded
 
 
-def _file(storage: Storage, name: str, entry: FileEntry) -> bytes:
-    nbytes = storage.size(name, entry.name)  # first: a file may have grown beyond all memory
+def _read_verified(storage: Storage, name: str, entry: FileEntry) -> bytes:
+    nbytes = storage.size(name, entry.name)  # Check first: it might not fit in memory.
     if nbytes != entry.nbytes:
-        raise Damaged(_sizes(entry, nbytes))
+        raise Damaged(_size_mismatch(entry, nbytes))
     data = storage.read(name, entry.name)
     if manifests.digest(data) != entry.digest:
         raise Damaged(f"{entry.name}: its content has changed (the digest does not match)")
     return data
 
 
-def _sizes(entry: FileEntry, found: int) -> str:
-    return f"{entry.name}: {found} bytes, {entry.nbytes} were written"
+def _size_mismatch(entry: FileEntry, actual: int) -> str:
+    return f"{entry.name}: {actual} bytes, {entry.nbytes} were written"
 
 
 def _reason(error: OSError) -> str:

@@ -1,11 +1,10 @@
-"""Checkpoints at a URL of fsspec: object stores and other machines' folders.
+"""Checkpoint storage at an fsspec URL, such as an object store or another machine's folder.
 
-There is no rename that could be relied on, so the files are written where they stay, and the
-manifest last: its presence makes the checkpoint complete.
+There is no reliable rename, so files are written to their final paths. The manifest is written
+last, and its presence marks the part as complete.
 
-Object stores have no folders to be made. To ask some drivers for one creates the bucket, if it is
-not there: a name that was mistyped is to be an error. And keys may be good for what lies below a
-prefix alone, so nothing above the URL is touched.
+No folders are created on object stores: some drivers would create a missing bucket, and hide a typo
+in the URL. Credentials may cover only a prefix, so no access above the URL is required.
 """
 
 from __future__ import annotations
@@ -34,22 +33,22 @@ _WITH_FOLDERS = frozenset(
         "dbfs",
     )
 )
-"""Protocols under which a folder must be there before a file."""
+"""Protocols that require a folder to exist before a file is written to it."""
 
 
 @contextlib.contextmanager
 def _only_os_errors() -> Iterator[None]:
-    """Drivers have exceptions of their own; this module's callers know OSError alone."""
+    """Converts driver-specific exceptions to OSError, the only one that callers expect."""
     try:
         yield
     except OSError:
         raise
-    except Exception as error:  # whatever a driver raises
+    except Exception as error:
         raise OSError(f"{type(error).__name__}: {error}") from error
 
 
 class RemoteStorage:
-    """A prefix in a file system of fsspec's."""
+    """Implements `Storage` on a prefix of an fsspec file system."""
 
     reads_are_cheap = False
 
@@ -74,7 +73,9 @@ class RemoteStorage:
 
     def names(self) -> list[str]:
         return [
-            name for name in self.folders() if round_of(name) is not None and self._is_whole(name)
+            name
+            for name in self.folders()
+            if round_of(name) is not None and self._is_complete(name)
         ]
 
     def folders(self) -> list[str]:
@@ -85,9 +86,9 @@ class RemoteStorage:
             except FileNotFoundError:
                 self._require_bucket()
                 return []
-        found = (str(path).rstrip("/").rpartition("/")[2] for path in paths)
+        entries = (str(path).rstrip("/").rpartition("/")[2] for path in paths)
         # Some stores list the prefix itself.
-        return [name for name in found if name and name != self._root.rpartition("/")[2]]
+        return [name for name in entries if name and name != self._root.rpartition("/")[2]]
 
     def draft(self, name: str) -> RemoteDraft:
         return RemoteDraft(self._fs, self._path(name), has_folders=self._has_folders)
@@ -108,15 +109,15 @@ class RemoteStorage:
     def clean(self) -> None:
         """Removes unfinished parts that are older than every complete one."""
         rounds = {name: round_of(name) for name in self.folders()}
-        there = {name: number for name, number in rounds.items() if number is not None}
-        whole = {name for name in there if self._is_whole(name)}
-        oldest = min((there[name] for name in whole), default=0)
-        for name, number in there.items():
-            if name not in whole and number < oldest:
+        parts = {name: number for name, number in rounds.items() if number is not None}
+        complete = {name for name in parts if self._is_complete(name)}
+        oldest = min((parts[name] for name in complete), default=0)
+        for name, number in parts.items():
+            if name not in complete and number < oldest:
                 with contextlib.suppress(FileNotFoundError), _only_os_errors():
                     self._fs.rm(self._path(name), recursive=True)
 
-    def _is_whole(self, name: str) -> bool:
+    def _is_complete(self, name: str) -> bool:
         with _only_os_errors():
             return bool(self._fs.exists(self._path(name, manifests.FILE)))
 
@@ -128,7 +129,7 @@ class RemoteStorage:
         try:
             self._fs.ls(bucket, detail=False)
         except PermissionError:
-            return  # keys that are good for a prefix alone
+            return  # The credentials cover only a prefix.
         except FileNotFoundError:
             raise OSError(errno.ENODEV, f"there is no bucket {bucket}") from None
 
@@ -137,7 +138,7 @@ class RemoteStorage:
 
 
 class RemoteDraft:
-    """Files under a name that nobody else uses."""
+    """Implements `Draft` by writing in place, under a name that is unique to this attempt."""
 
     def __init__(self, fs: Any, path: str, *, has_folders: bool) -> None:
         self._fs, self._path = fs, path

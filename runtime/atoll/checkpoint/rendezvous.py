@@ -1,8 +1,8 @@
-"""The processes of an island tell each other what they found, before they begin.
+"""Lets the processes of an island compare their checkpoint listings before training starts.
 
-They have no links with one another, but `torch.distributed` joins them (FSDP, DDP), and its store
-carries small texts. No collective is used: a wait for a missing shard must be able to time out.
-Thread: the user's.
+They have no atoll links to one another, so they use the key-value store of `torch.distributed`,
+which FSDP and DDP set up. Unlike a collective, that lets a wait for a missing process time out.
+Runs on the user's thread.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from atoll import errors
 if TYPE_CHECKING:
     from torch.distributed.distributed_c10d import Store
 
-_LOOK_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
 Ended = Callable[[], errors.AtollError | None]
 """Returns the error that has ended the session, if any."""
@@ -37,21 +37,23 @@ class Rendezvous:
         ended: Ended,
         processes: int | None = None,
     ) -> None:
-        """timeout_s: how long the others may take for each thing that all tell."""
+        """`timeout_s` limits the wait for the other processes in each gather."""
         self._island, self._shard, self._shards = island, shard, shards
         self._timeout_s, self._ended = timeout_s, ended
-        self._processes = processes or shards  # A small island has fewer.
-        self._local = _store_of_process() if processes == 1 else None
+        self._processes = processes or shards  # A small island has fewer processes than shards.
+        self._local = _in_process_store() if processes == 1 else None
 
     def gather(self, produce: Callable[[], Any]) -> list[Any]:
-        """Returns every shard's JSON value, by shard; all must call it equally often.
+        """Returns each shard's `produce()`, a JSON value, by shard. All shards must call it.
 
-        Raises what `produce` does; CheckpointError when that of another shard has raised, or one
-        has said nothing in time; MisuseError without torch.distributed; and what has ended the
-        session.
+        Errors of `produce`, and an error that ends the session, propagate.
+
+        Raises:
+            CheckpointError: Another shard's `produce` failed, or a shard timed out.
+            MisuseError: `torch.distributed` is not initialized.
         """
-        store = self._local or _store(self._processes)
-        # A shard's n-th text belongs to the others' n-th.
+        store = self._local or _default_store(self._processes)
+        # Each shard counts its calls, so that the n-th calls of all shards match.
         number = store.add(f"atoll/{self._island}/{self._shard}", 1)
         keys = [f"atoll/{self._island}/{number}/{shard}" for shard in range(self._shards)]
         try:
@@ -60,32 +62,32 @@ class Rendezvous:
             store.set(keys[self._shard], json.dumps({"error": str(error)}))
             raise
         store.set(keys[self._shard], json.dumps({"value": value}))
-        end = time.monotonic() + self._timeout_s
-        found = []
+        deadline = time.monotonic() + self._timeout_s
+        values = []
         for shard, key in enumerate(keys):
-            told = json.loads(self._text(store, shard, key, end))
-            if "error" in told:
+            message = json.loads(self._wait_for_key(store, shard, key, deadline))
+            if "error" in message:
                 raise errors.CheckpointError(
-                    f"shard {shard} of this island cannot begin: {told['error']}"
+                    f"shard {shard} of this island cannot begin: {message['error']}"
                 )
-            found.append(told["value"])
-        return found
+            values.append(message["value"])
+        return values
 
-    def _text(self, store: Store, shard: int, key: str, end: float) -> bytes:
+    def _wait_for_key(self, store: Store, shard: int, key: str, deadline: float) -> bytes:
         try:
             while not store.check([key]):
                 ended = self._ended()
                 if ended is not None:
                     raise ended
-                if time.monotonic() > end:
+                if time.monotonic() > deadline:
                     raise errors.CheckpointError(
                         f"shard {shard} of this island has not said within {self._timeout_s:g} s "
                         "from which checkpoint it can begin; all shards must make the same method "
                         "or optimizer, and begin together; see that shard's log"
                     )
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_INTERVAL_S)
             return bytes(store.get(key))
-        except RuntimeError as error:  # torch's own, when the process that serves the store is gone
+        except RuntimeError as error:  # Raised by torch if the store's server has exited.
             if isinstance(error, errors.AtollError):
                 raise
             raise errors.CheckpointError(
@@ -94,18 +96,18 @@ class Rendezvous:
 
 
 @functools.cache
-def _store_of_process() -> Store:
-    """Returns the store in which the peers of an island of one process meet."""
+def _in_process_store() -> Store:
+    """Returns the in-memory store that the peers of a single-process island share."""
     from torch._C._distributed_c10d import HashStore
 
     return HashStore()
 
 
-def _store(shards: int) -> Store:
+def _default_store(shards: int) -> Store:
     import torch.distributed as dist
 
-    joined = dist.is_available() and dist.is_initialized()
-    if not joined or dist.get_world_size() < shards:
+    initialized = dist.is_available() and dist.is_initialized()
+    if not initialized or dist.get_world_size() < shards:
         raise errors.MisuseError(
             f"checkpoint_url: the {shards} processes of this island must agree on a checkpoint; "
             "call torch.distributed.init_process_group before you make the method or the optimizer"

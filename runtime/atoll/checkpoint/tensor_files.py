@@ -1,7 +1,7 @@
-"""Tensors as a file of safetensors, out of their own memory and back into it.
+"""Reads and writes the safetensors format without copying tensor data. Thread-safe.
 
-The format: 8 bytes with the length of a header, the header (JSON: dtype, shape and place of every
-tensor), and the tensors' bytes. https://huggingface.co/docs/safetensors. Thread: any.
+A file has an 8-byte header length, a JSON header with each tensor's dtype, shape and offsets, and
+the tensors' bytes. See https://huggingface.co/docs/safetensors.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     import torch
 
 _LENGTH = struct.Struct("<Q")
-_MOST_HEADER_BYTES = 100_000_000
-"""The format's own limit."""
+_MAX_HEADER_BYTES = 100_000_000
+"""The limit that the format specifies."""
 
-_NAMES = {
+_DTYPE_NAMES = {
     "float64": "F64",
     "float32": "F32",
     "float16": "F16",
@@ -38,23 +38,25 @@ _NAMES = {
     "bool": "BOOL",
     "complex64": "C64",
 }
-"""torch's names of dtypes, and the format's."""
+"""Maps torch's dtype names to those of safetensors."""
 
 
 def chunks_of(tensors: Mapping[str, torch.Tensor]) -> Iterator[memoryview]:
-    """The file's bytes, in order: the header, then the memory of each tensor, not copied if it is
-    contiguous and on the host. Raises ValueError for a dtype that the format does not have."""
+    """Yields the header and then each tensor's memory, which together form the file.
+
+    Contiguous host tensors are not copied. Raises ValueError for an unsupported dtype.
+    """
     # Larger elements come first, so that all of them are aligned.
     ordered = sorted(tensors.items(), key=lambda item: -item[1].element_size())
     header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    at = 0
+    offset = 0
     for name, tensor in ordered:
         header[name] = {
             "dtype": _format_name(tensor.dtype),
             "shape": list(tensor.shape),
-            "data_offsets": [at, at + tensor.nbytes],
+            "data_offsets": [offset, offset + tensor.nbytes],
         }
-        at += tensor.nbytes
+        offset += tensor.nbytes
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     yield memoryview(_LENGTH.pack(len(text)) + text)
@@ -64,14 +66,16 @@ def chunks_of(tensors: Mapping[str, torch.Tensor]) -> Iterator[memoryview]:
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """The bytes of a tensor; a copy if it is not contiguous or not on the host."""
+    """Returns a tensor's bytes, copying only if it is not contiguous or not on the host."""
     array: Any = host_bytes(tensor).numpy()
     return memoryview(array)
 
 
 def tensors_in(data: bytes | bytearray | memoryview) -> dict[str, torch.Tensor]:
-    """The tensors of a whole file, as views of `data`: not to be written to. Raises ValueError for
-    bytes that are not such a file."""
+    """Returns a file's tensors as views of `data`, which must not be written to.
+
+    Raises ValueError if the file is malformed.
+    """
     import warnings
 
     import torch
@@ -81,12 +85,12 @@ def tensors_in(data: bytes | bytearray | memoryview) -> dict[str, torch.Tensor]:
         raise ValueError("the file is shorter than its header")
     (length,) = _LENGTH.unpack(view[: _LENGTH.size])
     begin = _LENGTH.size + length
-    if length > _MOST_HEADER_BYTES or begin > len(view):
+    if length > _MAX_HEADER_BYTES or begin > len(view):
         raise ValueError("the file is shorter than its header")
     try:
         header = json.loads(bytes(view[_LENGTH.size : begin]))
         header.pop("__metadata__", None)
-        found = {}
+        tensors = {}
         for name, entry in header.items():
             dtype, shape = _dtype(entry["dtype"]), [int(size) for size in entry["shape"]]
             first, last = entry["data_offsets"]
@@ -97,33 +101,33 @@ def tensors_in(data: bytes | bytearray | memoryview) -> dict[str, torch.Tensor]:
             ):
                 raise ValueError(f"{name} does not lie in the file")
             if not count:
-                found[name] = torch.empty(shape, dtype=dtype, device="cpu")
+                tensors[name] = torch.empty(shape, dtype=dtype, device="cpu")
                 continue
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", UserWarning)  # the bytes may not be writable
                 flat = torch.frombuffer(view[begin + first : begin + last], dtype=torch.uint8)
             if flat.data_ptr() % dtype.itemsize:
                 flat = flat.clone()
-            found[name] = flat.view(dtype).view(shape)
+            tensors[name] = flat.view(dtype).view(shape)
     except (UnicodeDecodeError, json.JSONDecodeError, RecursionError):
         raise ValueError("the file's header is not JSON") from None
     except (KeyError, TypeError, AttributeError, OverflowError) as error:
         raise ValueError(f"the file's header lacks a field or has a wrong one: {error!r}") from None
-    return found
+    return tensors
 
 
 def _format_name(dtype: torch.dtype) -> str:
     name = str(dtype).removeprefix("torch.")
-    if name not in _NAMES:
+    if name not in _DTYPE_NAMES:
         raise ValueError(f"a tensor of {name} cannot be in a file of safetensors")
-    return _NAMES[name]
+    return _DTYPE_NAMES[name]
 
 
 def _dtype(name: str) -> torch.dtype:
     import torch
 
-    found = next((ours for ours, theirs in _NAMES.items() if theirs == name), None)
-    dtype = getattr(torch, str(found), None)
+    torch_name = next((ours for ours, theirs in _DTYPE_NAMES.items() if theirs == name), None)
+    dtype = getattr(torch, str(torch_name), None)
     if not isinstance(dtype, torch.dtype):
         raise ValueError(f"{name} is not a dtype that is known here")
     return dtype

@@ -1,7 +1,7 @@
-"""Writing one part of a checkpoint: from a snapshot to a complete, durable one.
+"""Writes a snapshot to storage as one durable part of a checkpoint.
 
-Thread: the checkpoint thread, or any that waits for it. Memory: tensors are written out of their
-own, so only those that lie on an accelerator or in pieces are copied, one at a time.
+The write blocks, and normally runs on the checkpoint thread. Tensors are written from their own
+memory; only those on an accelerator or not contiguous are copied, one at a time.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import xxhash
 
 from atoll.checkpoint import manifest as manifests
 from atoll.checkpoint import rules
-from atoll.checkpoint.compression import SUFFIX, Pace, compressed
+from atoll.checkpoint.compression import SUFFIX, CompressionPolicy, compress
 from atoll.checkpoint.manifest import FileEntry, Manifest, Part, Piece
 from atoll.checkpoint.parts import token_of
 from atoll.checkpoint.tensor_files import chunks_of
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 PARAMETERS = "parameters"
 """The group that holds the model's parameters."""
 
-_AT_ONCE = 4 << 20
-"""Bytes that are hashed and written at a time: they are in the processor's cache for both."""
+_CHUNK_BYTES = 4 << 20
+"""Bytes to hash and write at a time, few enough to stay in the CPU cache between the two."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,15 +71,15 @@ def write(
     *,
     epoch: int,
     part: Part,
-    pace: Pace | None = None,
+    compression: CompressionPolicy | None = None,
 ) -> Written:
-    """Returns when the part is complete and durable. Raises OSError; nothing remains then.
+    """Writes a part and returns once it is durable. On OSError, nothing is left behind.
 
-    epoch: of the view in which the round was made. pace: of this storage, and says which files are
-    compressed; None: none.
+    `epoch` is the view in which the round committed. `compression` is this storage's policy;
+    without one, no file is compressed.
     """
-    pace = pace or Pace(mode="never")
-    began = time.monotonic()
+    compression = compression or CompressionPolicy(mode="never")
+    start_s = time.monotonic()
     token = token_of(part.line, epoch, secrets.token_hex(4))
     name = rules.name_of(snapshot.round, token)
     draft = storage.draft(name)
@@ -93,7 +93,7 @@ def write(
             island=origin.island,
             software=origin.software,
             values=snapshot.values,
-            files=tuple(_write_files(draft, snapshot, pace)),
+            files=tuple(_write_files(draft, snapshot, compression)),
             part=part,
             pieces=snapshot.pieces,
         )
@@ -101,43 +101,49 @@ def write(
     except BaseException:
         draft.abandon()
         raise
-    return Written(name=name, manifest=manifest, seconds=time.monotonic() - began)
+    return Written(name=name, manifest=manifest, seconds=time.monotonic() - start_s)
 
 
-def _write_files(draft: Draft, snapshot: Snapshot, pace: Pace) -> Iterator[FileEntry]:
+def _write_files(
+    draft: Draft, snapshot: Snapshot, compression: CompressionPolicy
+) -> Iterator[FileEntry]:
     for group, tensors in snapshot.groups.items():
         sizes = {name: tensor.nbytes for name, tensor in tensors.items()}
         for number, names in enumerate(rules.divided(sizes)):
             chosen = {name: tensors[name] for name in names}
-            yield _write_file(draft, rules.file_of(group, number), group, chosen, pace)
+            yield _write_file(draft, rules.file_of(group, number), group, chosen, compression)
 
 
 def _write_file(
-    draft: Draft, file: str, group: str, tensors: Mapping[str, torch.Tensor], pace: Pace
+    draft: Draft,
+    file: str,
+    group: str,
+    tensors: Mapping[str, torch.Tensor],
+    compression: CompressionPolicy,
 ) -> FileEntry:
     chunks: Iterable[memoryview] = chunks_of(tensors)
     size = sum(tensor.nbytes for tensor in tensors.values())
-    # Others read the parameters, without atoll.
-    if pace.compresses(size) and (group != PARAMETERS or pace.mode == "always"):
-        began = time.monotonic()
+    # Parameters stay uncompressed by default, so that other tools can read them.
+    if compression.should_compress(size) and (group != PARAMETERS or compression.mode == "always"):
+        start_s = time.monotonic()
         data = b"".join(chunks)
-        chunks = compressed(data, _width(tensors))
-        pace.packed(len(data), sum(map(len, chunks)), time.monotonic() - began)
+        chunks = compress(data, _width(tensors))
+        compression.record_compression(len(data), sum(map(len, chunks)), time.monotonic() - start_s)
         file += SUFFIX
     digest, nbytes = xxhash.xxh3_128(), 0
 
-    def told() -> Iterator[memoryview]:
+    def hashed_chunks() -> Iterator[memoryview]:
         nonlocal nbytes
         for chunk in chunks:
-            for begin in range(0, len(chunk), _AT_ONCE):
-                piece = chunk[begin : begin + _AT_ONCE]
+            for begin in range(0, len(chunk), _CHUNK_BYTES):
+                piece = chunk[begin : begin + _CHUNK_BYTES]
                 digest.update(piece)
                 nbytes += len(piece)
                 yield piece
 
-    began = time.monotonic()
-    draft.write(file, told())
-    pace.wrote(nbytes, time.monotonic() - began)
+    start_s = time.monotonic()
+    draft.write(file, hashed_chunks())
+    compression.record_write(nbytes, time.monotonic() - start_s)
     return FileEntry(
         name=file,
         group=group,

@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 1 MiB of its own."""
+    """Mounts a file system of 1 MiB."""
     path = tmp_path / "disk"
     path.mkdir()
     if (
@@ -19,6 +19,6 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
             ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", path], capture_output=True
         ).returncode
     ):
-        pytest.skip("mounting needs root; test_files_that_may_not_grow is for everybody")
+        pytest.skip("mounting needs root; the file size limit is tested without")
     yield path
     subprocess.run(["umount", "-l", path], check=True)

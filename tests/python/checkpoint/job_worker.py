@@ -1,9 +1,11 @@
-"""A training script for jobs that are killed: says which state it begins with, and its rounds."""
+"""A training script for jobs that are killed. It prints the round and digest that it starts
+from."""
 
 from __future__ import annotations
 
-import argparse
+import os
 import time
+from pathlib import Path
 
 import torch
 import xxhash
@@ -24,10 +26,7 @@ class Numbers:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--pause-s", type=float, default=0.02)
-    args = parser.parse_args()
-
+    hurry = Path(os.environ["ATOLL_LOG_DIR"], "hurry")
     model = torch.nn.Linear(60_000, 1)
     inner = torch.optim.SGD(model.parameters(), lr=1e-3)
     with atoll.join() as session:
@@ -38,7 +37,8 @@ def main() -> None:
         )
         print(f"BEGINS {outer.round} {digest}", flush=True)
         for batch in session.batches(Numbers(), batch_size=2, epochs=1):
-            time.sleep(args.pause_s)  # so that there is time to kill it
+            if not hurry.exists():
+                time.sleep(0.02)  # so that there is time to kill it
             loss = (model.weight * (1.0 + batch.mean() / SAMPLES) - 1.0).square().mean()
             loss.backward()
             inner.step()

@@ -1,11 +1,10 @@
-"""A training script in which much belongs to an island alone: AdamW's moments, a schedule, dropout,
-noise of a generator of its own, batch normalization.
+"""A training script with much per-island state: AdamW, a schedule, dropout, a random generator and
+batch normalization.
 
     own_state_job.py FOLDER METHOD OPTIONS STEPS
 
-OPTIONS: the method's, JSON. Each process writes ISLAND.json (those after the first of an island
-ISLAND.1.json, ...): `steps`, with the learning rate, the loss and the digest of the model after
-each, and `model`, the digest of all of it at the end.
+OPTIONS are the method's, as JSON. Each process writes ISLAND.json, ISLAND.1.json and so on, with
+`steps` (the learning rate, loss and model digest after each step) and `model` (the final digest).
 """
 
 from __future__ import annotations
@@ -47,18 +46,18 @@ def digest_of(model: nn.Module) -> str:
 def as_replicas(
     session: atoll.Session, model: nn.Module, inner: torch.optim.Optimizer, steps: int
 ) -> list[list[object]]:
-    """Fault-tolerant data parallelism: dropout and the batch norm are each replica's own."""
+    """Trains with fault-tolerant DDP, where dropout and batch norm differ between replicas."""
     ddp = atoll.FaultTolerantDDP(session, model)
     optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
-    told: list[list[object]] = []
+    history: list[list[object]] = []
     while ddp.step < steps:
         x = torch.randn(8, 2, generator=torch.Generator().manual_seed(10 * ddp.step + ddp.slot))
         optimizer.zero_grad()
         loss = (ddp(x) - x.sum(1, keepdim=True)).square().mean()
         loss.backward()
         optimizer.step()
-        told.append([ddp.step, float(loss), digest_of(model)])
-    return told
+        history.append([ddp.step, float(loss), digest_of(model)])
+    return history
 
 
 def main() -> None:
@@ -76,13 +75,13 @@ def main() -> None:
     inner = torch.optim.AdamW(plain.parameters(), lr=0.01)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(inner, T_max=100)
     noise = torch.Generator().manual_seed(rank)
-    told = []
+    history = []
     settings = {"metrics_port": -1, "probe": False, "checkpoint_every": 2}
     with atoll.join(settings) as session:
         if method == "FaultTolerantDDP":
-            told = as_replicas(session, plain, inner, int(steps))
+            history = as_replicas(session, plain, inner, int(steps))
             (Path(folder) / f"{island}.json").write_text(
-                json.dumps({"steps": told, "model": digest_of(plain)})
+                json.dumps({"steps": history, "model": digest_of(plain)})
             )
             return
         keep = {"schedule": schedule, "noise": noise}
@@ -97,10 +96,10 @@ def main() -> None:
             schedule.step()
             inner.zero_grad()
             outer.step(loss)
-            told.append([schedule.get_last_lr()[0], float(loss), digest_of(plain)])
+            history.append([schedule.get_last_lr()[0], float(loss), digest_of(plain)])
     name = f"{island}.{rank}" if rank else island
-    found = {"steps": told, "model": digest_of(plain)}
-    (Path(folder) / f"{name}.json").write_text(json.dumps(found))
+    result = {"steps": history, "model": digest_of(plain)}
+    (Path(folder) / f"{name}.json").write_text(json.dumps(result))
     if size > 1:
         dist.destroy_process_group()
 

@@ -1,4 +1,4 @@
-"""A process of an island that goes on from a checkpoint: resumed_processes.py FOLDER"""
+"""Resumes from a checkpoint, saves the restored state to the folder argv[1], and trains on."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ import atoll
 def main() -> None:
     dist.init_process_group("gloo")
     model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 1))
-    inside = nn.parallel.DistributedDataParallel(model)
+    ddp = nn.parallel.DistributedDataParallel(model)
     inner = torch.optim.AdamW(model.parameters(), lr=1e-3)
     with atoll.join({"metrics_port": -1}) as session:
         outer = atoll.DiLoCo(session, model, inner, sync_every=5)
-        found = {
+        restored = {
             "round": outer.round,
             "parameters": {name: p.detach().clone() for name, p in model.named_parameters()},
             "shared": outer.named_outer_parameters(),
             "momentum": outer.state_dict()["momentum"],
         }
         rank = dist.get_rank()
-        torch.save(found, Path(sys.argv[1]) / f"{os.environ['ATOLL_ISLAND']}.{rank}")
-        while outer.round < found["round"] + 2:
-            inside(torch.randn(8, 16)).square().mean().backward()
+        torch.save(restored, Path(sys.argv[1]) / f"{os.environ['ATOLL_ISLAND']}.{rank}")
+        while outer.round < restored["round"] + 2:
+            ddp(torch.randn(8, 16)).square().mean().backward()
             inner.step()
             outer.step()
     dist.destroy_process_group()

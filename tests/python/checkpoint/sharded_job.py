@@ -1,9 +1,9 @@
-"""A training script for islands of two processes that FSDP2 makes one, in jobs that are killed.
+"""An FSDP2 training script for two-process islands, in jobs that are killed.
 
-JOB_METHOD: diloco, or replicas. JOB_ROUNDS: how many rounds (or steps) in all. JOB_FOLDER: gets a
-file of each process, `<island>.<shard>`: a line of JSON for the round it begins with, and for each
-that it has ended, with the digest of what it holds then; and `model.pt`, whole, at the end. Data
-follow from the round.
+JOB_METHOD is "diloco" or "replicas", and JOB_ROUNDS the total number of rounds or steps. Each
+process appends to JOB_FOLDER/<island>.<shard> a line of JSON with the digest of its state, at the
+start and after each round. The full model is saved as `model.pt`. Batches depend only on the step
+and the island.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ PAUSE_S = 0.1  # so that there is time to kill it
 
 
 def model(size: int) -> nn.Module:
-    """The last layer is too small for all shards: one has nothing of it."""
+    """Returns a sharded model whose last layer is so small that one shard of it is empty."""
     torch.manual_seed(0)
-    found = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 1))
-    fully_shard(found, mesh=init_device_mesh("cpu", (size,)))
-    return found
+    module = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 1))
+    fully_shard(module, mesh=init_device_mesh("cpu", (size,)))
+    return module
 
 
 def batch_of(step: int, island: str, rank: int, size: int) -> Tensor:
@@ -42,7 +42,7 @@ def batch_of(step: int, island: str, rank: int, size: int) -> Tensor:
     return torch.randn(8, 6, generator=torch.Generator().manual_seed(seed)).chunk(size)[rank]
 
 
-def say(out: TextIO, kind: str, round_: int, held: Iterable[Tensor]) -> None:
+def log_state(out: TextIO, kind: str, round_: int, held: Iterable[Tensor]) -> None:
     parts = [local_of(tensor.detach()).reshape(-1).float() for tensor in held]
     line = {"kind": kind, "round": round_, "held": digest(bytes_of(torch.cat(parts)))}
     out.write(json.dumps(line) + "\n")
@@ -50,7 +50,7 @@ def say(out: TextIO, kind: str, round_: int, held: Iterable[Tensor]) -> None:
 
 
 def save_whole(trained: Any) -> None:
-    """As torch puts it together; the same on all islands."""
+    """Saves the model as torch assembles it. It is the same on all islands."""
     whole = {name: p.full_tensor().detach() for name, p in trained.named_parameters()}
     if dist.get_rank() == 0 and os.environ["ATOLL_ISLAND"] == "island-0":
         torch.save(whole, Path(os.environ["JOB_FOLDER"]) / "model.pt")
@@ -64,14 +64,14 @@ def diloco(session: Any, trained: nn.Module, rounds: int, out: TextIO, batch: An
         state = outer.state_dict()
         return [state["theta"], state["momentum"]]
 
-    say(out, "begins", outer.round, held())
+    log_state(out, "begins", outer.round, held())
     while outer.round < rounds:
         for step in range(STEPS):
             trained(batch(outer.round * STEPS + step)).square().mean().backward()
             inner.step()
             inner.zero_grad()
             outer.step()
-        say(out, "round", outer.round, held())
+        log_state(out, "round", outer.round, held())
         time.sleep(PAUSE_S)
     with outer.shared_weights():
         save_whole(trained)
@@ -88,12 +88,12 @@ def replicas(session: Any, trained: nn.Module, rounds: int, out: TextIO, batch: 
         state = [value for each in entries for _, value in sorted(each.items())]
         return [*trained.parameters(), *state, torch.tensor(cosine.get_last_lr())]
 
-    say(out, "begins", ddp.step, held())
+    log_state(out, "begins", ddp.step, held())
     while ddp.step < rounds:
         optimizer.zero_grad()
         ddp(batch(ddp.step)).square().mean().backward()
         assert optimizer.step()
-        say(out, "round", ddp.step, held())
+        log_state(out, "round", ddp.step, held())
         time.sleep(PAUSE_S)
     save_whole(trained)
 

@@ -1,4 +1,4 @@
-"""The manifest says what it was made of, or why it cannot be believed."""
+"""A manifest round-trips, and decoding detects any damage."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ GOOD = Manifest(
 )
 
 
-def test_there_and_back() -> None:
+def test_a_manifest_round_trips() -> None:
     assert decode(encode(GOOD)) == GOOD
     assert GOOD.nbytes == 99
 
@@ -42,20 +42,20 @@ def test_a_flipped_bit_is_noticed(at: int, bit: int) -> None:
     data = bytearray(encode(GOOD))
     data[at] ^= 1 << bit
     try:
-        found = decode(bytes(data))
+        decoded = decode(bytes(data))
     except ValueError:
         return
-    assert found == GOOD  # white space, say
+    assert decoded == GOOD  # The bit was in white space, for example.
 
 
 @given(st.integers(0, len(encode(GOOD)) - 2))
-def test_a_cut_is_noticed(length: int) -> None:
+def test_truncation_is_noticed(length: int) -> None:
     with pytest.raises(ValueError, match="not JSON"):
         decode(encode(GOOD)[:length])
 
 
 @given(st.binary(max_size=200))
-def test_garbage(data: bytes) -> None:
+def test_garbage_is_refused(data: bytes) -> None:
     with pytest.raises(ValueError, match="manifest"):
         decode(data)
 
@@ -68,7 +68,7 @@ def _forged(**changes: object) -> bytes:
     return json.dumps({**value, "digest": manifests.digest(manifests._canonical(value))}).encode()
 
 
-def test_what_a_digest_does_not_excuse() -> None:
+def test_invalid_fields_are_refused_despite_a_valid_digest() -> None:
     entry = json.loads(encode(GOOD))["files"][0]
     for changes, text in (
         ({"format": 2}, "format 2, this release reads 1"),

@@ -1,4 +1,4 @@
-"""Checkpoints in an object store: moto's server, s3fs as its driver."""
+"""Checkpoints in S3, with moto as the server and s3fs as the driver."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 import torch
+from test_session_checkpoints import Job
+from test_storage import assert_restores
 
-from atoll.checkpoint.checkpointer import Checkpointer, Lent
 from atoll.checkpoint.part_store import PartStore
 from atoll.checkpoint.storage import open_storage
 from atoll.checkpoint.write import Snapshot
@@ -33,15 +34,12 @@ def server() -> Iterator[dict[str, str]]:
         yield environment
 
 
-def test_written_retired_and_restored(server: dict[str, str]) -> None:
+def test_checkpoints_are_written_pruned_and_restored(server: dict[str, str]) -> None:
     storage = open_storage("s3://runs/a/run")
     assert storage.names() == []
     for round_ in (10, 20, 30):
         retire(storage, save(storage, round_), keep=2)
-    reader = Reader()
-    found = reader.restore(storage)
-    assert found is not None
-    assert reader.holds(30)
+    assert_restores(storage, 30)
     assert sorted(int(name.split("-")[1]) for name in storage.names()) == [20, 30]
 
 
@@ -56,8 +54,10 @@ def test_a_mistyped_bucket_is_an_error_and_is_not_made(server: dict[str, str]) -
     assert "rusn" not in s3fs.S3FileSystem().ls("")
 
 
-def test_keys_for_a_prefix_alone(server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """What such keys may not do raises PermissionError: to list the bucket, or make one."""
+def test_credentials_for_a_prefix_suffice(
+    server: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such credentials may neither list the bucket nor create one."""
     import s3fs
 
     def refuse(self: object, *arguments: object, **named: object) -> None:
@@ -78,8 +78,8 @@ def test_keys_for_a_prefix_alone(server: dict[str, str], monkeypatch: pytest.Mon
     assert Reader().restore(storage) is not None
 
 
-def test_a_file_goes_up_in_parts(server: dict[str, str]) -> None:
-    """A single request takes 5 GB, and a tensor may have more."""
+def test_a_large_file_uses_multipart_upload(server: dict[str, str]) -> None:
+    """A single request is limited to 5 GB, and a tensor may be larger."""
     import s3fs
 
     large = {"t": torch.randn(30 << 20)}
@@ -90,31 +90,16 @@ def test_a_file_goes_up_in_parts(server: dict[str, str]) -> None:
     assert int(tag.rpartition("-")[2]) > 1
 
 
-def test_a_store_that_fails_costs_no_round() -> None:
-    """Whatever it does, the training loop never waits for it; then the next one is written."""
-    told: list[str] = []
-    with object_store() as environment, pytest.MonkeyPatch.context() as patched:
-        import s3fs
+def test_writing_recovers_from_a_failing_store(server: dict[str, str]) -> None:
+    """Failed writes are reported, not raised, and writing resumes when the store is back."""
+    import s3fs
 
-        for name, value in environment.items():
-            patched.setenv(name, value)
-        s3fs.S3FileSystem.clear_instance_cache()
-        store = PartStore("s3://nowhere/run")
-        checkpointer = Checkpointer(
-            ORIGIN, every=1, keep=3, tell=lambda kind, message: told.append(kind)
-        )
-
-        def lend() -> list[Lent]:
-            snapshot = Snapshot(
-                round=1, op_number=1, values={}, groups={"parameters": {"t": torch.zeros(1)}}
-            )
-            return [Lent(store=store, snapshot=snapshot, epoch=1, line="a")]
-
-        for round_ in range(1, 4):
-            checkpointer.round_over(round_, lend)
-            checkpointer.wait(60)
-        assert told == ["checkpoint_failed"] * 3
-        s3fs.S3FileSystem().mkdir("nowhere")
-        checkpointer.round_over(4, lend)
-        checkpointer.wait(60)
-        assert told[-1] == "checkpoint"
+    job = Job("s3://nowhere/run")
+    for round_ in (1, 2, 3):
+        job.round_over(round_)
+        assert job.finish(60, last=False)
+    assert job.kinds == ["checkpoint_failed"] * 3
+    s3fs.S3FileSystem().mkdir("nowhere")
+    job.round_over(4)
+    assert job.finish(60, last=False)
+    assert job.kinds[-1] == "checkpoint"

@@ -1,5 +1,4 @@
-"""What each island has for itself: a job that is started again goes on as if nothing had
-happened."""
+"""Each island's own state is saved, so that a restarted job continues bit for bit."""
 
 from __future__ import annotations
 
@@ -13,17 +12,17 @@ from safetensors.torch import load_file
 
 from atoll.checkpoint.export import export
 from atoll.checkpoint.folders import own_folder_of, own_name_of, owner_of
-from atoll.checkpoint.own_store import Beginning, beginning_from, heirs
-from atoll.checkpoint.parts import surplus, token_of
+from atoll.checkpoint.own_store import Beginning, assign_heirs, beginning_from
+from atoll.checkpoint.parts import obsolete_own_parts, token_of
 from atoll.checkpoint.rules import name_of
 from launched import run_islands
 
 SCRIPT = Path(__file__).with_name("own_state_job.py")
 STEPS = 50
-"""Optimizer steps that are compared."""
+"""The number of optimizer steps to compare."""
 
 
-def test_names() -> None:
+def test_any_island_name_gives_a_valid_folder() -> None:
     for island in ("island-0", "a/b c", "-1-of-2", "Ünï", "x" * 300, "..", "%41"):
         name = own_name_of(island)
         folder = own_folder_of(name, 1, 8)
@@ -34,34 +33,34 @@ def test_names() -> None:
     assert owner_of("shard-0-of-2") is None
 
 
-def test_an_island_goes_on_from_its_own() -> None:
+def test_own_states_are_assigned_by_name_then_by_rank() -> None:
     members = [("p0", "island-2"), ("p1", "other"), ("p2", "island-0"), ("p3", "more")]
-    there = ["island-0", "island-10", "island-2", "island-9"]
-    assert heirs(members, there) == {
+    saved = ["island-0", "island-10", "island-2", "island-9"]
+    assert assign_heirs(members, saved) == {
         "p0": "island-2",
         "p1": "island-9",
         "p2": "island-0",
         "p3": "island-10",
     }
-    assert heirs(members, ["island-7"]) == {"p0": "island-7"}
-    assert heirs(members[:1], there) == {"p0": "island-2"}
+    assert assign_heirs(members, ["island-7"]) == {"p0": "island-7"}
+    assert assign_heirs(members[:1], saved) == {"p0": "island-2"}
 
 
 @given(st.sets(st.integers(0, 9)), st.sets(st.integers(0, 9)))
-def test_nobody_takes_what_another_one_has(here: set[int], there: set[int]) -> None:
-    members = [(f"peer-{n}", f"island-{n}") for n in sorted(here)]
-    found = heirs(members, [f"island-{n}" for n in there])
-    assert len(set(found.values())) == len(found) == min(len(here), len(there))
-    assert all(found[f"peer-{n}"] == f"island-{n}" for n in here & there)
-    beginning = Beginning(round=3, stamp="a", heirs=found)
+def test_no_own_state_is_assigned_twice(present: set[int], saved: set[int]) -> None:
+    members = [(f"peer-{n}", f"island-{n}") for n in sorted(present)]
+    assigned = assign_heirs(members, [f"island-{n}" for n in saved])
+    assert len(set(assigned.values())) == len(assigned) == min(len(present), len(saved))
+    assert all(assigned[f"peer-{n}"] == f"island-{n}" for n in present & saved)
+    beginning = Beginning(round=3, stamp="a", heirs=assigned)
     assert beginning_from(json.loads(json.dumps(beginning.to_json()))) == beginning
 
 
-def test_what_goes_with_the_shared_state_stays() -> None:
+def test_own_parts_of_existing_checkpoints_are_kept() -> None:
     own = [name_of(r, token_of("a", 1, f"{r:08x}")) for r in range(1, 11)]
     shared = [name_of(r, token_of("a", 1, "00000000")) for r in (2, 4)]
-    assert surplus(own, shared=shared, keep=1) == [own[n] for n in (0, 2, 4, 5, 6)]
-    assert surplus(own[:5], shared=shared, keep=1) == []
+    assert obsolete_own_parts(own, shared=shared, keep=1) == [own[n] for n in (0, 2, 4, 5, 6)]
+    assert obsolete_own_parts(own[:5], shared=shared, keep=1) == []
 
 
 @pytest.mark.processes
@@ -85,7 +84,7 @@ def test_a_restart_changes_no_bit(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """AdamW, a schedule, dropout, batch normalization: 50 steps in one go, and with a restart."""
+    """Compares 50 uninterrupted steps with 50 steps that are restarted after 20."""
     runs = {}
     for name, ends in (("whole", [STEPS]), ("broken", [20, STEPS])):
         monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(tmp_path / name / "checkpoints"))

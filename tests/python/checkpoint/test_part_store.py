@@ -1,9 +1,8 @@
-"""Shards of one island, a thread each: what they write in parts and begin from together."""
+"""An island's shards, one thread each, write their parts and restore a common checkpoint."""
 
 from __future__ import annotations
 
 import secrets
-import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,17 +15,16 @@ from test_storage import edit, flip
 from atoll.checkpoint.part_store import PartStore, Restored
 from atoll.checkpoint.rendezvous import Rendezvous
 from atoll.checkpoint.storage import open_storage
-from atoll.checkpoint.write import Origin, Written, write
+from atoll.checkpoint.write import Written, write
 from atoll.errors import CheckpointError, ConfigError, Expelled, MisuseError
-from states import Reader, save, snapshot
+from states import ORIGIN, Reader, save, snapshot
 
-ORIGIN = Origin(job="reef", island="island-0", software="test")
-MANY_S = 20.0
+TIMEOUT_S = 20.0
 
 
 @pytest.fixture(autouse=True)
 def store(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """torch.distributed's, as if it had been initialized."""
+    """Fakes an initialized torch.distributed with an in-memory store."""
     from torch.distributed import distributed_c10d
 
     held = dist.HashStore()
@@ -46,15 +44,15 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 class Island:
-    """Both shards of an island, which begin at `url`; what each of them got, or raised."""
+    """Restores all shards of an island from `url`, and records each one's result or error."""
 
     def __init__(self, url: str, *, held: tuple[int, ...] = (0, 0), job: str = "reef") -> None:
         self.shards = [PartStore(url, shard, len(held)) for shard in range(len(held))]
         self.readers = [Reader() for _ in held]
         with ThreadPoolExecutor(len(held)) as pool:
-            found = [pool.submit(self._restore, s, held[s], job) for s in range(len(held))]
-            self.errors = [each.exception(MANY_S) for each in found]
-            got = [None if each.exception() else each.result() for each in found]
+            futures = [pool.submit(self._restore, s, held[s], job) for s in range(len(held))]
+            self.errors = [each.exception(TIMEOUT_S) for each in futures]
+            got = [None if each.exception() else each.result() for each in futures]
         self.restored: list[Restored | None] = got
 
     def _restore(self, shard: int, held: int, job: str) -> Restored | None:
@@ -69,14 +67,14 @@ class Island:
 
     @property
     def round(self) -> int | None:
-        """What all have begun with, each with its own part's bits."""
+        """The restored round. Asserts that all shards agree and hold their own part's bits."""
         assert self.errors == [None] * len(self.shards)
         rounds = {None if one is None else one.manifest.round for one in self.restored}
         assert len({store.line for store in self.shards}) == len(rounds) == 1
-        found = rounds.pop()
+        round_ = rounds.pop()
         for shard, reader in enumerate(self.readers):
-            assert found is None or reader.holds(found, 1 + shard)
-        return found
+            assert round_ is None or reader.holds(round_, 1 + shard)
+        return round_
 
     def save(self, shard: int, round_: int, epoch: int = 1) -> Written:
         store = self.shards[shard]
@@ -89,7 +87,7 @@ class Island:
         return sorted(self.shards[shard].storage.names())
 
 
-def test_all_begin_with_the_newest_that_all_have(url: str) -> None:
+def test_all_shards_restore_the_newest_whole_checkpoint(url: str) -> None:
     island = Island(url)
     assert island.round is None
     island.save_all(10, 20)
@@ -99,14 +97,14 @@ def test_all_begin_with_the_newest_that_all_have(url: str) -> None:
     assert Island(url).round == 30
     assert Island(url, held=(25, 25)).round == 30
     assert Island(url, held=(30, 30)).round is None
-    assert Island(url, held=(35, 0)).round == 30  # they must begin alike
+    assert Island(url, held=(35, 0)).round == 30  # They must start from the same round.
 
 
-def test_who_is_the_last_to_write_sees_that_it_is_news(url: str) -> None:
+def test_the_last_writer_completes_the_checkpoint(url: str) -> None:
     island = Island(url)
-    assert not island.shards[0].is_news(island.save(0, 10))
+    assert not island.shards[0].completes_checkpoint(island.save(0, 10))
     last = island.save(1, 10)
-    assert island.shards[1].is_news(last)
+    assert island.shards[1].completes_checkpoint(last)
     assert last.manifest.part is not None
     assert last.manifest.part.whole == 0
     later = island.save(0, 20).manifest.part
@@ -120,7 +118,7 @@ def damage_part(url: str, shard: int, written: Written, change: Callable[[bytes]
 
 
 @pytest.mark.parametrize("shard", [0, 1])
-def test_a_part_that_is_damaged_is_passed_over_by_all(url: str, shard: int) -> None:
+def test_all_shards_skip_a_checkpoint_with_a_damaged_part(url: str, shard: int) -> None:
     island = Island(url)
     parts = island.save_all(10, 20)
     damage_part(url, shard, parts[2 + shard], flip)
@@ -135,10 +133,10 @@ def test_a_part_that_is_damaged_is_passed_over_by_all(url: str, shard: int) -> N
     for error in Island(url).errors:
         assert isinstance(error, CheckpointError)
         assert "none of the 2 checkpoints is whole (the newest, " in str(error)
-    assert Island(url, held=(5, 5)).round is None  # they hold what follows nothing of these
+    assert Island(url, held=(5, 5)).round is None  # They keep the state that they hold.
 
 
-def test_a_manifest_that_is_damaged(url: str) -> None:
+def test_all_shards_skip_a_checkpoint_with_a_damaged_manifest(url: str) -> None:
     island = Island(url)
     parts = island.save_all(10, 20)
     edit(open_storage(f"{url}/shard-1-of-2"), parts[3].name, "manifest.json", flip)
@@ -147,22 +145,22 @@ def test_a_manifest_that_is_damaged(url: str) -> None:
     assert len(after.readers[1].damaged) == 1
 
 
-def test_a_restarted_job_writes_a_line_of_its_own(url: str) -> None:
+def test_parts_of_different_runs_do_not_combine(url: str) -> None:
     first = Island(url)
     first.save_all(10)
     first.save(0, 20)
     second = Island(url)
     assert second.round == 10
-    second.save(1, 20)  # killed again, the other way round: these two do not belong together
+    second.save(1, 20)  # The other half, but of another run.
     assert Island(url).round == 10
     second.save(0, 20)
     assert Island(url).round == 20
 
 
-def test_a_shards_folder_that_is_lost(url: str) -> None:
+def test_a_lost_shard_folder_is_an_error(url: str) -> None:
     island = Island(url)
     island.save(0, 10)
-    assert Island(url).round is None  # the very first one was under way
+    assert Island(url).round is None  # The first checkpoint was still being written.
     island.save(1, 10)
     parts = island.save_all(20)
     storage = open_storage(f"{url}/shard-1-of-2")
@@ -185,21 +183,21 @@ def test_another_number_of_processes_is_refused(url: str) -> None:
         Reader().restore(open_storage(url))
 
 
-def test_islands_of_one_process_were_here(url: str) -> None:
+def test_single_process_checkpoints_are_refused(url: str) -> None:
     save(open_storage(url), 10)
     for error in Island(url).errors:
         assert isinstance(error, ConfigError)
         assert "checkpoints of islands of 1 process, those of this job have 2" in str(error)
 
 
-def test_another_jobs_parts(url: str) -> None:
+def test_parts_of_another_job_are_refused(url: str) -> None:
     Island(url).save_all(10)
     for error in Island(url, job="lagoon").errors:
         assert isinstance(error, ConfigError)
         assert "holds checkpoints of job 'reef'" in str(error)
 
 
-def test_a_folder_under_anothers_name_is_damage(url: str) -> None:
+def test_a_part_in_the_wrong_folder_counts_as_damaged(url: str) -> None:
     island = Island(url)
     island.save_all(10)
     written = island.save(0, 20)
@@ -211,22 +209,22 @@ def test_a_folder_under_anothers_name_is_damage(url: str) -> None:
     assert problem == "the manifest is of shard 0 of 2"
 
 
-def test_what_goes_and_what_stays(url: str) -> None:
+def test_pruning_keeps_the_newest_whole_checkpoints(url: str) -> None:
     island = Island(url)
     for round_ in (10, 20, 30, 40):
         for shard, written in enumerate(island.save_all(round_)):
             island.shards[shard].retire(written, keep=2)
-    # The newest is not counted by who writes it: others may still be writing theirs.
+    # A writer does not count the newest one, since other parts may still be in progress.
     assert [name[:16] for name in island.rounds(0)] == [f"round-00000000{r}" for r in (20, 30, 40)]
     assert [len(island.rounds(shard)) for shard in range(2)] == [3, 3]
-    for round_ in (50, 60, 70):  # the other shard writes nothing any more
+    for round_ in (50, 60, 70):  # The other shard has stopped writing.
         island.shards[0].retire(island.save(0, round_), keep=2)
     assert Island(url).round == 40
-    assert len(island.rounds(0)) == 5  # 30, 40: the newest two that both have; and those after
+    assert len(island.rounds(0)) == 5  # the newest two whole ones (30, 40) and all later
 
 
-def test_what_cannot_be_read_back_is_taken_away(url: str) -> None:
-    """Or the other shard would count on it."""
+def test_a_part_that_cannot_be_read_back_is_deleted(url: str) -> None:
+    """Otherwise the other shard would count its checkpoint as whole."""
     island = Island(url)
     island.save_all(10)
     parts = island.save_all(20)
@@ -238,31 +236,26 @@ def test_what_cannot_be_read_back_is_taken_away(url: str) -> None:
     assert Island(url).round == 10
 
 
-# --- how they meet --------------------------------------------------------------------------------
+# --- rendezvous -----------------------------------------------------------------------------------
 
 
 def rendezvous(
-    shard: int, timeout_s: float = MANY_S, ended: Any = None, shards: int = 2
+    shard: int, timeout_s: float = TIMEOUT_S, ended: Any = None, shards: int = 2
 ) -> Rendezvous:
     return Rendezvous("a", shard, shards, timeout_s=timeout_s, ended=lambda: ended)
 
 
-def test_everybody_hears_everything_again_and_again() -> None:
-    told: list[list[list[str]]] = [[], []]
-
-    def shard(number: int) -> None:
+def test_repeated_gathers_return_all_values() -> None:
+    def shard(number: int) -> list[list[str]]:
         mine = rendezvous(number)
-        told[number] += [mine.gather(lambda n=n: f"{number}:{n}") for n in range(3)]
+        return [mine.gather(lambda n=n: f"{number}:{n}") for n in range(3)]
 
-    threads = [threading.Thread(target=shard, args=(number,)) for number in range(2)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(MANY_S)
-    assert told[0] == told[1] == [[f"0:{n}", f"1:{n}"] for n in range(3)]
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(shard, range(2))
+    assert first == second == [[f"0:{n}", f"1:{n}"] for n in range(3)]
 
 
-def test_who_cannot_begin_says_so_to_the_others() -> None:
+def test_an_error_in_one_shard_reaches_the_others() -> None:
     def refuse() -> None:
         raise ConfigError("this is another model")
 
@@ -272,14 +265,14 @@ def test_who_cannot_begin_says_so_to_the_others() -> None:
         rendezvous(1).gather(lambda: 1)
 
 
-def test_nobody_waits_for_ever() -> None:
+def test_a_gather_ends_on_timeout_or_with_the_session() -> None:
     with pytest.raises(CheckpointError, match="shard 1 of this island has not said"):
         rendezvous(0, timeout_s=0.05).gather(lambda: 1)
     with pytest.raises(Expelled, match="shard 1 was lost"):
         rendezvous(0, ended=Expelled("shard_lost", "shard 1 was lost")).gather(lambda: 1)
 
 
-def test_without_torch_distributed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gather_requires_torch_distributed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dist, "is_initialized", lambda: False)
     with pytest.raises(MisuseError, match="the 2 processes of this island must agree"):
         rendezvous(0).gather(lambda: 1)

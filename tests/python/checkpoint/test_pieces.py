@@ -1,4 +1,4 @@
-"""Whole tensors out of shards' pieces."""
+"""Whole tensors are assembled from the pieces that shards hold."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Parts = list[tuple[dict[str, Piece], dict[str, torch.Tensor]]]
 
 
 def cuts(size: int, count: int) -> list[tuple[int, int]]:
-    """As torch.chunk makes them: the last ones may be short, or have nothing."""
+    """Returns the ranges of torch.chunk; the last ones may be short or empty."""
     step = -(-size // count) if size else 0
     edges = [min(size, step * n) for n in range(count + 1)]
     return list(itertools.pairwise(edges))
@@ -41,10 +41,10 @@ def cases(draw: st.DrawFn) -> tuple[torch.Tensor, tuple[int, ...]]:
 
 
 @given(cases(), st.randoms(use_true_random=False))
-def test_in_any_order_and_also_twice(
+def test_pieces_may_be_unordered_and_duplicated(
     case: tuple[torch.Tensor, tuple[int, ...]], random: object
 ) -> None:
-    """Twice: where an island has several copies of each shard."""
+    """Duplicates occur when an island has several replicas of each shard."""
     whole, counts = case
     parts = split(whole, counts)
     parts += parts[:2]
@@ -52,17 +52,17 @@ def test_in_any_order_and_also_twice(
     assert torch.equal(assembled(parts)["w"], whole)
 
 
-def test_what_is_whole_in_all_parts_is_the_first_ones() -> None:
+def test_unsplit_tensors_come_from_the_first_part() -> None:
     parts = split(torch.arange(6.0).view(3, 2), (2, 1))
     for number, (_, tensors) in enumerate(parts):
         tensors["norm"] = torch.full((2,), float(number))
     parts[1][1]["head"] = torch.ones(1)
-    found = assembled(parts)
-    assert found.keys() == {"w", "norm", "head"}
-    assert found["norm"].tolist() == [0.0, 0.0]
+    result = assembled(parts)
+    assert result.keys() == {"w", "norm", "head"}
+    assert result["norm"].tolist() == [0.0, 0.0]
 
 
-def test_what_does_not_make_a_whole_is_refused() -> None:
+def test_missing_and_inconsistent_pieces_are_refused() -> None:
     whole = torch.arange(6.0).view(3, 2)
     parts = split(whole, (2, 1))
     none = Piece(shape=(3, 2), offsets=None)

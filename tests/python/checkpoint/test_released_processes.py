@@ -1,4 +1,4 @@
-"""A checkpoint in which every process of an island has written all that it held."""
+"""Restores a checkpoint of release 0.1, in which every process wrote its entire state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HERE = Path(__file__).parent
 ROUND = 360
 
 
-def test_processes_that_divide_their_model_go_on_from_it(
+def test_processes_that_divide_their_model_resume_from_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = tmp_path / "checkpoints"
@@ -35,16 +35,16 @@ def test_processes_that_divide_their_model_go_on_from_it(
         launcher.close()
     assert code == 0, out + err
     for island in ("island-0", "island-1"):
-        found = [torch.load(tmp_path / f"{island}.{shard}") for shard in range(2)]
-        for process in found:
+        states = [torch.load(tmp_path / f"{island}.{shard}") for shard in range(2)]
+        for process in states:
             assert process["round"] == ROUND
             for name, value in parameters.items():
                 assert torch.equal(process["parameters"][name], value)
                 assert torch.equal(process["shared"][name], value)
-        parts = torch.cat([process["momentum"] for process in found])
-        order = [name for name, _ in found[0]["parameters"].items()]
+        parts = torch.cat([process["momentum"] for process in states])
+        order = [name for name, _ in states[0]["parameters"].items()]
         assert torch.equal(parts, torch.cat([momentum[name].view(-1) for name in order]))
-        assert 0 < len(found[0]["momentum"]) < len(parts)
+        assert 0 < len(states[0]["momentum"]) < len(parts)
     for shard in range(2):
         newest = max((url / f"shard-{shard}-of-2").glob("round-*"))
         assert newest.name.startswith(f"round-{ROUND + 2:010}")

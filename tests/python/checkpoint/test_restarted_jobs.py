@@ -1,4 +1,4 @@
-"""Real jobs that lose everything: launcher, coordinator and islands, restarted in other numbers."""
+"""Real jobs are killed entirely and resume from checkpoints, with any number of islands."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Run(Job):
         return {event["island"]: event["pid"] for event in self.events("started")}
 
     def begins(self, island: str) -> list[tuple[int, str]]:
-        """(round, digest of the state) of each start of an island."""
+        """Returns (round, state digest) for each start of an island."""
         text = (self.folder / f"{island}.log").read_text()
         return [(int(r), digest) for r, digest in re.findall(r"BEGINS (\d+) ([0-9a-f]+)", text)]
 
@@ -58,8 +58,13 @@ class Run(Job):
             if "restored" not in line
         )
 
+    def finish(self) -> int:
+        """Lets the script run without its pauses, and returns the launcher's exit code."""
+        (self.folder / "hurry").touch()
+        return self.process.wait(PATIENCE_S)
+
     def kill(self) -> None:
-        """Everything at once: islands do not outlive their launcher."""
+        """Kills the launcher, and waits until its islands have died with it."""
         pids = [
             pid for event in self.events("started") for pid in event.get("pids", [event["pid"]])
         ]
@@ -73,7 +78,7 @@ AnyRun = TypeVar("AnyRun", bound=Run)
 
 
 def starting(kind: type[AnyRun]) -> Iterator[Callable[..., AnyRun]]:
-    """Starts runs of this kind; what has not ended by then is killed."""
+    """Yields a factory for runs of class `kind`, and afterwards kills those still running."""
     runs: list[AnyRun] = []
 
     def begin(*args: Any, **kwargs: Any) -> AnyRun:
@@ -93,7 +98,7 @@ def start() -> Iterator[Callable[..., Run]]:
 
 
 def digest_of(url: str, entry: Entry) -> str:
-    """Of what the files hold, as the worker computes it of what it holds."""
+    """Returns the digest of a checkpoint's tensors, computed as the worker does."""
     parts = []
     for group in ("parameters", "momentum"):
         loaded = safetensors.torch.load_file(Path(url) / entry.name / f"{group}-00000.safetensors")
@@ -115,50 +120,54 @@ def test_a_job_is_restarted_with_another_number_of_islands(
     first.kill()
     newest = survey(open_storage(url))[0]
     assert newest.round >= 6
-    wanted = digest_of(url, newest)
+    expected = digest_of(url, newest)
 
     second = start(tmp_path / "second", url, after, *store)
-    assert second.process.wait(PATIENCE_S) == 0, second.log()
-    # The job begins with all of them, so none comes later.
-    begun = [second.begins(f"island-{number}")[0] for number in range(after)]
-    assert begun == [(newest.round, wanted)] * after
+    assert second.finish() == 0, second.log()
+    # The job waits for all islands, so none joins at a later round.
+    starts = [second.begins(f"island-{number}")[0] for number in range(after)]
+    assert starts == [(newest.round, expected)] * after
     assert second.first_round() == newest.round + 1
-    (told,) = second.events("restored")
-    assert f"restored round {newest.round} from" in told["message"]
-    found = audit(read(first.folder, second.folder), samples=SAMPLES, passes=1)
-    assert found.problems == ()
+    (event,) = second.events("restored")
+    assert f"restored round {newest.round} from" in event["message"]
+    result = audit(read(first.folder, second.folder), samples=SAMPLES, passes=1)
+    assert result.problems == ()
     assert second.events("parity") == []
     last = survey(open_storage(url))[0]
-    assert last.round == found.rounds  # the last one is written at the end
+    assert last.round == result.rounds  # the last one is written at the end
 
 
 @pytest.mark.timeout(900)
-def test_a_job_is_killed_again_and_again(start: Callable[..., Run], tmp_path: Path) -> None:
-    """Each time somewhere in or after a write, each time with another number of islands. More:
-    CHECKPOINT_TEST_KILLS=20 CHECKPOINT_TEST_SEED=1."""
+def test_repeated_kills_lose_and_repeat_no_sample(
+    start: Callable[..., Run], tmp_path: Path
+) -> None:
+    """Kills the job during or after a write, and restarts it with a random number of islands.
+
+    For a longer run, set CHECKPOINT_TEST_KILLS=20 CHECKPOINT_TEST_SEED=1.
+    """
     kills, seed = (int(os.environ.get(f"CHECKPOINT_TEST_{n}", 2)) for n in ("KILLS", "SEED"))
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     url = str(tmp_path / "run")
     runs: list[Run] = []
     for number in range(kills):
-        run = start(tmp_path / f"run-{number}", url, chance.randint(1, 3))
+        run = start(tmp_path / f"run-{number}", url, rng.randint(1, 3))
         runs.append(run)
         run.until(lambda run=run: run.events("checkpoint") or run.process.poll() is not None)
-        time.sleep(chance.uniform(0.0, 0.3))
+        time.sleep(rng.uniform(0.0, 0.3))
         run.kill()
     runs.append(start(tmp_path / "last", url, 2))
-    assert runs[-1].process.wait(PATIENCE_S) == 0, runs[-1].log()
+    assert runs[-1].finish() == 0, runs[-1].log()
     assert [run.events("parity") for run in runs] == [[] for _ in runs]
     assert [run.events("checkpoint_damaged") for run in runs] == [[] for _ in runs]
     assert all(len(run.events("restored")) == 1 for run in runs[1:])
-    found = audit(read(*(run.folder for run in runs)), samples=SAMPLES, passes=1)
-    assert found.problems == ()
+    result = audit(read(*(run.folder for run in runs)), samples=SAMPLES, passes=1)
+    assert result.problems == ()
 
 
-def test_islands_that_all_die_go_on_from_the_checkpoint(
+def test_islands_that_all_die_resume_from_the_checkpoint(
     start: Callable[..., Run], tmp_path: Path
 ) -> None:
-    """Their coordinator lives, and starts them again."""
+    """The launcher and the coordinator survive, and restart the islands."""
     url = str(tmp_path / "run")
     run = start(tmp_path / "first", url, 2)
     run.until(lambda: len(run.events("checkpoint")) >= 1)
@@ -167,8 +176,8 @@ def test_islands_that_all_die_go_on_from_the_checkpoint(
         os.kill(pid, signal.SIGKILL)
     run.until(lambda: run.events("restored"))
     assert run.process.wait(2 * PATIENCE_S) == 0, run.log()
-    found = audit(read(run.folder), samples=SAMPLES, passes=1)
-    assert found.problems == ()
+    result = audit(read(run.folder), samples=SAMPLES, passes=1)
+    assert result.problems == ()
     assert run.events("parity") == []
     assert run.events("state_lost") != []
 
@@ -181,11 +190,11 @@ def test_the_next_oldest_writes_when_the_writer_dies(
     run.until(lambda: survey(open_storage(url)))
     writer = str(survey(open_storage(url))[0].manifest.island)  # type: ignore[union-attr]
     os.kill(run.pids()[writer], signal.SIGKILL)
-    run.process.wait(PATIENCE_S)
+    run.finish()
     manifests = [entry.manifest for entry in survey(open_storage(url))]
     assert all(manifest is not None for manifest in manifests)
     by_round = {m.round: m.island for m in manifests if m is not None}
-    assert len(by_round) == len(manifests)  # exactly one wrote each of them
+    assert len(by_round) == len(manifests)  # Each round had exactly one writer.
     assert by_round[min(by_round)] == writer
     assert by_round[max(by_round)] != writer
     assert audit(read(run.folder), samples=SAMPLES, passes=1).problems == ()

@@ -1,4 +1,4 @@
-"""Checkpoints of a session: when, what of, what a restart makes of them, and what goes wrong."""
+"""A session's checkpoints: scheduling, contents, restarts and failures."""
 
 from __future__ import annotations
 
@@ -10,15 +10,19 @@ from typing import Any
 
 import pytest
 import torch
+from prometheus_client import CollectorRegistry
 
 import atoll
 from atoll.checkpoint import part_store
 from atoll.checkpoint import write as writing
 from atoll.checkpoint.checkpointer import Checkpointer, Lent
+from atoll.checkpoint.metrics import CheckpointMetrics
 from atoll.checkpoint.part_store import PartStore
 from atoll.checkpoint.read import survey
 from atoll.checkpoint.storage import open_storage
 from atoll.data.journal import audit, read
+from launched import until
+from states import ORIGIN
 
 SAMPLES = 48
 
@@ -37,7 +41,7 @@ class Points:
 def train(
     settings: dict[str, object], rounds: int, seed: int = 0, **options: Any
 ) -> tuple[dict[str, Any], Any]:
-    """Trains alone up to round `rounds`; returns the outer state and the session, closed."""
+    """Trains one island up to round `rounds`. Returns the outer state and the closed session."""
     torch.manual_seed(seed)
     model = torch.nn.Sequential(torch.nn.Linear(2, 5), torch.nn.Linear(5, 1))
     inner = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -80,18 +84,18 @@ def rounds_at(url: Path) -> list[int]:
     return [entry.round for entry in survey(open_storage(str(url)))]
 
 
-def test_a_restart_goes_on_as_if_nothing_had_been(tmp_path: Path) -> None:
-    """The inner optimizer has no memory here, so every bit must be that of a run in one go."""
-    wanted, _ = train({"metrics_port": -1}, 9)
+def test_a_restart_changes_no_bit(tmp_path: Path) -> None:
+    """The inner optimizer is stateless, so the result must equal an uninterrupted run's."""
+    expected, _ = train({"metrics_port": -1}, 9)
     logs = [tmp_path / "logs-0", tmp_path / "logs-1"]
     for folder in logs:
         folder.mkdir()
     url = tmp_path / "run"
     train(settings_of(url, log_dir=logs[0]), 5)
-    found, _ = train(settings_of(url, log_dir=logs[1]), 9, seed=99)
-    assert same(found, wanted)
+    actual, _ = train(settings_of(url, log_dir=logs[1]), 9, seed=99)
+    assert same(actual, expected)
     assert rounds_at(url)[0] == 9
-    # 12 batches a pass, two a round: nine rounds are a pass and a half.
+    # With 12 batches per pass and 2 per round, 9 rounds are 1.5 passes.
     checked = audit(read(*logs), samples=SAMPLES, passes=1)
     assert checked.problems == ()
     assert (checked.rounds, checked.positions) == (9, {0: SAMPLES, 1: SAMPLES // 2})
@@ -112,7 +116,7 @@ def _fails_after_a_round(settings: dict[str, object]) -> None:
         raise RuntimeError("by chance")
 
 
-def test_who_fails_writes_no_last_round(tmp_path: Path) -> None:
+def test_a_failing_script_writes_no_final_checkpoint(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="by chance"):
         _fails_after_a_round(settings_of(tmp_path))
     assert rounds_at(tmp_path) == []
@@ -128,61 +132,58 @@ def test_other_settings_are_refused(tmp_path: Path) -> None:
         atoll.join({"checkpoint_url": "nosuch://bucket", "metrics_port": -1})
 
 
-def test_a_place_that_cannot_be_read_begins_nothing_anew(tmp_path: Path) -> None:
+def test_an_unreadable_url_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "run").write_text("not a folder")
     with pytest.raises(atoll.errors.CheckpointError, match="cannot be listed: Not a directory"):
         train(settings_of(tmp_path / "run"), 2)
 
 
-def test_a_damaged_one_is_told_and_the_one_before_taken(
+def test_a_damaged_checkpoint_is_reported_and_skipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(settings_of(tmp_path, every=3), 7)
     newest = survey(open_storage(str(tmp_path)))[0]
     file = tmp_path / newest.name / "momentum-00000.safetensors"
     file.write_bytes(file.read_bytes()[:-3])
-    found, session = train(settings_of(tmp_path, every=100, metrics_port=0), 6)
-    assert found["round"] == 6
+    actual, session = train(settings_of(tmp_path, every=100, metrics_port=0), 6)
+    assert actual["round"] == 6
     (line,) = [r.getMessage() for r in caplog.records if "damaged" in r.getMessage()]
     assert newest.name in line
     assert "taking the one before" in line
-    assert value(session, "atoll_checkpoints_damaged_total") == 1
+    assert metric(session, "atoll_checkpoints_damaged_total") == 1
 
 
-def value(session: Any, name: str) -> float | None:
-    found: float | None = session._metrics.registry.get_sample_value(name)
-    return found
+def metric(session: Any, name: str) -> float | None:
+    return session._metrics.registry.get_sample_value(name)
 
 
 class Job:
-    """Rounds of a state, written by a `Checkpointer`."""
+    """Drives a `Checkpointer` with a state of one tensor, and records its events."""
 
-    def __init__(self, path: Path, told: list[tuple[str, str]], every: int = 1) -> None:
-        from prometheus_client import CollectorRegistry
-
-        from atoll.checkpoint.metrics import CheckpointMetrics
-
+    def __init__(self, path: Path | str) -> None:
+        self.kinds: list[str] = []
+        self.messages: list[str] = []
         registry = CollectorRegistry()
         self.count = registry.get_sample_value
         self.round = 0
         self.tensor = torch.zeros(1000)
         self._store = PartStore(str(path))
         self._checkpointer = Checkpointer(
-            writing.Origin(job="reef", island="a", software="test"),
-            every=every,
-            keep=100,
-            tell=lambda kind, message: told.append((kind, message)),
-            metrics=CheckpointMetrics(registry),
+            ORIGIN, every=1, keep=100, tell=self._record, metrics=CheckpointMetrics(registry)
         )
+
+    def _record(self, kind: str, message: str) -> None:
+        self.kinds.append(kind)
+        self.messages.append(message)
 
     def round_over(self, round_: int) -> None:
         self.round = round_
-        self._checkpointer.round_over(round_, self._lend)
+        self._checkpointer.round_over(round_, self._take_snapshots)
 
     def finish(self, timeout_s: float = 30, *, last: bool = True) -> bool:
-        return self._checkpointer.finish(self.round if last else 0, self._lend, timeout_s)
+        return self._checkpointer.finish(self.round if last else 0, self._take_snapshots, timeout_s)
 
-    def _lend(self) -> list[Lent]:
+    def _take_snapshots(self) -> list[Lent]:
         snapshot = writing.Snapshot(
             round=self.round,
             op_number=self.round,
@@ -194,7 +195,7 @@ class Job:
 
 @pytest.fixture
 def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """Writing waits for it."""
+    """Blocks all checkpoint writes until the event is set."""
     event = threading.Event()
     write = writing.write
 
@@ -207,9 +208,10 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     event.set()
 
 
-def test_who_is_still_writing_skips_and_counts(tmp_path: Path, gate: threading.Event) -> None:
-    told: list[tuple[str, str]] = []
-    job = Job(tmp_path, told)
+def test_checkpoints_due_during_a_write_are_skipped_and_counted(
+    tmp_path: Path, gate: threading.Event
+) -> None:
+    job = Job(tmp_path)
     count = job.count
     for round_ in (1, 2, 3):
         job.round_over(round_)  # returns while the first is under way
@@ -218,7 +220,7 @@ def test_who_is_still_writing_skips_and_counts(tmp_path: Path, gate: threading.E
     assert job.finish()
     assert rounds_at(tmp_path) == [3, 1]
     assert count("atoll_checkpoints_written_total") == 2
-    assert [kind for kind, _ in told] == ["checkpoint", "checkpoint"]
+    assert job.kinds == ["checkpoint", "checkpoint"]
     assert count("atoll_checkpoint_last_round") == 3
     assert count("atoll_checkpoint_seconds_count") == 2
     assert abs(count("atoll_checkpoint_last_success_timestamp_seconds") - time.time()) < 3600
@@ -226,19 +228,18 @@ def test_who_is_still_writing_skips_and_counts(tmp_path: Path, gate: threading.E
     assert count("atoll_checkpoint_bytes_total") == size
 
 
-def test_closing_does_not_wait_for_ever(tmp_path: Path, gate: threading.Event) -> None:
-    told: list[tuple[str, str]] = []
-    job = Job(tmp_path, told)
+def test_the_final_wait_times_out(tmp_path: Path, gate: threading.Event) -> None:
+    job = Job(tmp_path)
     job.round_over(1)
     assert not job.finish(0.01)
     assert job.count("atoll_checkpoints_failed_total") == 1
-    assert "not written within 0.01 s" in told[-1][1]
+    assert "not written within 0.01 s" in job.messages[-1]
 
 
-def test_the_state_is_lent_unchanged_while_training_goes_on(
+def test_a_snapshot_is_unchanged_while_training_continues(
     tmp_path: Path, gate: threading.Event
 ) -> None:
-    """Rounds go on while a checkpoint of round 1 is written slowly: it must be round 1's bits."""
+    """A slow checkpoint of round 1 must hold round 1's bits, although later rounds have run."""
     model = torch.nn.Linear(50, 1)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     settings = settings_of(tmp_path / "run", every=1, checkpoint_close_s=30.0)
@@ -265,8 +266,7 @@ def test_the_state_is_lent_unchanged_while_training_goes_on(
 def test_an_error_of_a_driver_is_reported_and_the_next_one_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[tuple[str, str]] = []
-    job = Job(tmp_path, told)
+    job = Job(tmp_path)
     write = writing.write
 
     def fails(*args: Any, **kwargs: Any) -> Any:
@@ -277,26 +277,21 @@ def test_an_error_of_a_driver_is_reported_and_the_next_one_written(
     job.round_over(1)
     job.round = 2
     assert job.finish()
-    assert [kind for kind, _ in told] == ["checkpoint_failed", "checkpoint"]
-    assert "round 1: no checkpoint" in told[0][1]
-    assert "a driver's own; training goes on" in told[0][1]
+    assert job.kinds == ["checkpoint_failed", "checkpoint"]
+    assert "round 1: no checkpoint" in job.messages[0]
+    assert "a driver's own; training goes on" in job.messages[0]
     assert job.count("atoll_checkpoints_failed_total") == 1
 
 
-def test_a_late_island_saves_nothing_of_its_own_in_the_middle_of_a_step(tmp_path: Path) -> None:
+def test_a_late_island_saves_no_own_state_in_the_middle_of_a_step(tmp_path: Path) -> None:
     """Its straggler proxy ends the round, and the shared state is saved."""
     model = torch.nn.Linear(2, 1)
     inner = torch.optim.AdamW(model.parameters())
     with atoll.join({"job": "reef", "island": "alone", **settings_of(tmp_path, 1)}) as session:
         outer = atoll.DiLoCo(session, model, inner, sync_every=1, straggler_s=0.5)
         outer.step()
-        end = time.monotonic() + 60
-        while outer.round < 2:
-            assert time.monotonic() < end
-            time.sleep(0.01)
+        until(lambda: outer.round >= 2, "the proxy's round")
         late = outer.round
-        while late not in rounds_at(tmp_path):
-            assert time.monotonic() < end
-            time.sleep(0.01)
+        until(lambda: late in rounds_at(tmp_path), "its checkpoint")
         own = {int(path.name.split("-")[1]) for path in tmp_path.glob("own-alone-*/round-*")}
         assert own == {1}

@@ -1,4 +1,4 @@
-"""Real jobs of islands of two processes each, which FSDP2 joins, that lose everything."""
+"""Real jobs of two-process FSDP2 islands are killed entirely and resume from checkpoints."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ ISLANDS = ("island-0", "island-1")
 
 
 class ShardedRun(Run):
-    """Islands of two processes. Rounds to come to in all, and how."""
+    """Trains two-process islands with `method` up to round `rounds`."""
 
     script = HERE / "sharded_job.py"
 
     def __init__(self, folder: Path, url: Path, method: str, rounds: int, islands: int = 2) -> None:
         self.islands = ISLANDS[:islands]
-        said = {"JOB_FOLDER": str(folder), "JOB_METHOD": method, "JOB_ROUNDS": str(rounds)}
+        env = {"JOB_FOLDER": str(folder), "JOB_METHOD": method, "JOB_ROUNDS": str(rounds)}
         options = ("--nproc-per-node", "2", "--min-islands", str(islands))
-        super().__init__(folder, str(url), islands, *options, ATOLL_CHECKPOINT_KEEP="2", **said)
+        super().__init__(folder, str(url), islands, *options, ATOLL_CHECKPOINT_KEEP="2", **env)
 
     def lines(self, island: str, shard: int) -> list[dict[str, Any]]:
         path = self.folder / f"{island}.{shard}"
@@ -40,7 +40,7 @@ class ShardedRun(Run):
         return [json.loads(line) for line in lines]
 
     def rounds(self, shard: int) -> dict[int, str]:
-        """What a shard held at the end of each round, which is the same on both islands."""
+        """Returns a shard's digest after each round, and asserts that the islands agree."""
         by_island = [
             {line["round"]: line["held"] for line in self.lines(island, shard)}
             for island in self.islands
@@ -51,7 +51,7 @@ class ShardedRun(Run):
         return by_island[0]
 
     def begins(self, island: str = "") -> Any:
-        """The round with which all processes began."""
+        """Returns the round from which all processes started."""
         first = {self.lines(name, shard)[0]["round"] for name in self.islands for shard in range(2)}
         assert len(first) == 1
         return first.pop()
@@ -63,49 +63,49 @@ def start() -> Iterator[Callable[..., ShardedRun]]:
 
 
 def parts_at(url: Path, shard: int) -> list[str]:
-    """Newest first."""
+    """Returns the names of a shard's parts, newest first."""
     return sorted(open_storage(str(url / f"shard-{shard}-of-2")).names(), reverse=True)
 
 
-def killed_after(run: ShardedRun, url: Path, round_: int) -> None:
-    """When all processes are that far, and the checkpoint before is written."""
+def kill_after(run: ShardedRun, url: Path, round_: int) -> None:
+    """Kills the run once all processes have reached `round_` and the last checkpoint is written."""
     due = round_ // EVERY * EVERY
 
-    def is_far() -> bool:
+    def reached() -> bool:
         written = [{round_of(name) for name in parts_at(url, shard)} for shard in range(2)]
         lines = [run.lines(island, shard) for island in ISLANDS for shard in range(2)]
         return all(due in each for each in written) and all(
             each and each[-1]["round"] >= round_ for each in lines
         )
 
-    run.until(is_far, 2 * PATIENCE_S)  # four processes with FSDP take their time to start
+    run.until(reached, 2 * PATIENCE_S)  # four processes with FSDP take their time to start
     run.kill()
 
 
-def same_again(first: ShardedRun, second: ShardedRun, rounds: range) -> None:
-    """These rounds were made by both, the first time by a run that nothing had interrupted yet."""
+def assert_same_rounds(first: ShardedRun, second: ShardedRun, rounds: range) -> None:
+    """Asserts that both runs had the same state after each of these rounds."""
     for shard in range(2):
         before, after = first.rounds(shard), second.rounds(shard)
         assert {r: before[r] for r in rounds} == {r: after[r] for r in rounds}
 
 
-def is_exported(run: ShardedRun, url: Path) -> bool:
-    """The parameters that the job ended with, put together."""
+def export_matches(run: ShardedRun, url: Path) -> bool:
+    """Returns whether `atoll export` gives the parameters that the job ended with."""
     to = run.folder / "exported"
     assert command(["export", str(url), "--to", str(to)]) == 0
-    found = safetensors.torch.load_file(to / "model.safetensors")
-    wanted = torch.load(run.folder / "model.pt")
-    return found.keys() == wanted.keys() and all(
-        torch.equal(found[name], tensor) for name, tensor in wanted.items()
+    exported = safetensors.torch.load_file(to / "model.safetensors")
+    expected = torch.load(run.folder / "model.pt")
+    return exported.keys() == expected.keys() and all(
+        torch.equal(exported[name], tensor) for name, tensor in expected.items()
     )
 
 
-def test_replicas_that_are_all_killed_go_on_bit_by_bit(
+def test_killed_replicas_resume_bit_for_bit(
     start: Callable[..., ShardedRun], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = tmp_path / "run"
     first = start(tmp_path / "first", url, "replicas", 1000)
-    killed_after(first, url, EVERY + 2)
+    kill_after(first, url, EVERY + 2)
     common = {round_of(name) for name in parts_at(url, 0)}
     common &= {round_of(name) for name in parts_at(url, 1)}
     newest = max(round_ or 0 for round_ in common)
@@ -115,40 +115,42 @@ def test_replicas_that_are_all_killed_go_on_bit_by_bit(
     assert second.begins() == newest
     last = max(first.rounds(1))
     assert last >= newest + 2
-    same_again(first, second, range(newest, min(last, newest + EVERY + 1) + 1))
-    (told,) = second.events("restored")
-    assert f"restored step {newest} from {url}/shard-0-of-2/" in told["message"]
+    assert_same_rounds(first, second, range(newest, min(last, newest + EVERY + 1) + 1))
+    (event,) = second.events("restored")
+    assert f"restored step {newest} from {url}/shard-0-of-2/" in event["message"]
     # Every EVERY steps, and once more at the end.
     assert [round_of(name) for name in parts_at(url, 1)[:2]] == [newest + EVERY + 1, newest + EVERY]
     assert command(["checkpoints", "verify", str(url)]) == 0
     rows = [line.split()[:2] for line in capsys.readouterr().out.splitlines()[2:]]
     assert rows[0] == [str(newest + EVERY + 1), "whole"]
-    assert is_exported(second, url)
+    assert export_matches(second, url)
 
 
-def test_what_one_shard_alone_has_written_is_passed_over(
+def test_a_checkpoint_with_a_missing_part_is_skipped(
     start: Callable[..., ShardedRun], tmp_path: Path
 ) -> None:
-    """As after a kill between the two shards' writes. The job goes on from the state of the one
-    before, with another number of islands; and the same round, written once more, fits nothing of
-    what was left."""
+    """Simulates a kill between the two shards' writes.
+
+    The job resumes from the previous checkpoint with fewer islands. When it writes the same round
+    again, the new parts do not combine with the leftover one.
+    """
     url = tmp_path / "run"
     first = start(tmp_path / "first", url, "diloco", 1000)
-    killed_after(first, url, 2 * EVERY + 1)
+    kill_after(first, url, 2 * EVERY + 1)
     for name in parts_at(url, 1):
         if (round_of(name) or 0) > EVERY:
             shutil.rmtree(url / "shard-1-of-2" / name)
-    alone = [name for name in parts_at(url, 0) if round_of(name) == 2 * EVERY]
-    assert len(alone) == 1
+    orphans = [name for name in parts_at(url, 0) if round_of(name) == 2 * EVERY]
+    assert len(orphans) == 1
 
     second = start(tmp_path / "second", url, "diloco", 2 * EVERY, 1)
     assert second.process.wait(2 * PATIENCE_S) == 0, second.log()
     assert second.begins() == EVERY
     assert second.events("parity") == []
-    same_again(first, second, range(EVERY, EVERY + 1))
+    assert_same_rounds(first, second, range(EVERY, EVERY + 1))
     (other,) = (name for name in parts_at(url, 1) if round_of(name) == 2 * EVERY)
     again = [name for name in parts_at(url, 0) if round_of(name) == 2 * EVERY]
-    assert alone[0] in again
-    assert [name[:-8] == other[:-8] for name in again if name not in alone] == [True]
-    assert alone[0][:-8] != other[:-8]
-    assert is_exported(second, url)
+    assert orphans[0] in again
+    assert [name[:-8] == other[:-8] for name in again if name not in orphans] == [True]
+    assert orphans[0][:-8] != other[:-8]
+    assert export_matches(second, url)

@@ -1,9 +1,10 @@
-"""Writing, reading, damage and retention: in a folder, in memory, in a folder through fsspec."""
+"""Writing, restoring, damage and pruning, on local and fsspec storage."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import time
 from collections.abc import Callable
@@ -19,7 +20,7 @@ from atoll.checkpoint.local import STALE_S, LocalDraft
 from atoll.checkpoint.read import problem_of, survey
 from atoll.checkpoint.storage import Storage, open_storage
 from atoll.errors import CheckpointError, ConfigError
-from states import Reader, groups, retire, save, snapshot
+from states import Reader, groups, retire, save
 
 
 @pytest.fixture(params=["folder", "file", "memory", "fsspec"])
@@ -39,7 +40,7 @@ def files_at(storage: Storage) -> list[str]:
 
 
 def edit(storage: Storage, name: str, file: str, change: Callable[[bytes], bytes | None]) -> None:
-    """Damages a file behind everybody's back; None removes it."""
+    """Rewrites a stored file with `change`, or removes it if that returns None."""
     fs, root = fsspec.core.url_to_fs(storage.url)
     path = f"{root.rstrip('/')}/{name}/{file}"
     data = change(fs.cat_file(path))
@@ -48,22 +49,37 @@ def edit(storage: Storage, name: str, file: str, change: Callable[[bytes], bytes
         fs.pipe_file(path, data)
 
 
-def test_what_is_written_is_restored_bit_for_bit(storage: Storage) -> None:
+def assert_restores(storage: Storage, round_: int) -> Reader:
+    """Asserts that a restore gives the state of `round_`, and returns its reader."""
+    reader = Reader()
+    restored = reader.restore(storage)
+    assert restored is not None
+    assert restored.manifest.round == round_
+    assert reader.holds(round_)
+    return reader
+
+
+def test_the_newest_checkpoint_is_restored_bit_for_bit(storage: Storage) -> None:
     assert Reader().restore(storage) is None
     assert survey(storage) == []
     for round_ in (10, 20):
         save(storage, round_)
     reader = Reader()
-    found = reader.restore(storage)
-    assert found is not None
-    assert (found.manifest.round, found.manifest.op_number, found.manifest.epoch) == (20, 27, 3)
+    restored = reader.restore(storage)
+    assert restored is not None
+    assert (restored.manifest.round, restored.manifest.op_number, restored.manifest.epoch) == (
+        20,
+        27,
+        3,
+    )
     assert reader.holds(20)
     assert not reader.holds(10)
+    assert reader.targets["parameters"]["none"].numel() == 0
     assert reader.damaged == []
     assert [entry.round for entry in survey(storage)] == [20, 10]
 
 
-def test_the_files_are_those_of_a_library_that_others_read(tmp_path: Path) -> None:
+def test_safetensors_reads_the_files(tmp_path: Path) -> None:
     import safetensors.torch
 
     written = save(open_storage(str(tmp_path)), 10)
@@ -81,9 +97,7 @@ def test_a_large_state_goes_into_several_files(
     monkeypatch.setattr(rules, "FILE_BYTES", 48_100)
     written = save(storage, 10)
     assert len(written.manifest.files) == 4
-    reader = Reader()
-    assert reader.restore(storage) is not None
-    assert reader.holds(10)
+    assert_restores(storage, 10)
 
 
 def flip(data: bytes) -> bytes:
@@ -91,50 +105,39 @@ def flip(data: bytes) -> bytes:
     return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
 
 
-DAMAGE: list[tuple[str, str, Callable[[bytes], bytes | None], str]] = [
-    ("cut", "momentum-00000.safetensors", lambda data: data[:-1], "48163 bytes, 48164 were"),
-    ("flip", "parameters-00000.safetensors", flip, "content has changed"),
-    ("missing", "momentum-00000.safetensors", lambda data: None, "it is missing"),
-    ("empty", "manifest.json", lambda data: b"", "not JSON"),
-    ("cut", "manifest.json", lambda data: data[: len(data) // 2], "not JSON"),
-    (
-        "forged",
+DAMAGE = {
+    "cut": ("momentum-00000.safetensors", lambda data: data[:-1], r" bytes, \d+ were written$"),
+    "flipped": ("parameters-00000.safetensors", flip, "content has changed"),
+    "missing": ("momentum-00000.safetensors", lambda data: None, "it is missing"),
+    "empty-manifest": ("manifest.json", lambda data: b"", "not JSON"),
+    "cut-manifest": ("manifest.json", lambda data: data[: len(data) // 2], "not JSON"),
+    "edited-manifest": (
         "manifest.json",
         lambda data: data.replace(b'"revision": 27', b'"revision": 28'),
         "digest does not match",
     ),
-]
+}
 
 
-@pytest.mark.parametrize(("what", "file", "change", "text"), DAMAGE)
-def test_a_damaged_one_is_passed_over(
-    storage: Storage, what: str, file: str, change: Callable[[bytes], bytes | None], text: str
-) -> None:
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_a_damaged_checkpoint_is_skipped(storage: Storage, damage: str) -> None:
+    file, change, pattern = DAMAGE[damage]
     save(storage, 10)
     newest = save(storage, 20)
     edit(storage, newest.name, file, change)
-    reader = Reader()
-    found = reader.restore(storage)
-    assert found is not None
-    assert found.manifest.round == 10
-    assert reader.holds(10)
-    ((name, problem),) = reader.damaged
+    ((name, problem),) = assert_restores(storage, 10).damaged
     assert name == newest.name
-    if (what, file) == ("cut", "momentum-00000.safetensors"):
-        assert " bytes, " in problem
-        assert problem.endswith("were written")
-    else:
-        assert text in problem
+    assert re.search(pattern, problem)
 
 
-def test_when_none_is_whole_nothing_begins_anew(storage: Storage) -> None:
+def test_only_damaged_checkpoints_are_an_error(storage: Storage) -> None:
     for round_ in (10, 20):
         edit(storage, save(storage, round_).name, "manifest.json", flip)
     with pytest.raises(CheckpointError, match="none of the 2 checkpoints is whole"):
         Reader().restore(storage)
 
 
-def test_another_jobs_checkpoints(storage: Storage) -> None:
+def test_checkpoints_of_another_job_are_refused(storage: Storage) -> None:
     save(storage, 10)
     with pytest.raises(ConfigError, match="holds checkpoints of job 'reef', this is job 'lagoon'"):
         Reader().restore(storage, job="lagoon")
@@ -146,7 +149,7 @@ def test_a_state_that_is_newer_is_kept(storage: Storage) -> None:
     assert Reader().restore(storage, newer_than=9) is not None
 
 
-def test_another_model(storage: Storage) -> None:
+def test_checkpoints_of_another_model_are_refused(storage: Storage) -> None:
     save(storage, 10)
 
     class Other(Reader):
@@ -160,7 +163,7 @@ def test_another_model(storage: Storage) -> None:
         other.restore(storage)
 
 
-def test_the_newest_few_stay(storage: Storage) -> None:
+def test_pruning_keeps_the_newest(storage: Storage) -> None:
     for round_ in (10, 20, 30, 40):
         retire(storage, save(storage, round_), keep=2)
     assert [entry.round for entry in survey(storage)] == [40, 30]
@@ -174,11 +177,7 @@ def test_damaged_ones_do_not_push_out_the_last_good_one(storage: Storage) -> Non
         edit(storage, entry.name, "momentum-00000.safetensors", flip)
     # The job went back to round 10, and writes round 15.
     retire(storage, save(storage, 15), keep=2)
-    reader = Reader()
-    found = reader.restore(storage)
-    assert found is not None
-    assert found.manifest.round == 15
-    assert reader.holds(15)
+    assert_restores(storage, 15)
 
 
 def test_nothing_is_deleted_when_the_new_one_cannot_be_read_back(storage: Storage) -> None:
@@ -220,18 +219,15 @@ def test_a_write_that_fails_leaves_nothing(
         assert os.listdir(storage.url) == [survey(storage)[0].name]
 
 
-def test_a_manifest_that_never_came(storage: Storage) -> None:
-    """A writer that dies: what it left is no checkpoint, and goes when newer ones are there."""
+def test_an_uncommitted_draft_is_ignored_and_cleaned_up(storage: Storage) -> None:
+    """A dead writer's files are not a checkpoint, and are removed once newer ones exist."""
     save(storage, 10)
     draft = storage.draft(rules.name_of(15, "0badc0de"))
     draft.write("parameters-00000.safetensors", [memoryview(b"half a file")])
     assert [entry.round for entry in survey(storage)] == [10]
-    reader = Reader()
-    found = reader.restore(storage)
-    assert found is not None
-    assert found.manifest.round == 10
+    assert_restores(storage, 10)
     if isinstance(draft, LocalDraft):
-        os.close(draft._lock)  # as the end of its process does
+        os.close(draft._lock)  # as if its process had ended
         os.utime(draft._path, (0, time.time() - STALE_S - 1))
     for round_ in (20, 30):
         retire(storage, save(storage, round_), keep=2)
@@ -239,7 +235,7 @@ def test_a_manifest_that_never_came(storage: Storage) -> None:
     assert [entry.round for entry in survey(storage)] == [30, 20]
 
 
-def test_a_writer_that_lives_is_let_be(tmp_path: Path) -> None:
+def test_the_draft_of_a_live_writer_is_kept(tmp_path: Path) -> None:
     storage = open_storage(str(tmp_path))
     draft = storage.draft(rules.name_of(5, "0badc0de"))
     draft.write("parameters-00000.safetensors", [memoryview(b"half a file")])
@@ -251,10 +247,10 @@ def test_a_writer_that_lives_is_let_be(tmp_path: Path) -> None:
     assert not path.exists()
 
 
-def test_what_another_machine_writes_is_let_be(
+def test_the_draft_of_another_machine_is_kept_for_a_day(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a folder that both have mounted, this one does not see the other's lock."""
+    """On a shared mount, one machine cannot see another's lock."""
     storage = open_storage(str(tmp_path))
     monkeypatch.setattr(local, "machine", lambda: "0badc0de")
     draft = storage.draft(rules.name_of(5, "00000000"))
@@ -262,31 +258,25 @@ def test_what_another_machine_writes_is_let_be(
     os.close(draft._lock)
     monkeypatch.undo()
     (path,) = tmp_path.glob(".tmp-*")
-    for age_s, is_there in ((3600, True), (2 * 86_400, False)):
+    for age_s, is_kept in ((3600, True), (2 * 86_400, False)):
         os.utime(path, (0, time.time() - age_s))
         retire(storage, save(storage, 20), keep=1)
-        assert path.exists() == is_there
+        assert path.exists() == is_kept
 
 
-def test_two_writers_of_one_round(storage: Storage) -> None:
-    """After a partition both may think that it is their turn."""
+def test_two_writers_of_one_round_do_not_collide(storage: Storage) -> None:
+    """After a partition, two islands may both consider themselves the writer."""
     one, other = save(storage, 10), save(storage, 10)
     assert one.name != other.name
     assert [problem_of(storage, w.name, w.manifest) for w in (one, other)] == [None, None]
-    reader = Reader()
-    assert reader.restore(storage) is not None
-    assert reader.holds(10)
+    assert_restores(storage, 10)
 
 
-def test_what_cannot_be_a_place() -> None:
+def test_unusable_urls_are_refused() -> None:
     with pytest.raises(ConfigError, match="empty"):
         open_storage("")
     with pytest.raises(ConfigError, match="nosuch"):
         open_storage("nosuch://bucket/run")
-
-
-def test_a_snapshot_of_nothing(storage: Storage) -> None:
-    assert snapshot(3).groups["parameters"]["none"].numel() == 0
 
 
 def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch):

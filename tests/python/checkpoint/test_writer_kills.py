@@ -1,4 +1,4 @@
-"""Real writers and SIGKILL at random moments; a disk that is full."""
+"""Checkpoints survive writers that are killed, frozen or concurrent, and full disks."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import os
 import random
 import signal
 import subprocess
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from io import FileIO
 from multiprocessing.connection import wait
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
@@ -17,6 +18,7 @@ import pytest
 import torch
 import writer_loop
 from test_session_checkpoints import Job
+from test_storage import assert_restores
 
 from atoll.checkpoint.local import STALE_S, TEMPORARY
 from atoll.checkpoint.read import survey
@@ -32,37 +34,36 @@ def spawn() -> ForkServerContext:
     return forkserver()
 
 
-def _killed_once(
-    spawn: Any, chance: random.Random, url: str, keep: int, after_a_write: bool, in_a_write: bool
-) -> tuple[int | None, bool]:
-    """Lets a writer go on for a moment, until it is in the middle of a write if asked for, and
-    kills it: (the last round that it said is durable, whether it was in the middle of a write)."""
-    reader, writer = spawn.Pipe(duplex=False)
-    process = spawn.Process(target=writer_loop.loop, args=(url, writer, keep))
-    process.start()
-    writer.close()
-    acknowledged = None
-    assert wait([reader], 60)
-    assert os.read(reader.fileno(), 6) == b"begun\n"
-    if after_a_write:  # On a busy machine no write may fit into the moment.
-        assert wait([reader], 60)
-    # Some are killed within the first writes, before anything was said.
-    end = time.monotonic() + chance.uniform(0.0, 0.25)
-    time.sleep(max(0.0, end - time.monotonic()))
-    while in_a_write and not stopped_in_a_write(process.pid, url):
-        pass
-    os.kill(process.pid, signal.SIGKILL)
-    process.join()
-    with open(os.dup(reader.fileno()), "rb") as file:
-        lines = file.read().split(b"\n")
-    numbers = [int(line) for line in lines if line]
-    if numbers:
-        acknowledged = numbers[-1]
-    return acknowledged, bool(unfinished(url))
+class Writer:
+    """A process that runs `writer_loop.loop`. `last` is the last round that was waited for."""
+
+    def __init__(self, spawn: Any, url: str, keep: int) -> None:
+        self._reader, writer = spawn.Pipe(duplex=False)
+        self.process = spawn.Process(target=writer_loop.loop, args=(url, writer, keep))
+        self.process.start()
+        writer.close()
+        self._lines = FileIO(os.dup(self._reader.fileno()))
+        assert self._next_line() == b"begun\n"
+        self.last = 0
+
+    def _next_line(self) -> bytes:
+        assert wait([self._reader], 60)
+        return self._lines.readline()
+
+    def until_rounds(self, count: int) -> None:
+        for _ in range(count):
+            self.last = int(self._next_line())
+
+    def kill(self) -> int:
+        """Kills the process and returns the last round that it reported as durable, or 0."""
+        os.kill(self.process.pid, signal.SIGKILL)
+        self.process.join()
+        with self._lines:
+            return max(map(int, self._lines), default=self.last)
 
 
 def stopped_in_a_write(pid: int, url: str) -> bool:
-    """Stops a writer; whether that was in the middle of a write. It goes on if not."""
+    """Stops a writer and returns True if it is in the middle of a write; otherwise resumes it."""
     os.kill(pid, signal.SIGSTOP)
     deadline = time.monotonic() + 60
     while "State:\tT" not in Path(f"/proc/{pid}/status").read_text():
@@ -75,7 +76,7 @@ def stopped_in_a_write(pid: int, url: str) -> bool:
 
 
 def unfinished(url: str) -> list[Path]:
-    """What writers have begun and not completed."""
+    """Returns the folders of uncommitted parts."""
     root = Path(url.removeprefix("local://"))
     hidden = list(root.glob(f"{TEMPORARY}*-round-*"))
     return hidden + [p for p in root.glob("round-*") if not (p / "manifest.json").exists()]
@@ -85,37 +86,39 @@ def unfinished(url: str) -> list[Path]:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("scheme", "keep"), [("", 1), ("", 3), ("local://", 2)])
-def test_a_writer_is_killed_again_and_again(
+def test_acknowledged_checkpoints_survive_repeated_kills(
     spawn: Any, tmp_path: Path, scheme: str, keep: int
 ) -> None:
-    """In a folder, and through fsspec, where a manifest may be torn as well."""
-    chance = random.Random(keep)
+    """Runs on local storage, and through fsspec, where a manifest may be truncated too."""
+    rng = random.Random(keep)
     url = f"{scheme}{tmp_path}/run"
     storage = open_storage(url)
     durable, in_the_middle = 0, 0
     for number in range(KILLS):
-        acknowledged, torn = _killed_once(
-            spawn, chance, url, keep, number % 3 == 1, number % 3 == 0
-        )
-        in_the_middle += torn
-        durable = max(durable, acknowledged or 0)
+        writer = Writer(spawn, url, keep)
+        if number % 3 == 1:  # On a busy machine, no write may fit into the random delay.
+            writer.until_rounds(1)
+        time.sleep(rng.uniform(0.0, 0.25))
+        while number % 3 == 0 and not stopped_in_a_write(writer.process.pid, url):
+            pass
+        durable = max(durable, writer.kill())
+        in_the_middle += bool(unfinished(url))
         reader = Reader()
-        found = reader.restore(storage)
+        restored = reader.restore(storage)
         if scheme:
             assert all("manifest" in problem for _, problem in reader.damaged)
         else:
             assert reader.damaged == []
         if durable:
-            assert found is not None
-            assert found.manifest.round >= durable
-            assert reader.holds(found.manifest.round, writer_loop.SCALE)
-        for path in Path(storage.url).glob(
-            f"{TEMPORARY}*"
-        ):  # the next writer need not wait a minute
+            assert restored is not None
+            assert restored.manifest.round >= durable
+            assert reader.holds(restored.manifest.round, writer_loop.SCALE)
+        # Age the leftovers, so that the next writer may remove them.
+        for path in Path(storage.url).glob(f"{TEMPORARY}*"):
             os.utime(path, (0, time.time() - STALE_S - 1))
     assert durable > 3
     assert in_the_middle >= KILLS // 3
-    # What the dead have left goes with the next that lives long enough.
+    # The next surviving writer cleans up after the dead ones.
     for further in range(10, 10 + keep):
         retire(storage, save(storage, durable + further), keep)
     assert unfinished(url) == []
@@ -126,8 +129,8 @@ def test_a_writer_is_killed_again_and_again(
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_writer_that_was_frozen_wakes_beside_its_successor(spawn: Any, tmp_path: Path) -> None:
-    """As after a partition: the one that was given up goes on with its old round."""
+def test_a_frozen_writer_can_resume_beside_its_successor(spawn: Any, tmp_path: Path) -> None:
+    """As after a partition, the expelled writer continues with its old round."""
     url = str(tmp_path / "run")
     writers = [Writer(spawn, url, keep=2)]
     try:
@@ -137,7 +140,7 @@ def test_a_writer_that_was_frozen_wakes_beside_its_successor(spawn: Any, tmp_pat
         os.utime(left, (0, time.time() - STALE_S - 1))  # as old as a dead writer's
         writers.append(Writer(spawn, url, keep=2))
         writers[1].until_rounds(4)
-        assert left.is_dir()  # it is locked: somebody lives there
+        assert left.is_dir()  # Its writer still holds the lock.
         os.kill(writers[0].process.pid, signal.SIGCONT)
         for writer in writers:
             writer.until_rounds(4)
@@ -145,37 +148,14 @@ def test_a_writer_that_was_frozen_wakes_beside_its_successor(spawn: Any, tmp_pat
         for writer in writers:
             writer.kill()
     reader = Reader()
-    found = reader.restore(open_storage(url))
-    assert found is not None
+    restored = reader.restore(open_storage(url))
+    assert restored is not None
     assert reader.damaged == []
-    assert reader.holds(found.manifest.round, writer_loop.SCALE)
-    assert found.manifest.round >= max(writer.last for writer in writers)
+    assert reader.holds(restored.manifest.round, writer_loop.SCALE)
+    assert restored.manifest.round >= max(writer.last for writer in writers)
 
 
-class Writer:
-    """A process of `writer_loop`."""
-
-    def __init__(self, spawn: Any, url: str, keep: int) -> None:
-        self._reader, writer = spawn.Pipe(duplex=False)
-        self.process = spawn.Process(target=writer_loop.loop, args=(url, writer, keep))
-        self.process.start()
-        writer.close()
-        self._lines = open(os.dup(self._reader.fileno()), "rb")  # noqa: SIM115 - closed by kill
-        assert self._lines.readline() == b"begun\n"
-        self.last = 0
-
-    def until_rounds(self, count: int) -> None:
-        for _ in range(count):
-            assert wait([self._reader], 60)
-            self.last = int(self._lines.readline())
-
-    def kill(self) -> None:
-        os.kill(self.process.pid, signal.SIGKILL)
-        self.process.join()
-        self._lines.close()
-
-
-def test_files_that_may_not_grow(spawn: Any, tmp_path: Path) -> None:
+def test_a_file_size_limit_leaves_no_partial_checkpoint(spawn: Any, tmp_path: Path) -> None:
     save(open_storage(str(tmp_path)), 10)
     reader, writer = spawn.Pipe(duplex=False)
     process = spawn.Process(target=writer_loop.limited, args=(str(tmp_path), 30_000, writer))
@@ -186,21 +166,18 @@ def test_files_that_may_not_grow(spawn: Any, tmp_path: Path) -> None:
     process.join()
     assert b"File too large" in answer
     assert len(os.listdir(tmp_path)) == 1
-    restored = Reader()
-    assert restored.restore(open_storage(str(tmp_path))) is not None
-    assert restored.holds(10)
+    assert_restores(open_storage(str(tmp_path)), 10)
 
 
-def test_a_full_disk(small_disk: Path) -> None:
-    told: list[tuple[str, str]] = []
-    job = Job(small_disk / "run", told)
+def test_a_full_disk_is_reported_and_writing_recovers(small_disk: Path) -> None:
+    job = Job(small_disk / "run")
     job.tensor = torch.randn(100_000)  # two fit, three do not
     for round_ in (1, 2, 3):
         job.round_over(round_)
         assert job.finish(last=False)
-    assert [kind for kind, _ in told] == ["checkpoint", "checkpoint", "checkpoint_failed"]
-    assert "round 3: no checkpoint at" in told[2][1]
-    assert "No space left on device; training goes on" in told[2][1]
+    assert job.kinds == ["checkpoint", "checkpoint", "checkpoint_failed"]
+    assert "round 3: no checkpoint at" in job.messages[2]
+    assert "No space left on device; training goes on" in job.messages[2]
     assert job.count("atoll_checkpoints_failed_total") == 1
     names = os.listdir(small_disk / "run")
     assert len(names) == 2
@@ -211,29 +188,14 @@ def test_a_full_disk(small_disk: Path) -> None:
     assert [entry.round for entry in survey(open_storage(str(small_disk / "run")))] == [4, 2, 1]
 
 
-def test_writers_beside_each_other(tmp_path: Path) -> None:
-    """Two that both think it is their turn, and delete what is old."""
+def test_concurrent_writers_do_not_damage_checkpoints(tmp_path: Path) -> None:
+    """Two writers both write every round and prune old checkpoints."""
 
-    errors: list[BaseException] = []
+    def write_rounds(url: str) -> None:
+        storage = open_storage(url)
+        for round_ in range(1, 15):
+            retire(storage, save(storage, round_), keep=2)
 
-    def one() -> None:
-        storage = open_storage(str(tmp_path))
-        try:
-            for round_ in range(1, 15):
-                retire(storage, save(storage, round_), keep=2)
-        except BaseException as error:
-            errors.append(error)
-            raise
-
-    threads = [threading.Thread(target=one) for _ in range(2)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert errors == []
-    reader = Reader()
-    found = reader.restore(open_storage(str(tmp_path)))
-    assert found is not None
-    assert found.manifest.round == 14
-    assert reader.holds(14)
-    assert reader.damaged == []
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(write_rounds, [str(tmp_path)] * 2))
+    assert assert_restores(open_storage(str(tmp_path)), 14).damaged == []

@@ -16,9 +16,9 @@ from atoll.checkpoint.storage import open_storage
 SCALE = 20
 
 
-def loop(url: str, said: Connection, keep: int) -> None:
-    """Says that it has begun, then each round that is durable, one line each; never returns."""
-    os.write(said.fileno(), b"begun\n")
+def loop(url: str, pipe: Connection, keep: int) -> None:
+    """Writes "begun" and then each durable round to `pipe`, one per line. Never returns."""
+    os.write(pipe.fileno(), b"begun\n")
     torch.set_num_threads(1)
     rules.FILE_BYTES = 400_000  # several files
     storage = open_storage(url)
@@ -26,13 +26,12 @@ def loop(url: str, said: Connection, keep: int) -> None:
     while True:
         round_ += 1
         written = states.save(storage, round_, SCALE)
-        os.write(said.fileno(), b"%d\n" % round_)
+        os.write(pipe.fileno(), b"%d\n" % round_)
         states.retire(storage, written, keep)
 
 
 def limited(url: str, nbytes: int, answer: Connection) -> None:
-    """Writes one checkpoint with files that may not be larger than `nbytes`; answers with the
-    error."""
+    """Writes a checkpoint under a file size limit of `nbytes`, and sends the error to `answer`."""
     resource.setrlimit(resource.RLIMIT_FSIZE, (nbytes, nbytes))
     try:
         states.save(open_storage(url), 20)
