@@ -1,4 +1,4 @@
-"""Settings: frozen dataclasses filled from defaults < TOML < environment < arguments.
+"""Loads settings into frozen dataclasses, with defaults < TOML < environment < arguments.
 
     @dataclass(frozen=True, slots=True, kw_only=True)
     class Settings:
@@ -7,10 +7,10 @@
     loaded = load(Settings, env=os.environ)
     loaded.value.port, loaded.origins["port"]       # 7000, "ATOLL_PORT"
 
-A setting `field` is called `ATOLL_FIELD` in the environment. An unknown key in a file or an
-argument is an error that names the nearest right one; an unknown `ATOLL_*` variable may be meant
-for somebody else and is worth a warning (`unknown_variables`). A variable that is set to nothing
-counts as not set.
+The environment variable of a setting `field` is `ATOLL_FIELD`; an empty variable counts as unset.
+An unknown key in a file or an argument is an error that suggests the nearest known key. An unknown
+`ATOLL_*` variable may be meant for another component, so it only causes a warning
+(`unknown_variables`). The settings of `atoll.join`, `SessionSettings`, are defined at the end.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loaded(Generic[T]):
-    """Settings, and for each of them where its value comes from."""
+    """A settings object, and the origin of each of its values."""
 
     value: T
     origins: Mapping[str, str]
@@ -49,7 +49,7 @@ class Loaded(Generic[T]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TomlTable:
-    """A table of a TOML file: `name` is the file as the user calls it, with the table's name."""
+    """One table of a TOML file. `name` identifies the file and the table in messages."""
 
     name: str
     values: Mapping[str, object]
@@ -73,23 +73,29 @@ def setting(
     check: Callable[[Any], object] | None = None,
     follows: tuple[str, Callable[[Any], object]] | None = None,
 ) -> Any:
-    """Declare a field of a settings class; `check` raises ValueError for a value it does not like.
+    """Declares a field of a settings class: a str, int, float, bool or Path, optionally `| None`.
 
-    follows: another setting, and a function that derives this one's default when that one is set.
-    Types that can be loaded: str, int, float, bool, Path, and each of them with `| None`.
+    Args:
+        default: The value if no source sets the field.
+        help: The description shown to users.
+        minimum: The smallest allowed number.
+        maximum: The largest allowed number.
+        check: Raises ValueError for an invalid value.
+        follows: Another setting's name, and a function that derives this field's default from that
+            setting's value when it is set.
     """
     rules = _Rules(help=help, minimum=minimum, maximum=maximum, check=check, follows=follows)
     return dataclasses.field(default=default, metadata={"atoll": rules})
 
 
 def _is_host(text: str) -> bool:
-    """One colon is a port or a scheme; an IPv6 address has at least two."""
+    """Returns whether `text` is a bare host. One colon means a port or a scheme; IPv6 has more."""
     plain = text.isprintable() and not set(text) & set(" /\"'")
     return plain and text != "" and text.count(":") != 1
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Split `host:port`, or `[host]:port` for IPv6; raise ValueError with a readable reason."""
+    """Splits `host:port`, or `[host]:port` for IPv6. Raises ValueError if it is malformed."""
     host, colon, port = text.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     if not colon or not _is_host(host.strip("[]")) or (":" in host and not bracketed):
@@ -100,7 +106,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def parse_addresses(text: str) -> tuple[str, ...]:
-    """Split addresses at their commas; raise ValueError with a readable reason."""
+    """Splits comma-separated addresses. Raises ValueError if one is malformed."""
     addresses = tuple(address.strip() for address in text.split(","))
     for address in addresses:
         parse_address(address)
@@ -108,7 +114,7 @@ def parse_addresses(text: str) -> tuple[str, ...]:
 
 
 def parse_hosts(text: str) -> tuple[str, ...]:
-    """Split `host,host`; raise ValueError with a readable reason."""
+    """Splits comma-separated hosts. Raises ValueError if one is malformed or there are too many."""
     hosts = tuple(host.strip().strip("[]") for host in text.split(","))
     if not all(map(_is_host, hosts)):
         raise ValueError("expected HOST or HOST,HOST, for example 10.0.0.7,island.example.org")
@@ -118,15 +124,15 @@ def parse_hosts(text: str) -> tuple[str, ...]:
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
-    """Return the known name that `name` was most likely meant to be, if one is close."""
-    found = difflib.get_close_matches(name, list(known), n=1, cutoff=0.6)
-    return found[0] if found else None
+    """Returns the known name closest to a misspelled `name`, or None if none is close."""
+    matches = difflib.get_close_matches(name, list(known), n=1, cutoff=0.6)
+    return matches[0] if matches else None
 
 
 def read_toml(path: Path, tables: Sequence[str]) -> dict[str, TomlTable]:
-    """Read the named tables of a TOML file; those that are not in it come back empty.
+    """Reads the named tables of a TOML file. Missing tables are returned empty.
 
-    Raises ConfigError when the file cannot be read, is no TOML, or holds anything else.
+    Raises ConfigError if the file is unreadable, is not valid TOML, or has any other top-level key.
     """
     try:
         data = parsed_toml(path.read_bytes())
@@ -157,66 +163,69 @@ def load(
     overrides: Mapping[str, object] | None = None,
     override_name: Callable[[str], str] = "argument {}".format,
 ) -> Loaded[T]:
-    """Fill a settings class: defaults < `toml` < `env` < `overrides`.
+    """Builds a settings object, with defaults < `toml` < `env` < `overrides`.
 
-    `override_name` turns a key of `overrides` into what the user typed, for origins and messages.
-    Raises ConfigError for an unknown key (not in `env`, which is everybody's), a bad value, and
-    values that do not go together, by the class's `conflict()`, if it has one: the names of some
-    fields and why not, or None. The message names key, value and origin.
+    `override_name` maps a key of `overrides` to the way the user typed it, for origins and
+    messages. The class may define `conflict()`, which returns the names of incompatible fields and
+    a reason, or None.
+
+    Raises:
+        ConfigError: A key of `toml` or `overrides` is unknown, a value is invalid, or values
+            conflict. The message names the key, the value and its origin.
     """
     fields = {field.name: field for field in dataclasses.fields(cls)}  # type: ignore[arg-type]
     hints = typing.get_type_hints(cls)
     values: dict[str, object] = {}
     origins = dict.fromkeys(fields, "default")
 
-    def take(key: str, raw: object, origin: str, is_text: bool) -> None:
-        values[key] = _checked(key, raw, origin, hints[key], fields[key], is_text)
+    def assign(key: str, raw: object, origin: str, is_text: bool) -> None:
+        values[key] = _parse_value(key, raw, origin, hints[key], fields[key], is_text)
         origins[key] = origin
 
     if toml is not None:
         for key, raw in toml.values.items():
             _require_known(key, fields, toml.name)
-            take(key, raw, toml.name, False)
+            assign(key, raw, toml.name, False)
     for key in fields:
         text = (env or {}).get(PREFIX + key.upper(), "").strip()
         if text:
-            take(key, text, PREFIX + key.upper(), True)
+            assign(key, text, PREFIX + key.upper(), True)
     for key, raw in (overrides or {}).items():
         _require_known(key, fields, "arguments")
-        take(key, raw, override_name(key), False)
+        assign(key, raw, override_name(key), False)
     for key, field in fields.items():
         follows = _rules(field).follows
         if follows is not None and key not in values and follows[0] in values:
             values[key] = follows[1](values[follows[0]])
     value = cls(**values)
-    _check_together(value, origins)
+    _check_conflicts(value, origins)
     return Loaded(value=value, origins=origins)
 
 
 def describe(cls: type[object]) -> dict[str, str]:
-    """Return the help text of each field of a settings class."""
+    """Returns the help text of each field of a settings class."""
     return {field.name: _rules(field).help for field in dataclasses.fields(cls)}  # type: ignore[arg-type]
 
 
 def variables(cls: type[object]) -> list[str]:
-    """Return the names that the fields of a settings class have in the environment."""
+    """Returns the environment variable of each field of a settings class."""
     return [PREFIX + field.name.upper() for field in dataclasses.fields(cls)]  # type: ignore[arg-type]
 
 
 def unknown_variables(env: Mapping[str, str], known: Iterable[str]) -> list[str]:
-    """Return a one-line warning for each `ATOLL_*` variable that is not among `known`."""
+    """Returns a one-line warning for each `ATOLL_*` variable that is not among `known`."""
     names = {name.removeprefix(PREFIX): name for name in known}
     warnings = []
     for name in sorted(env):
         if name.startswith(PREFIX) and name not in names.values():
-            # Without the prefix, which would make all of them look alike.
+            # Compare without the prefix, which would make all names look similar.
             near = nearest(name.removeprefix(PREFIX), names)
             hint = f", did you mean '{names[near]}'?" if near else ""
             warnings.append(f"environment variable {name} is not known{hint}")
     return warnings
 
 
-# --- one value ------------------------------------------------------------------------------------
+# --- validation -----------------------------------------------------------------------------------
 
 
 def _rules(field: dataclasses.Field[Any]) -> _Rules:
@@ -236,7 +245,7 @@ def _require_known(key: str, known: Iterable[str], where: str) -> None:
         raise ConfigError(f"{where}: unknown key '{key}'{hint}")
 
 
-def _checked(
+def _parse_value(
     key: str, raw: object, origin: str, hint: Any, field: dataclasses.Field[Any], is_text: bool
 ) -> object:
     rules = _rules(field)
@@ -254,26 +263,26 @@ def _checked(
     return value
 
 
-def _check_together(value: object, origins: Mapping[str, str]) -> None:
-    """Asks `value.conflict()`, if it has that, for fields that do not go together, and why."""
+def _check_conflicts(value: object, origins: Mapping[str, str]) -> None:
+    """Raises ConfigError if the optional method `value.conflict()` reports a conflict."""
     conflict = getattr(value, "conflict", lambda: None)()
     if conflict is not None:
-        keys, why = conflict
+        keys, reason = conflict
         shown = [f"{key} = {getattr(value, key)!r} (from {origins[key]})" for key in keys]
-        raise ConfigError(f"{' and '.join(shown)}: {why}")
+        raise ConfigError(f"{' and '.join(shown)}: {reason}")
 
 
-# --- the session's --------------------------------------------------------------------------------
+# --- session settings -----------------------------------------------------------------------------
 
 
 _SILENCE_S = 5.0
-_LONGEST_S = 24 * 3600.0
-"""The upper limit of a link's timers, some of which the kernel is given."""
+_MAX_TIMER_S = 24 * 3600.0
+"""The upper limit for link timers, some of which are passed to the kernel."""
 
 
 def _grows_with_silence(default_s: float) -> tuple[str, Callable[[float], float]]:
-    """A network that needs a longer silence_s needs its other timers longer in proportion."""
-    return "silence_s", lambda given_s: min(_LONGEST_S, default_s * max(1, given_s / _SILENCE_S))
+    """Returns a `follows` rule that scales a timer up in proportion to `silence_s`."""
+    return "silence_s", lambda given_s: min(_MAX_TIMER_S, default_s * max(1, given_s / _SILENCE_S))
 
 
 def _whole_seconds(value: float) -> None:
@@ -283,7 +292,7 @@ def _whole_seconds(value: float) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionSettings:
-    """These settings say how `atoll.join` finds its job and speaks with the other islands."""
+    """The settings with which `atoll.join` finds its job and connects to the other islands."""
 
     coordinator: str | None = setting(
         None,
@@ -371,7 +380,7 @@ class SessionSettings:
         15.0,
         "The kernel probes idle connections after this many whole seconds, so that middleboxes "
         "remember them; 0: never.",
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
         check=_whole_seconds,
     )
     probe: bool = setting(
@@ -387,21 +396,21 @@ class SessionSettings:
         # It never grows, because another island's silence_s may be shorter.
         follows=("silence_s", lambda silence_s: min(0.5, silence_s / 5)),
         minimum=0.01,
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
     )
     silence_s: float = setting(
         _SILENCE_S,
         "A link that is silent this long is lost, and a lost connection must be replaced within "
         "it. The defaults of the next three grow with it.",
         minimum=0.1,
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
     )
     repair_grace_s: float = setting(
         1.0,
         "Time for the other island to redial a link that only it can dial.",
         follows=_grows_with_silence(1.0),
         minimum=0.01,
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
     )
     dial_timeout_s: float = setting(
         10.0,
@@ -409,7 +418,7 @@ class SessionSettings:
         "less and less often.",
         follows=_grows_with_silence(10.0),
         minimum=0.1,
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
     )
     handshake_timeout_s: float = setting(
         5.0,
@@ -417,7 +426,7 @@ class SessionSettings:
         "seconds.",
         follows=_grows_with_silence(5.0),
         minimum=0.1,
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
     )
     busy_s: float = setting(
         BUSY_S,
@@ -425,7 +434,7 @@ class SessionSettings:
         "interpreter lock. Set it where the coordinator runs. A frozen process is still detected "
         "by its links, or within 15 s by its stream.",
         minimum=3,
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
     )
     form_timeout_s: float = setting(
         600.0, "How long to wait for enough islands, and for the shared state.", minimum=0.1
@@ -438,7 +447,7 @@ class SessionSettings:
         "Time to leave after SIGTERM or atoll drain, of which the running round may take three "
         "quarters; 0: atoll does not handle SIGTERM.",
         minimum=0,
-        maximum=_LONGEST_S,
+        maximum=_MAX_TIMER_S,
     )
     metrics_port: int = setting(
         0, "Port of the Prometheus metrics; 0: any; -1: none.", minimum=-1, maximum=65535
@@ -477,10 +486,10 @@ class SessionSettings:
     restart: int = setting(0, "How often the launcher has started this island again.", minimum=0)
 
     def conflict(self) -> tuple[tuple[str, ...], str] | None:
-        """Returns fields that do not go together, and why not."""
+        """Returns the names of incompatible fields and the reason, or None."""
         if self.heartbeat_s >= self.silence_s:
-            why = "the heartbeat must be shorter than the silence, best by five times or more"
-            return ("heartbeat_s", "silence_s"), why
+            reason = "the heartbeat must be shorter than the silence, best by five times or more"
+            return ("heartbeat_s", "silence_s"), reason
         if self.shard >= self.shards:
             return ("shard", "shards"), "shards are counted from 0, so the last is shards - 1"
         if self.shard_groups is not None and self.shard_groups < self.shards:
@@ -495,7 +504,7 @@ class SessionSettings:
 def session_settings(
     overrides: Mapping[str, object], env: Mapping[str, str] | None = None
 ) -> SessionSettings:
-    """Return the session's settings: defaults < `env` (the process's own) < `overrides`.
+    """Returns the session's settings: defaults < `env` (the process's own) < `overrides`.
 
     Unknown `ATOLL_*` variables are logged as warnings. Raises ConfigError.
     """

@@ -1,4 +1,4 @@
-"""One value of a setting, from a variable's text or from TOML, as the type of its field. Pure."""
+"""Converts a setting's raw value, from the environment or TOML, to the type of its field. Pure."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _BOOLEANS = {"1": True, "true": True, "yes": True, "on": True} | {
 
 
 def converted(raw: object, hint: Any, is_text: bool) -> object:
-    """Return `raw` as the type `hint`; only text from the environment (`is_text`) is parsed.
+    """Converts `raw` to the type `hint`. Strings are parsed only if `is_text` is set.
 
-    Types: str, int, float, bool, Path, and each with `| None`. Raises ValueError with what was
-    expected.
+    Supports str, int, float, bool and Path, each optionally `| None`. Raises ValueError with a
+    message that states what was expected.
     """
     if isinstance(hint, types.UnionType):
         if raw is None:
@@ -32,12 +32,12 @@ def converted(raw: object, hint: Any, is_text: bool) -> object:
         raise ValueError("expected true or false")
     if hint is int:
         if is_text and isinstance(raw, str):
-            return _parsed(int, raw, "expected a whole number")
+            return _parse(int, raw, "expected a whole number")
         if isinstance(raw, int) and not isinstance(raw, bool):
             return raw
         raise ValueError("expected a whole number")
     if hint is float:
-        number = _parsed(float, raw, "expected a number") if is_text else raw
+        number = _parse(float, raw, "expected a number") if is_text else raw
         if isinstance(number, (int, float)) and not isinstance(number, bool):
             if not abs(number) <= sys.float_info.max:  # also NaN, and ints too large for a float
                 raise ValueError("expected a finite number")
@@ -52,7 +52,7 @@ def converted(raw: object, hint: Any, is_text: bool) -> object:
     raise ValueError("expected text" if hint in (str, Path) else f"cannot load a {hint}")
 
 
-def _parsed(parse: Callable[[Any], object], raw: object, message: str) -> object:
+def _parse(parse: Callable[[Any], object], raw: object, message: str) -> object:
     try:
         return parse(raw)
     except ValueError:

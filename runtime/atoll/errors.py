@@ -1,50 +1,50 @@
-"""Everything that atoll raises.
+"""The exceptions that atoll raises.
 
     AtollError
-    ├── MisuseError (ValueError)        the caller can mend it; never worth a retry
-    │   ├── ConfigError                 unknown key, impossible value
-    │   ├── TensorError                 dtype or layout that is not supported
+    ├── MisuseError (ValueError)        a mistake of the caller; retrying never helps
+    │   ├── ConfigError                 an unknown setting or an invalid value
+    │   ├── TensorError                 an unsupported dtype or layout
     │   └── MismatchError               members disagree about an op (kind, size, dtype, ...)
-    └── RuntimeFault (RuntimeError)     what peers, networks and machines do
+    └── RuntimeFault (RuntimeError)     a failure of a peer, a network or a machine
         ├── CannotJoin                  coordinator unreachable, job or version mismatch
-        ├── Expelled                    the others went on without this peer
-        ├── DeadlineExceeded            an op or a wait took longer than allowed
-        ├── ViewChanged                 members came or went, and the op was made for those before
-        ├── OpAborted                   somebody aborted the op, on all members alike
-        ├── PeerLost                    a named partner is gone
-        ├── GroupBroken                 a process group has lost a member, and is over
-        ├── NotFinite                   this island's parameters are not, again and again
-        ├── StateUnavailable            no member holds the shared state asked for
+        ├── Expelled                    the job continued without this peer
+        ├── DeadlineExceeded            an op or a wait timed out
+        ├── ViewChanged                 the op was built for a view that has been replaced
+        ├── OpAborted                   the op was aborted, on all members
+        ├── PeerLost                    a specific partner was lost
+        ├── GroupBroken                 a process group has lost a member and is unusable
+        ├── NotFinite                   this island's parameters keep becoming NaN or infinite
+        ├── StateUnavailable            no member holds the requested shared state
         ├── GateClosed                  an elastic island's new layout was refused; nothing changed
-        ├── CheckpointError             there are checkpoints, and none can be restored
-        ├── DataError                   a data file is damaged, gone, or not what it was
-        └── SessionClosed               the session was closed, here or by the operator
-            ├── Drained                 this island has left, as it was asked to
+        ├── CheckpointError             checkpoints exist, but none can be restored
+        ├── DataError                   a data file is damaged, missing or changed
+        └── SessionClosed               the session was closed, locally or by the operator
+            ├── Drained                 this island left the job on request
             └── JobStopped              the whole job was stopped
 
-`retryable` says whether trying the same thing again can help. `final` (CannotJoin, Expelled):
-starting the island again cannot, as it is not wanted any more.
+`retryable` is true if repeating the same call may succeed. CannotJoin and Expelled also have
+`final`, which is true if the job would refuse a restarted island too.
 """
 
 from __future__ import annotations
 
 
 class AtollError(Exception):
-    """The root of the tree."""
+    """The base class of all atoll exceptions."""
 
     retryable: bool = False
 
 
 class MisuseError(AtollError, ValueError):
-    """The caller can mend it."""
+    """The caller made a mistake. Retrying does not help."""
 
 
 class ConfigError(MisuseError):
-    """A setting is unknown or impossible."""
+    """A setting is unknown or has an invalid value."""
 
 
 class TensorError(MisuseError):
-    """A tensor of a dtype or layout that is not supported."""
+    """A tensor has an unsupported dtype or layout."""
 
 
 class MismatchError(MisuseError):
@@ -56,8 +56,11 @@ class RuntimeFault(AtollError, RuntimeError):
 
 
 class CannotJoin(RuntimeFault):
-    """The job cannot be joined. `final`: nor by an island that is started again.
-    `shard_groups`: how many the job has, if a coordinator that knows has refused; else 0."""
+    """The job cannot be joined.
+
+    `final` is true if restarting the island will not help. `shard_groups` is the job's number of
+    shard groups if the refusing coordinator knew it, and 0 otherwise.
+    """
 
     def __init__(self, message: str, *, final: bool = False, shard_groups: int = 0) -> None:
         super().__init__(message)
@@ -66,7 +69,10 @@ class CannotJoin(RuntimeFault):
 
 
 class Expelled(RuntimeFault):
-    """The others went on without this peer. `reason`: one word for why; `final`: for good."""
+    """The job has continued without this peer.
+
+    `reason` is a one-word cause. `final` is true if the island may not rejoin.
+    """
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(f"expelled from the job ({reason}): {message}")
@@ -75,17 +81,16 @@ class Expelled(RuntimeFault):
 
 
 class DeadlineExceeded(RuntimeFault):
-    """An op or a wait took longer than it was allowed to."""
+    """An op or a wait timed out."""
 
     retryable = True
 
 
 class ViewChanged(RuntimeFault):
-    """Members came or went before an op whose sizes or ranks were made for the view before.
+    """The view changed, and the op's sizes or ranks were chosen for the previous one.
 
-    Every member gets it, its inputs are intact, and `Session.view` is the new view by then.
-    `before` and `after`: members of the view that the op was made for, and of the one that it met;
-    0 when not known here.
+    It is raised on every member. The op's inputs are intact, and `Session.view` is already the new
+    view. `before` and `after` are the member counts of the two views, or 0 if unknown.
     """
 
     retryable = True
@@ -98,15 +103,15 @@ class ViewChanged(RuntimeFault):
 
 
 class OpAborted(RuntimeFault):
-    """Somebody aborted the op."""
+    """The op was aborted on all members."""
 
     retryable = True
 
 
 class PeerLost(RuntimeFault):
-    """A named partner is gone.
+    """A specific partner of the op was lost.
 
-    `peer` and `reason` are texts; `after_s`: seconds from the op's start until it was known.
+    `peer` and `reason` are strings. `after_s` is the time from the op's start to the detection.
     """
 
     retryable = True
@@ -119,10 +124,10 @@ class PeerLost(RuntimeFault):
 
 
 class GroupBroken(RuntimeFault):
-    """A process group has lost a member: all its ops fail, until it is configured anew.
+    """A process group has lost a member. All its ops fail until it is reconfigured.
 
-    `rank` is the member, `reason` one word for what was seen of its end (died, reset, silent, bye,
-    unreachable, protocol).
+    `rank` is the lost member. `reason` is how the loss was detected: died, reset, silent, bye,
+    unreachable or protocol.
     """
 
     def __init__(self, rank: int, address: str, reason: str, message: str) -> None:
@@ -132,19 +137,19 @@ class GroupBroken(RuntimeFault):
 
 
 class NotFinite(RuntimeFault):
-    """This island's parameters are not finite, again and again."""
+    """This island's parameters have repeatedly become NaN or infinite."""
 
 
 class StateUnavailable(RuntimeFault):
-    """No member holds the shared state asked for."""
+    """No member holds the requested shared state."""
 
     retryable = True
 
 
 class GateClosed(RuntimeFault):
-    """A change of layout was refused: what workers hold is not one state. Nothing was changed.
+    """A new layout was refused because the workers' states are inconsistent. Nothing was changed.
 
-    `faults`: what is wrong, a line each.
+    `faults` describes each inconsistency in one line.
     """
 
     retryable = True
@@ -156,11 +161,11 @@ class GateClosed(RuntimeFault):
 
 
 class CheckpointError(RuntimeFault):
-    """There are checkpoints, and none of them can be restored."""
+    """Checkpoints exist, but none of them can be restored."""
 
 
 class DataError(RuntimeFault):
-    """A data file is damaged, gone, or not what it was when the process began."""
+    """A data file is damaged or missing, or has changed since the process started."""
 
 
 class SessionClosed(RuntimeFault):
@@ -168,7 +173,7 @@ class SessionClosed(RuntimeFault):
 
 
 class Drained(SessionClosed):
-    """This island has left the job, as it was asked to."""
+    """This island has left the job on request."""
 
 
 class JobStopped(SessionClosed):

@@ -1,10 +1,10 @@
-"""Times the all-reduce of a running job. `atoll bench allreduce` shows what this finds out.
+"""Times all-reduce in a running job, for `atoll bench allreduce`.
 
     what = AllReduce(nbytes=16 << 20)
     measurement = measure_all_reduce(session, what)  # all members, with equal arguments
 
-Thread: the user's. Nothing else may use channel 0 meanwhile. Members exchange what each of them
-measured through the session itself, so this works wherever the job does.
+It runs on the user's thread and needs exclusive use of channel 0. Members share their results
+through the session itself, so it works wherever the job does.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
     from atoll.session import Session
 
-# The torch names, and what else people call them.
+# Maps torch's dtype names and their common aliases to torch's names.
 DTYPES = {
     "float64": "float64",
     "float32": "float32",
@@ -48,74 +48,72 @@ ITEM_BYTES = {
     "int32": 4,
 }
 FEWEST_ITERATIONS = 7
-_MOST_ITERATIONS = 100
-_BYTES_WORTH_MEASURING = 256 << 20
-# Sums of a few members' float32 numbers, in whatever order, are closer than this.
+_MAX_ITERATIONS = 100
+_TARGET_TOTAL_BYTES = 256 << 20
+# Bounds the rounding error of a float32 sum over a few members, in any order.
 _FLOAT32_TOLERANCE = 1e-5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AllReduce:
-    """Describes one measurement. `nbytes` is the size of each member's vector, `dtype` a name in
-    DTYPES, and `codec` may be None."""
+    """The op to measure. `nbytes` is the size of each member's vector, `dtype` a key of DTYPES."""
 
     nbytes: int
     dtype: str = "float32"
     plan: str = "auto"
     codec: str | None = None
     iterations: int | None = None
-    """None: as many as `iterations_for` says."""
+    """Defaults to `iterations_for(nbytes)`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Samples:
-    """One process's side of a series. CPU seconds are those of all its threads, in all rounds."""
+    """One process's timings of a series of runs. `cpu_s` totals all threads and all runs."""
 
     times_s: tuple[float, ...]
     cpu_s: float
     sleeps: int
-    """Counts how often a thread of this process has waited (voluntary context switches)."""
+    """The number of voluntary context switches."""
     began_s: float
-    """The start of the first counted run, by this machine's monotonic clock."""
+    """The start of the first timed run, on this machine's monotonic clock."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurement:
-    """Holds the measurements of all members. Per op and, unless said otherwise, summed over the
-    members."""
+    """The results of all members. Values are per op, and summed over members unless by rank."""
 
     what: AllReduce
     members: int
     plan: str
-    """The plan that the engine reports, or else the one that was asked for."""
+    """The plan that the engine reported, or else the requested one."""
     iterations: int
     times_s: tuple[tuple[float, ...], ...]
     """Wall seconds from submit to commit, by rank and iteration."""
     cpu_s: float
     sleeps: float
     sent_bytes: tuple[float, ...]
-    """These count at the socket, by rank, with headers and notices."""
+    """Bytes written to sockets, including headers and notices, by rank."""
     began_s: tuple[float, ...]
-    """The start of the first timed run, by rank, by each machine's monotonic clock."""
+    """The start of the first timed run on each machine's monotonic clock, by rank."""
     error: float
-    """Largest difference from the exact sum, as a part of the largest sum."""
+    """The largest deviation from the exact sum, relative to the largest element of that sum."""
 
     @property
     def median_s(self) -> float:
-        """This covers all members' times together, as do `min_s` and `max_s`."""
-        return median(self._all())
+        """The median over all members and iterations."""
+        return median(self._all_times())
 
     @property
     def min_s(self) -> float:
-        return min(self._all())
+        return min(self._all_times())
 
     @property
     def max_s(self) -> float:
-        return max(self._all())
+        return max(self._all_times())
 
     @property
     def bandwidth(self) -> float:
-        """Bytes of the vector a second."""
+        """The vector's size divided by the median time, in bytes per second."""
         return self.what.nbytes / self.median_s
 
     @property
@@ -128,48 +126,49 @@ class Measurement:
         """CPU seconds per moved byte; 0 for a job of one, which moves none."""
         return self.cpu_s / self.moved_bytes if self.moved_bytes else 0.0
 
-    def _all(self) -> list[float]:
+    def _all_times(self) -> list[float]:
         return [time_s for times in self.times_s for time_s in times]
 
 
 def iterations_for(nbytes: int) -> int:
-    """Returns how often an op of that size is worth timing: 7 for large ones, up to 100."""
-    return max(FEWEST_ITERATIONS, min(_MOST_ITERATIONS, _BYTES_WORTH_MEASURING // max(1, nbytes)))
+    """Returns how often to time an op of this size: from 7 for large ops to 100 for small ones."""
+    return max(FEWEST_ITERATIONS, min(_MAX_ITERATIONS, _TARGET_TOTAL_BYTES // max(1, nbytes)))
 
 
 def warm_up_for(iterations: int) -> int:
-    """Returns how many ops go before those that count."""
+    """Returns the number of untimed ops to run first."""
     return max(2, min(10, iterations // 5))
 
 
 def timed(operation: Callable[[], object], iterations: int, warm_up: int) -> Samples:
-    """Runs `operation` again and again; one time for each run after the first `warm_up`."""
+    """Runs `operation` `warm_up` times, then times `iterations` more runs."""
     for _ in range(warm_up):
         operation()
     times = []
-    before, cpu, began_s = _waits(), time.process_time(), time.monotonic()
+    before, cpu, began_s = _context_switches(), time.process_time(), time.monotonic()
     for _ in range(iterations):
         start = time.perf_counter()
         operation()
         times.append(time.perf_counter() - start)
     cpu = time.process_time() - cpu
-    sleeps = _waits() - before
+    sleeps = _context_switches() - before
     return Samples(times_s=tuple(times), cpu_s=cpu, sleeps=sleeps, began_s=began_s)
 
 
 def measure_all_reduce(session: Session, what: AllReduce) -> Measurement:
-    """Measures; every member gets all members' numbers. All members call it with equal arguments.
+    """Times an all-reduce and returns all members' results. All must pass equal arguments.
 
-    Raises MisuseError for what the session cannot do, and RuntimeFault when the result is wrong or
-    the members changed meanwhile.
+    Raises:
+        MisuseError: The session does not support the op.
+        RuntimeFault: The sum is wrong, or the membership changed during the measurement.
     """
     dtype = _dtype_of(what)
     session.barrier()
     group = _Group(session)
-    base = _numbers(what.nbytes // ITEM_BYTES[DTYPES[what.dtype]], dtype)
+    base = _test_vector(what.nbytes // ITEM_BYTES[DTYPES[what.dtype]], dtype)
     source = base * (group.rank + 1)
     target = base.new_empty(base.shape)
-    del base  # for the largest vectors; it can be made again
+    del base  # Saves memory; the check regenerates it.
     handles: list[Handle[torch.Tensor]] = []
 
     def operation() -> None:
@@ -178,26 +177,26 @@ def measure_all_reduce(session: Session, what: AllReduce) -> Measurement:
         handles[:] = [handle]
 
     iterations = what.iterations or iterations_for(what.nbytes)
-    # The bytes of the warm-up and of the barrier would count as those of the rounds.
+    # Warm up outside `timed`, so that these bytes are not counted.
     for _ in range(warm_up_for(iterations)):
         operation()
     sent = _sent_bytes(session)
     samples = timed(operation, iterations, 0)
     sent = _sent_bytes(session) - sent
-    error = _error_of(target, group.size, dtype)
+    error = _relative_error(target, group.size, dtype)
     mine = {**dataclasses.asdict(samples), "sent_bytes": sent / iterations, "error": error}
-    every = group.gather(mine)
+    reports = group.gather(mine)
     measurement = Measurement(
         what=what,
         members=group.size,
         plan=handles[0].wait().plan or what.plan,
         iterations=iterations,
-        times_s=tuple(tuple(one["times_s"]) for one in every),
-        cpu_s=sum(one["cpu_s"] for one in every) / iterations,
-        sleeps=sum(one["sleeps"] for one in every) / iterations,
-        sent_bytes=tuple(one["sent_bytes"] for one in every),
-        began_s=tuple(one["began_s"] for one in every),
-        error=max(one["error"] for one in every),
+        times_s=tuple(tuple(report["times_s"]) for report in reports),
+        cpu_s=sum(report["cpu_s"] for report in reports) / iterations,
+        sleeps=sum(report["sleeps"] for report in reports) / iterations,
+        sent_bytes=tuple(report["sent_bytes"] for report in reports),
+        began_s=tuple(report["began_s"] for report in reports),
+        error=max(report["error"] for report in reports),
     )
     is_exact = what.codec is None and DTYPES[what.dtype] == "float32"
     if not measurement.error <= (_FLOAT32_TOLERANCE if is_exact else 1.0):
@@ -223,7 +222,7 @@ class _Group:
         self.rank = rank
 
     def check(self, handle: Handle[torch.Tensor]) -> None:
-        """Waits for the op; it must be one of the same members."""
+        """Waits for the op. Raises RuntimeFault if it ran with different members."""
         epoch = handle.wait().epoch
         if epoch == self._epoch:
             return
@@ -241,9 +240,9 @@ class _Group:
         lengths = torch.zeros(self.size, dtype=torch.float32)
         lengths[self.rank] = len(text)
         lengths = self._sum(lengths)
-        slots = torch.zeros(self.size, int(lengths.max()), dtype=torch.float32)
-        slots[self.rank, : len(text)] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
-        rows = self._sum(slots).to(torch.uint8)
+        padded = torch.zeros(self.size, int(lengths.max()), dtype=torch.float32)
+        padded[self.rank, : len(text)] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
+        rows = self._sum(padded).to(torch.uint8)
         sizes = [int(length) for length in lengths]
         return [
             json.loads(bytes(row[:size].tolist())) for row, size in zip(rows, sizes, strict=True)
@@ -270,8 +269,8 @@ def _dtype_of(what: AllReduce) -> torch.dtype:
     return dtype
 
 
-def _numbers(count: int, dtype: torch.dtype) -> torch.Tensor:
-    """The same numbers on all members, made anew when they are needed again."""
+def _test_vector(count: int, dtype: torch.dtype) -> torch.Tensor:
+    """Returns a deterministic test vector, the same on all members."""
     import torch
 
     if not dtype.is_floating_point:
@@ -280,9 +279,9 @@ def _numbers(count: int, dtype: torch.dtype) -> torch.Tensor:
     return torch.rand(count, generator=generator).sub_(0.5).to(dtype)
 
 
-def _error_of(result: torch.Tensor, members: int, dtype: torch.dtype) -> float:
-    # Member r gave (r + 1) times the numbers.
-    exact = _numbers(result.numel(), dtype) * (members * (members + 1) // 2)
+def _relative_error(result: torch.Tensor, members: int, dtype: torch.dtype) -> float:
+    # Member r contributed (r + 1) times the test vector.
+    exact = _test_vector(result.numel(), dtype) * (members * (members + 1) // 2)
     largest = float(exact.abs().max())
     difference = float(exact.sub_(result).abs_().max())
     return difference / largest if largest else difference
@@ -292,5 +291,5 @@ def _sent_bytes(session: Session) -> int:
     return sum(link.sent_bytes for link in session.engine.stats().links)
 
 
-def _waits() -> int:
+def _context_switches() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw

@@ -1,7 +1,7 @@
-"""Text files that people save, in whatever encoding their editor has chosen. Pure functions.
+"""Decodes hand-edited text files, whichever encoding the editor used. Pure functions.
 
-Notepad puts a byte-order mark before UTF-8 and offers UTF-16; PowerShell's `>` writes UTF-16; old
-editors write Windows-1252, and old spreadsheets end lines by a carriage return alone.
+Notepad adds a byte-order mark to UTF-8 and offers UTF-16, PowerShell's `>` writes UTF-16, old
+editors write Windows-1252, and old spreadsheets end lines with a lone carriage return.
 """
 
 from __future__ import annotations
@@ -10,45 +10,47 @@ import codecs
 import tomllib
 from typing import Any
 
-_MARKS = (
+_BOMS = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins as that of UTF-16 does
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # Must precede UTF-16, whose mark is a prefix of it.
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-_TYPESET = {"“": '"', "”": '"', "„": '"', "‘": "'", "’": "'", "\u00a0": "a space", "–": "-"}
-"""Word processors put these characters in place of the typed ones."""
+_TYPOGRAPHIC = {"“": '"', "”": '"', "„": '"', "‘": "'", "’": "'", "\u00a0": "a space", "–": "-"}
+"""Maps the characters that word processors substitute to the ones that were typed."""
 
 
 def decoded(data: bytes) -> str:
-    """The text of a file, with \\n at the ends of lines. Raises UnicodeDecodeError."""
-    for mark, encoding in _MARKS:
+    """Returns a file's text with Unix line endings. Raises UnicodeDecodeError."""
+    for mark, encoding in _BOMS:
         if data.startswith(mark):
-            return _unix(data[len(mark) :].decode(encoding))
-    if b"\0" in data[:200]:  # ASCII in two bytes each, without a mark
-        return _unix(data.decode("utf-16-be" if data[:1] == b"\0" else "utf-16-le"))
+            return _normalize_newlines(data[len(mark) :].decode(encoding))
+    if b"\0" in data[:200]:  # UTF-16 without a byte-order mark
+        return _normalize_newlines(data.decode("utf-16-be" if data[:1] == b"\0" else "utf-16-le"))
     try:
-        return _unix(data.decode("utf-8"))
+        return _normalize_newlines(data.decode("utf-8"))
     except UnicodeDecodeError:
-        return _unix(data.decode("cp1252"))
+        return _normalize_newlines(data.decode("cp1252"))
 
 
 def parsed_toml(data: bytes) -> dict[str, Any]:
-    """The values of a TOML file. Raises ValueError, which says what a word processor has spoilt."""
+    """Parses a TOML file. Raises ValueError, pointing out any typographic quote, dash or space."""
     text = decoded(data)
     try:
         return tomllib.loads(text)
     except RecursionError:
         raise ValueError("lists are nested too deeply") from None
     except tomllib.TOMLDecodeError as error:
-        found = next((sign for sign in _TYPESET if sign in text), None)
-        if found is None:
+        culprit = next((char for char in _TYPOGRAPHIC if char in text), None)
+        if culprit is None:
             raise
-        line = text[: text.index(found)].count("\n") + 1
-        name = "a no-break space" if found == "\u00a0" else found
-        raise ValueError(f"{error}; line {line} has {name}: type {_TYPESET[found]} there") from None
+        line = text[: text.index(culprit)].count("\n") + 1
+        name = "a no-break space" if culprit == "\u00a0" else culprit
+        raise ValueError(
+            f"{error}; line {line} has {name}: type {_TYPOGRAPHIC[culprit]} there"
+        ) from None
 
 
-def _unix(text: str) -> str:
+def _normalize_newlines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")

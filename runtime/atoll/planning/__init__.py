@@ -1,4 +1,6 @@
-"""Predicts how a job would run on a network before anybody pays for it. Pure functions.
+"""The model behind `atoll plan`, which predicts how a job would run on a network. Pure functions.
 
-docs/planning.md has the model as formulas, and what was fitted.
+Start at `predict`. It takes a `job` and a `network`, gets the cost of each exchange from `traffic`,
+and runs the schedule in `simulate`. `goodput` adds island failures, and `fleet` prices.
+docs/planning.md has the formulas and the fitted constants.
 """

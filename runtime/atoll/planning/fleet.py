@@ -1,7 +1,7 @@
-"""Finds the cheapest set of islands that finishes a training by a deadline. Pure functions.
+"""Finds the cheapest set of islands that finishes a training run by a deadline. Pure functions.
 
-The work is `job.steps` inner steps, summed over all islands. A fleet's pace comes from `predict`
-and its losses from `goodput`, so prices rest on the same model as the other predictions.
+The work is `job.steps` inner steps, summed over all islands. A fleet's speed comes from `predict`
+and its time lost to failures from `goodput`, so prices use the same model as other predictions.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from atoll.planning.predict import predict
 from atoll.planning.traffic import Wires
 
 MOST_ISLANDS = 32
-"""The cost model needs longer for each larger fleet, and the search predicts hundreds of them."""
+"""The cost model gets slower with fleet size, and the search evaluates hundreds of fleets."""
 MOST_EXHAUSTIVE = 500
 """The search tries every fleet if there are no more than this."""
 
 Counts = tuple[int, ...]
-"""The number of islands that a fleet takes of each offer."""
+"""The number of islands that a fleet rents from each offer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """Describes one kind of island that can be rented, at most `count` times."""
+    """A kind of island, of which up to `count` can be rented."""
 
     name: str
     price_per_h: float
@@ -45,7 +45,7 @@ class Offer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Market:
-    """Holds the training and the offers. With `quorum`, no island waits for a slower one."""
+    """The inputs of a search. With `quorum`, no island waits for a slower one."""
 
     job: Job
     choice: Choice
@@ -61,7 +61,7 @@ class Market:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fleet:
-    """Holds what the training takes with these islands. `cost` includes `egress_cost`."""
+    """The duration and cost of training on a set of islands. `cost` includes `egress_cost`."""
 
     counts: Counts
     seconds: float
@@ -70,29 +70,29 @@ class Fleet:
 
 
 def priced(market: Market, counts: Counts) -> Fleet:
-    """Predict the time and cost of one fleet. An island is paid for while it restarts, too."""
-    taken = [(offer, count) for offer, count in zip(market.offers, counts, strict=True) if count]
-    pace_s = (min if market.quorum else max)(offer.step_s for offer, _ in taken)
-    found = predict(market.job, market.choice, Wires(_network(taken, pace_s)))
+    """Predicts the time and cost of one fleet. An island is billed while it restarts, too."""
+    rented = [(offer, count) for offer, count in zip(market.offers, counts, strict=True) if count]
+    pace_s = (min if market.quorum else max)(offer.step_s for offer, _ in rented)
+    prediction = predict(market.job, market.choice, Wires(_network(rented, pace_s)))
     every = market.choice.every
     steps_per_s = 1e-30  # A fleet that never completes a round still needs a finite time.
-    for offer, count in taken:
+    for offer, count in rented:
         faults = Faults(mtbf_s=offer.mtbf_s, restart_s=market.restart_s, pause_s=0.0)
         rounds = "quorum" if market.quorum else "overlapped"
-        kept = goodput(rounds, np.array([found.round_s]), faults, every=1, wait_s=0.0).goodput
+        kept = goodput(rounds, np.array([prediction.round_s]), faults, every=1, wait_s=0.0).goodput
         steps = every * pace_s / offer.step_s if market.quorum else every
-        steps_per_s += count * kept * steps / found.round_s
+        steps_per_s += count * kept * steps / prediction.round_s
     seconds = market.job.steps / steps_per_s
-    sent_gb = found.mean_bytes_per_s * seconds / 1e9
-    egress = sent_gb * sum(count * offer.price_per_gb for offer, count in taken)
-    rent = seconds / 3600 * sum(count * offer.price_per_h for offer, count in taken)
+    sent_gb = prediction.mean_bytes_per_s * seconds / 1e9
+    egress = sent_gb * sum(count * offer.price_per_gb for offer, count in rented)
+    rent = seconds / 3600 * sum(count * offer.price_per_h for offer, count in rented)
     return Fleet(counts=counts, seconds=seconds, cost=rent + egress, egress_cost=egress)
 
 
-def _network(taken: Sequence[tuple[Offer, int]], pace_s: float) -> Network:
-    lines = [(offer.up_bytes_per_s, offer.down_bytes_per_s, offer.rtt_s) for offer, _ in taken]
-    up, down, rtt = np.array(lines).T
-    site = np.repeat(np.arange(len(taken)), [count for _, count in taken])
+def _network(rented: Sequence[tuple[Offer, int]], pace_s: float) -> Network:
+    links = [(offer.up_bytes_per_s, offer.down_bytes_per_s, offer.rtt_s) for offer, _ in rented]
+    up, down, rtt = np.array(links).T
+    site = np.repeat(np.arange(len(rented)), [count for _, count in rented])
     return Network(
         site=site,
         rate_bytes_per_s=np.minimum.outer(up, down),
@@ -102,14 +102,14 @@ def _network(taken: Sequence[tuple[Offer, int]], pace_s: float) -> Network:
 
 
 def search(market: Market, within_s: float) -> list[Fleet]:
-    """Return the fleets tried: first those in time, by cost, and then the late ones, by time.
+    """Returns the evaluated fleets: those that meet the deadline by cost, then the rest by time.
 
     In a large market the search starts from greedy fleets, and then adds, removes and swaps islands
     while that helps. It can miss the optimum.
     """
     tried: dict[Counts, Fleet] = {}
 
-    def order(counts: Counts) -> tuple[float, float, float]:
+    def sort_key(counts: Counts) -> tuple[float, float, float]:
         if counts not in tried:
             tried[counts] = priced(market, counts)
         fleet = tried[counts]
@@ -124,21 +124,25 @@ def search(market: Market, within_s: float) -> list[Fleet]:
         for counts in filter(
             is_allowed, itertools.product(*(range(offer.count + 1) for offer in market.offers))
         ):
-            order(counts)
+            sort_key(counts)
     else:
-        for best in sorted(set(_greedy(market, within_s)), key=order)[:3]:
-            while (near := min([best, *filter(is_allowed, _neighbours(best))], key=order)) != best:
-                best = near
-    return [tried[counts] for counts in sorted(tried, key=order)]
+        for best in sorted(set(_greedy(market, within_s)), key=sort_key)[:3]:
+            while (
+                neighbour := min([best, *filter(is_allowed, _neighbours(best))], key=sort_key)
+            ) != best:
+                best = neighbour
+    return [tried[counts] for counts in sorted(tried, key=sort_key)]
 
 
 def _greedy(market: Market, within_s: float) -> Iterator[Counts]:
-    """Yield fleets of the cheapest islands, for each bound on the slowest step and slowest line."""
+    """Yields fleets of the cheapest islands, for each bound on step time and link rate."""
     offers = market.offers
-    lines = [min(offer.up_bytes_per_s, offer.down_bytes_per_s) for offer in offers]
-    for pace_s, line in itertools.product({offer.step_s for offer in offers}, set(lines)):
+    links = [min(offer.up_bytes_per_s, offer.down_bytes_per_s) for offer in offers]
+    for pace_s, min_rate in itertools.product({offer.step_s for offer in offers}, set(links)):
         step_s = [offer.step_s if market.quorum else pace_s for offer in offers]
-        fit = [i for i, offer in enumerate(offers) if offer.step_s <= pace_s and lines[i] >= line]
+        fit = [
+            i for i, offer in enumerate(offers) if offer.step_s <= pace_s and links[i] >= min_rate
+        ]
         ranked = sorted((offers[i].price_per_h * step_s[i], i) for i in fit)
         islands = [i for _, i in ranked for _ in range(offers[i].count)][:MOST_ISLANDS]
         steps = np.cumsum([within_s / step_s[i] for i in islands])
@@ -149,7 +153,7 @@ def _greedy(market: Market, within_s: float) -> Iterator[Counts]:
 
 
 def _neighbours(counts: Counts) -> Iterator[Counts]:
-    """Yield the fleets that have one or all islands of an offer less, as many more, or both."""
+    """Yields the fleets that add one island, or remove or swap one or all islands of an offer."""
     for less, more in itertools.permutations([None, *range(len(counts))], 2):
         for moved in {1, 1 if less is None else counts[less]}:
             yield tuple(n + moved * ((i == more) - (i == less)) for i, n in enumerate(counts))

@@ -1,9 +1,9 @@
-"""Predicts goodput, the share of the accelerators' time that ends up in the model, when islands
-fail and differ in speed. docs/planning.md has the closed formulas.
+"""Predicts goodput, the fraction of accelerator time that ends up in the model, when islands fail
+and differ in speed. docs/planning.md has the closed forms.
 
 An island works for an exponentially distributed time (mean `mtbf_s`), is away for `restart_s`, and
-comes back. Islands are independent of each other, so the share of time with a certain set of them
-present is a product, and only the slowest of that set matters where islands wait for each other.
+returns. Islands fail independently, so the probability that a given set is present is a product. If
+islands wait for each other, only the slowest of that set matters.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ import numpy as np
 from atoll.planning.network import Floats
 
 ROUNDS = ("data-parallel", "blocking", "overlapped", "quorum")
-"""The kind that changes training least comes first."""
+"""The kinds of round, ordered by how much they change training, least first."""
 WAIT_FOR_ALL = ROUNDS[:3]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """Describes the losses.
+    """The failure model.
 
-    An island fails every `mtbf_s` on average (never, for infinity) and trains again `restart_s`
-    later. Data parallelism pauses for `pause_s` at every loss and return.
+    An island fails every `mtbf_s` on average (never, if infinite) and trains again `restart_s`
+    later. Data parallelism pauses for `pause_s` whenever an island fails or returns.
     """
 
     mtbf_s: float
@@ -34,11 +34,14 @@ class Faults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Goodput:
-    """Holds shares of all islands' time; they add up to 1.
+    """How the islands' time is spent, as fractions that sum to 1.
 
-    goodput: computing that ended up in the model. away: restarting. paused: standing still while
-    members change. waiting: for slower islands and for exchanges. lost: computing that no
-    exchange carried into the model, because its island was lost before.
+    Attributes:
+        goodput: Computation that ended up in the model.
+        away: Restarting.
+        paused: Stopped during a membership change.
+        waiting: Waiting for slower islands or for exchanges.
+        lost: Computation that was discarded because the island failed before the exchange.
     """
 
     goodput: float
@@ -49,16 +52,20 @@ class Goodput:
 
 
 def goodput(rounds: str, step_s: Floats, faults: Faults, *, every: int, wait_s: float) -> Goodput:
-    """Return how the islands' time is spent.
+    """Returns how the islands' time is spent.
 
-    rounds: one of ROUNDS. step_s: [N], an inner step of each island. every: steps between two
-    exchanges of the same parameters. wait_s: what exchanges take longer than that, when nobody is
-    lost; the slowest island waits so long, or with a quorum the next exchange.
+    Args:
+        rounds: One of `ROUNDS`.
+        step_s: [N], the duration of an inner step on each island.
+        faults: The failure model.
+        every: Steps between two exchanges of the same parameters.
+        wait_s: The time that exchanges add to a round without failures. It delays the slowest
+            island, or with a quorum the next exchange.
     """
     present = 1 / (1 + faults.restart_s / faults.mtbf_s)
     if rounds not in WAIT_FOR_ALL:
-        # An exchange takes what an island has done since the last one, however little that is.
-        share = _kept_of_all((every * float(step_s.min()) + wait_s) / faults.mtbf_s)
+        # An exchange includes all of an island's work since the last one, however little.
+        share = _exchanged_fraction((every * float(step_s.min()) + wait_s) / faults.mtbf_s)
         return Goodput(
             goodput=present * share,
             away=1 - present,
@@ -73,13 +80,13 @@ def goodput(rounds: str, step_s: Floats, faults: Faults, *, every: int, wait_s: 
     paces, members = np.unique(step_s, return_counts=True)
     paces, members = paces[::-1], members[::-1]  # the slowest first
     round_s = every * paces + wait_s
-    # An island's round counts if the island was there from its beginning to its end.
+    # An island's round counts only if the island is present throughout.
     kept = np.exp(-round_s / (stepping * faults.mtbf_s))
-    # nobody_slower[k]: of the islands slower than pace k none is present.
-    nobody_slower = (1 - present) ** np.concatenate(([0], np.cumsum(members)[:-1]))
-    slowest = nobody_slower[:-1] - nobody_slower[1:]
-    computing = every * paces * _given_slowest(1 / round_s, nobody_slower, slowest)
-    useful = every * paces * _given_slowest(kept / round_s, nobody_slower, slowest)
+    # none_slower[k] is the probability that no island slower than pace k is present.
+    none_slower = (1 - present) ** np.concatenate(([0], np.cumsum(members)[:-1]))
+    slowest = none_slower[:-1] - none_slower[1:]
+    computing = every * paces * _expected_at_slowest(1 / round_s, none_slower, slowest)
+    useful = every * paces * _expected_at_slowest(kept / round_s, none_slower, slowest)
     computing_share = float(np.average(computing, weights=members))
     useful_share = float(np.average(useful, weights=members))
     return Goodput(
@@ -91,27 +98,28 @@ def goodput(rounds: str, step_s: Floats, faults: Faults, *, every: int, wait_s: 
     )
 
 
-def _given_slowest(value: Floats, nobody_slower: Floats, slowest: Floats) -> Floats:
-    """Return [K]: for a present island of each pace, the expected `value` at the slowest present
+def _expected_at_slowest(value: Floats, none_slower: Floats, slowest: Floats) -> Floats:
+    """Returns [K]: for a present island of each pace, the expected `value` at the slowest present
     pace."""
     of_slower = np.concatenate(([0.0], np.cumsum(slowest * value[:-1])))
-    return of_slower + nobody_slower * value
+    return of_slower + none_slower * value
 
 
-def _kept_of_all(period: float) -> float:
-    """Return the share of an island's work that is exchanged before the island is lost, with an
-    exchange every `period` mean lives: (1 - e^-x) / x."""
+def _exchanged_fraction(period: float) -> float:
+    """Returns the fraction of an island's work that is exchanged before it fails.
+
+    This is (1 - e^-x) / x, where x = `period` is the exchange interval divided by the MTBF.
+    """
     return float(-np.expm1(-period) / period) if period > 0 else 1.0
 
 
-def best(found: dict[str, Goodput], target: float) -> tuple[str, str]:
-    """Recommend a kind of round, with the reason: the first that reaches `target`, or else the
-    best."""
-    enough = f"{100 * target:.3g} %"
-    reach = [rounds for rounds in ROUNDS if found[rounds].goodput >= target]
-    if len(reach) == 1:
-        return reach[0], f"no other has a goodput of {enough}"
-    if reach:
-        return reach[0], f"of those with a goodput of {enough} it changes training least"
-    highest = max(ROUNDS, key=lambda rounds: found[rounds].goodput)
-    return highest, f"none has a goodput of {enough}, and this one has the highest"
+def best(predictions: dict[str, Goodput], target: float) -> tuple[str, str]:
+    """Returns the first kind of round that reaches `target`, or else the best, and the reason."""
+    target_text = f"{100 * target:.3g} %"
+    sufficient = [rounds for rounds in ROUNDS if predictions[rounds].goodput >= target]
+    if len(sufficient) == 1:
+        return sufficient[0], f"no other has a goodput of {target_text}"
+    if sufficient:
+        return sufficient[0], f"of those with a goodput of {target_text} it changes training least"
+    highest = max(ROUNDS, key=lambda rounds: predictions[rounds].goodput)
+    return highest, f"none has a goodput of {target_text}, and this one has the highest"

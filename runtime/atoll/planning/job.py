@@ -1,4 +1,4 @@
-"""Describes the model and the method that a prediction is about."""
+"""The inputs of a prediction: the model (`Job`) and the method's settings (`Choice`)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from atoll import _core
 
 METHODS = ("data-parallel", "diloco", "streaming", "sparseloco", "noloco")
-"""The method that changes training least comes first, by published losses (docs/planning.md)."""
+"""Ordered by how much they change training, least first, by published losses (docs/planning.md)."""
 
 DEFAULT_EVERY = {
     "data-parallel": 1,
@@ -17,7 +17,7 @@ DEFAULT_EVERY = {
     "noloco": 50,
 }
 DEFAULT_OVERLAP = 1
-"""This applies to streaming; the other methods block by default."""
+"""For streaming only; the other methods block by default."""
 ADVISED_OVERLAP = 5
 """A longer overlap worsens the loss (arXiv 2501.18512)."""
 DEFAULT_FRAGMENT_LAYERS = 3
@@ -29,10 +29,12 @@ _SPARSE_BITS = 12 + 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """Describes a model of `layers` equal blocks.
+    """A training run of a model with `layers` equal blocks.
 
-    params: all of them. outside_params: those of no block (embeddings, head), part of `params`.
-    steps: of the whole training, of each island.
+    Attributes:
+        params: The total number of parameters.
+        outside_params: How many of them are outside the blocks (embeddings, head).
+        steps: Inner steps per island over the whole run.
     """
 
     params: int
@@ -42,21 +44,24 @@ class Job:
 
     @property
     def units(self) -> int:
-        """The number of equal units of computing in a step (docs/planning.md)."""
+        """The number of equal compute units in a step (see `atoll.planning.simulate`)."""
         return 3 * self.layers - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """Describes how a method exchanges.
+    """A method and its exchange settings.
 
-    every: steps between two exchanges of the same parameters. overlap: steps that an exchange may
-    take before its result is waited for. fragment_layers: of each fragment; as many as the model
-    has, or more: all is one. codec, plan: of `atoll.collectives.options`. kept: of 4,096 numbers,
-    SparseLoCo's. bits: of a parameter on each island's link, all told; it replaces codec and plan.
-    by_layer: exchanges go layer by layer, as soon as the backward pass is through a layer, and a
-    layer's forward pass waits for its own alone; otherwise they start when the step is over, and
-    the next step waits for all of the fragment.
+    Attributes:
+        every: Steps between two exchanges of the same parameters.
+        overlap: Steps that may run while an exchange is in flight.
+        fragment_layers: Layers per fragment. The model's layer count, or more, gives one fragment.
+        codec: A codec of `atoll.collectives.options`.
+        plan: An all-reduce plan of `atoll.collectives.options`.
+        kept: How many of every 4,096 numbers SparseLoCo sends.
+        bits: Total bits per parameter on each island's link; overrides `codec` and `plan`.
+        by_layer: Whether each layer's exchange starts right after its backward pass and blocks only
+            its own forward pass. Otherwise exchanges start after a step and block a whole step.
     """
 
     method: str
@@ -71,13 +76,13 @@ class Choice:
 
     @property
     def sparse_bits(self) -> float:
-        """The bits that SparseLoCo's payload spends on a parameter."""
+        """Bits per parameter in SparseLoCo's payload."""
         return _SPARSE_BITS * self.kept / SPARSE_CHUNK
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fragment:
-    """Lists the blocks that are exchanged together. `params` includes `outside_params`."""
+    """Blocks that are exchanged together, at step `offset`. `params` includes `outside_params`."""
 
     offset: int
     layers: tuple[int, ...]
@@ -86,10 +91,11 @@ class Fragment:
 
 
 def fragments(job: Job, choice: Choice) -> list[Fragment]:
-    """Return the fragments and the steps of the period in which their exchange starts.
+    """Splits the model into fragments and spreads their exchanges over the period.
 
-    Streaming: block l in fragment l mod P, P = ceil(layers / fragment_layers); what is in no block
-    is a fragment of its own, the last; t_p = floor(p * every / P). All else: one fragment.
+    Streaming puts block l into fragment l mod P, where P = ceil(layers / fragment_layers), and the
+    parameters outside the blocks into a last, extra fragment. Fragment p of P starts at step
+    floor(p * every / P). Other methods have a single fragment.
     """
     blocks = job.params - job.outside_params
     streams = choice.method == "streaming"
@@ -106,17 +112,17 @@ def fragments(job: Job, choice: Choice) -> list[Fragment]:
         outside[0] = job.outside_params
     return [
         Fragment(
-            offset=place * choice.every // len(parts),
+            offset=index * choice.every // len(parts),
             layers=part,
             params=size + rest,
             outside_params=rest,
         )
-        for place, (part, size, rest) in enumerate(zip(parts, sizes, outside, strict=True))
+        for index, (part, size, rest) in enumerate(zip(parts, sizes, outside, strict=True))
     ]
 
 
 def memory_bytes_per_param(choice: Choice, job: Job, islands: int) -> float:
-    """Return the bytes a parameter that a method holds beside the model and the inner optimizer.
+    """Returns a method's memory per parameter, beyond the model and the inner optimizer.
 
     The outer state is fp32 and exists twice, so that joiners read one copy while the step writes
     the other. Delta and the exchange's result use the second copy, too.
@@ -133,15 +139,15 @@ def memory_bytes_per_param(choice: Choice, job: Job, islands: int) -> float:
         case "diloco":
             return 16.0 + encoded + kept
         case "noloco":
-            return 16.0 + 4.0 + 8.0 + kept  # It adds the partner's phi, and a state for joiners.
+            return 16.0 + 4.0 + 8.0 + kept  # Plus the partner's phi and a state for joiners.
         case _:
             return 16.0 + islands * choice.sparse_bits / 8 + kept
 
 
 def accelerator_bytes_per_param(choice: Choice, job: Job, *, outer_device: bool) -> float:
-    """Return the bytes a parameter that a method holds on the accelerator.
+    """Returns a method's accelerator memory per parameter.
 
-    With the outer state on the host, that is the fp32 buffer for copies over the bus.
+    With the outer state on the host, this is only the fp32 buffer for copies to and from it.
     """
     if not outer_device or choice.method in ("data-parallel", "noloco"):
         return 4.0
@@ -149,5 +155,5 @@ def accelerator_bytes_per_param(choice: Choice, job: Job, *, outer_device: bool)
 
 
 def codec_bits(codec: str) -> float:
-    """Return the bits that a codec spends on a number, with its scales."""
+    """Returns a codec's bits per number, including its scales."""
     return 8 * _core.encoded_bytes(codec, 1 << 20) / (1 << 20)

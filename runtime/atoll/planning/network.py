@@ -1,7 +1,8 @@
-"""Describes the islands' network, as far as a prediction needs it.
+"""The network model of a prediction.
 
-Islands lie in sites, and a link is what the two sites of its ends make it. So ten thousand islands
-need no matrix of a hundred million links; a full matrix is one with as many sites as islands.
+Islands are grouped into sites, and a link's rate and latency depend only on the sites of its ends.
+Ten thousand islands thus need no matrix of a hundred million links. To specify every link, give
+each island a site.
 """
 
 from __future__ import annotations
@@ -24,11 +25,14 @@ TCP_IP_BYTES = 52
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Network:
-    """Describes the links between N islands in K sites.
+    """The links between N islands in K sites.
 
-    site: [N], the site of each island, by rank. rate_bytes_per_s, rtt_s: [K, K], of a link from an
-    island of one site to one of another; the diagonal: within a site. step_s: [N], what an inner
-    step takes each island.
+    Attributes:
+        site: [N], the site of each island, by rank.
+        rate_bytes_per_s: [K, K], the rate from an island of one site to an island of another. The
+            diagonal applies within a site.
+        rtt_s: [K, K], the round-trip time of the same links.
+        step_s: [N], the duration of an inner step on each island.
     """
 
     site: Ints
@@ -41,11 +45,11 @@ class Network:
         return len(self.site)
 
     def rates(self, senders: Ints, receivers: Ints) -> Floats:
-        """Return bytes per second from senders[i] to receivers[i]."""
+        """Returns bytes per second from senders[i] to receivers[i]."""
         return self.rate_bytes_per_s[self.site[senders], self.site[receivers]]
 
     def latencies(self, senders: Ints, receivers: Ints) -> Floats:
-        """Return seconds one way from senders[i] to receivers[i]: half of the round trip."""
+        """Returns the one-way latency from senders[i] to receivers[i], in seconds."""
         return self.rtt_s[self.site[senders], self.site[receivers]] / 2
 
     @property
@@ -66,23 +70,22 @@ class Network:
         return float(used.max()) / 2 if used.size else 0.0
 
     def ring(self) -> tuple[float, float]:
-        """Return seconds one way and seconds for a byte, both summed over the ring in order of
-        ranks."""
+        """Returns the one-way latency and the seconds per byte, summed over the ring of ranks."""
         ranks = np.arange(self.islands)
         following = np.roll(ranks, -1)
         latency = self.latencies(ranks, following).sum()
         return float(latency), float((1 / self.rates(ranks, following)).sum())
 
     def with_payload_share(self, share: float) -> Network:
-        """Return a copy whose rates are scaled by `share`."""
+        """Returns a copy whose rates are scaled by `share`."""
         return replace(self, rate_bytes_per_s=self.rate_bytes_per_s * share)
 
     def with_rate(self, bytes_per_s: float) -> Network:
-        """Return a copy in which every link has this rate."""
+        """Returns a copy in which every link has this rate."""
         return replace(self, rate_bytes_per_s=np.full_like(self.rate_bytes_per_s, bytes_per_s))
 
     def topology(self) -> _core.Topology | None:
-        """Return the topology that the members would measure, or None outside the core's limits."""
+        """Returns the topology that members would measure, or None outside the core's limits."""
         if not 2 <= self.islands <= MAX_MEMBERS:
             return None
         names = [b"%d" % rank for rank in range(self.islands)]
@@ -98,16 +101,16 @@ class Network:
         return _core.Topology(encode(names, figures))
 
     def _used(self) -> NDArray[np.bool_]:
-        """Return [K, K]: whether two sites have a link between different islands."""
+        """Returns [K, K]: whether two sites have a link between different islands."""
         members = np.bincount(self.site, minlength=len(self.rtt_s))
-        there = members > 0
-        used: NDArray[np.bool_] = there[:, None] & there[None, :]
+        occupied = members > 0
+        used: NDArray[np.bool_] = occupied[:, None] & occupied[None, :]
         used[np.diag_indices(len(members))] = members > 1
         return used
 
 
 def uniform(islands: int, bytes_per_s: float, rtt_s: float, step_s: float) -> Network:
-    """Return a network whose links are all equal."""
+    """Returns a network whose links are all equal."""
     return Network(
         site=np.zeros(islands, dtype=np.intp),
         rate_bytes_per_s=np.full((1, 1), bytes_per_s),
@@ -117,5 +120,5 @@ def uniform(islands: int, bytes_per_s: float, rtt_s: float, step_s: float) -> Ne
 
 
 def payload_share(mtu: int) -> float:
-    """Return the share of a link's rate that carries TCP payload. An mtu of 0 gives 1."""
+    """Returns the share of a link's rate that carries TCP payload. An mtu of 0 gives 1."""
     return 1.0 if mtu == 0 else (mtu - TCP_IP_BYTES) / mtu

@@ -1,4 +1,4 @@
-"""Predicts the pace and traffic of a method on a network. Pure functions."""
+"""Predicts the speed and traffic of a method on a network. Pure functions."""
 
 from __future__ import annotations
 
@@ -23,18 +23,22 @@ from atoll.planning.traffic import Traffic, Wires, pair_bytes, pair_cost
 GRID_GBIT = np.logspace(-1, 3, 50)
 """The table of arXiv 2501.18512 uses these rates, in Gbit/s."""
 TARGET = 0.95
-"""Above this utilization, the method that changes training less is the better one."""
+"""Among methods that reach this utilization, the one that changes training least is best."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prediction:
-    """Holds the prediction for one method. Bytes and rates are those of one island.
+    """The prediction for one method. Bytes and rates are per island.
 
-    compute_utilization: computing as a part of all time, the mean of the islands. plan: how the
-    largest exchange's bytes go. sent_bytes_per_round: in `every` steps, mean and largest of the
-    islands; as much is received. peak_bytes_per_s: while the largest exchange takes the link.
-    sync_s: of the longest exchange of a fragment, from all being ready to its end. waiting_s: of
-    the slowest island, in a round. hours: of job.steps steps.
+    Attributes:
+        compute_utilization: The fraction of time spent computing, averaged over the islands.
+        plan: The collective plan of the largest exchange.
+        sent_bytes_per_round: The mean bytes sent, and also received, in `every` steps.
+        most_sent_bytes_per_round: The same for the island that sends the most.
+        peak_bytes_per_s: The rate while the largest exchange occupies the link.
+        sync_s: The longest fragment exchange, from when all islands are ready until it ends.
+        waiting_s: The time that the slowest island waits per round.
+        hours: The duration of `job.steps` steps.
     """
 
     choice: Choice
@@ -53,23 +57,23 @@ class Prediction:
 
 
 def predict(job: Job, choice: Choice, wires: Wires) -> Prediction:
-    """Predict the training of `job` by `choice` over these wires."""
+    """Predicts how `job` trains with the method `choice` on the network of `wires`."""
     network = wires.network
     timing = _timing(job, choice, wires)
     timing_s = timing.period_s
     computing_s = network.step_s * choice.every
     parts = [wires.traffic(choice, part.params) for part in fragments(job, choice)]
     largest = max(parts, key=lambda part: part.busy_s)
-    twice = 2 if choice.method == "noloco" and choice.bits is None else 1  # Delta, and phi
+    vectors = 2 if choice.method == "noloco" and choice.bits is None else 1  # Delta and phi
     round_s = float(timing_s.max())
-    sent = twice * sum(part.sent_bytes for part in parts)
+    sent = vectors * sum(part.sent_bytes for part in parts)
     return Prediction(
         choice=choice,
-        compute_utilization=_share(computing_s, timing_s),
+        compute_utilization=_mean_utilization(computing_s, timing_s),
         plan=largest.plan,
-        exchanges_per_round=len(parts) * twice,
+        exchanges_per_round=len(parts) * vectors,
         sent_bytes_per_round=sent,
-        most_sent_bytes_per_round=twice * sum(part.most_sent_bytes for part in parts),
+        most_sent_bytes_per_round=vectors * sum(part.most_sent_bytes for part in parts),
         peak_bytes_per_s=_peak(network, largest),
         mean_bytes_per_s=sent / round_s,
         sync_s=timing.sync_s,
@@ -81,14 +85,14 @@ def predict(job: Job, choice: Choice, wires: Wires) -> Prediction:
 
 
 def _peak(network: Network, largest: Traffic) -> float:
-    """Return the peak bytes a second, capped at the fastest link's rate."""
+    """Returns the peak bytes per second, capped at the fastest link's rate."""
     if largest.busy_s == 0:
         return 0.0
     return min(largest.most_sent_bytes / largest.busy_s, network.fastest_bytes_per_s)
 
 
 def schedule(job: Job, choice: Choice, wires: Wires) -> Schedule:
-    """Return the exchanges of a period."""
+    """Returns the exchanges of a period."""
     exchanges: list[Exchange] = []
     in_pairs = choice.method == "noloco" and choice.bits is None
     for number, part in enumerate(fragments(job, choice)):
@@ -96,9 +100,9 @@ def schedule(job: Job, choice: Choice, wires: Wires) -> Schedule:
             exchanges += _by_layer(job, choice, wires, number, part)
             continue
         cost = _cost_of(choice, wires, part.params)
-        over = part.offset + 1 + choice.overlap
+        needed_in = part.offset + 1 + choice.overlap
         if in_pairs:
-            # phi has been known since the last outer step: it goes while the inner steps run.
+            # phi is known from the last outer step, so it is sent during the inner steps.
             exchanges.append(_exchange(0, 0, choice.every + choice.overlap, 0, number, cost))
             exchanges.append(
                 _exchange(
@@ -106,24 +110,24 @@ def schedule(job: Job, choice: Choice, wires: Wires) -> Schedule:
                 )
             )
         else:
-            exchanges.append(_exchange(part.offset, job.units, over, 0, number, cost))
+            exchanges.append(_exchange(part.offset, job.units, needed_in, 0, number, cost))
     return Schedule(every=choice.every, units=job.units, exchanges=tuple(exchanges))
 
 
 def _by_layer(
     job: Job, choice: Choice, wires: Wires, number: int, part: Fragment
 ) -> Iterator[Exchange]:
-    """Yield an exchange for each layer, last layer first, ready when its gradient is."""
-    over = part.offset + 1 + choice.overlap
+    """Yields an exchange for each layer, last layer first, ready when its gradient is."""
+    needed_in = part.offset + 1 + choice.overlap
     blocks = part.params - part.outside_params
     for layer in reversed(part.layers):
-        # forward, then two units for each layer behind this one, then its own.
+        # The forward pass, two backward units for each later layer, then this layer's.
         ready = job.layers + 2 * (job.layers - 1 - layer) + (2 if layer else 1)
         cost = _cost_of(choice, wires, blocks // len(part.layers))
-        yield _exchange(part.offset, ready, over, layer, number, cost)
+        yield _exchange(part.offset, ready, needed_in, layer, number, cost)
     if part.outside_params:
         cost = _cost_of(choice, wires, part.outside_params)
-        yield _exchange(part.offset, job.units, over, 0, number, cost)
+        yield _exchange(part.offset, job.units, needed_in, 0, number, cost)
 
 
 def _exchange(
@@ -144,17 +148,17 @@ def _cost_of(choice: Choice, wires: Wires, params: int) -> Callable[[int], Cost]
 
 
 def utilization(job: Job, choice: Choice, wires: Wires) -> float:
-    """Predict only the compute utilization."""
+    """Predicts only the compute utilization."""
     period_s = _timing(job, choice, wires).period_s
-    return _share(wires.network.step_s * choice.every, period_s)
+    return _mean_utilization(wires.network.step_s * choice.every, period_s)
 
 
-def _share(computing_s: Floats, period_s: Floats) -> float:
-    return min(1.0, float(np.mean(computing_s / period_s)))  # 1 plus rounding is 1
+def _mean_utilization(computing_s: Floats, period_s: Floats) -> float:
+    return min(1.0, float(np.mean(computing_s / period_s)))  # Rounding may exceed 1.
 
 
 def _timing(job: Job, choice: Choice, wires: Wires) -> Timing:
-    """Simulate all islands. Unless they form pairs, one island stands for all of its pace."""
+    """Simulates the islands. Unless they form pairs, one per distinct step time suffices."""
     step_s = wires.network.step_s
     if len(step_s) < 2:
         return Timing(period_s=step_s * choice.every, sync_s=0.0)
@@ -167,10 +171,9 @@ def _timing(job: Job, choice: Choice, wires: Wires) -> Timing:
 
 
 def needed_gbit(job: Job, choice: Choice, network: Network, target: float) -> float:
-    """Return the first of GRID_GBIT at which compute utilization reaches `target`; infinity if none
-    does.
+    """Returns the lowest rate in `GRID_GBIT` at which utilization reaches `target`, or infinity.
 
-    All links of the network are given that rate. By halving: it does not fall with the rate.
+    Every link gets that rate. Bisection works because utilization is monotonic in the rate.
     """
     low, high = 0, len(GRID_GBIT)
     while low < high:
@@ -184,9 +187,9 @@ def needed_gbit(job: Job, choice: Choice, network: Network, target: float) -> fl
 
 
 def enough_overlap(job: Job, choice: Choice, wires: Wires, target: float) -> int | None:
-    """Return the least overlap, of those that are advised, with which a choice reaches the target.
+    """Returns the smallest overlap, up to `ADVISED_OVERLAP`, at which `choice` reaches `target`.
 
-    None: none does, or the choice's own does already.
+    Returns None if there is none, or if the choice's own overlap already suffices.
     """
     for overlap in range(choice.overlap, min(ADVISED_OVERLAP, choice.every - 1) + 1):
         if utilization(job, replace(choice, overlap=overlap), wires) >= target:
@@ -195,10 +198,10 @@ def enough_overlap(job: Job, choice: Choice, wires: Wires, target: float) -> int
 
 
 def recommended(predictions: dict[str, Prediction], target: float = TARGET) -> tuple[str, str]:
-    """Return the method that suits, and why, in a sentence.
+    """Returns the recommended method and a sentence that justifies it.
 
-    Of those whose compute utilization reaches the target the one that changes training least
-    (METHODS is in that order); if none does, the one with the best.
+    This is the first of `METHODS` whose compute utilization reaches `target`, or else the method
+    with the highest utilization.
     """
     order = [method for method in METHODS if method in predictions]
     busy = {method: predictions[method].compute_utilization for method in order}
@@ -220,5 +223,5 @@ def recommended(predictions: dict[str, Prediction], target: float = TARGET) -> t
 
 
 def _percent(share: float) -> str:
-    # Never round up to what was not reached.
+    # Round down, so that a missed target never looks reached.
     return f"{int(share * 1000) / 10:g} %"

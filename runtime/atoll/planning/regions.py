@@ -14,28 +14,28 @@ _USEFUL_KEPT = (32, 128)
 
 
 def break_even_members(choice: Choice) -> int:
-    """Return the most members at which SparseLoCo's all-gather sends less than an int8 ring
-    all-reduce.
+    """Returns the member count up to which SparseLoCo sends less than an int8 ring all-reduce.
 
-    (N-1) * b < 2 (N-1)/N * 8 bits of a parameter, so N < 16 / b: 73 for 64 of 4,096 numbers.
+    At b bits per parameter, (N-1) * b < 2 (N-1)/N * 8 gives N < 16 / b. That is 73 when 64 of 4,096
+    numbers are kept.
     """
     return int(2 * _INT8_BITS / choice.sparse_bits)
 
 
 def warnings(job: Job, choice: Choice, network: Network) -> list[str]:
-    """Return one sentence for each questionable setting."""
-    found = list(_of_schedule(job, choice))
+    """Returns one sentence for each questionable setting."""
+    messages = list(_schedule_warnings(job, choice))
     if choice.method == "sparseloco" and choice.bits is None:
-        found += _of_density(choice, network.islands)
+        messages += _density_warnings(choice, network.islands)
     if network.islands > MAX_MEMBERS:
-        found.append(
+        messages.append(
             f"{network.islands} islands: a view holds at most {MAX_MEMBERS}; "
             "this is what the formulas say beyond it"
         )
-    return found
+    return messages
 
 
-def _of_schedule(job: Job, choice: Choice) -> Iterator[str]:
+def _schedule_warnings(job: Job, choice: Choice) -> Iterator[str]:
     method, every, overlap = choice.method, choice.every, choice.overlap
     if method == "data-parallel" and overlap:
         yield (
@@ -64,7 +64,7 @@ def _of_schedule(job: Job, choice: Choice) -> Iterator[str]:
         )
 
 
-def _of_density(choice: Choice, islands: int) -> Iterator[str]:
+def _density_warnings(choice: Choice, islands: int) -> Iterator[str]:
     bits = choice.sparse_bits
     low, high = _USEFUL_KEPT
     dense = {name: codec_bits(name) for name in ("two_bit", "fp4", "int8")}
@@ -79,9 +79,9 @@ def _of_density(choice: Choice, islands: int) -> Iterator[str]:
             f"{choice.kept} of {SPARSE_CHUNK} numbers kept: {low} to {high} is the range in which "
             "SparseLoCo was found to train well"
         )
-    most = break_even_members(choice)
-    if islands > most:
+    limit = break_even_members(choice)
+    if islands > limit:
         yield (
-            f"above {most} members SparseLoCo's all-gather sends more than an int8 ring "
+            f"above {limit} members SparseLoCo's all-gather sends more than an int8 ring "
             f"all-reduce, and there are {islands}"
         )

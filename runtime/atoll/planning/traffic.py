@@ -20,19 +20,22 @@ EAGER_BYTES = 512 << 10
 """A member may be sent this much before its START arrives (csrc/atoll/base/limits.h)."""
 FLAT_DONE_MEMBERS = 8
 """As in csrc/atoll/collective/core.h: larger views commit along a binary tree."""
-_PIECE = 1 << 30
-"""This count is a multiple of every codec's block."""
-_VAST = 1 << 44
+_PIECE_ELEMENTS = 1 << 30
+"""A vector length that is a multiple of every codec's block."""
+_HUGE_BYTES = 1 << 44
 """For a vector of this many bytes, latencies are negligible."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traffic:
-    """Describes one exchange of all islands.
+    """The predicted cost of one exchange among all islands.
 
-    plan: how the bytes go. sent_bytes: the mean of the islands, most_sent_bytes: of the one that
-    sends most, both with headers and notices. busy_s: of a link. latency_s: the rest until all have
-    committed.
+    Attributes:
+        plan: The name of the collective plan.
+        sent_bytes: The mean bytes that an island sends, including headers and notices.
+        most_sent_bytes: The same for the island that sends the most.
+        busy_s: How long the exchange occupies a link.
+        latency_s: The further time until all islands have committed.
     """
 
     plan: str
@@ -50,7 +53,7 @@ NOTHING = Traffic(plan="none", sent_bytes=0.0, most_sent_bytes=0.0, busy_s=0.0, 
 
 
 class Wires:
-    """Caches the core's plans for a network, which take seconds to make for 256 islands."""
+    """Predicts exchanges on one network. Caches the plans, which take seconds for 256 islands."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
@@ -62,7 +65,7 @@ class Wires:
         return self.network.topology()
 
     def traffic(self, choice: Choice, params: int) -> Traffic:
-        """Predict one exchange of `params` numbers. For pairs it is the mean over all links."""
+        """Predicts one exchange of `params` numbers. For pairs it is the mean over all links."""
         network = self.network
         if network.islands < 2 or params == 0:
             return NOTHING
@@ -84,6 +87,7 @@ class Wires:
                 return self.all_reduce(choice.codec, choice.plan, params)
 
     def _fitted(self, choice: Choice, params: int) -> Traffic:
+        """Predicts an exchange of `choice.bits` per parameter over the slowest link."""
         assert choice.bits is not None
         wire = choice.bits * params / 8
         hops = 1 if choice.method in ("noloco", "sparseloco") else 2
@@ -95,11 +99,11 @@ class Wires:
             latency_s=hops * self.network.latency_s,
         )
 
-    def _all_reduce(self, codec: str, named: str, params: int) -> Traffic:
+    def _all_reduce(self, codec: str, requested_plan: str, params: int) -> Traffic:
         islands = self.network.islands
         plan, chunk = _core.plan_all_reduce(params, islands, codec, self.topology)
-        if named != "auto":
-            plan = named
+        if requested_plan != "auto":
+            plan = requested_plan
         wire = wire_bytes(codec, params)
         chunk_wire = _core.encoded_bytes(codec, chunk // 4)
         with_headers = wire + HEADER_BYTES * wire // chunk_wire
@@ -116,7 +120,7 @@ class Wires:
         )
 
     def _all_gather(self, block: int) -> Traffic:
-        """Predict an all-gather, which sends blocks as the mesh plan sends vectors."""
+        """Predicts an all-gather, which sends blocks as the mesh plan sends vectors."""
         islands = self.network.islands
         wire = block + HEADER_BYTES * (1 + block // EAGER_BYTES)
         busy = self._slope("mesh", EAGER_BYTES) * wire
@@ -145,16 +149,16 @@ class Wires:
         )
 
     def _slope(self, plan: str, chunk_wire: int) -> float:
-        """Return seconds for each byte of a vector, latencies aside."""
-        one, two = (self._seconds(times * _VAST, chunk_wire)[plan] for times in (2, 4))
-        return (two - one) / (2 * _VAST)
+        """Returns the seconds per byte of a vector, excluding latencies."""
+        one, two = (self._seconds(times * _HUGE_BYTES, chunk_wire)[plan] for times in (2, 4))
+        return (two - one) / (2 * _HUGE_BYTES)
 
     def _protocol_s(self, plan: str, first_bytes: float) -> float:
-        """Return the protocol's time, which the cost model omits because all plans share it.
+        """Returns the protocol's time, which the cost model omits because all plans share it.
 
-        The notices by which an op commits: one way each to all, in large views up and down a binary
-        tree. And START: before it has come, a member is sent so many bytes at most, and the line
-        idles if those are through sooner.
+        The commit notices take one latency, or in large views a trip up and down a binary tree. In
+        addition, a member is sent at most `EAGER_BYTES` before its START arrives, and the link
+        idles if those finish earlier.
         """
         network = self.network
         depth = network.islands.bit_length() - 1
@@ -166,13 +170,13 @@ class Wires:
         return commit * network.latency_s + max(0.0, idle)
 
     def _sent(self, plan: str, wire: float, plain: float) -> tuple[float, float]:
-        """Return the mean and the most bytes that an island sends. `plain` is the uncoded size."""
+        """Returns the mean and maximum bytes that an island sends. `plain` is the raw size."""
         n = self.network.islands
-        around = all_reduce_bytes(wire, n)
+        ring_bytes = all_reduce_bytes(wire, n)
         match plan:
             case "direct" if self.topology is not None:
                 part = max(self.topology.part_weights) / sum(self.topology.part_weights)
-                return around, max(around, ((1 - part) + (n - 1) * part) * wire)
+                return ring_bytes, max(ring_bytes, ((1 - part) + (n - 1) * part) * wire)
             case "doubling":
                 core = 1 << (n.bit_length() - 1)
                 folds = 2 * (n - core) * wire
@@ -184,32 +188,32 @@ class Wires:
             case "grouped":
                 return self._grouped(wire, plain)
             case _:
-                return around, around
+                return ring_bytes, ring_bytes
 
     def _grouped(self, wire: float, plain: float) -> tuple[float, float]:
-        assert self.topology is not None  # without figures no plan is grouped
+        assert self.topology is not None  # Grouped plans require a topology.
         members = np.bincount(self.topology.sites)
         sites, slices = len(members), members.min()
         inside = 2 * (members.sum() - sites) * plain
         between = 2 * (sites - 1) * wire
-        led = (slices - 1 + members.max() - 1) * plain + 2 * (sites - 1) / sites * wire
-        return float((inside + between) / members.sum()), float(max(led / slices, plain))
+        leader_bytes = (slices - 1 + members.max() - 1) * plain + 2 * (sites - 1) / sites * wire
+        return float((inside + between) / members.sum()), float(max(leader_bytes / slices, plain))
 
 
 def wire_bytes(codec: str, params: int) -> int:
-    """Return the encoded size of `params` numbers, even beyond the core's largest vector."""
-    pieces, rest = divmod(params, _PIECE)
-    return pieces * _core.encoded_bytes(codec, _PIECE) + _core.encoded_bytes(codec, rest)
+    """Returns the encoded size of `params` numbers, even beyond the core's largest vector."""
+    pieces, rest = divmod(params, _PIECE_ELEMENTS)
+    return pieces * _core.encoded_bytes(codec, _PIECE_ELEMENTS) + _core.encoded_bytes(codec, rest)
 
 
 def pair_bytes(choice: Choice, params: int) -> float:
-    """Return the bytes sent to one partner, with headers. Pairs send no notices."""
+    """Returns the bytes sent to one partner, with headers. Pairs send no notices."""
     wire = wire_bytes(choice.codec, params)
     return float(wire + HEADER_BYTES * (1 + wire // EAGER_BYTES))
 
 
 def pairs_of(islands: int, round_: int) -> Ints:
-    """Return [islands]: each island's random pair in a round. An odd count gives one triple."""
+    """Returns [islands]: each island's random pair in a round. An odd count gives one triple."""
     order = np.random.default_rng(round_).permutation(islands)
     group = np.empty(islands, dtype=np.intp)
     group[order] = np.minimum(np.arange(islands) // 2, max(0, islands // 2 - 1))
@@ -217,28 +221,28 @@ def pairs_of(islands: int, round_: int) -> Ints:
 
 
 def pair_cost(network: Network, wire: float, round_: int) -> Cost:
-    """Return the cost of sending `wire` bytes each way within a round's pairs."""
+    """Returns the cost of sending `wire` bytes each way within a round's pairs."""
     group = pairs_of(network.islands, round_)
     order = np.argsort(group, kind="stable")
     first = np.searchsorted(group[order], np.arange(int(group.max()) + 1))
     busy = np.zeros(network.islands)
     latency = np.zeros(network.islands)
     size = np.bincount(group)
-    for ahead in (1, 2):  # the next in the group, and in a group of three the one after
+    for ahead in (1, 2):  # A triple has a second partner.
         at = np.arange(network.islands) - first[group[order]]
         other = order[first[group[order]] + (at + ahead) % size[group[order]]]
-        there = other != order
+        has_partner = other != order
         if ahead == 2:
-            there &= size[group[order]] > 2
+            has_partner &= size[group[order]] > 2
         slower = np.minimum(network.rates(order, other), network.rates(other, order))
-        busy[order] += np.where(there, wire / slower, 0.0)
+        busy[order] += np.where(has_partner, wire / slower, 0.0)
         longer = np.maximum(network.latencies(order, other), network.latencies(other, order))
-        latency[order] = np.maximum(latency[order], np.where(there, longer, 0.0))
+        latency[order] = np.maximum(latency[order], np.where(has_partner, longer, 0.0))
     return Cost(busy_s=busy, latency_s=latency, group=group)
 
 
 def _mean_link_s_per_byte(network: Network) -> float:
-    """Return the mean seconds a byte over all pairs, each in its slower direction."""
+    """Returns the mean seconds per byte over all pairs, each in its slower direction."""
     members = np.bincount(network.site, minlength=len(network.rtt_s)).astype(float)
     pairs = np.outer(members, members)
     pairs[np.diag_indices(len(members))] -= members

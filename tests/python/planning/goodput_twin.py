@@ -1,4 +1,4 @@
-"""Goodput once more, as dumb as can be: islands are lost and come back one event after another."""
+"""A deliberately naive reference for goodput, which simulates every failure and return."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from atoll.planning.goodput import WAIT_FOR_ALL, Faults
 
-Change = tuple[float, int, bool]  # when, the island, whether it comes back
+Change = tuple[float, int, bool]  # (time, island, whether it returns)
 
 
 def useful_share(
@@ -21,26 +21,24 @@ def useful_share(
     lives: int,
     seed: int,
 ) -> float:
-    """The share of time that ends up in the model, over about `lives` lives of each island."""
+    """Returns the goodput over about `lives` failures of each island."""
     until = lives * (faults.mtbf_s + faults.restart_s)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     changes = sorted(
-        change
-        for island in range(len(step_s))
-        for change in _changes(island, faults, until, chance)
+        change for island in range(len(step_s)) for change in _changes(island, faults, until, rng)
     )
     if rounds in WAIT_FOR_ALL:
         pause_s = faults.pause_s if rounds == "data-parallel" and len(step_s) > 1 else 0.0
-        useful = _in_step(step_s, changes, until, every=every, wait_s=wait_s, pause_s=pause_s)
+        useful = _synchronous(step_s, changes, until, every=every, wait_s=wait_s, pause_s=pause_s)
     else:
-        useful = _alone(len(step_s), changes, until, period=every * min(step_s) + wait_s)
+        useful = _quorum(len(step_s), changes, until, period=every * min(step_s) + wait_s)
     return useful / until / len(step_s)
 
 
-def _changes(island: int, faults: Faults, until: float, chance: random.Random) -> Iterator[Change]:
+def _changes(island: int, faults: Faults, until: float, rng: random.Random) -> Iterator[Change]:
     now = 0.0
     while True:
-        now += chance.expovariate(1 / faults.mtbf_s)
+        now += rng.expovariate(1 / faults.mtbf_s)
         if now >= until:
             return
         yield now, island, False
@@ -50,7 +48,7 @@ def _changes(island: int, faults: Faults, until: float, chance: random.Random) -
         yield now, island, True
 
 
-def _in_step(
+def _synchronous(
     step_s: Sequence[float],
     changes: list[Change],
     until: float,
@@ -59,11 +57,11 @@ def _in_step(
     wait_s: float,
     pause_s: float,
 ) -> float:
-    """Rounds that end when the slowest of their members has made its steps."""
+    """Returns the useful seconds when every round waits for its slowest member."""
     present = set(range(len(step_s)))
     members, done = set(present), 0.0
     now, paused_until, useful = 0.0, 0.0, 0.0
-    for at, island, comes in [*changes, (until, -1, True)]:
+    for at, island, returns in [*changes, (until, -1, True)]:
         while present:
             members = members or set(present)
             needed = every * max(step_s[member] for member in members) + wait_s
@@ -75,7 +73,7 @@ def _in_step(
             useful += every * sum(step_s[member] for member in members)
             now, members, done = ends, set(present), 0.0
         now = at
-        if comes:
+        if returns:
             present.add(island)
         else:
             present.remove(island)
@@ -86,12 +84,12 @@ def _in_step(
     return useful
 
 
-def _alone(islands: int, changes: list[Change], until: float, *, period: float) -> float:
-    """An exchange every `period`, in which every island present counts with all since its last."""
+def _quorum(islands: int, changes: list[Change], until: float, *, period: float) -> float:
+    """Returns the useful seconds when the present islands exchange every `period`, unblocked."""
     since: dict[int, float] = dict.fromkeys(range(islands), 0.0)
     useful = 0.0
-    for at, island, comes in [*changes, *((until, island, False) for island in range(islands))]:
-        if comes:
+    for at, island, returns in [*changes, *((until, island, False) for island in range(islands))]:
+        if returns:
             since[island] = at
         elif island in since:
             last = math.floor(at / period) * period

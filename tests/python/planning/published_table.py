@@ -6,7 +6,7 @@ from atoll.planning.job import Choice, Job
 
 TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
 FITTED_BITS = 13.4
-"""Bits of a parameter on the link, by which the table fits best; docs/planning.md."""
+"""The bits per parameter on the link that fit the table best (docs/planning.md)."""
 JOBS = {
     "1B": (Job(params=10**9, layers=24), 0.1),
     "10B": (Job(params=10**10, layers=48), 0.8),
@@ -26,7 +26,7 @@ PUBLISHED = {
 
 
 def choice_of(row: str, bits: float) -> Choice:
-    """How the method of a row exchanges."""
+    """Returns the settings of the method in a row of the table."""
     method, *more = row.split(", ")
     return Choice(
         method=method,

@@ -1,7 +1,7 @@
-"""The simulator once more, as dumb as can be: unit after unit, event after event.
+"""A deliberately naive reference for the simulator, which processes every unit as an event.
 
-Every island works through its units one at a time. An exchange stands in the queue of each of its
-members' links; it begins when it is at the head of all of them and all these links are idle.
+Every island runs its units one at a time. An exchange is queued on the link of each member, and
+starts when it is at the head of all those queues and all those links are idle.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Twin:
         self.periods = periods
         self.now = 0.0
         self.events: list[tuple[float, int, Callable[[], None]]] = []
-        self.numbered = 0
+        self.sequence = 0
         self.islands = [Island(rank, s / schedule.units) for rank, s in enumerate(step_s)]
         self.marks: dict[int, list[float]] = defaultdict(list)
 
@@ -51,11 +51,11 @@ class Twin:
         return np.array(every).T
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
-        self.numbered += 1
-        heapq.heappush(self.events, (self.now + seconds, self.numbered, action))
+        self.sequence += 1
+        heapq.heappush(self.events, (self.now + seconds, self.sequence, action))
 
     def reach(self, island: Island) -> None:
-        """A unit is about to begin."""
+        """Handles an island's arrival at its next unit."""
         if island.unit == 0 and island.step % self.schedule.every == 0:
             self.marks[island.rank].append(self.now)
             if len(self.marks[island.rank]) > self.periods:
@@ -64,9 +64,9 @@ class Twin:
             self.post(island, island.step - 1, self.schedule.units)
         if island.unit > 0:
             self.post(island, island.step, island.unit)
-        self.go_on(island)
+        self.try_compute(island)
 
-    def go_on(self, island: Island) -> None:
+    def try_compute(self, island: Island) -> None:
         island.blocked = any(key not in island.received for key in self.waits(island))
         if island.blocked:
             return
@@ -81,25 +81,25 @@ class Twin:
         self.reach(island)
 
     def waits(self, island: Island) -> list[Key]:
-        found = []
+        keys = []
         for number, exchange in enumerate(self.schedule.exchanges):
             into = island.step - exchange.needed_in
             if into >= 0 and into % self.schedule.every == 0 and exchange.needed == island.unit:
-                found.append((number, into // self.schedule.every))
-        return found
+                keys.append((number, into // self.schedule.every))
+        return keys
 
     def post(self, island: Island, step: int, ready: int) -> None:
         for number, exchange in enumerate(self.schedule.exchanges):
             if exchange.ready == ready and step % self.schedule.every == exchange.step:
                 island.queue.append((number, step // self.schedule.every))
-        self.look_at_links()
+        self.start_exchanges()
 
     def members(self, rank: int, exchange: Exchange, period: int) -> list[Island]:
         group = exchange.cost(period).group
         return [i for i in self.islands if group is None or group[i.rank] == group[rank]]
 
-    def look_at_links(self) -> None:
-        """Begins whatever can begin."""
+    def start_exchanges(self) -> None:
+        """Starts every exchange that can start."""
         for island in self.islands:
             if not island.queue or island.link_busy:
                 continue
@@ -126,9 +126,9 @@ class Twin:
 
     def idle(self, island: Island) -> None:
         island.link_busy = False
-        self.look_at_links()
+        self.start_exchanges()
 
     def arrived(self, island: Island, key: Key) -> None:
         island.received.add(key)
         if island.blocked:
-            self.go_on(island)
+            self.try_compute(island)

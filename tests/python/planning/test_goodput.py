@@ -1,4 +1,4 @@
-"""Goodput: the closed form beside a simulation, what must hold of it, and the published table."""
+"""Checks the goodput formulas against a simulation, invariants and published curves."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def predicted(
     wait=st.floats(0, 0.5),
     every=st.integers(1, 50),
 )
-def test_the_formula_is_what_a_simulation_gives(
+def test_the_formula_matches_a_simulation(
     rounds: str,
     steps: list[float],
     mtbf_rounds: float,
@@ -47,23 +47,29 @@ def test_the_formula_is_what_a_simulation_gives(
     mtbf_s = mtbf_rounds * round_s
     faults = Faults(mtbf_s=mtbf_s, restart_s=away * mtbf_s, pause_s=pause * mtbf_s / len(steps))
     wait_s = wait * round_s
-    found = predicted(rounds, steps, faults, every, wait_s)
+    prediction = predicted(rounds, steps, faults, every, wait_s)
     simulated = useful_share(rounds, steps, faults, every=every, wait_s=wait_s, lives=400, seed=1)
-    assert found.goodput == pytest.approx(simulated, abs=0.025)
+    assert prediction.goodput == pytest.approx(simulated, abs=0.025)
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)
 def test_the_shares_add_up_to_all_of_the_time(rounds: str) -> None:
     faults = Faults(mtbf_s=3600, restart_s=600, pause_s=5)
-    found = predicted(rounds, [1, 2, 2, 5], faults, 100, 30)
-    shares = (found.goodput, found.away, found.paused, found.waiting, found.lost)
+    prediction = predicted(rounds, [1, 2, 2, 5], faults, 100, 30)
+    shares = (
+        prediction.goodput,
+        prediction.away,
+        prediction.paused,
+        prediction.waiting,
+        prediction.lost,
+    )
     assert sum(shares) == pytest.approx(1)
     assert min(shares) >= 0
-    assert found.away == pytest.approx(1 / 7)
+    assert prediction.away == pytest.approx(1 / 7)
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)
-def test_equal_islands_that_nobody_loses_waste_nothing(rounds: str) -> None:
+def test_equal_islands_without_failures_waste_nothing(rounds: str) -> None:
     faults = Faults(mtbf_s=math.inf, restart_s=600, pause_s=5)
     assert predicted(rounds, [2.0] * 4, faults, 100, 0) == Goodput(
         goodput=1, away=0, paused=0, waiting=0, lost=0
@@ -72,30 +78,30 @@ def test_equal_islands_that_nobody_loses_waste_nothing(rounds: str) -> None:
 
 def test_only_quorum_rounds_do_not_wait_for_a_slow_island() -> None:
     faults = Faults(mtbf_s=math.inf, restart_s=0, pause_s=0)
-    found = [predicted(rounds, [1, 1, 2, 1], faults, 10, 0).goodput for rounds in ROUNDS]
-    assert found == pytest.approx([5 / 8, 5 / 8, 5 / 8, 1])
+    prediction = [predicted(rounds, [1, 1, 2, 1], faults, 10, 0).goodput for rounds in ROUNDS]
+    assert prediction == pytest.approx([5 / 8, 5 / 8, 5 / 8, 1])
 
 
-def test_ten_thousand_islands_of_as_many_speeds() -> None:
+def test_the_formula_scales_to_ten_thousand_speeds() -> None:
     steps = np.linspace(1, 2, 10_000)
     faults = Faults(mtbf_s=21_600, restart_s=180, pause_s=0.3)
-    found = {rounds: goodput(rounds, steps, faults, every=100, wait_s=1) for rounds in ROUNDS}
-    assert found["quorum"].goodput > 0.98 > 0.75 > found["blocking"].goodput
+    prediction = {rounds: goodput(rounds, steps, faults, every=100, wait_s=1) for rounds in ROUNDS}
+    assert prediction["quorum"].goodput > 0.98 > 0.75 > prediction["blocking"].goodput
 
 
 def test_the_best_rounds_are_the_first_good_enough_or_else_the_highest() -> None:
-    def of(*shares: float) -> dict[str, Goodput]:
+    def with_goodput(*shares: float) -> dict[str, Goodput]:
         return {
             rounds: Goodput(goodput=share, away=0, paused=0, waiting=1 - share, lost=0)
             for rounds, share in zip(ROUNDS, shares, strict=True)
         }
 
-    assert best(of(0.96, 0.97, 0.98, 0.99), 0.95)[0] == "data-parallel"
-    assert best(of(0.5, 0.9, 0.96, 0.99), 0.95)[0] == "overlapped"
-    assert best(of(0.5, 0.9, 0.8, 0.7), 0.95)[0] == "blocking"
+    assert best(with_goodput(0.96, 0.97, 0.98, 0.99), 0.95)[0] == "data-parallel"
+    assert best(with_goodput(0.5, 0.9, 0.96, 0.99), 0.95)[0] == "overlapped"
+    assert best(with_goodput(0.5, 0.9, 0.8, 0.7), 0.95)[0] == "blocking"
 
 
-def test_the_published_curves() -> None:
+def test_the_prediction_matches_the_published_curves() -> None:
     """Two numbers are fitted: an island's restart, and the pause of elastic data parallelism."""
     published = json.loads(PUBLISHED.read_text())
     curves = zip(

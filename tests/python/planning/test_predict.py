@@ -1,4 +1,4 @@
-"""Predictions, the recommended method, and warnings at the edges of a method's region."""
+"""Predictions, the recommended method, and warnings about questionable settings."""
 
 from __future__ import annotations
 
@@ -16,42 +16,44 @@ from atoll.planning.regions import break_even_members, warnings
 from atoll.planning.traffic import Wires
 
 JOB = Job(params=100_000_000, layers=12)
-LINE = 25e6
+LINK_RATE = 25e6
 
 
 def predicted(choice: Choice, network: Network, job: Job = JOB) -> Prediction:
     return predict(job, choice, Wires(network))
 
 
-def test_what_blocks_is_waited_for_in_full() -> None:
-    network = uniform(4, LINE, 0.08, 0.5)
+def test_a_blocking_exchange_adds_its_full_time() -> None:
+    network = uniform(4, LINK_RATE, 0.08, 0.5)
     choice = Choice(method="diloco", every=40)
-    found = predicted(choice, network)
+    prediction = predicted(choice, network)
     exchange_s = Wires(network).traffic(choice, JOB.params).seconds
-    assert found.sync_s == pytest.approx(exchange_s)
-    assert found.round_s == pytest.approx(20 + exchange_s)
-    assert found.waiting_s == pytest.approx(exchange_s)
-    assert found.compute_utilization == pytest.approx(20 / (20 + exchange_s))
-    assert found.hours == pytest.approx(10_000 / 40 * found.round_s / 3600)
-    assert found.mean_bytes_per_s * found.round_s == pytest.approx(found.sent_bytes_per_round)
-    assert found.peak_bytes_per_s == pytest.approx(LINE, rel=0.01)
+    assert prediction.sync_s == pytest.approx(exchange_s)
+    assert prediction.round_s == pytest.approx(20 + exchange_s)
+    assert prediction.waiting_s == pytest.approx(exchange_s)
+    assert prediction.compute_utilization == pytest.approx(20 / (20 + exchange_s))
+    assert prediction.hours == pytest.approx(10_000 / 40 * prediction.round_s / 3600)
+    assert prediction.mean_bytes_per_s * prediction.round_s == pytest.approx(
+        prediction.sent_bytes_per_round
+    )
+    assert prediction.peak_bytes_per_s == pytest.approx(LINK_RATE, rel=0.01)
 
 
-def test_streaming_hides_what_fits_into_its_overlap() -> None:
-    network = uniform(4, LINE, 0.08, 0.5)
+def test_streaming_hides_exchanges_within_its_overlap() -> None:
+    network = uniform(4, LINK_RATE, 0.08, 0.5)
     choice = Choice(method="streaming", every=40, overlap=5, codec="fp4")
-    found = predicted(choice, network)
-    assert found.sync_s < 2.5  # five steps
-    assert found.compute_utilization == pytest.approx(1.0)
-    assert found.exchanges_per_round == 4
+    prediction = predicted(choice, network)
+    assert prediction.sync_s < 2.5  # five steps
+    assert prediction.compute_utilization == pytest.approx(1.0)
+    assert prediction.exchanges_per_round == 4
     blocking = dataclasses.replace(choice, overlap=0)
     assert predicted(blocking, network).compute_utilization == pytest.approx(
-        20 / (20 + 4 * found.sync_s)
+        20 / (20 + 4 * prediction.sync_s)
     )
 
 
 def test_the_least_overlap_that_is_enough_is_found() -> None:
-    wires = Wires(uniform(4, LINE, 0.08, 0.5))
+    wires = Wires(uniform(4, LINK_RATE, 0.08, 0.5))
     choice = Choice(method="streaming", every=40, overlap=1, codec="fp4")
     least = enough_overlap(JOB, choice, wires, 0.95)
     assert least is not None
@@ -60,26 +62,28 @@ def test_the_least_overlap_that_is_enough_is_found() -> None:
         assert (with_it.compute_utilization >= 0.95) is (overlap >= least)
     enough = dataclasses.replace(choice, overlap=least)
     assert enough_overlap(JOB, enough, wires, 0.95) is None
-    slow = Wires(uniform(4, LINE / 100, 0.08, 0.5))
+    slow = Wires(uniform(4, LINK_RATE / 100, 0.08, 0.5))
     assert enough_overlap(JOB, choice, slow, 0.95) is None
 
 
-def test_one_island_waits_for_nobody() -> None:
+def test_a_single_island_never_waits() -> None:
     for method in METHODS:
-        found = predicted(Choice(method=method, every=5), uniform(1, LINE, 0.1, 0.5))
-        assert found.compute_utilization == 1
-        assert found.sent_bytes_per_round == found.sync_s == found.peak_bytes_per_s == 0
+        prediction = predicted(Choice(method=method, every=5), uniform(1, LINK_RATE, 0.1, 0.5))
+        assert prediction.compute_utilization == 1
+        assert (
+            prediction.sent_bytes_per_round == prediction.sync_s == prediction.peak_bytes_per_s == 0
+        )
 
 
-def test_a_partners_slow_weights_go_while_inner_steps_run() -> None:
-    network = uniform(4, LINE, 0.08, 0.5)
-    found = predicted(Choice(method="noloco", every=50), network)
-    one_way_s = 4 * JOB.params / LINE
-    assert found.sent_bytes_per_round == pytest.approx(2 * 4 * JOB.params, rel=1e-3)
-    assert found.round_s == pytest.approx(25 + one_way_s + 0.04, rel=1e-3)
+def test_noloco_sends_slow_weights_during_the_inner_steps() -> None:
+    network = uniform(4, LINK_RATE, 0.08, 0.5)
+    prediction = predicted(Choice(method="noloco", every=50), network)
+    one_way_s = 4 * JOB.params / LINK_RATE
+    assert prediction.sent_bytes_per_round == pytest.approx(2 * 4 * JOB.params, rel=1e-3)
+    assert prediction.round_s == pytest.approx(25 + one_way_s + 0.04, rel=1e-3)
 
 
-def test_a_slow_island_holds_up_all_in_the_long_run_whoever_its_partners_are() -> None:
+def test_a_slow_island_limits_the_job_even_with_pairs() -> None:
     network = uniform(16, 1e9, 0.0, 0.5)
     steps = network.step_s.copy()
     steps[0] = 1.0
@@ -91,7 +95,7 @@ def test_a_slow_island_holds_up_all_in_the_long_run_whoever_its_partners_are() -
 
 
 def test_ten_thousand_islands_take_seconds() -> None:
-    """Of which a generous number is allowed: what goes by pairs of islands takes hours."""
+    """The limit is generous; an algorithm that is quadratic in the islands would take hours."""
     rng = np.random.default_rng(1)
     sites = 200
     rate = rng.uniform(1e6, 1e8, (sites, sites))
@@ -104,8 +108,8 @@ def test_ten_thousand_islands_take_seconds() -> None:
     )
     began = time.process_time()
     for method in METHODS:
-        found = predicted(Choice(method=method, every=20), network)
-        assert 0 < found.compute_utilization < 1
+        prediction = predicted(Choice(method=method, every=20), network)
+        assert 0 < prediction.compute_utilization < 1
     assert time.process_time() - began < 60
 
 
@@ -120,21 +124,23 @@ def test_fragments_are_strided_and_spread_over_the_period() -> None:
 
 
 def with_busy(**busy: float) -> dict[str, Prediction]:
-    found = predicted(Choice(method="diloco", every=5), uniform(1, LINE, 0.1, 0.5))
+    prediction = predicted(Choice(method="diloco", every=5), uniform(1, LINK_RATE, 0.1, 0.5))
     return {
-        name.replace("_", "-"): dataclasses.replace(found, compute_utilization=value)
+        name.replace("_", "-"): dataclasses.replace(prediction, compute_utilization=value)
         for name, value in busy.items()
     }
 
 
-def test_the_method_that_changes_training_least_of_those_that_keep_islands_busy() -> None:
-    best, why = recommended(with_busy(data_parallel=0.2, diloco=0.7, streaming=0.96, noloco=0.99))
+def test_the_least_invasive_sufficient_method_is_recommended() -> None:
+    best, reason = recommended(
+        with_busy(data_parallel=0.2, diloco=0.7, streaming=0.96, noloco=0.99)
+    )
     assert best == "streaming"
-    assert "96 %, where data-parallel 20 %, diloco 70 % would" in why
+    assert "96 %, where data-parallel 20 %, diloco 70 % would" in reason
     assert recommended(with_busy(data_parallel=0.95, diloco=1.0))[0] == "data-parallel"
-    best, why = recommended(with_busy(data_parallel=0.2, diloco=0.7, streaming=0.9499))
+    best, reason = recommended(with_busy(data_parallel=0.2, diloco=0.7, streaming=0.9499))
     assert best == "streaming"
-    assert why.endswith("this one comes nearest, with 94.9 %")
+    assert reason.endswith("this one comes nearest, with 94.9 %")
 
 
 @pytest.mark.parametrize(
@@ -159,22 +165,20 @@ def test_the_method_that_changes_training_least_of_those_that_keep_islands_busy(
         (Choice(method="diloco", every=30), 5_000, "at most 4096"),
     ],
 )
-def test_settings_outside_a_methods_region_are_warned_of(
-    choice: Choice, islands: int, message: str
-) -> None:
-    found = warnings(JOB, choice, uniform(islands, LINE, 0.1, 0.5))
-    assert len(found) == 1
-    assert message in found[0]
+def test_questionable_settings_give_a_warning(choice: Choice, islands: int, message: str) -> None:
+    messages = warnings(JOB, choice, uniform(islands, LINK_RATE, 0.1, 0.5))
+    assert len(messages) == 1
+    assert message in messages[0]
 
 
-def test_settings_inside_are_not() -> None:
+def test_sound_settings_give_no_warning() -> None:
     for choice in (
         Choice(method="streaming", every=30, overlap=5, fragment_layers=12),
         Choice(method="sparseloco", every=30),
         Choice(method="data-parallel", every=1),
         Choice(method="noloco", every=50),
     ):
-        assert warnings(JOB, choice, uniform(73, LINE, 0.1, 0.5)) == []
+        assert warnings(JOB, choice, uniform(73, LINK_RATE, 0.1, 0.5)) == []
     assert break_even_members(Choice(method="sparseloco", every=30)) == 73
 
 

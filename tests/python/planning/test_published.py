@@ -1,4 +1,4 @@
-"""Every cell of the published table, within one point of the grid that it is given in."""
+"""The model reproduces the table of Streaming DiLoCo to within one point of its grid."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from atoll.planning.predict import GRID_GBIT, needed_gbit
 
 
 def point(gbit: float) -> int:
-    """The grid's point that was rounded to this."""
+    """Returns the index of the grid point nearest to `gbit`."""
     return int(np.abs(np.log(GRID_GBIT / gbit)).argmin())
 
 
 def differences(
     bits: float, rows: Collection[tuple[str, str]] = tuple(PUBLISHED)
 ) -> dict[tuple[str, str, float], int]:
-    """By cell: predicted minus published, in points of the grid."""
-    found = {}
+    """Returns predicted minus published for each cell, in grid points."""
+    errors = {}
     for size, row in rows:
         published = PUBLISHED[size, row]
         job, step_s = JOBS[size]
         network = uniform(2, 1.0, 0.0, step_s)
         for target, gbit in zip(TARGETS, published, strict=True):
             predicted = needed_gbit(job, choice_of(row, bits), network, target)
-            found[size, row, target] = point(predicted) - point(gbit)
-    return found
+            errors[size, row, target] = point(predicted) - point(gbit)
+    return errors
 
 
 def test_published_rates_are_points_of_the_grid() -> None:
@@ -39,15 +39,15 @@ def test_published_rates_are_points_of_the_grid() -> None:
 
 
 def test_every_cell_of_the_published_table_is_within_one_grid_point() -> None:
-    found = differences(FITTED_BITS)
-    assert len(found) == 50
-    wrong = {cell: off for cell, off in found.items() if abs(off) > 1}
+    errors = differences(FITTED_BITS)
+    assert len(errors) == 50
+    wrong = {cell: off for cell, off in errors.items() if abs(off) > 1}
     assert not wrong
-    # As docs/planning.md says.
-    assert sum(off == 0 for off in found.values()) == 46
+    # The figure stated in docs/planning.md.
+    assert sum(off == 0 for off in errors.values()) == 46
 
 
 @pytest.mark.parametrize("bits", [11.0, 18.0])
-def test_the_table_tells_widths_apart(bits: float) -> None:
-    found = differences(bits, rows=[("10B", "streaming"), ("10B", "streaming, overlapped")])
-    assert max(abs(off) for off in found.values()) > 1
+def test_other_bit_widths_do_not_fit_the_table(bits: float) -> None:
+    errors = differences(bits, rows=[("10B", "streaming"), ("10B", "streaming, overlapped")])
+    assert max(abs(off) for off in errors.values()) > 1

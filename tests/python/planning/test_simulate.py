@@ -1,4 +1,4 @@
-"""The simulator against a dumb twin that goes through every unit and every event."""
+"""Checks the simulator against a naive reference, and on simple schedules."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECONDS = st.integers(0, 40).map(lambda tenths: tenths / 8)
 
 @st.composite
 def jobs(draw: st.DrawFn) -> tuple[Schedule, np.ndarray]:
-    """Any exchanges at all, among some islands of which each may be slower."""
+    """Draws arbitrary exchanges among islands of different speeds."""
     islands = draw(st.integers(1, 4))
     units = draw(st.integers(1, 5))
     every = draw(st.integers(1, 4))
@@ -56,7 +56,7 @@ def jobs(draw: st.DrawFn) -> tuple[Schedule, np.ndarray]:
 
 @settings(max_examples=300)
 @given(jobs())
-def test_the_simulator_is_its_twin(job: tuple[Schedule, np.ndarray]) -> None:
+def test_the_simulator_matches_the_reference(job: tuple[Schedule, np.ndarray]) -> None:
     schedule, step_s = job
     expected = Twin(schedule, step_s, PERIODS).run()
     np.testing.assert_allclose(clocks(schedule, step_s, PERIODS), expected, rtol=1e-12)
@@ -70,7 +70,7 @@ def one_exchange(every: int, busy_s: float, latency_s: float = 0.0, overlap: int
     return Schedule(every=every, units=2, exchanges=(exchange,))
 
 
-def test_what_is_not_overlapped_is_waited_for() -> None:
+def test_time_beyond_the_overlap_lengthens_the_period() -> None:
     timing = simulate(one_exchange(4, 3.0, 0.5), np.array([1.0]))
     assert timing.period_s == pytest.approx([4 + 3.5])
     assert timing.sync_s == pytest.approx(3.5)
@@ -79,7 +79,7 @@ def test_what_is_not_overlapped_is_waited_for() -> None:
     assert simulate(one_exchange(4, 3.0, overlap=2), np.array([1.0])).period_s == pytest.approx([5])
 
 
-def test_a_link_with_more_to_carry_than_time_sets_the_pace() -> None:
+def test_a_saturated_link_sets_the_pace() -> None:
     timing = simulate(one_exchange(2, 5.0, overlap=3), np.array([1.0, 0.5]))
     assert timing.period_s == pytest.approx([5.0, 5.0])
 
@@ -89,7 +89,7 @@ def test_the_slowest_island_holds_up_all_that_exchange_with_it() -> None:
     assert timing.period_s == pytest.approx([9.0] * 3)
 
 
-def test_pairs_wait_for_their_partner_alone() -> None:
+def test_pairs_wait_only_for_their_partner() -> None:
     cost = Cost(busy_s=0.0, latency_s=0.0, group=np.array([0, 0, 1, 1]))
     exchange = Exchange(
         step=0, ready=1, needed_in=1, needed=0, fragment=0, cost=lambda period: cost
