@@ -1,4 +1,4 @@
-"""`python -m atoll.coordinator`: a coordinator in a process of its own."""
+"""`python -m atoll.coordinator`: runs a coordinator as a standalone process."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ AUTHORITY_HELP = "Folder of the job's authority, to sign joiners' certificates f
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs until it is told to stop, by a signal or an operator. Returns the exit status."""
+    """Runs until a signal or an operator stops the coordinator. Returns the exit status."""
     try:
         return serve(**vars(_parse(arguments)))
     except ConfigError as error:
@@ -47,15 +47,17 @@ def serve(
     authority: Path | None = None,
     insecure: bool = False,
 ) -> int:
-    """Runs the coordinator with the options of `main`. Raises ConfigError."""
+    """Runs the coordinator with the parsed command-line options. Raises ConfigError."""
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", stream=sys.stderr
     )
     if min_islands < 1:
         raise ConfigError(f"--min-islands {min_islands}: must be at least 1")
     settings = session_settings({})
-    said = insecure or settings.insecure
-    check_coordinator(listen=listen, advertise=advertise, trusted=tls is not None, insecure=said)
+    insecure = insecure or settings.insecure
+    check_coordinator(
+        listen=listen, advertise=advertise, trusted=tls is not None, insecure=insecure
+    )
     options = ServerOptions(
         coordinator=job_options(job, min_islands, settings.busy_s),
         listen=listen,
@@ -69,8 +71,7 @@ def serve(
 
 
 def trust_options(tls: Path | None, authority: Path | None) -> dict[str, Any]:
-    """`identity`, `authority` and `remembered` of ServerOptions, from their folders. Raises
-    ConfigError."""
+    """Loads `identity`, `authority` and `remembered` for `ServerOptions`. Raises ConfigError."""
     from atoll.trust.authority import Authority
     from atoll.trust.identity import Identity
     from atoll.trust.remembered import Remembered
@@ -126,12 +127,12 @@ async def _run(options: ServerOptions) -> int:
     stopped = asyncio.create_task(server.wait_stopped())
     waited: list[asyncio.Future[object]] = [signalled, stopped]  # type: ignore[list-item]
     await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
-    why = f"the coordinator got {signalled.result()}" if signalled.done() else "stopped"
+    reason = f"the coordinator got {signalled.result()}" if signalled.done() else "stopped"
     if stopped.done():
         stopped.result()  # raises when the store cannot be used
     stopped.cancel()
-    # Where others stand by, the end of one coordinator is not the end of the job.
-    await server.stop(why, hand_over=signalled.done() and options.store.shared)
+    # With a shared store a standby takes over, so a signal does not stop the job.
+    await server.stop(reason, hand_over=signalled.done() and options.store.shared)
     return 0
 
 

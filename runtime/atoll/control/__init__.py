@@ -1,1 +1,5 @@
-"""The control plane's shells: gRPC around the machines of `atoll.membership`."""
+"""The control plane: runs the state machines of `atoll.membership` over gRPC.
+
+Start with `server` for the coordinator's side and `client` for the peer's. `convert` and `fields`
+translate and validate the protobuf messages, and `gate` terminates TLS.
+"""

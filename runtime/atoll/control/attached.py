@@ -1,4 +1,4 @@
-"""One peer's connection to the coordinator: what it says, and what waits to be said to it.
+"""The coordinator's end of a peer's Attach stream: parses its input, queues and batches its output.
 
 Thread: the coordinator's loop.
 """
@@ -10,7 +10,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from atoll.control.channel import BREATH_BYTES
+from atoll.control.channel import BATCH_BYTES
 from atoll.control.convert import peer_message_from_pb
 from atoll.control.differences import Encoder, Outgoing
 from atoll.control.fields import MalformedMessage
@@ -23,11 +23,11 @@ QUEUED_MESSAGES = 1024
 
 
 ALSO = b"\xa2\x01"
-"""The field's number and its kind (length and bytes), as protobuf writes them."""
+"""The protobuf tag of the field `also`: number 20, length-delimited."""
 
 
-class Attached:
-    """One peer's connection, and what waits to be sent on it."""
+class PeerStream:
+    """One peer's stream and its queue of outgoing messages."""
 
     def __init__(self, number: int, term: Term, encoder: Encoder) -> None:
         self.number = number
@@ -37,6 +37,7 @@ class Attached:
         self.stuck = asyncio.Event()
 
     def put(self, item: bytes | None) -> None:
+        """Queues an encoded message, or None to end the stream. A full queue sets `stuck`."""
         try:
             self.queue.put_nowait(item)
         except asyncio.QueueFull:
@@ -52,25 +53,26 @@ def parse(data: bytes) -> list[PeerMessage]:
     return [peer_message_from_pb(one) for one in (message, *message.also)]
 
 
-async def write(stream: Attached, context: Any) -> None:
+async def write(stream: PeerStream, context: Any) -> None:
+    """Writes the queued messages in batches until the stream is closed."""
     while True:
         item = await stream.queue.get()
         if item is None:
             return
         parts = [item]
-        size, ends = len(item), False
-        while size < BREATH_BYTES and not ends and not stream.queue.empty():
+        size, closing = len(item), False
+        while size < BATCH_BYTES and not closing and not stream.queue.empty():
             following = stream.queue.get_nowait()
-            ends = following is None
+            closing = following is None
             if following is not None:
-                parts.append(also(following))
+                parts.append(as_batch_entry(following))
                 size += len(following)
         await context.write(b"".join(parts))
-        if ends:
+        if closing:
             return
 
 
-def also(message: bytes) -> bytes:
+def as_batch_entry(message: bytes) -> bytes:
     """Wraps an encoded CoordinatorMessage so that appending it to another adds it to that one's
     field `also`."""
     length, size = bytearray(), len(message)

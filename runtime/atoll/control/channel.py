@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -18,22 +18,22 @@ if TYPE_CHECKING:
 
 SERVICE = "atoll.pb.Coordinator"
 
-BREATH_BYTES = 64 << 10
+BATCH_BYTES = 64 << 10
 """No further message is added to a batch of this size."""
 
 CALLS_END_S = 1.0
 
-_BOTH: tuple[tuple[str, int], ...] = (
-    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES + BREATH_BYTES),
-    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES + BREATH_BYTES),
-    # A path that swallows packets is noticed by pings; off by default at clients.
+_COMMON_OPTIONS: tuple[tuple[str, int], ...] = (
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES + BATCH_BYTES),
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES + BATCH_BYTES),
+    # Keepalive pings detect a path that drops all packets. Clients send none by default.
     ("grpc.keepalive_timeout_ms", 8_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
 )
 
 SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
-    *_BOTH,
+    *_COMMON_OPTIONS,
     # gRPC's native threads answer pings without the interpreter lock. So the stream of a frozen
     # process ends after 8 to 13 s, while that of a busy one stays.
     ("grpc.keepalive_time_ms", 5_000),
@@ -46,12 +46,12 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
 )
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
-    *_BOTH,
+    *_COMMON_OPTIONS,
     ("grpc.keepalive_time_ms", 10_000),
-    # Every attempt to connect is a new one; the peer's machine decides when.
+    # Each attempt opens a fresh connection; the peer's machine decides when to retry.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
-    # An http_proxy of the environment is for the web: islands reach one another without it, too.
+    # Ignore http_proxy in the environment, as the links between islands do.
     ("grpc.enable_http_proxy", 0),
 )
 
@@ -69,17 +69,26 @@ def open_channel(
     return grpc.aio.secure_channel(address, channel_credentials(identity), channel_options(options))
 
 
-async def say(call: Any, outgoing: asyncio.Queue[PeerMessage]) -> None:
-    """Writes the queue's messages until the stream ends. The stream's reader learns why it did."""
+def unary_handler(method: Callable[..., Any], request_type: Any, reply_type: Any) -> Any:
+    """Returns the gRPC handler for a method that takes and returns one protobuf message."""
+    return grpc.unary_unary_rpc_method_handler(
+        method,
+        request_deserializer=request_type.FromString,
+        response_serializer=reply_type.SerializeToString,
+    )
+
+
+async def write_messages(call: Any, outgoing: asyncio.Queue[PeerMessage]) -> None:
+    """Writes queued messages until the stream ends. The stream's reader reports the error."""
     with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
         while True:
-            await call.write(breath(peer_message_to_pb(await outgoing.get()), outgoing))
+            await call.write(fill_batch(peer_message_to_pb(await outgoing.get()), outgoing))
 
 
-def breath(first: pb.PeerMessage, waiting: asyncio.Queue[PeerMessage]) -> pb.PeerMessage:
+def fill_batch(first: pb.PeerMessage, waiting: asyncio.Queue[PeerMessage]) -> pb.PeerMessage:
     """Adds the waiting messages to `first`, because every gRPC message has a fixed cost."""
     size = first.ByteSize()
-    while size < BREATH_BYTES and not waiting.empty():
+    while size < BATCH_BYTES and not waiting.empty():
         following = peer_message_to_pb(waiting.get_nowait())
         size += following.ByteSize()
         first.also.append(following)
@@ -87,23 +96,25 @@ def breath(first: pb.PeerMessage, waiting: asyncio.Queue[PeerMessage]) -> pb.Pee
 
 
 def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Takes the noise out of several grpc.aio loops in one process."""
-    # Several grpc.aio loops in one process share a wake-up pipe; whoever comes second finds it
-    # empty. Known and harmless: https://github.com/grpc/grpc/issues/25364
-    # A loop may also be handed the last event of a session that has closed its own.
-    error, is_grpcs = context.get("exception"), "PollerCompletionQueue" in context["message"]
-    is_late = is_grpcs and str(error) == "Event loop is closed"
+    """An asyncio exception handler that ignores grpc.aio's harmless errors."""
+    # All grpc.aio loops in a process share a wake-up pipe, so a loop may find it already empty:
+    # https://github.com/grpc/grpc/issues/25364
+    # A loop may also receive the last event of a session whose own loop is closed.
+    error, from_grpc = context.get("exception"), "PollerCompletionQueue" in context["message"]
+    is_late = from_grpc and str(error) == "Event loop is closed"
     if not (is_late or isinstance(error, BlockingIOError)):
         loop.default_exception_handler(context)
 
 
-async def ended_calls() -> None:
-    """After a server has stopped: returns when gRPC's tasks for its calls have ended, too. They
-    take a moment longer, and print a traceback when their loop is closed before."""
-    tasks = [task for task in asyncio.all_tasks() if _name_of(task) == "_schedule_rpc_coro"]
+async def wait_for_call_tasks() -> None:
+    """Waits for the tasks of a stopped server's calls.
+
+    They outlive the server briefly, and print a traceback if their loop is closed first.
+    """
+    tasks = [task for task in asyncio.all_tasks() if _coroutine_name(task) == "_schedule_rpc_coro"]
     if tasks:
         await asyncio.wait(tasks, timeout=CALLS_END_S)
 
 
-def _name_of(task: asyncio.Task[Any]) -> str:
+def _coroutine_name(task: asyncio.Task[Any]) -> str:
     return getattr(task.get_coro(), "__name__", "")

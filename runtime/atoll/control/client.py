@@ -1,7 +1,7 @@
-"""A peer's control thread: it runs the peer's machine between the stream and the engine.
+"""A peer's control thread, which connects `PeerMachine` to the coordinator and the engine.
 
-Threads: `atoll-control` owns everything but the snapshot; the user's threads post to it and read
-the snapshot under one lock. docs/threads.md.
+Threads: `atoll-control` owns everything except the `Membership` snapshot. User threads post events
+to it and read the snapshot under one lock. See docs/threads.md.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from atoll.control.stream import CoordinatorStream
 from atoll.membership.messages import Departure, Endpoint, Heartbeat, PeerId, Report, View
 from atoll.membership.peer import PeerMachine
 from atoll.membership.peer_events import (
-    AppArrived,
     AppDrain,
     AppHolding,
     AppLeave,
     AppMeasure,
+    AppObservedRates,
     AppReady,
     AppReport,
     Carry,
@@ -88,11 +88,19 @@ class ControlClient:
         leave_s: float = 30.0,
         steps: Callable[[], int] = lambda: 0,
     ) -> None:
-        """coordinator: HOST:PORT, or several with commas. shard: which of the island's `shards`
-        peers this one is. `engine_factory(peer, secret)` makes a
-        listening engine once the job has welcomed this peer; `on_op_ended` is called by the control
-        thread. steps: that the program has taken, for the coordinator. Raises ConfigError for an
-        address that is none."""
+        """Creates a client; `start` connects it.
+
+        Args:
+            coordinator: HOST:PORT, or several separated by commas.
+            shard: This peer's index among the `shards` peers of its island.
+            engine_factory: Creates a listening engine from the peer id and the job's secret, once
+                the coordinator has welcomed this peer.
+            on_op_ended: Called on the control thread for each op that ends.
+            steps: Returns the program's count of optimizer steps, for heartbeats.
+
+        Raises:
+            ConfigError: `coordinator` is not a valid address.
+        """
         try:
             coordinators = parse_addresses(coordinator)
         except ValueError as error:
@@ -134,13 +142,13 @@ class ControlClient:
 
     @property
     def engine(self) -> Engine:
-        """Raises SessionClosed before `start` has returned."""
+        """The native engine. Raises SessionClosed before `start` has returned."""
         if self._engine is None:
             raise errors.SessionClosed("the session was not started")
         return self._engine
 
     def start(self) -> None:
-        """Returns when the job has welcomed this peer and its engine listens.
+        """Blocks until the coordinator has welcomed this peer and its engine listens.
 
         Raises CannotJoin when the coordinator cannot be reached in time or refuses.
         """
@@ -148,17 +156,18 @@ class ControlClient:
         self._thread.start()
         try:
             self.wait(
-                lambda now: now.connected and self._engine is not None, self._connect_timeout_s
+                lambda state: state.connected and self._engine is not None, self._connect_timeout_s
             )
         except errors.DeadlineExceeded:
             self.close()
-            raise self._nobody_answers() from None
+            raise self._diagnose_timeout() from None
         except errors.AtollError:
             self.close()
             raise
         close_in_children(parse_addresses(self._coordinator))
 
-    def _nobody_answers(self) -> errors.CannotJoin:
+    def _diagnose_timeout(self) -> errors.CannotJoin:
+        """Returns the most specific explanation of why joining timed out."""
         from atoll.trust.why import refusal
 
         job, limit_s = self._job, self._connect_timeout_s
@@ -181,40 +190,40 @@ class ControlClient:
         )
 
     def ready(self) -> None:
-        """This peer holds the shared state that is current, or needs none."""
+        """Reports that this peer has fetched the current shared state, or needs none."""
         self._post(AppReady())
 
     def holding(self, epoch: int | None = None) -> None:
         """Reports that this peer holds the shared state of view `epoch` (None: the current one)."""
-        known = self.membership().view.epoch if epoch is None else epoch
-        self._post(AppHolding(epoch=known))
+        held_epoch = self.membership().view.epoch if epoch is None else epoch
+        self._post(AppHolding(epoch=held_epoch))
 
     def report(self, report: Report) -> None:
         """Sends a report for status displays and metrics."""
         self._post(AppReport(report=report))
 
     def measure_links(self) -> None:
-        """Asks the coordinator to have all links measured anew."""
+        """Asks the coordinator for a new measurement of all links."""
         self._post(AppMeasure())
 
     def links_carry(self, times: Mapping[bytes, float]) -> None:
         """Reports each link's observed rate as a multiple of its measured rate."""
-        self._post(AppArrived(times=dict(times)))
+        self._post(AppObservedRates(times=dict(times)))
 
     def leave(self, reason: Departure, timeout_s: float) -> bool:
-        """Leaves the view politely. Returns whether this peer is out of it, or never was in one."""
+        """Leaves the job by a drain. Returns False if that does not finish within `timeout_s`."""
         if self._thread is None:
             return True
         self._post(AppLeave(reason=reason))
         try:
-            return self.wait(lambda now: now.left, timeout_s).left
+            return self.wait(lambda state: state.left, timeout_s).left
         except errors.DeadlineExceeded:
             return False
         except errors.AtollError:
-            return True  # it ended otherwise
+            return True  # the session has ended for another reason
 
     def drain(self, message: str) -> None:
-        """This island is to leave once its round is over: `Membership.draining` says so."""
+        """Makes this island leave after its current round, and sets `Membership.draining`."""
         self._post(AppDrain(message=message))
 
     def membership(self) -> Membership:
@@ -222,25 +231,25 @@ class ControlClient:
         return self._membership
 
     def wait(self, predicate: Callable[[Membership], bool], timeout_s: float) -> Membership:
-        """Returns the first membership that satisfies `predicate`, asked under a lock.
+        """Returns the first snapshot that satisfies `predicate`, which is called under a lock.
 
-        Raises DeadlineExceeded after `timeout_s`, and what ended the peer's part in the job.
+        Raises DeadlineExceeded after `timeout_s`, or the error that removed this peer from the job.
         """
-        end_s = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         with self._changed:
             while True:
-                now = self._membership
-                if predicate(now):
-                    return now
-                if now.ended is not None:
-                    raise now.ended
-                left_s = end_s - time.monotonic()
-                if left_s <= 0:
+                snapshot = self._membership
+                if predicate(snapshot):
+                    return snapshot
+                if snapshot.ended is not None:
+                    raise snapshot.ended
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
                     raise errors.DeadlineExceeded(f"nothing of the kind within {timeout_s:g} s")
-                self._changed.wait(left_s)
+                self._changed.wait(remaining_s)
 
     def close(self) -> None:
-        """Stops the thread, after it has said what it still has to say. Idempotent, bounded."""
+        """Flushes pending messages and stops the thread, within `CLOSE_S`. Idempotent."""
         self._closing = True
         thread, self._thread = self._thread, None
         if thread is None:
@@ -288,7 +297,7 @@ class ControlClient:
             gap_s, ticked_s = time.monotonic() - ticked_s, time.monotonic()
             self._drive(Tick(paused_s=gap_s if gap_s > PAUSE_S else 0.0))
             if self._driver is not None:
-                self._driver.take_events()  # those that did not ring
+                self._driver.take_events()  # some events do not signal the eventfd
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._finish.wait(), TICK_S)
         await self._stream.close()
@@ -318,10 +327,10 @@ class ControlClient:
                 assert_never(action)
 
     def _publish(self, ended: errors.AtollError | None) -> None:
-        now = self._snapshot(ended)
+        snapshot = self._snapshot(ended)
         with self._changed:
-            if now != self._membership:
-                self._membership = now
+            if snapshot != self._membership:
+                self._membership = snapshot
                 self._changed.notify_all()
 
     def _snapshot(self, ended: errors.AtollError | None = None) -> Membership:
@@ -344,7 +353,7 @@ class ControlClient:
             history=self._history,
         )
 
-    def _remember(self, view: View) -> None:
+    def _remember_view(self, view: View) -> None:
         kept = list(self._history.items())[-KEPT_VIEWS + 1 :]
         self._history = {**dict(kept), view.epoch: view}
 
@@ -354,8 +363,8 @@ class ControlClient:
     # --- the engine -------------------------------------------------------------------------------
 
     def follow(self, channel: int, told: Callable[[Begun], None]) -> None:
-        """The control thread tells `told` of ops on this channel that other islands begin first."""
-        assert self._driver is not None  # there is one once the job has welcomed this peer
+        """Calls `told` on the control thread for each op that another island begins first."""
+        assert self._driver is not None  # exists once the coordinator has welcomed this peer
         self._driver.follow(channel, told)
 
     def _start_engine(self, secret: bytes) -> None:
@@ -370,13 +379,13 @@ class ControlClient:
             on_event=self._drive,
             on_op_ended=self._on_op_ended,
             on_fence_over=self._on_fence_over,
-            names_of=self._names_of,
+            names_of=self._certificate_names,
         )
         self._driver.attach()
         endpoints = tuple(Endpoint(host=host, port=engine.port) for host in self._advertise_hosts)
         self._drive(EngineStarted(endpoints=endpoints))
 
-    def _names_of(self, island: str) -> list[str]:
+    def _certificate_names(self, island: str) -> list[str]:
         return uris_of(self._job, island) if self._identity is not None else []
 
     def _command(self, action: EngineCommand) -> None:
@@ -384,13 +393,13 @@ class ControlClient:
             return
         if isinstance(action, InstallEngine):
             # The view is published before any of its ops can end.
-            self._remember(action.view)
+            self._remember_view(action.view)
             self._links_measured = bool(action.topology)
             self._publish(self._machine.ended)
         self._driver.do(action)
 
     def _end(self) -> None:
-        """The others go on without this peer: every op that waits here is to wake."""
+        """Closes the engine after this peer has left the job, which wakes every waiting op."""
         if self._driver is not None:
-            self._publish(self._machine.ended)  # so that who wakes finds the reason
+            self._publish(self._machine.ended)  # first, so that woken threads see the reason
             self._driver.close()

@@ -81,7 +81,7 @@ _FROM_PEER: dict[str, Callable[[Any], m.PeerMessage]] = {
 
 
 def peer_message_from_pb(message: pb.PeerMessage) -> m.PeerMessage:
-    """Raises MalformedMessage."""
+    """Decodes and validates a peer's message. Raises MalformedMessage."""
     body = message.WhichOneof("body")
     if body is None:
         raise MalformedMessage("an empty or unknown message")
@@ -184,7 +184,7 @@ def _install(value: Any) -> m.Install:
 
 
 def first_ops(values: Any) -> dict[int, int]:
-    """Returns where each channel starts."""
+    """Decodes each channel's first op number."""
     fields.require(len(values) <= fields.MAX_CHANNELS, f"more than {fields.MAX_CHANNELS} channels")
     return {start.channel: start.sequence for start in values}
 
@@ -241,7 +241,7 @@ _FROM_COORDINATOR: dict[str, Callable[[Any], m.CoordinatorMessage]] = {
 
 
 def coordinator_message_from_pb(message: pb.CoordinatorMessage) -> m.CoordinatorMessage:
-    """Raises MalformedMessage."""
+    """Decodes and validates a coordinator's message. Raises MalformedMessage."""
     body = message.WhichOneof("body")
     if body is None:
         raise MalformedMessage("an empty or unknown message")
@@ -268,8 +268,8 @@ def coordinator_message_to_pb(message: m.CoordinatorMessage) -> pb.CoordinatorMe
             )
             return pb.CoordinatorMessage(peers=listed)
         case m.IslandPeers(peers=peers):
-            told = pb.IslandPeers(peers=[fields.pb_info(info) for info in peers])
-            return pb.CoordinatorMessage(island_peers=told)
+            island_list = pb.IslandPeers(peers=[fields.pb_info(info) for info in peers])
+            return pb.CoordinatorMessage(island_peers=island_list)
         case m.Fence(attempt=attempt, kind=kind):
             return pb.CoordinatorMessage(fence=pb.Fence(attempt=attempt, kind=fields.KINDS[kind]))
         case m.Install(view=view, kind=kind, holders=holders):

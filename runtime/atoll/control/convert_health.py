@@ -1,6 +1,6 @@
-"""The verdict on a job, and what launchers know of their islands, in protobuf and back.
+"""Converts the job's health verdict and launchers' island reports to and from protobuf.
 
-Thread: any; pure functions. What breaks a rule raises MalformedMessage.
+Thread: any; pure functions. Invalid input raises MalformedMessage.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ from atoll.watching.facts import Supervised
 from atoll.watching.health import Health
 from atoll.watching.verdict import Finding, Level, Stage, Verdict
 
-MOST_TAIL = 100
-"""Lines that an island printed last."""
-MOST_TROUBLES = 16
+MAX_TAIL_LINES = 100
+"""Maximum number of an island's last log lines in a report."""
+MAX_TROUBLES = 16
 STATES = frozenset(
     {"running", "restarting", "finished", "lost", "failed", "left", "refused", "unknown"}
 )
 
 
-def tell_health(reply: pb.StatusReply, health: Health) -> None:
-    """Puts the verdict, and what launchers know, into the answer to Status."""
+def add_health(reply: pb.StatusReply, health: Health) -> None:
+    """Adds the verdict and the launchers' reports to a Status reply."""
     reply.verdict.CopyFrom(verdict_to_pb(health.verdict))
     reply.supervised.extend(map(supervised_to_pb, health.supervised.values()))
 
 
 def verdict_to_pb(verdict: Verdict) -> pb.Verdict:
-    """Encodes a verdict for the answer to Status."""
+    """Encodes a verdict for a Status reply."""
     return pb.Verdict(
         level=verdict.level.value,
         headline=verdict.headline,
@@ -40,20 +40,20 @@ def verdict_to_pb(verdict: Verdict) -> pb.Verdict:
         present=verdict.present,
         findings=[
             pb.Finding(
-                kind=one.kind,
-                level=one.level.value,
-                text=one.text,
-                advice=one.advice,
-                island=one.island,
-                since_s=one.since_s,
+                kind=finding.kind,
+                level=finding.level.value,
+                text=finding.text,
+                advice=finding.advice,
+                island=finding.island,
+                since_s=finding.since_s,
             )
-            for one in verdict.findings
+            for finding in verdict.findings
         ],
     )
 
 
 def verdict_from_pb(value: pb.Verdict) -> Verdict | None:
-    """None from a coordinator that makes none. Levels that a newer one has are warnings."""
+    """Decodes a verdict, or returns None if there is none. Unknown levels become warnings."""
     if not value.headline:
         return None
     return Verdict(
@@ -69,20 +69,20 @@ def verdict_from_pb(value: pb.Verdict) -> Verdict | None:
         present=value.present,
         findings=tuple(
             Finding(
-                kind=one.kind,
-                level=_level(one.level),
-                text=one.text,
-                advice=one.advice,
-                island=one.island,
-                since_s=one.since_s,
+                kind=finding.kind,
+                level=_level(finding.level),
+                text=finding.text,
+                advice=finding.advice,
+                island=finding.island,
+                since_s=finding.since_s,
             )
-            for one in value.findings
+            for finding in value.findings
         ),
     )
 
 
 def supervised_to_pb(one: Supervised) -> pb.SupervisedIsland:
-    """Encodes what a launcher knows of an island."""
+    """Encodes a launcher's report on an island."""
     return pb.SupervisedIsland(
         island=one.name,
         state=one.state,
@@ -90,14 +90,14 @@ def supervised_to_pb(one: Supervised) -> pb.SupervisedIsland:
         error=one.error[: fields.MAX_TEXT],
         ended_s=one.ended_s,
         log=one.log[: fields.MAX_TEXT],
-        tail=one.tail[-MOST_TAIL:],
+        tail=one.tail[-MAX_TAIL_LINES:],
     )
 
 
 def supervised_from_pb(value: pb.SupervisedIsland) -> Supervised:
-    """Decodes what a launcher says of an island."""
+    """Decodes and validates a launcher's report on an island."""
     fields.require(value.state in STATES, f"unknown state {value.state!r}")
-    fields.require(len(value.tail) <= MOST_TAIL, f"more than {MOST_TAIL} lines")
+    fields.require(len(value.tail) <= MAX_TAIL_LINES, f"more than {MAX_TAIL_LINES} lines")
     return Supervised(
         name=fields.name(value.island, "an island"),
         state=value.state,

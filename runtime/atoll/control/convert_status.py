@@ -11,7 +11,7 @@ from atoll.pb import control_pb2 as pb
 
 
 def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> pb.StatusReply:
-    """The answer to Status."""
+    """Encodes the reply to a Status call."""
     peers = []
     for peer in status.peers:
         entry = pb.PeerStatus(
@@ -46,7 +46,7 @@ def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> 
 
 
 def job_event_to_pb(event: events.JobEvent, unix_minus_machine_s: float) -> pb.JobEvent:
-    """An event for Watch; the machine's clock becomes Unix time."""
+    """Encodes an event for a Watch call, converting its monotonic time to Unix time."""
     return pb.JobEvent(
         number=event.number,
         time_s=event.at_s + unix_minus_machine_s,

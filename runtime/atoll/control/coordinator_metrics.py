@@ -1,6 +1,6 @@
-"""The coordinator's Prometheus metrics. Each coordinator has a registry of its own.
+"""The coordinator's Prometheus metrics. Each coordinator has a separate registry.
 
-Thread: the coordinator's; whoever answers a scrape reads.
+Thread: the coordinator's loop writes; the HTTP server's threads read.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ REFUSALS = (
 
 
 class CoordinatorMetrics:
-    """Gauges follow the machine's status, counters its totals since this process began."""
+    """Gauges mirror the machine's status; counters accumulate over the life of this process."""
 
     def __init__(self, job: str) -> None:
         self.registry = CollectorRegistry()
         self._job = job
-        self._seen: dict[tuple[str, str], int] = {}
+        self._last_totals: dict[tuple[str, str], int] = {}
         self._leader = self._gauge("leader", "1: this coordinator leads the job; 0: it stands by.")
         self._leader_changes = self._counter(
             "leader_changes", "Times that this coordinator saw another one take the lead."
@@ -76,15 +76,15 @@ class CoordinatorMetrics:
             self._refused.labels(job, refusal)
 
     def refused(self, reason: str) -> None:
-        """Somebody was turned away."""
+        """Counts a refused connection or call."""
         self._refused.labels(self._job, reason).inc()
 
     def observe(self, status: JobStatus | None, streams: int, leader_changes: int) -> None:
-        """Takes over what the machine knows; None: there is none, another coordinator leads."""
+        """Updates the metrics from the job's status, which is None on a standby."""
         self._leader.set(status is not None)
-        before = self._seen.get(("leader", ""), 0)
+        before = self._last_totals.get(("leader", ""), 0)
         self._leader_changes.inc(leader_changes - before)
-        self._seen["leader", ""] = leader_changes
+        self._last_totals["leader", ""] = leader_changes
         self._streams.set(streams)
         if status is None:
             for gauge in (
@@ -105,24 +105,26 @@ class CoordinatorMetrics:
         self._round.set(status.round)
         if math.isfinite(status.loss):
             self._loss.set(status.loss)
-        self._follow(self._changes, "view", status.view_changes)
-        self._follow(self._departures, "left", status.departures)
+        self._advance_counter(self._changes, "view", status.view_changes)
+        self._advance_counter(self._departures, "left", status.departures)
 
     def observe_verdict(self, verdict: Verdict) -> None:
-        """Takes over the verdict on the job."""
+        """Updates the health metrics from a verdict."""
         self._stands_still.set(verdict.stands_still)
         levels = dict.fromkeys(KINDS, 0)
-        for one in verdict.findings:
-            levels[one.kind] = max(levels[one.kind], one.level.rank)
+        for finding in verdict.findings:
+            levels[finding.kind] = max(levels[finding.kind], finding.level.rank)
         for kind, level in levels.items():
             self._findings.labels(self._job, kind).set(level)
 
     def begin_term(self) -> None:
-        """The machine is a new one, and its totals begin at zero."""
-        self._seen = {key: total for key, total in self._seen.items() if key[0] == "leader"}
+        """Resets the baselines of the counters, because a new machine's totals start at zero."""
+        self._last_totals = {
+            key: total for key, total in self._last_totals.items() if key[0] == "leader"
+        }
 
     def observe_event(self, event: JobEvent) -> None:
-        """Counts what is told only once."""
+        """Counts the events for which the status has no total."""
         if event.kind == "round":
             self._rounds.inc()
         elif event.kind == "parity":
@@ -144,9 +146,9 @@ class CoordinatorMetrics:
         )
         return counter if labels else counter.labels(self._job)
 
-    def _follow(self, counter: Counter, kind: str, totals: Any) -> None:
+    def _advance_counter(self, counter: Counter, kind: str, totals: Any) -> None:
         for reason, total in totals.items():
-            before = self._seen.get((kind, reason), 0)
+            before = self._last_totals.get((kind, reason), 0)
             if total > before:
                 counter.labels(self._job, reason).inc(total - before)
-                self._seen[kind, reason] = total
+                self._last_totals[kind, reason] = total

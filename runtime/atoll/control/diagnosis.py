@@ -1,7 +1,7 @@
 """Calls that diagnose a job's network: measured links, and the path to the coordinator.
 
-Thread: the coordinator's loop. Echo and DialBack cost this process something, so each is bounded,
-and all of them together: peers' heartbeats go through the same loop.
+Thread: the coordinator's loop. Peers' heartbeats share that loop, so Echo and DialBack are limited
+both per call and in total.
 """
 
 from __future__ import annotations
@@ -16,29 +16,30 @@ from urllib.parse import unquote
 
 import grpc
 
+from atoll.control.channel import unary_handler
 from atoll.membership.events import MeasureRequested
 from atoll.pb import control_pb2 as pb
 from atoll.trust.names import Role
 
 if TYPE_CHECKING:
     from atoll.control.term import Term
-    from atoll.control.trust_calls import Trust
+    from atoll.control.trust_calls import AccessControl
 
 MOST_ECHO_BYTES = 1 << 20
 ECHO_BYTES_PER_S = 256 << 20
 """All callers together may use a quarter of what the loop can carry."""
-MOST_PORTS = 4
+MAX_PORTS = 4
 DIALS = 8
-"""At most this many dial-backs run at once."""
+"""Maximum number of concurrent DialBack calls."""
 DIAL_S = 2.0
-ALREADY_WAITING_S = 1.0
+MAX_ECHO_BACKLOG_S = 1.0
 
 
 class Diagnosis:
-    """Answers the diagnostic calls."""
+    """Handlers of the ShowLinks, Echo and DialBack calls."""
 
-    def __init__(self, trust: Trust, leading: Callable[[Any], Awaitable[Term]]) -> None:
-        """leading: the term, or the call is aborted."""
+    def __init__(self, trust: AccessControl, leading: Callable[[Any], Awaitable[Term]]) -> None:
+        """Takes `leading`, which returns the current term or aborts the call on a standby."""
         self._trust = trust
         self._leading = leading
         self._dials = asyncio.Semaphore(DIALS)
@@ -46,18 +47,10 @@ class Diagnosis:
 
     def handlers(self) -> dict[str, Any]:
         """Returns gRPC's handlers by method name."""
-        calls: dict[str, tuple[Any, Any]] = {
-            "ShowLinks": (self._show_links, pb.ShowLinksRequest),
-            "Echo": (self._echo, pb.EchoRequest),
-            "DialBack": (self._dial_back, pb.DialBackRequest),
-        }
         return {
-            name: grpc.unary_unary_rpc_method_handler(
-                call,
-                request_deserializer=request.FromString,
-                response_serializer=lambda reply: reply.SerializeToString(),
-            )
-            for name, (call, request) in calls.items()
+            "ShowLinks": unary_handler(self._show_links, pb.ShowLinksRequest, pb.ShowLinksReply),
+            "Echo": unary_handler(self._echo, pb.EchoRequest, pb.EchoReply),
+            "DialBack": unary_handler(self._dial_back, pb.DialBackRequest, pb.DialBackReply),
         }
 
     async def _show_links(self, request: pb.ShowLinksRequest, context: Any) -> pb.ShowLinksReply:
@@ -66,10 +59,10 @@ class Diagnosis:
         if request.measure:
             await term.handled(MeasureRequested())
         _, figures = term.machine.figures()
-        begun, measuring = term.machine.measuring()
-        reply = pb.ShowLinksReply(measurements=begun, measuring=measuring)
-        for (one, other), found in figures.items():
-            link = reply.links.add(rate_bytes_per_s=found.rate_bytes_per_s, rtt_s=found.rtt_s)
+        count, measuring = term.machine.measuring()
+        reply = pb.ShowLinksReply(measurements=count, measuring=measuring)
+        for (one, other), measured in figures.items():
+            link = reply.links.add(rate_bytes_per_s=measured.rate_bytes_per_s, rtt_s=measured.rtt_s)
             # `from` is a Python keyword.
             setattr(link, "from", one)
             link.to = other
@@ -79,35 +72,35 @@ class Diagnosis:
         from atoll import __version__
 
         await self._trust.require(context, *Role)
-        moved = len(request.payload) + request.reply_bytes
+        total_bytes = len(request.payload) + request.reply_bytes
         if max(len(request.payload), request.reply_bytes) > MOST_ECHO_BYTES:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "that is too much for one echo")
         now_s = time.monotonic()
-        self._free_at_s = max(now_s, self._free_at_s) + moved / ECHO_BYTES_PER_S
-        if self._free_at_s - now_s > ALREADY_WAITING_S:
-            self._free_at_s -= moved / ECHO_BYTES_PER_S
+        self._free_at_s = max(now_s, self._free_at_s) + total_bytes / ECHO_BYTES_PER_S
+        if self._free_at_s - now_s > MAX_ECHO_BACKLOG_S:
+            self._free_at_s -= total_bytes / ECHO_BYTES_PER_S
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many echoes; try later")
-        await asyncio.sleep(self._free_at_s - now_s if moved > 4096 else 0)
+        await asyncio.sleep(self._free_at_s - now_s if total_bytes > 4096 else 0)
         return pb.EchoReply(
             payload=bytes(request.reply_bytes),
             unix_s=time.time(),
             software_version=__version__,
-            seen=self._seen(context),
+            seen=self._caller_host(context),
         )
 
     async def _dial_back(self, request: pb.DialBackRequest, context: Any) -> pb.DialBackReply:
-        """Dials only the caller's own address, so that nobody can direct it elsewhere."""
+        """Dials only the caller's own address, so that a caller cannot direct it elsewhere."""
         await self._trust.require(context, *Role)
-        host = self._seen(context)
-        if not host or len(request.ports) > MOST_PORTS or max(request.ports, default=0) > 65535:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{MOST_PORTS} ports at most")
+        host = self._caller_host(context)
+        if not host or len(request.ports) > MAX_PORTS or max(request.ports, default=0) > 65535:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{MAX_PORTS} ports at most")
         if self._dials.locked():
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many at once; try later")
         async with self._dials:
-            problems = await asyncio.gather(*(_dialled(host, port) for port in request.ports))
+            problems = await asyncio.gather(*(_try_connect(host, port) for port in request.ports))
         return pb.DialBackReply(problems=problems, seen=host)
 
-    def _seen(self, context: Any) -> str:
+    def _caller_host(self, context: Any) -> str:
         """Returns the caller's address, without a port."""
         caller = self._trust.caller(context)
         if caller is not None:
@@ -116,8 +109,8 @@ class Diagnosis:
         return rest.rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else ""
 
 
-async def _dialled(host: str, port: int) -> str:
-    """Returns why the address could not be reached; empty if it could."""
+async def _try_connect(host: str, port: int) -> str:
+    """Returns why the address could not be reached, or "" on success."""
     try:
         async with asyncio.timeout(DIAL_S):
             _, writer = await asyncio.open_connection(host, port)

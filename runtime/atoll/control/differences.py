@@ -1,11 +1,11 @@
 """Encodes each list of peers on a stream as its difference from the previous one.
 
-The machines speak of whole lists. That each of 10,000 peers is sent all 10,000 of them whenever one
-comes is avoided here: a stream keeps the order of what is said on it and loses nothing before it
-ends, so either side knows the list that the other one knew last. Most peers have heard the same
-before, so what is the same for them is encoded once and sent to all.
+The machines deal in complete lists. Sending all 10,000 peers to each of 10,000 peers on every
+arrival would be too costly. A stream is ordered and reliable, so both ends know the previous list
+and a difference suffices. Most peers share the same previous list, so each difference is encoded
+only once.
 
-Thread: none of its own. One `Encoder` serves all streams of a server.
+Not thread-safe. One `Encoder` serves all streams of a server.
 """
 
 from __future__ import annotations
@@ -17,41 +17,43 @@ from atoll.control import convert, fields
 from atoll.membership import messages as m
 from atoll.pb import control_pb2 as pb
 
-KEPT = 16
-"""Encoded messages that are kept: those of a change of view, for a few kinds of receivers."""
+CACHE_SIZE = 16
+"""Size of the cache: the messages of one view change, for a few kinds of receivers."""
 
 
 class Encoder:
-    """Messages that go to many, encoded once. They are told apart by identity, so a message that is
-    sent to several must be the same object."""
+    """Caches the encodings of messages that go to many peers.
+
+    The cache is keyed by identity, so all receivers must be sent the same object.
+    """
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[tuple[int, int], tuple[object, object, bytes]] = OrderedDict()
+        self._cache: OrderedDict[tuple[int, int], tuple[object, object, bytes]] = OrderedDict()
 
     def encode(self, message: m.CoordinatorMessage) -> bytes:
-        """Returns the bytes of a message as it is."""
+        """Encodes a message in full."""
         if not isinstance(message, m.Peers | m.Install | m.Fence | m.Measure):
             return convert.coordinator_message_to_pb(message).SerializeToString()
-        return self._once(None, message, lambda: convert.coordinator_message_to_pb(message))
+        return self._cached(None, message, lambda: convert.coordinator_message_to_pb(message))
 
     def peers(self, before: m.Peers, now: m.Peers) -> bytes:
-        """Returns the bytes of a list for somebody who knows another one."""
+        """Encodes the list `now` for a receiver that already has `before`."""
 
-        def write() -> pb.CoordinatorMessage:
-            change = _change(before.peers, now.peers, before.holders, now.holders)
+        def build() -> pb.CoordinatorMessage:
+            change = _diff(before.peers, now.peers, before.holders, now.holders)
             if _by_order(_apply(before.peers, change)) != now.peers:
                 return convert.coordinator_message_to_pb(now)
             change.relayed.extend(map(fields.pb_relayed, now.relayed))
             return pb.CoordinatorMessage(peers_change=change)
 
-        return self._once(before, now, write)
+        return self._cached(before, now, build)
 
     def install(self, before: m.Install, now: m.Install) -> bytes:
-        """Returns the bytes of a view for somebody who knows another one."""
+        """Encodes the view `now` for a receiver that already has `before`."""
 
-        def write() -> pb.CoordinatorMessage:
+        def build() -> pb.CoordinatorMessage:
             old, new = before.view.members, now.view.members
-            change = _change(old, new, before.holders, now.holders)
+            change = _diff(old, new, before.holders, now.holders)
             if _by_rank(_apply(old, change)) != new:
                 return convert.coordinator_message_to_pb(now)
             first_ops = [
@@ -67,23 +69,23 @@ class Encoder:
             )
             return pb.CoordinatorMessage(install_change=install)
 
-        return self._once(before, now, write)
+        return self._cached(before, now, build)
 
-    def _once(
-        self, before: object, now: object, write: Callable[[], pb.CoordinatorMessage]
+    def _cached(
+        self, before: object, now: object, build: Callable[[], pb.CoordinatorMessage]
     ) -> bytes:
-        key = (id(before), id(now))  # both are kept with it, so no other object has their ids
-        known = self._kept.get(key)
-        if known is None:
-            known = (before, now, write().SerializeToString())
-            self._kept[key] = known
-            if len(self._kept) > KEPT:
-                self._kept.popitem(last=False)
-        return known[2]
+        key = (id(before), id(now))  # the entry keeps both alive, so their ids stay unique
+        entry = self._cache.get(key)
+        if entry is None:
+            entry = (before, now, build().SerializeToString())
+            self._cache[key] = entry
+            if len(self._cache) > CACHE_SIZE:
+                self._cache.popitem(last=False)
+        return entry[2]
 
 
 class Outgoing:
-    """Encodes one stream's messages, and remembers what its receiver knows."""
+    """Encodes one stream's messages, and remembers the last lists sent."""
 
     def __init__(self, encoder: Encoder) -> None:
         self._encoder = encoder
@@ -115,30 +117,30 @@ class Incoming:
         """Returns the next message on the stream. Raises MalformedMessage."""
         match message.WhichOneof("body"):
             case "peers_change":
-                return self._take(self._changed_peers(message.peers_change))
+                return self._remember(self._patch_peers(message.peers_change))
             case "install_change":
-                return self._take(self._changed_install(message.install_change))
-        return self._take(convert.coordinator_message_from_pb(message))
+                return self._remember(self._patch_install(message.install_change))
+        return self._remember(convert.coordinator_message_from_pb(message))
 
-    def _take(self, message: m.CoordinatorMessage) -> m.CoordinatorMessage:
+    def _remember(self, message: m.CoordinatorMessage) -> m.CoordinatorMessage:
         if isinstance(message, m.Peers):
             self._peers = message
         elif isinstance(message, m.Install):
             self._install = message
         return message
 
-    def _changed_peers(self, change: pb.PeersChange) -> m.Peers:
+    def _patch_peers(self, change: pb.PeersChange) -> m.Peers:
         known = self._peers
         if known is None:
             raise fields.MalformedMessage("a change of a list of peers that was never sent")
         peers = _by_order(_apply(known.peers, change))
         return m.Peers(
             peers=peers,
-            holders=_holders(known.holders, change),
+            holders=_patch_holders(known.holders, change),
             relayed=fields.relayed(change.relayed),
         )
 
-    def _changed_install(self, value: pb.InstallChange) -> m.Install:
+    def _patch_install(self, value: pb.InstallChange) -> m.Install:
         known = self._install
         if known is None:
             raise fields.MalformedMessage("a change of a view that was never sent")
@@ -147,26 +149,26 @@ class Incoming:
             view=m.View(epoch=value.epoch, members=members),
             kind=fields.kind(value.kind),
             first_ops=convert.first_ops(value.starts),
-            holders=_holders(known.holders, value.members),
+            holders=_patch_holders(known.holders, value.members),
             topology=convert.topology(value.topology, members),
         )
 
 
-def _change(
+def _diff(
     before: Sequence[m.PeerInfo],
-    now: Sequence[m.PeerInfo],
-    held: frozenset[m.PeerId],
-    hold: frozenset[m.PeerId],
+    after: Sequence[m.PeerInfo],
+    old_holders: frozenset[m.PeerId],
+    new_holders: frozenset[m.PeerId],
 ) -> pb.PeersChange:
     known = {info.id: info for info in before}
-    left = known.keys() - {info.id for info in now}
-    # Most are the same objects; to compare the others takes much longer.
-    new = [i for i in now if (was := known.get(i.id)) is not i and was != i]
+    left = known.keys() - {info.id for info in after}
+    # Most entries are the same objects, and testing identity is much faster than equality.
+    new = [i for i in after if (was := known.get(i.id)) is not i and was != i]
     return pb.PeersChange(
         gone=sorted(left),
         peers=[fields.pb_info(info) for info in new],
-        holders_gone=sorted(held - hold),
-        holders=sorted(hold - held),
+        holders_gone=sorted(old_holders - new_holders),
+        holders=sorted(new_holders - old_holders),
     )
 
 
@@ -178,7 +180,7 @@ def _apply(before: Iterable[m.PeerInfo], change: pb.PeersChange) -> list[m.PeerI
     return list(peers.values())
 
 
-def _holders(before: frozenset[m.PeerId], change: pb.PeersChange) -> frozenset[m.PeerId]:
+def _patch_holders(before: frozenset[m.PeerId], change: pb.PeersChange) -> frozenset[m.PeerId]:
     return (before - fields.peer_ids(change.holders_gone)) | fields.peer_ids(change.holders)
 
 
@@ -187,7 +189,7 @@ def _by_order(peers: Iterable[m.PeerInfo]) -> tuple[m.PeerInfo, ...]:
 
 
 def _by_rank(peers: Iterable[m.PeerInfo]) -> tuple[m.PeerInfo, ...]:
-    """An island is as old as its youngest peer."""
+    """Sorts peers as in a view: islands by the order of their youngest peer, then by shard."""
     ages: dict[str, int] = {}
     listed = list(peers)
     for info in listed:

@@ -1,7 +1,7 @@
-"""The native engine as the peer's machine uses it: commands go in, events come out.
+"""Adapts the native engine to `PeerMachine`: passes commands in and events out.
 
-Thread: the control thread's loop. It owns the engine's events, and so the ends of ops and probes;
-the engine itself is the session's as well (docs/threads.md).
+Thread: the control thread's loop. It consumes all of the engine's events, including completions of
+ops and probes. The session uses the same engine from other threads; see docs/threads.md.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def _pairs(endpoints: tuple[Endpoint, ...]) -> list[tuple[str, int]]:
 
 
 class EngineDriver:
-    """One engine, from `attach` to `detach`."""
+    """Drives one engine between `attach` and `detach`."""
 
     def __init__(
         self,
@@ -51,9 +51,14 @@ class EngineDriver:
         on_fence_over: Callable[[str, float], None] = lambda kind, seconds: None,
         names_of: Callable[[str], list[str]] = lambda island: [],
     ) -> None:
-        """names_of: what the certificate of a peer of this island may be called; nothing: anything.
-        on_fence_over: told of every change of view: drain or abort, and the seconds from the
-        fence to the next view, in which no further op may start."""
+        """Wraps a listening engine.
+
+        Args:
+            on_fence_over: Called after each view change with its kind and the seconds from fence to
+                view, during which no op could start.
+            names_of: Returns the certificate names that an island's peers may use. An empty list
+                allows any.
+        """
         self._engine = engine
         self._on_fence_over = on_fence_over
         self._names_of = names_of
@@ -61,25 +66,25 @@ class EngineDriver:
         self._on_event = on_event
         self._on_op_ended = on_op_ended
         self._probes: dict[int, PeerId] = {}  # by op
-        self._reported = b""  # the figures that the log has told of
+        self._logged_topology = b""  # the topology that was logged last
         self._followers: dict[int, Callable[[Begun], None]] = {}  # by channel
 
     def attach(self) -> None:
-        """Takes events when the engine rings, by the running loop."""
+        """Makes the running loop dispatch events whenever the engine signals its eventfd."""
         asyncio.get_running_loop().add_reader(self._engine.event_fd, self.take_events)
 
     def detach(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Takes what is there and listens no more."""
+        """Dispatches the remaining events and stops watching the eventfd."""
         self.take_events()
         loop.remove_reader(self._engine.event_fd)
 
     def follow(self, channel: int, told: Callable[[Begun], None]) -> None:
-        """`told` hears of the ops on this channel that other islands begin first."""
+        """Calls `told` for each op on this channel that another island begins first."""
         self._followers[channel] = told
         self._engine.follow(channel)
 
     def take_events(self) -> None:
-        """Hands on all events that the engine has."""
+        """Dispatches all pending events of the engine."""
         for native in self._engine.take_events():
             if type(native).__name__ == "Begun":
                 begun: Any = native
@@ -90,14 +95,14 @@ class EngineDriver:
                 continue
             event = from_engine(native)
             if isinstance(event, int) and event in self._probes:
-                self._probed(event)
+                self._finish_probe(event)
             elif isinstance(event, int):
                 self._on_op_ended(event)
             else:
                 self._on_event(event)
 
     def abandon(self) -> None:
-        """Closes the engine when nobody will drive the machine any more: its ops wake."""
+        """Closes the engine and wakes its ops, after the control thread has failed."""
         self._engine.close()
         for event in self._engine.take_events():
             op = getattr(event, "op", None)
@@ -105,11 +110,11 @@ class EngineDriver:
                 self._on_op_ended(op)
 
     def close(self) -> None:
-        """Ends the engine's links and ops; the events of that still come."""
+        """Closes the engine's links and ops. The resulting events are still dispatched."""
         self._engine.close()
 
-    def _probed(self, op: int) -> None:
-        """The engine tells ops' ends in order, so a probe's number is known before its end is."""
+    def _finish_probe(self, op: int) -> None:
+        """Reports a probe's result. `do` has recorded its op before the completion is handled."""
         peer = self._probes.pop(op)
         outcome = self._engine.wait(op, 0)
         self._engine.release(op)
@@ -120,16 +125,16 @@ class EngineDriver:
             )
         self._on_event(EngineProbed(peer=peer, figures=figures))
 
-    def _report(self, epoch: int, topology: bytes) -> None:
-        """Says once what follows from newly measured links."""
+    def _log_topology(self, epoch: int, topology: bytes) -> None:
+        """Logs the plans for a topology, once per new measurement."""
         from atoll import _core
 
-        if topology in (b"", self._reported) or not logger.isEnabledFor(logging.INFO):
+        if topology in (b"", self._logged_topology) or not logger.isEnabledFor(logging.INFO):
             return
-        self._reported = topology
+        self._logged_topology = topology
         measured = _core.Topology(topology)
-        if measured.members <= link_report.MOST_MEMBERS:
-            logger.info("view %d: %s", epoch, link_report.chosen(measured))
+        if measured.members <= link_report.MAX_MEMBERS:
+            logger.info("view %d: %s", epoch, link_report.describe_plans(measured))
 
     def do(self, command: EngineCommand) -> None:
         """Passes a command of the machine on to the engine."""
@@ -163,7 +168,7 @@ class EngineDriver:
                     topology=topology,
                     island=list(command.island),
                 )
-                self._report(view.epoch, topology)
+                self._log_topology(view.epoch, topology)
                 if self._fenced_s is not None:
                     self._on_fence_over(kind.value, time.monotonic() - self._fenced_s)
                     self._fenced_s = None

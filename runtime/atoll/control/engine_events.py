@@ -1,4 +1,4 @@
-"""The native engine's events as the peer's machine knows them."""
+"""Translates the native engine's events into those of `PeerMachine`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
 
 def from_engine(event: _core.Event) -> LinkUp | LinkDown | EngineFenced | EngineInstalled | int:
-    """An op's number stands for its end, which concerns the session and not the machine."""
-    # By name, so that a test's engine needs no native module.
+    """Translates one event. A completion concerns only the session, and yields the op's id."""
+    # Match by class name, so that a fake engine in tests needs no native module.
     fields: Any = event
     match type(event).__name__:
         case "OpEnded":

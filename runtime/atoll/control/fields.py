@@ -1,6 +1,6 @@
 """Converts and validates the fields that several protobuf messages share.
 
-Thread: any; pure functions. What breaks a rule raises MalformedMessage.
+Thread: any; pure functions. Invalid input raises MalformedMessage.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SECRET_BYTES = 32
 
 
 class MalformedMessage(ValueError):
-    """A message that breaks the format's rules; its text says which."""
+    """A message violates the protocol's format."""
 
 
 DEPARTURES = {
@@ -58,7 +58,7 @@ def peer_id(value: bytes) -> m.PeerId:
 
 
 def peer_ids(values: Any) -> frozenset[m.PeerId]:
-    """Parses ids of at most MAX_PEERS peers, each once."""
+    """Parses a set of at most MAX_PEERS peer ids."""
     require(len(values) <= MAX_PEERS, f"more than {MAX_PEERS} peers")
     return frozenset(peer_id(value) for value in values)
 
@@ -76,7 +76,7 @@ def name(value: str, what: str) -> str:
 
 
 def departure(value: int) -> m.Departure:
-    """Parses a reason from the closed list."""
+    """Parses a reason for departure."""
     require(value in DEPARTURES_BACK, f"unknown departure {value}")
     return DEPARTURES_BACK[value]
 
@@ -88,7 +88,7 @@ def kind(value: int) -> m.ChangeKind:
 
 
 def endpoints(values: Any) -> tuple[m.Endpoint, ...]:
-    """Parses where a peer listens: at most MAX_ENDPOINTS."""
+    """Parses a peer's endpoints, at most MAX_ENDPOINTS."""
     require(len(values) <= MAX_ENDPOINTS, f"more than {MAX_ENDPOINTS} endpoints")
     for value in values:
         require(0 < value.port < 65536, f"port {value.port}")
@@ -141,16 +141,16 @@ def infos(values: Any) -> tuple[m.PeerInfo, ...]:
 
 
 def relayed(values: Any) -> tuple[m.Relayed, ...]:
-    """Parses at most MAX_PEERS pairs, each with a third peer."""
+    """Parses at most MAX_PEERS relayed pairs. Each relay must be a third peer."""
     require(len(values) <= MAX_PEERS, f"more than {MAX_PEERS} relayed pairs")
-    found = tuple(
+    entries = tuple(
         m.Relayed(one=peer_id(v.one), other=peer_id(v.other), relay=peer_id(v.relay))
         for v in values
     )
-    for entry in found:
-        three = {entry.one, entry.other, entry.relay}
-        require(len(three) == 3, "a relayed pair of fewer than three peers")
-    return found
+    for entry in entries:
+        peers = {entry.one, entry.other, entry.relay}
+        require(len(peers) == 3, "a relayed pair of fewer than three peers")
+    return entries
 
 
 def pb_relayed(relayed: m.Relayed) -> pb.Relayed:
@@ -159,7 +159,7 @@ def pb_relayed(relayed: m.Relayed) -> pb.Relayed:
 
 
 def report(value: Any) -> m.Report:
-    """Parses what a peer reports; rates and times are finite and not negative."""
+    """Parses a peer's report. Rates and times must be finite and not negative."""
     for rate in (value.tokens_per_s, value.sync_s, value.round_s):
         require(math.isfinite(rate) and rate >= 0, "a rate or a time that is no number")
     require(value.metrics_port < 65536, f"port {value.metrics_port}")

@@ -1,8 +1,9 @@
 """Closes the streams to coordinators in forked children.
 
-A connection ends with its last descriptor. Were it kept by a DataLoader's worker, the coordinator
-would not notice that the training process has died. (The engine's descriptors are closed by the
-core, `csrc/atoll/net/owned_fds.cpp`; gRPC's can only be told by whom they lead to.)
+A connection stays open until its last descriptor is closed. If a DataLoader worker kept one, the
+coordinator would not notice that the training process has died. gRPC does not expose its
+descriptors, so they are identified by their remote address. The core closes the engine's
+descriptors itself (`csrc/atoll/net/owned_fds.cpp`).
 """
 
 from __future__ import annotations
@@ -16,40 +17,40 @@ from collections.abc import Iterable
 
 Address = tuple[str, int]
 
-_streams_to: set[Address] = set()
+_coordinator_addresses: set[Address] = set()
 _lock = threading.Lock()
 _hooked = False
 
 
 def close_in_children(coordinators: Iterable[str]) -> None:
-    """From now on, processes forked from this one close its connections to these HOST:PORTs."""
+    """Makes future forked children close their copies of the connections to these HOST:PORTs."""
     global _hooked
-    addresses = resolved(coordinators)
+    addresses = resolve(coordinators)
     with _lock:
-        _streams_to.update(addresses)
+        _coordinator_addresses.update(addresses)
         if not _hooked:
-            os.register_at_fork(after_in_child=_in_child)
+            os.register_at_fork(after_in_child=_close_inherited_streams)
             _hooked = True
 
 
-def resolved(addresses: Iterable[str]) -> frozenset[Address]:
-    """Returns the numeric addresses of HOST:PORTs; those that have none are left out."""
-    found: set[Address] = set()
+def resolve(addresses: Iterable[str]) -> frozenset[Address]:
+    """Resolves HOST:PORTs to numeric addresses, skipping those that fail."""
+    numeric: set[Address] = set()
     for address in addresses:
         host, _, port = address.rpartition(":")
         with contextlib.suppress(OSError):
-            places = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-            found |= {(str(place[0]), int(place[1])) for *_, place in places}
-    return frozenset(found)
+            infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+            numeric |= {(str(sockaddr[0]), int(sockaddr[1])) for *_, sockaddr in infos}
+    return frozenset(numeric)
 
 
-def leading_to(addresses: Iterable[Address], descriptors: Iterable[int]) -> list[int]:
-    """Returns those of this process's descriptors that are connected to one of the addresses."""
+def descriptors_connected_to(addresses: Iterable[Address], descriptors: Iterable[int]) -> list[int]:
+    """Returns the descriptors that are connected to one of the addresses."""
     wanted = frozenset(addresses)
-    return [fd for fd in descriptors if _peer_of(fd) in wanted]
+    return [fd for fd in descriptors if _remote_address(fd) in wanted]
 
 
-def _peer_of(fd: int) -> Address | None:
+def _remote_address(fd: int) -> Address | None:
     try:
         # A duplicate of anything but a socket would leak, and a pipe would never see its end.
         if not stat.S_ISSOCK(os.fstat(fd).st_mode):
@@ -65,8 +66,8 @@ def _peer_of(fd: int) -> Address | None:
     return host.removeprefix("::ffff:"), port
 
 
-def _in_child() -> None:
+def _close_inherited_streams() -> None:
     descriptors = [int(name) for name in os.listdir("/proc/self/fd")]
-    for fd in leading_to(_streams_to, descriptors):
+    for fd in descriptors_connected_to(_coordinator_addresses, descriptors):
         with contextlib.suppress(OSError):
             os.close(fd)

@@ -1,13 +1,13 @@
-"""The coordinator's front door when a job has certificates: TLS 1.3, and who is let in.
+"""Terminates TLS 1.3 and authenticates callers in front of the coordinator's gRPC server.
 
-    stranger, peer, operator --TLS 1.3--> Gate --Unix socket--> gRPC server
+    joiner, peer, operator --TLS 1.3--> Gate --Unix socket--> gRPC server
 
-gRPC for Python cannot say which version of TLS it wants, why a handshake failed, or take somebody
-without a certificate on one port and for one call alone. So TLS ends here, in front of it: each
-connection is carried on to the gRPC server through a Unix socket in a folder that nobody else may
-enter, bound to a name of its own, by which the server asks who it is (`caller`).
+gRPC for Python cannot require a TLS version, report why a handshake failed, or admit a caller
+without a certificate to just one call on the same port. The gate therefore handles TLS and proxies
+each connection to the server through a Unix socket in a private directory. Each proxied connection
+is bound to a unique name, with which the server looks up its `Caller`.
 
-Thread: the coordinator's loop, which owns all of it.
+Thread: the coordinator's loop.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ logger = logging.getLogger(__name__)
 
 HANDSHAKE_S = 5.0
 ALPN_CALLS = "h2"
-"""ALPN says what a connection is for: calls; fetching the authority's certificate, which the caller
-compares with its token's fingerprint; or asking why its calls are refused."""
-STRANGERS = 64
-"""Connections whose handshake is not over, or which have no certificate. More are turned away."""
-STRANGER_S = 30.0
+"""ALPN selects a connection's purpose: gRPC calls, fetching the authority's certificate to compare
+with a token's fingerprint, or asking why the caller is refused."""
+MAX_UNAUTHENTICATED = 64
+"""Maximum number of connections that are still in their handshake or have no certificate."""
+UNAUTHENTICATED_TIMEOUT_S = 30.0
 """A caller without a certificate may stay this long; enrolling takes seconds."""
 PIECE_BYTES = 64 * 1024
-LAST_WORD_S = 1.0
+FLUSH_S = 1.0
 OLD_TLS_ALERT = bytes((21, 3, 1, 0, 2, 2, 70))
 """A record with a fatal alert, protocol_version (RFC 8446, 6.2)."""
 PLAIN_ANSWER = (
@@ -56,11 +56,11 @@ TLS_BEGINS, GRPC_BEGINS = b"\x16", b"PRI"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Caller:
-    """The other end of a connection. It has no holder if it showed no certificate."""
+    """The other end of a connection. `holder` is None if it presented no certificate."""
 
     holder: Holder | None
     valid_from_s: float = 0.0
-    """Unix time from which the certificate is valid; and until when."""
+    """Start of the certificate's validity. Both times are Unix time."""
     valid_until_s: float = 0.0
     address: str = ""
     """The caller's address, without a port."""
@@ -70,8 +70,11 @@ class Caller:
 
 
 class Gate:
-    """`start` once, `close` once. `refused` counts by reason: silent, plaintext, old_tls,
-    no_certificate, authority, expired, job, name, revoked, overload, timeout, tls."""
+    """The TLS proxy. Call `start` and `close` once each.
+
+    `refused` counts refusals by reason: silent, plaintext, old_tls, no_certificate, authority,
+    expired, job, name, revoked, overload, timeout or tls.
+    """
 
     def __init__(
         self,
@@ -82,8 +85,10 @@ class Gate:
         is_revoked: Callable[[Caller], bool],
         on_refused: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        """strangers: admits callers without a certificate, so that they can enroll. Raises
-        ConfigError when the identity cannot work."""
+        """Prepares the gate. Raises ConfigError if the identity is unusable.
+
+        With `strangers`, callers without a certificate are admitted so that they can enroll.
+        """
         self._job = job
         self._is_revoked = is_revoked
         self._on_refused = on_refused
@@ -104,7 +109,7 @@ class Gate:
 
     @property
     def target(self) -> str:
-        """Returns where the gRPC server has to listen."""
+        """The address on which the gRPC server must listen."""
         return f"unix:{self._folder / 'server'}"
 
     def caller(self, peer: str) -> Caller:
@@ -113,7 +118,7 @@ class Gate:
 
     @property
     def callers(self) -> list[Caller]:
-        """Returns who is connected now, with a certificate or without."""
+        """All connected callers, with or without a certificate."""
         return list(self._callers.values())
 
     async def start(self, host: str, port: int) -> int:
@@ -144,32 +149,35 @@ class Gate:
             self._listener.close()
         shutil.rmtree(self._real_folder, ignore_errors=True)
 
-    def put_out(self) -> None:
-        """Ends the connections of those who have been revoked since they came."""
+    def disconnect_revoked(self) -> None:
+        """Closes the connections of callers that have been revoked since they connected."""
         for task, caller in list(self._tasks.items()):
             if caller is not None and self._is_revoked(caller):
                 task.cancel()
 
-    # --- within -----------------------------------------------------------------------------------
+    # --- connections ------------------------------------------------------------------------------
 
     async def _accept(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
             try:
                 accepted, _ = await loop.sock_accept(listener)
-            except OSError as error:  # no descriptors left, say
+            except OSError as error:  # for example, out of descriptors
                 logger.warning("cannot accept a connection: %s", error.strerror)
                 await asyncio.sleep(0.1)
                 continue
-            if sum(1 for caller in self._tasks.values() if _is_stranger(caller)) >= STRANGERS:
+            if (
+                sum(1 for caller in self._tasks.values() if _is_unauthenticated(caller))
+                >= MAX_UNAUTHENTICATED
+            ):
                 self._refuse("overload")
                 accepted.close()
                 continue
             task = asyncio.create_task(self._serve(accepted))
             self._tasks[task] = None
-            task.add_done_callback(self._over)
+            task.add_done_callback(self._on_connection_done)
 
-    def _over(self, task: asyncio.Task[None]) -> None:
+    def _on_connection_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and task.exception() is not None:
             logger.error("a connection failed", exc_info=task.exception())
@@ -177,12 +185,12 @@ class Gate:
     async def _serve(self, accepted: socket.socket) -> None:
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
-            _require_tls(await _first_bytes(accepted))
-            with accepted.dup() as voice:
-                reader, writer = await _handshake(accepted, self._context, voice)
+            _require_tls(await _peek(accepted))
+            with accepted.dup() as alert_socket:
+                reader, writer = await _handshake(accepted, self._context, alert_socket)
         except _Refused as refused:
             if refused.reason == "plaintext":
-                _tell(accepted, PLAIN_ANSWER)
+                _send_farewell(accepted, PLAIN_ANSWER)
             accepted.close()
             self._refuse(refused.reason, str(refused))
             return
@@ -192,34 +200,34 @@ class Gate:
             return
         except (OSError, ssl.SSLError) as error:
             accepted.close()
-            self._refuse(_reason(error), str(error))
+            self._refuse(_classify_failure(error), str(error))
             return
         try:
-            wanted = writer.get_extra_info("ssl_object").selected_alpn_protocol()
-            if wanted == ALPN_AUTHORITY:
+            purpose = writer.get_extra_info("ssl_object").selected_alpn_protocol()
+            if purpose == ALPN_AUTHORITY:
                 writer.write(self._authorities)
-                await _flushed(writer)
+                await _flush(writer)
                 return
-            if wanted == ALPN_WHY:
-                writer.write(self._why(writer).encode())
-                await _flushed(writer)
+            if purpose == ALPN_WHY:
+                writer.write(self._explain_refusal(writer).encode())
+                await _flush(writer)
                 return
             caller = self._identify(writer)
             task = asyncio.current_task()
             assert task is not None
             self._tasks[task] = caller
-            limit_s = STRANGER_S if caller.holder is None else None
+            limit_s = UNAUTHENTICATED_TIMEOUT_S if caller.holder is None else None
             async with asyncio.timeout(limit_s):
-                await self._carry(caller, reader, writer)
+                await self._proxy(caller, reader, writer)
         except _Refused as refused:
             self._refuse(refused.reason, str(refused))
-        except OSError:  # TimeoutError is one
+        except OSError:  # includes TimeoutError
             pass
         finally:
-            # Not close(), which would wait for the other side's last word.
+            # close() would wait for the other side's close_notify.
             writer.transport.abort()
 
-    def _why(self, writer: asyncio.StreamWriter) -> str:
+    def _explain_refusal(self, writer: asyncio.StreamWriter) -> str:
         """Explains why a caller with a certificate of the job's authority is refused."""
         try:
             known = self._identify(writer).holder is not None
@@ -253,7 +261,7 @@ class Gate:
             raise _Refused("revoked", f"the certificate of {holder} was revoked")
         return caller
 
-    async def _carry(
+    async def _proxy(
         self, caller: Caller, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Forwards bytes between the caller and the server until either closes."""
@@ -265,14 +273,14 @@ class Gate:
             os.unlink(name)
             self._callers[name] = caller
             await asyncio.get_running_loop().sock_connect(inner, str(self._folder / "server"))
-            to_server, from_server = await asyncio.open_unix_connection(sock=inner)
+            server_reader, server_writer = await asyncio.open_unix_connection(sock=inner)
         except OSError:
             inner.close()
             self._callers.pop(name, None)
             raise
         pumps = [
-            asyncio.create_task(_pump(reader, from_server)),
-            asyncio.create_task(_pump(to_server, writer)),
+            asyncio.create_task(_pump(reader, server_writer)),
+            asyncio.create_task(_pump(server_reader, writer)),
         ]
         try:
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
@@ -280,7 +288,7 @@ class Gate:
             for pump in pumps:
                 pump.cancel()
             await asyncio.gather(*pumps, return_exceptions=True)
-            from_server.close()
+            server_writer.close()
             self._callers.pop(name, None)
 
     def _refuse(self, reason: str, message: str = "") -> None:
@@ -295,7 +303,7 @@ class _Refused(Exception):
         self.reason = reason
 
 
-def _is_stranger(caller: Caller | None) -> bool:
+def _is_unauthenticated(caller: Caller | None) -> bool:
     return caller is None or caller.holder is None
 
 
@@ -304,12 +312,12 @@ def _context(identity: Identity, *, strangers: bool) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([ALPN_CALLS, ALPN_AUTHORITY, ALPN_WHY])
     context.verify_mode = ssl.CERT_OPTIONAL if strangers else ssl.CERT_REQUIRED
-    context.num_tickets = 0  # every connection shows its certificate
+    context.num_tickets = 0  # no resumption: every connection presents its certificate
     load_into(context, identity)
     return context
 
 
-async def _first_bytes(accepted: socket.socket) -> bytes:
+async def _peek(accepted: socket.socket) -> bytes:
     """Peeks at a caller's first bytes; empty if it has hung up. Raises TimeoutError and OSError."""
     loop = asyncio.get_running_loop()
     accepted.setblocking(False)
@@ -327,7 +335,7 @@ async def _first_bytes(accepted: socket.socket) -> bytes:
 
 
 def _require_tls(first: bytes) -> None:
-    """Raises _Refused."""
+    """Raises _Refused unless the bytes begin a TLS handshake."""
     if not first:
         raise _Refused("silent", "it hung up without a word")
     if first.startswith(GRPC_BEGINS):
@@ -336,16 +344,16 @@ def _require_tls(first: bytes) -> None:
         raise _Refused("plaintext", "it speaks no TLS")
 
 
-def _tell(caller: socket.socket, words: bytes) -> None:
+def _send_farewell(caller: socket.socket, data: bytes) -> None:
     """Sends a last message to a refused caller, if the socket has room."""
     with contextlib.suppress(OSError):
-        caller.send(words)
+        caller.send(data)
         # Closing with unread input would reset the connection and discard that message.
         caller.recv(PIECE_BYTES)
 
 
 async def _handshake(
-    accepted: socket.socket, context: ssl.SSLContext, voice: socket.socket
+    accepted: socket.socket, context: ssl.SSLContext, alert_socket: socket.socket
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     loop = asyncio.get_running_loop()
     accepted.setblocking(False)
@@ -356,9 +364,9 @@ async def _handshake(
             lambda: protocol, accepted, ssl=context, ssl_handshake_timeout=HANDSHAKE_S
         )
     except ssl.SSLError as error:
-        # asyncio drops what OpenSSL has to say at the end.
-        if _reason(error) == "old_tls":
-            _tell(voice, OLD_TLS_ALERT)
+        # asyncio does not send OpenSSL's final alert.
+        if _classify_failure(error) == "old_tls":
+            _send_farewell(alert_socket, OLD_TLS_ALERT)
         raise
     return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
@@ -368,14 +376,14 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         while piece := await reader.read(PIECE_BYTES):
             writer.write(piece)
             await writer.drain()
-        await _flushed(writer)
+        await _flush(writer)
 
 
-async def _flushed(writer: asyncio.StreamWriter) -> None:
-    """Waits until the kernel has all that was written, for a bounded time."""
+async def _flush(writer: asyncio.StreamWriter) -> None:
+    """Waits, for a bounded time, until all written data has reached the kernel."""
     writer.transport.set_write_buffer_limits(high=0)
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(LAST_WORD_S):
+        async with asyncio.timeout(FLUSH_S):
             await writer.drain()
 
 
@@ -384,7 +392,7 @@ _REASONS = {
     "VERSION_TOO_LOW": "old_tls",
     "NO_PROTOCOLS_AVAILABLE": "old_tls",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "no_certificate",
-    # The caller does not believe us: it knows another authority.
+    # The caller rejects our certificate, because it trusts another authority.
     "TLSV1_ALERT_UNKNOWN_CA": "authority",
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "authority",
     "SSLV3_ALERT_BAD_CERTIFICATE": "authority",
@@ -392,12 +400,12 @@ _REASONS = {
 _EXPIRED = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED
 
 
-def _reason(error: OSError) -> str:
+def _classify_failure(error: OSError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return "expired" if error.verify_code in _EXPIRED else "authority"
     if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
         return _REASONS.get(error.reason or "", "tls")
     if "timeout" in str(error) or "longer than" in str(error):
         return "timeout"
-    # It began a handshake and hung up when it saw our certificate, as gRPC does, without a word.
+    # The caller closed the connection on seeing our certificate, without an alert, as gRPC does.
     return "authority"

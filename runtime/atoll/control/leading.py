@@ -1,7 +1,7 @@
-"""Leading a job, or standing by: one term after the other, as the store allows.
+"""The coordinator's leader loop: campaigns in the store, runs a term, and stands by in between.
 
-Thread: the coordinator's loop. A term ends with the leadership, or with a store that fails; what it
-had decided and not written is forgotten, and the next one begins from the store.
+Thread: the coordinator's loop. A term ends when the leadership is lost or the store fails.
+Decisions that were not persisted are discarded, and the next term starts from the store.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import logging
 import secrets
 from collections.abc import Callable
 
-from atoll.control.term import Term, Visible
+from atoll.control.term import ServerAction, Term
 from atoll.errors import ConfigError
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import CoordinatorOptions, Snapshot
@@ -23,26 +23,26 @@ RETRY_S = 0.5
 """The pause between two attempts to reach the store."""
 
 
-class Leading:
-    """`run` is called once; `term` is there while this process leads."""
+class LeaderLoop:
+    """Runs one term after another. Call `run` once; `term` is None while standing by."""
 
     def __init__(
         self,
         options: CoordinatorOptions,
         store: Store,
         *,
-        act: Callable[[Visible], None],
+        act: Callable[[ServerAction], None],
         after: Callable[[], None],
         began: Callable[[], None],
         ended: Callable[[], None],
     ) -> None:
-        """`act` and `after` are the term's; `began` and `ended` are called around each one."""
+        """Passes `act` and `after` to each `Term`, and calls `began` and `ended` around it."""
         self._options = options
         self._store = store
         self._act, self._after = act, after
-        self._began, self._ended = began, ended
+        self._on_term_start, self._on_term_end = began, ended
         self._leader = ""
-        self._away = False  # the store, and it has been said
+        self._store_down = False  # whether an outage has been logged
         self.term: Term | None = None
         self.first = asyncio.Event()
         """Set when this process has led for the first time."""
@@ -50,24 +50,23 @@ class Leading:
         """Counts the changes of leader that this process has seen."""
 
     async def run(self, address: str) -> None:
-        """Leads whenever it can, under this address. Raises ConfigError when the store cannot be
-        used at all."""
+        """Leads as `address` whenever possible. Raises ConfigError if the store is unusable."""
         while True:
             try:
                 snapshot = await self._store.lead(address)
             except StoreUnavailable as error:
-                if not self._away:
+                if not self._store_down:
                     logger.error(
                         "%s; islands train on, but nobody can join, leave or be replaced until it "
                         "answers; trying again",
                         error,
                     )
-                self._away = True
+                self._store_down = True
                 await asyncio.sleep(RETRY_S)
                 continue
-            self._answered()
+            self._mark_store_up()
             try:
-                await self._lead(snapshot, address)
+                await self._run_term(snapshot, address)
             except StoreUnavailable as error:
                 logger.warning("leads no more: %s; stands by", error)
                 await asyncio.sleep(RETRY_S)
@@ -78,11 +77,11 @@ class Leading:
                 await asyncio.sleep(RETRY_S)
             finally:
                 self.term = None
-                self._ended()
+                self._on_term_end()
                 await self._store.resign()
 
-    async def _lead(self, snapshot: Snapshot | None, address: str) -> None:
-        """Runs one term. Raises what ended it."""
+    async def _run_term(self, snapshot: Snapshot | None, address: str) -> None:
+        """Runs one term, and raises the error that ends it."""
         options = self._options
         if snapshot is not None and snapshot.job != options.job:
             raise ConfigError(
@@ -90,7 +89,7 @@ class Leading:
                 "name another store or the same job"
             )
         machine = CoordinatorMachine(options, secret=secrets.token_bytes(32), snapshot=snapshot)
-        self._began()
+        self._on_term_start()
         self.term = Term(machine, self._store, self._act, self._after)
         self.first.set()
         if self._store.shared:
@@ -99,17 +98,17 @@ class Leading:
         await self.term.run()
 
     def observe(self) -> None:
-        """Notices who leads; to be called every so often."""
+        """Logs and counts changes of leader. Call it periodically."""
         leader = self._store.leader()
         if leader:
-            self._answered()
+            self._mark_store_up()
         if leader and leader != self._leader:
             self.changes += bool(self._leader)
             self._leader = leader
             if self.term is None:
                 logger.info("stands by: the leader is at %s", leader)
 
-    def _answered(self) -> None:
-        if self._away:
+    def _mark_store_up(self) -> None:
+        if self._store_down:
             logger.info("the store answers again: %s", self._store.where)
-            self._away = False
+            self._store_down = False

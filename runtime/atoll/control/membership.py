@@ -1,4 +1,4 @@
-"""The control thread makes these snapshots of a session's membership."""
+"""The snapshot of a peer's membership that the control thread publishes to the session."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from atoll.membership.messages import PeerId, PeerInfo, View
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:
-    """`view`, `first_ops` and `holders` are those that the engine has installed."""
+    """An immutable snapshot. `view`, `first_ops` and `holders` describe the installed view."""
 
     peer: PeerId
     order: int
@@ -29,10 +29,10 @@ class Membership:
     """Whether the stream to the coordinator is up."""
     left: bool
     ended: AtollError | None
-    """CannotJoin, Expelled or SessionClosed: nothing comes after it."""
+    """The error that removed this peer from the job, such as CannotJoin or Expelled. Final."""
     draining: str = ""
-    """Why this island is to leave once its round is over; empty: it may stay."""
+    """Why this island must leave after its current round; empty if it may stay."""
     links_measured: bool = False
-    """Whether the engine has been told, with `view`, what was measured of its links."""
+    """Whether `view` came with measured link figures."""
     history: Mapping[int, View] = field(default_factory=dict)
-    """The last views that the engine was told to install, by epoch, the present one included."""
+    """The most recent views passed to the engine, by epoch, including the current one."""

@@ -1,7 +1,7 @@
-"""Calls of operators about one island: leave, be out, show its logs. docs/deploy.md.
+"""Operators' calls about one island: Drain, Kill and Logs. See docs/deploy.md.
 
-Logs are on the launchers' machines. A launcher holds a stream (`Supervise`) on which it is asked
-for them; nothing is sent that nobody asks for.
+Logs stay on the launchers' machines. Each launcher holds a `Supervise` stream open, and sends log
+lines only when the coordinator requests them on it.
 
 Thread: the coordinator's loop.
 """
@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from atoll.config import nearest
-from atoll.control.convert_health import MOST_TROUBLES, supervised_from_pb
+from atoll.control.channel import unary_handler
+from atoll.control.convert_health import MAX_TROUBLES, supervised_from_pb
 from atoll.control.fields import MalformedMessage
 from atoll.membership.events import DrainRequested, KillRequested
 from atoll.pb import control_pb2 as pb
@@ -27,7 +28,7 @@ from atoll.trust.names import Role
 
 if TYPE_CHECKING:
     from atoll.control.term import Term
-    from atoll.control.trust_calls import Trust
+    from atoll.control.trust_calls import AccessControl
     from atoll.watching.facts import Supervised
     from atoll.watching.health import Health
 
@@ -37,55 +38,50 @@ MAX_LAUNCHERS = 4096
 MAX_ISLANDS = 1024
 """One launcher may report at most this many islands."""
 MAX_TROUBLE = 300
-"""Characters of what a launcher says of its machine."""
+"""Maximum length of a launcher's report of a problem with its machine, in characters."""
 MAX_WAITING = 1000
-"""Parts of logs that a slow reader has not taken; what comes then is left out."""
-BEFORE_END_S = 10.0
-"""A launcher that has not answered by then is left out, unless the reader follows."""
+"""Log parts queued for a slow reader. Further parts are dropped."""
+LOG_TIMEOUT_S = 10.0
+"""How long to wait for a launcher's log lines, unless the reader follows the log."""
 
 
 @dataclass(eq=False, slots=True)
 class _Launcher:
     islands: frozenset[str]
     troubles: tuple[str, ...] = ()
-    """The launcher's machine has these problems."""
+    """Problems that the launcher has reported with its machine."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     commands: asyncio.Queue[pb.LauncherCommand] = field(default_factory=asyncio.Queue)
 
 
 @dataclass(eq=False, slots=True)
-class _Reading:
+class _LogRead:
+    """A Logs call in progress, and the launchers that have not finished answering it."""
+
     launchers: set[_Launcher]
     parts: asyncio.Queue[tuple[_Launcher, pb.LogPart]]
 
 
 class Operators:
-    """The calls; made by the server, which hands in who may call and who leads."""
+    """Handlers of the Drain, Kill, Supervise and Logs calls."""
 
     def __init__(
-        self, trust: Trust, leading: Callable[[Any], Awaitable[Term]], health: Health
+        self, trust: AccessControl, leading: Callable[[Any], Awaitable[Term]], health: Health
     ) -> None:
-        """health: gets what launchers know of their islands."""
+        """Takes `leading`, which returns the current term or aborts the call on a standby.
+        Launchers' reports go to `health`."""
         self._trust = trust
         self._health = health
         self._leading = leading
         self._launchers: set[_Launcher] = set()
-        self._readings: dict[int, _Reading] = {}
+        self._log_reads: dict[int, _LogRead] = {}
         self._numbers = itertools.count(1)
 
     def handlers(self) -> dict[str, Any]:
         """Returns gRPC's handlers by method name."""
         return {
-            "Drain": grpc.unary_unary_rpc_method_handler(
-                self._drain,
-                request_deserializer=pb.DrainRequest.FromString,
-                response_serializer=pb.DrainReply.SerializeToString,
-            ),
-            "Kill": grpc.unary_unary_rpc_method_handler(
-                self._kill,
-                request_deserializer=pb.KillRequest.FromString,
-                response_serializer=pb.KillReply.SerializeToString,
-            ),
+            "Drain": unary_handler(self._drain, pb.DrainRequest, pb.DrainReply),
+            "Kill": unary_handler(self._kill, pb.KillRequest, pb.KillReply),
             "Supervise": grpc.stream_stream_rpc_method_handler(
                 self._supervise,
                 request_deserializer=pb.LauncherMessage.FromString,
@@ -99,7 +95,7 @@ class Operators:
         }
 
     def turn_away(self) -> None:
-        """Launchers look for the coordinator that leads now."""
+        """Ends all Supervise streams, so that the launchers look for the new leader."""
         for launcher in self._launchers:
             launcher.ended.set()
 
@@ -108,7 +104,7 @@ class Operators:
         term = await self._leading(context)
         if request.island not in term.machine.islands and self._dismiss(request.island):
             return pb.DrainReply(message=_GONE.format(request.island))
-        await self._find(request.island, term, context)
+        await self._require_island(request.island, term, context)
         why = request.message or "an operator wants it"
         await term.handled(DrainRequested(island=request.island, message=why))
         return pb.DrainReply()
@@ -116,34 +112,34 @@ class Operators:
     async def _kill(self, request: pb.KillRequest, context: Any) -> pb.KillReply:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
         term = await self._leading(context)
-        is_here = request.island in term.machine.islands
+        is_registered = request.island in term.machine.islands
         if request.restart:
-            if not (is_here or self._launchers_of(request.island)):
-                await self._find(request.island, term, context)
-        elif not is_here and self._dismiss(request.island):
+            if not (is_registered or self._launchers_of(request.island)):
+                await self._require_island(request.island, term, context)
+        elif not is_registered and self._dismiss(request.island):
             return pb.KillReply(message=_GONE.format(request.island))
         else:
-            await self._find(request.island, term, context)
-        if is_here and not request.anyway and term.machine.holds_alone(request.island):
+            await self._require_island(request.island, term, context)
+        if is_registered and not request.anyway and term.machine.holds_alone(request.island):
             await context.abort(
                 grpc.StatusCode.ABORTED,
                 f"{request.island} alone has the job's model: without it the job goes back to its "
                 "last checkpoint, or begins anew",
             )
-        does = "has put it out"
+        action = "has put it out"
         if request.restart:
-            await self._start_again(request.island, context)
-            does = "has it started again"
+            await self._restart(request.island, context)
+            action = "has it started again"
         await term.handled(
             KillRequested(
                 island=request.island,
-                message=request.message or f"an operator {does}",
+                message=request.message or f"an operator {action}",
                 restart=request.restart,
             )
         )
         return pb.KillReply()
 
-    async def _start_again(self, island: str, context: Any) -> None:
+    async def _restart(self, island: str, context: Any) -> None:
         launchers = self._launchers_of(island)
         if not launchers:
             await context.abort(
@@ -157,13 +153,15 @@ class Operators:
     def _launchers_of(self, island: str) -> list[_Launcher]:
         return [launcher for launcher in self._launchers if island in launcher.islands]
 
-    async def _find(self, island: str, term: Term, context: Any) -> None:
-        """Aborts a call about an island that is not here."""
+    async def _require_island(self, island: str, term: Term, context: Any) -> None:
+        """Aborts the call if the island is not registered."""
         if island not in term.machine.islands:
-            await context.abort(grpc.StatusCode.NOT_FOUND, _unknown(island, term.machine.islands))
+            await context.abort(
+                grpc.StatusCode.NOT_FOUND, _unknown_island_message(island, term.machine.islands)
+            )
 
     def _dismiss(self, island: str) -> bool:
-        """An island that is gone is not to come back. Returns whether there was one."""
+        """Prevents a departed island from being restarted. Returns whether it was known."""
         known = self._health.dismiss(island)
         for launcher in self._launchers_of(island):
             launcher.commands.put_nowait(pb.LauncherCommand(dismiss=island))
@@ -174,11 +172,11 @@ class Operators:
     async def _supervise(self, _requests: Any, context: Any) -> None:
         await self._trust.require(context, *Role)
         await self._leading(context)
-        launcher = await self._introduced(context)
+        launcher = await self._accept_launcher(context)
         self._launchers.add(launcher)
         tasks = [
-            asyncio.create_task(self._take_parts(launcher, context)),
-            asyncio.create_task(_give_commands(launcher, context)),
+            asyncio.create_task(self._read_launcher(launcher, context)),
+            asyncio.create_task(_write_commands(launcher, context)),
             asyncio.create_task(launcher.ended.wait()),
         ]
         try:
@@ -186,14 +184,15 @@ class Operators:
         finally:
             self._launchers.discard(launcher)
             self._health.deserted(launcher.islands)
-            self._tell_troubles()
-            for reading in self._readings.values():
-                _put(reading, launcher, pb.LogPart(end=True))
+            self._publish_troubles()
+            for log_read in self._log_reads.values():
+                _enqueue_part(log_read, launcher, pb.LogPart(end=True))
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _introduced(self, context: Any) -> _Launcher:
+    async def _accept_launcher(self, context: Any) -> _Launcher:
+        """Reads a launcher's first message and checks that it may speak for the islands named."""
         first = await context.read()
         names = first.islands.names if isinstance(first, pb.LauncherMessage) else []
         if not 0 < len(names) <= MAX_ISLANDS or len(self._launchers) >= MAX_LAUNCHERS:
@@ -207,42 +206,46 @@ class Operators:
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
         return _Launcher(islands=frozenset(names))
 
-    async def _take_parts(self, launcher: _Launcher, context: Any) -> None:
+    async def _read_launcher(self, launcher: _Launcher, context: Any) -> None:
         while isinstance(message := await context.read(), pb.LauncherMessage):
             if message.HasField("news"):
-                self._take_news(launcher, message.news)
+                self._record_news(launcher, message.news)
                 continue
-            reading = self._readings.get(message.part.request)
-            if reading is not None and launcher in reading.launchers:
-                _put(reading, launcher, message.part)
+            log_read = self._log_reads.get(message.part.request)
+            if log_read is not None and launcher in log_read.launchers:
+                _enqueue_part(log_read, launcher, message.part)
 
-    def _take_news(self, launcher: _Launcher, news: pb.LauncherNews) -> None:
-        """Ignores malformed entries, because only displays depend on them."""
+    def _record_news(self, launcher: _Launcher, news: pb.LauncherNews) -> None:
+        """Records a launcher's report. A malformed one is ignored, as only displays use it."""
         with contextlib.suppress(MalformedMessage):
-            told = [supervised_from_pb(one) for one in news.islands]
-            self._health.supervise(one for one in told if one.name in launcher.islands)
-        launcher.troubles = tuple(text[:MAX_TROUBLE] for text in news.troubles[:MOST_TROUBLES])
-        self._tell_troubles()
+            reported = [supervised_from_pb(island) for island in news.islands]
+            self._health.supervise(island for island in reported if island.name in launcher.islands)
+        launcher.troubles = tuple(text[:MAX_TROUBLE] for text in news.troubles[:MAX_TROUBLES])
+        self._publish_troubles()
 
-    def _tell_troubles(self) -> None:
+    def _publish_troubles(self) -> None:
         texts = [text for launcher in self._launchers for text in launcher.troubles]
         self._health.trouble(texts, time.time())
 
     async def _logs(self, request: pb.LogsRequest, context: Any) -> AsyncIterator[pb.LogLines]:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
         term = await self._leading(context)
-        found = {
-            one for one in self._launchers if not request.island or request.island in one.islands
+        sources = {
+            launcher
+            for launcher in self._launchers
+            if not request.island or request.island in launcher.islands
         }
-        if not found:
-            there = term.machine.islands
-            known = there | {name for one in self._launchers for name in one.islands}
+        if not sources:
+            registered = term.machine.islands
+            known = registered | {name for launcher in self._launchers for name in launcher.islands}
             known |= self._health.supervised.keys()
             if request.island and request.island not in known:
-                await context.abort(grpc.StatusCode.NOT_FOUND, _unknown(request.island, known))
+                await context.abort(
+                    grpc.StatusCode.NOT_FOUND, _unknown_island_message(request.island, known)
+                )
             gone = self._health.supervised.get(request.island)
             if gone is not None and gone.tail:
-                yield _kept(gone, request.lines)
+                yield _saved_tail(gone, request.lines)
                 return
             where = f": {gone.log}" if gone is not None and gone.log else " on its own machine"
             await context.abort(
@@ -250,52 +253,52 @@ class Operators:
                 f"no launcher (atoll run) of it is connected; look for its log{where}",
             )
         number = next(self._numbers)
-        reading = _Reading(launchers=set(found), parts=asyncio.Queue(MAX_WAITING))
-        self._readings[number] = reading
+        log_read = _LogRead(launchers=set(sources), parts=asyncio.Queue(MAX_WAITING))
+        self._log_reads[number] = log_read
         try:
-            for launcher in found:
+            for launcher in sources:
                 read = pb.ReadLogs(request=number, what=request)
                 launcher.commands.put_nowait(pb.LauncherCommand(read=read))
-            async for lines in _read_on(reading, None if request.follow else BEFORE_END_S):
+            async for lines in _stream_lines(log_read, None if request.follow else LOG_TIMEOUT_S):
                 yield lines
         finally:
-            del self._readings[number]
-            for launcher in found:
+            del self._log_reads[number]
+            for launcher in sources:
                 ended = pb.LauncherCommand(end=pb.EndLogs(request=number))
                 launcher.commands.put_nowait(ended)
 
 
-def _kept(one: Supervised, lines: int) -> pb.LogLines:
-    """Returns what its launcher sent of an island's log when it ended."""
-    where = f"(its launcher has ended; the whole log is {one.log})"
-    return pb.LogLines(label=one.name, lines=[*one.tail[-max(1, lines) :], where])
+def _saved_tail(island: Supervised, lines: int) -> pb.LogLines:
+    """Returns the log tail that an island's launcher sent when the island ended."""
+    where = f"(its launcher has ended; the whole log is {island.log})"
+    return pb.LogLines(label=island.name, lines=[*island.tail[-max(1, lines) :], where])
 
 
-async def _read_on(reading: _Reading, limit_s: float | None) -> AsyncIterator[pb.LogLines]:
-    while reading.launchers:
+async def _stream_lines(log_read: _LogRead, limit_s: float | None) -> AsyncIterator[pb.LogLines]:
+    while log_read.launchers:
         try:
-            launcher, part = await asyncio.wait_for(reading.parts.get(), limit_s)
+            launcher, part = await asyncio.wait_for(log_read.parts.get(), limit_s)
         except TimeoutError:
             return
         if part.lines.lines:
             yield part.lines
         if part.end:
-            reading.launchers.discard(launcher)
+            log_read.launchers.discard(launcher)
 
 
-async def _give_commands(launcher: _Launcher, context: Any) -> None:
+async def _write_commands(launcher: _Launcher, context: Any) -> None:
     while True:
         await context.write(await launcher.commands.get())
 
 
-def _put(reading: _Reading, launcher: _Launcher, part: pb.LogPart) -> None:
-    if part.end and reading.parts.full():
-        reading.parts.get_nowait()  # that it has ended is to be known
-    if not reading.parts.full():
-        reading.parts.put_nowait((launcher, part))
+def _enqueue_part(log_read: _LogRead, launcher: _Launcher, part: pb.LogPart) -> None:
+    if part.end and log_read.parts.full():
+        log_read.parts.get_nowait()  # make room: the end marker must not be dropped
+    if not log_read.parts.full():
+        log_read.parts.put_nowait((launcher, part))
 
 
-def _unknown(island: str, known: frozenset[str] | set[str]) -> str:
+def _unknown_island_message(island: str, known: frozenset[str] | set[str]) -> str:
     if not known:
         return f"no island '{island}': this job has none at the moment"
     near = nearest(island, known)

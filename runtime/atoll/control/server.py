@@ -1,8 +1,8 @@
-"""The coordinator's gRPC shell: streams in, the machine in the middle, streams out.
+"""The coordinator's gRPC server, which connects peers' streams to `CoordinatorMachine`.
 
-Thread: one asyncio loop, its caller's. Nothing here waits for a peer: what cannot be sent is kept
-in a bounded queue, and a peer whose queue is full loses its stream. While this coordinator does not
-lead (the store says so), it has no machine, and tells everybody who asks where the leader is.
+Thread: the caller's asyncio loop. The server never waits for a peer: outgoing messages go into a
+bounded queue, and a peer whose queue is full loses its stream. A standby has no machine and
+redirects all callers to the leader.
 """
 
 from __future__ import annotations
@@ -19,29 +19,29 @@ from typing import Any, assert_never
 import grpc
 
 from atoll.config import parse_address
-from atoll.control.attached import Attached, parse, write
-from atoll.control.channel import SERVER_OPTIONS, SERVICE, ended_calls
+from atoll.control.attached import PeerStream, parse, write
+from atoll.control.channel import SERVER_OPTIONS, SERVICE, unary_handler, wait_for_call_tasks
 from atoll.control.convert import coordinator_message_to_pb
-from atoll.control.convert_health import tell_health
+from atoll.control.convert_health import add_health
 from atoll.control.convert_status import job_event_to_pb, status_to_pb
 from atoll.control.coordinator_metrics import CoordinatorMetrics
 from atoll.control.diagnosis import Diagnosis
 from atoll.control.differences import Encoder
 from atoll.control.fields import MalformedMessage
-from atoll.control.leading import Leading
+from atoll.control.leading import LeaderLoop
 from atoll.control.operators import Operators
 from atoll.control.server_options import ServerOptions
-from atoll.control.term import Term, Visible
-from atoll.control.trust_calls import Trust
+from atoll.control.term import ServerAction, Term
+from atoll.control.trust_calls import AccessControl
 from atoll.errors import ConfigError
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import (
     Close,
+    Publish,
     Received,
     Send,
     StopRequested,
     StreamLost,
-    Tell,
 )
 from atoll.membership.messages import (
     CoordinatorMessage,
@@ -59,28 +59,28 @@ logger = logging.getLogger(__name__)
 
 OBSERVE_S = 0.1
 KEEP_S = 10.0
-"""The history that the page shows is saved at this interval."""
+"""Interval at which the status page's history is saved."""
 FLUSH_S = 2.0
 """The final message gets this long to reach a peer whose stream is being closed."""
 
 
 class CoordinatorServer:
-    """A coordinator that can live in anybody's loop: `port = await server.start()`, `stop()`."""
+    """A coordinator that runs in the caller's event loop, from `start()` to `stop()`."""
 
     def __init__(self, options: ServerOptions) -> None:
         self._options = options
         self._store = options.store
-        self._leading = Leading(
+        self._leader_loop = LeaderLoop(
             options.coordinator,
             options.store,
             act=self._act,
-            after=self._after,
+            after=self._after_event,
             began=self._begin_term,
-            ended=self._turn_all_away,
+            ended=self._redirect_all,
         )
         self._address = ""
         self.metrics = CoordinatorMetrics(options.coordinator.job)
-        self._trust = Trust(
+        self._access = AccessControl(
             job=options.coordinator.job,
             identity=options.identity,
             authority=options.authority,
@@ -91,27 +91,27 @@ class CoordinatorServer:
         )
         self._overview = Overview(
             options.coordinator.job,
-            expiries=self._trust.expiries,
+            expiries=self._access.expiries,
             on_verdict=self.metrics.observe_verdict,
         )
         self.site = coordinator_site(self._overview.board, self.metrics.registry, options.identity)
-        self._operators = Operators(self._trust, self._term_or_abort, self._overview.health)
-        self._diagnosis = Diagnosis(self._trust, self._term_or_abort)
-        self._streams: dict[int, Attached] = {}
+        self._operators = Operators(self._access, self._term_or_abort, self._overview.health)
+        self._diagnosis = Diagnosis(self._access, self._term_or_abort)
+        self._streams: dict[int, PeerStream] = {}
         self._numbers = itertools.count(1)
         self._encoder = Encoder()
-        self._news = asyncio.Event()
-        self._told = False
+        self._new_event = asyncio.Event()
+        self._status_stale = False
         self._stopping = False
-        self._empty = asyncio.Event()
-        self._began_s = time.monotonic()
-        self._unix_minus_machine_s = time.time() - self._began_s
+        self._all_peers_gone = asyncio.Event()
+        self._started_s = time.monotonic()
+        self._unix_minus_machine_s = time.time() - self._started_s
         self._server: Any = None
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
     def _term(self) -> Term | None:
-        return self._leading.term
+        return self._leader_loop.term
 
     @property
     def machine(self) -> CoordinatorMachine:
@@ -122,10 +122,10 @@ class CoordinatorServer:
         return self._term.machine
 
     async def start(self) -> int:
-        """Listens and returns the port; leads if nobody else can.
+        """Starts listening and returns the port. With an unshared store, also waits to lead.
 
-        Raises ConfigError when the address cannot be used, and when a store of this process alone
-        cannot be read or belongs to another job.
+        Raises ConfigError if the address cannot be used, or if an unshared store cannot be read or
+        belongs to another job.
         """
         try:
             host, port = parse_address(self._options.listen)
@@ -133,37 +133,39 @@ class CoordinatorServer:
             raise ConfigError(f"listen address {self._options.listen!r}: {error}") from None
         self._check_advertised(host)
         if self._options.metrics_port is not None:
-            shown = self._options.metrics_host
-            http = self.serve_http(self._options.metrics_port, shown)
-            scheme = "http" if is_loopback(shown) else "https"
-            logger.info("page and metrics: %s://%s/", scheme, _join(shown, http))
+            http_host = self._options.metrics_host
+            http_port = self.serve_http(self._options.metrics_port, http_host)
+            scheme = "http" if is_loopback(http_host) else "https"
+            logger.info("page and metrics: %s://%s/", scheme, _host_port(http_host, http_port))
         server = grpc.aio.server(options=SERVER_OPTIONS)
         server.add_generic_rpc_handlers((self._handlers(),))
         bound = await self._listen(server, host, port)
         await server.start()
         self._server = server
-        self._address = self._options.advertise or _join(host, bound)
-        leading = asyncio.create_task(self._leading.run(self._address), name="atoll-lead")
+        self._address = self._options.advertise or _host_port(host, bound)
+        leading = asyncio.create_task(self._leader_loop.run(self._address), name="atoll-lead")
         self._tasks = [leading, asyncio.create_task(self._observe())]
         if not self._store.shared:
-            led = asyncio.create_task(self._leading.first.wait())
-            await asyncio.wait([led, leading], return_when=asyncio.FIRST_COMPLETED)
-            led.cancel()
+            first_term = asyncio.create_task(self._leader_loop.first.wait())
+            await asyncio.wait([first_term, leading], return_when=asyncio.FIRST_COMPLETED)
+            first_term.cancel()
             if leading.done():
                 await self.stop()
                 leading.result()
         return bound
 
     def serve_http(self, port: int, host: str) -> int:
-        """Serves metrics, their discovery and the page, and returns the port. Raises
-        ConfigError."""
-        return self.site.listen(host, port, self._options.identity, self._trust.admits)
+        """Serves metrics, service discovery and the status page, and returns the port.
+
+        Raises ConfigError if the address cannot be used.
+        """
+        return self.site.listen(host, port, self._options.identity, self._access.admits)
 
     async def _listen(self, server: Any, host: str, port: int) -> int:
-        gate = self._trust.gate
+        gate = self._access.gate
         try:
             if gate is None:
-                bound: int = server.add_insecure_port(_join(host, port))
+                bound: int = server.add_insecure_port(_host_port(host, port))
             else:
                 server.add_insecure_port(gate.target)
                 bound = await gate.start(host, port)
@@ -172,15 +174,17 @@ class CoordinatorServer:
         if not bound:
             self._close_http()
             raise ConfigError(
-                f"cannot listen on {_join(host, port)}: in use, or not this machine's"
+                f"cannot listen on {_host_port(host, port)}: in use, or not this machine's"
             )
         return bound
 
     async def stop(
         self, message: str = "the coordinator stops", *, hand_over: bool = False
     ) -> None:
-        """Asks every peer to leave, and ends within a few seconds; idempotent. With `hand_over` the
-        job goes on under the next leader."""
+        """Asks every peer to leave and shuts down within a few seconds. Idempotent.
+
+        With `hand_over` the peers stay, and the job continues under the next leader.
+        """
         if self._server is None:
             return
         server, self._server = self._server, None
@@ -188,18 +192,18 @@ class CoordinatorServer:
             self._term.post(StopRequested(message=message))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_S):
-                    await self._empty.wait()
-            self._count()  # The page shows how the job ended.
+                    await self._all_peers_gone.wait()
+            self._refresh_status()  # The page shows how the job ended.
         self._stopping = True
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._wake()
-        self._operators.turn_away()  # these streams end by themselves; else gRPC cancels them aloud
+        self._wake_watchers()
+        self._operators.turn_away()  # otherwise gRPC cancels these streams and logs errors
         await server.stop(grace=2.0)
-        await ended_calls()
-        if self._trust.gate is not None:
-            await self._trust.gate.close()
+        await wait_for_call_tasks()
+        if self._access.gate is not None:
+            await self._access.gate.close()
         self._close_http()
         await self._store.close()
 
@@ -210,30 +214,30 @@ class CoordinatorServer:
     async def wait_stopped(self) -> None:
         """Returns when an operator has stopped the job and all peers have gone. Raises ConfigError
         when the store cannot be used."""
-        empty = asyncio.create_task(self._empty.wait())
+        all_gone = asyncio.create_task(self._all_peers_gone.wait())
         leading = self._tasks[0]
         try:
-            await asyncio.wait([empty, leading], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([all_gone, leading], return_when=asyncio.FIRST_COMPLETED)
             if leading.done():
                 leading.result()
         finally:
-            empty.cancel()
+            all_gone.cancel()
 
     # --- leading, or standing by ------------------------------------------------------------------
 
-    def _turn_all_away(self) -> None:
-        """Tells every connected peer to look for another leader."""
+    def _redirect_all(self) -> None:
+        """Sends NotLeader to every connected peer and closes its stream."""
         self._operators.turn_away()
         for stream in self._streams.values():
             stream.put(self._not_leader())
             self._close(stream.number)
-        self._wake()
+        self._wake_watchers()
 
     def _not_leader(self) -> bytes:
-        # Its own address is not told: it has just ceased to lead.
+        # Never redirect to this coordinator: it has just lost the leadership.
         leader = self._store.leader()
         leader = "" if leader == self._address else leader
-        message = NotLeader(leader=leader, message=_elsewhere(leader))
+        message = NotLeader(leader=leader, message=_standby_message(leader))
         return coordinator_message_to_pb(message).SerializeToString()
 
     def _check_advertised(self, host: str) -> None:
@@ -249,33 +253,33 @@ class CoordinatorServer:
                 f"example {socket.gethostname()}:PORT"
             )
 
-    # --- around the machine -----------------------------------------------------------------------
+    # --- the machine's actions and status ---------------------------------------------------------
 
-    def _act(self, action: Visible) -> None:
+    def _act(self, action: ServerAction) -> None:
         match action:
             case Send(stream=number, message=message):
                 self._send(number, message)
             case Close(stream=number):
                 self._close(number)
-            case Tell(event=job_event):
+            case Publish(event=job_event):
                 logger.info("%s", job_event.message)
                 self.metrics.observe_event(job_event)
                 self._overview.tell(job_event, job_event.at_s + self._unix_minus_machine_s)
-                self._told = True
-                self._wake()
+                self._status_stale = True
+                self._wake_watchers()
             case _:
                 assert_never(action)
 
-    def _after(self) -> None:
-        if self._told:
-            self._told = False
-            self._count()
+    def _after_event(self) -> None:
+        if self._status_stale:
+            self._status_stale = False
+            self._refresh_status()
         if self._term is not None and self._term.machine.stopping and not self._streams:
-            self._empty.set()
+            self._all_peers_gone.set()
 
-    def _wake(self) -> None:
-        self._news.set()
-        self._news = asyncio.Event()
+    def _wake_watchers(self) -> None:
+        self._new_event.set()
+        self._new_event = asyncio.Event()
 
     def _send(self, number: int, message: CoordinatorMessage) -> None:
         stream = self._streams.get(number)
@@ -289,32 +293,33 @@ class CoordinatorServer:
             asyncio.get_running_loop().call_later(FLUSH_S, stream.stuck.set)
 
     async def _observe(self) -> None:
-        known: Term | None = None
-        keep_s = 0.0
+        """Periodically refreshes metrics and the status page, and saves the page's history."""
+        restored_term: Term | None = None
+        next_save_s = 0.0
         while True:
-            self._leading.observe()
-            if self._term is not None and self._term is not known:
-                known = self._term
+            self._leader_loop.observe()
+            if self._term is not None and self._term is not restored_term:
+                restored_term = self._term
                 self._overview.restore(await self._store.kept())
-                keep_s = time.monotonic() + KEEP_S
+                next_save_s = time.monotonic() + KEEP_S
             before_s = time.process_time()
-            self._count()
-            if self._term is not None and time.monotonic() > keep_s:
-                keep_s = time.monotonic() + KEEP_S
+            self._refresh_status()
+            if self._term is not None and time.monotonic() > next_save_s:
+                next_save_s = time.monotonic() + KEEP_S
                 await self._store.keep(self._overview.saved())
-            # With thousands of peers that takes a while.
+            # A refresh is slow with thousands of peers; limit it to 2% of the time.
             await asyncio.sleep(max(OBSERVE_S, 50 * (time.process_time() - before_s)))
 
-    def _count(self) -> None:
+    def _refresh_status(self) -> None:
         status = None
         if self._term is not None:
             status = self._term.machine.status(time.monotonic())
             self._overview.board.links(*self._term.machine.figures())
-        self.metrics.observe(status, len(self._streams), self._leading.changes)
+        self.metrics.observe(status, len(self._streams), self._leader_loop.changes)
         self._overview.observe(
             status,
             leader=self._store.leader(),
-            uptime_s=time.monotonic() - self._began_s,
+            uptime_s=time.monotonic() - self._started_s,
             unix_s=time.time(),
         )
 
@@ -325,54 +330,45 @@ class CoordinatorServer:
     # --- calls ------------------------------------------------------------------------------------
 
     def _handlers(self) -> Any:
-        # Attach parses its messages itself, so that garbage has a name and a count.
+        # Attach parses its own messages, so that malformed ones can be reported and counted.
         return grpc.method_handlers_generic_handler(
             SERVICE,
             {
                 "Attach": grpc.stream_stream_rpc_method_handler(self._attach),
-                "Status": grpc.unary_unary_rpc_method_handler(
-                    self._status,
-                    request_deserializer=pb.StatusRequest.FromString,
-                    response_serializer=pb.StatusReply.SerializeToString,
-                ),
+                "Status": unary_handler(self._status, pb.StatusRequest, pb.StatusReply),
                 "Watch": grpc.unary_stream_rpc_method_handler(
                     self._watch,
                     request_deserializer=pb.WatchRequest.FromString,
                     response_serializer=pb.JobEvent.SerializeToString,
                 ),
-                "Stop": grpc.unary_unary_rpc_method_handler(
-                    self._stop,
-                    request_deserializer=pb.StopRequest.FromString,
-                    response_serializer=pb.StopReply.SerializeToString,
-                ),
+                "Stop": unary_handler(self._stop, pb.StopRequest, pb.StopReply),
                 **self._operators.handlers(),
                 **self._diagnosis.handlers(),
-                **self._trust.handlers(),
+                **self._access.handlers(),
             },
         )
 
     async def _attach(self, _requests: Any, context: Any) -> None:
-        await self._trust.require(context, Role.ISLAND)
+        await self._access.require(context, Role.ISLAND)
         if self._term is None:
             await context.write(self._not_leader())
             return
-        stream = Attached(next(self._numbers), self._term, self._encoder)
+        stream = PeerStream(next(self._numbers), self._term, self._encoder)
         self._streams[stream.number] = stream
-        tasks = [
-            asyncio.create_task(self._read(stream, context)),
-            asyncio.create_task(write(stream, context)),
-            asyncio.create_task(stream.stuck.wait()),
-        ]
+        reader = asyncio.create_task(self._read(stream, context))
+        writer = asyncio.create_task(write(stream, context))
+        stuck = asyncio.create_task(stream.stuck.wait())
+        tasks = [reader, writer, stuck]
         problem: MalformedMessage | None = None
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            if tasks[0] in done and isinstance(tasks[0].exception(), MalformedMessage):
-                problem = tasks[0].exception()  # type: ignore[assignment]
-            elif tasks[2] in done:
+            if reader in done and isinstance(error := reader.exception(), MalformedMessage):
+                problem = error
+            elif stuck in done:
                 logger.warning("a peer took nothing for too long; its stream is ended")
         finally:
-            # Before anything is awaited: gRPC may cancel this call right here, and a loss that the
-            # machine never hears of makes it believe a dead peer rather than a living one.
+            # Report the loss before any await, where gRPC may cancel this call. A machine that
+            # missed the loss would trust this dead peer's reports over a living one's.
             self._streams.pop(stream.number, None)
             stream.term.post(StreamLost(stream=stream.number))
             for task in tasks:
@@ -383,57 +379,57 @@ class CoordinatorServer:
             logger.warning("stream %d: %s", stream.number, problem)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(problem))
 
-    async def _read(self, stream: Attached, context: Any) -> None:
-        caller = self._trust.caller(context)
+    async def _read(self, stream: PeerStream, context: Any) -> None:
+        caller = self._access.caller(context)
         while True:
             data = await context.read()
             if not isinstance(data, bytes):  # EOF
                 return
             messages = parse(data)
             islands = {m.island for m in messages if isinstance(m, Register)}
-            refusals = (self._trust.refuses_island(caller, island) for island in islands)
+            refusals = (self._access.refuses_island(caller, island) for island in islands)
             if refusal := next(filter(None, refusals), ""):
-                word = coordinator_message_to_pb(Refused(message=refusal))
-                stream.put(word.SerializeToString())
+                refused_message = coordinator_message_to_pb(Refused(message=refusal))
+                stream.put(refused_message.SerializeToString())
                 self._close(stream.number)
-                await asyncio.Event().wait()  # until that word is said
+                await asyncio.Event().wait()  # cancelled once the refusal has been sent
             first, *also = messages
             await stream.term.handled(
                 Received(stream=stream.number, message=first, also=tuple(also))
             )
 
     async def _status(self, _request: pb.StatusRequest, context: Any) -> pb.StatusReply:
-        await self._trust.require(context, *Role)
+        await self._access.require(context, *Role)
         now_s = time.monotonic()
         if self._term is not None:
             status = self._term.machine.status(now_s)
-            reply = status_to_pb(status, uptime_s=now_s - self._began_s, now_s=now_s)
-            tell_health(reply, self._overview.health)
+            reply = status_to_pb(status, uptime_s=now_s - self._started_s, now_s=now_s)
+            add_health(reply, self._overview.health)
         else:
             reply = pb.StatusReply(
-                job=self._options.coordinator.job, uptime_s=now_s - self._began_s
+                job=self._options.coordinator.job, uptime_s=now_s - self._started_s
             )
         reply.standby = self._term is None
         reply.leader = self._store.leader()
-        reply.leader_changes = self._leading.changes
+        reply.leader_changes = self._leader_loop.changes
         reply.store = self._store.where
         return reply
 
     async def _watch(self, request: pb.WatchRequest, context: Any) -> AsyncIterator[pb.JobEvent]:
-        await self._trust.require(context, *Role)
+        await self._access.require(context, *Role)
         after = request.after
         term = await self._term_or_abort(context)
         while not self._stopping and self._term is term:
-            news = self._news
+            new_event = self._new_event
             for event in term.machine.events(after):
                 yield job_event_to_pb(event, self._unix_minus_machine_s)
                 after = event.number
-            await news.wait()
+            await new_event.wait()
         if not self._stopping:
             await self._term_or_abort(context)
 
     async def _stop(self, request: pb.StopRequest, context: Any) -> pb.StopReply:
-        await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
+        await self._access.require(context, Role.OPERATOR, Role.COORDINATOR)
         term = await self._term_or_abort(context)
         await term.handled(StopRequested(message=request.message))
         return pb.StopReply()
@@ -441,15 +437,15 @@ class CoordinatorServer:
     async def _term_or_abort(self, context: Any) -> Term:
         if self._term is None:
             leader = self._store.leader()
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, _elsewhere(leader))
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, _standby_message(leader))
             raise AssertionError("abort raises")
         return self._term
 
 
-def _elsewhere(leader: str) -> str:
-    found = f"the leader is at {leader}" if leader else "nobody leads at the moment"
-    return f"this coordinator stands by; {found}"
+def _standby_message(leader: str) -> str:
+    hint = f"the leader is at {leader}" if leader else "nobody leads at the moment"
+    return f"this coordinator stands by; {hint}"
 
 
-def _join(host: str, port: int) -> str:
+def _host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -17,8 +17,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """Names the server's address and its job. metrics_port: 0 is any; None is no metrics over HTTP.
-    advertise: where peers find this coordinator; empty: where it listens."""
+    """The server's job, addresses, store and certificates.
+
+    `advertise` is the address at which peers reach this coordinator, by default `listen`. A
+    `metrics_port` of 0 picks a free port, and None disables HTTP.
+    """
 
     coordinator: CoordinatorOptions
     listen: str = "127.0.0.1:0"
@@ -27,18 +30,19 @@ class ServerOptions:
     metrics_port: int | None = None
     metrics_host: str = "127.0.0.1"
     identity: Identity | None = None
-    """This turns on TLS: callers need certificates of the job."""
+    """Enables TLS. Callers then need a certificate of the job."""
     authority: Authority | None = None
-    """With it, joiners get certificates for tokens."""
+    """Lets joiners exchange tokens for certificates."""
     remembered: Remembered | None = None
-    """That authority's record of revocations and used tokens; None: only the store has one."""
+    """The authority's record of revocations and used tokens. If None, only the store keeps them."""
 
 
 def job_options(job: str, min_islands: int, busy_s: float) -> CoordinatorOptions:
     """Returns the options of a coordinator that runs behind gRPC.
 
-    Native code finds frozen processes there: links fall silent, and pings go unanswered. A process
-    that only misses heartbeats or a fence is holding the interpreter lock, and gets `busy_s`.
+    In that setting native code detects frozen processes, by silent links and unanswered pings. A
+    process that only misses heartbeats or a fence is holding the interpreter lock, and gets
+    `busy_s`.
     """
     return CoordinatorOptions(
         job=job, min_islands=min_islands, heartbeat_timeout_s=busy_s, fence_timeout_s=busy_s

@@ -1,8 +1,8 @@
-"""A peer's stream to the coordinator: one at a time, what is said on it, what is heard.
+"""The peer's end of its gRPC stream to the coordinator. At most one stream is open at a time.
 
-Thread: the control thread's loop. It owns the stream's task and the queue of what is still to be
-said; a stream that ends says so once, as StreamLost, and whoever owns this decides when to open the
-next one. docs/threads.md.
+Thread: the control thread's loop, which owns the stream's task and the outgoing queue. The end of a
+stream is reported once, as StreamLost, and the owner decides when to open the next. See
+docs/threads.md.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from atoll.control.channel import SERVICE, open_channel, say
+from atoll.control.channel import SERVICE, open_channel, write_messages
 from atoll.control.differences import Incoming
 from atoll.control.fields import MalformedMessage
 from atoll.membership.messages import PeerMessage
-from atoll.membership.peer_events import Heard, StreamLost, StreamUp
+from atoll.membership.peer_events import MessageReceived, StreamLost, StreamUp
 from atoll.pb import control_pb2 as pb
 
 if TYPE_CHECKING:
@@ -33,24 +33,23 @@ FLUSH_S = 1.0
 
 
 class CoordinatorStream:
-    """Reports StreamUp, Heard and finally StreamLost to `on_event`."""
+    """Reports `StreamUp`, each `MessageReceived` and finally `StreamLost` to `on_event`."""
 
     def __init__(
         self,
         coordinator: str,
-        on_event: Callable[[StreamUp | Heard | StreamLost], None],
+        on_event: Callable[[StreamUp | MessageReceived | StreamLost], None],
         wanted: Callable[[], bool],
         identity: Identity | None = None,
     ) -> None:
-        """coordinator: HOST:PORT of the first one. `wanted`: whether a stream is to be opened when
-        it is due."""
+        """Starts with `coordinator` (HOST:PORT). A stream opens only while `wanted()` is true."""
         self._identity = identity
         self._coordinator = coordinator
         self._on_event = on_event
         self._wanted = wanted
         self._outgoing: asyncio.Queue[PeerMessage] = asyncio.Queue()
         self._task: asyncio.Task[None] | None = None
-        self._due: asyncio.TimerHandle | None = None
+        self._reopen_timer: asyncio.TimerHandle | None = None
         self._failure: BaseException | None = None
 
     def say(self, message: PeerMessage) -> None:
@@ -59,35 +58,34 @@ class CoordinatorStream:
 
     def open(self) -> None:
         """Opens a stream now, if one is wanted."""
-        self._due = None
+        self._reopen_timer = None
         if self._wanted():
             self._outgoing = asyncio.Queue()
-            self._task = asyncio.create_task(self._talk(self._outgoing))
-            self._task.add_done_callback(self._over)
+            self._task = asyncio.create_task(self._run_stream(self._outgoing))
+            self._task.add_done_callback(self._on_task_done)
 
     def check(self) -> None:
         """Raises an unexpected error of the stream's task, which would otherwise go unnoticed."""
         if self._failure is not None:
             raise self._failure
 
-    def _over(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             self._failure = task.exception()
 
     def reopen(self, at_s: float, coordinator: str) -> None:
-        """Gives up the stream, if there is one, and opens another to `coordinator` at `at_s`
-        (monotonic seconds)."""
+        """Abandons the current stream and opens one to `coordinator` at monotonic time `at_s`."""
         self._coordinator = coordinator
         if self._task is not None:
             self._task.cancel()
             self._task = None
         delay_s = max(0.0, at_s - time.monotonic())
-        self._due = asyncio.get_running_loop().call_later(delay_s, self.open)
+        self._reopen_timer = asyncio.get_running_loop().call_later(delay_s, self.open)
 
     async def close(self) -> None:
-        """Ends the stream for good, after at most FLUSH_S for what is still to be said."""
-        if self._due is not None:
-            self._due.cancel()
+        """Closes the stream permanently, after up to `FLUSH_S` for the queued messages."""
+        if self._reopen_timer is not None:
+            self._reopen_timer.cancel()
         await self._flush()
         if self._task is not None:
             self._task.cancel()
@@ -101,9 +99,9 @@ class CoordinatorStream:
             async with asyncio.timeout(FLUSH_S):
                 while not self._outgoing.empty() and not task.done():
                     await asyncio.sleep(0.005)
-                await asyncio.sleep(0.01)  # for the message that was taken last
+                await asyncio.sleep(0.01)  # lets the writer finish the last message
 
-    async def _talk(self, outgoing: asyncio.Queue[PeerMessage]) -> None:
+    async def _run_stream(self, outgoing: asyncio.Queue[PeerMessage]) -> None:
         """Runs one stream, from its opening to its end."""
         message = "the coordinator closed it"
         async with open_channel(self._coordinator, self._identity) as channel:
@@ -114,9 +112,9 @@ class CoordinatorStream:
             )
             call = attach()
             self._on_event(StreamUp())
-            writer = asyncio.create_task(say(call, outgoing))
+            writer = asyncio.create_task(write_messages(call, outgoing))
             try:
-                await self._listen(call)
+                await self._read_messages(call)
             except (grpc.RpcError, MalformedMessage) as error:
                 code = error.code() if isinstance(error, grpc.aio.AioRpcError) else None
                 message = code.name.lower() if code else str(error)
@@ -129,13 +127,13 @@ class CoordinatorStream:
             self._task = None
             self._on_event(StreamLost(message=message))
 
-    async def _listen(self, call: Any) -> None:
+    async def _read_messages(self, call: Any) -> None:
         incoming = Incoming()
         while True:
             message = await call.read()
             if not isinstance(message, pb.CoordinatorMessage):  # EOF
                 return
-            for one in (message, *message.also):
-                self._on_event(Heard(message=incoming.decode(one)))
+            for part in (message, *message.also):
+                self._on_event(MessageReceived(message=incoming.decode(part)))
                 if self._task is not asyncio.current_task():
                     return  # the message caused a reconnect

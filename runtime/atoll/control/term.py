@@ -1,9 +1,9 @@
-"""One term of a leading coordinator: the machine, fed one event after the other, and its store.
+"""One term of a leading coordinator: feeds events to the machine and persists its snapshots.
 
-Thread: the coordinator's loop. What a snapshot says is in the store before any later action is
-carried out, and no event is looked at meanwhile. When the store fails or the leadership is lost the
-term ends: the machine has decided what nobody may know of, so it is thrown away, and the next one
-begins with what the store says. To peers that is a coordinator that was killed and came back.
+Thread: the coordinator's loop. A snapshot is stored before any later action is executed, and no
+event is handled meanwhile. The term ends when the store fails or the leadership is lost. The
+machine may then hold decisions that were never stored, so it is discarded, and the next term starts
+from the store. To peers this looks like a coordinator that crashed and restarted.
 """
 
 from __future__ import annotations
@@ -18,60 +18,59 @@ from atoll.membership.events import (
     Close,
     CoordinatorEvent,
     Persist,
+    Publish,
     Send,
-    Tell,
     Tick,
-    decides,
+    is_binding,
 )
 from atoll.store import Deposed, Store
 
 TICK_S = 0.05
 
-Visible = Send | Close | Tell
+ServerAction = Send | Close | Publish
 
 
 class Term:
-    """`post` from the loop, `run` once."""
+    """An event queue in front of a `CoordinatorMachine`. Call `run` once."""
 
     def __init__(
         self,
         machine: CoordinatorMachine,
         store: Store,
-        act: Callable[[Visible], None],
+        act: Callable[[ServerAction], None],
         after: Callable[[], None],
     ) -> None:
-        """`act` is called for each action in order, but for those that are the store's; `after`
-        when all actions of an event have been carried out."""
+        """Calls `act` for each action except Persist, and `after` once an event is handled."""
         self.machine = machine
         self._store = store
         self._act = act
         self._after = after
         self._events: deque[tuple[CoordinatorEvent, asyncio.Event | None]] = deque([(Tick(), None)])
-        self._some = asyncio.Event()
-        self._some.set()
-        self._over = False
+        self._has_events = asyncio.Event()
+        self._has_events.set()
+        self._ended = False
 
     def post(self, event: CoordinatorEvent) -> None:
         """Queues an event behind the earlier ones."""
-        if not self._over:
+        if not self._ended:
             self._events.append((event, None))
-            self._some.set()
+            self._has_events.set()
 
     async def handled(self, event: CoordinatorEvent) -> None:
-        """Posts and waits for its turn to be over: a peer is not read faster than it is heard."""
-        if not self._over:
+        """Queues an event and waits until it is handled, which applies backpressure to peers."""
+        if not self._ended:
             done = asyncio.Event()
             self._events.append((event, done))
-            self._some.set()
+            self._has_events.set()
             await done.wait()
 
     async def run(self) -> None:
-        """Never returns. Raises StoreUnavailable or Deposed at the end of the term."""
+        """Handles events until the term ends, then raises StoreUnavailable or Deposed."""
         ticker = asyncio.create_task(self._tick(), name="atoll-coordinator-tick")
         try:
             while True:
-                await self._some.wait()
-                self._some.clear()
+                await self._has_events.wait()
+                self._has_events.clear()
                 while self._events:
                     event, done = self._events.popleft()
                     try:
@@ -80,7 +79,7 @@ class Term:
                         if done is not None:
                             done.set()
         finally:
-            self._over = True
+            self._ended = True
             ticker.cancel()
             for _, done in self._events:
                 if done is not None:
@@ -94,19 +93,19 @@ class Term:
                 self.post(Tick())
 
     async def _handle(self, event: CoordinatorEvent) -> None:
-        self._check()
+        self._check_leadership()
         actions = self.machine.handle(event, time.monotonic())
-        if any(map(decides, actions)) and not any(isinstance(a, Persist) for a in actions):
+        if any(map(is_binding, actions)) and not any(isinstance(a, Persist) for a in actions):
             await self._store.confirm()
         for action in actions:
             if isinstance(action, Persist):
                 await self._store.save(action.snapshot)
             else:
-                self._check()
+                self._check_leadership()
                 self._act(action)
         self._after()
 
-    def _check(self) -> None:
+    def _check_leadership(self) -> None:
         reason = self._store.lost()
         if reason:
             raise Deposed(reason)

@@ -1,4 +1,4 @@
-"""Calls of a coordinator with certificates: enroll and revoke; and who may call what.
+"""Authorization of the coordinator's calls, and the Enroll and Revoke handlers.
 
 Thread: the coordinator's loop.
 """
@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from atoll.config import nearest
+from atoll.control.channel import unary_handler
 from atoll.control.gate import Caller, Gate
+from atoll.errors import ConfigError
 from atoll.membership.events import Redeem, Revoke
 from atoll.pb import control_pb2 as pb
 from atoll.trust.enrollment import Enrollment, EnrollmentRefused, admit, certify, refuse_void
@@ -30,12 +32,12 @@ if TYPE_CHECKING:
     from atoll.trust.authority import Authority
     from atoll.trust.identity import Identity
 
-LAST_WORD_S = 1.0
+DISCONNECT_DELAY_S = 1.0
 
 
-class Trust:
-    """Authorizes calls, and enrolls and revokes islands. Without an identity everybody may call
-    everything, and nobody can be enrolled."""
+class AccessControl:
+    """Authorizes calls, and enrolls and revokes islands. Without an identity, all calls are allowed
+    and enrollment is unavailable."""
 
     def __init__(
         self,
@@ -48,20 +50,22 @@ class Trust:
         leading: Callable[[Any], Awaitable[Term]],
         on_refused: Callable[[str], None],
     ) -> None:
-        """leading: the term, or the call is aborted. Raises ConfigError for an identity that cannot
-        work."""
+        """Creates the gate if there is an identity. Raises ConfigError if that is unusable.
+
+        `leading` returns the current term, or aborts the call on a standby.
+        """
         self._job = job
         self._authority = authority
         self._remembered = remembered or Remembered(None)
         self._term = term
         self._leading = leading
         self._on_refused = on_refused
-        self._ends_s = math.inf
+        self._expires_s = math.inf
         self._enrolled: set[str] = set()  # names that tokens were used for
         self.gate: Gate | None = None
         if identity is not None:
             holder = identity.checked(datetime.now(UTC))
-            self._ends_s = identity.ends_s
+            self._expires_s = identity.ends_s
             _require_coordinator(holder.role, holder.job, job)
             self.gate = Gate(
                 identity,
@@ -74,37 +78,31 @@ class Trust:
     def handlers(self) -> dict[str, Any]:
         """Returns gRPC's handlers by method name."""
         return {
-            "Enroll": grpc.unary_unary_rpc_method_handler(
-                self.enroll,
-                request_deserializer=pb.EnrollRequest.FromString,
-                response_serializer=pb.EnrollReply.SerializeToString,
-            ),
-            "Revoke": grpc.unary_unary_rpc_method_handler(
-                self.revoke,
-                request_deserializer=pb.RevokeRequest.FromString,
-                response_serializer=pb.RevokeReply.SerializeToString,
-            ),
+            "Enroll": unary_handler(self.enroll, pb.EnrollRequest, pb.EnrollReply),
+            "Revoke": unary_handler(self.revoke, pb.RevokeRequest, pb.RevokeReply),
         }
 
     def caller(self, context: Any) -> Caller | None:
-        """Returns who calls; None: this coordinator asks for no certificates."""
+        """Returns the caller, or None if this coordinator does not use certificates."""
         return None if self.gate is None else self.gate.caller(context.peer())
 
     def expiries(self) -> dict[str, float]:
-        """Returns when the certificates end that islands and this coordinator use now (Unix
-        time)."""
+        """Returns the Unix expiry times of the coordinator's and connected islands'
+        certificates."""
         if self.gate is None:
             return {}
-        found = {COORDINATOR: self._ends_s}
+        by_name = {COORDINATOR: self._expires_s}
         for caller in self.gate.callers:
             if caller.holder is not None and caller.is_a(Role.ISLAND):
                 name = caller.holder.name
-                found[name] = min(caller.valid_until_s, found.get(name, math.inf))
-        return found
+                by_name[name] = min(caller.valid_until_s, by_name.get(name, math.inf))
+        return by_name
 
     def admits(self, der: bytes) -> bool:
-        """Returns whether who shows this certificate, which TLS has verified, may look at the job.
-        For HTTP: any thread."""
+        """Returns whether a certificate, already verified by TLS, may view the job over HTTP.
+
+        May be called from any thread.
+        """
         from cryptography import x509
 
         certificate = x509.load_der_x509_certificate(der)
@@ -120,7 +118,7 @@ class Trust:
         return False
 
     def refuses_island(self, caller: Caller | None, island: str) -> str:
-        """Returns why a caller may not be an island of this name; empty: it may."""
+        """Returns why a caller may not act as this island, or "" if it may."""
         if caller is None or (caller.holder is not None and speaks_for(caller.holder, island)):
             return ""
         self._on_refused("name")
@@ -144,6 +142,7 @@ class Trust:
         )
 
     async def enroll(self, request: pb.EnrollRequest, context: Any) -> pb.EnrollReply:
+        """Signs a joiner's certificate in exchange for a valid, unused token."""
         authority = self._authority
         if authority is None:
             await context.abort(
@@ -156,7 +155,7 @@ class Trust:
         now = datetime.now(UTC)
         try:
             admission = admit(enrollment, authority, job=self._job, now=now)
-            # Before the token is spent: a request that cannot be signed costs nothing.
+            # Sign first, so that an invalid request does not use up the token.
             certificate = certify(enrollment, admission, authority, now=now)
             key = hashlib.sha256(request.request).hexdigest()
             token = admission.token
@@ -179,14 +178,15 @@ class Trust:
             raise AssertionError("abort raises") from None
         return pb.EnrollReply(certificate=certificate, authorities=authority.pem)
 
-    def _refuse_used(self, by: str | None, key: str) -> None:
-        """Raises EnrollmentRefused for a token that came with another key before."""
-        if by not in (None, key):
+    def _refuse_used(self, redeemed_with: str | None, key: str) -> None:
+        """Raises EnrollmentRefused if the token was already redeemed with another key."""
+        if redeemed_with not in (None, key):
             raise EnrollmentRefused(
                 "used", "the token was used already; ask the operator for another one"
             )
 
     async def revoke(self, request: pb.RevokeRequest, context: Any) -> pb.RevokeReply:
+        """Revokes a name's certificates and tokens, and expels the islands that use them."""
         await self.require(context, Role.OPERATOR, Role.COORDINATOR)
         term = await self._leading(context)
         if request.name in (Role.OPERATOR.value, Role.COORDINATOR.value):
@@ -196,7 +196,7 @@ class Trust:
                 "more. If its key has leaked, make a new authority (atoll certs init, in a new "
                 "folder) and start the job with that",
             )
-        known = self._names(term)
+        known = self._known_names(term)
         if not request.anyway and request.name not in known:
             near = nearest(request.name, known)
             hint = f", did you mean '{near}'?" if near else ""
@@ -211,14 +211,14 @@ class Trust:
         now_s = time.time()
         self._remembered.revoke(request.name, now_s)
         await term.handled(Revoke(name=request.name, islands=frozenset(islands), unix_s=now_s))
-        if self.gate is not None:  # nobody new comes in; who is there hears why it is put out
-            asyncio.get_running_loop().call_later(LAST_WORD_S, self.gate.put_out)
+        if self.gate is not None:  # delayed, so that expelled peers still receive the reason
+            asyncio.get_running_loop().call_later(DISCONNECT_DELAY_S, self.gate.disconnect_revoked)
         return pb.RevokeReply(islands=islands)
 
-    def _names(self, term: Term) -> set[str]:
-        """Returns the known names in islands' certificates."""
+    def _known_names(self, term: Term) -> set[str]:
+        """Returns the certificate names of all islands that this job has seen."""
         islands = {*term.machine.islands, *term.machine.seen_islands}
-        return self._enrolled | {name for one in islands for name in may_speak_for(one)}
+        return self._enrolled | {name for island in islands for name in may_speak_for(island)}
 
     def _is_revoked(self, caller: Caller) -> bool:
         if caller.holder is None:
@@ -227,24 +227,22 @@ class Trust:
         return issued_s <= self._revoked().get(caller.holder.name, 0.0)
 
     def _revoked(self) -> dict[str, float]:
-        """Returns each revoked name's time of revocation, from the job's state and the
-        authority's."""
-        term, found = self._term(), dict(self._remembered.revoked)
-        # Copies, for `admits` may ask while the coordinator's loop revokes.
+        """Returns each name's latest revocation time, from the job's state and the authority's."""
+        term, latest = self._term(), dict(self._remembered.revoked)
+        # Iterate over copies: `admits` may run on another thread during a revocation.
         for name, at_s in {} if term is None else dict(term.machine.revoked).items():
-            found[name] = max(at_s, found.get(name, 0.0))
-        return found
+            latest[name] = max(at_s, latest.get(name, 0.0))
+        return latest
 
 
-def _require_coordinator(role: Role, own: str, job: str) -> None:
-    from atoll.errors import ConfigError
-
+def _require_coordinator(role: Role, certificate_job: str, job: str) -> None:
     if role is not Role.COORDINATOR:
         raise ConfigError(
             f"the certificate is that of an {role.value}; a coordinator needs its own: the folder "
             "'coordinator' that atoll certs init makes"
         )
-    if own != job:
+    if certificate_job != job:
         raise ConfigError(
-            f"the certificate is of job '{own}', this is job '{job}'; name the same with --job"
+            f"the certificate is of job '{certificate_job}', this is job '{job}'; "
+            "name the same with --job"
         )

@@ -1,4 +1,6 @@
-"""The membership protocol as pure state machines: no socket, no clock, no thread.
+"""The membership protocol as pure state machines, without sockets, clocks or threads.
 
-`messages` holds the words both sides speak, `coordinator` and `peer` the two machines.
+Start with `messages`, which defines the protocol. `coordinator` and `peer` are the two state
+machines, and `view_change` is the coordinator's central algorithm. `atoll.control` runs the
+machines over gRPC; `atoll.sim` runs them in a simulation. See docs/membership.md.
 """

@@ -1,4 +1,4 @@
-"""Collects the members' answers to a fence, which say how far each has come."""
+"""Validates and collects the members' answers to a fence, which carry their op counters."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ from atoll.membership.state import State
 
 
 def on_fenced(state: State, peer: Peer, message: Fenced) -> None:
+    """Records a peer's answer, ignores a stale one, and expels a peer whose answer is
+    impossible."""
     change = state.views.change
-    asked = change is not None and change.phase is Phase.FENCE
+    fencing = change is not None and change.phase is Phase.FENCE
     if message.attempt == UNASKED:
-        # It stays frozen until it installs a view. Were one under way to it, it would go on there.
+        # The peer stays frozen only until it installs a view, so its counters are stale if a newer
+        # view is already on its way.
         if message.epoch != state.newest.view.epoch:
             return
-    elif not asked or message.attempt != state.views.attempt:
-        return  # late
+    elif not fencing or message.attempt != state.views.attempt:
+        return  # answers an earlier attempt
     if message.epoch and not any(
         entry.view.epoch == message.epoch and entry.view.members for entry in state.views.issued
     ):
@@ -26,7 +29,7 @@ def on_fenced(state: State, peer: Peer, message: Fenced) -> None:
         return
     if message.attempt == UNASKED:
         peer.frozen = message
-    if change is not None and asked and peer.id in change.waiting:
+    if change is not None and fencing and peer.id in change.waiting:
         if message.attempt == UNASKED and change.kind is not ChangeKind.ABORT:
             return
         change.waiting.discard(peer.id)

@@ -4,7 +4,8 @@
     for action in machine.handle(Received(stream=1, message=Register(...)), now_s=0.0):
         ...  # Send, Close, Persist, Tell
 
-Actions are to be carried out in order; a Persist before those that follow it. docs/membership.md.
+The caller executes the actions in order, and completes a Persist before it starts the next action.
+See docs/membership.md.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ class CoordinatorMachine:
     def __init__(
         self, options: CoordinatorOptions, *, secret: bytes, snapshot: Snapshot | None = None
     ) -> None:
-        """`secret`: 32 random bytes for the data plane; a snapshot brings its own."""
+        """Starts a new job, or resumes one from `snapshot`.
+
+        `secret` is 32 random bytes for the data plane. A snapshot's secret takes precedence.
+        """
         self._state = State(options, secret, snapshot)
         self._reports = Reports()
         self._last_s: float | None = None
@@ -87,7 +91,7 @@ class CoordinatorMachine:
             self._state.dirty = True
 
     def handle(self, event: CoordinatorEvent, now_s: float) -> list[CoordinatorAction]:
-        """Returns what to do about an event at `now_s`, seconds of a clock that never goes back."""
+        """Applies an event at the monotonic time `now_s` and returns the resulting actions."""
         state = self._state
         self._set_clock(now_s)
         match event:
@@ -121,7 +125,7 @@ class CoordinatorMachine:
             actions.insert(0, Persist(snapshot=state.snapshot()))
         return actions
 
-    # --- questions --------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     @property
     def view(self) -> View:
@@ -150,21 +154,21 @@ class CoordinatorMachine:
 
     @property
     def revoked(self) -> Mapping[str, float]:
-        """Maps a name to the Unix time up to which its certificates and tokens are void."""
+        """Maps a name to the Unix time up to which its certificates and tokens are revoked."""
         return self._state.trust.revoked
 
     @property
     def islands(self) -> frozenset[str]:
-        """Names of those of which a peer is registered."""
+        """Names of the islands that have at least one registered peer."""
         return frozenset(self._state.islands)
 
     @property
     def seen_islands(self) -> tuple[str, ...]:
-        """Names of those that have been members, the latest last."""
+        """Names of the islands that have ever been members, most recent last."""
         return tuple(self._state.history.names)
 
     def holds_alone(self, island: str) -> bool:
-        """Whether the shared state is lost with this island."""
+        """Returns whether this island is the only holder of a trained state."""
         state = self._state
         own = {peer.id for peer in state.islands[island].peers.values()}
         return (
@@ -172,11 +176,11 @@ class CoordinatorMachine:
         )
 
     def events(self, after: int) -> list[JobEvent]:
-        """Returns the kept events whose number is greater than `after`."""
+        """Returns the retained events whose number is greater than `after`."""
         return [event for event in self._state.history.events if event.number > after]
 
     def status(self, now_s: float) -> JobStatus:
-        """Returns what the job looks like now."""
+        """Returns the current status of the job."""
         state = self._state
         return JobStatus(
             job=state.options.job,
@@ -191,7 +195,7 @@ class CoordinatorMachine:
             departures=dict(state.history.departures),
             islands=tuple(state.history.names),
             shards=state.shards,
-            departed=dict(state.history.ends.known),
+            departed=dict(state.history.departure_log.known),
             relayed=state.relays.all,
             unreached=state.relays.unreached,
             complete=state.job.complete,
@@ -199,27 +203,27 @@ class CoordinatorMachine:
         )
 
     def figures(self) -> tuple[int, Mapping[tuple[PeerId, PeerId], LinkFigures]]:
-        """Returns what was measured of links, and a number that grows when it changes."""
+        """Returns a version that grows with every update, and the measured link figures."""
         return self._state.measuring.version, self._state.measuring.figures
 
     def measuring(self) -> tuple[int, bool]:
-        """Returns how many measurements were begun, and whether one is under way or asked for."""
+        """Returns the number of measurements so far, and whether one is running or requested."""
         state = self._state
         return state.measuring.count, state.measuring.running is not None or state.measuring.asked
 
     def _peer_status(self, peer: Peer, now_s: float) -> PeerStatus:
         if peer.leaving:
-            name = "leaving"
+            label = "leaving"
         elif peer.draining:
-            name = "draining"
+            label = "draining"
         elif self._state.is_member(peer.id):
-            name = "member"
+            label = "member"
         else:
             complete = self._state.islands[peer.info.island].complete
-            name = "ready" if peer.ready and complete else "registered"
+            label = "ready" if peer.ready and complete else "registered"
         return PeerStatus(
             info=peer.info,
-            state=name,
+            state=label,
             heard_ago_s=max(0.0, now_s - peer.heard_s),
             connected=peer.stream is not None,
             report=peer.report,
@@ -230,22 +234,23 @@ class CoordinatorMachine:
     # --- events -----------------------------------------------------------------------------------
 
     def _set_clock(self, now_s: float) -> None:
-        """A long gap is the coordinator's own pause, which nobody else is to be blamed for."""
+        """Advances the clock. A long gap means that the coordinator itself stalled, so it does not
+        count against any deadline."""
         state = self._state
         if self._last_s is None:
-            for peer in state.peers.values():  # restored: their grace begins now
+            for peer in state.peers.values():  # the grace period of restored peers starts now
                 peer.heard_s = peer.lost_s = now_s
-            state.look_at_all(now_s)
+            state.schedule_deadline_check(now_s)
             for island in state.islands.values():
                 island.since_s = now_s
                 island.leaving_s = None if island.end is None else now_s
         elif now_s - self._last_s > state.options.stall_s:
-            self._forgive(now_s - self._last_s)
+            self._postpone_deadlines(now_s - self._last_s)
         self._last_s = state.now_s = now_s
 
-    def _forgive(self, gap_s: float) -> None:
+    def _postpone_deadlines(self, gap_s: float) -> None:
         state = self._state
-        state.look_at_all(state.now_s)
+        state.schedule_deadline_check(state.now_s)
         for peer in state.peers.values():
             peer.heard_s += gap_s
             if peer.lost_s is not None:
@@ -285,7 +290,7 @@ class CoordinatorMachine:
                 state.lose(peer, Departure.PROTOCOL, "it registered twice on one connection")
             case Listening(endpoints=endpoints):
                 if peer.listening_s is None or endpoints != peer.info.endpoints:
-                    state.look_at_all(state.now_s + state.options.join_timeout_s)
+                    state.schedule_deadline_check(state.now_s + state.options.join_timeout_s)
                     state.set_info(peer, endpoints=endpoints)
                     state.directory.changed = True
                 if peer.listening_s is None:
@@ -343,7 +348,7 @@ class CoordinatorMachine:
         state = self._state
         peer.leaving = reason
         state.shortlists.departing.add(peer.info.island)
-        state.look_at_all(state.now_s)
+        state.schedule_deadline_check(state.now_s)
         island = state.islands[peer.info.island]
         if island.leaving_s is None:
             island.leaving_s = state.now_s
@@ -352,8 +357,8 @@ class CoordinatorMachine:
         on_leave(state, peer)
         outgoing = any(peer is p for p in state.outgoing())
         if state.job.stopping or not (state.is_member(peer.id) or outgoing):
-            said = state.job.stopping or peer.left("it left before it was a member")
-            state.depart(peer, reason, said)
+            message = state.job.stopping or peer.left("it left before it was a member")
+            state.depart(peer, reason, message)
 
     def _lose_stream(self, stream: int) -> None:
         state = self._state
@@ -363,7 +368,9 @@ class CoordinatorMachine:
             return
         peer.stream = None
         peer.lost_s = state.now_s
-        state.look_at_all(state.now_s + (0.0 if peer.leaving else state.options.reconnect_grace_s))
+        state.schedule_deadline_check(
+            state.now_s + (0.0 if peer.leaving else state.options.reconnect_grace_s)
+        )
         if state.job.stopping:
             state.depart(peer, Departure.STOPPED, state.job.stopping)
 
@@ -372,7 +379,7 @@ class CoordinatorMachine:
         if state.job.stopping:
             return
         state.job.stopping = message or "stopped by the operator"
-        state.tell("stopping", state.job.stopping)
+        state.publish("stopping", state.job.stopping)
         for peer in list(state.peers.values()):
             if peer.stream is None:
                 state.depart(peer, Departure.STOPPED, state.job.stopping)

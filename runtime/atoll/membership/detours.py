@@ -1,8 +1,8 @@
-"""A peer's part in relays: through whom it reaches whom, and whom it brings together.
+"""The peer's side of relaying: which relays it uses, and which pairs it relays for.
 
-Part of the peer's machine, pure as that is. Everybody hears the same list of relayed pairs
-(`atoll.membership.relays` makes it). The younger of a pair asks the relay for the older one; the
-relay lets it, because both know a ticket that only peers of this job can make.
+Part of `PeerMachine`. All peers receive the same list of relayed pairs from
+`atoll.membership.relays`. The younger peer of a pair asks the relay to connect it to the older one,
+and authorizes the request with a ticket that only peers of this job can compute.
 """
 
 from __future__ import annotations
@@ -16,42 +16,46 @@ from atoll.membership.peer_events import Carry, Detour, PeerAction
 
 
 def ticket(secret: bytes, relayed: Relayed) -> bytes:
-    """32 bytes. HMAC-SHA256 (RFC 2104) with the job's secret, which they do not give away: they
-    travel in the clear."""
+    """Returns the 32-byte ticket of a relayed pair.
+
+    Tickets travel in the clear, so they are an HMAC-SHA256 (RFC 2104) that does not reveal the
+    job's secret.
+    """
     pair = b"".join(sorted((relayed.one, relayed.other)))
     return hmac.digest(secret, b"atoll relay 1" + pair + relayed.relay, hashlib.sha256)
 
 
 class Detours:
-    """Thread: none of its own; belongs to the peer's machine."""
+    """The relayed links that this peer takes part in, as an endpoint or as the relay."""
 
     def __init__(self, peer: PeerId, *, act: Callable[[PeerAction], None]) -> None:
         self._peer = peer
         self._act = act
-        self._ways: dict[PeerId, tuple[PeerInfo, Detour]] = {}
+        self._detours: dict[PeerId, tuple[PeerInfo, Detour]] = {}
         self._carried: dict[tuple[PeerId, PeerId], bytes] = {}
 
     def plan(self, relayed: Iterable[Relayed], listed: Iterable[PeerInfo], secret: bytes) -> None:
-        """Takes in what the coordinator has told last; of peers that do not listen, nothing."""
+        """Applies the coordinator's latest relay assignments, skipping those with unlisted
+        peers."""
         infos = {info.id: info for info in listed}
-        self._ways.clear()
+        self._detours.clear()
         carried: dict[tuple[PeerId, PeerId], bytes] = {}
-        for one in relayed:
-            if not {one.one, one.other, one.relay} <= infos.keys():
+        for entry in relayed:
+            if not {entry.one, entry.other, entry.relay} <= infos.keys():
                 continue
-            if self._peer == one.relay:
-                carried[one.one, one.other] = ticket(secret, one)
-            elif self._peer in (one.one, one.other):
-                peer = one.other if self._peer == one.one else one.one
-                detour = Detour(relay=one.relay, ticket=ticket(secret, one))
-                self._ways[peer] = (infos[one.relay], detour)
+            if self._peer == entry.relay:
+                carried[entry.one, entry.other] = ticket(secret, entry)
+            elif self._peer in (entry.one, entry.other):
+                peer = entry.other if self._peer == entry.one else entry.one
+                detour = Detour(relay=entry.relay, ticket=ticket(secret, entry))
+                self._detours[peer] = (infos[entry.relay], detour)
         for pair in self._carried.keys() - carried.keys():
             self._act(Carry(one=pair[0], other=pair[1], ticket=b""))
-        for pair, shown in carried.items():
-            if self._carried.get(pair) != shown:
-                self._act(Carry(one=pair[0], other=pair[1], ticket=shown))
+        for pair, pair_ticket in carried.items():
+            if self._carried.get(pair) != pair_ticket:
+                self._act(Carry(one=pair[0], other=pair[1], ticket=pair_ticket))
         self._carried = carried
 
     def to(self, peer: PeerId) -> tuple[PeerInfo, Detour] | None:
-        """The relay to ask for this peer, if it is not reached directly."""
-        return self._ways.get(peer)
+        """Returns the relay and the detour to `peer`, or None if it is reached directly."""
+        return self._detours.get(peer)

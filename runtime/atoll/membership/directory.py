@@ -1,11 +1,11 @@
-"""Tells peers where the others of their shard group and of their island listen."""
+"""Sends each peer the addresses of the other peers in its shard group and its island."""
 
 from __future__ import annotations
 
 from atoll.membership.messages import IslandPeers, PeerInfo, Peers
 from atoll.membership.records import Peer
 from atoll.membership.state import State
-from atoll.membership.view_change import FEW, LOOK_S
+from atoll.membership.view_change import BATCH_INTERVAL_S, SMALL_JOB_PEERS
 
 
 def advance_directory(state: State) -> None:
@@ -13,16 +13,16 @@ def advance_directory(state: State) -> None:
     directory = state.directory
     if directory.changed:
         # Every list costs every peer time, so a large job announces several arrivals in one.
-        if len(state.peers) <= FEW or state.now_s >= directory.next_list_s:
+        if len(state.peers) <= SMALL_JOB_PEERS or state.now_s >= directory.next_list_s:
             directory.changed = False
-            directory.next_list_s = state.now_s + LOOK_S
+            directory.next_list_s = state.now_s + BATCH_INTERVAL_S
             _broadcast(state)
     elif directory.uninformed:
-        _inform(state)
+        _send_to_reconnected(state)
 
 
 def _broadcast(state: State) -> None:
-    # Those that have yet to come back listen all the while: to leave them out would end links.
+    # Restored peers keep listening while they reconnect. Omitting them would close their links.
     listening = [
         p
         for p in state.peers.values()
@@ -38,12 +38,12 @@ def _broadcast(state: State) -> None:
         for peer in shard_group:
             state.send(peer, message)
     if state.shards > 1:
-        _introduce(state, listening)
+        _send_island_peers(state, listening)
     state.directory.uninformed.clear()
 
 
-def _inform(state: State) -> None:
-    """Tells those who are on a new stream what the others know."""
+def _send_to_reconnected(state: State) -> None:
+    """Sends the current lists to peers that have just reconnected."""
     for peer_id in sorted(state.directory.uninformed):
         peer = state.peers.get(peer_id)
         if peer is not None and peer.info.shard < len(state.directory.listed):
@@ -53,15 +53,15 @@ def _inform(state: State) -> None:
     state.directory.uninformed.clear()
 
 
-def _introduce(state: State, listening: list[Peer]) -> None:
-    """Tells the processes of each island of one another."""
+def _send_island_peers(state: State, listening: list[Peer]) -> None:
+    """Sends the processes of each island one another's addresses."""
     infos: dict[str, list[PeerInfo]] = {}
     for peer in listening:
         infos.setdefault(peer.info.island, []).append(peer.info)
-    for name, of_island in infos.items():
+    for name, island_infos in infos.items():
         island = state.islands[name]
-        listed = tuple(sorted(of_island, key=lambda info: info.shard))
-        news, island.listed = listed != island.listed, listed
+        listed = tuple(sorted(island_infos, key=lambda info: info.shard))
+        list_changed, island.listed = listed != island.listed, listed
         for peer in island.peers.values():
-            if news or peer.id in state.directory.uninformed:
+            if list_changed or peer.id in state.directory.uninformed:
                 state.send(peer, IslandPeers(peers=listed))

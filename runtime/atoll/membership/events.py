@@ -1,8 +1,8 @@
-"""Defines what goes into the coordinator's machine and what comes out of it, as values.
+"""Options, input events, output actions and status types of `CoordinatorMachine`.
 
-A stream is a peer's connection to the coordinator, numbered by the shell and never reused. The
-shell reports each stream's end exactly once, also when the machine closed it, and nothing of it
-afterwards.
+A stream is a peer's connection to the coordinator. The server numbers streams and never reuses a
+number. It reports the end of each stream exactly once, even if the machine closed it, and delivers
+no messages from the stream afterwards.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from atoll.membership.op_numbers import Issued
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoordinatorOptions:
-    """Sets the coordinator's deadlines and the number of islands that it waits for."""
+    """The coordinator's timeouts, and the number of islands that it waits for."""
 
     job: str
-    min_islands: int = 1  # gates the first view, or one after all members were gone
+    min_islands: int = 1  # needed for the first view, and again after all members are gone
     heartbeat_s: float = 1.0
-    heartbeat_timeout_s: float = 10.0  # nothing heard for so long: silent
-    reconnect_grace_s: float = 2.0  # a broken stream alone may be the coordinator's own network
-    restored_grace_s: float = 12.0  # after a restart: a peer may notice late that it must come back
+    heartbeat_timeout_s: float = 10.0  # a peer that sends nothing for this long is expelled
+    reconnect_grace_s: float = 2.0  # for a broken stream, as the fault may be the coordinator's
+    restored_grace_s: float = 12.0  # after a restart, which peers may notice late
     suspicion_settle_s: float = 0.25  # other members have this long to report
     fence_timeout_s: float = 5.0
     form_settle_s: float = 0.2  # a first view waits this long for more founders
@@ -43,13 +43,13 @@ class CoordinatorOptions:
     shards_timeout_s: float = 60.0  # from an island's first shard to its last
     leave_patience_s: float = 5.0  # the rest of an island has this long to follow a leaver
     stall_s: float = 2.0  # a longer gap between two calls is the coordinator's own pause
-    measure_settle_s: float = 1.0  # from a view to measuring its links
-    measure_slot_s: float = 0.25  # a pair of members probes for at least this long
-    measure_long_slot_s: float = 1.0  # and at most, where slots are few
-    topology_interval_s: float = 10.0  # between views that only tell new figures
+    measure_settle_s: float = 1.0  # delay between a new view and measuring its links
+    measure_slot_s: float = 0.25  # shortest probe window of a pair of members
+    measure_long_slot_s: float = 1.0  # longest probe window, used when there are few
+    topology_interval_s: float = 10.0  # minimum between views that only update link figures
 
 
-# --- in -------------------------------------------------------------------------------------------
+# --- events ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +57,7 @@ class Received:
     stream: int
     message: PeerMessage
     also: tuple[PeerMessage, ...] = ()
-    """Said in the same breath, and taken in before anything follows from it."""
+    """Further messages of the same batch. All are applied before the machine acts on any."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,8 +77,11 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Redeem:
-    """Somebody shows a good token to have a key signed. `token`: its id; `key`: a digest of what is
-    to be signed; times are Unix time. `CoordinatorMachine.redeemed_by` says whose the token is."""
+    """A client has presented a valid join token to have its key signed.
+
+    `token` is the token's id, and `key` a digest of the signing request. Times are Unix time.
+    Afterwards `CoordinatorMachine.redeemed_by` returns the key that the token is bound to.
+    """
 
     token: str
     key: str
@@ -88,7 +91,10 @@ class Redeem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revoke:
-    """Certificates of `name` made until `unix_s` are void. `islands`: those that use one now."""
+    """An operator revokes the certificates of `name` that were issued up to `unix_s`.
+
+    `islands` names the connected islands that use such a certificate.
+    """
 
     name: str
     islands: frozenset[str]
@@ -97,7 +103,7 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainRequested:
-    """An operator wants an island of this name, which is there, to leave politely."""
+    """An operator asks a registered island to leave after its current round."""
 
     island: str
     message: str
@@ -105,17 +111,17 @@ class DrainRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KillRequested:
-    """An operator wants an island of this name, which is there, out at once."""
+    """An operator expels a registered island immediately."""
 
     island: str
     message: str
     restart: bool = False
-    """The launcher should start the island again."""
+    """Whether the launcher should start the island again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasureRequested:
-    """An operator wants all links measured anew."""
+    """An operator requests a new measurement of all links."""
 
 
 CoordinatorEvent = (
@@ -130,12 +136,12 @@ CoordinatorEvent = (
     | Revoke
 )
 
-# --- out ------------------------------------------------------------------------------------------
+# --- actions --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class End:
-    """Says why an island leaves: how the first of its shards departed."""
+class IslandDeparture:
+    """The departure of an island's first shard, which is reported for the whole island."""
 
     reason: Departure
     message: str
@@ -144,7 +150,7 @@ class End:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """All that a restarted coordinator needs to know."""
+    """The durable state from which a restarted coordinator resumes."""
 
     job: str
     secret: bytes
@@ -158,14 +164,14 @@ class Snapshot:
     trained: bool  # some round has committed
     complete: bool  # the last members finished
     peers: tuple[PeerInfo, ...]
-    islands: tuple[str, ...]  # these have been members, the latest last
-    shards: int = 1  # the job's shard groups; 0: no peer has said yet
-    ends: tuple[End, ...] = ()  # these islands have partly departed
-    returned: frozenset[PeerId] = frozenset()  # these were in an issued view, and are outside
+    islands: tuple[str, ...]  # past and present members, most recent last
+    shards: int = 1  # number of shard groups; 0 until the first peer registers
+    ends: tuple[IslandDeparture, ...] = ()  # one for each island that has partly departed
+    returned: frozenset[PeerId] = frozenset()  # lost from an issued view, and registered again
     used_tokens: Mapping[str, tuple[float, str]] = field(default_factory=dict)
     """Maps a token's id to its expiry (Unix time) and the key that redeemed it."""
     revoked: Mapping[str, float] = field(default_factory=dict)
-    """Maps a name to the Unix time up to which its certificates are void."""
+    """Maps a name to the Unix time up to which its certificates are revoked."""
     relayed: tuple[Relayed, ...] = ()
 
 
@@ -189,10 +195,10 @@ class Persist:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobEvent:
-    """Something that people want to know.
+    """An entry of the job's event log, for operators.
 
-    kind: joined, left, draining, view, round, parity, state_lost, stopping, revoked, relayed, or
-    one of `messages.NOTICES`.
+    `kind` is joined, left, draining, view, round, parity, state_lost, stopping, revoked, relayed,
+    or one of `messages.NOTICES`.
     """
 
     number: int
@@ -208,28 +214,32 @@ class JobEvent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Tell:
+class Publish:
+    """Publish an event to the log and to watchers."""
+
     event: JobEvent
 
 
-CoordinatorAction = Send | Close | Persist | Tell
+CoordinatorAction = Send | Close | Persist | Publish
 
 
-def decides(action: CoordinatorAction) -> bool:
-    """Whether a peer does something for good because of it. A coordinator that does not lead any
-    more, and does not know yet, must not: before such an action it asks its store, unless it has
-    just written there."""
+def is_binding(action: CoordinatorAction) -> bool:
+    """Returns whether an action makes a peer do something irreversible.
+
+    A deposed leader must not execute such an action. The coordinator therefore first confirms its
+    leadership with the store, unless it has just written to it.
+    """
     harmless = Peers | Heartbeat | Measure
     return isinstance(action, Send) and not isinstance(action.message, harmless)
 
 
-# --- asked ----------------------------------------------------------------------------------------
+# --- status ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerStatus:
     info: PeerInfo
-    state: str  # registered, ready, member, leaving
+    state: str  # registered, ready, member, draining or leaving
     heard_ago_s: float
     connected: bool
     report: Report | None
@@ -241,7 +251,7 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Departed:
-    """Says how an island left, the last time that it did."""
+    """The most recent departure of an island."""
 
     reason: Departure
     message: str
@@ -263,11 +273,11 @@ class JobStatus:
     islands: tuple[str, ...]
     shards: int
     departed: Mapping[str, Departed]
-    """Maps each island that this coordinator saw leave to its departure, the latest last."""
+    """Maps each island that this coordinator saw leave to its departure, most recent last."""
     relayed: tuple[Relayed, ...] = ()
     unreached: frozenset[PeerId] = frozenset()
-    """Another peer has failed to dial each of these peers."""
+    """Peers that another peer has failed to dial."""
     complete: bool = False
-    """The last members have finished."""
+    """Whether the last members have finished training."""
     stopping: str = ""
-    """The reason for which the job was stopped."""
+    """Why the job was stopped; empty if it was not."""

@@ -1,8 +1,8 @@
-"""The fences of one member: those that the coordinator sends, and the one that it puts up unasked.
+"""Tracks a member's fences, both the coordinator's and self-imposed ones. Part of `PeerMachine`.
 
-When somebody has died for certain a fence is sure to follow, and a member freezes without it. What
-it says of the death goes out together with its engine's answer, so that the coordinator hears all
-of it in one message and need not ask; docs/membership.md. Pure; belongs to the peer's machine.
+A confirmed death of another member always leads to an abort, so the witness freezes its engine
+without waiting for the fence. It holds back its report until the engine has answered, and sends
+both in one batch, which saves the coordinator a round trip. See docs/membership.md.
 """
 
 from __future__ import annotations
@@ -11,49 +11,52 @@ from dataclasses import replace
 
 from atoll.membership.messages import UNASKED, ChangeKind, Fence, Fenced, PeerMessage
 
-MOST_S = 0.05
-"""An engine answers within a millisecond; what is to be said waits no longer than this."""
+MAX_DEFER_S = 0.05
+"""The longest that messages are held back. An engine normally answers within a millisecond."""
 
 
 class Fences:
     def __init__(self) -> None:
-        self._attempt = 0  # the newest that it was fenced for
-        self._settled = 0  # the newest attempt that has led to a view here
-        self._words: list[PeerMessage] | None = None  # these wait for the engine's answer
+        self._attempt = 0  # the highest attempt received
+        self._settled = 0  # the highest attempt that has led to a view
+        self._deferred: list[PeerMessage] | None = None  # held back until the engine answers
         self._since_s = 0.0
-        self._answer: Fenced | None = None  # true until a view comes
+        self._answer: Fenced | None = None  # valid until the next view
 
     @property
     def settled(self) -> bool:
-        """Every fence has come to a view."""
+        """Whether every fence received has led to a view."""
         return self._attempt == self._settled
 
-    def heard(self, fence: Fence) -> bool:
-        """Whether it is to be obeyed: nothing would ever end one that has come to its view."""
+    def record_fence(self, fence: Fence) -> bool:
+        """Records a fence and returns whether to obey it.
+
+        A duplicate of a settled fence is ignored, because no view would follow to lift it.
+        """
         self._attempt = max(self._attempt, fence.attempt)
         return fence.attempt > self._settled
 
-    def view_comes(self) -> None:
+    def on_view(self) -> None:
         """A new view has arrived; all fences so far are settled."""
         self._settled = self._attempt
         self._answer = None
 
     def freeze(self, now_s: float) -> None:
-        """The engine is told to, unasked."""
-        if self._words is None:
-            self._words, self._since_s = [], now_s
+        """Starts holding back messages, because the peer has fenced its engine by itself."""
+        if self._deferred is None:
+            self._deferred, self._since_s = [], now_s
 
-    def takes(self, message: PeerMessage) -> bool:
-        """Whether it keeps this for later."""
-        if self._words is None:
+    def defer(self, message: PeerMessage) -> bool:
+        """Holds a message back if the engine's answer is pending. Returns whether it did."""
+        if self._deferred is None:
             return False
-        self._words.append(message)
+        self._deferred.append(message)
         return True
 
     def release(self) -> list[PeerMessage]:
-        """Returns what is to be said now."""
-        words, self._words = self._words, None
-        return words or []
+        """Stops holding back messages and returns those held so far."""
+        held, self._deferred = self._deferred, None
+        return held or []
 
     def answered(self, answer: Fenced) -> None:
         """Records the engine's answer. The engine stays frozen, so its counters do not change."""
@@ -62,10 +65,14 @@ class Fences:
 
     def answer_to(self, fence: Fence) -> Fenced | None:
         """Returns the engine's earlier answer if it still holds for this fence, else None."""
-        if self._answer is None or fence.kind is not ChangeKind.ABORT or not self.heard(fence):
+        if (
+            self._answer is None
+            or fence.kind is not ChangeKind.ABORT
+            or not self.record_fence(fence)
+        ):
             return None
         return replace(self._answer, attempt=fence.attempt)
 
-    def late(self, now_s: float) -> list[PeerMessage]:
-        """Returns what has waited for long enough."""
-        return self.release() if now_s - self._since_s > MOST_S else []
+    def release_overdue(self, now_s: float) -> list[PeerMessage]:
+        """Releases the held messages if the engine's answer is overdue."""
+        return self.release() if now_s - self._since_s > MAX_DEFER_S else []

@@ -1,16 +1,16 @@
-"""Islands: which are whole, which are coming, which are going. docs/membership.md.
+"""Rules that make the processes of an island join and leave together. See docs/membership.md.
 
-An island is the unit of membership. It may come into a view when all its shards are there; when one
-of them is lost, all are; when one leaves, the others have a moment to do the same.
+An island is the unit of membership. It can enter a view once all its shards have registered. If one
+shard is lost, all are. If one leaves, the others get a short time to follow.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from atoll.membership.losses import linked
+from atoll.membership.losses import are_linked
 from atoll.membership.messages import Departure
-from atoll.membership.records import Island, Peer
+from atoll.membership.records import IslandRecord, Peer
 from atoll.membership.state import State
 
 
@@ -18,23 +18,23 @@ def advance_islands(state: State) -> None:
     """Decides what happens to an island when one of its processes is missing or wants to leave."""
     for name in sorted(state.shortlists.watched):
         island = state.islands.get(name)
-        if island is None or not _look_after(state, island):
+        if island is None or not _check_island(state, island):
             state.shortlists.watched.discard(name)
 
 
-def _look_after(state: State, island: Island) -> bool:
-    """Returns whether to look again."""
+def _check_island(state: State, island: IslandRecord) -> bool:
+    """Enforces an island's deadlines. Returns whether it must be checked again later."""
     options, now_s = state.options, state.now_s
     if not island.complete and island.end is None:
         if now_s - island.since_s < options.shards_timeout_s:
             return True
         missing = ", ".join(str(s) for s in range(state.shards) if s not in island.peers)
-        said = (
+        explanation = (
             f"shards {missing} of the {state.shards} of island '{island.name}' have not come "
             f"within {options.shards_timeout_s:g} s; start them all, and see what these say"
         )
         for peer in list(island.peers.values()):
-            state.depart(peer, Departure.INCOMPLETE, said, expel=True)
+            state.depart(peer, Departure.INCOMPLETE, explanation, expel=True)
         return False
     if island.leaving_s is None:
         return False
@@ -48,49 +48,49 @@ def _look_after(state: State, island: Island) -> bool:
                 state.shortlists.departing.add(island.name)
     elif overdue:
         for peer in staying:
-            state.depart(peer, Departure.SHARD_LOST, abandoned(island), expel=True)
+            state.depart(peer, Departure.SHARD_LOST, explain_forced_leave(island), expel=True)
     return bool(staying)
 
 
-def abandoned(island: Island) -> str:
-    """Returns why a shard that did not want to has to leave."""
+def explain_forced_leave(island: IslandRecord) -> str:
+    """Returns the explanation for a shard that must leave because another one does."""
     if island.end is not None:
         return f"a shard of this island is gone ({island.end.reason.value}): {island.end.message}"
-    own = [
+    leavers = [
         str(shard)
         for shard, peer in sorted(island.peers.items())
         if peer.leaving not in (None, Departure.SHARD_LOST)
     ]
-    return f"shard {', '.join(own)} of this island leaves, and an island leaves as a whole"
+    return f"shard {', '.join(leavers)} of this island leaves, and an island leaves as a whole"
 
 
-def going(island: Island) -> bool:
-    """Whether the next view is to be without it, should it be a member."""
+def is_leaving(island: IslandRecord) -> bool:
+    """Returns whether the next view must omit this island."""
     return not island.whole or all(peer.leaving for peer in island.peers.values())
 
 
-def reach(one: Island, other: Island) -> bool:
-    """Whether two islands are linked in every shard group."""
+def islands_are_linked(one: IslandRecord, other: IslandRecord) -> bool:
+    """Returns whether two islands are linked in every shard group."""
     return all(
-        linked(peer, other.peers[shard])
+        are_linked(peer, other.peers[shard])
         for shard, peer in one.peers.items()
         if shard in other.peers
     )
 
 
-def candidates(state: State) -> list[Island]:
-    """Islands outside of the view all of whose shards are there and ready, oldest first."""
-    found = [
+def candidates(state: State) -> list[IslandRecord]:
+    """Returns the non-member islands whose shards are all linked and ready, oldest first."""
+    eligible = [
         island
         for island in (state.islands[name] for name in state.shortlists.outsiders)
         if island.whole
         and island.connected
-        and all(_ready(state, peer) for peer in island.peers.values())
+        and all(_is_ready(state, peer) for peer in island.peers.values())
     ]
-    return sorted(found, key=lambda island: island.order)
+    return sorted(eligible, key=lambda island: island.order)
 
 
-def _ready(state: State, peer: Peer) -> bool:
+def _is_ready(state: State, peer: Peer) -> bool:
     return (
         peer.ready
         and peer.stream is not None
@@ -100,6 +100,6 @@ def _ready(state: State, peer: Peer) -> bool:
     )
 
 
-def peers_of(islands: Iterable[Island]) -> list[Peer]:
+def peers_of(islands: Iterable[IslandRecord]) -> list[Peer]:
     """Returns the islands' peers, ordered by rank and then by shard."""
     return [peer for island in islands for _, peer in sorted(island.peers.items())]

@@ -1,4 +1,4 @@
-"""A peer's side of measuring links: which link it probes when, and what it knows of its own."""
+"""The peer's side of link measurement. Part of `PeerMachine`."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from atoll.membership.messages import LinkFigures, Links, Measure, PeerId, View
-from atoll.membership.topology import partner, slots
+from atoll.membership.topology import partner, window_count
 
 
 class LinkProbes:
-    """Thread: none of its own; belongs to the peer's machine."""
+    """Schedules this peer's probes and keeps the figures of its outgoing links."""
 
     def __init__(self, peer: PeerId, *, probes: bool) -> None:
-        """`probes`: whether it measures at all; else its rows are empty."""
+        """With `probes` false, the peer sends no probes and reports empty results."""
         self._peer = peer
         self._probes = probes
         self._number = 0
@@ -23,18 +23,18 @@ class LinkProbes:
         self._running: set[PeerId] = set()
         self._measuring = False
         self._figures: dict[PeerId, LinkFigures] = {}
-        self._told: dict[PeerId, LinkFigures] = {}  # before they were corrected in this view
+        self._uncorrected: dict[PeerId, LinkFigures] = {}  # before this view's corrections
         self._corrected_epoch = 0
 
     @property
-    def said(self) -> Links | None:
-        """Returns what a coordinator that has forgotten all should hear again."""
+    def last_results(self) -> Links | None:
+        """The last complete results, to be sent again on a new stream; None if there are none."""
         if not self._number or self._measuring:
             return None
         return Links(number=self._number, figures=dict(self._figures))
 
     def begin(self, measure: Measure, view: View, now_s: float) -> None:
-        """A measurement of this peer's view; of another one it is not the time any more."""
+        """Schedules the probes of a measurement, unless it belongs to another view."""
         if measure.epoch != view.epoch or self._peer not in view.ids:
             return
         self._number, self._epoch = measure.number, measure.epoch
@@ -44,15 +44,15 @@ class LinkProbes:
         if not self._probes:
             return
         rank = view.ids.index(self._peer)
-        for slot in range(slots(len(view.ids))):
-            met = partner(len(view.ids), slot, rank)
-            if met is not None and measure.fresh & {self._peer, view.ids[met]}:
-                self._due.append((now_s + slot * measure.slot_s, view.ids[met]))
+        for window in range(window_count(len(view.ids))):
+            other = partner(len(view.ids), window, rank)
+            if other is not None and measure.fresh & {self._peer, view.ids[other]}:
+                self._due.append((now_s + window * measure.slot_s, view.ids[other]))
 
     def due(
         self, view: View, linked: frozenset[PeerId], now_s: float
     ) -> list[tuple[PeerId, float]]:
-        """Returns whom to probe now, and for how long. Another view ends a measurement."""
+        """Returns the peers to probe now, with burst lengths. A new view cancels the schedule."""
         if self._due and view.epoch != self._epoch:
             self._due = []
         start = [peer for at_s, peer in self._due if at_s <= now_s]
@@ -62,33 +62,36 @@ class LinkProbes:
         return [(peer, self._burst_s) for peer in start]
 
     def probed(self, peer: PeerId, figures: LinkFigures | None) -> None:
-        """A probe is over."""
+        """Records the result of a probe. `figures` is None if the probe failed."""
         self._running.discard(peer)
         if figures is not None:
             self._figures[peer] = figures
-            self._told.pop(peer, None)
+            self._uncorrected.pop(peer, None)
 
     def corrected(self, times: Mapping[PeerId, float], epoch: int) -> Links | None:
-        """Scales the rates of view `epoch` by the observed factors; returns the new row, or None.
+        """Scales the rates of view `epoch` by observed factors and returns the updated results.
 
-        Not while links are measured, which says more.
+        Returns None if none of the links has been measured, or if a measurement is running, whose
+        results are more accurate.
         """
         if self._corrected_epoch != epoch:
-            self._corrected_epoch, self._told = epoch, {}
+            self._corrected_epoch, self._uncorrected = epoch, {}
         known = {peer: factor for peer, factor in times.items() if peer in self._figures}
         if not known or self._measuring:
             return None
         for peer, factor in known.items():
-            told = self._told.setdefault(peer, self._figures[peer])
-            self._figures[peer] = replace(told, rate_bytes_per_s=told.rate_bytes_per_s * factor)
-        return self.said
+            original = self._uncorrected.setdefault(peer, self._figures[peer])
+            self._figures[peer] = replace(
+                original, rate_bytes_per_s=original.rate_bytes_per_s * factor
+            )
+        return self.last_results
 
     def finished(self) -> Links | None:
-        """The row, once, when a measurement is over."""
+        """Returns the results exactly once, when the last probe of a measurement has ended."""
         if not self._measuring or self._due or self._running:
             return None
         self._measuring = False
-        return self.said
+        return self.last_results
 
     def forget(self, peer: PeerId) -> None:
         """Drops a peer that has departed."""

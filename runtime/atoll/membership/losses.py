@@ -1,6 +1,6 @@
-"""Decides which peers are lost: deadlines that passed, and members that others do not reach.
+"""Failure detection: expels peers that miss a deadline or that other members cannot reach.
 
-docs/membership.md, "Who stays"
+See docs/membership.md, "Who stays".
 """
 
 from __future__ import annotations
@@ -13,28 +13,27 @@ from atoll.membership.records import Peer, Phase
 from atoll.membership.state import State
 from atoll.membership.suspicion import largest_clique
 
-AGAIN_S = 0.05
+RECHECK_S = 0.05
 """An overdue joiner that is linked with all members is checked again after this time."""
 
 
-def lose_the_silent(state: State) -> None:
-    """Deadlines. Suspicions are older than a few milliseconds when they get here."""
+def expel_overdue(state: State) -> None:
+    """Expels peers that have missed a deadline, including that of a view change."""
     options, now_s = state.options, state.now_s
     if now_s >= state.shortlists.due_s:
-        _lose_the_overdue(state)
+        _check_peer_deadlines(state)
     change = state.views.change
     if change is None or now_s - change.since_s < options.fence_timeout_s:
         return
-    before = {peer for entry in state.views.issued[:-1] for peer in entry.view.ids}
+    former_members = {peer for entry in state.views.issued[:-1] for peer in entry.view.ids}
     for peer in state.alive(sorted(change.waiting)):
         # A drain's Install may take as long as the op that it waits for.
-        prompt = (
+        has_deadline = (
             change.phase is Phase.FENCE
             or change.kind is ChangeKind.ABORT
-            or (peer.id not in before and peer.id not in change.withheld)
+            or (peer.id not in former_members and peer.id not in change.withheld)
         )
-        overdue = now_s - change.since_s >= options.fence_timeout_s
-        if prompt and overdue and not peer.restored and peer.id in state.peers:
+        if has_deadline and not peer.restored and peer.id in state.peers:
             state.lose(
                 peer,
                 Departure.SILENT,
@@ -42,16 +41,16 @@ def lose_the_silent(state: State) -> None:
             )
 
 
-def _lose_the_overdue(state: State) -> None:
-    """Looks at everybody, and notes until when nobody needs to be looked at again."""
+def _check_peer_deadlines(state: State) -> None:
+    """Checks every peer's deadlines and records when the next one expires."""
     options, now_s = state.options, state.now_s
     for peer in list(state.peers.values()):
         if peer.id not in state.peers:
-            continue  # it went with another shard of its island
+            continue  # already expelled with another shard of its island
         if peer.lost_s is not None:
             if peer.leaving and peer.leaving is not Departure.SHARD_LOST:
-                said = peer.left("its connection ended while it was leaving")
-                state.depart(peer, peer.leaving, said)
+                detail = peer.left("its connection ended while it was leaving")
+                state.depart(peer, peer.leaving, detail)
             elif now_s - peer.lost_s >= _grace_s(state, peer):
                 # Unanswered pings end the stream of a frozen process, which its launcher must kill.
                 froze = peer.lost_s - peer.heard_s > 3 * options.heartbeat_s
@@ -64,7 +63,7 @@ def _lose_the_overdue(state: State) -> None:
             state.lose(
                 peer, Departure.SILENT, f"nothing heard from it for {options.heartbeat_timeout_s} s"
             )
-        elif missing := _cannot_link(state, peer):
+        elif missing := _describe_missing_links(state, peer):
             state.lose(
                 peer,
                 Departure.UNREACHABLE,
@@ -72,11 +71,11 @@ def _lose_the_overdue(state: State) -> None:
                 "check its advertised address and firewalls",
             )
     state.shortlists.due_s = min(
-        (_due_s(state, peer) for peer in state.peers.values()), default=math.inf
+        (_next_deadline_s(state, peer) for peer in state.peers.values()), default=math.inf
     )
 
 
-def _due_s(state: State, peer: Peer) -> float:
+def _next_deadline_s(state: State, peer: Peer) -> float:
     """Returns the peer's next deadline. A message from the peer can only postpone it."""
     options = state.options
     if peer.lost_s is not None:
@@ -84,7 +83,7 @@ def _due_s(state: State, peer: Peer) -> float:
     silent_s = peer.heard_s + options.heartbeat_timeout_s
     if state.is_member(peer.id) or peer.listening_s is None or peer.leaving:
         return silent_s
-    return min(silent_s, max(state.now_s + AGAIN_S, peer.listening_s + options.join_timeout_s))
+    return min(silent_s, max(state.now_s + RECHECK_S, peer.listening_s + options.join_timeout_s))
 
 
 def _grace_s(state: State, peer: Peer) -> float:
@@ -94,7 +93,7 @@ def _grace_s(state: State, peer: Peer) -> float:
     return options.restored_grace_s if peer.restored else options.reconnect_grace_s
 
 
-def _cannot_link(state: State, peer: Peer) -> str:
+def _describe_missing_links(state: State, peer: Peer) -> str:
     """Names the peers that a joiner has failed to link with in time; returns "" if there are
     none."""
     if state.is_member(peer.id) or peer.listening_s is None or peer.leaving:
@@ -105,12 +104,15 @@ def _cannot_link(state: State, peer: Peer) -> str:
     if island.complete and not island.connected:
         return "processes of its own island"
     members = state.shard_group(peer.info.shard)
-    return "" if all(linked(peer, member) for member in members) else "members"
+    return "" if all(are_linked(peer, member) for member in members) else "members"
 
 
-def lose_the_cut_off(state: State) -> None:
-    """Members that others do not reach: at once if the coordinator does not either, else the clique
-    decides when the suspicion has settled."""
+def expel_unreachable(state: State) -> None:
+    """Expels members that other members cannot reach.
+
+    A member that the coordinator cannot reach either is expelled immediately. Otherwise the other
+    members get time to report, and then the largest clique stays.
+    """
     if not state.links.severed:
         return
     for pair in list(state.links.severed):
@@ -118,23 +120,25 @@ def lose_the_cut_off(state: State) -> None:
             accused, accuser = state.peers.get(accused_id), state.peers.get(accuser_id)
             if accused is None or accuser is None or not accuser.misses(accused):
                 continue
-            if _doubtful(state, accused) and not _doubtful(state, accuser):
+            if _is_out_of_contact(state, accused) and not _is_out_of_contact(state, accuser):
                 broken = accused.lost_s is not None
                 reason = Departure.CRASHED if broken else Departure.SILENT
-                path = "its connection broke" if broken else "it is silent"
-                state.lose(accused, reason, f"{path} and {_testimony(accuser, accused)}")
+                symptom = "its connection broke" if broken else "it is silent"
+                state.lose(
+                    accused, reason, f"{symptom} and {_describe_suspicion(accuser, accused)}"
+                )
     state.links.update(state)
     settle_s = state.options.suspicion_settle_s
-    at_odds = {
+    disputed = {
         pair: since_s
         for pair, since_s in state.links.severed.items()
-        if not state.relays.in_making(pair, state.now_s)
+        if not state.relays.is_relinking(pair, state.now_s)
     }
-    if any(state.now_s - since_s >= settle_s for since_s in at_odds.values()):
-        _keep_the_clique(state, at_odds)
+    if any(state.now_s - since_s >= settle_s for since_s in disputed.values()):
+        _keep_largest_clique(state, disputed)
 
 
-def _keep_the_clique(state: State, severed: Collection[tuple[PeerId, PeerId]]) -> None:
+def _keep_largest_clique(state: State, severed: Collection[tuple[PeerId, PeerId]]) -> None:
     """Keeps the largest set of islands that reach each other in every shard group."""
     islands = state.member_islands()
     rank = {p.id: position for position, one in enumerate(islands) for p in one.peers.values()}
@@ -143,25 +147,28 @@ def _keep_the_clique(state: State, severed: Collection[tuple[PeerId, PeerId]]) -
     for position, island in enumerate(islands):
         if position in kept:
             continue
-        odds = [pair for pair in severed if position in (rank[pair[0]], rank[pair[1]])]
-        first = next(p for p in island.peers.values() if any(p.id in pair for pair in odds))
-        enemies = {rank[one] for pair in odds for one in pair} - {position}
-        others = ", ".join(islands[enemy].name for enemy in sorted(enemies))
-        for enemy in enemies:
-            state.relays.part(islands[position].name, islands[enemy].name, state.now_s)
+        own_pairs = [pair for pair in severed if position in (rank[pair[0]], rank[pair[1]])]
+        first = next(p for p in island.peers.values() if any(p.id in pair for pair in own_pairs))
+        unlinked_ranks = {rank[one] for pair in own_pairs for one in pair} - {position}
+        others = ", ".join(islands[unlinked].name for unlinked in sorted(unlinked_ranks))
+        for unlinked in unlinked_ranks:
+            state.relays.remember_broken_path(
+                islands[position].name, islands[unlinked].name, state.now_s
+            )
         state.lose(first, Departure.UNREACHABLE, f"no link between it and {others}")
     state.links.update(state)
 
 
-def _doubtful(state: State, peer: Peer) -> bool:
-    """Whether the coordinator has its own reason to think that a peer is gone."""
+def _is_out_of_contact(state: State, peer: Peer) -> bool:
+    """Returns whether the coordinator itself has lost contact with a peer."""
     return peer.lost_s is not None or state.now_s - peer.heard_s > 3 * state.options.heartbeat_s
 
 
-def _testimony(accuser: Peer, accused: Peer) -> str:
+def _describe_suspicion(accuser: Peer, accused: Peer) -> str:
     _, message = accuser.accused.get(accused.id, (None, ""))
     return f"{accuser.info.island} lost its link with it" + (f": {message}" if message else "")
 
 
-def linked(one: Peer, other: Peer) -> bool:
+def are_linked(one: Peer, other: Peer) -> bool:
+    """Returns whether both peers report a link with each other."""
     return one.has_link(other) and other.has_link(one)

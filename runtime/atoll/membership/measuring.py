@@ -1,9 +1,9 @@
-"""The coordinator's side of measuring links: when members measure, and when a view tells them.
+"""The coordinator's side of link measurement: starts measurements and distributes the results.
 
-A measurement begins when all members have installed a view in which somebody's links were never
-measured, or when a member asks. The figures come back row by row. When all rows are there (or time
-is over) and they are news, a drain into a view of the same members carries them to all.
-docs/collectives.md, "Probe".
+A measurement starts on request, or when all members have installed a view that contains a member
+whose links were never measured. Each member reports its outgoing links. Once all have reported or
+the deadline has passed, a drain into a view of the same members distributes the figures, if they
+have changed significantly. See docs/collectives.md, "Probe".
 """
 
 from __future__ import annotations
@@ -11,32 +11,36 @@ from __future__ import annotations
 from atoll.membership.messages import Links, Measure
 from atoll.membership.records import Peer
 from atoll.membership.state import State
-from atoll.membership.state_parts import Measurement
-from atoll.membership.topology import MAX_MEMBERS, encode, is_news, slots
+from atoll.membership.state_parts import LinkMeasurement
+from atoll.membership.topology import MAX_MEMBERS, differs_significantly, encode, window_count
 
-FILLER_S = 0.7
-"""One measurement fills a member's line for this long in total."""
-MOST_BURST_S = 0.1
-ALL_SLOTS_S = 8.0
-"""All slots together take no longer, unless they are many: bursts on long paths take a second."""
-PATIENCE_S = 5.0
-"""The coordinator waits this long for figures after the last slot."""
+PROBE_BUDGET_S = 0.7
+"""Total time for which one measurement saturates a member's line."""
+MAX_BURST_S = 0.1
+ALL_WINDOWS_S = 8.0
+"""Target length of all probe windows together; large views exceed it. A burst on a long path takes
+about a second."""
+RESULTS_TIMEOUT_S = 5.0
+"""The coordinator waits this long for results after the last probe window."""
 
 
 def on_links(state: State, peer: Peer, message: Links) -> None:
-    """A row of figures, perhaps said again on a new stream."""
+    """Records a peer's link figures, which it may be repeating on a new stream."""
     for other, figures in message.figures.items():
         if other in state.peers and other != peer.id:
             state.measuring.figures[peer.id, other] = figures
     state.measuring.measured.add(peer.id)
     state.measuring.version += 1
-    state.measuring.has_news = True
+    state.measuring.has_new_figures = True
     if state.measuring.running is not None and message.number == state.measuring.running.number:
         state.measuring.running.waiting.discard(peer.id)
 
 
 def advance_measuring(state: State) -> bool:
-    """Called while no change is under way. Whether a view should tell what is known now."""
+    """Starts or ends a measurement. Returns whether a new view should distribute the figures.
+
+    Must be called only while no view change is under way.
+    """
     options, view = state.options, state.newest.view
     if state.measuring.installed_epoch != view.epoch:
         state.measuring.installed_epoch, state.measuring.settled_s = view.epoch, state.now_s
@@ -48,27 +52,29 @@ def advance_measuring(state: State) -> bool:
     if measurement is not None:
         if measurement.waiting and state.now_s < measurement.until_s:
             return False
-        state.measuring.measured |= measurement.fresh  # those that did not answer were tried
+        state.measuring.measured |= measurement.fresh  # do not retry members that did not answer
         state.measuring.running = None
-    elif _begin(state):
-        return False  # first that
+    elif _start_if_due(state):
+        return False  # measure first, then distribute
     if (
-        not state.measuring.has_news
-        or state.now_s < state.measuring.told_s + options.topology_interval_s
+        not state.measuring.has_new_figures
+        or state.now_s < state.measuring.distributed_s + options.topology_interval_s
     ):
         return False
-    state.measuring.has_news = False
+    state.measuring.has_new_figures = False
     if not any(
-        is_news(topology, encode(view.shard_group(shard).ids, state.measuring.figures))
+        differs_significantly(
+            topology, encode(view.shard_group(shard).ids, state.measuring.figures)
+        )
         for shard, topology in enumerate(state.newest.topologies)
     ):
         return False
-    state.measuring.told_s = state.now_s
+    state.measuring.distributed_s = state.now_s
     return True
 
 
-def _begin(state: State) -> bool:
-    """Begins a measurement when it is time. Whether there is something to measure."""
+def _start_if_due(state: State) -> bool:
+    """Starts a measurement if one is due. Returns whether any links need measuring."""
     options, view = state.options, state.newest.view
     fresh = frozenset(view.ids) - state.measuring.measured
     if (
@@ -85,13 +91,15 @@ def _begin(state: State) -> bool:
     state.measuring.asked = False
     state.measuring.measured_s = state.now_s
     state.measuring.count += 1
-    count = slots(len(view.islands))  # the shard groups measure at the same time, as they work
-    slot_s = max(options.measure_slot_s, min(options.measure_long_slot_s, ALL_SLOTS_S / count))
-    burst_s = min(MOST_BURST_S, FILLER_S / count)
-    state.measuring.running = Measurement(
+    count = window_count(
+        len(view.islands)
+    )  # shard groups probe concurrently, just as they exchange
+    window_s = max(options.measure_slot_s, min(options.measure_long_slot_s, ALL_WINDOWS_S / count))
+    burst_s = min(MAX_BURST_S, PROBE_BUDGET_S / count)
+    state.measuring.running = LinkMeasurement(
         number=state.measuring.count,
         epoch=view.epoch,
-        until_s=state.now_s + count * slot_s + PATIENCE_S,
+        until_s=state.now_s + count * window_s + RESULTS_TIMEOUT_S,
         fresh=fresh,
         waiting=set(view.ids),
     )
@@ -100,7 +108,7 @@ def _begin(state: State) -> bool:
         epoch=view.epoch,
         fresh=fresh,
         burst_s=burst_s,
-        slot_s=slot_s,
+        slot_s=window_s,
     )
     for peer in members:
         state.send(peer, message)

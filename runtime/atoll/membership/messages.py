@@ -1,7 +1,7 @@
-"""Defines what peers and the coordinator say to each other, as values. docs/membership.md.
+"""The messages between peers and the coordinator. See docs/membership.md.
 
-The gRPC shell translates these from and to protobuf (`atoll.control.convert`); the machines and the
-simulation know nothing else.
+The state machines and the simulation use only these types. `atoll.control.convert` translates them
+to and from protobuf.
 """
 
 from __future__ import annotations
@@ -17,15 +17,14 @@ PeerId = bytes
 
 
 class ChangeKind(enum.Enum):
-    """Says how members go from one view to the next."""
+    """How members move to the next view: a drain interrupts no op, an abort follows a loss."""
 
     DRAIN = "drain"
     ABORT = "abort"
 
 
 class Departure(enum.Enum):
-    """Says why a peer is no longer there. A closed list: logs, status and metrics use these
-    names."""
+    """Why a peer has left the job. Logs, status and metrics use exactly these names."""
 
     FINISHED = "finished"
     DRAINED = "drained"
@@ -35,13 +34,13 @@ class Departure(enum.Enum):
     PROTOCOL = "protocol"
     STOPPED = "stopped"
     SHARD_LOST = "shard_lost"
-    """Another shard of its island was lost, or has left: an island goes as a whole."""
+    """Another shard of its island was lost or has left; an island leaves as a whole."""
     INCOMPLETE = "incomplete"
-    """Other shards of its island never came."""
+    """Other shards of its island never registered."""
     REVOKED = "revoked"
-    """An operator has declared its certificate void."""
+    """An operator has revoked its certificate."""
     KILLED = "killed"
-    """An operator has put it out."""
+    """An operator has expelled it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,9 +62,9 @@ class PeerInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """Epoch number and islands by rank, oldest first. Epoch 0 with no members: none yet.
+    """A numbered list of members. Epoch 0 with no members means that there is no view yet.
 
-    `members`: the peers, island after island, each island's by shard.
+    `members` is ordered by island rank, oldest first, and then by shard.
     """
 
     epoch: int = 0
@@ -77,11 +76,11 @@ class View:
 
     @property
     def islands(self) -> tuple[str, ...]:
-        """Their names, by rank."""
+        """The islands' names, by rank."""
         return tuple(member.island for member in self.members if member.shard == 0)
 
     def shard_group(self, shard: int) -> View:
-        """The view as the peers of one shard index see it: one member of each island."""
+        """Returns the view restricted to one shard index, with one member per island."""
         return View(
             epoch=self.epoch,
             members=tuple(member for member in self.members if member.shard == shard),
@@ -102,6 +101,8 @@ class Counters:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Register:
+    """The first message on every stream, from a new or a reconnecting peer."""
+
     protocol_version: int = PROTOCOL_VERSION
     software_version: str
     job: str
@@ -115,8 +116,8 @@ class Register:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listening:
-    """A peer sends this after Welcome, once its engine listens. From here on the others are told of
-    this peer."""
+    """Sent after Welcome, once the peer's engine listens. The coordinator then announces the peer
+    to the others."""
 
     endpoints: tuple[Endpoint, ...]
 
@@ -129,7 +130,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Linked:
-    """All with whom it has a link: the first that it says of that on a stream."""
+    """The full set of the sender's links. Later changes on the same stream use LinkedMore."""
 
     peers: frozenset[PeerId]
 
@@ -144,23 +145,26 @@ class LinkedMore:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ready:
-    """Holds the shared state that is current, or needs none: may be made a member."""
+    """The sender has fetched the current shared state, or needs none, and can become a member."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holding:
-    """A member that now holds the shared state of its view and can be a holder."""
+    """The sender is a member and now holds the shared state of its view."""
 
 
 UNASKED = 0
-"""The attempt of a member that froze by itself, certain that another one's process has died. It is
-worth as much as an answer as long as the newest view is the one that it says it has installed:
-nothing that could wake it is under way then."""
+"""The attempt number of a member that fenced itself after a confirmed death. Such an answer is
+valid as long as the member has installed the newest view, because then no Install that could
+unfreeze it is in flight."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fenced:
-    """attempt: 0 for who froze before it was asked (`UNASKED`)."""
+    """The answer to a Fence: the sender's installed view and its op counters by channel.
+
+    `attempt` is `UNASKED` if the sender fenced itself.
+    """
 
     attempt: int
     epoch: int
@@ -174,11 +178,13 @@ class Installed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suspect:
+    """The sender has lost its link with `peer`."""
+
     peer: PeerId
     reason: Departure
     message: str = ""
     certain: bool = False
-    """The kernel of the machine that both are on says that its process has died."""
+    """Whether the kernel of their shared host has confirmed that the process died."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,16 +210,15 @@ NOTICES = (
     "recovery",
     "throughput",
 )
-"""Kinds of notices that the coordinator makes events of."""
+"""The kinds of notice that the coordinator turns into job events."""
 
 MAX_NOTICE = 1000
-"""Characters of one."""
+"""Maximum length of a notice, in characters."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """Informs people and metrics; the protocol ignores it. Units are in the names; NaN is
-    unknown."""
+    """Training progress, for status and metrics. It does not affect views. NaN means unknown."""
 
     round: int = 0
     loss: float = float("nan")
@@ -228,17 +233,17 @@ class Report:
     contributed: bool = False
     metrics_port: int = 0
     epoch: int = 0
-    notice_number: int = 0  # numbers notices, so that the coordinator tells each once
+    notice_number: int = 0  # lets the coordinator publish each notice once
     notice_kind: str = ""
     notice: str = ""
     round_s: float = 0.0
-    rounds_due: int = 0  # after which the program ends; 0: not known
-    refused: int = 0  # own contributions left out for not being finite
+    rounds_due: int = 0  # total rounds that the program will run; 0 if unknown
+    refused: int = 0  # the sender's contributions that were dropped for not being finite
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkFigures:
-    """Holds what was measured of a link: from one member to another, and back."""
+    """The measured one-way rate and round-trip time of a link."""
 
     rate_bytes_per_s: float
     rtt_s: float
@@ -254,7 +259,7 @@ class Links:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasureRequest:
-    """This peer's program wants all links measured anew."""
+    """The sender's program requests a new measurement of all links."""
 
 
 PeerMessage = (
@@ -297,7 +302,10 @@ class Relayed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Peers:
-    """Everybody who listens now, the receiver too. `holders`: a joiner's holders, if any."""
+    """The listening peers of the receiver's shard group, including the receiver.
+
+    `holders` are the state holders from which a joiner can fetch.
+    """
 
     peers: tuple[PeerInfo, ...]
     holders: frozenset[PeerId] = frozenset()
@@ -306,20 +314,22 @@ class Peers:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IslandPeers:
-    """The processes of the receiver's island that listen, the receiver too, by shard."""
+    """The listening processes of the receiver's island by shard, including the receiver."""
 
     peers: tuple[PeerInfo, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fence:
+    """Starts a view change. The receiver starts no further op and answers with Fenced."""
+
     attempt: int
     kind: ChangeKind
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Install:
-    """The view, and what concerns the shard group of the peer that it is sent to."""
+    """The next view, with the holders and the topology of the receiver's shard group."""
 
     view: View
     kind: ChangeKind
@@ -330,12 +340,15 @@ class Install:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measure:
-    """Measure, in the slots of a tournament, the links that a member of `fresh` is an end of."""
+    """Asks members to probe every link that has an end in `fresh`.
+
+    Members pair up as in a round-robin tournament. Each pairing gets a window of `slot_s` seconds.
+    """
 
     number: int
     epoch: int
     fresh: frozenset[PeerId]
-    burst_s: float  # filler occupies a link for this long
+    burst_s: float  # how long a probe saturates its link
     slot_s: float
 
 
@@ -349,7 +362,7 @@ class Expelled:
 class Refused:
     message: str
     shard_groups: int = 0
-    """The job has this many, so a smaller island can register again; 0: not known yet."""
+    """The job's number of shard groups, so that a smaller island can retry; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -359,14 +372,14 @@ class StopNotice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainNotice:
-    """The receiver's island is to leave once its running round is over."""
+    """The receiver's island must leave after its current round."""
 
     message: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NotLeader:
-    """Another coordinator decides now: the one at `leader` (HOST:PORT), or nobody knows which."""
+    """This coordinator is not the leader. `leader` is the leader's HOST:PORT, or "" if unknown."""
 
     leader: str
     message: str

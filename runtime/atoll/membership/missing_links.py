@@ -1,4 +1,4 @@
-"""Finds the pairs of members that miss a link, without comparing all pairs after every event."""
+"""Finds the pairs of members that lack a link, without comparing all pairs after every event."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from atoll.membership.messages import PeerId
-from atoll.membership.peer_bitset import each
+from atoll.membership.peer_bitset import iter_bits
 from atoll.membership.records import Peer
 
 if TYPE_CHECKING:
@@ -15,39 +15,39 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class MissingLinks:
-    """A part of the coordinator's state. Sets of peers are bits (`peer_bitset`)."""
+    """The missing links of the newest view. Sets of peers are bitsets (see `peer_bitset`)."""
 
     severed: dict[tuple[PeerId, PeerId], float] = field(default_factory=dict)
     """Maps two members to the time since which they have had no link."""
     lacking: dict[PeerId, int] = field(default_factory=dict)
-    """Maps a member to the members that it misses."""
+    """Maps a member to the members that it has no link with."""
     shard_group_bits: tuple[int, ...] | None = None
     """Caches the present members of each shard group."""
-    links_of: set[PeerId] | None = None
-    """These peers' links have changed since the last update. None stands for all peers."""
+    changed_peers: set[PeerId] | None = None
+    """Peers whose links have changed since the last update. None means all peers."""
 
     def invalidate(self) -> None:
-        """Makes the next update look at all members, because they have changed."""
-        self.links_of = self.shard_group_bits = None
+        """Makes the next update check all members. Call it when the set of members changes."""
+        self.changed_peers = self.shard_group_bits = None
 
     def set_linked(self, peer: Peer, linked: int | None) -> None:
-        """`linked`: bits."""
+        """Sets a peer's bitset of links. None means that it has not reported them yet."""
         peer.linked = linked
-        if self.links_of is not None:
-            self.links_of.add(peer.id)
+        if self.changed_peers is not None:
+            self.changed_peers.add(peer.id)
 
     def update(self, state: State) -> None:
-        """Notes which members of the newest view miss a link with one another."""
-        if self.links_of is not None and not self.links_of:
+        """Recomputes `severed` if any member's missing links have changed."""
+        if self.changed_peers is not None and not self.changed_peers:
             return
-        changed, self.links_of = self.links_of, set()
+        changed, self.changed_peers = self.changed_peers, set()
         if changed is not None and not any(
             self.lacking.get(peer, 0) != self.lacks(state, state.peers.get(peer))
             for peer in changed
         ):
             return
         shard_groups = [state.shard_group(shard) for shard in range(state.shards)]
-        found = {}
+        severed = {}
         self.lacking = {}
         for shard_group in shard_groups:
             by_bit = {peer.bit: (rank, peer) for rank, peer in enumerate(shard_group)}
@@ -56,16 +56,16 @@ class MissingLinks:
                 lacks = self.lacks(state, peer)
                 if lacks:
                     self.lacking[peer.id] = lacks
-                for bit in each(lacks):
+                for bit in iter_bits(lacks):
                     other = by_bit[bit][0]
                     pairs.add((min(rank, other), max(rank, other)))
             for one, other in sorted(pairs):
                 pair = (shard_group[one].id, shard_group[other].id)
-                found[pair] = self.severed.get(pair, state.now_s)
-        self.severed = found
+                severed[pair] = self.severed.get(pair, state.now_s)
+        self.severed = severed
 
     def lacks(self, state: State, peer: Peer | None) -> int:
-        """Members of its shard group with which a member says it has no link: bits."""
+        """Returns the bitset of the members in a peer's shard group that it has no link with."""
         if peer is None or peer.linked is None or not state.is_member(peer.id):
             return 0
         if self.shard_group_bits is None:

@@ -1,64 +1,66 @@
-"""Decides which islands the next view is to have, when nobody is lost."""
+"""Chooses the islands of the next view for a drain, or for a job's first view."""
 
 from __future__ import annotations
 
 import re
 
-from atoll.membership.islands import candidates, going, peers_of, reach
-from atoll.membership.peer_bitset import each
-from atoll.membership.records import Island
+from atoll.membership.islands import candidates, is_leaving, islands_are_linked, peers_of
+from atoll.membership.peer_bitset import iter_bits
+from atoll.membership.records import IslandRecord
 from atoll.membership.state import State
 from atoll.membership.suspicion import largest_clique
 
 _DIGITS = re.compile(r"([0-9]+)")
 
 
-def changes(state: State) -> bool:
+def needs_new_view(state: State) -> bool:
     """Returns whether a new view is needed. This runs after every event, so the common case of no
     change does not iterate over the members."""
     departing = (state.islands[name] for name in state.shortlists.departing)
-    may = state.shortlists.gone or any(going(island) for island in departing)
-    if not may and all(_kept_out(state, newcomer) for newcomer in candidates(state)):
+    has_leavers = state.shortlists.gone or any(is_leaving(island) for island in departing)
+    if not has_leavers and all(_is_blocked(state, newcomer) for newcomer in candidates(state)):
         return False
     ids = tuple(peer.id for peer in peers_of(next_islands(state)))
     return ids != state.newest.view.ids
 
 
-def next_islands(state: State) -> list[Island]:
-    """Islands of the next view if nobody is lost: without the leavers, with the joiners."""
+def next_islands(state: State) -> list[IslandRecord]:
+    """Returns the islands of the next view: the members that stay, then the joiners."""
     members = state.member_islands()
-    staying = [island for island in members if not going(island)]
-    new = [c for c in candidates(state) if all(reach(c, member) for member in members)]
-    return staying + sorted(clique(new), key=lambda island: island.order)
+    staying = [island for island in members if not is_leaving(island)]
+    joiners = [
+        c for c in candidates(state) if all(islands_are_linked(c, member) for member in members)
+    ]
+    return staying + sorted(clique(joiners), key=lambda island: island.order)
 
 
-def founding(islands: list[Island]) -> list[Island]:
+def sort_founders(islands: list[IslandRecord]) -> list[IslandRecord]:
     """Orders the islands of a first view by name, `island-2` before `island-10`, so that a
     restarted job has the same ranks in whatever order they register."""
     return sorted(
-        islands, key=lambda island: [_natural(part) for part in _DIGITS.split(island.name)]
+        islands, key=lambda island: [_natural_sort_key(part) for part in _DIGITS.split(island.name)]
     )
 
 
-def _natural(part: str) -> tuple[int, str]:
+def _natural_sort_key(part: str) -> tuple[int, str]:
     return (int(part) if part.isdecimal() else -1, part)
 
 
-def _kept_out(state: State, newcomer: Island) -> bool:
-    """Whether some member has no link with it: the one that had none the last time, or another."""
-    witness = state.shortlists.kept_out.get(newcomer.name)
-    there = witness is not None and state.islands.get(witness.name) is witness
-    if witness is not None and there and not reach(newcomer, witness):
+def _is_blocked(state: State, newcomer: IslandRecord) -> bool:
+    """Returns whether some member has no link with a joiner. Tries last time's member first."""
+    blocker = state.shortlists.kept_out.get(newcomer.name)
+    registered = blocker is not None and state.islands.get(blocker.name) is blocker
+    if blocker is not None and registered and not islands_are_linked(newcomer, blocker):
         return True
     for member in state.member_islands():
-        if not reach(newcomer, member):
+        if not islands_are_linked(newcomer, member):
             state.shortlists.kept_out[newcomer.name] = member
             return True
     return False
 
 
-def clique(islands: list[Island], least: int = 1) -> list[Island]:
-    """The largest set of them that all reach each other; none when it has fewer than `least`."""
+def clique(islands: list[IslandRecord], least: int = 1) -> list[IslandRecord]:
+    """Returns the largest fully linked subset of `islands`, or [] if it is smaller than `least`."""
     shard_groups: dict[int, int] = {}
     rank_of = {}
     for rank, island in enumerate(islands):
@@ -72,14 +74,17 @@ def clique(islands: list[Island], least: int = 1) -> list[Island]:
         ]
         for island in islands
     ]
-    most = len(islands) - least
-    if sum(all(lacks.bit_count() <= most for lacks in of_one) for of_one in lacking) < least:
-        return []  # most have not linked yet, and the pairs of those would be too many
+    max_missing = len(islands) - least
+    if (
+        sum(all(lacks.bit_count() <= max_missing for lacks in per_shard) for per_shard in lacking)
+        < least
+    ):
+        return []  # too few have linked yet; skip listing the many missing pairs
     pairs = {
         (min(rank, rank_of[bit]), max(rank, rank_of[bit]))
-        for rank, of_one in enumerate(lacking)
-        for lacks in of_one
-        for bit in each(lacks)
+        for rank, per_shard in enumerate(lacking)
+        for lacks in per_shard
+        for bit in iter_bits(lacks)
     }
-    found = [islands[rank] for rank in largest_clique(len(islands), pairs)]
-    return found if len(found) >= least else []
+    largest = [islands[rank] for rank in largest_clique(len(islands), pairs)]
+    return largest if len(largest) >= least else []

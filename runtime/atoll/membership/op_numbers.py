@@ -1,4 +1,4 @@
-"""Decides where the next view starts, from what members answered to a fence. docs/membership.md."""
+"""Computes the next view's first op numbers from the answers to a fence. See docs/membership.md."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ FirstOps = Mapping[int, int]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Issued:
-    """A view that the coordinator has sent. `base`: the view whose op counts it carries on."""
+    """A view that the coordinator has sent. It continues the op numbers of view `base`."""
 
     view: View
     kind: ChangeKind
     first_ops: FirstOps = field(default_factory=dict)
     """The same in all shard groups."""
     topologies: tuple[bytes, ...] = ()
-    """Holds the known link figures of each shard group. None: nothing was started."""
+    """The encoded link figures of each shard group; may be empty."""
     base: int = 0
 
     def topology(self, shard: int) -> bytes:
@@ -28,7 +28,7 @@ class Issued:
 
 
 def first_ops_after_drain(answers: Iterable[Fenced], newest: Issued) -> dict[int, int]:
-    """Return, per channel, the largest *started*: everything before it runs in the old view.
+    """Returns the largest *started* of each channel. All ops before it run in the old view.
 
     All processes run the same program, so a process that has started the last op before the cut has
     committed what came before, and so will all others.
@@ -40,55 +40,57 @@ def first_ops_after_drain(answers: Iterable[Fenced], newest: Issued) -> dict[int
     return first_ops
 
 
-def behind(answer: Fenced, first_ops: FirstOps, before: FirstOps) -> bool:
-    """Whether a member has not started everything before `first_ops`. `before`: where its shard group
-    started in the view that it is in."""
-    for channel, start in first_ops.items():
+def is_behind(answer: Fenced, first_ops: FirstOps, before: FirstOps) -> bool:
+    """Returns whether a member has yet to start some op before `first_ops`.
+
+    `before` holds the first op numbers of the member's current view.
+    """
+    for channel, first_op in first_ops.items():
         counters = answer.progress.get(channel)
         started = counters.started if counters else before.get(channel, 0)
-        if started < start:
+        if started < first_op:
             return True
     return False
 
 
 def all_done(answers: Iterable[Fenced], first_ops: FirstOps) -> bool:
-    """Whether every member held all results before `first_ops` when it answered."""
+    """Returns whether every member held all results before `first_ops` when it answered."""
     return all(
-        channel in answer.progress and answer.progress[channel].done == start
+        channel in answer.progress and answer.progress[channel].done == first_op
         for answer in answers
-        for channel, start in first_ops.items()
-        if start
+        for channel, first_op in first_ops.items()
+        if first_op
     )
 
 
 def first_ops_after_abort(
     answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]
 ) -> tuple[int, dict[int, int]]:
-    """Return the view that the survivors carry on, and per channel their smallest *done*.
+    """Returns the epoch that the survivors continue from, and each channel's smallest *done*.
 
     A process commits an op only when every process of every island holds its result, so the
-    smallest *done* of those that are left is never before an op that anybody has committed.
+    survivors' smallest *done* covers every op that has committed anywhere.
 
-    A survivor that has not reached the newest view which any survivor has installed counts with
-    that view's start: what it was doing is void or settled. A survivor that is no member of that
-    view (a joiner) does not count at all.
+    The base is the newest view that any survivor has installed. A survivor that has not reached it
+    counts with that view's first op numbers, because its own ops are void or settled. A joiner that
+    is not a member of that view does not count.
     """
     epoch = max((answer.epoch for answer in answers.values()), default=0)
     if epoch == 0:
         return 0, {}
     base = next(entry for entry in issued if entry.view.epoch == epoch)
-    counting = [answers[peer] for peer in base.view.ids if peer in answers]
-    reached = [answer for answer in counting if answer.epoch == epoch]
-    found = {}
+    survivors = [answers[peer] for peer in base.view.ids if peer in answers]
+    reached = [answer for answer in survivors if answer.epoch == epoch]
+    first_ops = {}
     for channel in sorted(set(base.first_ops).union(*(answer.progress for answer in reached))):
-        start = base.first_ops.get(channel, 0)
-        found[channel] = min(
+        first_op = base.first_ops.get(channel, 0)
+        first_ops[channel] = min(
             (
                 answer.progress[channel].done
                 if answer.epoch == epoch and channel in answer.progress
-                else start
-                for answer in counting
+                else first_op
+                for answer in survivors
             ),
-            default=start,
+            default=first_op,
         )
-    return epoch, found
+    return epoch, first_ops

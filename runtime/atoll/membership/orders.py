@@ -1,4 +1,4 @@
-"""Carries out an operator's order to drain or kill an island. docs/deploy.md."""
+"""Carries out an operator's order to drain or kill an island. See docs/deploy.md."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from atoll.membership.state import State
 
 
 def drain(state: State, event: DrainRequested) -> None:
-    """Tells all shards of an island to leave once their round is over; again does no harm."""
+    """Asks all shards of an island to leave after their current round. Idempotent."""
     island = state.islands.get(event.island)
     if island is None:
         return
@@ -16,14 +16,14 @@ def drain(state: State, event: DrainRequested) -> None:
     peers = list(island.peers.values())
     if not any(peer.draining for peer in peers):
         text = f"{event.island} is to leave: {event.message}"
-        state.tell("draining", text, peer=peers[0].info)
+        state.publish("draining", text, peer=peers[0].info)
     for peer in peers:
         peer.draining = event.message
         state.send(peer, DrainNotice(message=event.message))
 
 
 def kill(state: State, event: KillRequested) -> None:
-    """Puts an island out at once; the others go on by an abort."""
+    """Expels an island immediately. The other members continue after an abort."""
     island = state.islands.get(event.island)
     if island is None:
         return

@@ -1,8 +1,8 @@
 """A peer's side of membership as a pure state machine: `handle(event, now_s) -> actions`.
 
-It stands between three: the coordinator (a stream that may break and come back), the engine (links,
-fences, views) and the session (ready, holding, leave). What it tells the coordinator are facts that
-it says again on a new stream, so a broken stream loses nothing.
+The machine mediates between the coordinator (a stream that may break and reconnect), the engine
+(links, fences, views) and the session (ready, holding, leave). It reports facts to the coordinator
+and repeats them on every new stream, so a broken stream loses nothing.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ from atoll.membership.messages import (
     Welcome,
 )
 from atoll.membership.peer_events import (
-    AppArrived,
     AppDrain,
     AppHolding,
     AppLeave,
     AppMeasure,
+    AppObservedRates,
     AppReady,
     AppReport,
     Ended,
@@ -64,10 +64,10 @@ from atoll.membership.peer_events import (
     EngineProbed,
     EngineStarted,
     FenceEngine,
-    Heard,
     InstallEngine,
     LinkDown,
     LinkUp,
+    MessageReceived,
     PeerAction,
     PeerEvent,
     Probe,
@@ -82,10 +82,11 @@ from atoll.membership.peer_links import PeerLinks
 from atoll.membership.route import Route
 
 RECONNECT_FIRST_S = 0.05
-RECONNECT_MOST_S = 0.5
-"""Well within the coordinator's grace, so that its own restart loses nobody."""
+RECONNECT_MAX_S = 0.5
+"""Well within the coordinator's grace period, so that a coordinator restart loses no peer."""
 SILENT_HEARTBEATS = 5
-"""The coordinator answers each heartbeat; so many without an answer are a dead path."""
+"""The coordinator answers every heartbeat. After this many without an answer the peer
+reconnects."""
 WELCOME_HEARTBEATS = 2
 
 
@@ -105,9 +106,14 @@ class PeerMachine:
         shards: int = 1,
         leave_s: float = 30.0,
     ) -> None:
-        """`shard`: which of the `shards` peers of its island it is. `probes`: whether it measures
-        its links when the coordinator says so. `coordinators`: addresses of those that may lead the
-        job, the first one to be asked first. `leave_s`: how long it goes on once it is to leave."""
+        """Creates the machine of a peer that has not connected yet.
+
+        Args:
+            probes: Whether to probe links when the coordinator starts a measurement.
+            coordinators: Addresses of the job's coordinators, in the order in which to try them.
+            shard: This peer's index among the `shards` peers of its island.
+            leave_s: Time allowed between a drain request and the exit.
+        """
         self.peer = peer
         self.island = island
         self.shard = shard
@@ -119,7 +125,7 @@ class PeerMachine:
         self.island_peers: dict[PeerId, PeerInfo] = {}  # the other processes of its island
         self.current_holders: frozenset[PeerId] = frozenset()
         self.connected = False
-        self.turned_away = ""  # the last answer of a coordinator that does not lead
+        self.turned_away = ""  # text of the last NotLeader
         self.left = False
         self.ended: AtollError | None = None
         self._register = Register(
@@ -133,19 +139,19 @@ class PeerMachine:
         self._secret = b""
         self._endpoints: tuple[Endpoint, ...] = ()
         self._heartbeat_s = 1.0
-        self._said_s = 0.0
-        self._heard_s = 0.0
+        self._last_sent_s = 0.0
+        self._last_received_s = 0.0
         self._retries = 0
         self._route = Route(coordinators)
-        self._stream = False
+        self._stream_open = False
         self._departure = PendingDeparture(leave_s)
         self._ready = False
         self._holding = False
-        self._pending: dict[int, Install] = {}  # with the shard group's part of the view
+        self._pending: dict[int, Install] = {}  # by epoch; views hold only this shard group
         self._newest_epoch = 0  # the highest epoch in any Install
         self._relayed: tuple[Relayed, ...] = ()
         self._detours = Detours(peer, act=self._act)
-        self._links = PeerLinks(peer, say=self._say, act=self._act, detours=self._detours)
+        self._links = PeerLinks(peer, say=self._send, act=self._act, detours=self._detours)
         self._link_probes = LinkProbes(peer, probes=probes)
         self._fences = Fences()
         self._actions: list[PeerAction] = []
@@ -158,31 +164,31 @@ class PeerMachine:
 
     @property
     def coordinator(self) -> str:
-        """The address of the one that is asked now."""
+        """The address of the coordinator currently in use."""
         return self._route.current
 
     @property
     def linked(self) -> frozenset[PeerId]:
-        """Returns those with whom a link is up."""
+        """The peers with which a link is up."""
         return self._links.linked
 
     @property
     def draining(self) -> str:
-        """Returns why this peer must leave after its round, or "" if it may stay."""
+        """Why this peer must leave after its round, or "" if it may stay."""
         return self._departure.why
 
     @property
     def redials(self) -> bool:
-        """Whether it makes a link anew when time has passed."""
+        """Whether a redial is scheduled."""
         return self._links.redials
 
     @property
     def listening(self) -> bool:
-        """Whether the coordinator has welcomed it and the others are told of it."""
+        """Whether the peer has been welcomed and its engine accepts links."""
         return bool(self._endpoints)
 
     def handle(self, event: PeerEvent, now_s: float) -> list[PeerAction]:
-        """Returns what to do about an event at `now_s`, seconds of a clock that never goes back."""
+        """Applies an event at the monotonic time `now_s` and returns the resulting actions."""
         self._now_s = now_s
         if self.ended is None:
             self._dispatch(event)
@@ -195,47 +201,47 @@ class PeerMachine:
                 self._stream_up()
             case StreamLost():
                 self._stream_lost()
-            case Heard(message=message):
-                self._heard_s = self._now_s
-                self._hear(message)
+            case MessageReceived(message=message):
+                self._last_received_s = self._now_s
+                self._receive(message)
             case EngineStarted(endpoints=endpoints):
                 self._endpoints = endpoints
-                self._say(Listening(endpoints=endpoints))
+                self._send(Listening(endpoints=endpoints))
             case LinkUp(peer=peer):
                 self._links.up(peer)
             case LinkDown(peer=peer):
-                if event.reason == "died" and peer in self.view.ids and self._at_rest():
-                    # An abort is certain to follow: its fence need not be waited for.
+                if event.reason == "died" and peer in self.view.ids and self._view_is_stable():
+                    # An abort is certain to follow, so do not wait for its fence.
                     self._fences.freeze(self._now_s)
                     self._actions.append(FenceEngine(attempt=UNASKED, kind=ChangeKind.ABORT))
                 self._links.down(event, self._now_s, member=peer in self.view.ids)
             case EngineFenced(attempt=attempt, epoch=epoch, progress=progress):
-                self._fenced(Fenced(attempt=attempt, epoch=epoch, progress=progress))
+                self._on_engine_fenced(Fenced(attempt=attempt, epoch=epoch, progress=progress))
             case EngineInstalled(epoch=epoch):
-                self._installed(epoch)
+                self._on_engine_installed(epoch)
             case AppReady():
                 self._ready = True
-                self._say(Ready())
+                self._send(Ready())
             case AppHolding(epoch=epoch):
                 if epoch == self.view.epoch and self.member:
                     self._holding = True
-                    self._say(Holding())
+                    self._send(Holding())
             case AppLeave(reason=reason):
                 self._leave(reason)
             case AppDrain(message=text):
                 self._drain(text)
             case AppReport(report=report):
-                self._say(report)
+                self._send(report)
             case AppMeasure():
-                self._say(MeasureRequest())
-            case AppArrived(times=times):
-                if (row := self._link_probes.corrected(times, self.view.epoch)) is not None:
-                    self._say(row)
+                self._send(MeasureRequest())
+            case AppObservedRates(times=times):
+                if (results := self._link_probes.corrected(times, self.view.epoch)) is not None:
+                    self._send(results)
             case EngineProbed(peer=peer, figures=figures):
                 self._link_probes.probed(peer, figures)
                 self._measure()
             case Tick(paused_s=paused_s):
-                self._heard_s = min(self._now_s, self._heard_s + paused_s)
+                self._last_received_s = min(self._now_s, self._last_received_s + paused_s)
                 self._tick()
             case _:
                 assert_never(event)
@@ -245,41 +251,41 @@ class PeerMachine:
     def _act(self, action: PeerAction) -> None:
         self._actions.append(action)
 
-    def _say(self, message: PeerMessage) -> None:
-        if self._stream and not self._fences.takes(message):
-            self._said_s = self._now_s
+    def _send(self, message: PeerMessage) -> None:
+        if self._stream_open and not self._fences.defer(message):
+            self._last_sent_s = self._now_s
             self._actions.append(Say(message=message))
 
     def _stream_up(self) -> None:
-        """Says all that a coordinator may not have heard, in an order that never misleads."""
-        self._stream = True
-        self._fences.release()  # all of it is in what follows
-        self._heard_s = self._now_s
-        self._say(replace(self._register, installed_epoch=self.view.epoch))
+        """Registers and repeats the peer's state, ordered so that no prefix is misleading."""
+        self._stream_open = True
+        self._fences.release()  # the messages below cover those held back
+        self._last_received_s = self._now_s
+        self._send(replace(self._register, installed_epoch=self.view.epoch))
         if not self._endpoints:
             return
-        self._say(Listening(endpoints=self._endpoints))
-        # Before the first Linked, a Suspect says that something was lost, not that it still is.
+        self._send(Listening(endpoints=self._endpoints))
+        # Suspects precede Linked: they then report past losses, not links that are still down.
         for suspect in self._links.suspects:
-            self._say(suspect)
-        self._say(Linked(peers=self.linked))
+            self._send(suspect)
+        self._send(Linked(peers=self.linked))
         for unreached in self._links.unreached:
-            self._say(unreached)
+            self._send(unreached)
         if self._ready:
-            self._say(Ready())
+            self._send(Ready())
         if self._holding:
-            self._say(Holding())
-        if (row := self._link_probes.said) is not None:
-            self._say(row)
+            self._send(Holding())
+        if (results := self._link_probes.last_results) is not None:
+            self._send(results)
         if self._departure.reason:
-            self._say(Leave(reason=self._departure.reason))
+            self._send(Leave(reason=self._departure.reason))
 
     def _stream_lost(self, leader: str = "") -> None:
-        """`leader`: where it was told to go instead."""
-        self._stream = self.connected = False
+        """Schedules a reconnect, to `leader` if the coordinator has named one."""
+        self._stream_open = self.connected = False
         if self.left:
             return
-        delay_s = min(RECONNECT_MOST_S, RECONNECT_FIRST_S * 2 ** min(self._retries, 10))
+        delay_s = min(RECONNECT_MAX_S, RECONNECT_FIRST_S * 2 ** min(self._retries, 10))
         self._retries += 1
         coordinator = self._route.failed(leader)
         self._actions.append(Reconnect(at_s=self._now_s + delay_s, coordinator=coordinator))
@@ -289,21 +295,21 @@ class PeerMachine:
         self._actions.append(Ended(error=error))
 
     def _tick(self) -> None:
-        for word in self._fences.late(self._now_s):
-            self._say(word)
-        if self._stream:
-            if self._now_s - self._heard_s > self._patience() * self._heartbeat_s:
+        for queued in self._fences.release_overdue(self._now_s):
+            self._send(queued)
+        if self._stream_open:
+            if self._now_s - self._last_received_s > self._timeout_heartbeats() * self._heartbeat_s:
                 self._stream_lost()
-            elif self.connected and self._now_s - self._said_s >= self._heartbeat_s:
-                self._say(Heartbeat())
+            elif self.connected and self._now_s - self._last_sent_s >= self._heartbeat_s:
+                self._send(Heartbeat())
         self._measure()
         self._links.tick(self._now_s)
-        if self._departure.over(self._now_s):
+        if self._departure.must_exit(self._now_s):
             self._end(self._departure.farewell())
-        elif self._departure.round_over(self._now_s):
+        elif self._departure.must_leave(self._now_s):
             self._leave(Departure.DRAINED)
 
-    def _patience(self) -> int:
+    def _timeout_heartbeats(self) -> int:
         """Returns how many heartbeats to wait. A peer that knows other coordinators soon gives up
         on one that does not welcome it."""
         return (
@@ -312,32 +318,32 @@ class PeerMachine:
 
     # --- the coordinator --------------------------------------------------------------------------
 
-    def _hear(self, message: CoordinatorMessage) -> None:
+    def _receive(self, message: CoordinatorMessage) -> None:
         match message:
             case Welcome():
-                self._welcome(message)
+                self._on_welcome(message)
             case Peers(peers=peers, holders=holders, relayed=relayed):
                 self.peers, self.current_holders, self._relayed = peers, holders, relayed
-                self._meet()
+                self._sync_peers()
             case IslandPeers(peers=peers):
-                # They stay known: what one that leaves said last may still be under way.
+                # Never forget an island peer: a leaver's last frames may still be in flight.
                 self.island_peers |= {info.id: info for info in peers if info.id != self.peer}
-                self._meet()
+                self._sync_peers()
             case Fence():
-                self._fence(message)
+                self._on_fence(message)
             case Install():
-                self._install(message)
+                self._on_install(message)
             case Measure():
                 self._link_probes.begin(message, self.view, self._now_s)
                 self._measure()
             case Expelled(reason=reason, message=text):
                 self._end(ExpelledError(reason.value, text))
             case Refused(message=text, shard_groups=groups):
-                # A peer that is known may be refused while its old stream seems alive.
+                # A reconnecting peer may be refused while its old stream still looks alive.
                 if not self._secret or self.view.epoch:
                     self._end(CannotJoin(text, shard_groups=groups))
             case StopNotice(message=text):
-                self._say(Leave(reason=Departure.STOPPED))
+                self._send(Leave(reason=Departure.STOPPED))
                 self._end(JobStopped(f"the job was stopped: {text}"))
             case DrainNotice(message=text):
                 self._drain(text)
@@ -349,7 +355,7 @@ class PeerMachine:
             case _:
                 assert_never(message)
 
-    def _welcome(self, message: Welcome) -> None:
+    def _on_welcome(self, message: Welcome) -> None:
         if self._secret and message.secret != self._secret:
             self._end(CannotJoin("the coordinator was started anew without its store; start again"))
             return
@@ -362,14 +368,14 @@ class PeerMachine:
             self._secret = message.secret
             self._actions.append(StartEngine(secret=message.secret))
 
-    def _install(self, message: Install) -> None:
+    def _on_install(self, message: Install) -> None:
         epoch = message.view.epoch
         if epoch <= self.view.epoch:
-            self._say(Installed(epoch=self.view.epoch))
+            self._send(Installed(epoch=self.view.epoch))
             return
         if epoch > self._newest_epoch:
             self._newest_epoch = epoch
-            self._fences.view_comes()
+            self._fences.on_view()
             self._links.settle()
         shard_group = message.view.shard_group(self.shard)
         self._pending[epoch] = replace(message, view=shard_group)
@@ -384,39 +390,41 @@ class PeerMachine:
         )
 
     def _island_of(self, view: View) -> tuple[PeerId, ...]:
-        """The processes of this peer's island, if there are several and they are in the view."""
-        mine = next((info.island for info in view.members if info.id == self.peer), None)
-        found = tuple(info.id for info in view.members if info.island == mine)
-        return found if len(found) > 1 else ()
+        """Returns the processes of this peer's island in `view`, or () if there are not several."""
+        own_island = next((info.island for info in view.members if info.id == self.peer), None)
+        processes = tuple(info.id for info in view.members if info.island == own_island)
+        return processes if len(processes) > 1 else ()
 
-    def _fence(self, message: Fence) -> None:
+    def _on_fence(self, message: Fence) -> None:
         answer = self._fences.answer_to(message)
         if answer is not None:
-            self._fenced(answer)
-        elif self._fences.heard(message):
+            self._on_engine_fenced(answer)
+        elif self._fences.record_fence(message):
             self._act(FenceEngine(attempt=message.attempt, kind=message.kind))
 
-    def _fenced(self, answer: Fenced) -> None:
+    def _on_engine_fenced(self, answer: Fenced) -> None:
         if answer.attempt != UNASKED:
             self._links.fenced()
         self._fences.answered(answer)
-        for word in (*self._fences.release(), answer):
-            self._say(word)
+        for queued in (*self._fences.release(), answer):
+            self._send(queued)
 
-    def _at_rest(self) -> bool:
-        """Connected, and nothing of a change of the view has been heard of. With one under way the
-        engine may be in the next view already, which the dead may not be in: nothing would ever
-        end a freeze there."""
+    def _view_is_stable(self) -> bool:
+        """Returns whether the peer is connected and knows of no view change under way.
+
+        During a change the engine may already be in the next view. If that view lacks the dead
+        peer, no abort would follow to lift a self-imposed fence.
+        """
         return self.connected and self._fences.settled and not self._pending
 
-    def _installed(self, epoch: int) -> None:
+    def _on_engine_installed(self, epoch: int) -> None:
         message = self._pending.get(epoch)
         if message is None or epoch <= self.view.epoch:
             return
         self._pending = {other: m for other, m in self._pending.items() if other > epoch}
         self.view, self.first_ops, self.holders = message.view, message.first_ops, message.holders
         self._holding = self.peer in self.holders
-        self._say(Installed(epoch=epoch))
+        self._send(Installed(epoch=epoch))
         if not self.member:
             self.left = True
             if self._departure.reason is Departure.DRAINED:
@@ -425,37 +433,39 @@ class PeerMachine:
                 text = "the others go on without this island: another shard of it leaves or is gone"
                 self._end(ExpelledError(Departure.SHARD_LOST.value, text))
         self._links.require((*self.view.ids, *(self.island_peers if self.member else ())))
-        self._meet()
+        self._sync_peers()
 
     def _leave(self, reason: Departure) -> None:
         if self._departure.reason or self.left:
             return
         self._departure.reason = reason
-        self._say(Leave(reason=reason))
+        self._send(Leave(reason=reason))
         if not self.view.epoch and not self._newest_epoch:
-            # It is in no view that it knows of; should it be in one by now, it is as good as lost.
+            # The peer knows of no view. If one includes it by now, the others treat it as lost.
             self.left = True
             if reason is Departure.DRAINED:
                 self._end(self._departure.farewell())
 
     def _drain(self, message: str) -> None:
-        """Lets the peer go on until its program ends the round or its time to leave is over."""
-        new = self._departure.asked(message, self._now_s)
-        if new and not self.view.epoch and not self._newest_epoch:
+        """Lets the peer continue until its program ends the round or its time to leave runs out."""
+        first = self._departure.request(message, self._now_s)
+        if first and not self.view.epoch and not self._newest_epoch:
             self._leave(Departure.DRAINED)
 
     def _measure(self) -> None:
         for peer, burst_s in self._link_probes.due(self.view, self.linked, self._now_s):
             self._actions.append(Probe(peer=peer, burst_s=burst_s))
-        row = self._link_probes.finished()
-        if row is not None:
-            self._say(row)
+        results = self._link_probes.finished()
+        if results is not None:
+            self._send(results)
 
     # --- the engine -------------------------------------------------------------------------------
 
-    def _meet(self) -> None:
-        """Makes the engine know those who listen. Members stay known until a view lacks them: what
-        they said last may still be under way."""
+    def _sync_peers(self) -> None:
+        """Updates the engine's set of peers from the coordinator's lists.
+
+        A member is kept until a view omits it, because its last frames may still be in flight.
+        """
         listed = {info.id: info for info in self.peers if info.id != self.peer}
         listed |= self.island_peers
         kept = set(self.view.ids).union(*(m.view.ids for m in self._pending.values()))

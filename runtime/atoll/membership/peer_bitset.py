@@ -1,5 +1,7 @@
-"""Sets of peers as whole numbers: a bit each. Ten thousand peers that are all linked with one
-another are ten thousand numbers of 1,250 bytes, and whom one of them misses is one operation.
+"""Represents sets of peers as integers with one bit per peer.
+
+The links of 10,000 fully connected peers take 10,000 integers of 1,250 bytes, and finding a peer's
+missing links is a single operation.
 """
 
 from __future__ import annotations
@@ -8,12 +10,12 @@ from collections.abc import Collection, Container, Iterable
 
 from atoll.membership.messages import PeerId
 
-SPARE = 1_000
+SPARE_BITS = 1_000
 
 
 class PeerBitset:
-    """Assigns a bit to each peer. A peer keeps its bit when it departs: others may go on saying
-    that they are linked with it, and it may come back."""
+    """Assigns a bit to each peer. A departed peer keeps its bit, because others may still report a
+    link with it, and it may return."""
 
     def __init__(self) -> None:
         self._position: dict[PeerId, int] = {}
@@ -23,7 +25,7 @@ class PeerBitset:
         return len(self._position)
 
     def admit(self, peer: PeerId) -> int:
-        """Returns the peer's bit."""
+        """Returns the peer's bit, and assigns one if necessary."""
         position = self._position.get(peer)
         if position is None:
             position = self._free.pop() if self._free else len(self._position)
@@ -31,36 +33,38 @@ class PeerBitset:
         return 1 << position
 
     def admit_all(self, peers: Collection[PeerId]) -> int:
-        """Returns the peers' bits. Not all need to be known otherwise: after the coordinator's
-        restart a member may speak of one that has not come back yet."""
+        """Admits all peers and returns their bitset.
+
+        They need not be registered: after a coordinator restart, a member may report a link with a
+        peer that has not reconnected yet.
+        """
         for peer in peers:
             self.admit(peer)
         return self.bits(peers)
 
     def bits(self, peers: Collection[PeerId]) -> int:
         """Returns the peers' bits, and skips peers that were never admitted."""
-        found = [self._position[peer] for peer in peers if peer in self._position]
-        if len(found) < 64:
-            return sum(1 << position for position in set(found))
-        data = bytearray(max(found) // 8 + 1)
-        for position in found:
+        positions = [self._position[peer] for peer in peers if peer in self._position]
+        if len(positions) < 64:
+            return sum(1 << position for position in set(positions))
+        data = bytearray(max(positions) // 8 + 1)
+        for position in positions:
             data[position >> 3] |= 1 << (position & 7)
         return int.from_bytes(data, "little")
 
     def forget(self, kept: Container[PeerId], used: Iterable[int]) -> None:
-        """Makes room when there are far more bits than peers: those that are not `kept`, and in
-        none of the numbers in `used`."""
-        together = 0
+        """Frees the bits of peers that are neither in `kept` nor in any bitset of `used`."""
+        in_use = 0
         for bits in used:
-            together |= bits
+            in_use |= bits
         for peer, position in list(self._position.items()):
-            if peer not in kept and not together >> position & 1:
+            if peer not in kept and not in_use >> position & 1:
                 del self._position[peer]
                 self._free.append(position)
 
 
-def each(bits: int) -> Iterable[int]:
-    """Each bit of a number by itself, the lowest first."""
+def iter_bits(bits: int) -> Iterable[int]:
+    """Yields each set bit as a power of two, lowest first."""
     while bits:
         bit = bits & -bits
         yield bit

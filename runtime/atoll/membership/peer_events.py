@@ -1,4 +1,4 @@
-"""Defines what goes into a peer's machine and what comes out of it, as values."""
+"""Input events and output actions of `PeerMachine`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from atoll.membership.messages import (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamUp:
-    """A stream was opened; nothing has been said on it."""
+    """A new stream is open; nothing has been sent on it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +33,7 @@ class StreamLost:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Heard:
+class MessageReceived:
     message: CoordinatorMessage
 
 
@@ -42,7 +42,7 @@ class Heard:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineStarted:
-    """The answer to StartEngine: where the others reach it."""
+    """The answer to StartEngine, with the addresses at which other peers reach the engine."""
 
     endpoints: tuple[Endpoint, ...]
 
@@ -54,7 +54,10 @@ class LinkUp:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkDown:
-    """reason: unreachable, reset, silent, protocol, bye, dropped or died."""
+    """A link broke or could not be established.
+
+    `reason` is unreachable, reset, silent, protocol, bye, dropped or died.
+    """
 
     peer: PeerId
     reason: str
@@ -76,7 +79,7 @@ class EngineInstalled:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineProbed:
-    """A Probe is over. None: it came to nothing."""
+    """A Probe has ended. `figures` is None if it failed."""
 
     peer: PeerId
     figures: LinkFigures | None
@@ -104,7 +107,7 @@ class AppLeave:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppDrain:
-    """The island is to leave once its running round is over."""
+    """The island must leave after its current round."""
 
     message: str
 
@@ -116,14 +119,14 @@ class AppReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppMeasure:
-    """The program wants all links measured anew."""
+    """The program requests a new measurement of all links."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AppArrived:
-    """Ops have shown that links carry more or less than was measured.
+class AppObservedRates:
+    """Ops have shown that some links are faster or slower than measured.
 
-    times: by peer, so many times as much.
+    `times` maps a peer to the ratio of the observed rate to the measured one.
     """
 
     times: Mapping[PeerId, float]
@@ -134,13 +137,13 @@ class Tick:
     """Time has passed. Due at least every 100 ms."""
 
     paused_s: float = 0.0
-    """The peer itself stood still for this long, which is not the coordinator's silence."""
+    """How long the peer itself was stalled. This time does not count as coordinator silence."""
 
 
 PeerEvent = (
     StreamUp
     | StreamLost
-    | Heard
+    | MessageReceived
     | EngineStarted
     | LinkUp
     | LinkDown
@@ -152,7 +155,7 @@ PeerEvent = (
     | AppDrain
     | AppReport
     | AppMeasure
-    | AppArrived
+    | AppObservedRates
     | EngineProbed
     | Tick
 )
@@ -167,7 +170,7 @@ class Say:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconnect:
-    """Give up the stream, if there is one, and open another to `coordinator` at `at_s`."""
+    """Close the stream, if there is one, and open another to `coordinator` at `at_s`."""
 
     at_s: float
     coordinator: str
@@ -180,7 +183,7 @@ class StartEngine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expect:
-    """Accept a link from `peer`. `endpoints`: where it listens, to redial a link that was cut."""
+    """Accept a link from `peer`. Its `endpoints` let the engine redial a link that was cut."""
 
     peer: PeerId
     island: str
@@ -197,8 +200,8 @@ class Detour:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dial:
-    """Reach out for `peer` at any of `endpoints`; the first that works wins. With a detour these
-    are the relay's."""
+    """Connect to `peer` at the first of `endpoints` that works. With a detour, the endpoints are
+    the relay's."""
 
     peer: PeerId
     island: str
@@ -208,8 +211,7 @@ class Dial:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Carry:
-    """Bring two others together when one of them asks for the other, with this ticket. Empty: do
-    not any more."""
+    """Relay between two peers when one of them presents `ticket`. An empty ticket cancels this."""
 
     one: PeerId
     other: PeerId
@@ -229,8 +231,11 @@ class FenceEngine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InstallEngine:
-    """`view`: the shard group's part. `island`: the processes of this peer's island by shard, this
-    one too; an op commits only when all of them hold its result. Empty: it is the only one."""
+    """Install the shard group's part of a view in the engine.
+
+    `island` lists the processes of this peer's island by shard, including this one. An op commits
+    only when all of them hold its result. It is empty for an island of one process.
+    """
 
     view: View
     first_ops: Mapping[int, int]
@@ -241,7 +246,7 @@ class InstallEngine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Probe:
-    """Measure the link to `peer` with at most `burst_s` of filler; ends as EngineProbed, once."""
+    """Probe the link to `peer` for at most `burst_s`. Exactly one EngineProbed follows."""
 
     peer: PeerId
     burst_s: float
@@ -249,7 +254,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ended:
-    """The peer's part in the job is over, and why."""
+    """The peer has left the job for the reason given by `error`."""
 
     error: AtollError
 

@@ -1,4 +1,4 @@
-"""A peer's id has 16 bytes and tells how large the peer's island is.
+"""Peer ids: 16 bytes that also encode the size of the peer's island.
 
 An island with one process for each shard group uses 16 random bytes. A smaller island uses 8 random
 bytes, a marker of 4, and its numbers of processes and shard groups, 2 little-endian bytes each.

@@ -1,4 +1,4 @@
-"""Holds what the coordinator knows of a peer, of an island, and of a change of view under way."""
+"""The coordinator's records of peers, islands, relays and the view change under way."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import enum
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from atoll.membership.events import Departed, End
+from atoll.membership.events import Departed, IslandDeparture
 from atoll.membership.messages import (
     ChangeKind,
     Departure,
@@ -18,13 +18,13 @@ from atoll.membership.messages import (
     View,
 )
 
-KEPT_ENDS = 64
-"""Islands that have left, for the status."""
-MAKE_S = 3.0
-"""Two members whose relay is gone have so long to link through another one."""
-PARTED_S = 120.0
-"""Two islands that have lost sight of each other are remembered for so long: more than the longest
-pause before a launcher starts one again."""
+KEPT_DEPARTED_ISLANDS = 64
+"""Number of departed islands that the status lists."""
+RELINK_TIMEOUT_S = 3.0
+"""Time that two members get to link through a new relay after theirs is gone."""
+BROKEN_PATH_TTL_S = 120.0
+"""How long a broken path between two islands is remembered. It exceeds the longest pause before a
+launcher restarts an island."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -34,22 +34,22 @@ class Peer:
     info: PeerInfo
     stream: int | None
     heard_s: float
-    lost_s: float | None = None  # since when its stream is broken
-    restored: bool = False  # from the store; it has not come back yet
+    lost_s: float | None = None  # when its stream broke
+    restored: bool = False  # restored from the store and not reconnected yet
     listening_s: float | None = None
     ready: bool = False
     leaving: Departure | None = None
-    draining: str = ""  # it was asked to leave, and why
+    draining: str = ""  # text of the drain request, if any
     installed_epoch: int = 0
-    bit: int = 0  # in others' `linked`
-    linked: int | None = None  # bits; None: it has not said since it (re)connected
+    bit: int = 0  # its bit in other peers' `linked`
+    linked: int | None = None  # a bitset; None if not reported since it (re)connected
     accused: dict[PeerId, tuple[Departure, str]] = field(default_factory=dict)
     report: Report | None = None
     steps: int = 0  # counts the program's optimizer steps
     stepped_s: float | None = None
-    pause_s: float = 0.0  # the longest time between two changes so far
-    frozen: Fenced | None = None  # its counters, if it froze unasked; see on_fenced()
-    held_epoch: int = 0  # the newest view whose state it has said to hold
+    pause_s: float = 0.0  # the longest time between two steps so far
+    frozen: Fenced | None = None  # its counters, if it fenced itself; see on_fenced()
+    held_epoch: int = 0  # the newest view whose state it has reported holding
 
     @property
     def id(self) -> PeerId:
@@ -68,10 +68,11 @@ class Peer:
         self.stepped_s = now_s
 
     def left(self, how: str) -> str:
-        """Returns how it left, and why if somebody wanted it."""
+        """Returns the description `how` of a departure, with the drain request's text if any."""
         return f"{how}, as it was asked to: {self.draining}" if self.draining else how
 
     def misses(self, other: Peer) -> bool:
+        """Returns whether this peer has reported its links and `other` is not among them."""
         return self.linked is not None and not self.linked & other.bit
 
     def has_link(self, other: Peer) -> bool:
@@ -79,19 +80,20 @@ class Peer:
 
 
 @dataclass(slots=True, kw_only=True)
-class Island:
-    """Holds an island's registered peers, by shard."""
+class IslandRecord:
+    """An island's registered peers, by shard."""
 
     name: str
     since_s: float
     peers: dict[int, Peer] = field(default_factory=dict)
-    complete: bool = False  # all its shards have come; from then on it takes no other
-    end: End | None = None  # why the first of them departed
-    listed: tuple[PeerInfo, ...] = ()  # the last list that its processes got
-    leaving_s: float | None = None  # since when some shard leaves, or has departed
+    complete: bool = False  # all its shards have registered; it accepts no further one
+    end: IslandDeparture | None = None  # the departure of its first shard
+    listed: tuple[PeerInfo, ...] = ()  # the last list sent to its processes
+    leaving_s: float | None = None  # when its first shard asked to leave or departed
 
     @property
     def whole(self) -> bool:
+        """Whether all its shards have registered and none has departed."""
         return self.complete and self.end is None
 
     @property
@@ -104,20 +106,20 @@ class Island:
 
     @property
     def order(self) -> int:
-        """An island is as old as its youngest shard: before that it was none."""
+        """The order of its youngest shard, whose registration completed the island."""
         return max(peer.info.order for peer in self.peers.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """Indexes the members of one view."""
+    """The member ids of one view as a set."""
 
     view: View
     ids: frozenset[PeerId]
 
 
-class Roll:
-    """Remembers the members of the view that was asked about last."""
+class MemberCache:
+    """Caches the member ids of the most recently queried view."""
 
     def __init__(self) -> None:
         self._last = Members(View(), frozenset())
@@ -128,8 +130,8 @@ class Roll:
         return self._last
 
 
-class Ends:
-    """Remembers the last departure of each island, the latest last."""
+class DepartureLog:
+    """The last departure of each island, most recent last."""
 
     def __init__(self) -> None:
         self.known: dict[str, Departed] = {}
@@ -137,20 +139,22 @@ class Ends:
     def note(self, island: str, reason: Departure, message: str, now_s: float) -> None:
         self.known.pop(island, None)
         self.known[island] = Departed(reason=reason, message=message, at_s=now_s)
-        if len(self.known) > KEPT_ENDS:
+        if len(self.known) > KEPT_DEPARTED_ISLANDS:
             del self.known[next(iter(self.known))]
 
 
 class Relays:
-    """Pairs of peers, the older first, that cannot reach each other, and who relays for them."""
+    """Pairs of peers that cannot reach each other, older peer first, and their relays."""
 
     def __init__(self, relayed: Iterable[Relayed]) -> None:
         self.by_pair = {(entry.one, entry.other): entry.relay for entry in relayed}
-        self.said = {pair: set(pair) for pair in self.by_pair}  # these have dialled in vain
+        self.failed_dialers = {
+            pair: set(pair) for pair in self.by_pair
+        }  # peers that failed to dial
         self.failures: dict[tuple[tuple[PeerId, PeerId], PeerId], int] = {}
-        self.named_s: dict[tuple[PeerId, PeerId], float] = {}  # when that relay was
-        self.orphans: set[tuple[PeerId, PeerId]] = set()  # they had a relay, and want another
-        # Names of islands of which one was put out as they had no link; until when it matters.
+        self.named_s: dict[tuple[PeerId, PeerId], float] = {}  # when the relay was assigned
+        self.orphans: set[tuple[PeerId, PeerId]] = set()  # pairs that need a new relay
+        # Pairs of island names that a broken path split, with the time at which to forget them.
         self.parted: dict[frozenset[str], float] = {}
 
     @property
@@ -162,29 +166,31 @@ class Relays:
 
     @property
     def unreached(self) -> frozenset[PeerId]:
-        """Returns the peers that another peer has failed to dial."""
-        return frozenset(one for pair, said in self.said.items() for one in pair if said - {one})
+        """The peers that another peer has failed to dial."""
+        return frozenset(
+            one for pair, dialers in self.failed_dialers.items() for one in pair if dialers - {one}
+        )
 
     def among(self, shard_group: Iterable[PeerInfo]) -> tuple[Relayed, ...]:
         """Returns the relayed pairs within one shard group."""
-        there = {info.id for info in shard_group} if self.by_pair else set()
-        return tuple(entry for entry in self.all if entry.one in there)
+        group_ids = {info.id for info in shard_group} if self.by_pair else set()
+        return tuple(entry for entry in self.all if entry.one in group_ids)
 
     def left(self, pair: tuple[PeerId, PeerId]) -> bool:
-        """Whether the relay that they had is gone, or is going."""
+        """Returns whether the pair's relay is gone or leaving."""
         return pair in self.orphans
 
-    def in_making(self, pair: tuple[PeerId, PeerId], now_s: float) -> bool:
-        """Whether two, in either order, still have time to link through the relay."""
+    def is_relinking(self, pair: tuple[PeerId, PeerId], now_s: float) -> bool:
+        """Returns whether a pair, in either order, still has time to link through its relay."""
         named = [p for p in (pair, pair[::-1]) if p in self.by_pair and p in self.named_s]
-        return any(now_s < self.named_s[p] + MAKE_S for p in named)
+        return any(now_s < self.named_s[p] + RELINK_TIMEOUT_S for p in named)
 
-    def part(self, one: str, other: str, now_s: float) -> None:
-        """Two islands that were members have lost sight of each other, and one is put out."""
-        self.parted[frozenset((one, other))] = now_s + PARTED_S
+    def remember_broken_path(self, one: str, other: str, now_s: float) -> None:
+        """Records that one of two member islands was expelled because their path broke."""
+        self.parted[frozenset((one, other))] = now_s + BROKEN_PATH_TTL_S
 
     def forget(self, pair: tuple[PeerId, PeerId]) -> None:
-        self.said.pop(pair, None)
+        self.failed_dialers.pop(pair, None)
         self.by_pair.pop(pair, None)
         self.named_s.pop(pair, None)
         self.orphans.discard(pair)
@@ -203,9 +209,9 @@ class Change:
     kind: ChangeKind
     phase: Phase
     since_s: float
-    waiting: set[PeerId]  # those whose Fenced, then Installed, is still due
+    waiting: set[PeerId]  # peers whose Fenced, or later Installed, is outstanding
     answers: dict[PeerId, Fenced] = field(default_factory=dict)
     withheld: set[PeerId] = field(default_factory=set)  # joiners that get their Install later
-    without: frozenset[str] = frozenset()  # leaving islands that an abort leaves behind
+    without: frozenset[str] = frozenset()  # leaving islands that an abort omits
     switched: bool = False
-    """Some old member has installed the view: everything before its start is done everywhere."""
+    """Whether an old member has installed the view, so that all earlier ops are done everywhere."""

@@ -20,23 +20,23 @@ from atoll.membership.view_change import install_message, on_installed
 
 
 def register(state: State, stream: int, message: Register) -> None:
-    """A stream says who it is: a new peer, or one that reconnects."""
+    """Handles the first message of a stream, from a new or a reconnecting peer."""
     known = state.peers.get(message.peer)
-    reason = _refusal(state, message, known)
+    reason = _check_registration(state, message, known)
     if reason:
         state.close(stream, Refused(message=reason, shard_groups=state.shards))
         return
-    if known is None and (message.installed_epoch or _was_part(state, message.peer)):
+    if known is None and (message.installed_epoch or _is_shard_of_lost_island(state, message.peer)):
         departure, text = state.history.departed.get(
             message.peer, (Departure.SILENT, "the others went on without it")
         )
         state.close(stream, Expelled(reason=departure, message=text))
         return
     if known is None:
-        peer = _welcome_new(state, message)
+        peer = _add_peer(state, message)
     else:
         peer = known
-        if peer.stream is not None:  # it has noticed first that the old path is dead
+        if peer.stream is not None:  # the peer noticed first that its old stream is dead
             state.close(peer.stream)
     peer.stream = stream
     peer.lost_s = None
@@ -44,10 +44,10 @@ def register(state: State, stream: int, message: Register) -> None:
     if peer.restored:
         peer.restored = False
         peer.listening_s = state.now_s if peer.info.endpoints else None
-        if state.views.change is not None:  # it could not answer any earlier
+        if state.views.change is not None:  # restart the deadline; it could not answer earlier
             state.views.change.since_s = state.now_s
     state.links.set_linked(peer, None if known else 0)
-    state.look_at_all(state.now_s + state.options.heartbeat_timeout_s)
+    state.schedule_deadline_check(state.now_s + state.options.heartbeat_timeout_s)
     state.streams[stream] = peer.id
     options = state.options
     state.send(
@@ -65,21 +65,23 @@ def register(state: State, stream: int, message: Register) -> None:
     if message.installed_epoch:
         on_installed(state, peer, message.installed_epoch)
     if peer.id in state.peers:
-        _resume(state, peer)
+        _resend_view_change(state, peer)
         if peer.draining:
             state.send(peer, DrainNotice(message=peer.draining))
 
 
-def _was_part(state: State, peer: PeerId) -> bool:
-    """Whether it was a shard of an island that is gone, and has not heard of it. An island of one
-    may come again as it is; a part of another one may not."""
+def _is_shard_of_lost_island(state: State, peer: PeerId) -> bool:
+    """Returns whether the peer was a shard of an island that has since been dropped.
+
+    An island of one process may register again under its old id; a shard of a larger one may not.
+    """
     seen = peer in state.history.departed or any(
         peer in entry.view.ids for entry in state.views.issued
     )
     return state.shards > 1 and seen
 
 
-def _welcome_new(state: State, message: Register) -> Peer:
+def _add_peer(state: State, message: Register) -> Peer:
     info = PeerInfo(
         id=message.peer,
         island=message.island,
@@ -94,13 +96,13 @@ def _welcome_new(state: State, message: Register) -> Peer:
     state.shards = message.shards
     state.admit(peer)
     if any(peer.id in entry.view.ids for entry in state.views.issued):
-        # It was lost before it had heard of that view: a newcomer again, and no leaver of it.
+        # The peer was lost before it received that view. Treat it as a joiner, not as a leaver.
         state.views.returned |= {peer.id}
     return peer
 
 
-def _resume(state: State, peer: Peer) -> None:
-    """Says again what a peer may have missed while its stream was broken."""
+def _resend_view_change(state: State, peer: Peer) -> None:
+    """Resends the Fence or Install that a peer may have missed while its stream was broken."""
     change = state.views.change
     if change is None or peer.id not in change.waiting:
         return
@@ -110,8 +112,8 @@ def _resume(state: State, peer: Peer) -> None:
         state.send(peer, install_message(state, peer.info.shard))
 
 
-def _refusal(state: State, message: Register, known: Peer | None) -> str:
-    """Returns why a peer cannot be taken and what to do, or nothing."""
+def _check_registration(state: State, message: Register, known: Peer | None) -> str:
+    """Returns why the registration is refused and how to fix it, or "" to accept it."""
     job, epoch = state.options.job, state.newest.view.epoch
     if message.protocol_version != PROTOCOL_VERSION:
         return (
@@ -128,18 +130,18 @@ def _refusal(state: State, message: Register, known: Peer | None) -> str:
             "knows nothing: it was started again without its store; start the islands again"
         )
     if known is not None:
-        return _refusal_of_known(state, message, known)
+        return _check_reconnect(state, message, known)
     if message.installed_epoch:
         return ""
     if state.job.complete:
         return COMPLETE
-    return _refusal_of_shard(state, message) or _refusal_of_island(state, message)
+    return _check_shard(state, message) or _claim_island_name(state, message)
 
 
-def _refusal_of_known(state: State, message: Register, known: Peer) -> str:
+def _check_reconnect(state: State, message: Register, known: Peer) -> str:
     if (known.info.island, known.info.shard) != (message.island, message.shard):
         return (
-            f"this peer id belongs to {_described(state, known.info.island, known.info.shard)}; "
+            f"this peer id belongs to {_describe(state, known.info.island, known.info.shard)}; "
             "do not copy a running process's state"
         )
     heard_ago_s = state.now_s - known.heard_s
@@ -152,7 +154,7 @@ def _refusal_of_known(state: State, message: Register, known: Peer) -> str:
     return ""
 
 
-def _refusal_of_shard(state: State, message: Register) -> str:
+def _check_shard(state: State, message: Register) -> str:
     if state.shards and message.shards != state.shards:
         return (
             f"this job has {state.shards} shard groups, and island '{message.island}' needs "
@@ -165,26 +167,26 @@ def _refusal_of_shard(state: State, message: Register) -> str:
     return ""
 
 
-def _refusal_of_island(state: State, message: Register) -> str:
-    """A name is taken as long as those who have it are alive; else they have died unnoticed."""
+def _claim_island_name(state: State, message: Register) -> str:
+    """Refuses a name that a live island uses. If that island appears dead, expels it instead."""
     island = state.islands.get(message.island)
     if island is None:
         return ""
     former = island.peers.get(message.shard)
     gone = [peer for peer in island.peers.values() if peer.stream is None]
     if former is None and not gone and not island.complete and island.end is None:
-        return ""  # one more of its shards
+        return ""  # another shard of an island that is still starting
     if former is not None and any(former.id in pair for pair in state.links.severed):
         gone.append(former)
     if gone and (former is None or former in gone):
         state.lose(gone[0], Departure.CRASHED, "its island was started again")
         return ""
-    described = _described(state, message.island, message.shard)
+    described = _describe(state, message.island, message.shard)
     return (
         f"{described} is already running; give every island a name of its own, "
         "or wait until the other one has left"
     )
 
 
-def _described(state: State, island: str, shard: int) -> str:
+def _describe(state: State, island: str, shard: int) -> str:
     return f"shard {shard} of island '{island}'" if state.shards > 1 else f"island '{island}'"

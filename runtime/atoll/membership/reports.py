@@ -13,28 +13,28 @@ KEPT_ROUNDS = 8
 
 
 class Reports:
-    """Thread: none of its own; belongs to the coordinator's machine."""
+    """The job's round, loss and parity failures, aggregated for `CoordinatorMachine`."""
 
     def __init__(self) -> None:
         self.round = 0
         self.loss = float("nan")
         self.parity_failures = 0
         self._rounds: dict[int, dict[PeerId, tuple[PeerInfo, Report]]] = {}
-        self._unequal: set[int] = set()
+        self._mismatched: set[int] = set()
         self._state_epoch = 0
 
     def add(self, state: State, peer: Peer, report: Report) -> None:
-        """Takes note of a report and tells when a round is over or members differ."""
-        told = 0 if peer.report is None else peer.report.notice_number
-        if report.notice_number > told and report.notice_kind in NOTICES:
-            state.tell(report.notice_kind, report.notice, peer=peer.info, round=report.round)
+        """Records a report. Publishes notices, finished rounds and digest mismatches as events."""
+        last_notice = 0 if peer.report is None else peer.report.notice_number
+        if report.notice_number > last_notice and report.notice_kind in NOTICES:
+            state.publish(report.notice_kind, report.notice, peer=peer.info, round=report.round)
         peer.report = report
         if state.views.state_epoch != self._state_epoch:
-            # The state began again: rounds go on from a checkpoint, or from the first.
+            # The state was reset, so rounds restart from a checkpoint or from the beginning.
             self._state_epoch = state.views.state_epoch
             self.round = 0
             self._rounds.clear()
-            self._unequal.clear()
+            self._mismatched.clear()
         if report.round > 0 and not state.job.trained:
             state.job.trained = state.dirty = True
         newest_known = max(self._rounds, default=0)
@@ -44,15 +44,15 @@ class Reports:
             return
         entries = self._rounds.setdefault(report.round, {})
         entries[peer.id] = (peer.info, report)
-        self._compare(state, report.round)
+        self._compare_digests(state, report.round)
         for round in sorted(self._rounds):
-            if round > self.round and (round < report.round or self._complete(state, round)):
+            if round > self.round and (round < report.round or self._all_reported(state, round)):
                 self._finish(state, round)
         for old in [r for r in self._rounds if r <= max(self._rounds) - KEPT_ROUNDS]:
             del self._rounds[old]
-            self._unequal.discard(old)
+            self._mismatched.discard(old)
 
-    def _complete(self, state: State, round: int) -> bool:
+    def _all_reported(self, state: State, round: int) -> bool:
         return all(member.id in self._rounds[round] for member in state.members())
 
     def _finish(self, state: State, round: int) -> None:
@@ -60,13 +60,13 @@ class Reports:
         losses = [report.loss for report in reports if math.isfinite(report.loss)]
         self.round = round
         if not losses and not any(report.digest or report.contributed for report in reports):
-            return  # where the members begin, after a restart: it was over long ago
+            return  # the round that members resume from after a restart; it finished earlier
         self.loss = sum(losses) / len(losses) if losses else float("nan")
         contributors = len({i.island for i, r in self._rounds[round].values() if r.contributed})
         text = f"round {round}: loss {self.loss:.4f}, {contributors} contributed"
-        state.tell("round", text, round=round, loss=self.loss)
+        state.publish("round", text, round=round, loss=self.loss)
 
-    def _compare(self, state: State, round: int) -> None:
+    def _compare_digests(self, state: State, round: int) -> None:
         """Members of a shard group with the same committed round must hold the same parameters."""
         shard_groups: dict[int, dict[str, list[str]]] = {}
         for info, report in self._rounds[round].values():
@@ -76,11 +76,11 @@ class Reports:
         groups = next(
             (shard_group for shard_group in shard_groups.values() if len(shard_group) > 1), None
         )
-        if groups is not None and round not in self._unequal:
-            self._unequal.add(round)
+        if groups is not None and round not in self._mismatched:
+            self._mismatched.add(round)
             self.parity_failures += 1
             sides = " / ".join(
                 f"{digest[:12]}: {', '.join(sorted(islands))}"
                 for digest, islands in sorted(groups.items())
             )
-            state.tell("parity", f"parameters differ after round {round}: {sides}", round=round)
+            state.publish("parity", f"parameters differ after round {round}: {sides}", round=round)

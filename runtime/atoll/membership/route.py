@@ -1,4 +1,4 @@
-"""Decides which of several coordinators a peer asks next. Pure."""
+"""Decides which of several coordinators a peer tries next."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 
 class Route:
-    """The addresses that the peer was given, in turn; but first the one that it was told of."""
+    """Cycles through the configured addresses, but follows a redirect first."""
 
     def __init__(self, coordinators: Sequence[str]) -> None:
-        """`coordinators`: at least one."""
+        """Starts at the first of `coordinators`, which must not be empty."""
         self._coordinators = tuple(coordinators)
         self._position = 0
-        self._told = ""
+        self._redirect = ""
 
     @property
     def several(self) -> bool:
@@ -20,15 +20,18 @@ class Route:
 
     @property
     def current(self) -> str:
-        """Returns whom to ask now."""
-        return self._told or self._coordinators[self._position]
+        """The address to try now."""
+        return self._redirect or self._coordinators[self._position]
 
     def failed(self, told: str = "") -> str:
-        """The current coordinator does not lead or does not answer. Returns the next one to ask:
-        the one that it `told` of, if any. If that one fails, too, its regular turn is skipped."""
+        """Moves on from a coordinator that does not lead or answer, and returns the next address.
+
+        `told` is the leader that it named, if any. Following a redirect does not use up a turn of
+        the cycle.
+        """
         if told and told == self.current:
-            told = ""  # it tells of itself: it knows no better
-        if not self._told:
+            told = ""  # ignore a redirect to the same address
+        if not self._redirect:
             self._position = (self._position + 1) % len(self._coordinators)
-        self._told = told
+        self._redirect = told
         return self.current

@@ -1,4 +1,4 @@
-"""Holds what the coordinator knows: the registered peers, and the parts in `state_parts`."""
+"""The coordinator's mutable state: the registered peers, and the parts in `state_parts`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from atoll.membership.events import (
     Close,
     CoordinatorAction,
     CoordinatorOptions,
-    End,
+    IslandDeparture,
     JobEvent,
+    Publish,
     Send,
     Snapshot,
-    Tell,
 )
 from atoll.membership.messages import (
     CoordinatorMessage,
@@ -25,16 +25,16 @@ from atoll.membership.messages import (
 )
 from atoll.membership.missing_links import MissingLinks
 from atoll.membership.op_numbers import Issued
-from atoll.membership.peer_bitset import SPARE, PeerBitset
-from atoll.membership.records import Island, Peer, Relays
+from atoll.membership.peer_bitset import SPARE_BITS, PeerBitset
+from atoll.membership.records import IslandRecord, Peer, Relays
 from atoll.membership.state_parts import (
     Directory,
     Forming,
-    History,
+    JobHistory,
     JobPhase,
     Measuring,
     Shortlists,
-    Trust,
+    TrustState,
     Views,
 )
 
@@ -44,7 +44,7 @@ COMPLETE = "the job is complete; start a new one to train more"
 
 
 class State:
-    """The coordinator's knowledge, and the actions that the present event has caused so far."""
+    """The coordinator's state, and the actions that the current event has caused so far."""
 
     def __init__(
         self, options: CoordinatorOptions, secret: bytes, snapshot: Snapshot | None
@@ -54,8 +54,8 @@ class State:
         self.now_s = 0.0
         # The registered peers. Owner: `registration`.
         self.peers: dict[PeerId, Peer] = {}
-        self.islands: dict[str, Island] = {}
-        self.shards = 0  # The job has this many shard groups; 0: no peer has said yet.
+        self.islands: dict[str, IslandRecord] = {}
+        self.shards = 0  # Number of shard groups; 0 until the first peer registers.
         self.next_order = 1
         self.peer_bitset = PeerBitset()
         self.streams: dict[int, PeerId] = {}
@@ -67,11 +67,11 @@ class State:
         self.relays = Relays(() if snapshot is None else snapshot.relayed)
         self.directory = Directory()
         self.measuring = Measuring()
-        self.trust = Trust()
+        self.trust = TrustState()
         self.job = JobPhase()
         self.shortlists = Shortlists()
-        self.history = History()
-        # The present event has caused these actions; if `dirty`, a snapshot precedes them.
+        self.history = JobHistory()
+        # Actions caused by the current event. If `dirty`, a snapshot is persisted before them.
         self.actions: list[CoordinatorAction] = []
         self.dirty = False
         if snapshot is not None:
@@ -92,10 +92,10 @@ class State:
         self.shards = snapshot.shards
         self.trust.used_tokens = dict(snapshot.used_tokens)
         self.trust.revoked = dict(snapshot.revoked)
-        # Somebody may be frozen by a fence that nobody remembers: begin the change again.
+        # Members may be frozen by a fence that the snapshot does not record, so restart the change.
         self.views.broken = snapshot.pending
         for info in snapshot.peers:
-            # Their grace begins with the first call, which sets the clock.
+            # The grace period starts with the first event, which sets the clock.
             peer = Peer(info=info, stream=None, heard_s=0.0, lost_s=0.0, restored=True)
             self.peers[info.id] = peer
             self.admit(peer)
@@ -132,7 +132,7 @@ class State:
 
     @property
     def min_islands(self) -> int:
-        """Returns how many islands a first view needs. Dismissed islands are not waited for."""
+        """The number of islands that a first view needs. Dismissed islands are not waited for."""
         gone = len(self.job.dismissed - self.islands.keys())
         return max(1, self.options.min_islands - gone)
 
@@ -141,18 +141,19 @@ class State:
         return self.views.issued[-1]
 
     def alive(self, ids: Iterable[PeerId]) -> list[Peer]:
+        """Returns the records of those `ids` that are still registered."""
         return [self.peers[peer] for peer in ids if peer in self.peers]
 
     def members(self) -> list[Peer]:
-        """Returns the members of the newest view that are still there, oldest first."""
+        """Returns the members of the newest view that are still registered, oldest first."""
         return self.alive(self.newest.view.ids)
 
     def shard_group(self, shard: int) -> list[Peer]:
         """Returns the members of the newest view that have this shard index."""
         return [peer for peer in self.members() if peer.info.shard == shard]
 
-    def member_islands(self) -> list[Island]:
-        """Islands of the newest view of which at least a part is still there, oldest first."""
+    def member_islands(self) -> list[IslandRecord]:
+        """Returns the islands of the newest view that still have a peer, oldest first."""
         names = dict.fromkeys(peer.info.island for peer in self.members())
         return [self.islands[name] for name in names]
 
@@ -160,43 +161,45 @@ class State:
         return next((i.view.ids for i in self.views.issued if i.view.epoch == epoch), ())
 
     def is_member(self, peer: PeerId) -> bool:
-        return peer in self.views.roll.of(self.newest.view).ids
+        return peer in self.views.member_cache.of(self.newest.view).ids
 
     def outgoing(self) -> list[Peer]:
-        """Leavers that the newest view does not hold, but that have not left yet."""
-        before = [peer for entry in self.views.issued[:-1] for peer in entry.view.ids]
-        found = self.alive(dict.fromkeys(before))
-        return [p for p in found if not self.is_member(p.id) and p.id not in self.views.returned]
+        """Returns the leavers that the newest view omits but that have not departed yet."""
+        former_members = [peer for entry in self.views.issued[:-1] for peer in entry.view.ids]
+        registered = self.alive(dict.fromkeys(former_members))
+        return [
+            p for p in registered if not self.is_member(p.id) and p.id not in self.views.returned
+        ]
 
     def begin_view(self) -> None:
-        """Whatever was found out about the view before does not count."""
+        """Resets everything that was cached about the previous view."""
         self.links.invalidate()
         self.shortlists.gone = any(info.id not in self.peers for info in self.newest.view.members)
         self.shortlists.kept_out.clear()
-        self.look_at_all(self.now_s)
+        self.schedule_deadline_check(self.now_s)
         self.shortlists.outsiders = {
             peer.info.island for peer in self.peers.values() if not self.is_member(peer.id)
         }
 
-    def look_at_all(self, at_s: float) -> None:
+    def schedule_deadline_check(self, at_s: float) -> None:
         """Schedules a check of all peers' deadlines for `at_s` at the latest."""
         self.shortlists.due_s = min(self.shortlists.due_s, at_s)
 
-    # --- saying things ----------------------------------------------------------------------------
+    # --- actions ----------------------------------------------------------------------------------
 
     def send(self, peer: Peer, message: CoordinatorMessage) -> None:
         if peer.stream is not None:
             self.actions.append(Send(stream=peer.stream, message=message))
 
     def close(self, stream: int, last_word: CoordinatorMessage | None = None) -> None:
-        """Ends a stream; what it may still say is not heard."""
+        """Closes a stream after an optional final message, and ignores its further input."""
         self.streams.pop(stream, None)
         self.ended_streams.add(stream)
         if last_word is not None:
             self.actions.append(Send(stream=stream, message=last_word))
         self.actions.append(Close(stream=stream))
 
-    def tell(
+    def publish(
         self,
         kind: str,
         message: str,
@@ -206,6 +209,7 @@ class State:
         loss: float = float("nan"),
         departure: Departure | None = None,
     ) -> None:
+        """Appends an event to the job's log and publishes it."""
         event = JobEvent(
             number=self.history.next_event,
             at_s=self.now_s,
@@ -220,16 +224,16 @@ class State:
         )
         self.history.next_event += 1
         self.history.events.append(event)
-        self.actions.append(Tell(event=event))
+        self.actions.append(Publish(event=event))
 
     def set_info(self, peer: Peer, **changes: object) -> None:
         peer.info = replace(peer.info, **changes)  # type: ignore[arg-type]
         self.dirty = True
 
-    # --- coming and going -------------------------------------------------------------------------
+    # --- arrivals and departures ------------------------------------------------------------------
 
     def admit(self, peer: Peer) -> None:
-        """Counts a registered peer among its island."""
+        """Adds a registered peer to its island."""
         name = peer.info.island
         self.job.dismissed.discard(name)
         peer.bit = self.peer_bitset.admit(peer.id)
@@ -237,17 +241,17 @@ class State:
             self.links.invalidate()
         else:
             self.shortlists.outsiders.add(name)
-        if len(self.peer_bitset) > 2 * len(self.peers) + SPARE:
+        if len(self.peer_bitset) > 2 * len(self.peers) + SPARE_BITS:
             self.peer_bitset.forget(self.peers, (p.linked or 0 for p in self.peers.values()))
-        island = self.islands.setdefault(name, Island(name=name, since_s=self.now_s))
+        island = self.islands.setdefault(name, IslandRecord(name=name, since_s=self.now_s))
         island.peers[peer.info.shard] = peer
         island.complete = len(island.peers) == self.shards
         if self.shards > 1:
             self.shortlists.watched.add(name)
 
     def depart(self, peer: Peer, reason: Departure, message: str, *, expel: bool = False) -> None:
-        """Forgets a peer. Whether the view must change is for the caller to say, and what becomes
-        of the rest of its island is for `islands`."""
+        """Removes a peer. The caller decides whether the view must change, and the `islands` module
+        deals with the rest of the peer's island."""
         del self.peers[peer.id]
         self.links.invalidate()
         self.shortlists.gone = self.shortlists.gone or self.is_member(peer.id)
@@ -265,16 +269,17 @@ class State:
             self.views.change.withheld.discard(peer.id)
             self.views.change.answers.pop(peer.id, None)
         self.dirty = self.directory.changed = True
-        self._take_out(peer, reason, message)
+        self._remove_from_island(peer, reason, message)
 
-    def _take_out(self, peer: Peer, reason: Departure, message: str) -> None:
-        """An island has left when its last shard has, for the reason that the first one had."""
+    def _remove_from_island(self, peer: Peer, reason: Departure, message: str) -> None:
+        """Removes a peer from its island. When the last shard goes, reports the island's departure
+        with the first shard's reason."""
         island = self.islands[peer.info.island]
         del island.peers[peer.info.shard]
         if island.leaving_s is None:
             island.leaving_s = self.now_s
         if island.end is None:
-            island.end = self._end_of(island, peer, reason, message)
+            island.end = self._island_departure(island, peer, reason, message)
         if island.peers:
             self.shortlists.watched.add(island.name)
             self.shortlists.departing.add(island.name)
@@ -287,24 +292,27 @@ class State:
             self.shards = 0  # The next peer to register sets it.
         reason = island.end.reason
         self.history.departures[reason.value] += 1
-        self.history.ends.note(island.name, reason, island.end.message, self.now_s)
+        self.history.departure_log.note(island.name, reason, island.end.message, self.now_s)
         text = f"{island.name} left ({reason.value}): {island.end.message}"
-        self.tell("left", text, peer=island.end.shard, departure=reason)
+        self.publish("left", text, peer=island.end.shard, departure=reason)
         if reason is Departure.FINISHED and self.job.trained and not self.job.stopping:
             self._complete_if_all_left()
 
-    def _end_of(self, island: Island, peer: Peer, reason: Departure, message: str) -> End:
-        """`peer` is the first to go, but who wanted to may still have something to finish."""
+    def _island_departure(
+        self, island: IslandRecord, peer: Peer, reason: Departure, message: str
+    ) -> IslandDeparture:
+        """Returns the island's reason for leaving. The first peer to depart may only be following a
+        shard that asked to leave and is still finishing; then that shard's reason counts."""
         if reason is Departure.SHARD_LOST:
             for other in island.peers.values():
                 if other.leaving and other.leaving is not Departure.SHARD_LOST:
                     peer, reason, message = other, other.leaving, "it leaves"
-        which = f"shard {peer.info.shard}: " if self.shards > 1 else ""
-        return End(reason=reason, message=which + message, shard=peer.info)
+        prefix = f"shard {peer.info.shard}: " if self.shards > 1 else ""
+        return IslandDeparture(reason=reason, message=prefix + message, shard=peer.info)
 
     def _complete_if_all_left(self) -> None:
-        """Completes a trained job when its last member finishes; waiting peers would begin it
-        anew."""
+        """Completes a trained job when its last member finishes. Waiting peers are stopped, because
+        they would train it again from scratch."""
         if self.job.complete or self.members() or self.outgoing():
             return
         self.job.complete = True
@@ -315,16 +323,15 @@ class State:
             self.depart(peer, Departure.STOPPED, COMPLETE)
 
     def lose(self, peer: Peer, reason: Departure, message: str) -> None:
-        """A peer is lost against its will, and its island with it: members go on without them by an
-        abort."""
+        """Expels a peer and the rest of its island. Requests an abort if a view included them."""
         others = [p for p in self.islands[peer.info.island].peers.values() if p is not peer]
         island = {p.id for p in (peer, *others)}
-        concerned = any(self.is_member(p) for p in island) or any(
+        needs_abort = any(self.is_member(p) for p in island) or any(
             p.id in island for p in self.outgoing()
         )
         self.depart(peer, reason, message, expel=True)
-        said = f"shard {peer.info.shard} of this island was lost ({reason.value}): {message}"
+        explanation = f"shard {peer.info.shard} of this island was lost ({reason.value}): {message}"
         for other in others:
-            self.depart(other, Departure.SHARD_LOST, said, expel=True)
-        if concerned:
+            self.depart(other, Departure.SHARD_LOST, explanation, expel=True)
+        if needs_abort:
             self.views.broken = True

@@ -1,33 +1,33 @@
-"""Picks the members that go on when some cannot reach each other: a pure function on a graph."""
+"""Picks the members that stay when some cannot reach each other: a maximum clique search."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
 EXACT_LIMIT = 16
-"""With more members in dispute than this, the search for the largest set is a heuristic. Searching
-16 takes at most a few milliseconds, and so many at odds at once is a network in ruins anyway."""
+"""With more members in dispute, the search is a heuristic. An exact search of 16 takes at most a
+few milliseconds, and a network with more faults than that is unusable anyway."""
 
 
 def largest_clique(count: int, severed: Collection[tuple[int, int]]) -> tuple[int, ...]:
-    """Return the largest set of members that all reach each other, by rank.
+    """Returns the ranks of the largest set of members that all reach each other.
 
-    `severed` holds the pairs of ranks in 0 .. count-1 that do not. Of several largest sets, the one
-    that holds the oldest member (the lowest rank) in which they differ. Exact while at most
-    `EXACT_LIMIT` members are in dispute; beyond that a set that cannot be extended, found greedily.
+    `severed` holds the pairs of ranks in 0 .. count-1 that have no link. A tie goes to the set with
+    the oldest member (lowest rank) among those in which the sets differ. The result is exact while
+    at most `EXACT_LIMIT` members are in dispute; beyond that it is a maximal set, found greedily.
     """
-    enemies: dict[int, set[int]] = {}
+    conflicts: dict[int, set[int]] = {}
     for one, other in severed:
         if one != other:
-            enemies.setdefault(one, set()).add(other)
-            enemies.setdefault(other, set()).add(one)
-    disputed = sorted(enemies)
+            conflicts.setdefault(one, set()).add(other)
+            conflicts.setdefault(other, set()).add(one)
+    disputed = sorted(conflicts)
     search = _exact if len(disputed) <= EXACT_LIMIT else _greedy
-    kept = set(search(disputed, enemies))
-    return tuple(rank for rank in range(count) if rank not in enemies or rank in kept)
+    kept = set(search(disputed, conflicts))
+    return tuple(rank for rank in range(count) if rank not in conflicts or rank in kept)
 
 
-def _exact(disputed: list[int], enemies: dict[int, set[int]]) -> Iterable[int]:
+def _exact(disputed: list[int], conflicts: dict[int, set[int]]) -> Iterable[int]:
     best: tuple[int, ...] = ()
 
     def extend(chosen: tuple[int, ...], rest: list[int]) -> None:
@@ -38,22 +38,22 @@ def _exact(disputed: list[int], enemies: dict[int, set[int]]) -> Iterable[int]:
         for position, rank in enumerate(rest):
             if len(chosen) + len(rest) - position <= len(best):
                 return
-            later = [other for other in rest[position + 1 :] if other not in enemies[rank]]
+            later = [other for other in rest[position + 1 :] if other not in conflicts[rank]]
             extend((*chosen, rank), later)
 
     extend((), disputed)
     return best
 
 
-def _greedy(disputed: list[int], enemies: dict[int, set[int]]) -> Iterable[int]:
-    left = set(disputed)
+def _greedy(disputed: list[int], conflicts: dict[int, set[int]]) -> Iterable[int]:
+    remaining = set(disputed)
     while True:
-        # The one with most enemies goes, the youngest of several.
-        worst = max(left, key=lambda rank: (len(enemies[rank] & left), rank))
-        if not enemies[worst] & left:
+        # Drop the member with the most conflicts, the youngest on a tie.
+        worst = max(remaining, key=lambda rank: (len(conflicts[rank] & remaining), rank))
+        if not conflicts[worst] & remaining:
             break
-        left.discard(worst)
+        remaining.discard(worst)
     for rank in disputed:
-        if not enemies[rank] & left:
-            left.add(rank)
-    return left
+        if not conflicts[rank] & remaining:
+            remaining.add(rank)
+    return remaining

@@ -1,7 +1,7 @@
 """Schedules the members' link probes, and encodes the figures for a view.
 
-Pure functions. The format of the bytes is that of csrc/atoll/topology/topology.h, which derives
-plans from them; here figures are merged, compared and written.
+These pure functions merge, compare and serialize figures. csrc/atoll/topology/topology.h defines
+the byte format and derives plans from it.
 """
 
 from __future__ import annotations
@@ -15,49 +15,50 @@ MAX_MEMBERS = 256
 """Larger views have no topology; topology.h has the same limit."""
 RATE_UNIT = 1000.0
 RTT_UNIT = 1e-6
-MOST = 2**32 - 1
+UINT32_MAX = 2**32 - 1
 
 RATE_CHANGE = 1.3
 RTT_CHANGE = 1.5
 RTT_FLOOR_S = 0.002
-"""A rate that differs by less than a factor of 1.3, a round trip by less than 1.5 or by less than 2
-ms, is no news: other traffic causes that much noise."""
+"""Smaller changes are noise from other traffic: a factor of 1.3 in rate, and a factor of 1.5 or 2
+ms in round-trip time."""
 
-ALIKE = 0.6
-"""Rates above this part of the fastest are taken to be equal: bursts of less than a second are not
-better than that, and parts and rings would follow the noise."""
+SIMILAR_RATE = 0.6
+"""Rates above this fraction of the fastest count as equal. Bursts of under a second are no more
+accurate than that, and plans would otherwise follow the noise."""
 
 Figures = Mapping[tuple[PeerId, PeerId], LinkFigures]
 
 
 def partner(members: int, slot: int, rank: int) -> int | None:
-    """Returns the rank with which `rank` exchanges probes in a slot of a round-robin tournament
-    (circle method).
+    """Returns the rank that `rank` probes in window number `slot` of a round-robin tournament.
 
-    In `slots(members)` slots everybody meets everybody once, and in no slot anybody meets two.
-    None: nobody, when the members are odd.
+    This is the circle method: in `window_count(members)` windows every pair meets once, and a
+    member meets at most one other per window. Returns None for the member that sits out when the
+    count is odd.
     """
     even = members + members % 2
-    around = even - 1  # all but the last sit in a circle
-    if rank == around:
-        other = slot * (even // 2) % around  # this rank would otherwise meet itself
+    circle = even - 1  # all but the last sit in a circle
+    if rank == circle:
+        other = slot * (even // 2) % circle  # this rank would otherwise meet itself
     else:
-        other = (slot - rank) % around
+        other = (slot - rank) % circle
         if other == rank:
-            other = around
+            other = circle
     return None if other >= members else other
 
 
-def slots(members: int) -> int:
-    """Returns how many slots a tournament takes."""
+def window_count(members: int) -> int:
+    """Returns the number of probe windows in a tournament."""
     return members - 1 + members % 2 if members > 1 else 0
 
 
 def encode(members: Sequence[PeerId], figures: Figures) -> bytes:
-    """The bytes for a view of `members`, by rank; empty when nothing is known or may be said.
+    """Encodes the figures of `members`, given by rank. Returns b"" if no link is measured or the
+    view has too few or too many members.
 
-    A link that was not measured gets the figures of its other direction, else the medians of what
-    is known. A member sends (receives) in all what its fastest link does.
+    An unmeasured link gets the figures of its reverse direction, or else the medians of all known
+    links. A member's total send and receive rates are those of its fastest links.
     """
     if not 2 <= len(members) <= MAX_MEMBERS:
         return b""
@@ -72,7 +73,7 @@ def encode(members: Sequence[PeerId], figures: Figures) -> bytes:
         (one, other): figures.get((one, other), figures.get((other, one), typical))
         for one, other in _pairs(members)
     }
-    rates = _smoothed([link.rate_bytes_per_s for link in links.values()])
+    rates = _smooth_rates([link.rate_bytes_per_s for link in links.values()])
     links = {
         pair: LinkFigures(rate_bytes_per_s=rate, rtt_s=link.rtt_s)
         for (pair, link), rate in zip(links.items(), rates, strict=True)
@@ -92,20 +93,20 @@ def encode(members: Sequence[PeerId], figures: Figures) -> bytes:
     return struct.pack(f"<BBH{len(words)}I", 1, 0, len(members), *words)
 
 
-def _smoothed(rates: Sequence[float]) -> list[float]:
-    """The rates, those alike replaced by the median of their kind, from the fastest down."""
+def _smooth_rates(rates: Sequence[float]) -> list[float]:
+    """Groups similar rates, from the fastest down, and replaces each by its group's median."""
     ordered = sorted(rates, reverse=True)
     medians: dict[float, float] = {}
     while ordered:
-        kind = [rate for rate in ordered if rate >= ALIKE * ordered[0]]
-        medians |= dict.fromkeys(kind, _median(kind))
-        ordered = ordered[len(kind) :]
+        group = [rate for rate in ordered if rate >= SIMILAR_RATE * ordered[0]]
+        medians |= dict.fromkeys(group, _median(group))
+        ordered = ordered[len(group) :]
     return [medians[rate] for rate in rates]
 
 
-def is_news(old: bytes, new: bytes) -> bool:
-    """Whether members of one view should be told `new` where they know `old`. Both are of
-    `encode`, for the same members."""
+def differs_significantly(old: bytes, new: bytes) -> bool:
+    """Returns whether `new` differs enough from `old` to distribute it. Both must come from
+    `encode` for the same members."""
     if not new or old == new:
         return False
     if len(old) != len(new):
@@ -114,9 +115,9 @@ def is_news(old: bytes, new: bytes) -> bool:
     words = (len(new) - 4) // 4
     before = struct.unpack(f"<{words}I", old[4:])
     after = struct.unpack(f"<{words}I", new[4:])
-    for place, (was, now) in enumerate(zip(before, after, strict=True)):
-        low, high = min(was, now), max(was, now)
-        if place < 2 * members or place % 2 == 0:
+    for index, (old_value, new_value) in enumerate(zip(before, after, strict=True)):
+        low, high = min(old_value, new_value), max(old_value, new_value)
+        if index < 2 * members or index % 2 == 0:
             if high > RATE_CHANGE * low:
                 return True
         elif high > RTT_CHANGE * low and (high - low) * RTT_UNIT > RTT_FLOOR_S:
@@ -134,4 +135,4 @@ def _median(values: Iterable[float]) -> float:
 
 
 def _units(value: float, unit: float) -> int:
-    return max(1, min(MOST, int(value / unit + 0.5)))
+    return max(1, min(UINT32_MAX, int(value / unit + 0.5)))

@@ -1,4 +1,4 @@
-"""Remembers used tokens and revoked certificates. docs/security.md."""
+"""Records used tokens and revoked certificates in the job's state. See docs/security.md."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from atoll.membership.messages import Departure
 from atoll.membership.state import State
 
 KEPT_AFTER_S = 3600.0
-"""A used token is remembered for so long after it has expired: clocks differ."""
+"""How long a used token is remembered after it expires, to allow for clock skew."""
 
 
 def redeem(state: State, event: Redeem) -> None:
@@ -16,20 +16,20 @@ def redeem(state: State, event: Redeem) -> None:
     if event.token not in state.trust.used_tokens:
         state.trust.used_tokens[event.token] = (event.expires_s, event.key)
         state.dirty = True
-    end = event.unix_s - KEPT_AFTER_S
+    cutoff_s = event.unix_s - KEPT_AFTER_S
     for token, (expires_s, _) in list(state.trust.used_tokens.items()):
-        if expires_s < end:
+        if expires_s < cutoff_s:
             del state.trust.used_tokens[token]
 
 
 def revoke(state: State, event: Revoke) -> None:
-    """Certificates and tokens of that name that were made until now are void, and who is there with
-    one is put out. A new token may bring the island back."""
+    """Revokes all certificates and tokens issued so far for a name, and expels the islands that use
+    them. An island can return with a new token."""
     if event.unix_s > state.trust.revoked.get(event.name, 0.0):
         state.trust.revoked[event.name] = event.unix_s
         state.dirty = True
     message = f"its certificate ('{event.name}') was revoked"
-    state.tell("revoked", f"certificates and tokens of '{event.name}' made until now are void")
+    state.publish("revoked", f"certificates and tokens of '{event.name}' made until now are void")
     for peer in list(state.peers.values()):
         if peer.id in state.peers and peer.info.island in event.islands:
             state.lose(peer, Departure.REVOKED, message)

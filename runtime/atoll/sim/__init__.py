@@ -1,7 +1,8 @@
-"""A seeded simulation: many real machines, one modelled network, one process, no clock.
+"""Deterministic simulation of the membership protocol, in one process and on a virtual clock.
 
     python -m atoll.sim --seed 7 --trace
 
-The coordinator's and the peers' machines are the real ones; engines, links and streams are models
-(`engine`, `network`). Everything that happens follows from the seed.
+The coordinator's and the peers' state machines are the real ones; engines, links and streams are
+models (`engine`, `network`). Start with `run`, which draws a whole job and its faults from one
+seed. `explore` instead tries every interleaving of a small job. `checks` holds the invariants.
 """

@@ -1,4 +1,4 @@
-"""`python -m atoll.sim`: replay one seed, look for a bad one, or try all orders of a small job."""
+"""`python -m atoll.sim`: replays a seed, searches for a failing one, or explores small jobs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from atoll.sim.states import Case
 
 
 def main() -> int:
-    """Returns 1 when an invariant did not hold."""
+    """Runs the command line. Returns 1 if an invariant was violated."""
     parser = argparse.ArgumentParser(prog="python -m atoll.sim")
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="how many seeds, one after the other")
@@ -29,42 +29,42 @@ def main() -> int:
         return _explore(named or (FULL if options.full else QUICK))
     out = sys.stdout.write
 
-    def say(line: str) -> None:
+    def print_line(line: str) -> None:
         out(line + "\n")
 
-    trace = say if options.trace else None
-    bad = 0
-    began_s = time.perf_counter()
+    trace = print_line if options.trace else None
+    failures = 0
+    start_s = time.perf_counter()
     for seed in range(options.seed, options.seed + options.seeds):
         try:
             summary = simulate(seed, trace=trace)
         except Violation as violation:
-            bad += 1
+            failures += 1
             out(f"seed {seed}: {violation}\n")
         else:
             if options.seeds == 1:
                 out(f"{summary}\n")
-    out(f"{options.seeds} seeds, {bad} bad, {time.perf_counter() - began_s:.1f} s\n")
-    return 1 if bad else 0
+    out(f"{options.seeds} seeds, {failures} bad, {time.perf_counter() - start_s:.1f} s\n")
+    return 1 if failures else 0
 
 
 def _explore(cases: Sequence[Case]) -> int:
     out = sys.stdout.write
     out(f"{'case':20}{'states':>9}{'moves':>10}{'paths':>10}{'ends':>7}{'CPU s':>7}  bounds\n")
-    bad = 0
+    failures = 0
     for case in cases:
-        began_s = time.process_time()
+        start_s = time.process_time()
         try:
-            found = explore(case)
+            stats = explore(case)
         except Violation as violation:
-            bad += 1
+            failures += 1
             out(f"{case.name}: {violation}\n")
             continue
-        took_s = time.process_time() - began_s
-        out(f"{case.name:20}{found.states:9}{found.moves:10}{found.paths:10.3g}")
-        out(f"{found.ends:7}{took_s:7.1f}  {case.bounds}\n")
+        took_s = time.process_time() - start_s
+        out(f"{case.name:20}{stats.states:9}{stats.moves:10}{stats.paths:10.3g}")
+        out(f"{stats.ends:7}{took_s:7.1f}  {case.bounds}\n")
         sys.stdout.flush()
-    return 1 if bad else 0
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The small jobs that are searched through and through."""
+"""The small jobs that `explore` searches exhaustively."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ QUICK = (
     Case(name="restart", peers=2, restarts=1),
     Case(name="crash-of-three", peers=3, crashes=1, detours=2),
 )
-"""Some fifteen seconds of CPU in all."""
+"""These take about 15 s of CPU in total."""
 
 FULL = (
     *QUICK,
@@ -24,4 +24,4 @@ FULL = (
     Case(name="crash-of-three-late", peers=3, crashes=1, detours=3),
     Case(name="crash-of-three-all", peers=3, crashes=1, prompt=True),
 )
-"""Minutes, and gigabytes of memory for the last one."""
+"""These take minutes, and the last one needs gigabytes of memory."""

@@ -16,7 +16,7 @@ class Violation(Exception):
 
 
 class Checks:
-    """Sees everything, also what no peer could know. `find`: a live peer's engine, or None."""
+    """An observer with a global view of one job. `find` returns a live peer's engine, or None."""
 
     def __init__(self, find: Callable[[PeerId], Engine | None], shards: int = 1) -> None:
         self.shards = shards
@@ -38,13 +38,13 @@ class Checks:
             known = self._views.setdefault(epoch, entry.view)
             if known.ids != entry.view.ids:
                 raise Violation(f"one line: view {epoch} was issued twice, with other members")
-            self._whole(entry.view)
+            self._check_whole_islands(entry.view)
             if self._topologies.setdefault(epoch, entry.topologies) != entry.topologies:
                 raise Violation(f"one line: view {epoch} was issued twice, with other figures")
             base = self._lineage.get(entry.base, 0) if entry.base else epoch
             self._lineage.setdefault(epoch, base)
 
-    def _whole(self, view: View) -> None:
+    def _check_whole_islands(self, view: View) -> None:
         """Checks that a view has every shard of each island, in order and from one start."""
         size = self.shards
         for first in range(0, len(view.members), size):
@@ -52,11 +52,11 @@ class Checks:
             shards = [info.shard for info in island]
             names = {self._island_of(info.id) for info in island}
             if shards != list(range(size)) or len(names) > 1:
-                what = ", ".join(_name(info.id) for info in island)
-                raise Violation(f"whole islands: view {view.epoch} holds {what}")
+                context = ", ".join(_name(info.id) for info in island)
+                raise Violation(f"whole islands: view {view.epoch} holds {context}")
 
     def on_told(self, peer: PeerId, view: View, topology: bytes) -> None:
-        """All members of a shard group choose plans from the same bytes."""
+        """Checks that all members of a shard group receive the same topology."""
         if self._topologies[view.epoch][self._shard_of(peer)] != topology:
             raise Violation(f"one line: {_name(peer)} is told other figures of view {view.epoch}")
         self.told += bool(topology)
@@ -70,7 +70,7 @@ class Checks:
         return int(_name(peer).partition(".")[2])
 
     def on_event(self, event: JobEvent) -> None:
-        """Islands go as a whole, but only because of a shard that has gone by itself."""
+        """Checks that an island's departure is attributed to the shard that caused it."""
         if event.departure is Departure.SHARD_LOST:
             raise Violation(f"whole islands: {event.message}")
 
@@ -82,6 +82,7 @@ class Checks:
     def on_install(
         self, engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind
     ) -> None:
+        """Checks that a peer installs only issued views, in order, and at a consistent cut."""
         self.installs += 1
         known = self._views.get(view.epoch)
         shard = self._shard_of(engine.peer)
@@ -96,61 +97,63 @@ class Checks:
         check_result(engine, channel, op)
 
     def on_commit(self, engine: Engine, channel: int, op: Op) -> None:
-        """Agreement, and committed here <= done at every process of every island."""
+        """Checks that all peers agree on the result, and that it is done at every process."""
         self.commits += 1
         result = op.result
         assert result is not None
-        what = f"{_name(engine.peer)} op {channel}/{op.sequence} of view {result.epoch}"
+        context = f"{_name(engine.peer)} op {channel}/{op.sequence} of view {result.epoch}"
         shard = self._shard_of(engine.peer)
         key = (self._lineage[result.epoch], shard, channel, op.sequence)
         known = self._results.setdefault(key, result)
         if known != result:
-            raise Violation(f"agreement: {what}: {_show(result)}, elsewhere {_show(known)}")
+            raise Violation(f"agreement: {context}: {_show(result)}, elsewhere {_show(known)}")
         # One verdict: no two processes decide differently on an op, whatever their shard.
         first, epoch = self._verdicts.setdefault(
             (self._lineage[result.epoch], channel, op.sequence), (engine.peer, result.epoch)
         )
         if epoch != result.epoch:
-            raise Violation(f"one verdict: {what}, at {_name(first)} it is of view {epoch}")
+            raise Violation(f"one verdict: {context}, at {_name(first)} it is of view {epoch}")
         view = self._views[result.epoch]
-        heard = op.told and op.dones.issuperset(set(view.shard_group(shard).ids) - {engine.peer})
-        if not heard:
-            return  # committed by an abort, which asked those that go on
+        acknowledged = op.told and op.dones.issuperset(
+            set(view.shard_group(shard).ids) - {engine.peer}
+        )
+        if not acknowledged:
+            return  # committed by an abort, which has fenced the survivors
         for peer in view.ids:
             other = self._find(peer)
             if other is not None and other.channel(channel).done <= op.sequence:
-                raise Violation(f"commit: {what} is not done at {_name(peer)}")
+                raise Violation(f"commit: {context} is not done at {_name(peer)}")
 
 
 def check_cut(engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind) -> None:
-    """Agreement: a member that goes from one view to the next has what it is told that it has."""
+    """Checks that a view's first op numbers are consistent with a member's own counters."""
     for number, channel in engine.channels.items():
-        start = first_ops.get(number, 0)
-        what = f"{_name(engine.peer)} channel {number} at view {view.epoch}: start {start}"
-        if channel.committed > start:
-            raise Violation(f"agreement: {what} is before {channel.committed} committed ops")
+        first_op = first_ops.get(number, 0)
+        context = f"{_name(engine.peer)} channel {number} at view {view.epoch}: start {first_op}"
+        if channel.committed > first_op:
+            raise Violation(f"agreement: {context} is before {channel.committed} committed ops")
         # A member that stays must hold what it is told to commit; a leaver need not.
-        if channel.done < start and engine.peer in view.ids:
-            raise Violation(f"agreement: {what} is beyond the {channel.done} ops done here")
-        if kind is ChangeKind.DRAIN and channel.started > start:
-            raise Violation(f"drain: {what} cuts through {channel.started} started ops")
+        if channel.done < first_op and engine.peer in view.ids:
+            raise Violation(f"agreement: {context} is beyond the {channel.done} ops done here")
+        if kind is ChangeKind.DRAIN and channel.started > first_op:
+            raise Violation(f"drain: {context} cuts through {channel.started} started ops")
 
 
 def check_result(engine: Engine, channel: int, op: Op) -> None:
-    """No mixing: one view, each of its members once. Joined means equal: one state."""
+    """Checks that a result comes from one view and one state, and has no contribution twice."""
     result = op.result
     assert result is not None
-    what = f"{_name(engine.peer)} op {channel}/{op.sequence} in view {engine.view.epoch}"
+    context = f"{_name(engine.peer)} op {channel}/{op.sequence} in view {engine.view.epoch}"
     if any(c.epoch != engine.view.epoch for c in result.contributions):
-        raise Violation(f"no mixing: {what} holds contributions of several views")
+        raise Violation(f"no mixing: {context} holds contributions of several views")
     if len({c.peer for c in result.contributions}) != len(result.contributions):
-        raise Violation(f"no mixing: {what} holds a contribution twice")
+        raise Violation(f"no mixing: {context} holds a contribution twice")
     if len({c.state for c in result.contributions}) > 1:
-        raise Violation(f"joined means equal: {what}: {[c.state for c in result.contributions]}")
+        raise Violation(f"joined means equal: {context}: {[c.state for c in result.contributions]}")
 
 
-def named(name: str, number: int, shard: int) -> PeerId:
-    """The id of a shard of the island `name` in its incarnation `number`."""
+def make_peer_id(name: str, number: int, shard: int) -> PeerId:
+    """Returns the peer id of a shard of island `name` in its incarnation `number`."""
     return f"{name}{number}.{shard}".encode().ljust(16, b".")
 
 

@@ -1,9 +1,9 @@
-"""A model of the native engine: what it starts, holds and commits, without a byte of data.
+"""A model of the native engine's commit protocol, without any data.
 
-It keeps to docs/membership.md and to the words of `csrc/atoll/collective/core.h`. Two kinds of ops:
-a *sum* is done at a member when it has everybody's contribution, a *broadcast* when it has the
-root's. It tells the other processes of its island that it is done; once they all are, it tells its
-shard group. No I/O: frames go out through `send`, notices through `emit`.
+It follows docs/membership.md and the terms of `csrc/atoll/collective/core.h`. A *sum* is done at a
+member once it has all contributions, and a *broadcast* once it has the root's. The member then
+sends HELD to its island, and DONE to its shard group when the whole island holds the result. Frames
+leave through the `send` callback and events through `emit`.
 """
 
 from __future__ import annotations
@@ -22,19 +22,18 @@ BROADCAST_EVERY = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contribution:
-    """Holds what one member puts into one op in one view. `state`: digest of what it is computed
-    from."""
+    """One member's input to an op. `state` is a digest of the state it was computed from."""
 
     peer: PeerId
     epoch: int
     state: str
 
 
-class Notice(enum.Enum):
+class Ack(enum.Enum):
     HELD = "held"
-    """Tells the island that this process holds the result."""
+    """Sent to the island: this process holds the result."""
     DONE = "done"
-    """Tells the shard group that every process of this island holds the result."""
+    """Sent to the shard group: every process of this island holds the result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +41,7 @@ class Frame:
     epoch: int
     channel: int
     sequence: int
-    data: Contribution | Notice
+    data: Contribution | Ack
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +59,7 @@ class Op:
     """Processes of this island that hold the result."""
     dones: set[PeerId] = field(default_factory=set)
     told: bool = False
-    """The shard group knows that this island holds the result."""
+    """Whether DONE has been sent."""
     result: Result | None = None
 
 
@@ -70,11 +69,13 @@ class Channel:
     done: int = 0
     committed: int = 0
     op: Op | None = None
-    waiting: list[str] = field(default_factory=list)  # submitted, not started: their inputs
+    waiting: list[str] = field(default_factory=list)  # inputs of ops not yet started
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Pending:
+class PendingView:
+    """A view that the engine switches to once the ops before `first_ops` have committed."""
+
     view: View
     first_ops: Mapping[int, int]
     island: tuple[PeerId, ...]
@@ -91,6 +92,8 @@ class Watcher(Protocol):
 
 
 class Engine:
+    """One peer's modelled engine. It runs one op at a time on each channel."""
+
     def __init__(
         self,
         peer: PeerId,
@@ -102,11 +105,11 @@ class Engine:
     ) -> None:
         self.peer = peer
         self.view = View()
-        self.island: tuple[PeerId, ...] = ()  # its processes, itself too; empty: only this
+        self.island: tuple[PeerId, ...] = ()  # includes this process; empty if it is alone
         self.channels: dict[int, Channel] = {}
         self.fenced: ChangeKind | None = None
-        self.pending: Pending | None = None
-        self._early: list[tuple[PeerId, Frame]] = []
+        self.pending: PendingView | None = None
+        self._early_frames: list[tuple[PeerId, Frame]] = []
         self._send, self._emit, self._complete, self.watcher = send, emit, complete, watcher
 
     @property
@@ -125,7 +128,7 @@ class Engine:
         self._start(number)
 
     def fence(self, attempt: int, kind: ChangeKind) -> None:
-        if self.fenced is not ChangeKind.ABORT:  # what is frozen stays so until the next view
+        if self.fenced is not ChangeKind.ABORT:  # an abort's fence holds until the next view
             self.fenced = kind
         progress = {
             number: Counters(started=c.started, done=c.done, committed=c.committed)
@@ -142,7 +145,7 @@ class Engine:
     ) -> None:
         if view.epoch <= self.view.epoch:
             return
-        pending = Pending(view=view, first_ops=first_ops, island=island)
+        pending = PendingView(view=view, first_ops=first_ops, island=island)
         if kind is ChangeKind.ABORT or not self.member:
             self._switch(pending, kind)
         else:
@@ -152,13 +155,15 @@ class Engine:
             self._try_drain()
 
     def link_down(self, peer: PeerId) -> None:
-        self._early = [(sender, frame) for sender, frame in self._early if sender != peer]
+        self._early_frames = [
+            (sender, frame) for sender, frame in self._early_frames if sender != peer
+        ]
 
     # --- frames -----------------------------------------------------------------------------------
 
     def deliver(self, sender: PeerId, frame: Frame) -> None:
         if frame.epoch > self.view.epoch:
-            self._early.append((sender, frame))
+            self._early_frames.append((sender, frame))
             return
         if frame.epoch < self.view.epoch or self.fenced is ChangeKind.ABORT or not self.member:
             return
@@ -166,29 +171,29 @@ class Engine:
         if frame.sequence < channel.committed:
             return
         if channel.op is None or channel.op.sequence != frame.sequence:
-            self._early.append((sender, frame))
+            self._early_frames.append((sender, frame))
             return
         self._apply(sender, frame, channel.op)
         self._advance(frame.channel)
 
     def _apply(self, sender: PeerId, frame: Frame, op: Op) -> None:
         match frame.data:
-            case Notice.HELD:
+            case Ack.HELD:
                 op.held.add(sender)
-            case Notice.DONE:
+            case Ack.DONE:
                 op.dones.add(sender)
             case contribution:
                 op.data[sender] = contribution
 
-    def _take_early(self, number: int, op: Op) -> None:
+    def _apply_early_frames(self, number: int, op: Op) -> None:
         kept = []
-        for sender, frame in self._early:
-            now = (self.view.epoch, number, op.sequence)
-            if (frame.epoch, frame.channel, frame.sequence) == now:
+        for sender, frame in self._early_frames:
+            current = (self.view.epoch, number, op.sequence)
+            if (frame.epoch, frame.channel, frame.sequence) == current:
                 self._apply(sender, frame, op)
             elif frame.epoch >= self.view.epoch:
                 kept.append((sender, frame))
-        self._early = kept
+        self._early_frames = kept
 
     # --- ops --------------------------------------------------------------------------------------
 
@@ -205,21 +210,21 @@ class Engine:
             return
         op = channel.op = Op(sequence, channel.waiting.pop(0))
         channel.started = sequence + 1
-        self._take_early(number, op)
-        mine = Contribution(peer=self.peer, epoch=self.view.epoch, state=op.state)
-        op.data[self.peer] = mine
-        self._tell(self.view.ids, number, sequence, mine)
+        self._apply_early_frames(number, op)
+        own = Contribution(peer=self.peer, epoch=self.view.epoch, state=op.state)
+        op.data[self.peer] = own
+        self._multicast(self.view.ids, number, sequence, own)
         self._advance(number)
 
-    def _tell(
-        self, peers: Iterable[PeerId], number: int, sequence: int, data: Contribution | Notice
+    def _multicast(
+        self, peers: Iterable[PeerId], number: int, sequence: int, data: Contribution | Ack
     ) -> None:
         frame = Frame(epoch=self.view.epoch, channel=number, sequence=sequence, data=data)
         for peer in peers:
             if peer != self.peer:
                 self._send(peer, frame)
 
-    def _needed(self, number: int, sequence: int) -> tuple[PeerId, ...]:
+    def _required_contributors(self, number: int, sequence: int) -> tuple[PeerId, ...]:
         ids = self.view.ids
         return ids[:1] if number == 1 and sequence % BROADCAST_EVERY == 0 else ids
 
@@ -229,7 +234,7 @@ class Engine:
         if op is None or self.fenced is ChangeKind.ABORT:
             return
         if op.result is None:
-            needed = self._needed(number, op.sequence)
+            needed = self._required_contributors(number, op.sequence)
             if any(peer not in op.data for peer in needed):
                 return
             contributions = tuple(op.data[peer] for peer in needed)
@@ -237,12 +242,12 @@ class Engine:
             channel.done = op.sequence + 1
             self.watcher.on_done(self, number, op)
             op.held.add(self.peer)
-            self._tell(self.island, number, op.sequence, Notice.HELD)
+            self._multicast(self.island, number, op.sequence, Ack.HELD)
         if not op.held.issuperset(self.island):
             return
         if not op.told:
             op.told = True
-            self._tell(self.view.ids, number, op.sequence, Notice.DONE)
+            self._multicast(self.view.ids, number, op.sequence, Ack.DONE)
         if all(peer in op.dones for peer in self.view.ids if peer != self.peer):
             self._commit(number, channel, op)
             self._try_drain()
@@ -260,28 +265,30 @@ class Engine:
         pending = self.pending
         if pending is None:
             return
-        if all(self.channel(n).committed >= start for n, start in pending.first_ops.items()):
+        if all(self.channel(n).committed >= first_op for n, first_op in pending.first_ops.items()):
             self._switch(pending, ChangeKind.DRAIN)
 
-    def _switch(self, pending: Pending, kind: ChangeKind) -> None:
+    def _switch(self, pending: PendingView, kind: ChangeKind) -> None:
         view, first_ops = pending.view, pending.first_ops
         self.watcher.on_install(self, view, first_ops, kind)
         for number in sorted(self.channels.keys() | first_ops.keys()):
             self._carry_over(number, first_ops.get(number, 0))
         self.view, self.island = view, pending.island
         self.fenced = self.pending = None
-        self._early = [(s, frame) for s, frame in self._early if frame.epoch >= view.epoch]
+        self._early_frames = [
+            (s, frame) for s, frame in self._early_frames if frame.epoch >= view.epoch
+        ]
         self._emit(EngineInstalled(epoch=view.epoch, member=self.member))
         for number in sorted(self.channels):
             self._start(number)
 
-    def _carry_over(self, number: int, start: int) -> None:
-        """Ops before `start` commit, those from it on run again with their inputs intact."""
+    def _carry_over(self, number: int, first_op: int) -> None:
+        """Commits an op before `first_op`, or requeues a later one with its input intact."""
         channel = self.channel(number)
         op = channel.op
-        if op is not None and op.sequence < start and op.result is not None:
+        if op is not None and op.sequence < first_op and op.result is not None:
             self._commit(number, channel, op)
         elif op is not None:
             channel.op = None
             channel.waiting.insert(0, op.state)
-        channel.started = channel.done = channel.committed = start
+        channel.started = channel.done = channel.committed = first_op

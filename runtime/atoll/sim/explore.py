@@ -1,7 +1,7 @@
-"""All interleavings of a small job: every order in which things can happen, not one of a seed.
+"""A model checker that tries every interleaving of a small job.
 
-Depth first. A state that was met before is not searched again, but the paths through it count.
-Where a case has a bound on detours, how many are left belongs to the state.
+The search is depth first. A visited state is not searched again, but the paths through it are
+counted. If a case bounds its detours, the remaining budget is part of the state.
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ UNBOUNDED = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Explored:
-    """Says what a case holds. `paths`: orders of events from the beginning to an end, where nothing
-    is under way. `chairs`, `nodes`: different states of the coordinator, and of processes."""
+class SearchStats:
+    """Statistics of a finished search.
+
+    `paths` counts the orders of events that lead to a quiescent end state. `chairs` and `nodes`
+    count the distinct states of the coordinator and of the processes.
+    """
 
     case: Case
     states: int
@@ -31,14 +34,14 @@ class Explored:
 
 
 @dataclass(slots=True)
-class _Open:
-    """A state on the path that is being searched, and what has not been tried in it."""
+class _StackFrame:
+    """A state on the current search path, and the moves not yet tried from it."""
 
     state: State
     key: bytes
-    rest: list[Move]
-    detours: int  # this many are left
-    first: Move | None  # this move is no detour
+    untried: list[Move]
+    detours: int  # remaining budget
+    first: Move | None  # the one move that costs no detour
     paths: int = 0
 
 
@@ -46,25 +49,26 @@ class _Search:
     def __init__(self, case: Case) -> None:
         self.world = SmallWorld(case)
         self.ends = self.moves = 0
-        self.paths: dict[bytes, int] = {}  # from a state to the ends; -1: it is being searched
-        self.stack: list[_Open] = []
+        self.paths: dict[bytes, int] = {}  # paths from each state; -1 while it is on the stack
+        self.stack: list[_StackFrame] = []
         self.taken: list[Move] = []
 
     def enter(self, state: State, key: bytes, detours: int) -> None:
+        """Checks a new state and pushes it on the stack."""
         world = self.world
         self.paths[key] = -1
         world.check(state)
-        found = world.moves(state)
-        first = found[0] if found and found[0].what not in UNORDERED else None
+        enabled = world.moves(state)
+        first = enabled[0] if enabled and enabled[0].what not in UNORDERED else None
         if not detours:
-            found = [move for move in found if move == first or move.what in UNORDERED]
-        now = _Open(state, key, found, detours, first)
-        if found and found[-1].what == "wait" and world.after(state, found[-1]) == state:
-            found.pop()
-            now.paths = 1
+            enabled = [move for move in enabled if move == first or move.what in UNORDERED]
+        frame = _StackFrame(state, key, enabled, detours, first)
+        if enabled and enabled[-1].what == "wait" and world.after(state, enabled[-1]) == state:
+            enabled.pop()
+            frame.paths = 1
             self.ends += 1
             world.check_end(state)
-        self.stack.append(now)
+        self.stack.append(frame)
 
     def run(self) -> int:
         """Returns the number of paths."""
@@ -74,21 +78,21 @@ class _Search:
         pack = struct.Struct(f"{len(first) + 1}I").pack
         self.enter(first, pack(*first, detours), detours)
         while True:
-            now = self.stack[-1]
-            if not now.rest:
-                self.paths[now.key] = now.paths
+            frame = self.stack[-1]
+            if not frame.untried:
+                self.paths[frame.key] = frame.paths
                 self.stack.pop()
                 if not self.stack:
-                    return now.paths
+                    return frame.paths
                 self.taken.pop()
-                self.stack[-1].paths += now.paths
+                self.stack[-1].paths += frame.paths
                 continue
-            move = now.rest.pop()
+            move = frame.untried.pop()
             self.taken.append(move)
-            state = self.world.after(now.state, move)
+            state = self.world.after(frame.state, move)
             self.moves += 1
-            detours = now.detours
-            if bound is not None and move != now.first and move.what not in UNORDERED:
+            detours = frame.detours
+            if bound is not None and move != frame.first and move.what not in UNORDERED:
                 detours -= 1
             key = pack(*state, detours)
             known = self.paths.get(key)
@@ -97,21 +101,23 @@ class _Search:
             else:
                 if known < 0:
                     raise Violation("progress: what happens leads back to where it began")
-                now.paths += known
+                frame.paths += known
                 self.taken.pop()
 
 
-def explore(case: Case) -> Explored:
-    """Searches a case through and through. Raises Violation, with the path that leads there, when
-    an invariant does not hold, or when somebody waits for ever."""
+def explore(case: Case) -> SearchStats:
+    """Searches a case exhaustively.
+
+    Raises Violation, with the path that leads to it, if an invariant fails or a peer waits forever.
+    """
     search = _Search(case)
     try:
         paths = search.run()
     except Violation as violation:
         path = zip(search.stack, search.taken, strict=False)
-        lines = [search.world.describe(at.state, move) for at, move in path]
+        lines = [search.world.describe(frame.state, move) for frame, move in path]
         raise Violation("\n  ".join([str(violation), *lines])) from None
-    return Explored(
+    return SearchStats(
         case=case,
         states=len(search.paths),
         moves=search.moves,

@@ -4,70 +4,69 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from atoll.sim.job import Job
+from atoll.sim.job import SimulatedJob
 from atoll.sim.leader import Leader
 from atoll.sim.network import SILENCE_S
 from atoll.sim.process import Process
 
 
-class Faults:
-    """Strikes at random times, and with some probability in the middle of a change of view."""
+class FaultInjector:
+    """Injects faults at random times, and with some probability during a view change."""
 
-    def __init__(self, job: Job, *, until_s: float) -> None:
+    def __init__(self, job: SimulatedJob, *, until_s: float) -> None:
         self._job, self._world = job, job.world
         self._until_s = until_s
-        self._menu: list[tuple[int, Callable[[], None]]] = [
+        self._weighted_faults: list[tuple[int, Callable[[], None]]] = [
             (5, self._crash),
             (3, self._leave),
             (3, self._freeze),
-            (4, self._cut),
+            (4, self._cut_link),
             (3, self._break_stream),
-            (2, self._unreachable),
+            (2, self._cut_off_coordinator),
             (2, self._restart_coordinator),
             (3, self._join),
             (3, self._crash_in_a_drain),
             (2, self._depose),
             (1, self._fail_a_write),
         ]
-        # Each seed has a temper of its own: some see one kind of fault only.
-        keep = self._world.random.randint(1, len(self._menu))
-        self._menu = self._world.random.sample(self._menu, keep)
-        self._pace_s = self._world.between(0.2, 1.5)
-        self._strike = self._world.random.choice((0.0, 0.02, 0.06, 0.2))
+        # Each seed draws its own subset of faults; some see only one kind.
+        keep = self._world.random.randint(1, len(self._weighted_faults))
+        self._weighted_faults = self._world.random.sample(self._weighted_faults, keep)
+        self._mean_interval_s = self._world.between(0.2, 1.5)
+        self._view_change_chance = self._world.random.choice((0.0, 0.02, 0.06, 0.2))
         job.on_view_change = self._on_view_change
         job.write_fails = self._write_fails
         self._writes_to_fail = 0
-        self._later()
+        self._schedule_next()
 
-    def _later(self) -> None:
-        self._world.after(self._world.between(0.0, 2 * self._pace_s), self._now)
+    def _schedule_next(self) -> None:
+        self._world.after(self._world.between(0.0, 2 * self._mean_interval_s), self._on_timer)
 
-    def _now(self) -> None:
+    def _on_timer(self) -> None:
         if self._world.now_s < self._until_s:
-            self._draw()
-            self._later()
+            self._inject()
+            self._schedule_next()
 
-    def _draw(self) -> None:
-        weights = [weight for weight, _ in self._menu]
-        (choice,) = self._world.random.choices(self._menu, weights)
+    def _inject(self) -> None:
+        weights = [weight for weight, _ in self._weighted_faults]
+        (choice,) = self._world.random.choices(self._weighted_faults, weights)
         choice[1]()
 
     def _on_view_change(self) -> None:
-        """A Fence or an Install is about to be sent; what it says is in the store already."""
-        faults = [fault for _, fault in self._menu]
+        """May inject a fault after a Fence or an Install is persisted but before it is sent."""
+        faults = [fault for _, fault in self._weighted_faults]
         coordinator_fails = self._restart_coordinator in faults
         if self._world.now_s >= self._until_s:
             return
-        if self._depose in faults and self._world.chance(self._strike / 2):
+        if self._depose in faults and self._world.chance(self._view_change_chance / 2):
             self._depose()
-        if coordinator_fails and self._world.chance(self._strike / 2):
+        if coordinator_fails and self._world.chance(self._view_change_chance / 2):
             self._restart_coordinator()
-        if self._world.now_s < self._until_s and self._world.chance(self._strike):
-            self._world.after(self._world.between(0.0, 0.03), self._draw)
+        if self._world.now_s < self._until_s and self._world.chance(self._view_change_chance):
+            self._world.after(self._world.between(0.0, 0.03), self._inject)
 
     def heal(self) -> None:
-        """From now on nothing goes wrong any more, and what was wrong is mended: all of it, or all
-        but one pair of islands that will never reach each other again."""
+        """Ends all faults and restarts everything. One pair of islands may stay separated."""
         job = self._job
         job.network.blocked.clear()
         if len(job.islands) > max(2, job.options.min_islands) and self._world.chance(0.2):
@@ -85,7 +84,7 @@ class Faults:
             job.leader.thaw()
         if job.leader is None:
             job.start_coordinator()
-        job.wanted.update(job.islands)  # also those that are about to leave
+        job.wanted.update(job.islands)  # including those that are about to leave
         for name in sorted(job.islands):
             job.start_island(name)
 
@@ -114,8 +113,8 @@ class Faults:
             if self._world.chance(0.5):
                 self._job.wanted.discard(victim.machine.island)
             victim.leave()
-            for mate in self._island_of(victim) if whole else []:
-                self._world.after(self._world.between(0.0, 0.2), mate.leave)
+            for sibling in self._island_of(victim) if whole else []:
+                self._world.after(self._world.between(0.0, 0.2), sibling.leave)
 
     def _crash_in_a_drain(self) -> None:
         self._leave()
@@ -139,7 +138,7 @@ class Faults:
 
         self._world.after(SILENCE_S + 0.01, silence)
 
-    def _cut(self) -> None:
+    def _cut_link(self) -> None:
         pairs = sorted(self._job.network.links, key=sorted)
         if not pairs:
             return
@@ -163,7 +162,7 @@ class Faults:
             self._world.trace("fault", f"stream of {victim.name} breaks")
             self._job.break_stream(victim)
 
-    def _unreachable(self) -> None:
+    def _cut_off_coordinator(self) -> None:
         victim = self._victim()
         if victim is None:
             return
@@ -181,7 +180,7 @@ class Faults:
         self._world.after(self._world.between(0.05, 1.5), self._start_if_none_leads)
 
     def lose_store(self) -> None:
-        """The coordinator dies with its disk. All islands are turned away, and begin a new job."""
+        """Kills the coordinator with its disk. All islands are refused and begin a new job."""
         self._world.trace("fault", "the store is lost")
         self._job.lose_store()
         self._world.after(self._world.between(0.05, 1.5), self._start_if_none_leads)
@@ -191,8 +190,10 @@ class Faults:
             self._job.start_coordinator()
 
     def _depose(self) -> None:
-        """The leader is stopped, and another one leads; or it runs on, cut off from the store. It
-        finds out by its next write or question, or in the end by its clock."""
+        """Freezes the leader or cuts it off from the store, and lets another one take over.
+
+        The old leader notices at its next store access, or eventually by its own clock.
+        """
         job, world = self._job, self._world
         old = job.leader
         if old is None:
@@ -207,12 +208,12 @@ class Faults:
             if job.leader is None or (job.leader is old and not healed):
                 job.start_coordinator()
 
-        # It may also wake in time: then it has only been slow.
+        # It may thaw before the takeover, in which case it was only slow.
         world.after(world.between(0.1, 1.5), take_over)
         world.after(wakes_s, old.thaw)
-        world.after(wakes_s + world.between(0.0, 2.0), lambda: self._notice(old))
+        world.after(wakes_s + world.between(0.0, 2.0), lambda: self._expire_lease(old))
 
-    def _notice(self, leader: Leader) -> None:
+    def _expire_lease(self, leader: Leader) -> None:
         if leader in self._job.deposed:
             leader.end(polite=True)
 

@@ -1,5 +1,5 @@
-"""A simulated job: coordinators that lead one after the other, and sometimes two at once as far as
-they know; islands that come and go; one network."""
+"""A simulated job: islands that come and go, one network, and successive coordinators, of which
+several may believe that they lead."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from atoll.membership.events import CoordinatorOptions, Snapshot, Tick
 from atoll.membership.messages import PeerId
 from atoll.sim.checks import Checks
 from atoll.sim.engine import Engine
-from atoll.sim.leader import Leader, Register
+from atoll.sim.leader import Leader, SimulatedStore
 from atoll.sim.network import Network, Stream
 from atoll.sim.process import Process
 from atoll.sim.world import World
@@ -37,13 +37,12 @@ OPTIONS = CoordinatorOptions(
     shards_timeout_s=3.0,
     leave_patience_s=0.6,
 )
-"""The real proportions, about four times as fast."""
+"""The production timeouts in about the same proportions, four times as fast."""
 
 
 @dataclass(slots=True, kw_only=True)
-class Crew:
-    """One incarnation of an island: its processes by shard, and whether their launcher kills the
-    others when one dies."""
+class Incarnation:
+    """One incarnation of an island. If `kills`, its launcher kills all processes when one dies."""
 
     number: int
     kills: bool
@@ -55,7 +54,9 @@ class Crew:
         return not self.to_start and not any(p.alive for p in self.shards.values())
 
 
-class Job:
+class SimulatedJob:
+    """Owns the simulated processes and coordinators, and restarts islands as a launcher would."""
+
     def __init__(self, world: World, min_islands: int, shards: int = 1) -> None:
         self.world = world
         self.shards = shards
@@ -66,18 +67,18 @@ class Job:
         self.separated: frozenset[str] = frozenset()
         self._separated_shard = 0
         self._checks: dict[bytes, Checks] = {}  # maps a job's secret to its checker
-        self.islands: dict[str, Crew] = {}
+        self.islands: dict[str, Incarnation] = {}
         self.wanted: set[str] = set()  # islands that are started again when they die
         self.unreachable: set[str] = set()  # islands that cannot reach the coordinator
         self.processes: dict[PeerId, Process] = {}
         self.leader: Leader | None = None
-        self.deposed: list[Leader] = []  # they do not know yet
+        self.deposed: list[Leader] = []  # former leaders that have not noticed yet
         self.write_fails: Callable[[], bool] = lambda: False
-        self.twice: Callable[[], bool] = lambda: False  # whether a message comes twice
-        self.on_view_change: Callable[[], None] = lambda: None  # a fault may strike just now
+        self.twice: Callable[[], bool] = lambda: False  # decides whether to duplicate a message
+        self.on_view_change: Callable[[], None] = lambda: None  # a hook for injecting faults
         self.lost_stores = 0
         self._incarnations: dict[str, itertools.count[int]] = {}
-        self._register = Register(self._saved)
+        self._store = SimulatedStore(self._on_saved)
         self.start_coordinator()
         world.after(TICK_S, self._tick)
 
@@ -89,42 +90,44 @@ class Job:
             return
         self.wanted.add(name)
         number = next(self._incarnations.setdefault(name, itertools.count(1)))
-        crew = Crew(number=number, kills=self.world.chance(0.7), to_start=set(range(self.shards)))
-        self.islands[name] = crew
+        incarnation = Incarnation(
+            number=number, kills=self.world.chance(0.7), to_start=set(range(self.shards))
+        )
+        self.islands[name] = incarnation
         for shard in range(self.shards):
             delay_s = self.world.between(0.0, 0.3) if self.shards > 1 else 0.0
-            self.world.after(delay_s, lambda s=shard: self._start_shard(name, crew, s))  # type: ignore[misc]
+            self.world.after(delay_s, lambda s=shard: self._start_shard(name, incarnation, s))  # type: ignore[misc]
 
-    def _start_shard(self, name: str, crew: Crew, shard: int) -> None:
-        if shard in crew.to_start:
-            crew.to_start.discard(shard)
-            process = crew.shards[shard] = Process(self, name, crew.number, shard)
+    def _start_shard(self, name: str, incarnation: Incarnation, shard: int) -> None:
+        if shard in incarnation.to_start:
+            incarnation.to_start.discard(shard)
+            process = incarnation.shards[shard] = Process(self, name, incarnation.number, shard)
             self.processes[process.id] = process
 
     def on_death(self, process: Process) -> None:
         del self.processes[process.id]
         name = process.machine.island
-        crew = self.islands[name]
-        if crew.kills and not process.machine.left:
-            self.world.after(self.world.between(0.0, 0.3), lambda: self._kill(name, crew))
-        if crew.over:
-            self._start_again(name)
+        incarnation = self.islands[name]
+        if incarnation.kills and not process.machine.left:
+            self.world.after(self.world.between(0.0, 0.3), lambda: self._kill(name, incarnation))
+        if incarnation.over:
+            self._schedule_restart(name)
 
-    def _kill(self, name: str, crew: Crew) -> None:
-        crew.to_start.clear()
-        for process in crew.shards.values():
+    def _kill(self, name: str, incarnation: Incarnation) -> None:
+        incarnation.to_start.clear()
+        for process in incarnation.shards.values():
             process.die(flush=self.world.chance(0.3))
-        if crew.over:
-            self._start_again(name)
+        if incarnation.over:
+            self._schedule_restart(name)
 
-    def _start_again(self, name: str) -> None:
+    def _schedule_restart(self, name: str) -> None:
         if name in self.wanted:
             self.world.after(self.world.between(0.05, 1.0), lambda: self.start_island(name))
 
     def mates(self, process: Process) -> list[Process] | None:
-        """All shards of its island, or None when they are not all there."""
-        crew = self.islands[process.machine.island]
-        alive = [p for p in crew.shards.values() if p.alive]
+        """Returns all shards of a process's island, or None unless all are alive."""
+        incarnation = self.islands[process.machine.island]
+        alive = [p for p in incarnation.shards.values() if p.alive]
         return alive if len(alive) == self.shards else None
 
     def alive(self) -> list[Process]:
@@ -138,7 +141,7 @@ class Job:
         return None if process is None else process.engine
 
     def separate(self, one: str, other: str) -> None:
-        """Two islands never link again, whatever incarnations they have."""
+        """Prevents two islands from ever linking directly, even after restarts."""
         self.separated = frozenset((one, other))
         self._separated_shard = self.world.random.randrange(self.shards)
         for pair, link in self.network.links.items():
@@ -146,7 +149,7 @@ class Job:
                 link.close(min(pair), "reset")
 
     def reachable(self, one: PeerId, other: PeerId) -> bool:
-        """Says whether a path exists. A separation affects one shard group only."""
+        """Returns whether a path exists. A separation affects only one shard group."""
         machines = [self.processes[p].machine for p in (one, other) if p in self.processes]
         concerned = any(m.shard == self._separated_shard for m in machines)
         islands = {machine.island for machine in machines}
@@ -156,25 +159,25 @@ class Job:
 
     @property
     def machine(self) -> CoordinatorMachine | None:
-        """Returns the leader's machine."""
+        """The leader's machine, if there is a leader."""
         return None if self.leader is None else self.leader.machine
 
     def start_coordinator(self) -> None:
-        """Starts a new leader. The previous one goes on until it learns that it is deposed."""
+        """Starts a new leader. The previous one runs until it learns that it is deposed."""
         if self.leader is not None:
             self.deposed.append(self.leader)
-        self.leader = Leader(self, self._register)
+        self.leader = Leader(self, self._store)
         self.world.trace("coord", "leads")
         self.leader.drive(Tick())
 
     @property
     def secret(self) -> bytes:
-        """Returns the secret of the job that the store holds."""
-        return self._register.secret
+        """The secret of the job in the store."""
+        return self._store.secret
 
     @property
     def checks(self) -> Checks:
-        """Returns the checker of the job that the store holds."""
+        """The checker of the job in the store."""
         return self.checks_of(self.secret)
 
     def checks_of(self, secret: bytes) -> Checks:
@@ -183,7 +186,7 @@ class Job:
     def lose_store(self) -> None:
         """Destroys the store and the coordinator, so that the next one starts empty."""
         self.kill_coordinator()
-        self._register.lose()
+        self._store.lose()
         self.lost_stores += 1
 
     def kill_coordinator(self) -> None:
@@ -209,7 +212,7 @@ class Job:
         if process.stream is not None:
             process.stream.break_now()
 
-    def _saved(self, snapshot: Snapshot) -> None:
+    def _on_saved(self, snapshot: Snapshot) -> None:
         self.checks_of(snapshot.secret).on_issue(snapshot.issued)
 
     def _tick(self) -> None:

@@ -1,9 +1,8 @@
 """A simulated coordinator that leads, or believes that it does.
 
-Its store is the register that all coordinators of the job share: whoever takes the lead there is
-the only one that can write or have its lead confirmed, as with etcd. Nothing here goes by a clock:
-a leader that was deposed while it was frozen knows nothing of it, and what it had still to send
-goes out when it thaws.
+All coordinators of a job share one store. As with etcd, only the last one to take the leadership
+can write or confirm that it leads. No lease clock protects it: a leader that was deposed while
+frozen does not know it, and sends its remaining messages when it thaws.
 """
 
 from __future__ import annotations
@@ -19,34 +18,34 @@ from atoll.membership.events import (
     CoordinatorAction,
     CoordinatorEvent,
     Persist,
+    Publish,
     Received,
     Send,
     Snapshot,
     StreamLost,
-    Tell,
     Tick,
-    decides,
+    is_binding,
 )
 from atoll.membership.messages import Fence, Install, NotLeader
 from atoll.sim.network import Stream
 from atoll.store.encode import from_json, to_json
 
 if TYPE_CHECKING:
-    from atoll.sim.job import Job
+    from atoll.sim.job import SimulatedJob
     from atoll.sim.process import Process
 
 
-class Register:
-    """Stands in for etcd: it holds a snapshot and knows who may write it."""
+class SimulatedStore:
+    """A model of etcd that holds one snapshot and a fencing token."""
 
     def __init__(self, on_save: Callable[[Snapshot], None]) -> None:
-        self._lives = 1
+        self._generation = 1
         self._saved: str | None = None
         self._leader = 0
         self._on_save = on_save
 
     def lead(self) -> tuple[int, Snapshot | None]:
-        """Makes the caller the one that may write. Returns its token, and what was saved."""
+        """Makes the caller the leader. Returns its fencing token and the saved snapshot."""
         self._leader += 1
         return self._leader, None if self._saved is None else from_json(self._saved)
 
@@ -57,15 +56,15 @@ class Register:
         """Loses the disk. The next leader begins another job, with a new secret."""
         self._saved = None
         self._leader += 1
-        self._lives += 1
+        self._generation += 1
 
     @property
     def secret(self) -> bytes:
-        """Returns the secret of the job that began on the empty store."""
-        return bytes([self._lives]) * 32
+        """The job's secret, which changes whenever the store is lost."""
+        return bytes([self._generation]) * 32
 
     def save(self, token: int, snapshot: Snapshot) -> bool:
-        """Returns whether it was written: not, if somebody else leads."""
+        """Writes the snapshot if `token` is the leader's. Returns whether it did."""
         if not self.leads(token):
             return False
         self._saved = to_json(snapshot)
@@ -76,16 +75,16 @@ class Register:
 class Leader:
     """One term of one coordinator."""
 
-    def __init__(self, job: Job, register: Register) -> None:
+    def __init__(self, job: SimulatedJob, register: SimulatedStore) -> None:
         self._job, self._world = job, job.world
-        self._register = register
+        self._store = register
         self._token, snapshot = register.lead()
         self.machine = CoordinatorMachine(job.options, secret=register.secret, snapshot=snapshot)
         self.over = False
         self._streams: dict[int, Stream] = {}
         self._numbers = itertools.count(1)
         self._frozen = False
-        self._rest: deque[CoordinatorAction] = deque()
+        self._pending_actions: deque[CoordinatorAction] = deque()
         self._events: deque[CoordinatorEvent] = deque()
 
     @property
@@ -98,10 +97,10 @@ class Leader:
 
     def thaw(self) -> None:
         self._frozen = False
-        self._go_on()
+        self._run_pending()
 
     def end(self, *, polite: bool = False) -> None:
-        """The process dies, or, polite, notices that it leads no more and says so."""
+        """Ends the term: by a crash, or if `polite` by sending NotLeader to all peers."""
         if self.over:
             return
         self.over = True
@@ -123,60 +122,62 @@ class Leader:
                 Received(stream=number, message=first, also=also)
             ),
             to_peer=lambda message: process.heard(stream, message),
-            lost_at_coordinator=lambda: self._lose(number),
+            lost_at_coordinator=lambda: self._on_stream_lost(number),
             lost_at_peer=lambda: process.stream_lost(stream),
         )
         self._streams[number] = stream
         return stream
 
-    def _lose(self, number: int) -> None:
+    def _on_stream_lost(self, number: int) -> None:
         self._streams.pop(number, None)
         self.drive(StreamLost(stream=number))
 
     def drive(self, event: CoordinatorEvent) -> None:
-        """Handled now, when it thaws, or never."""
+        """Handles an event now, or after a thaw. Drops it if the term has ended."""
         if not self.over:
             self._events.append(event)
-            self._go_on()
+            self._run_pending()
 
-    def _go_on(self) -> None:
-        while not self.over and not self._frozen and (self._rest or self._events):
-            if self._rest:
-                self._act(self._rest.popleft())
+    def _run_pending(self) -> None:
+        while not self.over and not self._frozen and (self._pending_actions or self._events):
+            if self._pending_actions:
+                self._act(self._pending_actions.popleft())
                 continue
             event = self._events.popleft()
             if self._world.tracing and not isinstance(event, Tick):
                 self._world.trace("coord", f"<- {event}")
             actions = self.machine.handle(event, self._world.now_s)
-            asks = any(map(decides, actions)) and not any(isinstance(a, Persist) for a in actions)
-            if asks and not self._register.leads(self._token):
+            needs_confirmation = any(map(is_binding, actions)) and not any(
+                isinstance(a, Persist) for a in actions
+            )
+            if needs_confirmation and not self._store.leads(self._token):
                 self._depose()
             else:
-                self._rest.extend(actions)
+                self._pending_actions.extend(actions)
 
     def _act(self, action: CoordinatorAction) -> None:
         match action:
             case Persist(snapshot=snapshot):
                 self._save(snapshot)
             case Send(stream=number, message=message):
-                if isinstance(message, Fence | Install) and self._register.leads(self._token):
+                if isinstance(message, Fence | Install) and self._store.leads(self._token):
                     self._job.on_view_change()
-                if self._frozen:  # just now: it is still to be sent
-                    self._rest.appendleft(action)
+                if self._frozen:  # frozen by the hook above; send after the thaw
+                    self._pending_actions.appendleft(action)
                 elif number in self._streams and not self.over:
                     self._streams[number].tell(message)
             case Close(stream=number):
                 if number in self._streams:
                     self._streams[number].end_by_coordinator()
-            case Tell(event=event):
+            case Publish(event=event):
                 self._world.trace("coord", f"** {event.message}")
                 self._job.checks.on_event(event)
 
     def _save(self, snapshot: Snapshot) -> None:
-        """A write that fails may have been applied: the term ends in either case."""
+        """Persists a snapshot. A failed write ends the term, whether or not it was applied."""
         fails = self._job.write_fails()
         applied = not fails or self._world.chance(0.5)
-        if applied and not self._register.save(self._token, snapshot):
+        if applied and not self._store.save(self._token, snapshot):
             self._depose()
         elif fails:
             self._world.trace("coord", f"a write fails{' after all' if applied else ''}")

@@ -1,7 +1,7 @@
-"""A model of what lies between processes: links between engines, streams to the coordinator.
+"""A model of the network: links between engines, and streams to the coordinator.
 
-Both keep the order of what is sent and lose everything under way when they break; the two ends
-notice at different times.
+Both deliver in order and lose everything in flight when they break. The two ends notice a break at
+different times.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from atoll.sim.world import Fifo, World
 RETRY_S = 0.05
 DIAL_TIMEOUT_S = 1.0
 SILENCE_S = 0.5
-AGAIN_S = 0.3
-HOW_THINGS_STAND = (Register, Welcome, Peers, Linked, LinkedMore, Suspect, Unreached)
-"""Each of these messages holds until the next of its kind, so a stream keeps their order."""
+MAX_DUPLICATE_DELAY_S = 0.3
+NEVER_DUPLICATED = (Register, Welcome, Peers, Linked, LinkedMore, Suspect, Unreached)
+"""Messages that are never duplicated, because a late copy would overwrite newer state."""
 
 
-class End(Protocol):
+class LinkEnd(Protocol):
     """A process, as the network sees it. `deliver` waits while the process is frozen."""
 
     id: PeerId
@@ -45,11 +45,11 @@ class End(Protocol):
     def carries(self, one: PeerId, other: PeerId) -> bool: ...
     def on_link_up(self, link: Link) -> None: ...
     def on_link_down(self, peer: PeerId, reason: str) -> None: ...
-    def on_frame(self, link: Link, sender: PeerId, payload: Frame | State) -> None: ...
+    def on_frame(self, link: Link, sender: PeerId, payload: Frame | StateTransfer) -> None: ...
 
 
-class State:
-    """A request for shared state, or the answer. `digest` None: a request."""
+class StateTransfer:
+    """A request for the shared state if `digest` is None, and otherwise the reply."""
 
     def __init__(self, op_number: int, digest: str | None) -> None:
         self.op_number, self.digest = op_number, digest
@@ -58,22 +58,22 @@ class State:
 class Link:
     """One incarnation of a link between two engines."""
 
-    def __init__(self, world: World, one: End, other: End, relay: PeerId = b"") -> None:
+    def __init__(self, world: World, one: LinkEnd, other: LinkEnd, relay: PeerId = b"") -> None:
         self.world = world
-        self.relay = relay  # through whom it goes
+        self.relay = relay  # empty for a direct link
         self.ends = {one.id: one, other.id: other}
         self.up: set[PeerId] = set()  # ends that may use it
-        self.mute: set[PeerId] = set()  # ends that are not heard any more
+        self.mute: set[PeerId] = set()  # ends whose frames are dropped
         self.finished: set[PeerId] = set()
         slow_s = world.between(0.002, world.random.choice((0.01, 0.03, 0.1)))
         self._paths = {peer: Fifo(world, 0.0005, slow_s) for peer in self.ends}
         for end in (one, other):
             world.after(world.between(0.0, 0.02), lambda end=end: self._open(end))  # type: ignore[misc]
 
-    def other(self, peer: PeerId) -> End:
+    def other(self, peer: PeerId) -> LinkEnd:
         return next(end for peer_id, end in self.ends.items() if peer_id != peer)
 
-    def send(self, sender: PeerId, payload: Frame | State) -> None:
+    def send(self, sender: PeerId, payload: Frame | StateTransfer) -> None:
         receiver = self.other(sender)
         if sender in self.finished:
             return
@@ -85,7 +85,7 @@ class Link:
         self._paths[sender].push(arrive)
 
     def end(self, peer: PeerId, *, flush: bool) -> None:
-        """One end closes it, or dies. flush: what it had sent still arrives."""
+        """Closes one end. With `flush`, the frames that it has sent still arrive."""
         if peer in self.finished:
             return
         self.finished.add(peer)
@@ -100,7 +100,7 @@ class Link:
             self.world.after(delay_s, lambda: other.deliver(lambda: self.close(other.id, reason)))
 
     def cut(self, *, mute: set[PeerId]) -> None:
-        """The network swallows what the ends in `mute` send from now on. Silence is noticed."""
+        """Drops all further frames from the ends in `mute`. The other ends time out later."""
         self.mute |= mute
         for peer in sorted(mute):
             other = self.other(peer)
@@ -108,7 +108,7 @@ class Link:
             self.world.after(delay_s, lambda o=other: o.deliver(lambda: self.close(o.id, "silent")))  # type: ignore[misc]
 
     def lose_relay(self) -> None:
-        """The relay is gone; each end notices after a delay of its own."""
+        """Breaks the link at its relay. Each end notices after a random delay."""
         self.mute |= self.ends.keys()
         for peer in self.ends:
             delay_s = self.world.between(0.001, 0.05)
@@ -118,25 +118,25 @@ class Link:
         self.ends[peer].deliver(lambda: self.close(peer, "reset"))
 
     def close(self, peer: PeerId, reason: str) -> None:
-        """One end notices that it is over."""
+        """Makes one end notice that the link is down."""
         end = self.ends[peer]
         if peer in self.finished:
             return
         self.end(peer, flush=True)
         end.on_link_down(self.other(peer).id, reason)
 
-    def _open(self, end: End) -> None:
-        def now() -> None:
+    def _open(self, end: LinkEnd) -> None:
+        def bring_up() -> None:
             if end.id not in self.finished:
                 self.up.add(end.id)
                 end.on_link_up(self)
 
-        end.deliver(now)
+        end.deliver(bring_up)
 
-    def _hand_over(self, receiver: End, sender: PeerId, payload: Frame | State) -> None:
+    def _hand_over(self, receiver: LinkEnd, sender: PeerId, payload: Frame | StateTransfer) -> None:
         if receiver.id in self.finished:
             return
-        if receiver.id not in self.up:  # its own notice of the link is still under way
+        if receiver.id not in self.up:  # the link has not come up at this end yet
             self.world.after(
                 0.002, lambda: receiver.deliver(lambda: self._hand_over(receiver, sender, payload))
             )
@@ -145,7 +145,7 @@ class Link:
 
 
 class Network:
-    """Tracks which pairs of islands can reach each other, and the dialling."""
+    """Holds the links and blocked paths between peers, and carries out dials."""
 
     def __init__(self, world: World, reachable: Callable[[PeerId, PeerId], bool]) -> None:
         self.world = world
@@ -156,15 +156,14 @@ class Network:
 
     def dial(
         self,
-        caller: End,
-        find: Callable[[PeerId], End | None],
+        caller: LinkEnd,
+        find: Callable[[PeerId], LinkEnd | None],
         peer: PeerId,
         relay: PeerId = b"",
     ) -> None:
-        """Keeps trying for a while, or until it is to try another way; gives up with a link that
-        never was."""
+        """Retries until the link is up, a newer dial replaces this one, or it times out."""
         pair = frozenset((caller.id, peer))
-        until_s = self.world.now_s + DIAL_TIMEOUT_S
+        deadline = self.world.now_s + DIAL_TIMEOUT_S
         number = self._dials[caller.id, peer] = self._dials.get((caller.id, peer), 0) + 1
 
         def attempt() -> None:
@@ -176,21 +175,21 @@ class Network:
             if old is not None and caller.id not in old.finished:
                 return
             end = find(peer)
-            open_ = self._open(caller.id, peer)
-            known = end is not None and end.secret == caller.secret
+            has_path = self._open(caller.id, peer)
+            same_job = end is not None and end.secret == caller.secret
             if relay:
-                between = find(relay)
-                open_ = (
-                    between is not None
-                    and between.carries(caller.id, peer)
+                via = find(relay)
+                has_path = (
+                    via is not None
+                    and via.carries(caller.id, peer)
                     and self._open(caller.id, relay)
                     and self._open(peer, relay)
                 )
-            if end is not None and end.expects(caller.id) and open_ and known:
+            if end is not None and end.expects(caller.id) and has_path and same_job:
                 if old is not None:
                     old.close(end.id, "reset")
                 self.links[pair] = Link(self.world, caller, end, relay)
-            elif self.world.now_s < until_s:
+            elif self.world.now_s < deadline:
                 self.world.after(RETRY_S, lambda: caller.deliver(attempt))
             else:
                 caller.on_link_down(peer, "unreachable")
@@ -205,12 +204,15 @@ class Network:
         return [link for link in self.links.values() if link.relay == peer]
 
     def of(self, peer: PeerId) -> list[Link]:
+        """Returns the links that end at a process."""
         return [link for pair, link in self.links.items() if peer in pair]
 
 
 class Stream:
-    """A peer's connection to one incarnation of the coordinator. `twice`: whether a message comes
-    once more, after others that were sent later."""
+    """A peer's connection to one term of the coordinator.
+
+    `twice` decides whether a message is delivered again later, out of order.
+    """
 
     def __init__(
         self,
@@ -229,39 +231,43 @@ class Stream:
         slow = world.between(0.002, world.random.choice((0.02, 0.05, 0.3)))
         self._up, self._down = Fifo(world, 0.0005, slow), Fifo(world, 0.0005, slow)
         self._to_coordinator, self._to_peer = to_coordinator, to_peer
-        self._breath: list[PeerMessage] = []
-        self._breath_s = 0.0
+        self._batch: list[PeerMessage] = []
+        self._batch_s = 0.0
         self._lost_at_coordinator, self._lost_at_peer = lost_at_coordinator, lost_at_peer
 
     def say(self, message: PeerMessage) -> None:
-        """Messages sent in the same moment arrive together, when the last of them does."""
-        if self._breath and self._world.now_s == self._breath_s:
-            self._breath.append(message)
+        """Sends to the coordinator. Messages sent at the same instant arrive as one batch."""
+        if self._batch and self._world.now_s == self._batch_s:
+            self._batch.append(message)
         else:
-            self._breath, self._breath_s = [message], self._world.now_s
-        breath, number = self._breath, len(self._breath)
+            self._batch, self._batch_s = [message], self._world.now_s
+        batch, number = self._batch, len(self._batch)
 
         def arrive() -> None:
-            if number == len(breath):
-                self._to_coordinator(breath[0], tuple(breath[1:]))
+            if number == len(batch):
+                self._to_coordinator(batch[0], tuple(batch[1:]))
 
         self._send(self._up, message, arrive, lambda: self._to_coordinator(message, ()))
 
     def tell(self, message: CoordinatorMessage) -> None:
+        """Sends to the peer."""
+
         def arrive() -> None:
             self._to_peer(message)
 
         self._send(self._down, message, arrive, arrive)
 
     def _send(
-        self, path: Fifo, message: object, arrive: Callable[[], None], again: Callable[[], None]
+        self, path: Fifo, message: object, arrive: Callable[[], None], duplicate: Callable[[], None]
     ) -> None:
         def push(action: Callable[[], None]) -> None:
             path.push(lambda: None if self.broken else action())
 
         push(arrive)
-        if not isinstance(message, HOW_THINGS_STAND) and self._twice():
-            self._world.after(self._world.between(0.0, AGAIN_S), lambda: push(again))
+        if not isinstance(message, NEVER_DUPLICATED) and self._twice():
+            self._world.after(
+                self._world.between(0.0, MAX_DUPLICATE_DELAY_S), lambda: push(duplicate)
+            )
 
     def end_by_coordinator(self) -> None:
         """Closes the stream after the coordinator's last message."""
@@ -271,7 +277,7 @@ class Stream:
         self._up.push(self.break_now)
 
     def break_now(self) -> None:
-        """Everything under way is lost; each side notices in its own time."""
+        """Drops everything in flight. Each side notices after a random delay."""
         if self.broken:
             return
         self.broken = True

@@ -1,7 +1,7 @@
-"""The parts of a small job for the exhaustive explorer: real machines that can be copied whole.
+"""The parts that the explorer combines: real state machines, wrapped so that they can be copied.
 
-A part handles one event and says what comes of it; it knows no queue, no network and no other part.
-Parts are pickled to be copied, and are equal when their `canonical` forms are.
+A part handles one event and returns its outputs; it knows nothing of queues, the network or other
+parts. Parts are copied by pickling, and are equal if their `canonical` forms are.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from atoll.membership.events import (
     CoordinatorEvent,
     CoordinatorOptions,
     Persist,
+    Publish,
     Received,
     Send,
     Snapshot,
     StreamLost,
-    Tell,
     Tick,
 )
 from atoll.membership.messages import (
@@ -51,10 +51,10 @@ from atoll.membership.peer_events import (
     EngineStarted,
     Expect,
     FenceEngine,
-    Heard,
     InstallEngine,
     LinkDown,
     LinkUp,
+    MessageReceived,
     PeerAction,
     PeerEvent,
     Probe,
@@ -65,12 +65,12 @@ from atoll.membership.peer_events import (
 )
 from atoll.membership.peer_events import StreamLost as PeerStreamLost
 from atoll.membership.peer_events import Tick as PeerTick
-from atoll.sim.checks import Violation, check_cut, check_result, named
+from atoll.sim.checks import Violation, check_cut, check_result, make_peer_id
 from atoll.sim.engine import Engine, Frame, Op, Result
 
 NEVER_S = 1e9
 STEP_S = 0.1
-"""Shorter than any patience of the coordinator's."""
+"""Shorter than any of the coordinator's timeouts."""
 LONGEST_S = 100.0
 """Longer than all of them."""
 
@@ -81,27 +81,29 @@ OPTIONS = CoordinatorOptions(
     stall_s=NEVER_S,
     measure_settle_s=NEVER_S,
 )
-"""Nobody freezes and nothing is measured: what is explored is the order of what happens. All other
-patience is the real one, and runs out at any moment (`Chair.wait`)."""
+"""Heartbeats and link measurement are off, because only the order of events is explored. All other
+timeouts have their real values, and can expire at any point through the "wait" event."""
 
 _HISTORY = {"options", "events", "next_event", "departures", "view_changes", "actions", "heard_s"}
-_SPEED = {"roll", "shard_group_bits", "kept_out", "due_s", "outsiders"}
+_CACHES = {"member_cache", "shard_group_bits", "kept_out", "due_s", "outsiders"}
 """These fields of `State` do not affect behaviour here: history, constants and caches."""
-_TIME = {"_now_s", "_heard_s", "_said_s", "_last_s"}
-_BACK = {"watcher", "_out", "_persisted"}
-_LEFT_OUT = _HISTORY | _SPEED | _TIME | _BACK
+_TIME = {"_now_s", "_last_received_s", "_last_sent_s", "_last_s"}
+_PLUMBING = {"watcher", "_out", "_persisted"}
+_IGNORED_FIELDS = _HISTORY | _CACHES | _TIME | _PLUMBING
 _PLAIN = {type(None), bool, int, str, bytes}
 
 
 def canonical(value: object) -> object:
-    """Return a hashable form that is equal for two parts that behave alike. The order of a mapping
-    counts, for machines may iterate over it; that of a set does not."""
+    """Returns a hashable form that is equal for parts that behave alike.
+
+    The order of a mapping counts, because machines may iterate over it; that of a set does not.
+    """
     kind: type = type(value)
-    return value if kind in _PLAIN else _form_of(kind)(value)
+    return value if kind in _PLAIN else _canonicalizer(kind)(value)
 
 
 @functools.cache
-def _form_of(kind: type) -> Callable[[Any], object]:
+def _canonicalizer(kind: type) -> Callable[[Any], object]:
     """Returns the function that makes a value of this type canonical."""
     if issubclass(kind, float):
         return lambda value: "nan" if math.isnan(value) else value
@@ -114,11 +116,11 @@ def _form_of(kind: type) -> Callable[[Any], object]:
     if issubclass(kind, dict):
         return lambda value: tuple(map(canonical, value.items()))
     if is_dataclass(kind):
-        names = [field.name for field in fields(kind) if field.name not in _LEFT_OUT]
+        names = [field.name for field in fields(kind) if field.name not in _IGNORED_FIELDS]
         return lambda value: (kind, *[canonical(getattr(value, name)) for name in names])
 
     def of_attributes(value: object) -> object:
-        kept = (item for name, item in vars(value).items() if name not in _LEFT_OUT)
+        kept = (item for name, item in vars(value).items() if name not in _IGNORED_FIELDS)
         return (kind, *[canonical(item) for item in kept if not callable(item)])
 
     return of_attributes
@@ -128,18 +130,18 @@ def _form_of(kind: type) -> Callable[[Any], object]:
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class ToCoordinator:
     message: PeerMessage
 
 
 @dataclass(frozen=True, slots=True)
-class Sent:
+class ToPeer:
     peer: PeerId
     frame: Frame
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class LinkRequest:
     """The process dials a peer, or drops its link with one."""
 
     peer: PeerId
@@ -147,16 +149,16 @@ class Reached:
 
 
 @dataclass(frozen=True, slots=True)
-class Over:
+class Exited:
     """The process ends."""
 
 
-NodeOutput = Said | Sent | Reached | Over
+NodeOutput = ToCoordinator | ToPeer | LinkRequest | Exited
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """`heard`: because all others were done, and not because a view said so."""
+    """A committed op. `heard` is true if DONE frames committed it, and false if a view did."""
 
     sequence: int
     result: Result
@@ -164,15 +166,15 @@ class Committed:
 
 
 class Node:
-    """One training process that wants to run one op, and what it has seen.
+    """A training process that wants to run one op, with a record of its commits and views.
 
-    What the machine tells the engine is done at once: nothing else that touches either of them can
-    come in between that could not as well have come before. What the engine tells the machine
-    waits in `inbox`, for the coordinator's words may overtake it.
+    Commands reach the engine immediately, because any event that could come in between could
+    equally have come earlier. The engine's events wait in `inbox`, where the coordinator's messages
+    may overtake them.
     """
 
     def __init__(self, number: int, *, prompt: bool, ops: int = 1) -> None:
-        self.id = named("abcdefg"[number], 1, 0)
+        self.id = make_peer_id("abcdefg"[number], 1, 0)
         self.machine = PeerMachine(
             peer=self.id,
             island="abcdefg"[number],
@@ -189,7 +191,7 @@ class Node:
         self.prompt = prompt
         self.reconnects = False
         self.ready = self.leaving = False
-        self.held = 0  # the view whose state it has said to hold
+        self.held = 0  # the last view whose state it has reported holding
         self.ops = ops
         self.submitted = 0
         self.committed: tuple[Committed, ...] = ()
@@ -197,13 +199,13 @@ class Node:
         self._switching = False
         self._out: list[NodeOutput] = []
 
-    # --- what may happen to it --------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def take(self, event: str, payload: Any) -> list[NodeOutput]:
-        """Lets something happen. Raises Violation when an invariant does not hold."""
+        """Applies an event and returns the outputs. Raises Violation if an invariant fails."""
         match event:
             case "heard":
-                self._feed(Heard(message=payload))
+                self._feed(MessageReceived(message=payload))
             case "inbox":
                 self._feed(self.inbox.pop(0))
             case "frame":
@@ -243,12 +245,12 @@ class Node:
         """Whether its program may start an op: the coordinator knows that it holds the state."""
         machine = self.machine
         known = self.id in machine.holders or self.id in machine.current_holders
-        began = max(self.submitted, machine.first_ops.get(0, 0) if not self.submitted else 0)
-        return machine.member and known and began < self.ops
+        next_op = max(self.submitted, machine.first_ops.get(0, 0) if not self.submitted else 0)
+        return machine.member and known and next_op < self.ops
 
     @property
     def may_be_ready(self) -> bool:
-        """Whether it has somebody to fetch the state from, or there is none."""
+        """Whether it is linked with a state holder, or there is no state to fetch."""
         machine = self.machine
         listed = any(info.id == self.id for info in machine.peers)
         return (
@@ -259,7 +261,7 @@ class Node:
 
     @property
     def settled(self) -> int:
-        """Ops that are committed here, or were before it came."""
+        """The number of ops committed here or before this process joined."""
         return max(self.engine.channel(0).committed, self.machine.first_ops.get(0, 0))
 
     # --- the machine ------------------------------------------------------------------------------
@@ -272,27 +274,27 @@ class Node:
     def _act(self, action: PeerAction) -> None:
         match action:
             case Say(message=message):
-                self._out.append(Said(message))
+                self._out.append(ToCoordinator(message))
             case Reconnect():
                 self.reconnects = True
             case StartEngine():
                 self.inbox.append(EngineStarted(endpoints=(Endpoint(host="sim", port=1),)))
             case Dial(peer=peer):
                 self.wanted.add(peer)
-                self._out.append(Reached(peer, True))
+                self._out.append(LinkRequest(peer, True))
             case Carry():
                 pass
             case Drop(peer=peer):
                 self.wanted.discard(peer)
                 self.links.discard(peer)
                 self.engine.link_down(peer)
-                self._out.append(Reached(peer, False))
+                self._out.append(LinkRequest(peer, False))
             case FenceEngine(attempt=attempt, kind=kind):
                 self.engine.fence(attempt, kind)
             case InstallEngine(view=view, first_ops=first_ops, kind=kind):
                 self.engine.install(view, first_ops, kind)
             case Ended():
-                self._out.append(Over())
+                self._out.append(Exited())
             case Expect(peer=peer):
                 self.wanted.add(peer)
             case Probe():
@@ -304,7 +306,7 @@ class Node:
         """Runs the program, which fetches the state instantly."""
         machine = self.machine
         if machine.left and machine.ended is None:
-            self._out.append(Over())
+            self._out.append(Exited())
         if machine.member and self.held < machine.view.epoch and self.id not in machine.holders:
             self.held = machine.view.epoch
             self._feed(AppHolding(epoch=machine.view.epoch))
@@ -313,7 +315,7 @@ class Node:
 
     def _send(self, peer: PeerId, frame: Frame) -> None:
         if peer in self.links:
-            self._out.append(Sent(peer, frame))
+            self._out.append(ToPeer(peer, frame))
 
     def _emit(self, event: EngineFenced | EngineInstalled) -> None:
         self.inbox.append(event)
@@ -344,30 +346,30 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class FromCoordinator:
     stream: int
     message: CoordinatorMessage | None
-    """None: the stream ends."""
+    """None closes the stream."""
 
 
-class Chair:
+class CoordinatorNode:
     """The coordinator and its store."""
 
     def __init__(self, *, min_islands: int, restarts: bool) -> None:
-        """`restarts`: whether what is in its store matters."""
+        """Keeps snapshots only if the case `restarts` the coordinator, to save states."""
         self.options = replace(OPTIONS, min_islands=min_islands)
         self.restarts = restarts
         self.now_s = 0.0
         self.saved: Snapshot | None = None
         self.views: dict[int, tuple[PeerId, ...]] = {}
         self.lineage: dict[int, int] = {0: 0}
-        self._out: list[Told] = []
+        self._out: list[FromCoordinator] = []
         self._persisted = False
         self.machine = CoordinatorMachine(self.options, secret=bytes(32))
         self._drive(Tick())
 
-    def take(self, event: str, payload: Any) -> list[Told]:
-        """Lets something happen. Raises Violation when an invariant does not hold."""
+    def take(self, event: str, payload: Any) -> list[FromCoordinator]:
+        """Applies an event and returns the outputs. Raises Violation if an invariant fails."""
         match event:
             case "received":
                 stream, message = payload
@@ -388,35 +390,35 @@ class Chair:
 
     def _wait(self) -> None:
         """Advances the clock until a deadline passes or no deadline is left."""
-        before, began_s = pickle.dumps(self.machine), self.now_s
+        before, start_s = pickle.dumps(self.machine), self.now_s
         self._persisted = False
         while not self._out and not self._persisted:
             self.now_s += STEP_S
             self._drive(Tick())
-            if self.now_s > began_s + LONGEST_S:
-                self.machine, self.now_s = pickle.loads(before), began_s
+            if self.now_s > start_s + LONGEST_S:
+                self.machine, self.now_s = pickle.loads(before), start_s
                 return
 
     def _drive(self, event: CoordinatorEvent) -> None:
         for action in self.machine.handle(event, self.now_s):
             match action:
                 case Send(stream=stream, message=message):
-                    self._out.append(Told(stream, message))
+                    self._out.append(FromCoordinator(stream, message))
                 case Close(stream=stream):
-                    self._out.append(Told(stream, None))
+                    self._out.append(FromCoordinator(stream, None))
                 case Persist(snapshot=snapshot):
                     self.saved = snapshot if self.restarts else None
                     self._persisted = True
-                    self._see(snapshot)
-                case Tell():
+                    self._record_views(snapshot)
+                case Publish():
                     pass
                 case _:
                     assert_never(action)
 
-    def _see(self, snapshot: Snapshot) -> None:
+    def _record_views(self, snapshot: Snapshot) -> None:
         for entry in snapshot.issued:
             view = entry.view
             if self.views.setdefault(view.epoch, view.ids) != view.ids:
                 raise Violation(f"one line: view {view.epoch} was issued twice")
-            began = self.lineage.get(entry.base, 0) if entry.base else view.epoch
-            self.lineage.setdefault(view.epoch, began)
+            origin = self.lineage.get(entry.base, 0) if entry.base else view.epoch
+            self.lineage.setdefault(view.epoch, origin)

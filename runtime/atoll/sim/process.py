@@ -1,7 +1,7 @@
 """A simulated training process: the real peer machine, a modelled engine, a small program.
 
-The program fetches the shared state, says so, and then runs op after op on two channels. Ops on
-channel 0 change the shared state, those on channel 1 do not.
+The program fetches the shared state, reports that it holds it, and then runs ops on two channels.
+Ops on channel 0 change the shared state; those on channel 1 do not.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from atoll.membership.peer_events import (
     EngineStarted,
     Expect,
     FenceEngine,
-    Heard,
     InstallEngine,
     LinkDown,
     LinkUp,
+    MessageReceived,
     PeerAction,
     PeerEvent,
     Probe,
@@ -38,13 +38,13 @@ from atoll.membership.peer_events import (
     StreamUp,
     Tick,
 )
-from atoll.sim.checks import named
+from atoll.sim.checks import make_peer_id
 from atoll.sim.engine import Engine, Frame, Op
-from atoll.sim.network import Link, State, Stream
+from atoll.sim.network import Link, StateTransfer, Stream
 from atoll.sim.world import Fifo
 
 if TYPE_CHECKING:
-    from atoll.sim.job import Job
+    from atoll.sim.job import SimulatedJob
 
 TICK_S = 0.1
 CHANNELS = (0, 1)
@@ -53,9 +53,9 @@ CHANNELS = (0, 1)
 class Process:
     """One shard of one incarnation of an island."""
 
-    def __init__(self, job: Job, name: str, number: int, shard: int) -> None:
+    def __init__(self, job: SimulatedJob, name: str, number: int, shard: int) -> None:
         self.job, self.world = job, job.world
-        self.id: PeerId = named(name, number, shard)
+        self.id: PeerId = make_peer_id(name, number, shard)
         self.name = self.id.rstrip(b".").decode()
         self.machine = PeerMachine(
             peer=self.id,
@@ -72,9 +72,9 @@ class Process:
         self.stream: Stream | None = None
         self.links: dict[PeerId, Link] = {}
         self.wanted: set[PeerId] = set()
-        self.carried: set[frozenset[PeerId]] = set()  # pairs that it may bring together
-        self.state: str | None = None  # digest of the shared state, and
-        self.op_number = -1  # how many ops of channel 0 it has absorbed
+        self.carried: set[frozenset[PeerId]] = set()  # pairs that it relays for
+        self.state: str | None = None  # digest of the shared state
+        self.op_number = -1  # ops of channel 0 that the state includes
         self.confirmed = False  # the coordinator knows that it holds the state
         self.engine = Engine(
             self.id,
@@ -87,16 +87,16 @@ class Process:
         self._events = Fifo(self.world, 0.0, 0.002)
         self._frozen: list[Callable[[], None]] | None = None
         self._busy: set[int] = set()  # channels with an op submitted
-        self._asked_s = -1.0
-        self._said_ready = False
+        self._requested_s = -1.0
+        self._ready_scheduled = False
         self._state_epoch = 0
         self._connect()
         self.world.after(TICK_S, self._tick)
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- life cycle -------------------------------------------------------------------------------
 
     def deliver(self, action: Callable[[], None]) -> None:
-        """Runs now, when the process thaws, or never."""
+        """Runs an action now, or after a thaw. Drops it if the process is dead."""
         if not self.alive:
             return
         if self._frozen is not None:
@@ -118,7 +118,7 @@ class Process:
         return self._frozen is not None
 
     def die(self, *, flush: bool = False) -> None:
-        """flush: what it has sent still arrives."""
+        """Ends the process. With `flush`, everything that it has sent still arrives."""
         if not self.alive:
             return
         self.alive = False
@@ -185,7 +185,7 @@ class Process:
             case Probe(peer=peer):
                 self._probe(peer)
             case Ended(error=error):
-                if self.secret == self.job.secret:  # else the job that it was in is no more
+                if self.secret == self.job.secret:  # otherwise its job was lost with the store
                     self._checks.on_ended(self.id, self.machine.view, error)
                 self.world.after(0.001, self.die)
             case _:
@@ -204,19 +204,19 @@ class Process:
             self.feed(StreamUp())
 
     def heard(self, stream: Stream, message: object) -> None:
-        def now() -> None:
+        def handle_if_current() -> None:
             if self.stream is stream:
-                self.feed(Heard(message=message))  # type: ignore[arg-type]
+                self.feed(MessageReceived(message=message))  # type: ignore[arg-type]
 
-        self.deliver(now)
+        self.deliver(handle_if_current)
 
     def stream_lost(self, stream: Stream) -> None:
-        def now() -> None:
+        def handle_if_current() -> None:
             if self.stream is stream:
                 self.stream = None
                 self.feed(StreamLost())
 
-        self.deliver(now)
+        self.deliver(handle_if_current)
 
     # --- links ------------------------------------------------------------------------------------
 
@@ -258,27 +258,27 @@ class Process:
         self._notify(LinkDown(peer=peer, reason=reason))
 
     def _probe(self, peer: PeerId) -> None:
-        """Takes a while, and comes to nothing when the link is not there at the end."""
+        """Reports random figures after a delay, or a failure if the link is down by then."""
         rate, rtt_s = self.world.between(1e6, 1e9), self.world.between(1e-3, 0.2)
 
-        def over() -> None:
+        def finish() -> None:
             linked = peer in self.links
             figures = LinkFigures(rate_bytes_per_s=rate, rtt_s=rtt_s) if linked else None
             self.feed(EngineProbed(peer=peer, figures=figures))
 
-        self.world.after(self.world.between(0.01, 0.2), lambda: self.deliver(over))
+        self.world.after(self.world.between(0.01, 0.2), lambda: self.deliver(finish))
 
     def _send_frame(self, peer: PeerId, frame: Frame) -> None:
         link = self.links.get(peer)
         if link is not None:
             link.send(self.id, frame)
 
-    def on_frame(self, link: Link, sender: PeerId, payload: Frame | State) -> None:
+    def on_frame(self, link: Link, sender: PeerId, payload: Frame | StateTransfer) -> None:
         if isinstance(payload, Frame):
             self.engine.deliver(sender, payload)
         elif payload.digest is None:
             if self.confirmed and self.op_number == payload.op_number and self.state is not None:
-                link.send(self.id, State(payload.op_number, self.state))
+                link.send(self.id, StateTransfer(payload.op_number, self.state))
         else:
             self._receive_state(payload.op_number, payload.digest)
 
@@ -298,10 +298,10 @@ class Process:
                 and not machine.view.epoch
                 and (not machine.current_holders or machine.current_holders & machine.linked)
             ):
-                self._once_ready()
+                self._schedule_ready()
             return
-        if not self._holds():
-            self._seek_state()
+        if not self._is_confirmed_holder():
+            self._request_state()
             return
         for number in CHANNELS:
             if number not in self._busy and not self.leaving:
@@ -309,20 +309,17 @@ class Process:
                 pause_s = self.world.between(0.02, 0.15)
                 self.world.after(pause_s, lambda n=number: self.deliver(lambda: self._submit(n)))  # type: ignore[misc]
 
-    _said_ready = False
-    _state_epoch = 0
-
-    def _once_ready(self) -> None:
-        if not self._said_ready:
-            self._said_ready = True
+    def _schedule_ready(self) -> None:
+        if not self._ready_scheduled:
+            self._ready_scheduled = True
             pause_s = self.world.between(0.0, 0.2)
             self.world.after(pause_s, lambda: self.deliver(lambda: self.feed(AppReady())))
 
-    def _holds(self) -> bool:
-        """Whether it holds the state of its view, and the coordinator knows."""
+    def _is_confirmed_holder(self) -> bool:
+        """Returns whether the coordinator lists this process as a state holder."""
         machine = self.machine
         if self.id in machine.holders:
-            if self.state is None:  # the first, or the last that is left
+            if self.state is None:  # the founder, or the oldest survivor of a lost state
                 self.op_number = machine.first_ops.get(0, 0)
                 self.state = f"seed-{machine.view.epoch}"
             self.confirmed = True
@@ -330,15 +327,15 @@ class Process:
             self.confirmed = True
         return self.confirmed
 
-    def _seek_state(self) -> None:
+    def _request_state(self) -> None:
         machine, now_s = self.machine, self.world.now_s
-        if self._state_epoch == machine.view.epoch or now_s - self._asked_s < 0.05:
+        if self._state_epoch == machine.view.epoch or now_s - self._requested_s < 0.05:
             return
         wanted = machine.first_ops.get(0, 0)
         for holder in sorted(machine.holders):
             if holder in self.links:
-                self._asked_s = now_s
-                self.links[holder].send(self.id, State(wanted, None))
+                self._requested_s = now_s
+                self.links[holder].send(self.id, StateTransfer(wanted, None))
 
     def _receive_state(self, op_number: int, digest: str) -> None:
         machine = self.machine
@@ -358,7 +355,7 @@ class Process:
         self.engine.submit(number, f"{self.state}" if number == 0 else "-")
 
     def _in_step(self, number: int) -> bool:
-        """Whether all shards of its island have come as far as it has."""
+        """Returns whether all shards of its island have committed as many ops as this one."""
         mates = self.job.mates(self)
         committed = self.engine.channel(number).committed
         return mates is not None and all(

@@ -1,4 +1,4 @@
-"""One seed from beginning to end."""
+"""Runs one seed: builds a job, injects faults, heals them, and checks that the job recovers."""
 
 from __future__ import annotations
 
@@ -7,16 +7,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from atoll.sim.checks import Violation
-from atoll.sim.faults import Faults
-from atoll.sim.job import Job
+from atoll.sim.faults import FaultInjector
+from atoll.sim.job import SimulatedJob
 from atoll.sim.process import CHANNELS
 from atoll.sim.world import World
 
 MANY_EVERY = 50
 MANY, FEW = 16, 9
-"""Processes in every so many-th seed, and in the others, which show the same and are quick."""
+"""Process budgets of every `MANY_EVERY`-th seed and of the rest. Small jobs find the same bugs
+faster."""
 SHARDS = (1, 1, 1, 1, 2, 2, 2, 2, 3, 3, 4, 5, 6, 7, 8)
-"""Processes of an island."""
+"""Each seed picks one of these as the number of processes per island."""
 RELAYED_PART, RELAYED_S = 0.15, 8.0
 """This fraction of the jobs of three or more has two islands that never reach each other. Such a
 job runs longer, so that faults also hit the relay."""
@@ -25,14 +26,13 @@ DUPLICATED = (0.0, 0.0, 0.02, 0.1, 0.5)
 STORE_LOST = 0.05
 """The coordinator loses its disk once in this fraction of the seeds."""
 STEADY_S = 2.0
-PATIENCE_S = 30.0
-"""All must work in one view this long after the last fault. The slowest case is two redials of 5
-s."""
+RECOVERY_TIMEOUT_S = 30.0
+"""The job must recover within this time after the last fault. The worst case is two 5 s redials."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Summary:
-    """Says what one seed has seen."""
+    """Statistics of one simulated job."""
 
     seed: int
     happened: int
@@ -54,21 +54,21 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
         count = MANY // shards
     elif shards > 2:
         count = min(count, max(2, FEW // shards))
-    job = Job(world, world.random.randint(1, count), shards)
+    job = SimulatedJob(world, world.random.randint(1, count), shards)
     for name in "abcdefghijklmnopqrstu"[:count]:
         world.after(world.between(0.0, 0.3), lambda n=name: job.start_island(n))  # type: ignore[misc]
     until_s = 0.5 + world.between(0.5, 5.0)
     # A second generator leaves the draws of the first unchanged.
-    early = random.Random(f"relays {seed}")
-    if count >= 3 and early.random() < RELAYED_PART:
-        job.separate(*early.sample(list("abcdefghijklmnopqrstu"[:count]), 2))
+    extra_random = random.Random(f"relays {seed}")
+    if count >= 3 and extra_random.random() < RELAYED_PART:
+        job.separate(*extra_random.sample(list("abcdefghijklmnopqrstu"[:count]), 2))
         until_s += RELAYED_S
-    chance = early.choice(DUPLICATED)
-    job.twice = lambda: early.random() < chance
+    chance = extra_random.choice(DUPLICATED)
+    job.twice = lambda: extra_random.random() < chance
     try:
-        faults = Faults(job, until_s=until_s)
-        if early.random() < STORE_LOST:
-            world.after(early.uniform(0.5, until_s), faults.lose_store)
+        faults = FaultInjector(job, until_s=until_s)
+        if extra_random.random() < STORE_LOST:
+            world.after(extra_random.uniform(0.5, until_s), faults.lose_store)
         world.run_until(until_s + 0.1)
         faults.heal()
         world.trace("fault", "everything is mended")
@@ -90,47 +90,49 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
     )
 
 
-def _stays_together(world: World, job: Job) -> None:
-    """Without a fault nobody is lost: not even one that two others keep outside."""
+def _check_stable(world: World, job: SimulatedJob) -> None:
+    """Checks that the view is stable without faults, even if two islands depend on a relay."""
     assert job.machine is not None
-    before = _changes(world, job)
+    before = _count_view_changes(world, job)
     world.run_until(world.now_s + (STEADY_S if job.separated else 0.0))
-    if _changes(world, job) > before:
+    if _count_view_changes(world, job) > before:
         raise Violation(f"steady: view {job.machine.view.epoch} without any fault")
 
 
-def _changes(world: World, job: Job) -> int:
-    """Views issued by the present coordinator, but for those that only tell of measured links."""
+def _count_view_changes(world: World, job: SimulatedJob) -> int:
+    """Counts the current leader's view changes, except those that only update link figures."""
     assert job.machine is not None
     counts = job.machine.status(world.now_s).view_changes
     return sum(count for cause, count in counts.items() if cause != "links")
 
 
-def _wait_for_progress(world: World, job: Job) -> float:
-    """All islands come into one view and commit ops on every channel in it, also when two of them
-    can never reach each other: there are more, which relay."""
-    began_s = world.now_s
-    marks: dict[tuple[bytes, int], int] = {}
+def _wait_for_progress(world: World, job: SimulatedJob) -> float:
+    """Runs until all islands commit ops on every channel in one view, and returns the time taken.
+
+    This must also succeed if two islands are separated, because a third one relays.
+    """
+    start_s = world.now_s
+    baseline: dict[tuple[bytes, int], int] = {}
     epoch = 0
-    while world.now_s < began_s + PATIENCE_S:
+    while world.now_s < start_s + RECOVERY_TIMEOUT_S:
         world.run_until(world.now_s + 0.1)
         assert job.machine is not None
         view = job.machine.view
-        inside = [
+        in_view = [
             p
             for p in job.alive()
             if p.machine.member and p.machine.view == view.shard_group(p.machine.shard)
         ]
         expected = job.shards * len(job.islands)
-        if len(inside) < expected or len(inside) != len(view.members):
-            marks = {}
+        if len(in_view) < expected or len(in_view) != len(view.members):
+            baseline = {}
             continue
-        counts = {(p.id, n): p.engine.channel(n).committed for p in inside for n in CHANNELS}
-        if not marks or view.epoch != epoch:
-            epoch, marks = view.epoch, counts
-        elif all(counts[key] >= marks[key] + 2 for key in marks):
-            took_s = world.now_s - began_s
-            _stays_together(world, job)
+        counts = {(p.id, n): p.engine.channel(n).committed for p in in_view for n in CHANNELS}
+        if not baseline or view.epoch != epoch:
+            epoch, baseline = view.epoch, counts
+        elif all(counts[key] >= baseline[key] + 2 for key in baseline):
+            took_s = world.now_s - start_s
+            _check_stable(world, job)
             return took_s
     states = ", ".join(
         f"{p.name}: view {p.machine.view.epoch} of {len(p.machine.view.members)}"
@@ -138,5 +140,5 @@ def _wait_for_progress(world: World, job: Job) -> float:
         for p in job.alive()
     )
     raise Violation(
-        f"progress: nothing for {PATIENCE_S:g} s after all faults were mended: {states}"
+        f"progress: nothing for {RECOVERY_TIMEOUT_S:g} s after all faults were mended: {states}"
     )

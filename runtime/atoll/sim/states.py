@@ -1,4 +1,4 @@
-"""The states of parts of a small job that were met, and what follows of each for the whole."""
+"""The explorer's data types: cases, moves, and the interned states of the job's parts."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from atoll.membership.messages import ChangeKind, PeerId
-from atoll.sim.parts import Chair, Committed, Node, canonical
+from atoll.sim.parts import Committed, CoordinatorNode, Node, canonical
 
 State = tuple[int, ...]
 
 LOST, CLOSED, UP, MARKS = 0, 1, 2, 3
-"""These marks stand in queues. LOST: the other end is gone, and what is before it may still arrive,
-or not. CLOSED: the other end has ended it, after all that is before it. UP: from here on it is a
-link."""
+"""Markers in queues. LOST: the sender is gone, and earlier items may or may not arrive. CLOSED: the
+sender closed the connection after all earlier items. UP: a new link starts here."""
 ABSENT, ALIVE, DEAD = 0, 1, 2
-CHAIR = -1
+COORDINATOR = -1
 UNORDERED = {
     "crash",
     "leave",
@@ -26,7 +25,7 @@ UNORDERED = {
     "wait",
     "hurry",
 }
-"""Moves that are faults, or time: they wait for no turn."""
+"""Faults and the passing of time, which never count as detours."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,14 +43,14 @@ class Case:
     restarts: int = 0
     hurries: int = 0
     prompt: bool = False
-    """Notices of an engine reach its machine at once: fewer orders, for larger cases."""
+    """Delivers engine events immediately, which leaves fewer orders and allows larger cases."""
     detours: int | None = None
     """Bounds how often a move other than the first of `moves` is taken; None sets no bound. Faults
     and time do not count, and come at any moment."""
 
     @property
     def bounds(self) -> str:
-        """Returns what may happen, in words."""
+        """The bounds as text."""
         counts = {
             "joiners": self.joiners,
             "crashes": self.crashes,
@@ -60,27 +59,28 @@ class Case:
             "restarts": self.restarts,
             "hurries": self.hurries,
         }
-        said = [f"{self.peers} peers", "1 op"]
-        said += [f"{what}: {number}" for what, number in counts.items() if number]
-        said += ["prompt"] if self.prompt else []
-        said += [] if self.detours is None else [f"detours: {self.detours}"]
-        return ", ".join(said)
+        terms = [f"{self.peers} peers", "1 op"]
+        terms += [f"{what}: {number}" for what, number in counts.items() if number]
+        terms += ["prompt"] if self.prompt else []
+        terms += [] if self.detours is None else [f"detours: {self.detours}"]
+        return ", ".join(terms)
 
 
 class Move(NamedTuple):
-    """`who`: a process's number, or CHAIR. `other`: whose queue."""
+    """One step. `who` is a process index or `COORDINATOR`; `other` is the sender or the link's far
+    end."""
 
     what: str
     who: int
-    other: int = CHAIR
+    other: int = COORDINATOR
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class NodeSummary:
     """Summarizes a process for the invariants and the next moves."""
 
     epoch: int
-    deaf: int  # frames of views up to this one make no difference to it any more
+    deaf: int  # it ignores frames of views up to this epoch
     ids: tuple[PeerId, ...]
     done: int
     settled: int
@@ -96,8 +96,8 @@ class Facts:
     wanted: frozenset[PeerId]
 
 
-def _facts(node: Node) -> Facts:
-    return Facts(
+def _summarize_node(node: Node) -> NodeSummary:
+    return NodeSummary(
         epoch=node.engine.view.epoch,
         deaf=node.engine.view.epoch - (node.engine.fenced is not ChangeKind.ABORT),
         ids=node.engine.view.ids,
@@ -117,52 +117,55 @@ def _facts(node: Node) -> Facts:
 
 
 @dataclass(frozen=True, slots=True)
-class ChairFacts:
+class CoordinatorSummary:
     """Summarizes the coordinator."""
 
-    views: dict[int, tuple[PeerId, ...]]  # by epoch, all that it has issued
-    lineage: dict[int, int]  # the view in which the counts of each view began
+    views: dict[int, tuple[PeerId, ...]]  # all issued views, by epoch
+    lineage: dict[int, int]  # maps a view to the one in which its op numbers began
     ids: tuple[PeerId, ...]  # the members of the newest view
     idle: bool
 
 
-def _chair_facts(chair: Chair) -> ChairFacts:
-    machine = chair.machine
-    return ChairFacts(
-        views=dict(chair.views),
-        lineage=dict(chair.lineage),
+def _summarize_coordinator(coordinator: CoordinatorNode) -> CoordinatorSummary:
+    machine = coordinator.machine
+    return CoordinatorSummary(
+        views=dict(coordinator.views),
+        lineage=dict(coordinator.lineage),
         ids=machine.view.ids,
         idle=machine.idle,
     )
 
 
-class Parts:
-    """The states of parts that were met, and what was computed of them."""
+class PartTable:
+    """Interns the states of one kind of part, and memoizes their transitions."""
 
     def __init__(self) -> None:
         self.facts: list[Any] = []
         self._blobs: list[bytes] = []
         self._numbers: dict[object, int] = {}
-        self._known: dict[tuple[int, str, int], tuple[int, tuple[Any, ...]]] = {}
+        self._transitions: dict[tuple[int, str, int], tuple[int, tuple[Any, ...]]] = {}
 
     def __len__(self) -> int:
         return len(self._blobs)
 
-    def put(self, part: Chair | Node) -> int:
+    def put(self, part: CoordinatorNode | Node) -> int:
+        """Returns the id of a part's state, and interns the state if it is new."""
         key = canonical(part)
         number = self._numbers.get(key)
         if number is None:
             number = self._numbers[key] = len(self._blobs)
             self._blobs.append(pickle.dumps(part, pickle.HIGHEST_PROTOCOL))
-            self.facts.append(_facts(part) if isinstance(part, Node) else _chair_facts(part))
+            self.facts.append(
+                _summarize_node(part) if isinstance(part, Node) else _summarize_coordinator(part)
+            )
         return number
 
     def step(self, number: int, event: str, item: int, payload: Any) -> tuple[int, tuple[Any, ...]]:
-        """Returns what becomes of a part, and what it says. `item` stands for the payload."""
+        """Returns a part's next state and its outputs. `item` is the payload's cache key."""
         key = (number, event, item)
-        known = self._known.get(key)
-        if known is None:
+        transition = self._transitions.get(key)
+        if transition is None:
             part = pickle.loads(self._blobs[number])
             out = tuple(part.take(event, payload))
-            known = self._known[key] = (self.put(part), out)
-        return known
+            transition = self._transitions[key] = (self.put(part), out)
+        return transition

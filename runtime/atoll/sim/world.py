@@ -1,4 +1,4 @@
-"""Time and chance: a queue of things to happen and one source of randomness."""
+"""The simulation's virtual clock, event queue and random number generator."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 
 class World:
-    """Runs callbacks in the order of their times; equal times in the order of asking."""
+    """Runs callbacks in time order, and those with equal times in the order of scheduling."""
 
     def __init__(self, seed: int, *, trace: Callable[[str], None] | None = None) -> None:
         self.now_s = 0.0
@@ -30,7 +30,7 @@ class World:
         heapq.heappush(self._queue, (max(time_s, self.now_s), next(self._order), action))
 
     def step(self) -> None:
-        """Lets the next thing happen."""
+        """Advances the clock to the next callback and runs it."""
         self.now_s, _, action = heapq.heappop(self._queue)
         self.happened += 1
         action()
@@ -52,7 +52,7 @@ class World:
 
 
 class Fifo:
-    """Delivers in order, each item after a delay of its own but none before the one before it."""
+    """Delivers each item after a random delay, but never before its predecessor."""
 
     def __init__(self, world: World, low_s: float, high_s: float) -> None:
         self._world = world

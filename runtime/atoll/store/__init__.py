@@ -1,7 +1,8 @@
 """Stores keep the coordinator's durable state, and decide which coordinator may write it.
 
-One process leads: it alone may write. In memory and in a SQLite file that is whoever opened the
-store; in etcd it is whoever holds the leadership key, and everything else stands by.
+Only the leader may write. With `memory` and `sqlite`, the process that opened the store leads. With
+`etcd`, the holder of the leadership key leads and the others stand by. `locate` opens a store by
+name, and `encode` defines the format of snapshots.
 """
 
 from __future__ import annotations
@@ -26,41 +27,42 @@ class Store(Protocol):
     where: str
     """The store's name for messages: `memory`, `sqlite:PATH`, `etcd://...`."""
     shared: bool
-    """Whether several coordinators of the job may have it open, all but one standing by."""
+    """Whether several coordinators may open it, with all but one standing by."""
 
     async def lead(self, address: str) -> Snapshot | None:
-        """Waits until this process alone may write; returns what was saved last, or None.
+        """Waits to become the leader, and returns the last snapshot or None.
 
-        `address`: where peers find this coordinator, for the others to tell. Raises
-        StoreUnavailable when the store does not answer, ConfigError when it cannot be read.
+        Standbys redirect peers to `address`. Raises StoreUnavailable if the store does not answer,
+        and ConfigError if it cannot be read.
         """
 
     def lost(self) -> str:
-        """Returns why the leadership is no longer certain; empty while it is. It is cheap enough to
-        call before every decision."""
+        """Returns why the leadership is in doubt, or "". Cheap enough for every decision."""
 
     async def save(self, snapshot: Snapshot) -> None:
-        """Writes a snapshot atomically and durably. Raises StoreUnavailable, or Deposed when this
-        process does not lead any more: then nothing was written."""
+        """Writes a snapshot atomically and durably.
+
+        Raises StoreUnavailable if the outcome is unknown, and Deposed, without writing, if this
+        process no longer leads.
+        """
 
     async def confirm(self) -> None:
-        """Asks the store itself whether this process leads. Raises as `save` does."""
+        """Verifies with the store that this process still leads. Raises as `save` does."""
 
     async def keep(self, history: str) -> None:
-        """Saves the history that the page shows. Failures are ignored."""
+        """Saves the status page's history. Failures are ignored."""
 
     async def kept(self) -> str:
-        """Returns what `keep` was given last, by whichever process; empty: nothing. Never
-        raises."""
+        """Returns the history that any process saved last, or "". Never raises."""
 
     async def resign(self) -> None:
-        """Gives the leadership up, so that another one need not wait for it. Never raises."""
+        """Gives up the leadership, so that a standby can take over immediately. Never raises."""
 
     def leader(self) -> str:
         """Returns the leader's address; empty if it is unknown."""
 
     async def close(self) -> None:
-        """Resigns and lets go of everything. Idempotent."""
+        """Resigns and releases all resources. Idempotent."""
 
 
 __all__ = ["Deposed", "Store", "StoreUnavailable"]

@@ -1,4 +1,4 @@
-"""Snapshots as JSON text and back. Pure functions."""
+"""Serializes the coordinator's snapshots as JSON, and reads those of all earlier releases."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from atoll.membership.events import End, Snapshot
+from atoll.membership.events import IslandDeparture, Snapshot
 from atoll.membership.messages import (
     ChangeKind,
     Departure,
@@ -19,8 +19,8 @@ from atoll.membership.op_numbers import Issued
 
 
 def to_json(snapshot: Snapshot) -> str:
-    """Returns one line, from which `from_json` gives the same snapshot again."""
-    small = json.dumps(
+    """Encodes a snapshot as one line of JSON."""
+    head = json.dumps(
         {
             "job": snapshot.job,
             "secret": snapshot.secret.hex(),
@@ -33,7 +33,7 @@ def to_json(snapshot: Snapshot) -> str:
             "complete": snapshot.complete,
             "islands": list(snapshot.islands),
             "shards": snapshot.shards,
-            "ends": [_end(end) for end in snapshot.ends],
+            "ends": [_encode_end(end) for end in snapshot.ends],
             "held_back": sorted(peer.hex() for peer in snapshot.returned),
             "used_tokens": {token: list(use) for token, use in snapshot.used_tokens.items()},
             "revoked": dict(snapshot.revoked),
@@ -44,36 +44,36 @@ def to_json(snapshot: Snapshot) -> str:
     issued = ", ".join(_ISSUED.text(entry) for entry in snapshot.issued)
     peers = ", ".join(map(_INFOS.text, snapshot.peers))
     holders = _HOLDERS.text(snapshot.holders)
-    return f'{small[:-1]}, "issued": [{issued}], "holders": {holders}, "peers": [{peers}]}}'
+    return f'{head[:-1]}, "issued": [{issued}], "holders": {holders}, "peers": [{peers}]}}'
 
 
-class _Texts:
-    """Texts of values that never change, found again by identity."""
+class _JsonCache:
+    """Caches the JSON of immutable values by identity, and empties itself when full."""
 
-    def __init__(self, write: Callable[[Any], str], most: int) -> None:
+    def __init__(self, write: Callable[[Any], str], capacity: int) -> None:
         self._write = write
-        self._most = most
-        self._known: dict[int, tuple[object, str]] = {}
+        self._capacity = capacity
+        self._entries: dict[int, tuple[object, str]] = {}
 
     def text(self, value: object) -> str:
-        known = self._known.get(id(value))
-        if known is None or known[0] is not value:
-            if len(self._known) >= self._most:
-                self._known.clear()
-            known = self._known[id(value)] = (value, self._write(value))
-        return known[1]
+        cached = self._entries.get(id(value))
+        if cached is None or cached[0] is not value:
+            if len(self._entries) >= self._capacity:
+                self._entries.clear()
+            cached = self._entries[id(value)] = (value, self._write(value))
+        return cached[1]
 
 
 def from_json(text: str) -> Snapshot:
     """Parses a snapshot. Raises ValueError for anything that `to_json` did not write."""
     try:
-        return _snapshot_back(json.loads(text))
+        return _decode_snapshot(json.loads(text))
     except (KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from None
 
 
-def _snapshot_back(data: Mapping[str, Any]) -> Snapshot:
-    issued = tuple(_issued_back(entry) for entry in data["issued"])
+def _decode_snapshot(data: Mapping[str, Any]) -> Snapshot:
+    issued = tuple(_decode_issued(entry) for entry in data["issued"])
     if not issued:
         raise ValueError("no view")
     return Snapshot(
@@ -86,28 +86,27 @@ def _snapshot_back(data: Mapping[str, Any]) -> Snapshot:
         issued=issued,
         holders=frozenset(bytes.fromhex(peer) for peer in data["holders"]),
         state_epoch=int(data["state_epoch"]),
-        trained=bool(data.get("trained", False)),  # a store of an older version does not know
+        trained=bool(data.get("trained", False)),  # absent in older stores
         complete=bool(data["complete"]),
-        peers=tuple(_info_back(info) for info in data["peers"]),
+        peers=tuple(_decode_info(info) for info in data["peers"]),
         islands=tuple(str(name) for name in data.get("islands", ())),
         shards=int(data.get("shards", 1)),
-        ends=tuple(_end_back(end) for end in data.get("ends", ())),
+        ends=tuple(_decode_end(end) for end in data.get("ends", ())),
         returned=frozenset(bytes.fromhex(peer) for peer in data.get("held_back", ())),
         used_tokens={
             str(token): (float(expires_s), str(key))
             for token, (expires_s, key) in data.get("used_tokens", {}).items()
         },
         revoked={str(name): float(at_s) for name, at_s in data.get("revoked", {}).items()},
-        relayed=tuple(_relayed_back(*entry) for entry in data.get("relayed", ())),
+        relayed=tuple(_decode_relayed(*entry) for entry in data.get("relayed", ())),
     )
 
 
-def _relayed_back(one: str, other: str, relay: str) -> Relayed:
-    ids = map(bytes.fromhex, (one, other, relay))
-    return Relayed(**dict(zip(("one", "other", "relay"), ids, strict=True)))
+def _decode_relayed(one: str, other: str, relay: str) -> Relayed:
+    return Relayed(one=bytes.fromhex(one), other=bytes.fromhex(other), relay=bytes.fromhex(relay))
 
 
-def _info(info: PeerInfo) -> dict[str, object]:
+def _encode_info(info: PeerInfo) -> dict[str, object]:
     return {
         "id": info.id.hex(),
         "island": info.island,
@@ -117,7 +116,7 @@ def _info(info: PeerInfo) -> dict[str, object]:
     }
 
 
-def _info_back(data: Mapping[str, Any]) -> PeerInfo:
+def _decode_info(data: Mapping[str, Any]) -> PeerInfo:
     return PeerInfo(
         id=bytes.fromhex(data["id"]),
         island=str(data["island"]),
@@ -127,20 +126,20 @@ def _info_back(data: Mapping[str, Any]) -> PeerInfo:
     )
 
 
-def _end(end: End) -> dict[str, object]:
-    return {"reason": end.reason.value, "message": end.message, "shard": _info(end.shard)}
+def _encode_end(end: IslandDeparture) -> dict[str, object]:
+    return {"reason": end.reason.value, "message": end.message, "shard": _encode_info(end.shard)}
 
 
-def _end_back(data: Mapping[str, Any]) -> End:
-    return End(
+def _decode_end(data: Mapping[str, Any]) -> IslandDeparture:
+    return IslandDeparture(
         reason=Departure(data["reason"]),
         message=str(data["message"]),
-        shard=_info_back(data["shard"]),
+        shard=_decode_info(data["shard"]),
     )
 
 
-def _issued(entry: Issued) -> str:
-    small = json.dumps(
+def _encode_issued(entry: Issued) -> str:
+    head = json.dumps(
         {
             "epoch": entry.view.epoch,
             "kind": entry.kind.value,
@@ -150,17 +149,17 @@ def _issued(entry: Issued) -> str:
         }
     )
     members = ", ".join(map(_INFOS.text, entry.view.members))
-    return f'{small[:-1]}, "members": [{members}]}}'
+    return f'{head[:-1]}, "members": [{members}]}}'
 
 
-_INFOS = _Texts(lambda info: json.dumps(_info(info)), 1 << 16)
-_ISSUED = _Texts(_issued, 8)
-_HOLDERS = _Texts(lambda holders: json.dumps(sorted(peer.hex() for peer in holders)), 8)
+_INFOS = _JsonCache(lambda info: json.dumps(_encode_info(info)), 1 << 16)
+_ISSUED = _JsonCache(_encode_issued, 8)
+_HOLDERS = _JsonCache(lambda holders: json.dumps(sorted(peer.hex() for peer in holders)), 8)
 
 
-def _issued_back(data: Mapping[str, Any]) -> Issued:
-    members = tuple(_info_back(info) for info in data["members"])
-    first_ops, topologies = _starts_back(data)
+def _decode_issued(data: Mapping[str, Any]) -> Issued:
+    members = tuple(_decode_info(info) for info in data["members"])
+    first_ops, topologies = _decode_first_ops(data)
     return Issued(
         view=View(epoch=int(data["epoch"]), members=members),
         kind=ChangeKind(data["kind"]),
@@ -170,8 +169,11 @@ def _issued_back(data: Mapping[str, Any]) -> Issued:
     )
 
 
-def _starts_back(data: Mapping[str, Any]) -> tuple[dict[int, int], tuple[bytes, ...]]:
-    """Older versions had starts for each shard group (`rings`), or no shard groups at all."""
+def _decode_first_ops(data: Mapping[str, Any]) -> tuple[dict[int, int], tuple[bytes, ...]]:
+    """Reads a view's first op numbers and topologies.
+
+    Older releases stored them per shard group (`rings`), or had no shard groups at all.
+    """
     if "topologies" in data:
         groups, topologies = [data["starts"]], data["topologies"]
     elif "rings" in data:
@@ -180,6 +182,6 @@ def _starts_back(data: Mapping[str, Any]) -> tuple[dict[int, int], tuple[bytes, 
     else:
         groups, topologies = [data["starts"]], [data.get("topology", "")]
     first_ops: dict[int, int] = {}
-    for channel, start in (pair for group in groups for pair in group):
-        first_ops[int(channel)] = max(first_ops.get(int(channel), 0), int(start))
+    for channel, first_op in (pair for group in groups for pair in group):
+        first_ops[int(channel)] = max(first_ops.get(int(channel), 0), int(first_op))
     return first_ops, tuple(map(bytes.fromhex, topologies))

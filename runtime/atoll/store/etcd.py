@@ -1,16 +1,16 @@
 """A store in etcd, for several coordinators of one job: one leads, the others stand by.
 
-    PREFIX/leader   who leads; bound to a lease, so that it goes with whoever wrote it
+    PREFIX/leader   the leader's address; bound to a lease, so it expires with the leader
     PREFIX/state    the last snapshot
-    PREFIX/history  what people are shown of the past
+    PREFIX/history  the status page's history
 
-Leadership is the key `leader`, and its fencing token the revision of etcd that made it. Every write
-is a transaction on the condition that this very key is still there and that the snapshot is the one
-that was read or written last; a leader that was stopped for longer than its lease, or whose write
-was under way when it gave up, writes nothing any more. Besides, a leader that has not heard from
-etcd for as long as its lease lasts stops deciding by its own clock.
+The fencing token is the etcd revision that created the key `leader`. A snapshot is written by a
+transaction that requires this key to be unchanged, and the stored snapshot to be the one last read
+or written. A leader that was paused beyond its lease, or that resigned with a write in flight,
+therefore cannot write. In addition, a leader stops deciding by its own clock when it has not
+renewed its lease in time.
 
-Thread: the coordinator's alone, and its loop.
+Thread: the coordinator's loop.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from atoll.store.etcd_client import EtcdClient, EtcdError
 logger = logging.getLogger(__name__)
 
 LEASE_S = 2
-"""The shortest that etcd gives with its own default settings. A standby leads at most this, half a
-second of etcd's and POLL_S after the leader's last sign of life."""
+"""The shortest lease that etcd grants by default. A standby takes over at most LEASE_S + POLL_S,
+plus half a second inside etcd, after the leader's last renewal."""
 POLL_S = 0.2
 CALL_S = 3.0
 RECLAIM_EVERY_S = 30.0
@@ -54,18 +54,18 @@ _ADVICE = {
 
 
 @dataclass(slots=True)
-class _Held:
-    """The leadership. It began at etcd's `revision`; `state` is the snapshot's revision, or 0."""
+class _Leadership:
+    """Leadership acquired at etcd's `revision`. `state_revision` is 0 without a snapshot."""
 
     lease: int
     revision: int
-    state: int
-    until_s: float
+    state_revision: int
+    expires_s: float
     lost: str = ""
 
 
 class EtcdStore:
-    """Raises nothing but what `Store` says."""
+    """Implements `Store` on etcd, and raises only the errors that `Store` documents."""
 
     shared = True
 
@@ -78,21 +78,27 @@ class EtcdStore:
         credentials: grpc.ChannelCredentials | None = None,
         login: tuple[str, str] | None = None,
     ) -> None:
-        """`endpoints` has HOST:PORT of each member of one etcd. The job's keys lie under `prefix`.
-        Without `credentials` there is no TLS. `login` is a user and a password."""
+        """Creates a store that connects on first use.
+
+        Args:
+            endpoints: HOST:PORT of each member of one etcd cluster.
+            prefix: The prefix of the job's keys.
+            credentials: TLS credentials, or None for plaintext.
+            login: A user and a password.
+        """
         scheme = "etcd" if credentials is None else "etcds"
         self.where = f"{scheme}://{','.join(endpoints)}/{prefix}"
         self._client = EtcdClient(endpoints, credentials, login)
         self._prefix = prefix
-        self._reclaim_s = 0.0
+        self._next_reclaim_s = 0.0
         self._leader_key = f"{prefix}/leader".encode()
         self._state_key = f"{prefix}/state".encode()
         self._history_key = f"{prefix}/history".encode()
         self._lease_s = lease_s
-        self._held: _Held | None = None
+        self._leadership: _Leadership | None = None
         self._lease = 0  # granted, and perhaps not revoked yet
         self._leader = ""
-        self._keeper: asyncio.Task[None] | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
 
     async def lead(self, address: str) -> Snapshot | None:
         await self.resign()
@@ -101,7 +107,7 @@ class EtcdStore:
                 other = await self._client.range(self._leader_key, timeout_s=CALL_S)
                 if other is None:
                     snapshot = await self._campaign(address)
-                    if self._held is not None:
+                    if self._leadership is not None:
                         return snapshot
                 else:
                     self._leader = _address(other.value)
@@ -113,81 +119,83 @@ class EtcdStore:
             raise _unavailable("etcd does not answer", error) from error
 
     def lost(self) -> str:
-        held = self._held
-        if held is None:
+        leadership = self._leadership
+        if leadership is None:
             return "this coordinator does not lead"
-        late_s = time.monotonic() - held.until_s
-        if late_s >= 0 and not held.lost:
+        late_s = time.monotonic() - leadership.expires_s
+        if late_s >= 0 and not leadership.lost:
             # The loss is final, even if etcd is slower to expire the lease.
-            held.lost = f"the lease was not renewed in time, it ran out {late_s:.1f} s ago"
-        return held.lost
+            leadership.lost = f"the lease was not renewed in time, it ran out {late_s:.1f} s ago"
+        return leadership.lost
 
     def leader(self) -> str:
         return self._leader
 
     async def save(self, snapshot: Snapshot) -> None:
-        held = self._held
-        if held is None or self.lost():
+        leadership = self._leadership
+        if leadership is None or self.lost():
             raise Deposed(self.lost())
-        value = _packed(to_json(snapshot))
-        left_s = held.until_s - time.monotonic()
+        value = _pack(to_json(snapshot))
+        remaining_s = leadership.expires_s - time.monotonic()
         try:
-            reply = await self._client.txn(self._write(held, value), timeout_s=left_s)
+            reply = await self._client.txn(
+                self._save_request(leadership, value), timeout_s=remaining_s
+            )
         except EtcdError as error:
             raise _unavailable("etcd did not take a write", error) from error
         if reply.succeeded:
-            held.state = reply.header.revision
+            leadership.state_revision = reply.header.revision
             return
         leader, state = (next(iter(r.response_range.kvs), None) for r in reply.responses)
-        self._compare(held, leader)
+        self._verify_leader(leadership, leader)
         if state is None or state.value != value:
-            held.lost = "the snapshot in etcd was changed by somebody else"
-            raise Deposed(held.lost)
-        # A member of etcd had taken it and did not live to say so; another one was asked again.
-        held.state = state.mod_revision
+            leadership.lost = "the snapshot in etcd was changed by somebody else"
+            raise Deposed(leadership.lost)
+        # An etcd member applied this write but failed before replying, and the retry found it.
+        leadership.state_revision = state.mod_revision
 
     async def confirm(self) -> None:
-        held = self._held
-        if held is None or self.lost():
+        leadership = self._leadership
+        if leadership is None or self.lost():
             raise Deposed(self.lost())
-        left_s = held.until_s - time.monotonic()
+        remaining_s = leadership.expires_s - time.monotonic()
         try:
-            leader = await self._client.range(self._leader_key, timeout_s=left_s)
+            leader = await self._client.range(self._leader_key, timeout_s=remaining_s)
         except EtcdError as error:
             raise _unavailable("etcd does not answer", error) from error
-        self._compare(held, leader)
+        self._verify_leader(leadership, leader)
 
-    def _compare(self, held: _Held, leader: pb.KeyValue | None) -> None:
-        if leader is None or leader.create_revision != held.revision:
+    def _verify_leader(self, leadership: _Leadership, leader: pb.KeyValue | None) -> None:
+        if leader is None or leader.create_revision != leadership.revision:
             self._leader = "" if leader is None else _address(leader.value)
-            held.lost = f"{self._leader or 'nobody'} leads now"
-            raise Deposed(held.lost)
+            leadership.lost = f"{self._leader or 'nobody'} leads now"
+            raise Deposed(leadership.lost)
 
     async def keep(self, history: str) -> None:
-        held = self._held
-        if held is None or self.lost():
+        leadership = self._leadership
+        if leadership is None or self.lost():
             return
         request = pb.TxnRequest(
-            compare=[_created(self._leader_key, held.revision)],
-            success=[_put(self._history_key, _packed(history))],
+            compare=[_created_at(self._leader_key, leadership.revision)],
+            success=[_put(self._history_key, _pack(history))],
         )
         with contextlib.suppress(EtcdError):
             await self._client.txn(request, timeout_s=CALL_S)
 
     async def kept(self) -> str:
         try:
-            found = await self._client.range(self._history_key, timeout_s=CALL_S)
-            return "" if found is None else _unpacked(found.value)
+            entry = await self._client.range(self._history_key, timeout_s=CALL_S)
+            return "" if entry is None else _unpack(entry.value)
         except (EtcdError, ValueError):
             return ""
 
     async def resign(self) -> None:
-        held, self._held = self._held, None
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.gather(self._keeper, return_exceptions=True)
-            self._keeper = None
-        if held is not None:
+        leadership, self._leadership = self._leadership, None
+        if self._renewal_task is not None:
+            self._renewal_task.cancel()
+            await asyncio.gather(self._renewal_task, return_exceptions=True)
+            self._renewal_task = None
+        if leadership is not None:
             self._leader = ""
         lease, self._lease = self._lease, 0
         if lease:
@@ -202,24 +210,24 @@ class EtcdStore:
 
     async def _reclaim(self) -> bool:
         """Tries to make room in a full etcd, and returns whether that worked."""
-        if time.monotonic() < self._reclaim_s:
+        if time.monotonic() < self._next_reclaim_s:
             return False
         try:
             freed = await etcd_quota.reclaim(self._client, self._prefix)
         except EtcdError as error:
             logger.warning("etcd is full and could not be compacted: %s", error)
             freed = False
-        self._reclaim_s = time.monotonic() + RECLAIM_EVERY_S
+        self._next_reclaim_s = time.monotonic() + RECLAIM_EVERY_S
         if freed:
             logger.warning("etcd was full and was compacted; give it --auto-compaction-retention")
         return freed
 
     async def _campaign(self, address: str) -> Snapshot | None:
-        """Takes the leadership if nobody is quicker."""
-        asked_s = time.monotonic()
+        """Takes the leadership unless another coordinator is quicker."""
+        requested_s = time.monotonic()
         self._lease, ttl_s = await self._client.grant(self._lease_s, timeout_s=CALL_S)
         request = pb.TxnRequest(
-            compare=[_created(self._leader_key, 0)],
+            compare=[_created_at(self._leader_key, 0)],
             success=[
                 _put(self._leader_key, json.dumps({"address": address}).encode(), self._lease),
                 _get(self._state_key),
@@ -236,41 +244,47 @@ class EtcdStore:
             return None
         kvs = reply.responses[1].response_range.kvs
         self._leader = address
-        self._held = _Held(
+        self._leadership = _Leadership(
             lease=self._lease,
             revision=reply.header.revision,
-            state=kvs[0].mod_revision if kvs else 0,
-            until_s=asked_s + ttl_s,
+            state_revision=kvs[0].mod_revision if kvs else 0,
+            expires_s=requested_s + ttl_s,
         )
-        self._keeper = asyncio.create_task(self._keep(self._held, ttl_s), name="atoll-etcd-lease")
+        self._renewal_task = asyncio.create_task(
+            self._renew_lease(self._leadership, ttl_s), name="atoll-etcd-lease"
+        )
         try:
-            return from_json(_unpacked(kvs[0].value)) if kvs else None
+            return from_json(_unpack(kvs[0].value)) if kvs else None
         except ValueError as error:
             raise ConfigError(
                 f"{self.where}: the state is corrupt ({error}); restore it, or name another prefix"
             ) from error
 
-    async def _keep(self, held: _Held, ttl_s: float) -> None:
+    async def _renew_lease(self, leadership: _Leadership, ttl_s: float) -> None:
         """Renews the lease until it is lost."""
-        while not held.lost:
+        while not leadership.lost:
             await asyncio.sleep(ttl_s / 4)
-            asked_s = time.monotonic()
+            requested_s = time.monotonic()
             try:
-                left_s = max(0.0, held.until_s - asked_s)
-                given_s = await self._client.keep_alive(held.lease, timeout_s=left_s)
+                remaining_s = max(0.0, leadership.expires_s - requested_s)
+                granted_s = await self._client.keep_alive(leadership.lease, timeout_s=remaining_s)
             except EtcdError as error:
-                held.lost = held.lost or f"etcd did not renew the lease ({error})"
+                leadership.lost = leadership.lost or f"etcd did not renew the lease ({error})"
                 return
-            if given_s > 0:
-                held.until_s = asked_s + given_s
+            if granted_s > 0:
+                leadership.expires_s = requested_s + granted_s
             else:
-                held.lost = "the lease ran out before it was renewed"
+                leadership.lost = "the lease ran out before it was renewed"
 
-    def _write(self, held: _Held, value: bytes) -> pb.TxnRequest:
+    def _save_request(self, leadership: _Leadership, value: bytes) -> pb.TxnRequest:
         return pb.TxnRequest(
             compare=[
-                _created(self._leader_key, held.revision),
-                pb.Compare(target=pb.Compare.MOD, key=self._state_key, mod_revision=held.state),
+                _created_at(self._leader_key, leadership.revision),
+                pb.Compare(
+                    target=pb.Compare.MOD,
+                    key=self._state_key,
+                    mod_revision=leadership.state_revision,
+                ),
             ],
             success=[_put(self._state_key, value)],
             failure=[_get(self._leader_key), _get(self._state_key)],
@@ -278,20 +292,20 @@ class EtcdStore:
 
 
 def _unavailable(what: str, error: EtcdError) -> StoreUnavailable:
-    cause = next((advice for words, advice in _ADVICE.items() if words in str(error)), what)
+    cause = next((advice for phrase, advice in _ADVICE.items() if phrase in str(error)), what)
     return StoreUnavailable(f"{cause} ({error})")
 
 
-def _packed(text: str) -> bytes:
+def _pack(text: str) -> bytes:
     if len(text) <= PLAIN_BYTES:
         return text.encode()
     # Successive views repeat their members and links, megabytes apart.
-    how = zstandard.ZstdCompressionParameters.from_level(1, window_log=25, enable_ldm=True)
-    return zstandard.ZstdCompressor(compression_params=how).compress(text.encode())
+    parameters = zstandard.ZstdCompressionParameters.from_level(1, window_log=25, enable_ldm=True)
+    return zstandard.ZstdCompressor(compression_params=parameters).compress(text.encode())
 
 
-def _unpacked(value: bytes) -> str:
-    """Undoes `_packed`. Raises ValueError."""
+def _unpack(value: bytes) -> str:
+    """Reverses `_pack`. Raises ValueError for corrupt data."""
     try:
         plain = not value.startswith(zstandard.FRAME_HEADER)
         return (value if plain else zstandard.decompress(value)).decode()
@@ -299,7 +313,7 @@ def _unpacked(value: bytes) -> str:
         raise ValueError(str(error)) from None
 
 
-def _created(key: bytes, revision: int) -> pb.Compare:
+def _created_at(key: bytes, revision: int) -> pb.Compare:
     """Requires that the key was created at this revision; 0 requires that it is absent."""
     return pb.Compare(target=pb.Compare.CREATE, key=key, create_revision=revision)
 

@@ -1,8 +1,7 @@
-"""etcd's v3 API, as much of it as the store needs, over the gRPC that is there anyway.
+"""A minimal client for etcd's v3 API, built on the gRPC that atoll already depends on.
 
-Thread: the loop's that it is used on. Every call has an end: members that do not answer are asked
-one after the other until a deadline, and a call that may have been applied though it failed says so
-by raising.
+Thread: one asyncio loop. Every call has a deadline, until which it tries the cluster's members in
+turn. A call that raises may still have been applied.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     # etcd's --max-request-bytes is the limit; whatever it stored must be readable.
     ("grpc.max_receive_message_length", -1),
     ("grpc.use_local_subchannel_pool", 1),
-    # An etcd that comes back is noticed at once.
+    # Notice quickly when etcd comes back.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
     # Despite its name this is the time that connecting may take, TLS included.
@@ -34,8 +33,8 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 2_000),
 )
-_ELSEWHERE = {
-    grpc.StatusCode.UNAVAILABLE,  # also: no leader at the moment, a change of leaders
+_RETRYABLE_CODES = {
+    grpc.StatusCode.UNAVAILABLE,  # also while etcd has no leader
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.UNKNOWN,  # a member that is being stopped
     grpc.StatusCode.INTERNAL,
@@ -49,12 +48,12 @@ _LOG_IN_AGAIN = (
 )
 
 
-def _described(endpoint: str, error: grpc.aio.AioRpcError) -> str:
+def _describe(endpoint: str, error: grpc.aio.AioRpcError) -> str:
     return f"{endpoint}: {error.code().name.lower()}: {error.details()}"
 
 
 class EtcdError(Exception):
-    """etcd did not answer in time, or refused; `answered`: it refused."""
+    """A call failed. `answered` is true if etcd refused it, and false if it timed out."""
 
     def __init__(self, message: str, *, answered: bool) -> None:
         super().__init__(message)
@@ -62,7 +61,7 @@ class EtcdError(Exception):
 
 
 class EtcdClient:
-    """One of several members is used until it fails."""
+    """Uses one member of a cluster until it fails, then moves to the next."""
 
     def __init__(
         self,
@@ -70,17 +69,16 @@ class EtcdClient:
         credentials: grpc.ChannelCredentials | None = None,
         login: tuple[str, str] | None = None,
     ) -> None:
-        """Connects on first use. endpoints: HOST:PORT each. credentials: None is no TLS. login: a
-        user and a password."""
+        """Creates a client that connects on first use. The arguments are those of `EtcdStore`."""
         self._login = login
-        self._token: str | None = None  # None: not logged in; empty: etcd asks for none
+        self._token: str | None = None  # None before login; "" if etcd needs none
         self._endpoints = tuple(endpoints)
         self._credentials = credentials
         self._channels: dict[str, Any] = {}
         self._current = 0
 
     async def range(self, key: bytes, *, timeout_s: float) -> pb.KeyValue | None:
-        """Returns the key's newest value, as a majority of etcd knows it, or None."""
+        """Returns the key's value by a linearizable read, or None if it is absent."""
         reply = await self.call(
             "KV/Range", pb.RangeRequest(key=key), pb.RangeResponse, timeout_s=timeout_s
         )
@@ -107,7 +105,7 @@ class EtcdClient:
         return reply.ID, float(reply.TTL)
 
     async def revoke(self, lease: int, *, timeout_s: float) -> None:
-        """Ends a lease; its keys go at once."""
+        """Revokes a lease, which deletes its keys immediately."""
         await self.call(
             "Lease/LeaseRevoke",
             pb.LeaseRevokeRequest(ID=lease),
@@ -128,52 +126,54 @@ class EtcdClient:
         return float(max(0, reply.TTL))
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Closes all channels. Idempotent."""
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             await channel.close(None)
 
-    # --- one call, at one member after the other --------------------------------------------------
+    # --- calls and retries ------------------------------------------------------------------------
 
     async def call(
         self, method: str, request: Any, reply: Any, *, timeout_s: float, stream: bool = False
     ) -> Any:
-        """Asks one member after the other until one answers with a `reply`. Raises EtcdError."""
-        end_s = time.monotonic() + timeout_s
+        """Tries the members in turn until one returns a `reply` message. Raises EtcdError."""
+        deadline = time.monotonic() + timeout_s
         problem = "no time left"
-        members, slow = len(self._endpoints), 0
-        one = self._stream if stream else self._unary
-        while (left_s := end_s - time.monotonic()) > 0:
-            asked = self._current
-            endpoint = self._endpoints[asked]
-            try_s = min(left_s, TRY_S * 2 ** (slow // members)) if members > 1 else left_s
+        members, timeouts = len(self._endpoints), 0
+        send = self._stream if stream else self._unary
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            index = self._current
+            endpoint = self._endpoints[index]
+            try_s = (
+                min(remaining_s, TRY_S * 2 ** (timeouts // members)) if members > 1 else remaining_s
+            )
             try:
                 await self._log_in(endpoint, try_s)
-                try_s = min(try_s, end_s - time.monotonic())
-                return await one(endpoint, method, request, reply, try_s)
+                try_s = min(try_s, deadline - time.monotonic())
+                return await send(endpoint, method, request, reply, try_s)
             except grpc.aio.AioRpcError as error:
-                problem = _described(endpoint, error)
-                slow += error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-                if self._login and any(words in problem for words in _LOG_IN_AGAIN):
+                problem = _describe(endpoint, error)
+                timeouts += error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+                if self._login and any(phrase in problem for phrase in _LOG_IN_AGAIN):
                     self._token = None
-                elif error.code() not in _ELSEWHERE:
+                elif error.code() not in _RETRYABLE_CODES:
                     raise EtcdError(problem, answered=True) from error
             except TimeoutError:
                 problem = f"{endpoint}: no answer"
-                slow += 1
-            if self._current == asked:  # concurrent calls must not skip a member between them
-                self._current = (asked + 1) % members
-            await asyncio.sleep(min(PAUSE_S, max(0.0, end_s - time.monotonic())))
+                timeouts += 1
+            if self._current == index:  # concurrent calls must not skip a member between them
+                self._current = (index + 1) % members
+            await asyncio.sleep(min(PAUSE_S, max(0.0, deadline - time.monotonic())))
         raise EtcdError(problem, answered=False)
 
     async def call_each(self, method: str, request: Any, *, timeout_s: float) -> None:
-        """Asks every member that can be reached, in turn. Raises EtcdError."""
+        """Makes the call on every reachable member in turn. Raises EtcdError."""
         for endpoint in self._endpoints:
             try:
                 await self._unary(endpoint, method, request, pb.Ignored, timeout_s)
             except grpc.aio.AioRpcError as error:
-                if error.code() not in _ELSEWHERE:
-                    raise EtcdError(_described(endpoint, error), answered=True) from error
+                if error.code() not in _RETRYABLE_CODES:
+                    raise EtcdError(_describe(endpoint, error), answered=True) from error
 
     async def _log_in(self, endpoint: str, timeout_s: float) -> None:
         if self._login is None or self._token is not None:
@@ -185,7 +185,7 @@ class EtcdClient:
             )
             self._token = reply.token
         except grpc.aio.AioRpcError as error:
-            if "authentication is not enabled" not in _described(endpoint, error):
+            if "authentication is not enabled" not in _describe(endpoint, error):
                 raise
             self._token = ""
 
@@ -214,17 +214,17 @@ class EtcdClient:
     async def _stream(
         self, endpoint: str, method: str, request: Any, reply: Any, timeout_s: float
     ) -> Any:
-        """One question on a stream of its own, which ends with the answer."""
+        """Opens a stream, sends one request and returns the first response."""
         call = self._channel(endpoint).stream_stream(
             f"/etcdserverpb.{method}",
             request_serializer=type(request).SerializeToString,
             response_deserializer=reply.FromString,
         )
 
-        async def questions() -> AsyncIterator[Any]:
+        async def requests() -> AsyncIterator[Any]:
             yield request
 
-        stream = call(questions(), timeout=timeout_s, metadata=self._metadata())
+        stream = call(requests(), timeout=timeout_s, metadata=self._metadata())
         try:
             async with asyncio.timeout(timeout_s):
                 answer = await stream.read()

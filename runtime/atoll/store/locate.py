@@ -21,19 +21,19 @@ FORMS = (
 )
 _PREFIX = re.compile(r"[A-Za-z0-9._/-]+")
 _LOGIN = re.compile(r"(?<=//)([^:/@?]*)(?::((?:(?!\?(?:ca|cert|key)=).)*))?@")
-"""USER@ or USER:PASSWORD@. A password may hold any sign; an @ in the path of a TLS file is none."""
+"""Matches USER@ or USER:PASSWORD@ with any password, but not an @ in the path of a TLS file."""
 
 
 def open_store(text: str, *, job: str) -> Store:
-    """Opens a store. Raises ConfigError for a text that is none, or a file that cannot be used.
+    """Opens the store named by `text`. Raises ConfigError if it is invalid or unusable.
 
     Without a prefix the keys in etcd are under `atoll/JOB`.
     """
-    text, login = _without_login(text.strip())
+    text, login = _split_login(text.strip())
     if text == "memory":
         return MemoryStore()
     if text.startswith(("etcd:", "etcds:")):
-        return _etcd(text, job, login)
+        return _open_etcd(text, job, login)
     scheme, colon, path = text.partition(":")
     if colon and scheme == "sqlite":
         if not path:
@@ -44,21 +44,21 @@ def open_store(text: str, *, job: str) -> Store:
     return SqliteStore(Path(text))
 
 
-def _without_login(text: str) -> tuple[str, tuple[str, str] | None]:
+def _split_login(text: str) -> tuple[str, tuple[str, str] | None]:
     """Takes user and password out of a URL, so that no message or status shows the password."""
-    found = _LOGIN.search(text)
-    if found is None or not text[: found.start()].endswith("://"):
+    match = _LOGIN.search(text)
+    if match is None or not text[: match.start()].endswith("://"):
         return text, None
-    text = text[: found.start()] + text[found.end() :]
-    password = unquote(found[2] or "") or os.environ.get("ETCDCTL_PASSWORD", "")
+    text = text[: match.start()] + text[match.end() :]
+    password = unquote(match[2] or "") or os.environ.get("ETCDCTL_PASSWORD", "")
     if not password:
         raise ConfigError(
-            f"store {text!r}: user {found[1]!r} has no password; set ETCDCTL_PASSWORD"
+            f"store {text!r}: user {match[1]!r} has no password; set ETCDCTL_PASSWORD"
         )
-    return text, (unquote(found[1]), password)
+    return text, (unquote(match[1]), password)
 
 
-def _etcd(text: str, job: str, login: tuple[str, str] | None) -> Store:
+def _open_etcd(text: str, job: str, login: tuple[str, str] | None) -> Store:
     from atoll.store.etcd import EtcdStore
 
     if not text.startswith(("etcd://", "etcds://")):
@@ -86,7 +86,7 @@ def _etcd(text: str, job: str, login: tuple[str, str] | None) -> Store:
 
 
 def _credentials(text: str, files: str) -> grpc.ChannelCredentials:
-    """Reads the PEM files. No ca: the system's authorities; no cert and key: etcd asks for none."""
+    """Reads the PEM files. `ca` defaults to the system's roots; `cert` and `key` are optional."""
     paths = dict(parse_qsl(files, keep_blank_values=True))
     unknown = sorted(paths.keys() - {"ca", "cert", "key"})
     if unknown:

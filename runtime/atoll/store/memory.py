@@ -1,4 +1,4 @@
-"""A store that forgets with its process."""
+"""A store in memory, whose contents are lost when the process ends."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from atoll.membership.events import Snapshot
 
 
 class MemoryStore:
-    """Keeps the last snapshot as it is: snapshots are values."""
+    """Implements `Store` by keeping a reference to the last snapshot, which is immutable."""
 
     where = "memory"
     shared = False

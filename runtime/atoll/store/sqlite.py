@@ -1,4 +1,4 @@
-"""A store in one SQLite file: a snapshot a row, the last one counts."""
+"""A store in one SQLite file, which holds the latest snapshot in a single row."""
 
 from __future__ import annotations
 
@@ -18,16 +18,18 @@ LOCK_WAIT_S = 1.0
 
 
 class SqliteStore:
-    """Owns the file, as long as it is open: another process is refused, or two coordinators would
-    issue the same epoch. The kernel lets go of it when the process dies, however it dies. Saving is
-    one transaction, on the disk when it returns: an epoch that was used and forgotten would be used
-    twice."""
+    """Implements `Store` for a single coordinator that survives restarts.
+
+    No epoch may be issued twice. The store therefore locks the file against other processes while
+    it is open, and `save` returns only when the snapshot is on disk. The kernel releases the lock
+    when the process dies.
+    """
 
     shared = False
 
     def __init__(self, path: Path) -> None:
-        """Raises ConfigError when the file is no store of atoll's, cannot be opened, or is in use
-        by another coordinator."""
+        """Opens or creates the file. Raises ConfigError if it cannot be opened, is not an atoll
+        store, or is in use by another coordinator."""
         self.where = f"sqlite:{path}"
         self._path = path
         self._address = ""
@@ -55,7 +57,7 @@ class SqliteStore:
         pass
 
     async def keep(self, history: str) -> None:
-        with contextlib.suppress(sqlite3.Error):  # a full disk, say: the next one may fit
+        with contextlib.suppress(sqlite3.Error):  # for example, a full disk
             self._connection.execute(
                 "INSERT INTO history (one, text) VALUES (1, ?) "
                 "ON CONFLICT (one) DO UPDATE SET text = excluded.text",
@@ -73,7 +75,7 @@ class SqliteStore:
         pass
 
     def load(self) -> Snapshot | None:
-        """Returns what was saved last, or None. Raises ConfigError when it cannot be read."""
+        """Returns the last snapshot, or None. Raises ConfigError if it cannot be read."""
         try:
             row = self._connection.execute("SELECT state FROM coordinator").fetchone()
         except sqlite3.Error as error:
@@ -112,7 +114,7 @@ class SqliteStore:
                 f"{self._path}: written in format {version}, this release reads {FORMAT}; "
                 "name another file or use the release that wrote it"
             )
-        # Before the journal's mode: the lock is taken by the first write and kept to the end.
+        # Must precede journal_mode. The first write takes the lock, which is held until close.
         execute("PRAGMA locking_mode = EXCLUSIVE")
         execute("PRAGMA journal_mode = WAL")
         execute("PRAGMA synchronous = FULL")

@@ -1,1 +1,6 @@
-"""Controls who belongs to a job: authority, certificates and join tokens (docs/security.md)."""
+"""Decides which processes may join a job, by certificates and join tokens.
+
+Start with `authority`, which signs certificates, and `names`, which defines what they assert. A
+joiner trades a token (`tokens`) for a certificate (`bootstrap`, `enrollment`) and then uses it as
+its `identity`. See docs/security.md.
+"""

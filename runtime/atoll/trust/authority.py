@@ -5,8 +5,8 @@
     key, request = new_request("palm")         # by the island itself: its key never travels
     certificate = authority.issue(request, Holder(...), days=30, now=now)
 
-Keys are ECDSA on P-256; the authority signs no other authority. All functions are pure but for
-random numbers and the two that name a folder.
+Keys are ECDSA on P-256, and the authority signs no intermediate authorities. The time is always an
+argument, and only the functions that take a path do I/O.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
+from urllib.parse import quote, unquote
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -24,25 +25,25 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from atoll.errors import ConfigError
-from atoll.trust.names import Holder, check_name
+from atoll.trust.names import SCHEME, Holder, check_name
 from atoll.trust.signing import CLOCK_SKEW, RequestRefused
 
 CA_CERTIFICATE, CA_KEY = "ca.pem", "ca.key"
 
 MAX_REQUEST_BYTES = 16 * 1024
-"""This limits a signing request; one for P-256 takes 500 bytes."""
+"""Maximum size of a signing request. One for P-256 takes 500 bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """Holds a certificate and its private key."""
+    """A job's root certificate and its private key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
     def create(cls, *, job: str, days: float, now: datetime) -> Authority:
-        """Create an authority for one job, valid for `days`. Raises ConfigError."""
+        """Creates an authority for one job, valid for `days`. Raises ConfigError."""
         check_name("job", job)
         if not 0 < days <= 3650:
             raise ConfigError(f"--days {days:g}: expected more than 0 and at most 3650")
@@ -50,7 +51,7 @@ class Authority:
         name = x509.Name(
             [
                 x509.NameAttribute(NameOID.ORGANIZATION_NAME, "atoll"),
-                x509.NameAttribute(NameOID.COMMON_NAME, _common(f"authority of {job}")),
+                x509.NameAttribute(NameOID.COMMON_NAME, _common_name(f"authority of {job}")),
             ]
         )
         certificate = (
@@ -73,7 +74,8 @@ class Authority:
 
     @classmethod
     def load(cls, folder: Path) -> Authority:
-        """Raises ConfigError when the folder holds no authority, or a torn one."""
+        """Loads an authority. Raises ConfigError if its files are missing, corrupt or
+        mismatched."""
         try:
             certificate = x509.load_pem_x509_certificate((folder / CA_CERTIFICATE).read_bytes())
             key = serialization.load_pem_private_key((folder / CA_KEY).read_bytes(), None)
@@ -91,7 +93,7 @@ class Authority:
         return cls(certificate, key)
 
     def forget(self, folder: Path) -> None:
-        """Removes what `save` has just written."""
+        """Deletes the files that `save` has just written."""
         for name in (CA_KEY, CA_CERTIFICATE):
             (folder / name).unlink(missing_ok=True)
 
@@ -114,15 +116,14 @@ class Authority:
 
     @property
     def job(self) -> str:
-        """The job that this authority was made for. Raises ConfigError for one of no job."""
+        """The job that this authority belongs to. Raises ConfigError if it names none."""
         return job_of(self.certificate)
 
     def issue(self, request: bytes, holder: Holder, *, days: float, now: datetime) -> bytes:
-        """Return a certificate (PEM) for the key of a signing request (PEM), in the name of
-        `holder`.
+        """Returns a certificate for `holder` with the key of a signing request, both as PEM.
 
-        Nothing else of the request is believed. It ends with the authority at the latest.
-        Raises RequestRefused.
+        Everything else in the request is ignored. The certificate expires no later than the
+        authority. Raises RequestRefused.
         """
         if len(request) > MAX_REQUEST_BYTES:
             raise RequestRefused(f"a signing request of {len(request)} bytes is too long")
@@ -136,19 +137,19 @@ class Authority:
             raise RequestRefused("the signing request is not signed with the key that it names")
         if not isinstance(public, ec.EllipticCurvePublicKey) or public.curve.name != "secp256r1":
             raise RequestRefused("the key must be ECDSA on P-256")
-        end = min(now + timedelta(days=days), self.certificate.not_valid_after_utc)
-        if end <= now:
+        expiry = min(now + timedelta(days=days), self.certificate.not_valid_after_utc)
+        if expiry <= now:
             raise RequestRefused("the job's authority has expired; make a new one")
         certificate = (
             x509.CertificateBuilder()
             .subject_name(
-                x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _common(holder.name))])
+                x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _common_name(holder.name))])
             )
             .issuer_name(self.certificate.subject)
             .public_key(public)
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - CLOCK_SKEW)
-            .not_valid_after(end)
+            .not_valid_after(expiry)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs=False), critical=True)
             .add_extension(
@@ -175,25 +176,23 @@ class Authority:
 
 
 def new_request(name: str) -> tuple[bytes, bytes]:
-    """Return a new private key and its signing request, as PEM. The name is only a label."""
+    """Returns a new private key and its signing request, as PEM. The name is only a label."""
     key = ec.generate_private_key(ec.SECP256R1())
     request = (
         x509.CertificateSigningRequestBuilder()
-        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _common(name))]))
+        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _common_name(name))]))
         .sign(key, hashes.SHA256())
     )
     return key_pem(key), request.public_bytes(serialization.Encoding.PEM)
 
 
 def fingerprint(certificate: x509.Certificate) -> str:
-    """Return SHA-256 of the certificate, 64 hexadecimal digits."""
+    """Returns the certificate's SHA-256 as 64 hexadecimal digits."""
     return certificate.fingerprint(hashes.SHA256()).hex()
 
 
 def job_of(certificate: x509.Certificate) -> str:
-    """Return the job of an authority's certificate. Raises ConfigError for one of no job."""
-    from atoll.trust.names import SCHEME
-
+    """Returns the job named in an authority's certificate. Raises ConfigError if there is none."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
@@ -201,8 +200,6 @@ def job_of(certificate: x509.Certificate) -> str:
         uri = ""
     if not uri.startswith(f"{SCHEME}://"):
         raise ConfigError("the authority was not made by `atoll certs init`: it names no job")
-    from urllib.parse import unquote
-
     return unquote(uri.removeprefix(f"{SCHEME}://"))
 
 
@@ -215,37 +212,32 @@ def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def write_new(secret: Mapping[Path, bytes], public: Mapping[Path, bytes]) -> None:
-    """Create all of these files or none.
+    """Creates either all of these files or none. Only the owner can read the `secret` ones.
 
-    Only the owner can read the `secret` ones. Raises FileExistsError, OSError, with the file's
-    name.
+    Raises FileExistsError or another OSError, with the file's name.
     """
-    made: list[Path] = []
+    created: list[Path] = []
     try:
         for files, mode in ((secret, 0o600), (public, 0o644)):
             for path, data in files.items():
                 descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-                made.append(path)
+                created.append(path)
                 with os.fdopen(descriptor, "wb") as file:
                     file.write(data)
                     file.flush()
                     os.fsync(file.fileno())
     except OSError as error:
-        for path in made:
+        for path in created:
             path.unlink(missing_ok=True)
-        name = error.filename or str(made[-1])  # a full disk is noticed at a file without its name
+        name = error.filename or str(created[-1])  # errors from write() carry no file name
         raise OSError(error.errno, error.strerror, name) from None
 
 
 def _job_uri(job: str) -> str:
-    from urllib.parse import quote
-
-    from atoll.trust.names import SCHEME
-
     return f"{SCHEME}://{quote(job, safe='')}"
 
 
-def _common(name: str) -> str:
+def _common_name(name: str) -> str:
     return name[:64]  # the longest that the standard allows
 
 

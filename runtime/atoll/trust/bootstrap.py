@@ -1,7 +1,7 @@
 """Fetches the authority's certificate for a joiner that has only a token.
 
-The coordinator tells anybody the certificate of the job's authority; the joiner believes it if it
-is the one whose fingerprint is in the token.
+The coordinator sends the authority's certificate to any caller. The joiner trusts it only if it
+matches the fingerprint in the token.
 """
 
 from __future__ import annotations
@@ -18,38 +18,38 @@ MAX_BYTES = 64 * 1024
 
 
 def fetch_authority(token: Token, *, timeout_s: float) -> tuple[str, bytes]:
-    """Return the address that answered and the authority's certificate as PEM.
+    """Returns the address that answered and the authority's certificate as PEM.
 
     Raises CannotJoin when no address answers in time, or one answers with another authority.
     """
     problems = []
     for address in parse_addresses(token.enroll):
         try:
-            pem = _ask(address, timeout_s)
+            pem = _download(address, timeout_s)
         except OSError as error:
             problems.append(f"{address}: {error.strerror or error}")
             continue
         if not pem:
             problems.append(f"{address}: it signs no certificates; start it with --authority")
             continue
-        found = _matching(pem, token.authority)
-        if found is None:
+        trusted = _find_by_fingerprint(pem, token.authority)
+        if trusted is None:
             raise CannotJoin(
                 f"{address} is not the coordinator of the token: its authority is another one; "
                 "ask the operator for a token of this job, and look who answers there"
             )
-        return address, found
+        return address, trusted
     raise CannotJoin(
         f"no coordinator of job '{token.job}' answers: {'; '.join(problems)}; "
         "check that it runs there and that the address is reachable from here"
     )
 
 
-def _ask(address: str, timeout_s: float) -> bytes:
+def _download(address: str, timeout_s: float) -> bytes:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # what it says is compared with the token instead
+    context.verify_mode = ssl.CERT_NONE  # the reply is checked against the token instead
     context.set_alpn_protocols([ALPN_AUTHORITY])
     data = b""
     with (
@@ -59,7 +59,7 @@ def _ask(address: str, timeout_s: float) -> bytes:
         while len(data) <= MAX_BYTES:
             try:
                 piece = wrapped.recv(MAX_BYTES)
-            except (ssl.SSLError, ConnectionResetError):  # it ended it, in one way or another
+            except (ssl.SSLError, ConnectionResetError):  # the server closes without close_notify
                 break
             if not piece:
                 break
@@ -67,7 +67,7 @@ def _ask(address: str, timeout_s: float) -> bytes:
     return data
 
 
-def _matching(pem: bytes, wanted: str) -> bytes | None:
+def _find_by_fingerprint(pem: bytes, wanted: str) -> bytes | None:
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
 

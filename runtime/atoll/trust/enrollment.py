@@ -1,9 +1,9 @@
-"""Decides which joiners get certificates. It does no I/O.
+"""Decides which joiners get certificates.
 
-A joiner shows a token and a signing request for a key that it made itself; it gets a certificate in
-the name that the token says, or that it asked for if the token leaves that open.
+A joiner presents a token and a signing request for a key that it generated. Its certificate carries
+the name in the token, or the requested name if the token has none.
 
-Pure but for random serial numbers: what was used before is asked of, and told to, whoever calls.
+This module does no I/O and keeps no state. The caller tracks which tokens have been used.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DEFAULT_DAYS = 30.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Enrollment:
-    """Holds what a joiner presents. `request` is PEM."""
+    """A joiner's application for a certificate. `request` is a signing request in PEM."""
 
     token: str
     island: str
@@ -35,7 +35,7 @@ class Enrollment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Admission:
-    """Holds an enrollment that is in order, if its token has not been used."""
+    """An enrollment that is valid, provided that its token is unused and not revoked."""
 
     token: Token
     holder: Holder
@@ -50,7 +50,7 @@ class EnrollmentRefused(Exception):
 
 
 def admit(enrollment: Enrollment, authority: Authority, *, job: str, now: datetime) -> Admission:
-    """Raises EnrollmentRefused."""
+    """Verifies the token and determines the certificate's name. Raises EnrollmentRefused."""
     try:
         token = verify(enrollment.token, proof_key(authority.key), job=job, now_s=now.timestamp())
     except TokenRefused as error:
@@ -67,11 +67,10 @@ def admit(enrollment: Enrollment, authority: Authority, *, job: str, now: dateti
 
 
 def refuse_void(admission: Admission, revoked: Mapping[str, float]) -> None:
-    """Refuse a token that predates a revocation of its name.
+    """Raises EnrollmentRefused for a token that predates a revocation of its name.
 
-    A token without a name is void after any revocation, because the revoked island may hold it.
-
-    revoked: by name, Unix times. Raises EnrollmentRefused.
+    `revoked` maps names to Unix times. Any revocation invalidates a token without a name, because
+    the revoked island may hold it.
     """
     token = admission.token
     if token.island:
@@ -96,7 +95,7 @@ def certify(
     days: float = DEFAULT_DAYS,
     now: datetime,
 ) -> bytes:
-    """Return the joiner's certificate as PEM. Raises EnrollmentRefused."""
+    """Returns the joiner's certificate as PEM. Raises EnrollmentRefused."""
     try:
         return authority.issue(enrollment.request, admission.holder, days=days, now=now)
     except RequestRefused as error:

@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from atoll.config import parse_address
 from atoll.errors import ConfigError
 
-SAY_SO = "--insecure, or ATOLL_INSECURE=1, on a network that you trust"
+INSECURE_HINT = "--insecure, or ATOLL_INSECURE=1, on a network that you trust"
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether `host` is a loopback address or `localhost`. Names are not resolved."""
+    """Returns whether `host` is a loopback address or `localhost`. Names are not resolved."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -20,26 +20,26 @@ def is_loopback(host: str) -> bool:
 
 
 def check_coordinator(*, listen: str, advertise: str, trusted: bool, insecure: bool) -> None:
-    """Raises ConfigError for a coordinator that strangers reach and that asks for nothing."""
+    """Raises ConfigError if the coordinator would be exposed without authentication."""
     if trusted or insecure:
         return
     for option, address in (("listens on", listen), ("is advertised at", advertise)):
         try:
             host = parse_address(address)[0] if address else "localhost"
         except ValueError:
-            continue  # somebody else says what is wrong with it
+            continue  # the server reports invalid addresses
         if not is_loopback(host):
             raise ConfigError(
                 f"the coordinator {option} {address}, where strangers reach it, without "
                 "certificates: make them with atoll certs init and give --tls and --authority "
-                f"(atoll run: --authority), or say {SAY_SO}"
+                f"(atoll run: --authority), or say {INSECURE_HINT}"
             )
 
 
 def check_island(
     *, bind_host: str, advertise_hosts: Iterable[str], trusted: bool, insecure: bool
 ) -> None:
-    """Raises ConfigError for an island that strangers reach and that asks for nothing."""
+    """Raises ConfigError if the island would be exposed without authentication."""
     if trusted or insecure:
         return
     named = [("ATOLL_BIND_HOST", bind_host)]
@@ -49,5 +49,5 @@ def check_island(
             raise ConfigError(
                 f"{variable}={host} is where strangers reach this island, and it has no "
                 "certificate: get one with a token (ATOLL_TOKEN or --token-file for atoll run, or "
-                f"atoll certs enroll), name one with ATOLL_TLS_DIR, or say {SAY_SO}"
+                f"atoll certs enroll), name one with ATOLL_TLS_DIR, or say {INSECURE_HINT}"
             )

@@ -23,13 +23,12 @@ if TYPE_CHECKING:
     import grpc
     from cryptography import x509
 CERT_FILE, KEY_FILE, CA_FILE = "cert.pem", "key.pem", "ca.pem"
-"""An identity's folder has these files."""
+"""The files in an identity's folder."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Holds a certificate with its chain, its key, and the authorities that others must chain up
-    to; all PEM."""
+    """A certificate chain, its key, and the authorities that it trusts, all as PEM."""
 
     certificate: bytes
     key: bytes
@@ -37,7 +36,7 @@ class Identity:
 
     @classmethod
     def read(cls, *, cert: Path, key: Path, ca: Path) -> Identity:
-        """Raises ConfigError when a file cannot be read."""
+        """Reads the three files. Raises ConfigError if one cannot be read."""
         texts = {}
         for name, path in (("tls_cert", cert), ("tls_key", key), ("tls_ca", ca)):
             try:
@@ -48,7 +47,7 @@ class Identity:
 
     @classmethod
     def in_folder(cls, folder: Path) -> Identity:
-        """Read cert.pem, key.pem and ca.pem. Raises ConfigError when one cannot be read."""
+        """Reads cert.pem, key.pem and ca.pem. Raises ConfigError if one cannot be read."""
         return cls.read(cert=folder / CERT_FILE, key=folder / KEY_FILE, ca=folder / CA_FILE)
 
     @property
@@ -60,10 +59,10 @@ class Identity:
         return certificate.not_valid_after_utc.timestamp()
 
     def checked(self, now: datetime) -> Holder:
-        """Validate the identity and return its holder.
+        """Validates the identity and returns its holder.
 
-        Raises ConfigError when files do not belong together, or the certificate has expired or
-        names nobody: sooner, and in plainer words, than a handshake would.
+        Raises ConfigError if the files do not match, or if the certificate is not valid at `now` or
+        names no holder. A handshake would fail later and less clearly.
         """
         from cryptography import x509
         from cryptography.hazmat.primitives import serialization
@@ -93,7 +92,7 @@ class Identity:
 
 
 def load_into(context: ssl.SSLContext, identity: Identity) -> None:
-    """Makes a context show this certificate, and believe these authorities. Raises ConfigError."""
+    """Makes a context present this certificate and trust its authorities. Raises ConfigError."""
     # The ssl module reads keys only from files. A file in memory needs no TMPDIR and no free disk.
     try:
         with os.fdopen(os.memfd_create("atoll-identity"), "wb", buffering=0) as file:
@@ -115,14 +114,14 @@ def _signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bo
 
 
 def channel_credentials(identity: Identity) -> grpc.ChannelCredentials:
-    """Return credentials for a caller with a certificate. The gate enforces the TLS version."""
+    """Returns credentials for a caller with a certificate. The gate enforces the TLS version."""
     import grpc
 
     return grpc.ssl_channel_credentials(identity.authorities, identity.key, identity.certificate)
 
 
 def stranger_credentials(authorities: bytes) -> grpc.ChannelCredentials:
-    """Return credentials for a caller that knows the authority but has no certificate yet."""
+    """Returns credentials for a caller that knows the authority but has no certificate yet."""
     import grpc
 
     return grpc.ssl_channel_credentials(authorities)
@@ -131,14 +130,13 @@ def stranger_credentials(authorities: bytes) -> grpc.ChannelCredentials:
 def channel_options(
     options: Sequence[tuple[str, Any]] = (), *, role: Role = Role.COORDINATOR
 ) -> list[tuple[str, Any]]:
-    """Add the name that the server's certificate must carry to `options`."""
+    """Returns `options` plus the name that the server's certificate must carry."""
     return [*options, ("grpc.ssl_target_name_override", role.dns_name)]
 
 
 def caller(auth_context: Mapping[str, Sequence[bytes]]) -> x509.Certificate | None:
-    """Return the certificate with which somebody called, already verified by TLS; None: without
-    one."""
+    """Returns the caller's certificate, already verified by TLS, or None if it presented none."""
     from cryptography import x509
 
-    found = auth_context.get("x509_pem_cert", ())
-    return x509.load_pem_x509_certificate(bytes(found[0])) if found else None
+    pems = auth_context.get("x509_pem_cert", ())
+    return x509.load_pem_x509_certificate(bytes(pems[0])) if pems else None

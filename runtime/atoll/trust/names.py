@@ -4,10 +4,10 @@ A certificate names its holder once, as a URI among its subject's alternative na
 
     atoll://JOB/island/NAME         an island
     atoll://JOB/coordinator/NAME    a coordinator
-    atoll://JOB/operator/NAME       somebody who may drain, revoke, stop
+    atoll://JOB/operator/NAME       an operator, who may drain, revoke and stop
 
-It also carries the DNS name `ROLE.atoll`, the same for all of a role, because TLS libraries compare
-host names and an island has none that lasts. Nothing else in a certificate means anything here.
+It also carries the DNS name `ROLE.atoll`, because TLS libraries compare host names and an island
+has no stable one. No other name in a certificate is used.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Role(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holder:
-    """Identifies the holder of a certificate."""
+    """The job, role and name that a certificate asserts."""
 
     job: str
     role: Role
@@ -57,7 +57,7 @@ class Holder:
 
 
 def check_name(what: str, name: str) -> str:
-    """Returns the name. Raises ConfigError for one that no certificate can carry."""
+    """Returns `name`, or raises ConfigError if a certificate cannot carry it."""
     if not name or len(name) > MAX_NAME or not name.isprintable():
         raise ConfigError(
             f"{what} {name!r}: expected 1 to {MAX_NAME} printable characters, with no line breaks"
@@ -66,23 +66,23 @@ def check_name(what: str, name: str) -> str:
 
 
 def may_speak_for(island: str) -> tuple[str, ...]:
-    """Return the certificate names that an island may use: `palm-0` may also use `palm`."""
+    """Returns the certificate names that an island may use: `palm-0` may also use `palm`."""
     stem, dash, number = island.rpartition("-")
     return (island, stem) if dash and stem and number.isdigit() else (island,)
 
 
 def speaks_for(holder: Holder, island: str) -> bool:
-    """Return whether a certificate may be used by an island of this name."""
+    """Returns whether a certificate may be used by an island of this name."""
     return holder.role is Role.ISLAND and holder.name in may_speak_for(island)
 
 
 def uris_of(job: str, island: str) -> list[str]:
-    """Return the URIs that this island's certificate may carry."""
+    """Returns the URIs that this island's certificate may carry."""
     return [Holder(job=job, role=Role.ISLAND, name=name).uri for name in may_speak_for(island)]
 
 
 def parse_uri(uri: str) -> Holder:
-    """Raises ValueError for what is no name of a holder."""
+    """Parses an atoll:// URI. Raises ValueError if it is malformed."""
     parts = urlsplit(uri)
     pieces = parts.path.split("/")
     if parts.scheme != SCHEME or not parts.netloc or len(pieces) != 3 or not pieces[2]:
@@ -92,7 +92,7 @@ def parse_uri(uri: str) -> Holder:
 
 
 def holder_of(certificate: x509.Certificate) -> Holder:
-    """Raises ValueError when the certificate names nobody, or more than one."""
+    """Returns a certificate's holder. Raises ValueError unless it names exactly one."""
     from cryptography import x509
 
     try:

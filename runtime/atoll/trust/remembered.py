@@ -1,7 +1,7 @@
 """Keeps an authority's revocations and used tokens across jobs.
 
-A coordinator's store says so, too, but may be a new one: a job that is started again would let in
-what was revoked, and whoever has overheard a token. This is a file beside the authority's key.
+The coordinator's store records them too, but a job restarted with an empty store would accept
+revoked certificates and replayed tokens. This record is a file next to the authority's key.
 
 Thread: the coordinator's loop, which alone writes the file.
 """
@@ -21,24 +21,24 @@ logger = logging.getLogger(__name__)
 
 FILE = "remembered.json"
 KEPT_AFTER_S = 3600.0
-"""A used token is remembered for so long after it has expired: clocks differ."""
+"""How long a used token is remembered after it expires, to allow for clock skew."""
 
 
 class Remembered:
-    """Reads the file once. Without a folder, or where it cannot be written, it lasts as long as
-    this process."""
+    """The record, read once and rewritten on every change. Without a writable folder it lasts only
+    as long as this process."""
 
     def __init__(self, folder: Path | None) -> None:
-        """Raises ConfigError for a file that is there and cannot be read: to go on would let in
-        what was put out."""
+        """Loads the record. Raises ConfigError if the file exists but cannot be read, because
+        ignoring it would readmit revoked islands."""
         self._path = None if folder is None else folder / FILE
         self._revoked: dict[str, float] = {}
         self._used: dict[str, tuple[float, str]] = {}
         if self._path is not None and self._path.exists():
             try:
-                known = json.loads(self._path.read_text())
-                self._revoked = {str(k): float(v) for k, v in known["revoked"].items()}
-                self._used = {str(k): (float(v[0]), str(v[1])) for k, v in known["used"].items()}
+                stored = json.loads(self._path.read_text())
+                self._revoked = {str(k): float(v) for k, v in stored["revoked"].items()}
+                self._used = {str(k): (float(v[0]), str(v[1])) for k, v in stored["used"].items()}
             except OSError as error:
                 raise ConfigError(f"{self._path}: {error.strerror}") from None
             except (ValueError, KeyError, TypeError, AttributeError, IndexError):
@@ -49,27 +49,27 @@ class Remembered:
 
     @property
     def revoked(self) -> Mapping[str, float]:
-        """Maps a name to the Unix time up to which its certificates and tokens are void."""
+        """Maps a name to the Unix time up to which its certificates and tokens are revoked."""
         return self._revoked
 
     def revoke(self, name: str, unix_s: float) -> None:
-        """Void the certificates and tokens of `name` that were made until `unix_s`."""
+        """Revokes the certificates and tokens of `name` that were issued up to `unix_s`."""
         self._revoked[name] = max(unix_s, self._revoked.get(name, 0.0))
         self._write()
 
     def used_by(self, token: str) -> str | None:
-        """Return the key that came with a token; None: it was not used."""
-        found = self._used.get(token)
-        return None if found is None else found[1]
+        """Returns the key that redeemed a token, or None if it is unused."""
+        entry = self._used.get(token)
+        return None if entry is None else entry[1]
 
     def use(self, token: str, key: str, *, expires_s: float, now_s: float) -> None:
-        """Bind a token to the first key that presents it."""
+        """Binds a token to the first key that presents it."""
         if token in self._used:
             return
         self._used = {
-            known: (end_s, by)
-            for known, (end_s, by) in self._used.items()
-            if end_s >= now_s - KEPT_AFTER_S
+            token_id: (expiry_s, used_key)
+            for token_id, (expiry_s, used_key) in self._used.items()
+            if expiry_s >= now_s - KEPT_AFTER_S
         }
         self._used[token] = (expires_s, key)
         self._write()

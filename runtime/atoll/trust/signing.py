@@ -1,6 +1,6 @@
-"""Holds the definitions about signing that need no `cryptography`.
+"""Signing definitions that can be imported without `cryptography`.
 
-Importing that takes a twelfth of a coordinator's start, and a job on loopback never uses it.
+That import takes a twelfth of a coordinator's start-up time, and a job on loopback never needs it.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 from datetime import timedelta
 
 CLOCK_SKEW = timedelta(minutes=10)
-"""A certificate is valid a little before it is made, for machines whose clocks are behind."""
+"""Certificates are backdated by this much, for machines whose clocks are behind."""
 
 
 class RequestRefused(Exception):
-    """A signing request is malformed, or the authority does not sign its kind."""
+    """A signing request is malformed or uses an unsupported key."""

@@ -1,18 +1,18 @@
 """Join tokens: how an island that has no certificate yet gets one.
 
-A token is a line of text that an operator hands to whoever is to join. It says where the job's
-coordinator signs certificates, by which authority to know that coordinator, and proves, once and
-for a short time, that the operator meant it. It names the job and, if so made, the island, and
-says when it was made: what is revoked later voids it (`enrollment`).
+A token is a line of text that an operator hands to a joiner. It gives the coordinator's address and
+the fingerprint of its authority, and authorizes one enrollment for a limited time. It names the
+job, optionally the island, and its time of issue, so that a later revocation invalidates it (see
+`enrollment`).
 
     atoll2.<payload>.<proof>
 
-payload and proof are base64url; the payload is JSON with the keys of `Token`. The proof is
-HMAC-SHA256 of the payload, keyed with the authority's private key: whoever holds the authority
-makes and checks tokens, with nothing to share between the two. That a token is used once is for the
-coordinator to remember, until it expires (`membership`: it is part of the job's state).
+Both parts are base64url. The payload is JSON with the fields of `Token`. The proof is an
+HMAC-SHA256 of the payload under a key derived from the authority's private key, so issuing and
+verifying need no other shared state. The coordinator enforces single use by keeping used tokens in
+the job's state until they expire (`atoll.membership.trust`).
 
-Pure: time and randomness are arguments.
+All functions are pure: time and randomness are arguments.
 """
 
 from __future__ import annotations
@@ -45,10 +45,13 @@ class TokenRefused(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Token:
-    """Holds what a token says.
+    """The payload of a token.
 
-    `id`: 32 hexadecimal digits, drawn for each. `enroll`: HOST:PORT, or several with commas.
-    `authority`: SHA-256 of its certificate, in hex. `made_s`, `expires_s`: Unix time.
+    Attributes:
+        id: 32 random hexadecimal digits.
+        enroll: The coordinator's HOST:PORT, or several separated by commas.
+        authority: SHA-256 of the authority's certificate, in hex.
+        made_s, expires_s: Unix times.
     """
 
     id: str
@@ -62,20 +65,20 @@ class Token:
 
 
 def encode(token: Token, key: bytes) -> str:
-    """Return the token as text; `key` is from `proof_key`."""
+    """Returns the token as text. `key` comes from `proof_key`."""
     payload = json.dumps(asdict(token), sort_keys=True, separators=(",", ":")).encode()
     return f"{PREFIX}.{_to64(payload)}.{_to64(_proof(payload, key))}"
 
 
 def read(text: str) -> Token:
-    """Parse a token without verifying it. Raises TokenRefused if it is malformed."""
+    """Parses a token without verifying it. Raises TokenRefused if it is malformed."""
     return _parse(text)[0]
 
 
 def verify(text: str, key: bytes, *, job: str, now_s: float) -> Token:
-    """Return the token if this authority made it for this job and it has not expired.
+    """Returns the token if this authority issued it for this job and it has not expired.
 
-    Raises TokenRefused. Whether it was used before is not known here.
+    Raises TokenRefused otherwise. Does not check whether the token has been used.
     """
     token, payload, proof = _parse(text)
     if not hmac.compare_digest(proof, _proof(payload, key)):
@@ -93,13 +96,13 @@ def verify(text: str, key: bytes, *, job: str, now_s: float) -> Token:
 
 
 def proof_key(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return the key of the proofs, 32 bytes, from the authority's private key."""
+    """Derives the 32-byte HMAC key from the authority's private key."""
     secret = key.private_numbers().private_value.to_bytes(32, "big")
     return hmac.digest(secret, b"atoll join tokens, version 1", "sha256")
 
 
 def check_life(seconds: float) -> float:
-    """Raises ConfigError for a life that is none, or too long for something that is passed on."""
+    """Returns a token's lifetime, or raises ConfigError if it is not in (0, MAX_LIFE_S]."""
     if not 0 < seconds <= MAX_LIFE_S:
         raise ConfigError(
             f"a token lives for more than 0 s and at most {MAX_LIFE_S / 86400:g} days, "
@@ -120,19 +123,19 @@ def _parse(text: str) -> tuple[Token, bytes, bytes]:
         raise TokenRefused(f"not a join token: it must begin with '{PREFIX}.' and be whole")
     try:
         payload, proof = _from64(pieces[1]), _from64(pieces[2])
-        token = _checked(json.loads(payload))
+        token = _from_json(json.loads(payload))
     except (ValueError, binascii.Error, RecursionError):
         raise TokenRefused("the token is damaged; copy all of it") from None
     return token, payload, proof
 
 
-def _checked(values: Any) -> Token:
-    """Raises ValueError."""
+def _from_json(values: Any) -> Token:
+    """Builds a token from parsed JSON. Raises ValueError if a field is invalid."""
     if not isinstance(values, dict) or set(values) != set(Token.__slots__):
         raise ValueError("other keys than a token has")
     for key, value in values.items():
-        wanted = (int, float) if key in ("made_s", "expires_s") else str
-        if not isinstance(value, wanted) or isinstance(value, bool):
+        expected = (int, float) if key in ("made_s", "expires_s") else str
+        if not isinstance(value, expected) or isinstance(value, bool):
             raise ValueError(f"{key} has the wrong type")
     token = Token(**values)
     if len(token.id) != 32 or len(token.authority) != 64:

@@ -1,7 +1,7 @@
-"""Asks a coordinator why it refuses a caller; gRPC reports only that nobody answers.
+"""Finds out why a coordinator refuses a caller, since gRPC reports only "unavailable".
 
-The certificate is looked through first, then shown in a handshake of our own, in which the
-coordinator says what it has against it (`atoll.control.gate`). Blocking; any thread.
+The certificate is first validated locally. It is then presented in a separate TLS handshake, after
+which the coordinator sends its objection (`atoll.control.gate`). Blocking; any thread.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from atoll.trust.names import Role
 if TYPE_CHECKING:
     from atoll.trust.identity import Identity
 
-MOST_BYTES = 4096
-ASK = (
+MAX_REPLY_BYTES = 4096
+NO_CERTIFICATE_ADVICE = (
     "name yours (--tls DIR, or ATOLL_TLS_DIR; the operator's is in the authority's folder, as "
     "certs/operator), or get one with a token (atoll certs enroll)"
 )
-ANEW = "ask the job's operator for a token (atoll token), or name the right certificate (--tls DIR)"
+NEW_CERTIFICATE_ADVICE = (
+    "ask the job's operator for a token (atoll token), or name the right certificate (--tls DIR)"
+)
 PLAIN = ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "HTTP_REQUEST")
 _ALERTS = {
     "TLSV1_ALERT_UNKNOWN_CA": "your certificate is not of the job's authority",
@@ -37,7 +39,7 @@ _ALERTS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refusal:
-    """Describes a problem and its remedy. `step` is empty if `text` includes the remedy."""
+    """A problem and its remedy. `step` is empty if `text` includes the remedy."""
 
     text: str
     step: str
@@ -49,24 +51,27 @@ class Refusal:
 def refusal(
     address: str, identity: Identity | None, *, now: datetime, timeout_s: float = 3.0
 ) -> Refusal | None:
-    """Return what is wrong between this certificate and the coordinator at HOST:PORT.
+    """Returns why the coordinator at HOST:PORT does not accept this identity.
 
-    None when it is nothing about trust: nobody listens there, or it would take the call.
+    Returns None if certificates are not the problem: the address is unreachable, or the coordinator
+    would accept the call.
     """
     if identity is not None:
         try:
             identity.checked(now)
         except ConfigError as error:
-            return Refusal(text=str(error), step="" if ";" in str(error) else ANEW)
+            return Refusal(
+                text=str(error), step="" if ";" in str(error) else NEW_CERTIFICATE_ADVICE
+            )
     try:
         plain = socket.create_connection(parse_address(address), timeout=timeout_s)
     except OSError:
         return None
     with plain:
-        return _asked(plain, identity)
+        return _ask_coordinator(plain, identity)
 
 
-def _asked(plain: socket.socket, identity: Identity | None) -> Refusal | None:
+def _ask_coordinator(plain: socket.socket, identity: Identity | None) -> Refusal | None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([ALPN_WHY])
@@ -78,24 +83,28 @@ def _asked(plain: socket.socket, identity: Identity | None) -> Refusal | None:
     try:
         with context.wrap_socket(plain, server_hostname=Role.COORDINATOR.dns_name) as wrapped:
             if identity is None:
-                return Refusal(text="the job asks for certificates, and none was shown", step=ASK)
+                return Refusal(
+                    text="the job asks for certificates, and none was shown",
+                    step=NO_CERTIFICATE_ADVICE,
+                )
             if wrapped.selected_alpn_protocol() != ALPN_WHY:
                 return None
-            said = wrapped.recv(MOST_BYTES).decode("utf-8", errors="replace").strip()
+            objection = wrapped.recv(MAX_REPLY_BYTES).decode("utf-8", errors="replace").strip()
     except ssl.SSLCertVerificationError as error:
         return Refusal(
             text="who answers there is not the coordinator of your certificate's job "
             f"({error.verify_message})",
-            step="is it the right address? The job may have another authority by now: " + ANEW,
+            step="is it the right address? The job may have another authority by now: "
+            + NEW_CERTIFICATE_ADVICE,
         )
     except ssl.SSLError as error:
-        return _broken(error.reason or "", identity)
+        return _explain_handshake_failure(error.reason or "", identity)
     except OSError:
         return None
-    return Refusal(text=said, step=ANEW) if said else None
+    return Refusal(text=objection, step=NEW_CERTIFICATE_ADVICE) if objection else None
 
 
-def _broken(reason: str, identity: Identity | None) -> Refusal | None:
+def _explain_handshake_failure(reason: str, identity: Identity | None) -> Refusal | None:
     if identity is None:
         return None
     if reason in PLAIN:
@@ -104,4 +113,4 @@ def _broken(reason: str, identity: Identity | None) -> Refusal | None:
             step="if the job has no certificates, leave yours out (--tls, ATOLL_TLS_DIR)",
         )
     text = _ALERTS.get(reason, f"the handshake failed ({reason.lower() or 'no reason given'})")
-    return Refusal(text=text, step=ANEW)
+    return Refusal(text=text, step=NEW_CERTIFICATE_ADVICE)

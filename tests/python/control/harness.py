@@ -1,11 +1,13 @@
-"""A coordinator in a thread of this process, and clients with real engines."""
+"""A coordinator in a thread of this process, clients with real engines, and asyncio tests."""
 
 from __future__ import annotations
 
 import asyncio
-import select
+import contextlib
+import functools
+import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from atoll import _core
@@ -20,7 +22,7 @@ TIMEOUT_S = 20.0
 
 
 class Coordinator:
-    """Use as a context manager; `port` is where it listens."""
+    """A context manager that runs a coordinator on `port`."""
 
     def __init__(
         self, *, listen: str = "127.0.0.1:0", identity: Identity | None = None, **options: Any
@@ -60,7 +62,7 @@ class Coordinator:
         assert not self._thread.is_alive()
 
     def ask(self, question: Callable[[CoordinatorServer], Any]) -> Any:
-        """Asked in the coordinator's own thread."""
+        """Calls `question` on the coordinator's thread and returns its result."""
 
         async def answer() -> Any:
             return question(self.server)
@@ -89,9 +91,9 @@ def client(port: int, island: str, **changes: Any) -> ControlClient:
     return ControlClient(**{**arguments, **changes})
 
 
-def join(port: int, names: str) -> list[ControlClient]:
-    """Clients that are all members of one view and hold its state."""
-    clients = [client(port, name) for name in names]
+def join(port: int, names: str, **changes: Any) -> list[ControlClient]:
+    """Returns one client per letter of `names`, all members of one view and holding its state."""
+    clients = [client(port, name, **changes) for name in names]
     for each in clients:
         each.start()
         each.ready()
@@ -102,7 +104,7 @@ def join(port: int, names: str) -> list[ControlClient]:
 
 
 def barrier(clients: list[ControlClient], channel: int = 0) -> list[str]:
-    """All of them run one barrier; returns how it ended for each."""
+    """Runs one barrier on all clients and returns each one's outcome code."""
     ops = [each.engine.barrier(channel) for each in clients]
     outcomes = []
     for each, op in zip(clients, ops, strict=True):
@@ -119,6 +121,14 @@ def close(clients: list[ControlClient]) -> None:
         each.engine.close()
 
 
-def readable(stream: Any) -> list[Any]:
-    """`stream` if it has something to read now, or is at its end."""
-    return select.select([stream], [], [], 0.0)[0]
+def async_test(test: Callable[..., Any]) -> Callable[..., None]:
+    """Runs an `async def` test in a new event loop."""
+    return functools.wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
+
+
+@contextlib.contextmanager
+def closed_port(host: str = "127.0.0.1", port: int = 0) -> Iterator[str]:
+    """Yields a HOST:PORT that refuses connections and that no other process can take."""
+    with socket.socket() as reserved:
+        reserved.bind((host, port))
+        yield f"{host}:{reserved.getsockname()[1]}"

@@ -1,8 +1,12 @@
-"""A process that runs barriers and says each one's number and view; killed by its test."""
+"""A minimal island that runs barriers and prints each one's op number and epoch.
+
+The line "hold SECONDS" on stdin makes it hold the interpreter lock. Closing stdin makes it leave.
+"""
 
 from __future__ import annotations
 
 import ctypes
+import select
 import sys
 import time
 
@@ -30,9 +34,10 @@ def main(ports: str, name: str, pause_s: float) -> None:
         if outcome is None or outcome.code != "ok":
             print("end", type(client.membership().ended).__name__, flush=True)
             return
-        print(f"{outcome.sequence} {outcome.epoch}\n", end="", flush=True)  # whole, even if killed
+        # one write, so that a kill cannot cut the line
+        print(f"{outcome.sequence} {outcome.epoch}\n", end="", flush=True)
         time.sleep(pause_s)
-        if sys.stdin in harness.readable(sys.stdin):
+        if select.select([sys.stdin], [], [], 0.0)[0]:
             if (order := sys.stdin.readline()).startswith("hold"):
                 print("holds", flush=True)
                 ctypes.PyDLL(None).sleep(int(order.split()[1]))  # keeps the interpreter lock

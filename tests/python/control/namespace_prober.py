@@ -1,8 +1,9 @@
-"""One island of test_namespaces.py: links with all others, then probes whom it is told to.
+"""One island of test_namespaces.py. It links with all others and probes them on request.
 
     namespace_prober.py RANK MEMBERS, in a namespace whose address is 10.77.0.(RANK + 1)
 
-Says "linked", then for each rank that it reads: bytes per second and the round trip in seconds.
+Prints "linked". For each rank read from stdin it then prints that link's rate in bytes per second
+and its round-trip time in seconds.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ def peer(rank: int) -> bytes:
 
 
 def main() -> None:
-    mine, members = int(sys.argv[1]), int(sys.argv[2])
+    own_rank, members = int(sys.argv[1]), int(sys.argv[2])
     engine = _core.Engine(
-        peer=peer(mine),
+        peer=peer(own_rank),
         secret=bytes(32),
-        bind_host=f"10.77.0.{mine + 1}",
+        bind_host=f"10.77.0.{own_rank + 1}",
         bind_port=PORT,
         dial_timeout_s=TIMEOUT_S,
     )
     for other in range(members):
-        if other > mine:
+        if other > own_rank:
             engine.expect(peer(other))
-        elif other < mine:
+        elif other < own_rank:
             engine.dial(peer(other), f"10.77.0.{other + 1}", PORT)
     up = 0
     while up < members - 1:

@@ -1,4 +1,4 @@
-"""An island of the job that stands at another one's address, or calls in its name: no links."""
+"""Links accept only the certificate of the island that is expected at the other end."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def coordinator() -> Iterator[harness.Coordinator]:
 
 
 def client(coordinator: harness.Coordinator, island: str, *, links: Identity) -> ControlClient:
-    """Registers with its own certificate; its links show `links`."""
+    """Returns a client that registers with its own certificate but presents `links` on links."""
 
     def engine(peer: bytes, secret: bytes) -> Any:
         return _core.Engine(
@@ -52,7 +52,7 @@ def client(coordinator: harness.Coordinator, island: str, *, links: Identity) ->
     return harness.client(coordinator.port, island, identity=own, engine_factory=engine)
 
 
-def test_islands_link_by_their_own_names_and_their_machines(
+def test_islands_link_with_their_own_or_their_launchers_certificate(
     coordinator: harness.Coordinator,
 ) -> None:
     clients = [
@@ -75,8 +75,7 @@ def test_islands_link_by_their_own_names_and_their_machines(
 def test_another_islands_certificate_on_the_links_is_refused(
     coordinator: harness.Coordinator, first: str
 ) -> None:
-    """As it looks when `fern`, a member, is on the way between two and answers in palm's place: the
-    older one is dialled, and the younger one dials."""
+    """Member `fern` answers in place of `palm`, as the dialled side or as the dialling one."""
     honest = client(coordinator, "reef", links=identity("reef"))
     posing = client(coordinator, "palm", links=identity("fern"))
     order = [honest, posing] if first == "honest" else [posing, honest]
@@ -86,9 +85,9 @@ def test_another_islands_certificate_on_the_links_is_refused(
     order[0].holding()
     order[1].start()
     order[1].ready()
-    end_s = time.monotonic() + harness.TIMEOUT_S
+    deadline = time.monotonic() + harness.TIMEOUT_S
     while not (stats := honest.engine.stats()).rejected_name:
-        assert time.monotonic() < end_s
+        assert time.monotonic() < deadline
         assert not any(link.up for link in stats.links)
         time.sleep(0.02)
     assert not any(link.up for link in honest.engine.stats().links)
@@ -96,7 +95,7 @@ def test_another_islands_certificate_on_the_links_is_refused(
     harness.close(order)
 
 
-def test_who_is_not_let_in_for_its_certificate_hears_so_and_need_not_try_again(
+def test_a_refused_certificate_is_a_final_error_with_the_reason(
     coordinator: harness.Coordinator,
 ) -> None:
     others = Authority.create(job=JOB, days=1, now=NOW)

@@ -41,15 +41,18 @@ def test_islands_form_a_view_run_ops_and_leave(coordinator: harness.Coordinator)
     assert departures.count(Departure.FINISHED) == 3
 
 
-def test_a_joiner_comes_in_at_the_op_that_is_next(coordinator: harness.Coordinator) -> None:
+def test_a_joiner_starts_at_the_next_op(coordinator: harness.Coordinator) -> None:
     clients = harness.join(coordinator.port, "ab")
     assert harness.barrier(clients) == ["ok"] * 2
     newcomer = harness.client(coordinator.port, "c")
     newcomer.start()
-    newcomer.wait(lambda now: len(now.linked) == 2 and bool(now.current_holders), harness.TIMEOUT_S)
+    newcomer.wait(
+        lambda current: len(current.linked) == 2 and bool(current.current_holders),
+        harness.TIMEOUT_S,
+    )
     newcomer.ready()
-    now = newcomer.wait(lambda now: now.member, harness.TIMEOUT_S)
-    assert dict(now.first_ops) == {0: 1}
+    current = newcomer.wait(lambda current: current.member, harness.TIMEOUT_S)
+    assert dict(current.first_ops) == {0: 1}
     clients.append(newcomer)
     assert harness.barrier(clients) == ["ok"] * 3
     harness.close(clients)
@@ -62,9 +65,9 @@ def test_a_drain_waits_for_the_op_in_flight(coordinator: harness.Coordinator) ->
     newcomer.start()
     newcomer.ready()
     with pytest.raises(errors.DeadlineExceeded):
-        newcomer.wait(lambda now: now.member, 0.5)
+        newcomer.wait(lambda current: current.member, 0.5)
     late = clients[1].engine.barrier(0)
-    assert newcomer.wait(lambda now: now.member, harness.TIMEOUT_S).first_ops == {0: 1}
+    assert newcomer.wait(lambda current: current.member, harness.TIMEOUT_S).first_ops == {0: 1}
     for each, op in zip(clients, (early, late), strict=True):
         outcome = each.engine.wait(op, 10**9)
         assert outcome is not None
@@ -72,24 +75,24 @@ def test_a_drain_waits_for_the_op_in_flight(coordinator: harness.Coordinator) ->
     harness.close([*clients, newcomer])
 
 
-def test_a_lost_member_is_gone_in_a_moment_and_ops_go_on(coordinator: harness.Coordinator) -> None:
+def test_ops_continue_promptly_after_a_member_is_lost(coordinator: harness.Coordinator) -> None:
     clients = harness.join(coordinator.port, "abc")
     lost = clients.pop()
     ops = [each.engine.barrier(0) for each in clients]
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     lost.engine.close()
-    lost.close()  # without a word: its stream ends
+    lost.close()  # ends its stream without a Leave
     outcomes = [e.engine.wait(op, 10 * 10**9) for e, op in zip(clients, ops, strict=True)]
     assert [outcome.code for outcome in outcomes if outcome] == ["ok", "ok"]
-    assert time.monotonic() - began_s < 2.0
+    assert time.monotonic() - start_s < 2.0
     assert {outcome.epoch for outcome in outcomes if outcome} == {2}
-    # The view in which an op was committed is known before the op's end is.
+    # An op's view is published before the op completes.
     assert clients[0].membership().history[2].ids == clients[0].membership().history[1].ids[:2]
     assert clients[0].membership().history[1].ids[2] == lost.membership().peer
     harness.close(clients)
 
 
-def test_a_refusal_says_why(coordinator: harness.Coordinator) -> None:
+def test_a_refusal_gives_the_reason(coordinator: harness.Coordinator) -> None:
     with pytest.raises(errors.CannotJoin, match="runs job 'reef', not 'lagoon'"):
         harness.client(coordinator.port, "a", job="lagoon").start()
     clients = harness.join(coordinator.port, "ab")
@@ -98,7 +101,7 @@ def test_a_refusal_says_why(coordinator: harness.Coordinator) -> None:
     harness.close(clients)
 
 
-def test_no_coordinator_is_one_line_with_its_address() -> None:
+def test_an_unreachable_coordinator_gives_a_one_line_error_with_its_address() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
         lonely = harness.client(port, "a", connect_timeout_s=0.5)
@@ -109,12 +112,12 @@ def test_no_coordinator_is_one_line_with_its_address() -> None:
     lonely.close()
 
 
-def test_an_address_that_is_none_is_a_mistake() -> None:
+def test_an_invalid_address_is_a_config_error() -> None:
     with pytest.raises(errors.ConfigError, match="HOST:PORT"):
         harness.client(0, "a", coordinator="nowhere")
 
 
-def test_an_engine_that_cannot_listen_ends_the_start(coordinator: harness.Coordinator) -> None:
+def test_start_fails_if_the_engine_cannot_listen(coordinator: harness.Coordinator) -> None:
     def refuse(peer: bytes, secret: bytes) -> None:
         raise errors.CannotJoin("cannot listen: address in use")
 
@@ -123,7 +126,7 @@ def test_an_engine_that_cannot_listen_ends_the_start(coordinator: harness.Coordi
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_an_engine_that_fails_as_nobody_expects_ends_the_start(
+def test_start_fails_on_an_unexpected_engine_error(
     coordinator: harness.Coordinator,
 ) -> None:
     def fail(peer: bytes, secret: bytes) -> None:
@@ -137,23 +140,21 @@ def test_an_expelled_peer_wakes_with_the_reason(coordinator: harness.Coordinator
     clients = harness.join(coordinator.port, "ab")
     victim = clients.pop()
     waiting = victim.engine.barrier(0)
-    # The coordinator's own view of the matter; a real expulsion needs a broken network.
-    from atoll.membership import state
 
+    # Expel it directly, because a real expulsion needs a broken network.
     def expel(server: CoordinatorServer) -> None:
         inner = server.machine._state
         peer = inner.peers[victim.membership().peer]
-        assert isinstance(inner, state.State)
         inner.lose(peer, Departure.UNREACHABLE, "by the test")
 
     coordinator.ask(expel)
     with pytest.raises(errors.Expelled, match="by the test"):
-        victim.wait(lambda now: False, harness.TIMEOUT_S)
+        victim.wait(lambda current: False, harness.TIMEOUT_S)
     outcome = victim.engine.wait(waiting, 10**9)
     assert outcome is not None
     assert outcome.code == "closed"
     victim.close()
-    assert clients[0].wait(lambda now: now.view.epoch == 2, harness.TIMEOUT_S)
+    assert clients[0].wait(lambda current: current.view.epoch == 2, harness.TIMEOUT_S)
     harness.close(clients)
 
 
@@ -162,7 +163,7 @@ def test_waiting_ends_at_its_deadline(coordinator: harness.Coordinator) -> None:
     lonely.start()
     lonely.ready()
     with pytest.raises(errors.DeadlineExceeded):
-        lonely.wait(lambda now: now.member, 0.2)
+        lonely.wait(lambda current: current.member, 0.2)
     assert lonely.leave(Departure.DRAINED, 5.0)
     lonely.close()
     lonely.close()
@@ -193,7 +194,7 @@ def test_status_watch_metrics_and_stop(coordinator: harness.Coordinator) -> None
         assert next(events).kind == "stopping"
     for each in clients:
         with pytest.raises(errors.SessionClosed, match="enough"):
-            each.wait(lambda now: False, harness.TIMEOUT_S)
+            each.wait(lambda current: False, harness.TIMEOUT_S)
         each.close()
     asyncio.run_coroutine_threadsafe(coordinator.server.wait_stopped(), coordinator._loop).result(
         harness.TIMEOUT_S
@@ -205,7 +206,7 @@ def test_status_watch_metrics_and_stop(coordinator: harness.Coordinator) -> None
     assert 'atoll_coordinator_view_changes_total{job="reef",reason="formed"} 1.0' in text
 
 
-def test_a_port_in_use_is_a_mistake_in_the_settings(coordinator: harness.Coordinator) -> None:
+def test_a_port_in_use_is_a_config_error(coordinator: harness.Coordinator) -> None:
     async def start() -> None:
         options = ServerOptions(
             coordinator=CoordinatorOptions(job="other"), listen=f"127.0.0.1:{coordinator.port}"
@@ -216,7 +217,7 @@ def test_a_port_in_use_is_a_mistake_in_the_settings(coordinator: harness.Coordin
         asyncio.run(start())
 
 
-# --- strangers ------------------------------------------------------------------------------------
+# --- misbehaving clients --------------------------------------------------------------------------
 
 HTTP = b"GET /metrics HTTP/1.1\r\nHost: reef\r\n\r\n"
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -227,7 +228,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     [b"\x00" * 100, bytes(range(256)) * 40, HTTP, PREFACE + b"\xff" * 9, PREFACE + b"\x00\x40\x00"],
     ids=["zeros", "bytes", "http", "bad frame", "truncated frame"],
 )
-def test_garbage_on_the_port_disturbs_nobody(
+def test_garbage_on_the_port_does_not_disturb_the_job(
     coordinator: harness.Coordinator, garbage: bytes
 ) -> None:
     clients = harness.join(coordinator.port, "ab")
@@ -274,7 +275,7 @@ def test_a_malformed_message_ends_its_own_stream_only(
     harness.close(clients)
 
 
-def test_a_peer_that_takes_nothing_holds_up_nobody(coordinator: harness.Coordinator) -> None:
+def test_a_peer_that_never_reads_does_not_block_the_job(coordinator: harness.Coordinator) -> None:
     clients = harness.join(coordinator.port, "ab")
     with grpc.insecure_channel(f"127.0.0.1:{coordinator.port}") as channel:
         attach = channel.stream_stream(
@@ -290,50 +291,48 @@ def test_a_peer_that_takes_nothing_holds_up_nobody(coordinator: harness.Coordina
         call = attach(iter(flood))  # and never reads the answers
         assert harness.barrier(clients) == ["ok", "ok"]
         call.cancel()
-    clients[0].wait(lambda now: now.view.epoch == 1, 1.0)
+    clients[0].wait(lambda current: current.view.epoch == 1, 1.0)
     harness.close(clients)
 
 
 class Spy:
-    """An engine that notes where it was told that the others listen."""
+    """Wraps an engine and records the endpoints that it is given for each peer."""
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
-        self.told: dict[bytes, list[tuple[str, int]]] = {}
+        self.peer_endpoints: dict[bytes, list[tuple[str, int]]] = {}
 
     def expect(self, peer: bytes, endpoints: list[tuple[str, int]], **more: Any) -> None:
-        self.told[peer] = endpoints
+        self.peer_endpoints[peer] = endpoints
         self._engine.expect(peer, endpoints, **more)
 
     def dial(self, peer: bytes, endpoints: list[tuple[str, int]], **more: Any) -> None:
-        self.told[peer] = endpoints
+        self.peer_endpoints[peer] = endpoints
         self._engine.dial(peer, endpoints, **more)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._engine, name)
 
 
-def test_both_ends_of_a_link_know_all_ways_to_the_other(
+def test_both_ends_of_a_link_get_all_endpoints_of_the_other(
     coordinator: harness.Coordinator,
 ) -> None:
-    """The older one, which is dialled, too: so it learns at once that a dead process is dead. The
-    way that is named first leads nowhere."""
+    """The dialled side needs them to detect a dead process. The first endpoint is unreachable."""
 
     def spy(peer: bytes, secret: bytes) -> Any:
-        return Spy(harness.engine(peer, secret))
+        engine = harness.engine(peer, secret)
+        stack.enter_context(harness.closed_port(hosts[0], engine.port))
+        return Spy(engine)
 
     hosts = ("127.77.0.1", "127.0.0.1")  # engines listen at the second
-    clients = [
-        harness.client(coordinator.port, name, engine_factory=spy, advertise_hosts=hosts)
-        for name in "ab"
-    ]
-    for each in clients:
-        each.start()
-        each.ready()
-    for each in clients:
-        each.wait(lambda now: len(now.view.members) == 2, harness.TIMEOUT_S)
+    with contextlib.ExitStack() as stack:
+        clients = harness.join(coordinator.port, "ab", engine_factory=spy, advertise_hosts=hosts)
     a, b = clients
     engines: list[Any] = [a.engine, b.engine]
-    assert engines[0].told == {b.membership().peer: [(host, b.engine.port) for host in hosts]}
-    assert engines[1].told == {a.membership().peer: [(host, a.engine.port) for host in hosts]}
+    assert engines[0].peer_endpoints == {
+        b.membership().peer: [(host, b.engine.port) for host in hosts]
+    }
+    assert engines[1].peer_endpoints == {
+        a.membership().peer: [(host, a.engine.port) for host in hosts]
+    }
     harness.close(clients)

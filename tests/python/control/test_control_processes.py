@@ -23,7 +23,7 @@ LINE_S = 30.0
 
 
 class Running:
-    """A process and its lines, read by a thread so that waiting for one has a deadline."""
+    """A process whose output a thread reads, so that waiting for a line can time out."""
 
     def __init__(self, *arguments: str) -> None:
         self.process = forked.Popen(
@@ -91,7 +91,7 @@ def islands(start: Callable[..., Running], port: int, names: str) -> list[Runnin
     return running
 
 
-def test_a_killed_island_is_missed_and_its_successor_joins(start: Callable[..., Running]) -> None:
+def test_a_killed_island_is_removed_and_its_successor_joins(start: Callable[..., Running]) -> None:
     port = free_port()
     coordinator(start, port, "--min-islands", "3")
     a, b, c = islands(start, port, "abc")
@@ -103,13 +103,13 @@ def test_a_killed_island_is_missed_and_its_successor_joins(start: Callable[..., 
     a.until_epoch(3)
 
 
-def test_a_stopped_island_is_silent_and_told_so_when_it_wakes(
+def test_a_stopped_island_is_expelled_and_learns_it_on_waking(
     start: Callable[..., Running],
 ) -> None:
     port = free_port()
     coordinator(start, port, "--min-islands", "2")
     a, b = islands(start, port, "ab")
-    a.process.send_signal(signal.SIGSTOP)  # the older one: it is not kept for its age
+    a.process.send_signal(signal.SIGSTOP)  # being the older one must not save it
     b.until_epoch(2)
     a.process.send_signal(signal.SIGCONT)
     assert a.until(lambda line: line.startswith("end")) == "end Expelled"
@@ -122,25 +122,25 @@ def hold_the_interpreter_lock(island: Running, seconds: int) -> None:
 
 @pytest.mark.slow
 def test_a_held_interpreter_lock_is_slow_and_a_frozen_process_is_dead(start, monkeypatch):
-    """Three jobs wait side by side."""
+    """Runs three jobs concurrently, so that their timeouts overlap."""
     ports = [free_port() for _ in range(3)]
     coordinator(start, ports[0], "--min-islands", "2")
-    of_frozen = coordinator(start, ports[1])
+    frozen_job = coordinator(start, ports[1])
     monkeypatch.setenv("ATOLL_BUSY_S", "6")
     impatient = coordinator(start, ports[2])
     a, b = islands(start, ports[0], "ab")
     hold_the_interpreter_lock(a, 15)
     joiner = start("island.py", str(ports[0]), "c")
-    b.end(signal.SIGKILL)  # so a fence waits for the answer of a
-    islands(start, ports[1], "d")[0].process.send_signal(signal.SIGSTOP)  # no link can tell
+    b.end(signal.SIGKILL)  # the resulting fence waits for a's answer
+    islands(start, ports[1], "d")[0].process.send_signal(signal.SIGSTOP)  # no peer can notice
     hold_the_interpreter_lock(*islands(start, ports[2], "e"), 60)
     impatient.until(lambda line: "nothing heard from it for 6" in line)
-    assert "silent" in of_frozen.until(lambda line: "its connection broke" in line)
+    assert "silent" in frozen_job.until(lambda line: "its connection broke" in line)
     joiner.until_epoch(2)
     a.until_epoch(3)
 
 
-def test_a_polite_leaver_is_gone_in_good_order(start: Callable[..., Running]) -> None:
+def test_a_leaving_island_departs_cleanly(start: Callable[..., Running]) -> None:
     port = free_port()
     running = coordinator(start, port, "--min-islands", "2")
     a, b = islands(start, port, "ab")
@@ -151,7 +151,7 @@ def test_a_polite_leaver_is_gone_in_good_order(start: Callable[..., Running]) ->
     assert "in good order" in running.until(lambda line: "b left" in line)
 
 
-def test_a_killed_coordinator_stops_no_op_and_its_successor_goes_on(
+def test_ops_continue_while_the_coordinator_is_killed_and_restarted(
     start: Callable[..., Running], tmp_path: Path
 ) -> None:
     port, store = free_port(), str(tmp_path / "job.db")
@@ -169,7 +169,7 @@ def test_a_killed_coordinator_stops_no_op_and_its_successor_goes_on(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_coordinator_that_is_told_to_end_tells_its_islands(
+def test_a_signalled_coordinator_stops_its_islands(
     start: Callable[..., Running], number: signal.Signals
 ) -> None:
     port = free_port()
@@ -179,7 +179,7 @@ def test_a_coordinator_that_is_told_to_end_tells_its_islands(
     assert a.until(lambda line: line.startswith("end")) == "end JobStopped"
 
 
-def test_a_port_in_use_is_one_line(start: Callable[..., Running]) -> None:
+def test_a_port_in_use_gives_a_one_line_error(start: Callable[..., Running]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         running = start("-m", "atoll.coordinator", "--listen", f"127.0.0.1:{port}")

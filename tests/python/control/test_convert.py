@@ -1,4 +1,4 @@
-"""Messages on the wire: every message there and back, everything else refused."""
+"""Valid messages survive the round trip through protobuf, and invalid ones are refused."""
 
 from __future__ import annotations
 
@@ -101,13 +101,13 @@ COORDINATOR_MESSAGES: st.SearchStrategy[m.CoordinatorMessage] = st.one_of(
 
 
 @given(PEER_MESSAGES)
-def test_what_a_peer_says_arrives(message: m.PeerMessage) -> None:
+def test_peer_messages_round_trip(message: m.PeerMessage) -> None:
     data = convert.peer_message_to_pb(message).SerializeToString()
     assert convert.peer_message_from_pb(pb.PeerMessage.FromString(data)) == message
 
 
 @given(COORDINATOR_MESSAGES)
-def test_what_the_coordinator_says_arrives(message: m.CoordinatorMessage) -> None:
+def test_coordinator_messages_round_trip(message: m.CoordinatorMessage) -> None:
     data = convert.coordinator_message_to_pb(message).SerializeToString()
     assert convert.coordinator_message_from_pb(pb.CoordinatorMessage.FromString(data)) == message
 

@@ -1,4 +1,4 @@
-"""Lists of peers told by differences: whatever was said before, the receiver knows the whole."""
+"""Peer lists sent as differences always decode to the full list."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Pair:
         self.outgoing, self.incoming = Outgoing(encoder), Incoming()
         self.sent_bytes = 0
 
-    def tell(self, message: CoordinatorMessage) -> CoordinatorMessage:
+    def transmit(self, message: CoordinatorMessage) -> CoordinatorMessage:
         data = self.outgoing.encode(message)
         self.sent_bytes += len(data)
         return self.incoming.decode(pb.CoordinatorMessage.FromString(data))
@@ -45,34 +45,34 @@ def _info(number: int, order: int, *, port: int = 1, shards: int = 1) -> PeerInf
     )
 
 
-def _holders(infos: list[PeerInfo], chance: random.Random) -> frozenset[PeerId]:
-    return frozenset(info.id for info in infos if chance.random() < 0.5)
+def _holders(infos: list[PeerInfo], rng: random.Random) -> frozenset[PeerId]:
+    return frozenset(info.id for info in infos if rng.random() < 0.5)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_receiver_knows_the_whole(seed: int) -> None:
-    chance = random.Random(seed)
+def test_every_receiver_reconstructs_the_full_list(seed: int) -> None:
+    rng = random.Random(seed)
     encoder = Encoder()
     pairs = [Pair(encoder) for _ in range(3)]
     infos: dict[int, PeerInfo] = {}
     for step in range(30):
-        for number in chance.sample(range(12), 3):
-            if chance.random() < 0.4:
+        for number in rng.sample(range(12), 3):
+            if rng.random() < 0.4:
                 infos.pop(number, None)
-            elif number not in infos or chance.random() < 0.2:
+            elif number not in infos or rng.random() < 0.2:
                 infos[number] = _info(number, 100 * step + number, port=1 + step)
         listed = sorted(infos.values(), key=lambda info: info.order)
-        holders = _holders(listed, chance)
+        holders = _holders(listed, rng)
         peers = Peers(peers=tuple(listed), holders=holders)
-        if chance.random() < 0.2:
-            chance.shuffle(listed)  # a view whose order is not that of age is told as it is
+        if rng.random() < 0.2:
+            rng.shuffle(listed)  # a view that is not ordered by age is sent in full
         view = View(epoch=step + 1, members=tuple(listed))
         first_ops = {0: step}
         install = Install(view=view, kind=ChangeKind.DRAIN, first_ops=first_ops, holders=holders)
         for pair in pairs:
             for message in (peers, install):
-                if chance.random() < 0.7:
-                    assert pair.tell(message) == message
+                if rng.random() < 0.7:
+                    assert pair.transmit(message) == message
 
 
 def test_islands_of_several_peers_are_ordered_by_the_youngest() -> None:
@@ -83,20 +83,20 @@ def test_islands_of_several_peers_are_ordered_by_the_youngest() -> None:
     for epoch, islands in enumerate(([a, b], [b, a], [c, b, a], [c, a]), start=1):
         members = tuple(info for island in islands for info in island)
         install = Install(view=View(epoch=epoch, members=members), kind=ChangeKind.ABORT)
-        assert pair.tell(install) == install
+        assert pair.transmit(install) == install
 
 
-def test_one_that_comes_among_a_thousand_is_told_in_a_few_bytes() -> None:
+def test_one_arrival_among_a_thousand_takes_a_few_bytes() -> None:
     pair = Pair(Encoder())
     listed = tuple(_info(number, number) for number in range(1000))
-    pair.tell(Peers(peers=listed))
+    pair.transmit(Peers(peers=listed))
     whole, pair.sent_bytes = pair.sent_bytes, 0
-    pair.tell(Peers(peers=(*listed, _info(1000, 1000))))
+    pair.transmit(Peers(peers=(*listed, _info(1000, 1000))))
     assert whole > 30_000
     assert pair.sent_bytes < 100
 
 
-def test_what_goes_to_many_is_encoded_once() -> None:
+def test_a_broadcast_is_encoded_once() -> None:
     encoder = Encoder()
     fence = Fence(attempt=1, kind=ChangeKind.ABORT)
     assert Outgoing(encoder).encode(fence) is Outgoing(encoder).encode(fence)
@@ -109,6 +109,6 @@ def test_what_goes_to_many_is_encoded_once() -> None:
         pb.CoordinatorMessage(install_change=pb.InstallChange(epoch=1, kind=pb.CHANGE_DRAIN)),
     ],
 )
-def test_a_difference_from_nothing_is_malformed(message: pb.CoordinatorMessage) -> None:
+def test_a_difference_without_a_base_is_malformed(message: pb.CoordinatorMessage) -> None:
     with pytest.raises(MalformedMessage, match="never sent"):
         Incoming().decode(message)

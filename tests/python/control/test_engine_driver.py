@@ -1,4 +1,4 @@
-"""How long a change of view keeps ops from starting, as an island measures it."""
+"""`EngineDriver` measures how long a view change keeps ops from starting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ class Engine:
         pass
 
 
-def test_from_the_first_fence_to_the_next_view(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_pause_runs_from_the_first_fence_to_the_next_view(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     now_s = 10.0
     monkeypatch.setattr(engine_driver.time, "monotonic", lambda: now_s)
     seen: list[tuple[str, float]] = []
@@ -35,7 +37,7 @@ def test_from_the_first_fence_to_the_next_view(monkeypatch: pytest.MonkeyPatch) 
     def install(kind: ChangeKind) -> None:
         driver.do(InstallEngine(view=View(epoch=1), first_ops={}, kind=kind, topology=b""))
 
-    install(ChangeKind.DRAIN)  # a joiner's first view: nothing of its had to wait
+    install(ChangeKind.DRAIN)  # a joiner's first view follows no fence
     assert seen == []
     driver.do(FenceEngine(attempt=1, kind=ChangeKind.DRAIN))
     now_s = 10.25

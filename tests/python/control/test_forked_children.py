@@ -1,4 +1,4 @@
-"""A child that is forked beside an open session neither hangs nor disturbs its parent."""
+"""A child forked during an open session neither hangs nor disturbs its parent."""
 
 import subprocess
 import sys
@@ -50,7 +50,7 @@ with atoll.join({"coordinator": sys.argv[1], "job": "reef"}) as session:
 
 
 @pytest.mark.parametrize("does", ["pipe", "pool", "exit", "collective"])
-def test_a_forked_child(does):
+def test_a_forked_child_leaves_the_session_intact(does):
     with harness.Coordinator() as coordinator:
         command = [sys.executable, "-c", SCRIPT, f"127.0.0.1:{coordinator.port}", does]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=90)

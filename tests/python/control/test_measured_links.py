@@ -1,4 +1,4 @@
-"""Links measured by real engines on loopback, and told to all members by a view."""
+"""Real engines measure their loopback links, and a view distributes the figures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OPTIONS = {
 
 
 class Spy:
-    """An engine that notes what it is told of links."""
+    """Wraps an engine and records the topology of each view."""
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
@@ -39,25 +39,15 @@ def spy(peer: bytes, secret: bytes) -> Spy:
     return Spy(harness.engine(peer, secret))
 
 
-def join(port: int, **options: Any) -> list[Any]:
-    clients = [harness.client(port, name, engine_factory=spy, **options) for name in "abc"]
-    for each in clients:
-        each.start()
-        each.ready()
-    for each in clients:
-        each.wait(lambda now: len(now.view.members) == 3, harness.TIMEOUT_S)
-    return clients
-
-
-def test_all_members_are_told_the_same_while_their_ops_go_on() -> None:
+def test_all_members_get_the_same_topology_while_ops_continue() -> None:
     with harness.Coordinator(**OPTIONS) as coordinator:
-        clients = join(coordinator.port)
-        told = threading.Event()
-        ends: list[str] = []
+        clients = harness.join(coordinator.port, "abc", engine_factory=spy)
+        installed = threading.Event()
+        outcomes: list[str] = []
 
         def work() -> None:
-            while not told.is_set():
-                ends.extend(harness.barrier(clients))
+            while not installed.is_set():
+                outcomes.extend(harness.barrier(clients))
 
         worker = threading.Thread(target=work)
         worker.start()
@@ -65,9 +55,9 @@ def test_all_members_are_told_the_same_while_their_ops_go_on() -> None:
             for each in clients:
                 each.wait(lambda now: now.view.epoch == 2, harness.TIMEOUT_S)
         finally:
-            told.set()
+            installed.set()
             worker.join(harness.TIMEOUT_S)
-        assert set(ends) == {"ok"}
+        assert set(outcomes) == {"ok"}
         changes = coordinator.ask(lambda server: server.machine.status(0.0).view_changes)
         assert changes == {"formed": 1, "links": 1}
         first, *others = (each.engine.topologies for each in clients)
@@ -84,9 +74,9 @@ def test_all_members_are_told_the_same_while_their_ops_go_on() -> None:
         harness.close(clients)
 
 
-def test_who_does_not_measure_is_not_measured_by_the_others_in_vain() -> None:
+def test_a_job_without_probes_gets_no_topology_view() -> None:
     with harness.Coordinator(**OPTIONS) as coordinator:
-        clients = join(coordinator.port, probes=False)
+        clients = harness.join(coordinator.port, "abc", engine_factory=spy, probes=False)
         measured = coordinator.ask(lambda server: server.machine)
         for _ in range(100):
             if measured._state.measuring.count and measured._state.measuring.running is None:

@@ -1,14 +1,16 @@
-"""Links of different rates: islands in network namespaces, each behind a line of its own, at one
-site or at two that a slower line joins.
+"""Probes of rate-limited links. Each island has a network namespace and a line, at one site or at
+two sites joined by a slower line.
 
-Needs root, ip and tc with the `tbf` discipline; is skipped elsewhere.
+Needs root, ip, and tc with the `tbf` discipline; skipped otherwise.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -23,10 +25,16 @@ pytestmark = pytest.mark.processes
 PROBER = Path(__file__).with_name("namespace_prober.py")
 TIMEOUT_S = 120.0
 PROBES = 5
+DISJOINT_LINKS = [
+    ((a, b), (c, d))
+    for a, b, c, d in itertools.permutations(range(4))
+    if 0 in (a, b) and (a < b) == (c < d)
+]
+"""All twelve directed links of four islands, in pairs that have no island in common."""
 
 
 def measured(lines: Lines) -> _core.Topology:
-    """What islands at these lines measure, one probe at a time. Checks every figure."""
+    """Probes every link, checks each rate against its line, and returns the topology."""
     with spaces(lines) as (*names, _), contextlib.ExitStack() as at_end:
         islands = []
         for rank, name in enumerate(names):
@@ -40,36 +48,36 @@ def measured(lines: Lines) -> _core.Topology:
             at_end.callback(island.communicate, timeout=TIMEOUT_S)
             at_end.callback(island.kill)
             islands.append(island)
-        for island in islands:  # all linked with one another
+        for island in islands:
             assert island.stdout is not None
             assert island.stdout.readline().strip() == "linked"
         ids = [bytes([rank + 1]) * 16 for rank in range(len(islands))]
         figures: dict[tuple[bytes, bytes], LinkFigures] = {}
-        for sender, island in enumerate(islands):
-            for receiver in range(len(islands)):
-                if sender == receiver:
-                    continue
-                assert island.stdin is not None
-                assert island.stdout is not None
-                line = lines.bytes_per_s(sender, receiver)
-                rates = []
-                # On a busy machine a process that must wait for its turn sees bytes come in lumps:
-                # islands measure again later, and so does this.
-                while len(rates) < PROBES and not (rates and 0.5 < rates[-1] / line < 1.7):
-                    island.stdin.write(f"{receiver}\n")
-                    island.stdin.flush()
-                    rate, rtt_s = map(float, island.stdout.readline().split())
-                    rates.append(rate)
-                assert 0.5 < rates[-1] / line < 1.7, (sender, receiver, rates)
-                figures[ids[sender], ids[receiver]] = LinkFigures(
-                    rate_bytes_per_s=rates[-1], rtt_s=rtt_s
-                )
+
+        def probe(link: tuple[int, int]) -> None:
+            sender, receiver = link
+            line, rates = lines.bytes_per_s(sender, receiver), []
+            # On a busy machine a descheduled process sees bytes arrive in bursts. Real islands
+            # measure again later, so this retries too.
+            while len(rates) < PROBES and not (rates and 0.5 < rates[-1] / line < 1.7):
+                print(receiver, file=islands[sender].stdin, flush=True)
+                rate, rtt_s = map(float, islands[sender].stdout.readline().split())
+                rates.append(rate)
+            assert 0.5 < rate / line < 1.7, (link, rates)
+            figures[ids[sender], ids[receiver]] = LinkFigures(rate_bytes_per_s=rate, rtt_s=rtt_s)
+
+        for links in DISJOINT_LINKS:
+            share_a_line = all(lines.sites[a] != lines.sites[b] for a, b in links)
+            pool = ThreadPoolExecutor(1 if share_a_line else 2)
+            at_end.callback(pool.shutdown, wait=False)  # A stuck probe ends with its island.
+            list(pool.map(probe, links))
+    assert len(figures) == len(ids) * (len(ids) - 1)
     return _core.Topology(encode(ids, figures))
 
 
 def test_weights_follow_the_lines() -> None:
     topology = measured(Lines(mbit=(80, 80, 16, 80), sites=(0, 0, 0, 0)))
-    # The slow island owns nothing, for its own contributions keep its line busy; the others share.
+    # The slow island reduces no part, because its own contributions already saturate its line.
     assert topology.part_weights[2] < 2000
     assert min(w for rank, w in enumerate(topology.part_weights) if rank != 2) > 12000
     seconds = topology.predict(8 << 20)
@@ -82,5 +90,5 @@ def test_the_ring_crosses_a_slow_line_as_seldom_as_it_can() -> None:
     ring = measured(lines).ring
     assert sorted(ring) == [0, 1, 2, 3]
     around = zip(ring, ring[1:] + ring[:1], strict=True)
-    # There and back; by rank it would be four times.
+    # Once in each direction; a ring in rank order would cross four times.
     assert sum(lines.sites[a] != lines.sites[b] for a, b in around) == 2

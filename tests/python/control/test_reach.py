@@ -1,10 +1,10 @@
-"""Islands that others cannot dial, in network namespaces: of one kind each, and two at a time.
+"""Islands that cannot be dialled, as behind NAT, in network namespaces.
 
-    hub: the coordinator, and islands that everybody reaches; it forwards nothing
+    hub: the coordinator and the publicly reachable islands; it forwards nothing
      |         |
-    home0    home1    an island each, at an address that nobody else has a way to, as behind NAT
+    home0    home1    one island each, at an address to which no other has a route
 
-Needs root and ip; is skipped elsewhere.
+Needs root and ip; skipped otherwise.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from launched import atoll
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 WORKER = Path(__file__).parents[1] / "processes" / "worker.py"
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 PORT = 7000
 
 
@@ -37,7 +37,7 @@ def hub_address(home: int) -> str:
 
 
 def home_address(home: int) -> str:
-    """Where an island listens, and what it advertises: a private address, behind its router."""
+    """Returns the private address at which a home's island listens and which it advertises."""
     return f"192.168.{100 + home}.1"
 
 
@@ -46,8 +46,8 @@ def run(*words: str) -> None:
 
 
 @contextlib.contextmanager
-def places(homes: int) -> Iterator[tuple[str, list[str]]]:
-    """The namespace of the hub, and those of homes."""
+def namespaces(homes: int) -> Iterator[tuple[str, list[str]]]:
+    """Yields the names of the hub's namespace and of the homes'."""
     if os.geteuid() != 0 or not shutil.which("ip"):
         pytest.skip("needs root and ip")
     stem = f"reach{os.getpid()}"
@@ -77,7 +77,7 @@ def places(homes: int) -> Iterator[tuple[str, list[str]]]:
 
 
 class Job:
-    """With certificates: a coordinator in the hub, and islands wherever they are started."""
+    """A job with certificates, whose coordinator runs in the hub."""
 
     def __init__(self, folder: Path, hub: str, at_end: contextlib.ExitStack) -> None:
         self._folder, self._hub, self._at_end = folder, hub, at_end
@@ -123,7 +123,7 @@ class Job:
         )
 
     def start_open(self, name: str) -> None:
-        """In the hub, where everybody reaches it."""
+        """Starts an island in the hub, where all others can reach it."""
         advertise = ",".join((hub_address(0), hub_address(1)))
         self.start(name, self._hub, 0, "0.0.0.0", advertise)
 
@@ -137,46 +137,46 @@ class Job:
         words = ("status", "--json", "--tls", self._certs / "operator", f"{hub_address(0)}:{PORT}")
         answer = atoll(*words, namespace=self._hub)
         answer.check_returncode()
-        found = json.loads(answer.stdout)
-        assert isinstance(found, dict)
-        return found
+        reply = json.loads(answer.stdout)
+        assert isinstance(reply, dict)
+        return reply
 
     def trains(self, names: str) -> None:
-        """Waits until the view is of just these, and three more of its rounds are over."""
+        """Waits until the view has exactly these islands and has finished three more rounds."""
 
         def formed() -> bool:
             views = re.findall(r"view \d+ \(\w+\): (.*)", self.log("coordinator"))
             return bool(views) and set(views[-1].split(", ")) == set(names)
 
         self.wait(f"a view of {names}", formed)
-        begun = self.log("coordinator").count(" round ")
-        self.wait("rounds", lambda: self.log("coordinator").count(" round ") >= begun + 3)
+        rounds_before = self.log("coordinator").count(" round ")
+        self.wait("rounds", lambda: self.log("coordinator").count(" round ") >= rounds_before + 3)
         assert formed()
 
     def wait(self, what: str, happened: Callable[[], bool]) -> None:
-        end = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not happened():
             ended = {n: p.poll() for n, p in self.islands.items() if n not in self.may_end}
             dead = {name: code for name, code in ended.items() if code not in (None, -9)}
-            if time.monotonic() > end or dead:
+            if time.monotonic() > deadline or dead:
                 logs = "\n".join(f"--- {n}\n{self.log(n)[-3000:]}" for n in self.islands)
                 raise AssertionError(f"no {what} in time; ended: {dead}\n{logs}")
             time.sleep(0.05)
 
 
-def test_an_island_that_nobody_can_dial_trains_with_those_that_it_can(tmp_path: Path) -> None:
-    with places(2) as (hub, homes), contextlib.ExitStack() as at_end:
+def test_an_island_behind_nat_trains_with_a_reachable_one(tmp_path: Path) -> None:
+    with namespaces(2) as (hub, homes), contextlib.ExitStack() as at_end:
         job = Job(tmp_path, hub, at_end)
         job.coordinate(min_islands=1)
         job.start_at_home("b", 0, homes[0])
         job.trains("b")
-        job.start_open("a")  # younger: it dials b in vain, so b dials it
+        job.start_open("a")  # a is younger and fails to dial b, so b dials a
         job.trains("ab")
         assert job.status()["relayed"] == []
 
 
-def test_two_that_nobody_can_dial_train_through_a_third(tmp_path: Path) -> None:
-    with places(2) as (hub, homes), contextlib.ExitStack() as at_end:
+def test_two_islands_behind_nat_train_through_a_relay(tmp_path: Path) -> None:
+    with namespaces(2) as (hub, homes), contextlib.ExitStack() as at_end:
         job = Job(tmp_path, hub, at_end)
         job.coordinate(min_islands=2)
         job.start_open("a")
@@ -188,26 +188,26 @@ def test_two_that_nobody_can_dial_train_through_a_third(tmp_path: Path) -> None:
         assert "d reaches b through a" in job.log("coordinator")
         job.start_open("c")
         job.trains("abcd")
-        job.islands["a"].kill()  # c takes its place
+        job.islands["a"].kill()  # c takes over as the relay
         job.trains("bcd")
         assert job.status()["relayed"] == [{"one": "b", "other": "d", "relay": "c"}]
         job.may_end = {"d"}
-        job.islands["c"].kill()  # nobody can
+        job.islands["c"].kill()  # no relay is left
         job.trains("b")
-        assert job.islands["d"].wait(PATIENCE_S) != 0
+        assert job.islands["d"].wait(TIMEOUT_S) != 0
         assert "no link between it and b" in job.log("d")
 
 
 @pytest.mark.skipif(
     "REACH_TESTS" not in os.environ, reason="make test-reach runs it: half a minute"
 )
-def test_two_members_whose_path_is_cut_come_together_through_a_third(tmp_path: Path) -> None:
-    """The one that is put out is back before anybody has dialled in vain."""
+def test_two_members_whose_path_is_cut_rejoin_through_a_relay(tmp_path: Path) -> None:
+    """The expelled island gets a relay without waiting for any dial to time out."""
 
     def forwarding(wanted: bool) -> None:
         run("ip", "netns", "exec", hub, "sysctl", "-qw", f"net.ipv4.ip_forward={int(wanted)}")
 
-    with places(2) as (hub, homes), contextlib.ExitStack() as at_end:
+    with namespaces(2) as (hub, homes), contextlib.ExitStack() as at_end:
         for home in range(2):
             route = (f"{home_address(home)}/32", "via", f"10.78.{home}.1")
             run("ip", "-n", hub, "route", "add", *route)
@@ -224,7 +224,7 @@ def test_two_members_whose_path_is_cut_come_together_through_a_third(tmp_path: P
         job.may_end = {"d"}
         forwarding(False)
         job.trains("ab")
-        assert job.islands["d"].wait(PATIENCE_S) != 0
+        assert job.islands["d"].wait(TIMEOUT_S) != 0
         assert "no link between it and b" in job.log("d")
         job.start_at_home("d", 1, homes[1])  # as a launcher does
         job.trains("abd")

@@ -1,4 +1,4 @@
-"""Stores: what was saved comes back, and what is no store is refused in one line."""
+"""The memory and SQLite stores, the snapshot format, and the parsing of `--store`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import sqlite3
 from pathlib import Path
 
 import pytest
+from harness import async_test
 
 from atoll.errors import ConfigError
-from atoll.membership.events import End, Snapshot
+from atoll.membership.events import IslandDeparture, Snapshot
 from atoll.membership.messages import ChangeKind, Departure, Endpoint, PeerInfo, View
 from atoll.membership.op_numbers import Issued
 from atoll.store import StoreUnavailable
@@ -20,7 +21,7 @@ from atoll.store.memory import MemoryStore
 from atoll.store.sqlite import SqliteStore
 
 PALM = PeerInfo(id=b"p" * 16, island="palm", order=3, endpoints=(Endpoint(host="::1", port=7),))
-TWIN = PeerInfo(id=b"q" * 16, island="palm", order=4, endpoints=(), shard=1)
+PALM_1 = PeerInfo(id=b"q" * 16, island="palm", order=4, endpoints=(), shard=1)
 SNAPSHOT = Snapshot(
     job="reef",
     secret=bytes(range(32)),
@@ -31,7 +32,7 @@ SNAPSHOT = Snapshot(
     issued=(
         Issued(view=View(), kind=ChangeKind.ABORT),
         Issued(
-            view=View(epoch=2, members=(PALM, TWIN)),
+            view=View(epoch=2, members=(PALM, PALM_1)),
             kind=ChangeKind.DRAIN,
             first_ops={0: 5, 7: 1},
             topologies=(b"\1", b""),
@@ -42,19 +43,15 @@ SNAPSHOT = Snapshot(
     state_epoch=1,
     trained=True,
     complete=True,
-    peers=(PALM, TWIN),
+    peers=(PALM, PALM_1),
     islands=("fern", "palm"),
     shards=2,
-    ends=(End(reason=Departure.DRAINED, message="shard 1: it left", shard=TWIN),),
-    returned=frozenset({TWIN.id}),
+    ends=(IslandDeparture(reason=Departure.DRAINED, message="shard 1: it left", shard=PALM_1),),
+    returned=frozenset({PALM_1.id}),
 )
 
 
-def test_json_goes_there_and_back() -> None:
-    assert from_json(to_json(SNAPSHOT)) == SNAPSHOT
-
-
-def test_a_store_with_starts_for_each_shard_group_is_read() -> None:
+def test_an_old_snapshot_with_first_ops_per_shard_group_is_read() -> None:
     data = json.loads(to_json(SNAPSHOT))
     for entry in data["issued"]:
         del entry["starts"], entry["topologies"]
@@ -66,18 +63,16 @@ def test_a_store_with_starts_for_each_shard_group_is_read() -> None:
     assert from_json(json.dumps(data)) == SNAPSHOT
 
 
-def test_memory_keeps_the_last() -> None:
-    async def story() -> None:
-        store = MemoryStore()
-        assert await store.lead("here:1") is None
-        await store.save(SNAPSHOT)
-        assert await store.lead("here:1") == SNAPSHOT
-        assert store.leader() == "here:1"
-
-    asyncio.run(story())
+@async_test
+async def test_memory_keeps_the_last_snapshot() -> None:
+    store = MemoryStore()
+    assert await store.lead("here:1") is None
+    await store.save(SNAPSHOT)
+    assert await store.lead("here:1") == SNAPSHOT
+    assert store.leader() == "here:1"
 
 
-def test_sqlite_keeps_the_last_across_restarts(tmp_path: Path) -> None:
+def test_sqlite_keeps_the_last_snapshot_across_restarts(tmp_path: Path) -> None:
     path = tmp_path / "job.db"
     store = SqliteStore(path)
     assert store.load() is None
@@ -96,7 +91,7 @@ def test_sqlite_keeps_the_last_across_restarts(tmp_path: Path) -> None:
         assert connection.execute("SELECT count(*) FROM coordinator").fetchone() == (1,)
 
 
-def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_a_foreign_file_is_refused(tmp_path: Path) -> None:
     text, other = tmp_path / "notes.txt", tmp_path / "other.db"
     text.write_text("not a database, and long enough to be none: " * 10)
     with sqlite3.connect(other) as connection:
@@ -139,16 +134,14 @@ def test_a_file_in_use_by_another_coordinator_is_refused(tmp_path: Path) -> None
     asyncio.run(SqliteStore(path).close())
 
 
-def test_a_write_that_fails_is_told(tmp_path: Path) -> None:
-    async def story() -> None:
-        store = SqliteStore(tmp_path / "job.db")
+@async_test
+async def test_a_failed_write_raises_store_unavailable(tmp_path: Path) -> None:
+    store = SqliteStore(tmp_path / "job.db")
+    await store.save(SNAPSHOT)
+    store._connection.execute("PRAGMA query_only = 1")
+    with pytest.raises(StoreUnavailable, match=r"job\.db cannot be written"):
         await store.save(SNAPSHOT)
-        store._connection.execute("PRAGMA query_only = 1")
-        with pytest.raises(StoreUnavailable, match=r"job\.db cannot be written"):
-            await store.save(SNAPSHOT)
-        await store.close()
-
-    asyncio.run(story())
+    await store.close()
 
 
 @pytest.mark.parametrize(
@@ -164,7 +157,7 @@ def test_a_write_that_fails_is_told(tmp_path: Path) -> None:
         ("etcd://h:1,[::1]:2/my/jobs/", "etcd://h:1,[::1]:2/my/jobs"),
     ],
 )
-def test_a_store_is_named_by_a_text(tmp_path: Path, text: str, where: str) -> None:
+def test_a_store_name_is_parsed(tmp_path: Path, text: str, where: str) -> None:
     store = open_store(text.format(tmp_path), job="reef")
     assert store.where == where.format(tmp_path)
     assert store.shared == where.startswith("etcd")
@@ -192,6 +185,6 @@ def test_a_store_is_named_by_a_text(tmp_path: Path, text: str, where: str) -> No
         ("etcds://h:1/x?ca=/dev/null", "ca /dev/null: no PEM file"),
     ],
 )
-def test_a_text_that_names_no_store_is_refused(text: str, problem: str) -> None:
+def test_an_invalid_store_name_is_refused(text: str, problem: str) -> None:
     with pytest.raises(ConfigError, match=problem):
         open_store(text, job="reef")

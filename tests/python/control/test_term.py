@@ -1,12 +1,13 @@
-"""A coordinator's term: the store comes first, and its failure is the term's end."""
+"""A term persists before it acts, and ends when its store fails."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
+from harness import async_test
 
-from atoll.control.term import Term, Visible
+from atoll.control.term import ServerAction, Term
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import CoordinatorOptions, Received, Send, Snapshot
 from atoll.membership.messages import Heartbeat, Listening, Refused, Register, Welcome
@@ -14,8 +15,8 @@ from atoll.store import Deposed, StoreUnavailable
 from atoll.store.memory import MemoryStore
 
 
-class Slow(MemoryStore):
-    """Each write waits until it is let through; `fails` is what it raises then."""
+class BlockingStore(MemoryStore):
+    """A store whose writes block until `open` is set, and then raise `fails` if that is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,10 +42,10 @@ class Slow(MemoryStore):
             raise self.fails
 
 
-class Stage:
+class RunningTerm:
     def __init__(self) -> None:
-        self.store = Slow()
-        self.acts: list[Visible] = []
+        self.store = BlockingStore()
+        self.acts: list[ServerAction] = []
         machine = CoordinatorMachine(CoordinatorOptions(job="reef"), secret=bytes(32))
         self.term = Term(machine, self.store, self.acts.append, lambda: None)
         self.running = asyncio.create_task(self.term.run())
@@ -58,86 +59,76 @@ REGISTER = Register(software_version="1", job="reef", peer=b"p" * 16, island="pa
 WRONG = Register(software_version="1", job="other", peer=b"q" * 16, island="fern")
 
 
-def test_nothing_is_said_before_it_is_written_and_events_wait() -> None:
-    async def story() -> None:
-        stage = Stage()
-        await stage.store.waiting.wait()  # the first snapshot
-        stage.term.post(Received(stream=1, message=REGISTER))
-        handled = asyncio.create_task(
-            stage.term.handled(Received(stream=1, message=Listening(endpoints=())))
-        )
-        await asyncio.sleep(0.2)  # several ticks
-        assert stage.acts == []
-        assert not handled.done()
-        stage.store.open.set()
-        await handled
-        assert len(stage.sent(Welcome)) == 1
-        stage.running.cancel()
-
-    asyncio.run(story())
+@async_test
+async def test_actions_and_events_wait_for_the_write() -> None:
+    leader = RunningTerm()
+    await leader.store.waiting.wait()  # the first snapshot
+    leader.term.post(Received(stream=1, message=REGISTER))
+    handled = asyncio.create_task(
+        leader.term.handled(Received(stream=1, message=Listening(endpoints=())))
+    )
+    await asyncio.sleep(0.2)  # several ticks
+    assert leader.acts == []
+    assert not handled.done()
+    leader.store.open.set()
+    await handled
+    assert len(leader.sent(Welcome)) == 1
+    leader.running.cancel()
 
 
-def test_a_write_that_fails_ends_the_term_and_what_followed_is_never_said() -> None:
-    async def story() -> None:
-        stage = Stage()
-        stage.store.open.set()
-        await asyncio.sleep(0.1)
-        stage.store.fails = StoreUnavailable("the disk is full")
-        stage.term.post(Received(stream=1, message=REGISTER))
-        late = asyncio.create_task(stage.term.handled(Received(stream=1, message=Heartbeat())))
-        with pytest.raises(StoreUnavailable, match="the disk is full"):
-            await stage.running
-        await late  # whoever waited is not left to wait
-        await stage.term.handled(Received(stream=1, message=Heartbeat()))
-        assert stage.acts == []
-
-    asyncio.run(story())
+@async_test
+async def test_a_failed_write_ends_the_term_and_drops_the_later_actions() -> None:
+    leader = RunningTerm()
+    leader.store.open.set()
+    await asyncio.sleep(0.1)
+    leader.store.fails = StoreUnavailable("the disk is full")
+    leader.term.post(Received(stream=1, message=REGISTER))
+    late = asyncio.create_task(leader.term.handled(Received(stream=1, message=Heartbeat())))
+    with pytest.raises(StoreUnavailable, match="the disk is full"):
+        await leader.running
+    await late  # waiters are released
+    await leader.term.handled(Received(stream=1, message=Heartbeat()))
+    assert leader.acts == []
 
 
-def test_a_refusal_is_confirmed_although_nothing_is_written() -> None:
-    async def story() -> None:
-        stage = Stage()
-        stage.store.open.set()
-        await stage.term.handled(Received(stream=1, message=WRONG))
-        assert stage.store.confirmed == 1
-        assert len(stage.sent(Refused)) == 1
-        stage.store.fails = Deposed("other:1 leads now")
-        stage.term.post(Received(stream=2, message=WRONG))
-        with pytest.raises(Deposed, match="other:1 leads now"):
-            await stage.running
-        assert len(stage.sent(Refused)) == 1
-
-    asyncio.run(story())
+@async_test
+async def test_a_refusal_is_confirmed_although_nothing_is_written() -> None:
+    leader = RunningTerm()
+    leader.store.open.set()
+    await leader.term.handled(Received(stream=1, message=WRONG))
+    assert leader.store.confirmed == 1
+    assert len(leader.sent(Refused)) == 1
+    leader.store.fails = Deposed("other:1 leads now")
+    leader.term.post(Received(stream=2, message=WRONG))
+    with pytest.raises(Deposed, match="other:1 leads now"):
+        await leader.running
+    assert len(leader.sent(Refused)) == 1
 
 
-def test_a_heartbeat_costs_the_store_nothing() -> None:
-    async def story() -> None:
-        stage = Stage()
-        stage.store.open.set()
-        await stage.term.handled(Received(stream=1, message=REGISTER))
-        before = stage.store.confirmed
-        await stage.term.handled(Received(stream=1, message=Heartbeat()))
-        assert len(stage.sent(Heartbeat)) == 1
-        assert stage.store.confirmed == before
-        stage.running.cancel()
-
-    asyncio.run(story())
+@async_test
+async def test_a_heartbeat_costs_the_store_nothing() -> None:
+    leader = RunningTerm()
+    leader.store.open.set()
+    await leader.term.handled(Received(stream=1, message=REGISTER))
+    before = leader.store.confirmed
+    await leader.term.handled(Received(stream=1, message=Heartbeat()))
+    assert len(leader.sent(Heartbeat)) == 1
+    assert leader.store.confirmed == before
+    leader.running.cancel()
 
 
 @pytest.mark.parametrize("while_writing", [False, True])
-def test_a_lead_that_has_run_out_ends_the_term_by_itself(while_writing: bool) -> None:
-    async def story() -> None:
-        stage = Stage()
-        if while_writing:
-            await stage.store.waiting.wait()
-            stage.term.post(Received(stream=1, message=REGISTER))
-        else:
-            stage.store.open.set()
-            await asyncio.sleep(0.1)
-        stage.store.deposed = "the lease was not renewed in time"
-        stage.store.open.set()
-        with pytest.raises(Deposed, match="the lease was not renewed in time"):
-            await stage.running
-        assert stage.acts == []
-
-    asyncio.run(story())
+@async_test
+async def test_an_expired_lease_ends_the_term(while_writing: bool) -> None:
+    leader = RunningTerm()
+    if while_writing:
+        await leader.store.waiting.wait()
+        leader.term.post(Received(stream=1, message=REGISTER))
+    else:
+        leader.store.open.set()
+        await asyncio.sleep(0.1)
+    leader.store.deposed = "the lease was not renewed in time"
+    leader.store.open.set()
+    with pytest.raises(Deposed, match="the lease was not renewed in time"):
+        await leader.running
+    assert leader.acts == []

@@ -1,4 +1,4 @@
-"""A coordinator's machine with scripted islands of two shards."""
+"""Drives a `CoordinatorMachine` with scripted islands of two shards."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from atoll.membership.messages import (
     Departure,
     Endpoint,
     Heartbeat,
-    Installed,
     Linked,
     Listening,
     Ready,
@@ -16,35 +15,38 @@ from atoll.membership.messages import (
 )
 
 
-class Shards(Bench):
-    """Peers are called by island and shard: `a0` and `a1` are the island `a`."""
+class ShardBench(Bench):
+    """Peers are named by island and shard: `a0` and `a1` form island `a`."""
 
-    def come(self, name: str, *, shards: int = 2, others: str = "") -> None:
-        """Registers, listens, links with its shard group among `others` and with its own island
-        (both ways), is ready."""
+    def __init__(self, **options: object) -> None:
+        super().__init__(**options)
+        self._links: dict[str, set[str]] = {}
+
+    def join_shard(self, name: str, *, shards: int = 2, others: str = "") -> None:
+        """Registers a shard, links it within its island and with `others`, and makes it ready."""
         self.register(name, island=name[0], shard=int(name[1]), shards=shards)
-        self.say(name, Listening(endpoints=(Endpoint(host="h", port=1),)))
-        links = self.__dict__.setdefault("links", {})
+        self.send(name, Listening(endpoints=(Endpoint(host="h", port=1),)))
+        links = self._links
         links[name] = set()
         mates = [one for one in links if one[0] == name[0] and one != name]
         for one in [f"{island}{name[1]}" for island in others] + mates:
             links[name].add(one)
             links.setdefault(one, set()).add(name)
-            self.say(one, Linked(peers=frozenset(map(peer_id, links[one]))))
-        self.say(name, Linked(peers=frozenset(map(peer_id, links[name]))))
-        self.say(name, Ready())
+            self.send(one, Linked(peers=frozenset(map(peer_id, links[one]))))
+        self.send(name, Linked(peers=frozenset(map(peer_id, links[name]))))
+        self.send(name, Ready())
 
-    def island(self, name: str, *, others: str = "") -> None:
-        self.come(f"{name}0", others=others)
-        self.come(f"{name}1", others=others)
+    def join_island(self, name: str, *, others: str = "") -> None:
+        self.join_shard(f"{name}0", others=others)
+        self.join_shard(f"{name}1", others=others)
 
-    def form_islands(self, names: str) -> None:
+    def form_islands(self, names: str) -> ShardBench:
         for position, name in enumerate(names):
-            self.island(name, others=names[:position])
+            self.join_island(name, others=names[:position])
         self.beat(0.3, self.peers(names))
-        for peer in self.peers(names):
-            self.say(peer, Installed(epoch=1))
+        self.all_installed(self.peers(names), 1)
         assert self.machine.view.islands == tuple(names)
+        return self
 
     @staticmethod
     def peers(names: str) -> list[str]:
@@ -53,8 +55,8 @@ class Shards(Bench):
     def beat(self, seconds: float, peers: list[str]) -> None:
         for _ in range(round(seconds / 0.05)):
             for peer in peers:
-                self.say(peer, Heartbeat())
+                self.send(peer, Heartbeat())
             self.wait(0.05)
 
     def lose(self, name: str, witness: str) -> None:
-        self.say(witness, Suspect(peer=peer_id(name), reason=Departure.CRASHED, certain=True))
+        self.send(witness, Suspect(peer=peer_id(name), reason=Departure.CRASHED, certain=True))

@@ -1,4 +1,4 @@
-"""The coordinator's machine, rule by rule: no socket, no clock, no thread."""
+"""The coordinator's state machine, one rule per test."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_first_view_waits_for_enough_islands() -> None:
     assert "state_lost" not in bench.kinds()
 
 
-def test_the_first_view_waits_a_moment_for_those_that_are_about_to_come() -> None:
+def test_the_first_view_waits_briefly_for_peers_that_are_not_ready() -> None:
     bench = Bench()
     bench.join("a", "")
     bench.register("b")
@@ -62,61 +62,54 @@ def test_unlinked_islands_do_not_form_a_view() -> None:
 # --- drains ---------------------------------------------------------------------------------------
 
 
-def test_a_joiner_comes_in_by_a_drain() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_a_joiner_is_added_by_a_drain() -> None:
+    bench = Bench().form("ab")
     bench.join("c", "ab")
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.DRAIN)
-    assert not bench.heard_by("c", Fence)
-    bench.fenced("a", 1, c0=(4, 4, 4))
-    bench.fenced("b", 1, c0=(4, 4, 4))
+    assert not bench.received("c", Fence)
+    bench.all_fenced("ab", 1, c0=(4, 4, 4))
     install = bench.install("c")
     assert (install.kind, dict(install.first_ops)) == (ChangeKind.DRAIN, {0: 4})
     assert bench.members() == "abc"
 
 
-def test_a_joiner_installs_only_when_nobody_can_be_short_of_an_op_before_its_start() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_a_joiners_install_is_withheld_until_earlier_ops_are_done() -> None:
+    bench = Bench().form("ab")
     bench.join("c", "ab")
     bench.fenced("a", 1, c0=(5, 4, 4))
     bench.fenced("b", 1, c0=(4, 4, 4))
     assert bench.install("a").first_ops == {0: 5}
-    assert not bench.heard_by("c", Install)
-    bench.say("b", Installed(epoch=2))
+    assert not bench.received("c", Install)
+    bench.send("b", Installed(epoch=2))
     assert bench.install("c").first_ops == {0: 5}
 
 
-def test_a_joiner_that_is_not_linked_with_all_waits_and_is_told_in_the_end() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_a_joiner_that_lacks_a_link_is_expelled_after_the_join_timeout() -> None:
+    bench = Bench().form("ab")
     bench.join("c", "")
-    bench.say("c", Linked(peers=frozenset({peer_id("a")})))
-    bench.say("a", Linked(peers=frozenset({peer_id("b"), peer_id("c")})))
+    bench.send("c", Linked(peers=frozenset({peer_id("a")})))
+    bench.send("a", Linked(peers=frozenset({peer_id("b"), peer_id("c")})))
     bench.wait(10.0, beating="abc")
-    assert not bench.heard_by("a", Fence)
+    assert not bench.received("a", Fence)
     bench.wait(55.0, beating="abc")
     assert bench.expelled("c").reason is Departure.UNREACHABLE
 
 
 def test_a_drain_waits_until_all_have_installed_the_view_before_it() -> None:
-    bench = Bench()
-    bench.form("ab")
+    bench = Bench().form("ab")
     bench.join("c", "ab")
-    bench.fenced("a", 1)
-    bench.fenced("b", 1)
+    bench.all_fenced("ab", 1)
     bench.join("d", "abc")
-    bench.say("a", Installed(epoch=2))
-    bench.say("c", Installed(epoch=2))
-    assert len(bench.heard_by("a", Fence)) == 1
-    bench.say("b", Installed(epoch=2))
-    assert len(bench.heard_by("a", Fence)) == 2
+    bench.send("a", Installed(epoch=2))
+    bench.send("c", Installed(epoch=2))
+    assert len(bench.received("a", Fence)) == 1
+    bench.send("b", Installed(epoch=2))
+    assert len(bench.received("a", Fence)) == 2
 
 
-def test_the_last_holder_leaves_by_an_abort_when_others_could_not_start_what_it_has() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("a", Leave(reason=Departure.FINISHED))
+def test_the_last_holder_leaves_by_an_abort_if_the_others_cannot_start_its_op() -> None:
+    bench = Bench().form("ab")
+    bench.send("a", Leave(reason=Departure.FINISHED))
     bench.fenced("a", 1, c0=(1, 1, 0))
     bench.fenced("b", 1)
     assert bench.fence("b") == Fence(attempt=2, kind=ChangeKind.ABORT)
@@ -126,24 +119,21 @@ def test_the_last_holder_leaves_by_an_abort_when_others_could_not_start_what_it_
     assert (install.first_ops.get(0, 0), install.holders) == (0, {peer_id("b")})
 
 
-def test_a_leaver_finishes_and_is_gone_in_good_order() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("b", Leave(reason=Departure.DRAINED))
-    bench.fenced("a", 1, c0=(3, 2, 2))
-    bench.fenced("b", 1, c0=(3, 2, 2))
+def test_a_leaver_departs_when_it_has_installed_the_next_view() -> None:
+    bench = Bench().form("ab")
+    bench.send("b", Leave(reason=Departure.DRAINED))
+    bench.all_fenced("ab", 1, c0=(3, 2, 2))
     install = bench.install("b")
     assert (install.kind, install.view.ids) == (ChangeKind.DRAIN, (peer_id("a"),))
-    bench.say("b", Installed(epoch=2))
-    assert (bench.told[-1].kind, bench.told[-1].departure) == ("left", Departure.DRAINED)
-    bench.say("b", Heartbeat())  # what it still says is not heard
+    bench.send("b", Installed(epoch=2))
+    assert (bench.events[-1].kind, bench.events[-1].departure) == ("left", Departure.DRAINED)
+    bench.send("b", Heartbeat())  # ignored after the departure
     assert bench.streams["b"] not in bench.closed
 
 
-def test_a_leaver_that_has_not_started_what_others_wait_in_is_left_by_an_abort() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("b", Leave(reason=Departure.DRAINED))
+def test_a_drain_becomes_an_abort_if_the_leaver_has_not_started_a_pending_op() -> None:
+    bench = Bench().form("ab")
+    bench.send("b", Leave(reason=Departure.DRAINED))
     bench.fenced("a", 1, c0=(3, 2, 2))
     bench.fenced("b", 1, c0=(2, 2, 2))
     assert bench.fence("a") == Fence(attempt=2, kind=ChangeKind.ABORT)
@@ -158,27 +148,24 @@ def test_a_leaver_that_has_not_started_what_others_wait_in_is_left_by_an_abort()
 
 
 def test_a_leaver_whose_stream_ends_is_not_waited_for() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("b", Leave(reason=Departure.FINISHED))
-    bench.hang_up("b")
+    bench = Bench().form("ab")
+    bench.send("b", Leave(reason=Departure.FINISHED))
+    bench.disconnect("b")
     bench.fenced("a", 1)
     assert bench.members() == "a"
-    assert bench.told[-1].kind == "view"
+    assert bench.events[-1].kind == "view"
 
 
-def test_all_leave_at_once_and_the_line_of_views_goes_on() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("a", Leave(reason=Departure.FINISHED))
-    bench.say("b", Leave(reason=Departure.FINISHED))
-    bench.fenced("a", 1)
-    bench.fenced("b", 1)
-    bench.say("a", Installed(epoch=2))
-    bench.say("b", Installed(epoch=2))
+def test_epochs_continue_after_all_members_have_left() -> None:
+    bench = Bench().form("ab")
+    bench.send("a", Leave(reason=Departure.FINISHED))
+    bench.send("b", Leave(reason=Departure.FINISHED))
+    bench.all_fenced("ab", 1)
+    bench.send("a", Installed(epoch=2))
+    bench.send("b", Installed(epoch=2))
     assert (bench.machine.view.epoch, bench.members()) == (2, "")
-    bench.hang_up("a")
-    bench.hang_up("b")
+    bench.disconnect("a")
+    bench.disconnect("b")
     bench.join("c", "")
     bench.wait(0.3, beating="c")
     assert (bench.machine.view.epoch, bench.members()) == (3, "c")
@@ -188,11 +175,10 @@ def test_all_leave_at_once_and_the_line_of_views_goes_on() -> None:
 # --- losses ---------------------------------------------------------------------------------------
 
 
-def test_a_broken_stream_and_a_suspicion_are_proof_at_once() -> None:
-    bench = Bench()
-    bench.form("abc")
-    bench.hang_up("c")
-    bench.say("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, message="reset"))
+def test_a_broken_stream_and_a_suspicion_cause_an_immediate_abort() -> None:
+    bench = Bench().form("abc")
+    bench.disconnect("c")
+    bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, message="reset"))
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.ABORT)
     bench.fenced("a", 1, c0=(3, 3, 2))
     bench.fenced("b", 1, c0=(3, 2, 2))
@@ -201,10 +187,9 @@ def test_a_broken_stream_and_a_suspicion_are_proof_at_once() -> None:
     assert bench.members() == "ab"
 
 
-def test_a_death_that_the_kernel_tells_of_is_proof_at_once() -> None:
-    bench = Bench()
-    bench.form("abc")
-    bench.say("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
+def test_a_death_confirmed_by_the_kernel_causes_an_immediate_abort() -> None:
+    bench = Bench().form("abc")
+    bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.ABORT)
     bench.fenced("a", 1, c0=(3, 3, 2))
     bench.fenced("b", 1, c0=(3, 2, 2))
@@ -212,96 +197,86 @@ def test_a_death_that_the_kernel_tells_of_is_proof_at_once() -> None:
 
 
 def test_a_broken_stream_alone_is_given_time() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.hang_up("b")
+    bench = Bench().form("ab")
+    bench.disconnect("b")
     bench.wait(1.9, beating="a")
-    assert not bench.heard_by("a", Fence)
+    assert not bench.received("a", Fence)
     bench.wait(0.2, beating="a")
-    assert bench.heard_by("a", Fence)
+    assert bench.received("a", Fence)
 
 
 def test_a_suspicion_alone_waits_for_more_and_the_larger_side_stays() -> None:
-    bench = Bench()
-    bench.form("abc")
-    bench.say("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
+    bench = Bench().form("abc")
+    bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
     bench.wait(0.2, beating="abc")
-    bench.say("c", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
+    bench.send("c", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
     bench.wait(0.1, beating="abc")
     assert bench.expelled("a").reason is Departure.UNREACHABLE
     assert bench.fence("b") == Fence(attempt=1, kind=ChangeKind.ABORT)
 
 
-def test_of_two_the_older_stays() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
+def test_of_two_disconnected_members_the_older_stays() -> None:
+    bench = Bench().form("ab")
+    bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
     bench.wait(0.3, beating="ab")
     assert bench.expelled("b").reason is Departure.UNREACHABLE
 
 
-def test_of_two_the_one_that_the_coordinator_hears_stays() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_of_two_disconnected_members_the_one_with_heartbeats_stays() -> None:
+    bench = Bench().form("ab")
     bench.wait(4.0, beating="b")
-    bench.say("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
+    bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
     assert bench.expelled("a").reason is Departure.SILENT
     assert bench.fence("b") == Fence(attempt=1, kind=ChangeKind.ABORT)
 
 
-def test_a_link_that_comes_back_expels_nobody_but_what_it_lost_runs_again() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("a", Suspect(peer=peer_id("b"), reason=Departure.CRASHED))
+def test_a_restored_link_causes_an_abort_with_the_same_members() -> None:
+    bench = Bench().form("ab")
+    bench.send("a", Suspect(peer=peer_id("b"), reason=Departure.CRASHED))
     bench.wait(0.1, beating="ab")
     bench.link("ab")
-    bench.fenced("a", 1, c0=(3, 2, 2))
-    bench.fenced("b", 1, c0=(3, 2, 2))
+    bench.all_fenced("ab", 1, c0=(3, 2, 2))
     assert (bench.machine.view.epoch, bench.members()) == (2, "ab")
     assert bench.install("a").first_ops == {0: 2}
 
 
 def test_a_member_without_heartbeats_is_silent() -> None:
-    bench = Bench()
-    bench.form("ab")
+    bench = Bench().form("ab")
     bench.wait(10.5, beating="a")
-    assert bench.told[-1].departure is Departure.SILENT
-    assert bench.heard_by("a", Fence)
+    assert bench.events[-1].departure is Departure.SILENT
+    assert bench.received("a", Fence)
 
 
-def test_a_member_that_does_not_answer_a_fence_is_silent_and_the_fence_begins_again() -> None:
-    bench = Bench()
-    bench.form("abc")
-    bench.hang_up("c")
-    bench.say("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED))
+def test_a_member_that_ignores_a_fence_is_expelled_and_the_fence_restarts() -> None:
+    bench = Bench().form("abc")
+    bench.disconnect("c")
+    bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED))
     bench.fenced("a", 1, c0=(3, 3, 2))
     bench.wait(5.1, beating="ab")
-    assert bench.told[-1].departure is Departure.SILENT
+    assert bench.events[-1].departure is Departure.SILENT
     assert bench.fence("a") == Fence(attempt=2, kind=ChangeKind.ABORT)
     bench.fenced("a", 1, c0=(3, 3, 2))
     assert bench.members() == "a"
 
 
 def test_an_abort_supersedes_a_drain_and_late_answers_do_not_count() -> None:
-    bench = Bench()
-    bench.form("abc")
+    bench = Bench().form("abc")
     bench.join("d", "abc")
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.DRAIN)
-    bench.hang_up("c")
+    bench.disconnect("c")
     late = bench.fence("b")
     assert late is not None
-    bench.say("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED))
+    bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED))
     bench.fenced("a", 1, c0=(5, 4, 4))
     progress = {0: Counters(started=4, done=3, committed=3)}
-    bench.say("b", Fenced(attempt=late.attempt, epoch=1, progress=progress))
+    bench.send("b", Fenced(attempt=late.attempt, epoch=1, progress=progress))
     assert bench.machine.view.epoch == 1
     bench.fenced("b", 1, c0=(5, 4, 4))
     assert (bench.members(), bench.install("a").first_ops) == ("ab", {0: 4})
 
 
-def test_a_pause_of_the_coordinator_itself_is_nobodys_fault() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_a_stall_of_the_coordinator_expels_no_member() -> None:
+    bench = Bench().form("ab")
     bench.now_s += 60.0
     bench.wait(0.1, beating="ab")
     bench.wait(1.0, beating="ab")
@@ -312,59 +287,50 @@ def test_a_pause_of_the_coordinator_itself_is_nobodys_fault() -> None:
 # --- state, restart, reports ----------------------------------------------------------------------
 
 
-def test_holders_are_those_that_say_so_and_losing_all_of_them_is_told() -> None:
-    bench = Bench()
-    bench.form("abc")
-    bench.say("b", Holding())
-    peers = bench.heard_by("c", Peers)[-1]
-    assert isinstance(peers, Peers)
+def test_holders_are_announced_and_losing_the_last_one_is_reported() -> None:
+    bench = Bench().form("abc")
+    bench.send("b", Holding())
+    peers = bench.received("c", Peers)[-1]
     assert peers.holders == {peer_id("a"), peer_id("b")}
     for name, accuser, rest in (("a", "b", "bc"), ("b", "c", "c")):
-        bench.hang_up(name)
-        bench.say(accuser, Suspect(peer=peer_id(name), reason=Departure.CRASHED))
-        for other in rest:
-            bench.fenced(other, bench.machine.view.epoch)
-        for other in rest:
-            bench.say(other, Installed(epoch=bench.machine.view.epoch))
+        bench.disconnect(name)
+        bench.send(accuser, Suspect(peer=peer_id(name), reason=Departure.CRASHED))
+        bench.all_fenced(rest, bench.machine.view.epoch)
+        bench.all_installed(rest, bench.machine.view.epoch)
         assert ("state_lost" in bench.kinds()) == (name == "b")
     assert bench.install("c").holders == {peer_id("c")}
 
 
-def test_what_was_fetched_before_the_state_was_lost_does_not_count() -> None:
-    bench = Bench()
-    bench.form("abc")
-    bench.hang_up("a")
-    bench.say("b", Suspect(peer=peer_id("a"), reason=Departure.CRASHED))
-    for name in "bc":
-        bench.fenced(name, 1)
+def test_a_state_fetched_before_the_state_was_lost_does_not_count() -> None:
+    bench = Bench().form("abc")
+    bench.disconnect("a")
+    bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.CRASHED))
+    bench.all_fenced("bc", 1)
     assert bench.install("c").holders == {peer_id("b")}
-    bench.say("c", Holding())  # of view 1: the news of view 2 is still under way
-    bench.say("c", Installed(epoch=2))
+    bench.send("c", Holding())  # refers to view 1; view 2 is still in flight
+    bench.send("c", Installed(epoch=2))
     assert bench.machine.holders == {peer_id("b")}
-    bench.say("c", Holding())
+    bench.send("c", Holding())
     assert bench.machine.holders == {peer_id("b"), peer_id("c")}
 
 
-def test_a_restarted_coordinator_goes_on_with_those_that_come_back() -> None:
-    first = Bench()
-    first.form("abc")
+def test_a_restarted_coordinator_continues_with_the_peers_that_reconnect() -> None:
+    first = Bench().form("abc")
     second = Bench(snapshot=first.saved)
     second.wait(0.1)
     for name in "ab":
         second.register(name, installed_epoch=1)
     second.link("ab")
     second.wait(2.0, beating="ab")
-    assert second.heard_by("a", Fence)
-    second.fenced("a", 1, c0=(2, 2, 2))
-    second.fenced("b", 1, c0=(2, 2, 2))
+    assert second.received("a", Fence)
+    second.all_fenced("ab", 1, c0=(2, 2, 2))
     assert (second.machine.view.epoch, second.members()) == (2, "ab")
     assert second.install("a").holders == {peer_id("a")}
 
 
-def test_a_coordinator_that_was_restarted_in_a_change_begins_it_again() -> None:
-    first = Bench()
-    first.form("ab")
-    first.say("b", Suspect(peer=peer_id("a"), reason=Departure.CRASHED))
+def test_a_restarted_coordinator_repeats_an_unfinished_view_change() -> None:
+    first = Bench().form("ab")
+    first.send("b", Suspect(peer=peer_id("a"), reason=Departure.CRASHED))
     first.link("ab")
     assert first.fence("a") == Fence(attempt=1, kind=ChangeKind.ABORT)
     second = Bench(snapshot=first.saved)
@@ -373,28 +339,25 @@ def test_a_coordinator_that_was_restarted_in_a_change_begins_it_again() -> None:
     assert second.fence("a") == Fence(attempt=2, kind=ChangeKind.ABORT)
 
 
-def test_who_comes_back_too_late_is_told_what_happened() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.hang_up("b")
+def test_a_peer_that_reconnects_too_late_gets_the_reason_for_its_expulsion() -> None:
+    bench = Bench().form("ab")
+    bench.disconnect("b")
     bench.wait(2.1, beating="a")
     bench.register("b", installed_epoch=1)
     assert bench.expelled("b").reason is Departure.CRASHED
 
 
-def test_events_are_numbered_and_can_be_asked_for() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_events_can_be_queried_by_number() -> None:
+    bench = Bench().form("ab")
     assert [event.number for event in bench.machine.events(1)] == [2, 3]
 
 
-def test_a_stop_asks_everybody_to_leave_and_refuses_newcomers() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_a_stop_asks_all_peers_to_leave_and_refuses_newcomers() -> None:
+    bench = Bench().form("ab")
     bench.drive(StopRequested(message="enough"))
     assert bench.last("a") == StopNotice(message="enough")
-    bench.hang_up("a")
-    assert not bench.heard_by("b", Fence)
-    bench.say("c", Register(software_version="1", job="reef", peer=peer_id("c"), island="c"))
+    bench.disconnect("a")
+    assert not bench.received("b", Fence)
+    bench.send("c", Register(software_version="1", job="reef", peer=peer_id("c"), island="c"))
     assert isinstance(bench.last("c"), Refused)
-    assert bench.told[-1].departure is Departure.STOPPED
+    assert bench.events[-1].departure is Departure.STOPPED

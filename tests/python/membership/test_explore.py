@@ -1,4 +1,4 @@
-"""Every order of events in small jobs keeps the invariants, and would not if a rule were broken."""
+"""Every interleaving of small jobs keeps the invariants, and the explorer catches mutations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from atoll.sim.checks import Violation
 from atoll.sim.explore import explore
 from atoll.sim.states import Case
 
-STATES = {
+MIN_STATES = {
     "nothing": 6_000,
     "crash": 1_000,
     "crash-impatient": 6_000,
@@ -21,19 +21,19 @@ STATES = {
     "restart": 9_000,
     "crash-of-three": 38_000,
 }
-"""At least: a search that stops early, or tries less, is none."""
+"""Lower bounds on the states per case, which detect a search that stops early."""
 
 CAUGHT: list[tuple[str, Mutation]] = [
     ("crash", mutations.the_fence_is_skipped),
     ("nothing", mutations.an_op_commits_on_the_first_done),
     ("crash", mutations.an_epoch_is_used_again),
-    ("cut", mutations.start_is_the_largest_done),
-    ("leave", mutations.start_of_a_drain_is_the_smallest_started),
-    ("crash-impatient", mutations.nobody_freezes),
+    ("cut", mutations.an_abort_starts_at_the_largest_done),
+    ("leave", mutations.a_drain_starts_at_the_smallest_started),
+    ("crash-impatient", mutations.an_abort_freezes_no_member),
     ("leave", mutations.one_answer_is_enough),
     ("crash-of-three", mutations.the_fence_is_skipped),
     ("crash-of-three", mutations.an_op_commits_on_the_first_done),
-    ("crash-of-three", mutations.nobody_freezes),
+    ("crash-of-three", mutations.an_abort_freezes_no_member),
 ]
 
 
@@ -43,17 +43,17 @@ def _case(name: str) -> Case:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.name)
-def test_every_order_keeps_the_invariants_and_ends_well(case: Case) -> None:
-    found = explore(case)
-    assert found.states >= STATES[case.name]
-    assert found.paths > found.ends > 0
+def test_every_interleaving_keeps_the_invariants_and_terminates(case: Case) -> None:
+    stats = explore(case)
+    assert stats.states >= MIN_STATES[case.name]
+    assert stats.paths > stats.ends > 0
 
 
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("name", "mutation"), CAUGHT, ids=lambda value: value if isinstance(value, str) else ""
 )
-def test_a_bug_is_found_whatever_its_seed(
+def test_the_explorer_catches_a_mutation(
     name: str, mutation: Mutation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutation(monkeypatch)

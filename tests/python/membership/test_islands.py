@@ -1,9 +1,9 @@
-"""Islands of several peers, rule by rule. docs/membership.md."""
+"""Islands of several peers, one rule of docs/membership.md per test."""
 
 from __future__ import annotations
 
 from bench import peer_id
-from shard_bench import Shards
+from shard_bench import ShardBench
 
 from atoll.membership.messages import (
     ChangeKind,
@@ -26,95 +26,90 @@ from atoll.membership.messages import (
 )
 from atoll.membership.op_numbers import first_ops_after_abort
 
-# --- coming ---------------------------------------------------------------------------------------
+# --- joining --------------------------------------------------------------------------------------
 
 
-def test_an_island_comes_in_when_all_its_shards_are_there() -> None:
-    bench = Shards()
-    bench.form_islands("a")
-    bench.come("b0", others="a")
+def test_an_island_joins_when_all_its_shards_are_ready() -> None:
+    bench = ShardBench().form_islands("a")
+    bench.join_shard("b0", others="a")
     bench.beat(1.0, ["a0", "a1", "b0"])
-    assert not bench.heard_by("a0", Fence), "a part of an island blocks nobody"
-    states = {p.info.id: p.state for p in bench.machine.status(bench.now_s).peers}
+    assert not bench.received("a0", Fence), "a part of an island blocks nobody"
+    states = {p.info.id: p.state for p in bench.status().peers}
     assert states[peer_id("b0")] == "registered"
-    bench.come("b1", others="a")
+    bench.join_shard("b1", others="a")
     assert bench.fence("a0") == bench.fence("a1") == Fence(attempt=1, kind=ChangeKind.DRAIN)
 
 
-def test_shards_of_an_island_that_does_not_become_whole_are_told_why() -> None:
-    bench = Shards(shards_timeout_s=3.0)
-    bench.form_islands("a")
-    bench.come("b1", others="a")
+def test_an_incomplete_island_is_expelled_with_the_missing_shards_named() -> None:
+    bench = ShardBench(shards_timeout_s=3.0).form_islands("a")
+    bench.join_shard("b1", others="a")
     bench.beat(2.9, ["a0", "a1", "b1"])
-    assert not bench.heard_by("b1", Expelled)
+    assert not bench.received("b1", Expelled)
     bench.beat(0.2, ["a0", "a1", "b1"])
-    said = bench.expelled("b1")
-    assert said.reason is Departure.INCOMPLETE
-    assert "shards 0 of the 2 of island 'b' have not come within 3 s" in said.message
+    expulsion = bench.expelled("b1")
+    assert expulsion.reason is Departure.INCOMPLETE
+    assert "shards 0 of the 2 of island 'b' have not come within 3 s" in expulsion.message
 
 
-def test_all_islands_have_as_many_shards() -> None:
-    bench = Shards()
-    bench.come("a0")
+def test_all_islands_must_have_the_same_number_of_shards() -> None:
+    bench = ShardBench()
+    bench.join_shard("a0")
     bench.register("b0", island="b", shard=0, shards=3)
     refused = bench.last("b0")
     assert isinstance(refused, Refused)
     assert "this job has 2 shard groups, and island 'b' needs 3" in refused.message
     assert refused.shard_groups == 2
     bench.register("c2", island="c", shard=2, shards=2)
-    assert "no shard 2 of 2" in bench.last("c2").message  # type: ignore[union-attr]
+    assert "no shard 2 of 2" in bench.refusal("c2")
 
 
-def test_how_many_shards_is_open_again_when_nobody_came_of_it() -> None:
-    bench = Shards()
-    bench.come("a0")
-    bench.say("a0", Leave(reason=Departure.FINISHED))
+def test_the_shard_count_resets_if_all_peers_leave_before_the_first_view() -> None:
+    bench = ShardBench()
+    bench.join_shard("a0")
+    bench.send("a0", Leave(reason=Departure.FINISHED))
     bench.register("b0", island="b", shard=0, shards=3)
-    assert not bench.heard_by("b0", Refused)
+    assert not bench.received("b0", Refused)
 
 
 def test_a_shard_is_not_taken_twice() -> None:
-    bench = Shards()
-    bench.come("a0")
+    bench = ShardBench()
+    bench.join_shard("a0")
     bench.register("x0", island="a", shard=0, shards=2)
-    assert "shard 0 of island 'a' is already running" in bench.last("x0").message  # type: ignore[union-attr]
+    assert "shard 0 of island 'a' is already running" in bench.refusal("x0")
 
 
-def test_an_island_that_starts_again_does_not_mix_with_what_is_left_of_it() -> None:
-    bench = Shards()
-    bench.come("a0")
-    bench.hang_up("a0")
+def test_a_restarted_island_does_not_mix_with_its_old_shards() -> None:
+    bench = ShardBench()
+    bench.join_shard("a0")
+    bench.disconnect("a0")
     bench.register("x1", island="a", shard=1, shards=2)
-    assert peer_id("a0") not in {p.info.id for p in bench.machine.status(bench.now_s).peers}
+    assert peer_id("a0") not in {p.info.id for p in bench.status().peers}
     bench.register("x0", island="a", shard=0, shards=2)
     assert bench.machine._state.islands["a"].complete
 
 
-def test_peers_hear_of_their_shard_group_only() -> None:
-    bench = Shards()
-    bench.form_islands("ab")
+def test_peer_lists_contain_only_the_own_shard_group() -> None:
+    bench = ShardBench().form_islands("ab")
     for shard in "01":
-        told = bench.heard_by(f"a{shard}", Peers)[-1]
-        assert isinstance(told, Peers)
-        assert {info.id for info in told.peers} == {peer_id(f"a{shard}"), peer_id(f"b{shard}")}
-        assert told.holders == {peer_id(f"a{shard}")}
+        listed = bench.received(f"a{shard}", Peers)[-1]
+        assert {info.id for info in listed.peers} == {peer_id(f"a{shard}"), peer_id(f"b{shard}")}
+        assert listed.holders == {peer_id(f"a{shard}")}
 
 
 def test_one_missing_link_keeps_an_island_outside() -> None:
-    bench = Shards()
-    bench.form_islands("a")
-    bench.come("b0", others="a")
-    bench.come("b1")
+    bench = ShardBench().form_islands("a")
+    bench.join_shard("b0", others="a")
+    bench.join_shard("b1")
     bench.beat(1.0, ["a0", "a1", "b0", "b1"])
-    assert not bench.heard_by("a0", Fence)
+    assert not bench.received("a0", Fence)
 
 
-def test_enough_islands_are_counted_as_islands() -> None:
-    bench = Shards(min_islands=2)
-    bench.island("a")
+def test_min_islands_counts_islands_and_not_peers() -> None:
+    bench = ShardBench(min_islands=2)
+    bench.join_island("a")
     bench.beat(3.0, ["a0", "a1"])
     assert bench.machine.view.epoch == 0
-    bench.island("b", others="a")
+    bench.join_island("b", others="a")
     bench.beat(0.3, bench.peers("ab"))
     assert bench.machine.view.islands == ("a", "b")
     assert bench.install("b1").view.shard_group(1).ids == (peer_id("a1"), peer_id("b1"))
@@ -124,11 +119,10 @@ def test_enough_islands_are_counted_as_islands() -> None:
 
 
 def test_an_island_holds_the_state_when_all_its_shards_do() -> None:
-    bench = Shards()
-    bench.form_islands("ab")
-    bench.say("b0", Holding())
+    bench = ShardBench().form_islands("ab")
+    bench.send("b0", Holding())
     assert bench.machine.holders == {peer_id("a0"), peer_id("a1")}
-    bench.say("b1", Holding())
+    bench.send("b1", Holding())
     assert bench.machine.holders == {peer_id(name) for name in ("a0", "a1", "b0", "b1")}
 
 
@@ -136,28 +130,25 @@ def test_an_island_holds_the_state_when_all_its_shards_do() -> None:
 
 
 def test_a_lost_shard_takes_its_island_with_it() -> None:
-    bench = Shards()
-    bench.form_islands("abc")
+    bench = ShardBench().form_islands("abc")
     bench.lose("b1", "a1")
-    said = bench.expelled("b0")
-    assert said.reason is Departure.SHARD_LOST
-    assert said.message.startswith(
+    expulsion = bench.expelled("b0")
+    assert expulsion.reason is Departure.SHARD_LOST
+    assert expulsion.message.startswith(
         "shard 1 of this island was lost (crashed): its process has died"
     )
-    for name in bench.peers("ac"):
-        bench.fenced(name, 1)
+    bench.all_fenced(bench.peers("ac"), 1)
     assert bench.machine.view.islands == ("a", "c")
-    assert [e.message for e in bench.told if e.kind == "left"] == [
+    assert [e.message for e in bench.events if e.kind == "left"] == [
         "b left (crashed): shard 1: its process has died, says a on the same machine"
     ]
-    assert bench.machine.status(bench.now_s).departures == {"crashed": 1}
+    assert bench.status().departures == {"crashed": 1}
 
 
-def test_an_first_ops_after_abort_at_the_same_op_in_all_shard_groups() -> None:
-    bench = Shards()
-    bench.form_islands("abc")
+def test_an_abort_starts_at_the_same_op_in_all_shard_groups() -> None:
+    bench = ShardBench().form_islands("abc")
     bench.lose("c0", "a0")
-    # b1 does not hold op 4, so nobody has committed it, whatever shard group 0 holds.
+    # b1 lacks the result of op 4, so no process can have committed it.
     bench.fenced("a0", 1, c0=(5, 5, 4))
     bench.fenced("b0", 1, c0=(5, 5, 4))
     bench.fenced("a1", 1, c0=(5, 5, 4))
@@ -165,13 +156,11 @@ def test_an_first_ops_after_abort_at_the_same_op_in_all_shard_groups() -> None:
     assert [bench.install(name).first_ops for name in bench.peers("ab")] == [{0: 4}] * 4
 
 
-def test_a_second_loss_in_the_middle_begins_again_at_the_fence() -> None:
-    bench = Shards()
-    bench.form_islands("abcd")
+def test_a_second_loss_during_an_abort_restarts_the_fence() -> None:
+    bench = ShardBench().form_islands("abcd")
     bench.lose("d0", "a0")
     first = bench.fence("a0")
-    for name in ("a0", "b0", "a1"):
-        bench.fenced(name, 1, c0=(5, 5, 4))
+    bench.all_fenced(("a0", "b0", "a1"), 1, c0=(5, 5, 4))
     bench.lose("c1", "a1")
     again = bench.fence("a0")
     assert first is not None
@@ -181,18 +170,17 @@ def test_a_second_loss_in_the_middle_begins_again_at_the_fence() -> None:
     bench.fenced("b0", 1, c0=(5, 5, 4))
     bench.fenced("a1", 1, c0=(5, 5, 4))
     late = Fenced(attempt=first.attempt, epoch=1, progress={})
-    bench.say("b1", late)
+    bench.send("b1", late)
     assert bench.machine.view.epoch == 1
     bench.fenced("b1", 1, c0=(5, 4, 4))
     assert bench.machine.view.islands == ("a", "b")
     assert [bench.install(name).first_ops for name in bench.peers("ab")] == [{0: 4}] * 4
 
 
-def test_an_island_goes_when_its_processes_lose_their_link() -> None:
-    bench = Shards()
-    bench.form_islands("ab")
+def test_an_island_is_expelled_when_its_processes_lose_their_link() -> None:
+    bench = ShardBench().form_islands("ab")
     lost = Suspect(peer=peer_id("b1"), reason=Departure.SILENT, message="nothing heard for 5 s")
-    bench.say("b0", lost)
+    bench.send("b0", lost)
     assert bench.expelled("b1").message == (
         "shard 0 of this island lost its link with it: nothing heard for 5 s"
     )
@@ -200,33 +188,30 @@ def test_an_island_goes_when_its_processes_lose_their_link() -> None:
     assert bench.fence("a0") == bench.fence("a1") == Fence(attempt=1, kind=ChangeKind.ABORT)
 
 
-def test_an_island_does_not_come_in_while_its_processes_are_not_linked() -> None:
-    bench = Shards(join_timeout_s=3.0)
-    bench.form_islands("a")
-    bench.island("b", others="a")
+def test_an_island_cannot_join_while_its_processes_are_not_linked() -> None:
+    bench = ShardBench(join_timeout_s=3.0).form_islands("a")
+    bench.join_island("b", others="a")
     for name in ("b0", "b1"):
-        bench.say(name, Linked(peers=frozenset({peer_id(f"a{name[1]}")})))
+        bench.send(name, Linked(peers=frozenset({peer_id(f"a{name[1]}")})))
     bench.beat(2.0, bench.peers("ab"))
     assert bench.machine.view.islands == ("a",)
     bench.beat(1.2, bench.peers("ab"))
     assert "no link with all processes of its own island after 3 s" in bench.expelled("b0").message
 
 
-def test_of_two_that_do_not_reach_each_other_in_one_shard_group_the_younger_island_goes() -> None:
-    bench = Shards(suspicion_settle_s=0.1)
-    bench.form_islands("abc")
+def test_a_missing_link_in_one_shard_group_expels_the_younger_island() -> None:
+    bench = ShardBench(suspicion_settle_s=0.1).form_islands("abc")
     for one, other in (("b1", "c1"), ("c1", "b1")):
-        bench.say(one, Suspect(peer=peer_id(other), reason=Departure.SILENT))
+        bench.send(one, Suspect(peer=peer_id(other), reason=Departure.SILENT))
     bench.beat(0.2, bench.peers("abc"))
     assert bench.expelled("c1").reason is Departure.UNREACHABLE
     assert bench.expelled("c1").message == "no link between it and b"
     assert bench.expelled("c0").reason is Departure.SHARD_LOST
 
 
-def test_a_shard_of_a_lost_island_that_has_not_heard_of_it_is_not_taken_for_a_new_one() -> None:
-    bench = Shards()
-    bench.form_islands("ab")
-    bench.hang_up("b0")
+def test_a_shard_of_a_lost_island_cannot_register_as_a_new_peer() -> None:
+    bench = ShardBench().form_islands("ab")
+    bench.disconnect("b0")
     bench.lose("b1", "a1")
     bench.register("b0", island="b", shard=0, shards=2)
     assert bench.expelled("b0").reason is Departure.SHARD_LOST
@@ -235,30 +220,27 @@ def test_a_shard_of_a_lost_island_that_has_not_heard_of_it_is_not_taken_for_a_ne
 # --- drains ---------------------------------------------------------------------------------------
 
 
-def test_a_drain_is_cut_after_what_any_shard_group_has_started() -> None:
-    bench = Shards()
-    bench.form_islands("ab")
-    bench.island("c", others="ab")
+def test_a_drain_starts_after_the_last_op_that_any_shard_group_started() -> None:
+    bench = ShardBench().form_islands("ab")
+    bench.join_island("c", others="ab")
     bench.fenced("a0", 1, c0=(7, 6, 6))
     bench.fenced("b0", 1, c0=(6, 6, 6))
     bench.fenced("a1", 1, c0=(6, 6, 6), c1=(2, 2, 2))
     bench.fenced("b1", 1, c0=(6, 6, 6))
     assert all(bench.install(name).first_ops == {0: 7, 1: 2} for name in bench.peers("ab"))
-    # Joiners begin when some process has committed what comes before: all are done with it.
-    assert not bench.heard_by("c0", Install)
-    bench.say("b0", Installed(epoch=2))
+    # Joiners install once any member has committed the earlier ops.
+    assert not bench.received("c0", Install)
+    bench.send("b0", Installed(epoch=2))
     assert bench.install("c0").first_ops == bench.install("c1").first_ops == {0: 7, 1: 2}
 
 
-def test_a_newcomer_comes_in_with_the_abort_that_follows_its_drain() -> None:
-    bench = Shards()
-    bench.form_islands("ab")
+def test_a_joiner_stays_in_the_abort_that_follows_its_drain() -> None:
+    bench = ShardBench().form_islands("ab")
     for name in ("b0", "b1"):
-        bench.say(name, Holding())
-    bench.island("c", others="ab")
-    for name in bench.peers("ab"):
-        bench.fenced(name, 1, c0=(7, 6, 6))
-    bench.say("b0", Installed(epoch=2))
+        bench.send(name, Holding())
+    bench.join_island("c", others="ab")
+    bench.all_fenced(bench.peers("ab"), 1, c0=(7, 6, 6))
+    bench.send("b0", Installed(epoch=2))
     bench.lose("a1", "b1")
     bench.fenced("b0", 2, c0=(7, 7, 7))
     bench.fenced("b1", 1, c0=(7, 7, 6))
@@ -268,12 +250,10 @@ def test_a_newcomer_comes_in_with_the_abort_that_follows_its_drain() -> None:
     assert all(bench.install(name).first_ops == {0: 7} for name in bench.peers("bc"))
 
 
-def test_newcomers_begin_where_their_view_does() -> None:
-    bench = Shards()
-    bench.form_islands("a")
-    bench.island("b", others="a")
-    for name in ("a0", "a1"):
-        bench.fenced(name, 1, c0=(3, 3, 3))
+def test_joiners_count_with_the_first_ops_of_their_view() -> None:
+    bench = ShardBench().form_islands("a")
+    bench.join_island("b", others="a")
+    bench.all_fenced(("a0", "a1"), 1, c0=(3, 3, 3))
     issued = bench.machine._state.views.issued
     answers = {
         peer_id("b0"): Fenced(attempt=2, epoch=2, progress={}),
@@ -282,48 +262,43 @@ def test_newcomers_begin_where_their_view_does() -> None:
     assert first_ops_after_abort(answers, issued) == (2, {0: 3})
 
 
-# --- what is seen ---------------------------------------------------------------------------------
+# --- measurements and reports ---------------------------------------------------------------------
 
 
 def test_links_are_measured_shard_group_by_shard_group() -> None:
-    bench = Shards(measure_settle_s=0.1)
-    bench.form_islands("ab")
+    bench = ShardBench(measure_settle_s=0.1).form_islands("ab")
     bench.beat(0.2, bench.peers("ab"))
-    assert all(bench.heard_by(name, Measure) for name in bench.peers("ab"))
+    assert all(bench.received(name, Measure) for name in bench.peers("ab"))
     for shard, rate in (("0", 1e7), ("1", 2e7)):
         for one, other in (("a", "b"), ("b", "a")):
             figures = {peer_id(other + shard): LinkFigures(rate_bytes_per_s=rate, rtt_s=0.02)}
-            bench.say(one + shard, Links(number=1, figures=figures))
-    for name in bench.peers("ab"):
-        bench.fenced(name, 1)
+            bench.send(one + shard, Links(number=1, figures=figures))
+    bench.all_fenced(bench.peers("ab"), 1)
     first, second = (bench.install(name).topology for name in ("a0", "a1"))
     assert first
     assert second
     assert first != second
 
 
-def test_parity_is_a_matter_of_each_shard_group() -> None:
-    bench = Shards()
-    bench.form_islands("ab")
+def test_parity_is_checked_per_shard_group() -> None:
+    bench = ShardBench().form_islands("ab")
     for name in bench.peers("ab"):
-        bench.say(name, Report(round=1, digest=f"of shard {name[1]}", contributed=True))
-    assert bench.machine.status(bench.now_s).parity_failures == 0
-    assert "round 1: loss nan, 2 contributed" in [event.message for event in bench.told]
-    bench.say("a1", Report(round=2, digest="one"))
-    bench.say("b1", Report(round=2, digest="other"))
-    assert bench.machine.status(bench.now_s).parity_failures == 1
+        bench.send(name, Report(round=1, digest=f"of shard {name[1]}", contributed=True))
+    assert bench.status().parity_failures == 0
+    assert "round 1: loss nan, 2 contributed" in [event.message for event in bench.events]
+    bench.send("a1", Report(round=2, digest="one"))
+    bench.send("b1", Report(round=2, digest="other"))
+    assert bench.status().parity_failures == 1
 
 
 def test_a_job_is_complete_when_all_shards_of_the_last_island_have_finished() -> None:
-    bench = Shards()
-    bench.form_islands("a")
+    bench = ShardBench().form_islands("a")
     for name in ("a0", "a1"):
-        bench.say(name, Report(round=1))
-        bench.say(name, Leave(reason=Departure.FINISHED))
-    for name in ("a0", "a1"):
-        bench.fenced(name, 1)
-    bench.say("a0", Installed(epoch=2))
+        bench.send(name, Report(round=1))
+        bench.send(name, Leave(reason=Departure.FINISHED))
+    bench.all_fenced(("a0", "a1"), 1)
+    bench.send("a0", Installed(epoch=2))
     assert not bench.machine._state.job.complete
-    bench.say("a1", Installed(epoch=2))
+    bench.send("a1", Installed(epoch=2))
     bench.register("b0", island="b", shard=0, shards=2)
-    assert "the job is complete" in bench.last("b0").message  # type: ignore[union-attr]
+    assert "the job is complete" in bench.refusal("b0")

@@ -1,4 +1,4 @@
-"""Which newcomers come in together, against the definition."""
+"""Compares `clique`, which picks the joiners that enter together, with its definition."""
 
 from __future__ import annotations
 
@@ -6,35 +6,38 @@ from bench import peer_id
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.membership.islands import reach
+from atoll.membership.islands import islands_are_linked
 from atoll.membership.messages import PeerInfo
 from atoll.membership.next_view import clique
-from atoll.membership.records import Island, Peer
+from atoll.membership.records import IslandRecord, Peer
 from atoll.membership.suspicion import largest_clique
 
 SHARDS = 2
 
 
-def island(number: int, linked: list[int | None]) -> Island:
+def island(number: int, linked: list[int | None]) -> IslandRecord:
     peers = {}
     for shard, bits in enumerate(linked):
-        place = SHARDS * number + shard
+        index = SHARDS * number + shard
         info = PeerInfo(
-            id=peer_id(str(place)), island=str(number), order=place, endpoints=(), shard=shard
+            id=peer_id(str(index)), island=str(number), order=index, endpoints=(), shard=shard
         )
-        peers[shard] = Peer(info=info, stream=1, heard_s=0.0, bit=1 << place, linked=bits)
-    return Island(name=str(number), since_s=0.0, peers=peers, complete=True)
+        peers[shard] = Peer(info=info, stream=1, heard_s=0.0, bit=1 << index, linked=bits)
+    return IslandRecord(name=str(number), since_s=0.0, peers=peers, complete=True)
 
 
 LINKS = st.one_of(st.none(), st.integers(0, 2**12 - 1), st.just(2**12 - 1))
 
 
 @given(st.lists(st.lists(LINKS, min_size=2, max_size=2), max_size=6), st.integers(1, 4))
-def test_the_largest_set_that_all_reach_each_other(
-    links: list[list[int | None]], least: int
-) -> None:
+def test_clique_is_the_largest_fully_linked_set(links: list[list[int | None]], least: int) -> None:
     islands = [island(number, linked) for number, linked in enumerate(links)]
     count = len(islands)
-    apart = [(i, j) for j in range(count) for i in range(j) if not reach(islands[i], islands[j])]
-    right = [islands[rank] for rank in largest_clique(count, apart)]
-    assert clique(islands, least) == (right if len(right) >= least else [])
+    severed = [
+        (i, j)
+        for j in range(count)
+        for i in range(j)
+        if not islands_are_linked(islands[i], islands[j])
+    ]
+    expected = [islands[rank] for rank in largest_clique(count, severed)]
+    assert clique(islands, least) == (expected if len(expected) >= least else [])

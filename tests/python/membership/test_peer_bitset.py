@@ -1,18 +1,18 @@
-"""Peers as bits: the same answers as sets give."""
+"""`PeerBitset` behaves like a set of peers."""
 
 from __future__ import annotations
 
 import random
 
 from atoll.membership.messages import PeerId
-from atoll.membership.peer_bitset import PeerBitset, each
+from atoll.membership.peer_bitset import PeerBitset, iter_bits
 
 
 def _peer(number: int) -> PeerId:
     return number.to_bytes(16, "big")
 
 
-def test_bits_are_those_of_the_admitted() -> None:
+def test_bits_match_the_admitted_peers() -> None:
     peer_bitset = PeerBitset()
     bits = {number: peer_bitset.admit(_peer(number)) for number in range(300)}
     assert len(set(bits.values())) == 300
@@ -20,15 +20,15 @@ def test_bits_are_those_of_the_admitted() -> None:
     for size in (0, 1, 10, 63, 64, 65, 300):
         chosen = chance.sample(range(300), size)
         together = peer_bitset.bits([_peer(number) for number in chosen])
-        assert set(each(together)) == {bits[number] for number in chosen}
+        assert set(iter_bits(together)) == {bits[number] for number in chosen}
     assert peer_bitset.bits([_peer(999)]) == 0
 
 
-def test_a_bit_is_given_to_another_when_nobody_speaks_of_it_any_more() -> None:
+def test_a_bit_is_reused_only_when_no_bitset_refers_to_it() -> None:
     peer_bitset = PeerBitset()
     a, b, c = (peer_bitset.admit(_peer(number)) for number in range(3))
     peer_bitset.forget({_peer(0)}, [a | b])
-    assert peer_bitset.admit(_peer(1)) == b  # somebody says it is linked with it
+    assert peer_bitset.admit(_peer(1)) == b  # still referenced
     assert peer_bitset.admit(_peer(7)) == c
     assert len(peer_bitset) == 3
 

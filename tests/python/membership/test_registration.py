@@ -1,4 +1,4 @@
-"""How peers come to the coordinator: welcome, refusal, reconnection."""
+"""Registration at the coordinator: welcome, refusal and reconnection."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from bench import Bench, peer_id
 
 from atoll.membership.messages import (
     Departure,
-    Installed,
     Leave,
     Ready,
     Refused,
@@ -26,62 +25,55 @@ from atoll.membership.messages import (
         ({"installed_epoch": 7}, "without its store"),
     ],
 )
-def test_a_stranger_is_refused_with_the_reason(changes: dict[str, object], part: str) -> None:
+def test_an_incompatible_peer_is_refused_with_the_reason(
+    changes: dict[str, object], part: str
+) -> None:
     bench = Bench()
     bench.register("a", **changes)
-    refused = bench.last("a")
-    assert isinstance(refused, Refused)
-    assert part in refused.message
+    assert part in bench.refusal("a")
     assert bench.streams["a"] in bench.closed
 
 
-def test_the_first_word_must_be_register() -> None:
+def test_the_first_message_must_be_register() -> None:
     bench = Bench()
-    bench.say("a", Ready())
+    bench.send("a", Ready())
     assert isinstance(bench.last("a"), Refused)
 
 
-def test_a_running_island_is_not_replaced_but_a_dead_one_at_once() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_only_a_dead_islands_name_can_be_taken_over() -> None:
+    bench = Bench().form("ab")
     bench.register("c", island="b")
-    refused = bench.last("c")
-    assert isinstance(refused, Refused)
-    assert "already running" in refused.message
-    bench.hang_up("b")
+    assert "already running" in bench.refusal("c")
+    bench.disconnect("b")
     bench.register("d", island="b")
     assert isinstance(bench.last("d"), Welcome)
-    assert bench.told[-1].departure is Departure.CRASHED
+    assert bench.events[-1].departure is Departure.CRASHED
 
 
 def test_a_copied_process_is_refused() -> None:
     bench = Bench()
     bench.register("a")
     bench.register("b", peer=peer_id("a"), island="a")
-    refused = bench.last("b")
-    assert isinstance(refused, Refused)
-    assert "draw its own" in refused.message
+    assert "draw its own" in bench.refusal("b")
 
 
-def test_a_member_that_noticed_a_dead_path_first_takes_over_its_stream() -> None:
-    bench = Bench()
-    bench.form("ab")
+def test_a_reconnect_replaces_a_stream_that_still_looks_alive() -> None:
+    bench = Bench().form("ab")
     old = bench.streams.pop("b")
     bench.register("b", installed_epoch=1)
     assert old in bench.closed
-    assert bench.heard_by("b", Welcome)
+    assert bench.received("b", Welcome)
     bench.link("ab")
     bench.wait(3.0, beating="ab")
     assert bench.members() == "ab"
 
 
 def test_a_newcomer_that_was_lost_may_come_back_while_an_abort_is_under_way() -> None:
-    bench = Bench()
-    bench.form("ac")
+    bench = Bench().form("ac")
     bench.join("b", "ac")
     bench.fenced("a", 1, c0=(5, 4, 4))
     bench.fenced("c", 1, c0=(4, 4, 4))
-    bench.say("c", Suspect(peer=peer_id("b"), reason=Departure.CRASHED, certain=True))
+    bench.send("c", Suspect(peer=peer_id("b"), reason=Departure.CRASHED, certain=True))
     bench.fenced("a", 1, c0=(5, 4, 4))
     bench.streams.pop("b")
     bench.join("b", "ac")
@@ -93,22 +85,19 @@ def test_registering_twice_is_a_breach_of_protocol() -> None:
     bench = Bench()
     bench.register("a")
     bench.register("a")
-    assert bench.told[-1].departure is Departure.PROTOCOL
+    assert bench.events[-1].departure is Departure.PROTOCOL
 
 
 def finish_all(bench: Bench, names: str) -> None:
     for name in names:
-        bench.say(name, Leave(reason=Departure.FINISHED))
-    for name in names:
-        bench.fenced(name, 1)
-    for name in names:
-        bench.say(name, Installed(epoch=2))
+        bench.send(name, Leave(reason=Departure.FINISHED))
+    bench.all_fenced(names, 1)
+    bench.all_installed(names, 2)
 
 
-def test_a_complete_job_takes_nobody_in_who_would_begin_it_anew() -> None:
-    bench = Bench()
-    bench.form("ab")
-    bench.say("a", Report(round=3))
+def test_a_complete_job_refuses_newcomers() -> None:
+    bench = Bench().form("ab")
+    bench.send("a", Report(round=3))
     bench.register("late")
     finish_all(bench, "ab")
     assert isinstance(bench.last("late"), StopNotice)
@@ -116,14 +105,11 @@ def test_a_complete_job_takes_nobody_in_who_would_begin_it_anew() -> None:
     again = Bench(snapshot=bench.saved)
     for job in (bench, again):
         job.register("new")
-        refused = job.last("new")
-        assert isinstance(refused, Refused)
-        assert "the job is complete" in refused.message
+        assert "the job is complete" in job.refusal("new")
 
 
 def test_a_job_that_has_not_trained_is_not_complete() -> None:
-    bench = Bench()
-    bench.form("ab")
+    bench = Bench().form("ab")
     finish_all(bench, "ab")
     bench.register("new")
     assert isinstance(bench.last("new"), Welcome)

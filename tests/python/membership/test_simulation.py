@@ -1,4 +1,4 @@
-"""The simulation, and that it can fail: one test finds no violation, the others must find one."""
+"""The seeded simulation finds no violation in the real machines, and catches every mutation."""
 
 from __future__ import annotations
 
@@ -13,34 +13,43 @@ from atoll.sim.run import simulate
 
 SEEDS = 300  # `make simulate` runs 10,000.
 BLOCK = 50
-FOUND = [
-    30212,  # a shard that had not heard of its island's end came again, and was taken for a member
-    30525,  # a shard that had to leave with its island went first, and its reason counted
-    70167,  # a newcomer that was lost, and came back as it is, was taken for a leaver
-    1890,  # a member froze by itself in a view that the dead one was not in
-    2507,  # it was linked with a peer that the coordinator, started again, did not know yet
-    32947,  # a shard alone in its shard group was gone before it was asked how far it had come
+REGRESSION_SEEDS = [
+    30212,  # a shard that had missed its island's end reconnected and was taken for a member
+    30525,  # a shard that only followed its island departed first, and its reason was reported
+    70167,  # a lost joiner returned under the same id and was taken for a leaver
+    1890,  # a member fenced itself in a view that did not include the dead peer
+    2507,  # a member was linked with a peer that the restarted coordinator did not know yet
+    32947,  # the only member of a shard group departed before it was fenced
 ]
 STORE_LOST = 261
 MUTANT_SEEDS = 1_500
-BEGIN = {
+FIRST_SEEDS = {
+    "the_fence_is_skipped": 22,
+    "an_op_commits_on_the_first_done": 4,
+    "an_epoch_is_used_again": 22,
+    "an_abort_starts_at_the_largest_done": 39,
+    "a_drain_starts_at_the_smallest_started": 22,
+    "one_answer_is_enough": 39,
+    "a_shard_group_decides_alone": 31,
+    "done_is_sent_before_the_island_agrees": 4,
+    "an_island_stays_when_its_processes_lose_each_other": 20,
     "a_deposed_leader_writes": 5,
     "a_write_that_failed_does_not_matter": 17,
     "a_survivor_of_an_older_view_counts_with_its_own_done": 253,
-    "nobody_freezes": 17,
+    "an_abort_freezes_no_member": 17,
     "joiners_need_no_links": 7,
     "members_need_no_links": 57,
-    "joiners_install_at_once": 88,
-    "leavers_keep_step": 20,
+    "joiners_install_immediately": 88,
+    "leavers_are_never_behind": 20,
     "a_restart_forgets_the_change": 30,
     "links_end_when_a_peer_is_not_listed": 3_073,
     "a_drain_does_not_wait_for_the_one_before": 121,
-    "a_fence_is_obeyed_whenever_it_comes": 18,
+    "a_duplicate_fence_is_obeyed": 18,
     "an_abort_asks_one_shard_group": 16,
     "only_links_of_the_first_shard_group_count": 1_895,
     "one_shard_that_holds_the_state_is_enough": 9,
 }
-"""The search for a bug begins at the seed that last found it. `pytest -rP` shows new ones."""
+"""Each search starts at a seed known to catch the mutation. `pytest -rP` prints new ones."""
 
 
 @pytest.mark.simulation
@@ -51,17 +60,17 @@ def test_every_seed_keeps_the_invariants(first: int) -> None:
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize("seed", FOUND)
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_a_seed_that_once_found_a_bug_finds_none(seed: int) -> None:
     simulate(seed)
 
 
 @pytest.mark.simulation
-def test_a_job_begins_anew_when_the_coordinator_has_lost_its_disk() -> None:
+def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk() -> None:
     trace: list[str] = []
-    found = simulate(STORE_LOST, trace=trace.append)
-    assert found.lost_stores == 1
-    assert found.commits > 0, "of the new job"
+    summary = simulate(STORE_LOST, trace=trace.append)
+    assert summary.lost_stores == 1
+    assert summary.commits > 0, "of the new job"
     lost = next(n for n, line in enumerate(trace) if "the store is lost" in line)
     assert any("knows nothing" in line for line in trace[lost:]), "the old islands are turned away"
 
@@ -77,9 +86,11 @@ def test_a_seed_replays_exactly() -> None:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("mutation", ALL + SHARDS, ids=lambda mutation: mutation.__name__)
-def test_a_bug_is_found(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulation_catches_a_mutation(
+    mutation: Mutation, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mutation(monkeypatch)
-    first = BEGIN.get(mutation.__name__, 0)
+    first = FIRST_SEEDS.get(mutation.__name__, 0)
     for seed in range(first, first + MUTANT_SEEDS):
         try:
             simulate(seed)
@@ -92,21 +103,21 @@ def test_a_bug_is_found(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 RULES = {
-    "an_attempt_is_like_the_other": (
+    "attempts_are_not_numbered": (
         test_coordinator.test_an_abort_supersedes_a_drain_and_late_answers_do_not_count
     ),
-    "whatever_was_fetched_is_the_state": (
-        test_coordinator.test_what_was_fetched_before_the_state_was_lost_does_not_count
+    "a_stale_state_counts_as_held": (
+        test_coordinator.test_a_state_fetched_before_the_state_was_lost_does_not_count
     ),
-    "who_froze_unasked_is_frozen_in_any_view": (
-        test_unasked.test_who_froze_unasked_is_asked_while_a_view_is_under_way_to_it
+    "an_unasked_answer_counts_in_any_view": (
+        test_unasked.test_an_unasked_answer_does_not_count_while_a_view_is_in_flight
     ),
     "a_deposed_leader_answers_without_asking": test_leaders.deposed_leader_answers,
 }
 
 
 @pytest.mark.parametrize("mutation", RARE, ids=lambda mutation: mutation.__name__)
-def test_a_bug_that_is_too_rare_for_that_is_found_by_a_rule(
+def test_a_unit_test_catches_a_rare_mutation(
     mutation: Mutation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutation(monkeypatch)

@@ -1,4 +1,4 @@
-"""Who is kept when some cannot reach each other: the fast function against its dumb twin."""
+"""Compares `largest_clique` with a brute-force search."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from atoll.membership.suspicion import EXACT_LIMIT, largest_clique
 
 
 def brute_force(count: int, severed: set[tuple[int, int]]) -> tuple[int, ...]:
-    """Largest first, older first: the first set without a severed pair."""
-    apart = {frozenset(pair) for pair in severed}
+    """Returns the first set without a severed pair, trying larger and older sets first."""
+    unlinked = {frozenset(pair) for pair in severed}
     for size in range(count, 0, -1):
         for chosen in combinations(range(count), size):
-            if not any(frozenset(pair) in apart for pair in combinations(chosen, 2)):
+            if not any(frozenset(pair) in unlinked for pair in combinations(chosen, 2)):
                 return chosen
     return ()
 
 
-def graphs(most: int) -> st.SearchStrategy[tuple[int, set[tuple[int, int]]]]:
-    return st.integers(0, most).flatmap(
+def graphs(max_count: int) -> st.SearchStrategy[tuple[int, set[tuple[int, int]]]]:
+    return st.integers(0, max_count).flatmap(
         lambda count: st.tuples(
             st.just(count),
             st.sets(st.sampled_from(list(combinations(range(count), 2))))
@@ -32,7 +32,7 @@ def graphs(most: int) -> st.SearchStrategy[tuple[int, set[tuple[int, int]]]]:
 
 
 @given(graphs(8))
-def test_the_largest_set_is_found_and_the_older_one_of_two(
+def test_the_largest_set_wins_and_the_older_on_a_tie(
     graph: tuple[int, set[tuple[int, int]]],
 ) -> None:
     count, severed = graph
@@ -40,15 +40,15 @@ def test_the_largest_set_is_found_and_the_older_one_of_two(
 
 
 @given(graphs(40))
-def test_any_number_gives_a_set_that_cannot_be_extended(
+def test_the_result_is_maximal_for_any_size(
     graph: tuple[int, set[tuple[int, int]]],
 ) -> None:
     count, severed = graph
     kept = largest_clique(count, severed)
-    apart = {frozenset(pair) for pair in severed}
-    assert not any(frozenset(pair) in apart for pair in combinations(kept, 2))
+    unlinked = {frozenset(pair) for pair in severed}
+    assert not any(frozenset(pair) in unlinked for pair in combinations(kept, 2))
     for rank in set(range(count)) - set(kept):
-        assert any(frozenset((rank, other)) in apart for other in kept)
+        assert any(frozenset((rank, other)) in unlinked for other in kept)
 
 
 def test_direction_and_repetition_do_not_matter() -> None:

@@ -1,4 +1,4 @@
-"""Who measures whom when, and the bytes that come of it."""
+"""The probe schedule and the encoding of link figures."""
 
 from __future__ import annotations
 
@@ -9,7 +9,13 @@ import pytest
 
 from atoll import _core
 from atoll.membership.messages import LinkFigures, PeerId
-from atoll.membership.topology import MAX_MEMBERS, encode, is_news, partner, slots
+from atoll.membership.topology import (
+    MAX_MEMBERS,
+    differs_significantly,
+    encode,
+    partner,
+    window_count,
+)
 
 Figures = dict[tuple[PeerId, PeerId], LinkFigures]
 
@@ -25,7 +31,7 @@ def ids(count: int) -> list[PeerId]:
 def all_links(members: list[PeerId], seed: int) -> Figures:
     draw = random.Random(seed)
     pairs = itertools.permutations(members, 2)
-    # Each a third of the one before: none is like another.
+    # Each rate is a third of the previous one, so that none are merged as similar.
     rates = [1e9 / 3**index for index, _ in enumerate(itertools.permutations(members, 2))]
     draw.shuffle(rates)
     return {
@@ -34,26 +40,26 @@ def all_links(members: list[PeerId], seed: int) -> Figures:
 
 
 @pytest.mark.parametrize("members", range(2, 20))
-def test_everybody_meets_everybody_once_and_never_two_at_a_time(members: int) -> None:
+def test_every_pair_meets_once_and_no_member_twice_in_a_window(members: int) -> None:
     met: list[frozenset[int]] = []
-    for slot in range(slots(members)):
+    for window in range(window_count(members)):
         for rank in range(members):
-            other = partner(members, slot, rank)
+            other = partner(members, window, rank)
             if other is None:
                 continue
             assert other != rank
-            assert partner(members, slot, other) == rank
+            assert partner(members, window, other) == rank
             if rank < other:
                 met.append(frozenset((rank, other)))
     assert len(met) == len(set(met)) == members * (members - 1) // 2
 
 
-def test_a_job_of_one_needs_no_slot() -> None:
-    assert slots(1) == 0
+def test_a_job_of_one_needs_no_window() -> None:
+    assert window_count(1) == 0
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
-def test_the_core_reads_what_is_written_here(count: int) -> None:
+def test_the_core_decodes_the_topology(count: int) -> None:
     members = ids(count)
     figures = all_links(members, seed=count)
     topology = _core.Topology(encode(members, figures))
@@ -66,7 +72,7 @@ def test_the_core_reads_what_is_written_here(count: int) -> None:
         assert rtt_s == pytest.approx(figures[one, other].rtt_s, abs=6e-7)
 
 
-def test_a_member_sends_and_receives_what_its_fastest_link_does() -> None:
+def test_a_members_rates_are_those_of_its_fastest_links() -> None:
     a, _, c = members = ids(3)
     figures = all_links(members, seed=1)
     figures[a, c] = link(5e9, 0.01)
@@ -78,7 +84,7 @@ def test_a_member_sends_and_receives_what_its_fastest_link_does() -> None:
     assert words[1] < 1_000_001
 
 
-def test_what_was_not_measured_is_like_the_way_back_or_like_the_others() -> None:
+def test_an_unmeasured_link_gets_the_reverse_figures_or_the_medians() -> None:
     a, b, c = members = ids(3)
     figures = {(a, b): link(1e6, 0.01), (b, a): link(2e6, 0.02), (a, c): link(9e6, 0.09)}
     topology = _core.Topology(encode(members, figures))
@@ -86,7 +92,7 @@ def test_what_was_not_measured_is_like_the_way_back_or_like_the_others() -> None
     assert topology.link(1, 2) == pytest.approx((2e6, 0.02))  # the medians
 
 
-def test_rates_that_are_alike_are_taken_to_be_equal() -> None:
+def test_similar_rates_are_merged() -> None:
     a, b, c = members = ids(3)
     rates = {(a, b): 200e6, (b, a): 130e6, (b, c): 150e6, (c, b): 190e6, (a, c): 40e6, (c, a): 30e6}
     figures = {pair: link(rate, 0.08) for pair, rate in rates.items()}
@@ -96,7 +102,7 @@ def test_rates_that_are_alike_are_taken_to_be_equal() -> None:
     assert topology.part_weights == [21846, 21845, 21845]
 
 
-def test_nothing_is_said_when_nothing_is_known_or_there_are_too_many() -> None:
+def test_the_topology_is_empty_without_figures_or_with_too_many_members() -> None:
     members = ids(3)
     assert encode(members, {}) == b""
     stranger = b"s" * 16
@@ -106,7 +112,7 @@ def test_nothing_is_said_when_nothing_is_known_or_there_are_too_many() -> None:
     assert encode(crowd, {(crowd[0], crowd[1]): link(1e6, 0.1)}) == b""
 
 
-def test_figures_out_of_range_are_said_as_the_nearest_that_can_be() -> None:
+def test_figures_out_of_range_are_clamped() -> None:
     members = ids(2)
     figures = {(members[0], members[1]): link(1e30, 1e-12)}
     assert _core.Topology(encode(members, figures)).link(0, 1) == pytest.approx(
@@ -114,24 +120,26 @@ def test_figures_out_of_range_are_said_as_the_nearest_that_can_be() -> None:
     )
 
 
-def test_only_what_differs_much_is_news() -> None:
+def test_only_large_differences_are_significant() -> None:
     members = ids(3)
     figures = all_links(members, seed=2)
     old = encode(members, figures)
     pair = (members[0], members[1])
-    was = figures[pair]
+    original = figures[pair]
 
     def news(rate: float, rtt_s: float) -> bool:
         changed = figures | {pair: link(rate, rtt_s)}
-        return is_news(old, encode(members, changed))
+        return differs_significantly(old, encode(members, changed))
 
-    assert is_news(b"", old)
-    assert not is_news(old, b"")
-    assert not is_news(old, old)
-    assert not news(was.rate_bytes_per_s * 1.2, was.rtt_s * 1.2)
-    assert news(was.rate_bytes_per_s * 1.4, was.rtt_s)
-    assert news(was.rate_bytes_per_s / 1.4, was.rtt_s)
-    assert news(was.rate_bytes_per_s, was.rtt_s * 1.6 + 0.002)
-    short = figures | {pair: link(was.rate_bytes_per_s, 1e-4)}
-    longer = figures | {pair: link(was.rate_bytes_per_s, 1e-3)}
-    assert not is_news(encode(members, short), encode(members, longer))  # less than 2 ms
+    assert differs_significantly(b"", old)
+    assert not differs_significantly(old, b"")
+    assert not differs_significantly(old, old)
+    assert not news(original.rate_bytes_per_s * 1.2, original.rtt_s * 1.2)
+    assert news(original.rate_bytes_per_s * 1.4, original.rtt_s)
+    assert news(original.rate_bytes_per_s / 1.4, original.rtt_s)
+    assert news(original.rate_bytes_per_s, original.rtt_s * 1.6 + 0.002)
+    short = figures | {pair: link(original.rate_bytes_per_s, 1e-4)}
+    longer = figures | {pair: link(original.rate_bytes_per_s, 1e-3)}
+    assert not differs_significantly(
+        encode(members, short), encode(members, longer)
+    )  # less than 2 ms

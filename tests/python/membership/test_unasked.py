@@ -1,4 +1,4 @@
-"""Members that freeze unasked, as the coordinator sees them."""
+"""How the coordinator treats members that fence themselves after a confirmed death."""
 
 from __future__ import annotations
 
@@ -11,60 +11,53 @@ from atoll.membership.messages import (
     Departure,
     Fence,
     Fenced,
-    Installed,
     Leave,
     Suspect,
 )
 
 
-def test_who_froze_unasked_has_answered_already() -> None:
-    bench = Bench()
-    bench.form("abc")
+def test_an_unasked_answer_counts_for_the_abort() -> None:
+    bench = Bench().form("abc")
     for name in "ab":
-        bench.say(name, Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
+        bench.send(name, Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
     bench.fenced("a", 1, unasked=True, c0=(3, 3, 2))
     bench.fenced("b", 1, unasked=True, c0=(3, 2, 2))
     assert bench.install("b").first_ops == {0: 2}
     assert bench.members() == "ab"
-    bench.fenced("a", 1, c0=(3, 3, 2))  # the fence that had been sent meanwhile
+    bench.fenced("a", 1, c0=(3, 3, 2))  # answers the fence that was sent meanwhile
     assert bench.machine.view.epoch == 2
 
 
-def test_who_tells_of_a_death_and_how_far_it_has_come_is_not_asked() -> None:
-    bench = Bench()
-    bench.form("abc")
+def test_a_witness_that_sends_its_counters_gets_no_fence() -> None:
+    bench = Bench().form("abc")
     death = Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True)
     progress = {0: Counters(started=3, done=2, committed=2)}
     frozen = Fenced(attempt=UNASKED, epoch=1, progress=progress)
-    bench.say_in_one_breath("a", death, frozen)
+    bench.send_batch("a", death, frozen)
     assert bench.fence("a") is None
     assert bench.fence("b") == Fence(attempt=1, kind=ChangeKind.ABORT)
-    bench.say_in_one_breath("b", death, frozen)
+    bench.send_batch("b", death, frozen)
     assert bench.members() == "ab"
     assert bench.install("a").first_ops == {0: 2}
 
 
-def test_who_froze_unasked_in_the_view_before_is_asked() -> None:
-    bench = Bench()
-    bench.form("abcd")
+def test_an_unasked_answer_from_an_earlier_view_does_not_count() -> None:
+    bench = Bench().form("abcd")
     frozen = Fenced(attempt=UNASKED, epoch=1, progress={})
     for name in "abc":
         death = Suspect(peer=peer_id("d"), reason=Departure.CRASHED, certain=True)
-        bench.say_in_one_breath(name, death, frozen)
-    for name in "abc":
-        bench.say(name, Installed(epoch=2))
-    bench.say("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
+        bench.send_batch(name, death, frozen)
+    bench.all_installed("abc", 2)
+    bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
     assert bench.fence("a") == bench.fence("b") == Fence(attempt=2, kind=ChangeKind.ABORT)
 
 
-def test_who_froze_unasked_is_asked_while_a_view_is_under_way_to_it() -> None:
-    bench = Bench()
-    bench.form("abc")
-    bench.say("b", Leave(reason=Departure.FINISHED))
-    for name in "abc":
-        bench.fenced(name, 1, c0=(3, 3, 3))
+def test_an_unasked_answer_does_not_count_while_a_view_is_in_flight() -> None:
+    bench = Bench().form("abc")
+    bench.send("b", Leave(reason=Departure.FINISHED))
+    bench.all_fenced("abc", 1, c0=(3, 3, 3))
     assert bench.members() == "ac"
-    bench.say("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
+    bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
     bench.fenced("a", 1, unasked=True, c0=(3, 3, 3))  # it may have installed view 2 since
     bench.fenced("b", 1, c0=(3, 3, 3))
     assert bench.machine.view.epoch == 2

@@ -1,4 +1,4 @@
-"""Real coordinators of one job, in processes of their own, and a real etcd for them."""
+"""Runs several coordinators of one job as real processes, and a real etcd for them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import grpc
+import pytest
 
 import forked
 from atoll.pb import control_pb2 as pb
@@ -18,11 +19,16 @@ from atoll.pb import control_pb2_grpc
 from launched import until
 from ports import free_port
 
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
+
+needs_etcd = pytest.mark.skipif(
+    shutil.which("etcd") is None,
+    reason="NOT TESTED: high availability needs `etcd`; on Debian: apt-get install etcd-server",
+)
 
 
 class Etcd:
-    """One or more members, whose data outlive their processes."""
+    """An etcd cluster whose members keep their data across kills."""
 
     def __init__(
         self,
@@ -31,7 +37,7 @@ class Etcd:
         tls: Sequence[str | Path] = (),
         options: Sequence[str] = (),
     ) -> None:
-        """`tls`: etcd's own options for its clients' connections."""
+        """Starts all members. `tls` holds etcd's flags for client connections."""
         self._folder = folder
         self._options = options
         self._tls = tuple(map(str, tls))
@@ -39,16 +45,12 @@ class Etcd:
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * members
         self.start()
 
-    @staticmethod
-    def installed() -> bool:
-        return shutil.which("etcd") is not None
-
     @property
     def addresses(self) -> str:
         return ",".join(f"127.0.0.1:{client}" for client, _ in self._ports)
 
     def start(self) -> None:
-        """All that do not run. Returns when they listen, which they do when a majority runs."""
+        """Starts the stopped members and waits until they listen, which needs a majority."""
         missing = [n for n, process in enumerate(self._processes) if process is None]
         for number in missing:
             self._launch(number)
@@ -88,8 +90,8 @@ class Etcd:
             self._processes[number] = subprocess.Popen(command, stdout=log, stderr=log)
 
     def _wait(self, number: int) -> None:
-        end = time.monotonic() + PATIENCE_S
-        while time.monotonic() < end:
+        deadline = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < deadline:
             process = self._processes[number]
             if process is None or process.poll() is not None:
                 raise RuntimeError((self._folder / f"etcd-{number}.log").read_text()[-2000:])
@@ -114,8 +116,8 @@ class Cluster:
         return ",".join(f"127.0.0.1:{port}" for port in self.ports)
 
     def start(self, number: int) -> None:
-        """Returns when it listens."""
-        began = len(self.log(number))
+        """Starts a coordinator and waits until it listens."""
+        log_start = len(self.log(number))
         words = [
             *("-m", "atoll.coordinator", "--job", "reef", "--min-islands", self._min_islands),
             *("--listen", f"127.0.0.1:{self.ports[number]}", "--store", self._store),
@@ -124,7 +126,7 @@ class Cluster:
         self.processes[number] = forked.start(
             words, log=self._log(number), imported=forked.COMMANDS
         )
-        self.wait(lambda: "listening" in self.log(number)[began:], f"{number} to listen")
+        self.wait(lambda: "listening" in self.log(number)[log_start:], f"{number} to listen")
 
     def start_all(self) -> None:
         for number in range(len(self.ports)):
@@ -136,8 +138,7 @@ class Cluster:
             process.kill()
             process.wait()
 
-    def stop(self, number: int, how: signal.Signals) -> None:
-        """SIGSTOP and SIGCONT."""
+    def send_signal(self, number: int, how: signal.Signals) -> None:
         process = self.processes[number]
         assert process is not None
         process.send_signal(how)
@@ -165,7 +166,7 @@ class Cluster:
                 return None
 
     def leader(self) -> int | None:
-        """Who says of itself that it leads."""
+        """Returns the coordinator that reports itself as the leader, if any."""
         for number, process in enumerate(self.processes):
             if process is not None:
                 status = self.status(number)
@@ -174,16 +175,10 @@ class Cluster:
         return None
 
     def wait_leader(self, *, other_than: int | None = None) -> int:
-        found: list[int] = []
+        def new_leaders() -> set[int]:
+            return {self.leader()} - {None, other_than}
 
-        def found_one() -> bool:
-            leader = self.leader()
-            if leader is not None and leader != other_than:
-                found.append(leader)
-            return bool(found)
-
-        self.wait(found_one, "a leader")
-        return found[0]
+        return until(new_leaders, "a leader", TIMEOUT_S).pop()
 
     def wait(self, happened: Callable[[], object], what: str) -> None:
-        until(happened, what, PATIENCE_S)
+        until(happened, what, TIMEOUT_S)

@@ -1,21 +1,20 @@
-"""Kills the coordinator of a real job, again and again, and checks that nothing is lost by it.
+"""Repeatedly kills the coordinator of a real job and checks that nothing is lost.
 
     PYTHONPATH=tests/python python tests/python/processes/coordinator_kills.py --kills 20 --seed 1
 
-The job's islands run `worker.py` under a launcher. The coordinator is killed at random: out of the
-blue, just after it has said what it did (a view, a join), in the middle of the change of view that
-a killed island causes, while an island joins. With SQLite the same one is started again; with etcd
-another one leads, and the killed one comes back as a standby; some are not killed but stopped, in
-the middle of whatever they do, and wake when another one leads and has changed the view.
+The islands run `worker.py` under a launcher. The coordinator is killed while idle, just after it
+logs a view or a join, during the view change after an island is killed, or while an island joins.
+With SQLite the same coordinator is restarted. With etcd a standby takes over and the killed one
+returns as a standby; some leaders are instead stopped, and woken after their successor has changed
+the view.
 
-Checked: rounds commit while there is no coordinator; no island is lost that was not killed; at the
-end the journals of all islands agree on every round, bit for bit, and show every sample used
-exactly once.
+Rounds must commit while there is no coordinator, and no island may be lost unless it was killed. At
+the end the journals of all islands must agree on every round, bit for bit, and show every sample
+used exactly once.
 """
 
 from __future__ import annotations
 
-import argparse
 import random
 import signal
 import subprocess
@@ -27,19 +26,26 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster import Cluster, Etcd
-from kill_rounds import ROUND_DEADLINE_S, _last_round, _newest_rounds, _up_to_date, audit_passes
+from kill_rounds import (
+    ROUND_DEADLINE_S,
+    audit_passes,
+    last_round,
+    newest_rounds,
+    options_parser,
+    up_to_date,
+)
 
 from atoll_launcher.exit_codes import CANNOT_JOIN
 from launched import Job
 
 HERE = Path(__file__).parent
 END_S = 90.0
-KINDS = ("blue", "after a line", "island lost", "island joins")
+KINDS = ("idle", "after a line", "island lost", "island joins")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """A job whose coordinator is to be killed. `store`: sqlite or etcd."""
+    """The job and its kills. `store` is sqlite or etcd."""
 
     islands: int = 3
     kills: int = 8
@@ -53,7 +59,7 @@ class Options:
 
 @dataclass(slots=True)
 class Outcome:
-    """`kills`: by kind. `idle_rounds`: committed while there was no coordinator."""
+    """`kills` counts by kind; `idle_rounds` counts rounds committed without a coordinator."""
 
     kills: dict[str, int] = field(default_factory=dict)
     idle_rounds: int = 0
@@ -61,12 +67,12 @@ class Outcome:
     problems: list[str] = field(default_factory=list)
 
 
-class Story:
-    """One job, from its beginning to its end."""
+class KillRun:
+    """One job with its coordinators and launchers."""
 
     def __init__(self, options: Options, folder: Path) -> None:
         self.options, self.folder = options, folder
-        self.chance = random.Random(options.seed)
+        self.rng = random.Random(options.seed)
         self.outcome = Outcome()
         self.etcd = Etcd(folder) if options.store == "etcd" else None
         store = f"etcd://{self.etcd.addresses}/kills" if self.etcd else f"sqlite:{folder}/job.db"
@@ -74,7 +80,7 @@ class Story:
         self.cluster = Cluster(folder, store, count=count, min_islands=options.islands)
         self.launchers: list[Job] = []
         self.launches = 0
-        self.shot = 0  # islands killed on purpose
+        self.islands_killed = 0
         self.joined = 0
 
     def run(self) -> Outcome:
@@ -85,15 +91,15 @@ class Story:
             kinds: list[str] = []
             for _ in range(self.options.kills):
                 every = (*KINDS, "stopped") if self.etcd else KINDS
-                kinds = kinds or self.chance.sample(every, len(every))  # each of them soon
+                kinds = kinds or self.rng.sample(every, len(every))  # every kind in turn
                 if self.launchers[0].process.poll() is not None:
                     self.outcome.problems.append("the job was over before all kills")
                     break
-                self._strike(kinds.pop())
-            later, count = _last_round(self.folder) + 3, self.options.islands + self.joined
-            self._wait(lambda: len(_up_to_date(self.folder, later)) >= count, "all to train")
-            later = _last_round(self.folder)
-            self._wait(lambda: self._launchers_know(later), "the launchers to connect again")
+                self._kill_leader(kinds.pop())
+            target_round, count = last_round(self.folder) + 3, self.options.islands + self.joined
+            self._wait(lambda: len(up_to_date(self.folder, target_round)) >= count, "all to train")
+            target_round = last_round(self.folder)
+            self._wait(lambda: self._launchers_know(target_round), "the launchers to connect again")
             (self.folder / "enough").touch()
             for launcher in self.launchers:
                 code = launcher.process.wait(END_S)
@@ -110,7 +116,7 @@ class Story:
         self._check()
         return self.outcome
 
-    # --- what is done to it -----------------------------------------------------------------------
+    # --- faults -----------------------------------------------------------------------------------
 
     def _launch(self, islands: int) -> None:
         number, self.launches = self.launches, self.launches + 1
@@ -122,130 +128,129 @@ class Story:
         ]
         self.launchers.append(Job(self.folder, *words, name=f"launcher-{number}"))
 
-    def _strike(self, kind: str) -> None:
+    def _kill_leader(self, kind: str) -> None:
         leader = self.cluster.wait_leader()
         seen = len(self.cluster.log(leader))
-        time.sleep(self.chance.uniform(0.0, 0.5))
-        if kind in ("after a line", "island lost") and not self._shoot():
-            kind = "blue"
+        time.sleep(self.rng.uniform(0.0, 0.5))
+        if kind in ("after a line", "island lost") and not self._kill_island():
+            kind = "idle"
         if kind == "island joins":
             self.joined += 1
             self._launch(1)
             self._wait(lambda: self.launchers[-1].alive(), "the new island's process")
-            time.sleep(self.chance.uniform(0.0, 0.3))
+            time.sleep(self.rng.uniform(0.0, 0.3))
         elif kind == "island lost":
-            time.sleep(self.chance.uniform(0.0, 0.3))
+            time.sleep(self.rng.uniform(0.0, 0.3))
         elif kind == "after a line":
-            self._line(leader, seen, self.chance.choice(("view", "left", "joined")))
+            self._wait_for_log(leader, seen, self.rng.choice(("view", "left", "joined")))
         self.outcome.kills[kind] = self.outcome.kills.get(kind, 0) + 1
         if kind == "stopped":
-            self._stop(leader)
+            self._pause_leader(leader)
             return
         self.cluster.kill(leader)
-        if kind == "blue" and self.cluster.leader() is None:
-            # Nothing else happened: training has to go on without any coordinator.
-            before = _last_round(self.folder)
+        if kind == "idle" and self.cluster.leader() is None:
+            # No view change is needed, so training must continue without a coordinator.
+            before = last_round(self.folder)
             self._wait_round(before + 1)
             if self.cluster.leader() is None:
-                self.outcome.idle_rounds += _last_round(self.folder) - before
+                self.outcome.idle_rounds += last_round(self.folder) - before
         else:
-            time.sleep(self.chance.uniform(0.0, 1.5))
+            time.sleep(self.rng.uniform(0.0, 1.5))
         self.cluster.start(leader)
         self.cluster.wait_leader()
-        self._wait_round(_last_round(self.folder))
+        self._wait_round(last_round(self.folder))
         self._wait(self._all_train, "those that joined to train")
 
-    def _stop(self, leader: int) -> None:
-        if self.chance.random() < 0.5 and self._shoot():
-            time.sleep(self.chance.uniform(0.0, 0.3))  # in the middle of the change, perhaps
-        self.cluster.stop(leader, signal.SIGSTOP)
+    def _pause_leader(self, leader: int) -> None:
+        if self.rng.random() < 0.5 and self._kill_island():
+            time.sleep(self.rng.uniform(0.0, 0.3))  # may land in the view change
+        self.cluster.send_signal(leader, signal.SIGSTOP)
         seen = len(self.cluster.log(leader))
         other = self.cluster.wait_leader(other_than=leader)
         views = self.cluster.log(other).count(" INFO view ")
-        if self._shoot():
+        if self._kill_island():
             self._wait(lambda: self.cluster.log(other).count(" INFO view ") > views, "a view")
-        time.sleep(self.chance.uniform(0.0, 2.0))
-        self.cluster.stop(leader, signal.SIGCONT)
+        time.sleep(self.rng.uniform(0.0, 2.0))
+        self.cluster.send_signal(leader, signal.SIGCONT)
         self._wait(lambda: "leads no more" in self.cluster.log(leader)[seen:], "it to notice")
-        said = [x for x in self.cluster.log(leader)[seen:].splitlines() if " INFO view " in x]
-        if said:
-            self.outcome.problems.append(f"a deposed leader has issued {said}")
-        self._wait_round(_last_round(self.folder))
+        issued = [x for x in self.cluster.log(leader)[seen:].splitlines() if " INFO view " in x]
+        if issued:
+            self.outcome.problems.append(f"a deposed leader has issued {issued}")
+        self._wait_round(last_round(self.folder))
         self._wait(self._all_train, "those that joined to train")
 
     def _all_train(self) -> bool:
         # The next launcher names its island after those that it sees.
-        return len(_newest_rounds(self.folder)) >= self.options.islands + self.joined
+        return len(newest_rounds(self.folder)) >= self.options.islands + self.joined
 
     def _launchers_know(self, round_: int) -> bool:
         reports = [launcher.events("report") for launcher in self.launchers]
         return all(any(report["round"] >= round_ for report in own) for own in reports)
 
-    def _shoot(self) -> bool:
+    def _kill_island(self) -> bool:
         """Kills an island, unless it would be the last to hold the state."""
         alive = {name: pids[0] for job in self.launchers for name, pids in job.alive().items()}
-        newest = _last_round(self.folder)
-        victims = sorted(set(_up_to_date(self.folder, newest)) & set(alive))
+        newest = last_round(self.folder)
+        victims = sorted(set(up_to_date(self.folder, newest)) & set(alive))
         if len(victims) < 2:
             return False
-        subprocess.run(["kill", "-KILL", str(alive[self.chance.choice(victims)])], check=False)
-        self.shot += 1
+        subprocess.run(["kill", "-KILL", str(alive[self.rng.choice(victims)])], check=False)
+        self.islands_killed += 1
         return True
 
-    def _line(self, leader: int, seen: int, word: str) -> None:
-        """Returns as soon as the coordinator has said it: it is being carried out just now."""
-        end = time.monotonic() + ROUND_DEADLINE_S
-        while time.monotonic() < end:
+    def _wait_for_log(self, leader: int, seen: int, word: str) -> None:
+        """Returns as soon as the coordinator logs `word`, while it is still acting on it."""
+        deadline = time.monotonic() + ROUND_DEADLINE_S
+        while time.monotonic() < deadline:
             lines = [x for x in self.cluster.log(leader)[seen:].splitlines() if " round " not in x]
             if any(f" {word}" in line for line in lines):
                 return
             time.sleep(0.0005)
 
     def _wait_round(self, after: int) -> None:
-        self._wait(lambda: _last_round(self.folder) > after, f"a round after {after}")
+        self._wait(lambda: last_round(self.folder) > after, f"a round after {after}")
 
     def _wait(self, happened: Callable[[], bool], what: str) -> None:
-        end = time.monotonic() + ROUND_DEADLINE_S
+        deadline = time.monotonic() + ROUND_DEADLINE_S
         while not happened() and self.launchers[0].process.poll() is None:
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise TimeoutError(f"waited {ROUND_DEADLINE_S:g} s for {what}")
-            self._try_again()
+            self._restart_failed_launchers()
             time.sleep(0.01)
 
-    def _try_again(self) -> None:
-        """A launcher waits 3 s for a coordinator. One that begins just when there is none, on a
-        busy machine, gives up before the killed one is back: whoever started it does so again."""
+    def _restart_failed_launchers(self) -> None:
+        """Restarts launchers that gave up. A launcher waits only 3 s for a coordinator, and on a
+        busy machine the killed one may take longer to return."""
         for launcher in self.launchers[1:]:
             if launcher.process.poll() == CANNOT_JOIN:
                 self.launchers.remove(launcher)
                 self._launch(1)
 
-    # --- what must have come of it ----------------------------------------------------------------
+    # --- checks -----------------------------------------------------------------------------------
 
     def _check(self) -> None:
-        found = audit_passes(self.folder, self.options.samples)
-        self.outcome.rounds = found.rounds
-        self.outcome.problems += found.problems
+        audit = audit_passes(self.folder, self.options.samples)
+        self.outcome.rounds = audit.rounds
+        self.outcome.problems += audit.problems
         exits = [
             event
             for launcher in self.launchers
             for event in launcher.events("exited")
             if event["code"] or event["signal"]
         ]
-        if len(exits) > self.shot:
-            self.outcome.problems.append(f"{self.shot} islands were killed, but {exits} ended")
+        if len(exits) > self.islands_killed:
+            self.outcome.problems.append(
+                f"{self.islands_killed} islands were killed, but {exits} ended"
+            )
 
 
 def run(options: Options, folder: Path) -> Outcome:
     """Runs one job to its end and checks it."""
-    return Story(options, folder).run()
+    return KillRun(options, folder).run()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    for name in Options.__annotations__:
-        default = getattr(Options(), name)
-        parser.add_argument(f"--{name.replace('_', '-')}", type=type(default), default=default)
+    parser = options_parser(Options(), __doc__)
     parser.add_argument("--keep", type=Path, help="folder for all logs; not set: thrown away")
     arguments = vars(parser.parse_args())
     keep = arguments.pop("keep")

@@ -1,9 +1,9 @@
-"""A training script of an island of several processes, one of which may be told to die.
+"""A training script for islands of several processes, any of which can be ordered to die.
 
     doomed_processes.py ddp|fsdp|noloco FOLDER
 
-After each round every process writes what its parameters are. A process whose name stands in
-FOLDER/victim kills itself within 10 ms of its next exchange, before or after.
+After each round every process logs a digest of its parameters. The process named in FOLDER/victim
+kills itself within 10 ms before or after its next exchange.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ import atoll
 
 SYNC_EVERY = 3
 WITHIN_S = 0.010
-PAUSE_S = 0.2
-"""Others start on the same processors meanwhile."""
+PAUSE_S = 0.05
+"""A pause after each step, which leaves the CPU to restarting islands."""
 
 
 def digest(model: nn.Module) -> str:
@@ -39,8 +39,8 @@ def digest(model: nn.Module) -> str:
 
 
 def is_victim(victim: Path, name: str) -> bool:
-    """Whether this process is to die; it is told once."""
-    with contextlib.suppress(FileNotFoundError):  # another one has just taken it away
+    """Returns whether this process must die, and consumes the order."""
+    with contextlib.suppress(FileNotFoundError):  # there is no order, or another process took it
         if victim.read_text() == name:
             victim.unlink()
             return True
@@ -62,7 +62,7 @@ def main() -> None:
     else:
         trained = nn.parallel.DistributedDataParallel(model)
     inner = torch.optim.SGD(model.parameters(), lr=1e-3)
-    torch.manual_seed(os.getpid())  # data of its own
+    torch.manual_seed(os.getpid())  # different data in every process
     session = atoll.join({"metrics_port": -1})
     method = atoll.NoLoCo if how == "noloco" else atoll.DiLoCo
     outer = method(session, model, inner, sync_every=SYNC_EVERY)

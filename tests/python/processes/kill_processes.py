@@ -1,14 +1,13 @@
-"""Kills single processes of islands near an exchange: nobody may decide otherwise than the others.
+"""Kills single processes of islands near an exchange and checks that all agree on its outcome.
 
     make kill-processes KILLS_ARGS="--how fsdp --kills 100"
 
-Each kill is within 10 ms of the victim's exchange. After every round all processes of a shard group
-must hold the same parameters, with DDP all processes of all islands; with NoLoCo all of one island.
+Each kill falls within 10 ms of the victim's exchange. After every round the parameters must be
+equal within each shard group with FSDP, everywhere with DDP, and within each island with NoLoCo.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import random
 import shutil
@@ -20,20 +19,22 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kill_rounds import options_parser
+
 import forked
 from launched import until
 
 HERE = Path(__file__).parent
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 ROUNDS_AFTER = 6
-"""The job goes on for so many rounds after the last restart."""
+"""Rounds that the job runs after the last restart."""
 LAUNCHER = """
 from atoll_launcher.islands import supervisor
 from atoll_launcher.main import main
 supervisor.BACKOFF_MAX_S = 1.0
 main()
 """
-"""Starts islands again at once, however often they die."""
+"""A launcher that restarts islands within a second, however often they die."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +55,7 @@ class Outcome:
 
 
 def run(options: Options, folder: Path) -> Outcome:
-    """Runs one job until so many processes were killed, and compares what they wrote."""
+    """Runs one job with `options.kills` kills, and compares the digests that its processes log."""
     command = [
         *("-c", LAUNCHER, "run", "--standalone", "--plain"),
         *("--islands", str(options.islands), "--nproc-per-node", str(options.processes)),
@@ -76,7 +77,7 @@ def run(options: Options, folder: Path) -> Outcome:
 
 
 def _written(folder: Path) -> dict[str, tuple[int, int]]:
-    """By process, its newest incarnation and the last round that this has written; 0: none."""
+    """Returns each process's newest incarnation and the last round that it logged, or 0."""
     newest: dict[str, tuple[int, int]] = {}
     for path in folder.glob("island-*.*.*"):
         name, _, incarnation = path.name.rpartition(".")
@@ -92,64 +93,59 @@ def _written(folder: Path) -> dict[str, tuple[int, int]]:
 def _kill(
     options: Options, folder: Path, launcher: subprocess.Popen[bytes], outcome: Outcome
 ) -> None:
-    """Waits before each kill until all processes write the same rounds again, so that somebody
-    always holds the state."""
-    chance = random.Random(options.seed)
-    everybody = options.islands * options.processes
+    """Before each kill, waits until all processes have caught up, so that the state survives."""
+    rng = random.Random(options.seed)
+    process_count = options.islands * options.processes
     victim = folder / "victim"
     while outcome.kills < options.kills:
-        end_s = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             written = _written(folder)
             rounds = [last for _, last in written.values()]
-            if len(written) == everybody and min(rounds) and max(rounds) - min(rounds) < 5:
+            if len(written) == process_count and min(rounds) and max(rounds) - min(rounds) < 5:
                 break
-            if time.monotonic() > end_s or launcher.poll() is not None:
+            if time.monotonic() > deadline or launcher.poll() is not None:
                 raise TimeoutError(
                     f"after {outcome.kills} kills somebody writes no more: {written}"
                 )
             time.sleep(0.05)
-        name = chance.choice(sorted(written))
+        name = rng.choice(sorted(written))
         (folder / "next").write_text(name)
         os.replace(folder / "next", victim)
         while victim.exists():
-            if time.monotonic() > end_s:
+            if time.monotonic() > deadline:
                 raise TimeoutError(f"{name} does not come to its next round")
             time.sleep(0.01)
         outcome.kills += 1
-        # Its island writes again under a new incarnation.
+        # Wait until its island has been restarted.
         before = written[name][0]
         while _written(folder).get(name, (0, 0))[0] <= before:
-            if time.monotonic() > end_s:
+            if time.monotonic() > deadline:
                 raise TimeoutError(f"{name} was not started again")
             time.sleep(0.05)
     end = max(last for _, last in _written(folder).values()) + ROUNDS_AFTER
-    until(lambda: min(last for _, last in _written(folder).values()) >= end, "rounds", PATIENCE_S)
+    until(lambda: min(last for _, last in _written(folder).values()) >= end, "rounds", TIMEOUT_S)
 
 
 def _compare(options: Options, folder: Path, outcome: Outcome) -> None:
-    found: dict[tuple[int, str], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    by_round: dict[tuple[int, str], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for path in sorted(folder.glob("island-*.*.*")):
         island, shard, start = path.name.split(".")
-        alike = {"ddp": "", "fsdp": shard, "noloco": f"{island}.{start}"}[options.how]
+        group = {"ddp": "", "fsdp": shard, "noloco": f"{island}.{start}"}[options.how]
         for line in path.read_text().split("\n")[:-1]:
             number, _, digest = line.split()
-            found[int(number), alike][digest].append(path.name)
+            by_round[int(number), group][digest].append(path.name)
             outcome.compared += 1
-    outcome.rounds = max((number for number, _ in found), default=0)
+    outcome.rounds = max((number for number, _ in by_round), default=0)
     if "STATE LOST" in (folder / "launcher.log").read_text():
         outcome.problems.append("the state was lost, though an island was always there")
-    for (number, _), digests in sorted(found.items()):
+    for (number, _), digests in sorted(by_round.items()):
         if len(digests) > 1:
             outcome.problems.append(f"round {number}: {dict(digests)}")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    default = Options()
-    for name in Options.__annotations__:
-        value = getattr(default, name)
-        parser.add_argument(f"--{name}", type=type(value), default=value)
+    parser = options_parser(Options(), __doc__)
     options = Options(**vars(parser.parse_args()))
     folder = Path(tempfile.mkdtemp(prefix="atoll-kill-"))
     outcome = run(options, folder)

@@ -1,10 +1,10 @@
-"""Kills islands of a real job at random moments of rounds and checks what must never break.
+"""Kills islands of a real job at random moments and checks progress and consistency.
 
     make kills KILLS_ARGS="--islands 4 --kills 10 --seed 1"
 
-A launcher supervises the islands of `worker.py`, whose rounds are almost all transfer, and starts
-again what dies. After every kill a new round must commit within the deadline; at the end the
-journals of all islands must agree, bit for bit, and show every sample used exactly once.
+A launcher runs and restarts islands of `worker.py`, whose rounds are almost all transfer. After
+every kill a new round must commit within the deadline. At the end the journals of all islands must
+agree, bit for bit, and show every sample used exactly once.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import signal
 import sys
 import tempfile
 import time
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from atoll.data.journal import Audit, audit, parse, read
@@ -24,12 +24,12 @@ from launched import Job
 
 HERE = Path(__file__).parent
 ROUND_DEADLINE_S = 60.0
-START_DEADLINE_S = 120.0  # islands import torch first, all at once
+START_DEADLINE_S = 120.0  # all islands import torch at the same time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """A job to be killed at."""
+    """The job and its kills."""
 
     islands: int = 3
     kills: int = 4
@@ -40,15 +40,15 @@ class Options:
     """The job makes more passes until the last victim trains again."""
     plan: str = "auto"
     method: str = "diloco"
-    """Of worker.py's."""
+    """A key of `METHODS` in worker.py."""
     device: str = "cpu"
     pause_s: float = 2.0
-    """At most so long between a new round and the next kill."""
+    """The longest delay between a new round and the next kill."""
 
 
 @dataclass(slots=True)
 class Outcome:
-    """`recoveries_s`: from each kill to the next round that committed anywhere."""
+    """`recoveries_s` holds the time from each kill to the next round committed anywhere."""
 
     exit_code: int | None = None
     recoveries_s: list[float] = field(default_factory=list)
@@ -71,47 +71,47 @@ def run(options: Options, folder: Path) -> Outcome:
             outcome.exit_code = job.process.wait()
         except TimeoutError as error:
             outcome.problems.append(f"hung: {error}")
-    found = audit_passes(folder, options.samples)
-    outcome.rounds = found.rounds
-    outcome.problems += found.problems
+    report = audit_passes(folder, options.samples)
+    outcome.rounds = report.rounds
+    outcome.problems += report.problems
     if outcome.exit_code not in (0, None):
         outcome.problems.append(f"the launcher exited with {outcome.exit_code}")
     return outcome
 
 
 def _kill_at_random(options: Options, job: Job, outcome: Outcome) -> None:
-    """Returns when the job is over. Raises TimeoutError when no round commits any more."""
-    chance = random.Random(options.seed)
+    """Kills islands until the job ends. Raises TimeoutError if rounds stop committing."""
+    rng = random.Random(options.seed)
     seen, seen_at = 0, time.monotonic()
     kill_at, killed_at = float("inf"), None
-    left, folder, killed_in = options.kills, job.folder, 0
+    kills_left, folder, killed_in = options.kills, job.folder, 0
     while job.process.poll() is None:
         time.sleep(0.01)
-        now, newest = time.monotonic(), _last_round(folder)
+        now, newest = time.monotonic(), last_round(folder)
         if newest > seen:
             if seen == 0:
-                kill_at = now + chance.uniform(0.0, options.pause_s)
+                kill_at = now + rng.uniform(0.0, options.pause_s)
             if killed_at is not None:
                 outcome.recoveries_s.append(now - killed_at)
                 killed_at = None
-                kill_at = now + chance.uniform(0.0, options.pause_s)
+                kill_at = now + rng.uniform(0.0, options.pause_s)
             seen, seen_at = newest, now
         elif now - seen_at > (limit_s := ROUND_DEADLINE_S if seen else START_DEADLINE_S):
             raise TimeoutError(f"no round after {seen} within {limit_s:.0f} s")
-        if left and now >= kill_at:
-            # Not the only one that holds the state: it would be gone, and the job begin anew.
+        if kills_left and now >= kill_at:
+            # Never kill the only state holder, or the job would start from scratch.
             alive = job.alive()
-            victims = sorted(set(_up_to_date(folder, newest)) & set(alive))
+            victims = sorted(set(up_to_date(folder, newest)) & set(alive))
             if len(victims) > 1:
-                os.kill(alive[chance.choice(victims)][0], signal.SIGKILL)
-                kill_at, killed_at, left = float("inf"), time.monotonic(), left - 1
-                killed_in = _last_round(folder)
+                os.kill(alive[rng.choice(victims)][0], signal.SIGKILL)
+                kill_at, killed_at, kills_left = float("inf"), time.monotonic(), kills_left - 1
+                killed_in = last_round(folder)
         # A victim may still write the round after `killed_in`.
-        if not left and len(_up_to_date(folder, killed_in + 3)) == options.islands:
+        if not kills_left and len(up_to_date(folder, killed_in + 3)) == options.islands:
             (folder / "enough").touch()
 
 
-def _newest_rounds(folder: Path) -> dict[str, int]:
+def newest_rounds(folder: Path) -> dict[str, int]:
     newest = {}
     for path in folder.glob("ledger-*.jsonl"):
         with path.open("rb") as file:
@@ -122,16 +122,16 @@ def _newest_rounds(folder: Path) -> dict[str, int]:
     return newest
 
 
-def _last_round(folder: Path) -> int:
-    return max(_newest_rounds(folder).values(), default=0)
+def last_round(folder: Path) -> int:
+    return max(newest_rounds(folder).values(), default=0)
 
 
-def _up_to_date(folder: Path, newest: int) -> list[str]:
-    return [name for name, number in _newest_rounds(folder).items() if number >= newest]
+def up_to_date(folder: Path, newest: int) -> list[str]:
+    return [name for name, number in newest_rounds(folder).items() if number >= newest]
 
 
-def _story(folder: Path) -> list[str]:
-    """What the launcher said, without the rounds."""
+def _launcher_events(folder: Path) -> list[str]:
+    """Returns the launcher's output without the lines about rounds."""
     lines = (folder / "launcher.log").read_text(errors="replace").splitlines()
     return [line for line in lines if not line.startswith("round ")]
 
@@ -143,17 +143,21 @@ def audit_passes(folder: Path, samples: int) -> Audit:
     return audit(journals, samples=samples, passes=max(begun, default=0) + 1)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    for name, kind in Options.__annotations__.items():
-        default = getattr(Options(), name)
+def options_parser(defaults: object, doc: str) -> argparse.ArgumentParser:
+    """Returns a parser with one flag for each field of a dataclass."""
+    parser = argparse.ArgumentParser(description=doc.split("\n")[0])
+    for name, default in asdict(defaults).items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=type(default), default=default)
-        del kind
+    return parser
+
+
+def main() -> int:
+    parser = options_parser(Options(), __doc__)
     options = Options(**vars(parser.parse_args()))
     with tempfile.TemporaryDirectory(prefix="atoll-kill-") as name:
         outcome = run(options, Path(name))
         if outcome.problems:
-            print("\n".join(_story(Path(name))))
+            print("\n".join(_launcher_events(Path(name))))
     times = " ".join(f"{seconds:.2f}" for seconds in outcome.recoveries_s)
     print(f"{outcome.rounds} rounds, exit {outcome.exit_code}; kill to next round, s: {times}")
     for problem in outcome.problems:

@@ -1,6 +1,6 @@
-"""An island whose exchanges wait for nobody; island-0 is four times as slow as the others.
+"""An island that trains with a quorum of one. island-0 is four times as slow as the others.
 
-Says at its end how long its longest `outer.step()` took.
+At the end it prints the duration of its longest `outer.step()`.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ def main() -> None:
             inner.step()
             inner.zero_grad()
             time.sleep(step_s)
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             outer.step()
-            longest_s = max(longest_s, time.monotonic() - began_s)
+            longest_s = max(longest_s, time.monotonic() - start_s)
         print(f"longest {longest_s:.3f} late {outer.stood_in}", flush=True)
 
 

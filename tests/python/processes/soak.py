@@ -1,12 +1,12 @@
-"""Islands come and are killed for minutes, and nothing may break.
+"""A soak test: starts and kills islands for minutes and checks that nothing breaks.
 
     make soak                       ten minutes
     make soak SOAK_ARGS="--minutes 1 --seed 7"
 
-Every 0.5 to 2 s an island is started (60 %) or killed with SIGKILL (40 %); 2 to 10 of them
-all-reduce all the time (soak_island.py says what). It fails when no op commits for 10 s, when an
-island ends by itself or sums are wrong, when two islands' states differ after the same op, and when
-memory or descriptors grow. Exit code 1 and a line for each thing that was wrong.
+Every 0.5 to 2 s an island is started (60 %) or killed with SIGKILL (40 %), while 2 to 10 islands
+all-reduce continuously (see soak_island.py). The test fails if no op commits for 10 s, an island
+exits by itself, a sum is wrong, two islands' states differ after the same op, or memory or
+descriptors grow. It then prints one line per problem and exits with 1.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from soak_island import main as island_main
 from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
 from forked import forkserver
 
-FEWEST, MOST = 2, 10
-STARTED_OF_100 = 60
+MIN_ISLANDS, MAX_ISLANDS = 2, 10
+START_PERCENT = 60
 PAUSE_S = (0.5, 2.0)
-PATIENCE_S = 10.0
+STALL_TIMEOUT_S = 10.0
 START_S = 60.0
-# An island's memory has settled when it has trained for so long; what it may grow by after that.
+# An island's usage is recorded after this much training, and may then grow by these amounts.
 SETTLED_S = 15.0
 SETTLED_OPS = 200
 GROWTH_BYTES = 96 << 20
 GROWTH_DESCRIPTORS = 8
-LINK_DESCRIPTORS = 4  # for each island that there is more
+LINK_DESCRIPTORS = 4  # allowed for each additional island
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class Island:
     read: int = 0
     ops: int = 0
     trained_s: float = 0.0  # when its first op was seen
-    settled: tuple[int, int, int] | None = None  # memory, descriptors, islands then
+    settled: tuple[int, int, int] | None = None  # baseline: memory, descriptors, islands
     born_s: float = field(default_factory=time.monotonic)
 
 
@@ -66,17 +66,18 @@ class Result:
 
 
 def usage(pid: int) -> tuple[int, int]:
-    """Return a process's own memory in bytes, and how many descriptors it has open."""
+    """Returns a process's anonymous memory in bytes and its number of open descriptors."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     memory = next(int(line.split()[1]) << 10 for line in lines if line.startswith("RssAnon"))
     return memory, len(os.listdir(f"/proc/{pid}/fd"))
 
 
 class Soak:
-    def __init__(self, coordinator: str, folder: Path, seed: int) -> None:
+    def __init__(self, coordinator: str, folder: Path, seed: int, speed: float) -> None:
+        self._speed = speed
         self.result = Result()
         self.islands: list[Island] = []
-        self._anchor = ""  # lives to the end, to be watched
+        self._anchor = ""  # never killed, so that its growth can be checked
         self._coordinator = coordinator
         self._folder = folder
         self._random = random.Random(seed)
@@ -113,24 +114,24 @@ class Soak:
         self.islands.remove(victim)
         self.result.killed += 1
 
-    def act(self) -> None:
-        """Start one or kill one, as chance will have it."""
+    def churn(self) -> None:
+        """Starts or kills one island at random, within the limits on their number."""
         training = [one for one in self.islands if one.read]
-        starts = self._random.random() * 100 < STARTED_OF_100
-        if len(self.islands) >= MOST:
+        starts = self._random.random() * 100 < START_PERCENT
+        if len(self.islands) >= MAX_ISLANDS:
             starts = False
-        if len(training) <= FEWEST or len(self.islands) <= FEWEST:
-            starts = len(self.islands) < MOST
+        if len(training) <= MIN_ISLANDS or len(self.islands) <= MIN_ISLANDS:
+            starts = len(self.islands) < MAX_ISLANDS
         if starts:
             self.start()
-        elif len(self.islands) > FEWEST:
+        elif len(self.islands) > MIN_ISLANDS:
             self.kill()
 
     def pause_s(self) -> float:
-        return self._random.uniform(*PAUSE_S)
+        return self._random.uniform(*PAUSE_S) / self._speed
 
-    def look(self) -> None:
-        """Read what the islands have written, and complain."""
+    def poll(self) -> None:
+        """Reads the islands' journals and records any problems."""
         now = time.monotonic()
         before = self._newest
         for island in list(self.islands):
@@ -139,22 +140,22 @@ class Soak:
                 self.islands.remove(island)
                 tail = island.log.read_text(errors="replace").strip()[-1500:]
                 code = island.process.exitcode
-                self._complain(f"{island.name} ended by itself ({code}):\n{tail}")
+                self._report(f"{island.name} ended by itself ({code}):\n{tail}")
             elif not island.read and now - island.born_s > START_S:
-                self._complain(f"{island.name} has not committed an op after {START_S:.0f} s")
+                self._report(f"{island.name} has not committed an op after {START_S:.0f} s")
                 island.born_s = now
             elif (
                 island.settled is None
                 and island.ops >= SETTLED_OPS
-                and now - island.trained_s > SETTLED_S
+                and now - island.trained_s > SETTLED_S / self._speed
             ):
                 island.settled = (*usage(island.process.pid or 0), len(self.islands))
         if self._newest > before >= 0:
             self.result.longest_pause_s = max(self.result.longest_pause_s, now - self._committed_s)
         if self._newest > before:
             self._committed_s = now
-        elif now - self._committed_s > PATIENCE_S and self.result.ops:
-            self._complain(f"no op was committed for {PATIENCE_S:.0f} s")
+        elif now - self._committed_s > STALL_TIMEOUT_S and self.result.ops:
+            self._report(f"no op was committed for {STALL_TIMEOUT_S:.0f} s")
             self._committed_s = now
 
     def check_growth(self) -> None:
@@ -163,15 +164,15 @@ class Soak:
                 continue
             memory, descriptors = usage(island.process.pid or 0)
             age_s = time.monotonic() - island.born_s
-            if memory - island.settled[0] > GROWTH_BYTES:
+            if memory - island.settled[0] > GROWTH_BYTES / self._speed:
                 grown = (memory - island.settled[0]) / 1e6
-                self._complain(f"{island.name} has grown by {grown:.0f} MB in {age_s:.0f} s")
+                self._report(f"{island.name} has grown by {grown:.0f} MB in {age_s:.0f} s")
             more = max(0, len(self.islands) - island.settled[2])
             if descriptors - island.settled[1] > GROWTH_DESCRIPTORS + LINK_DESCRIPTORS * more:
                 text = f"{descriptors} descriptors, {island.settled[1]} before"
-                self._complain(f"{island.name} has {text}")
+                self._report(f"{island.name} has {text}")
 
-    def end(self) -> None:
+    def close(self) -> None:
         for island in self.islands:
             island.process.kill()
             island.process.join()
@@ -196,50 +197,55 @@ class Soak:
             known = self._digests.setdefault(op, digest)
             self.result.compared += 1
             if known != digest:
-                self._complain(f"{island.name}: another state than others after op {op}")
+                self._report(f"{island.name}: another state than others after op {op}")
 
-    def _complain(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         self.result.problems.append(text)
 
 
-async def run(minutes: float, seed: int, folder: Path, *, quiet: bool = False) -> Result:
-    """Return what happened; stops at the first problem."""
+async def run(
+    minutes: float, seed: int, folder: Path, *, quiet: bool = False, speed: float = 1.0
+) -> Result:
+    """Runs the soak for `minutes`, or until the first problem.
+
+    `speed` packs the same churn into less time, and shrinks the allowed growth of memory to match.
+    """
     coordinator = EmbeddedCoordinator(
         job="soak", listen="127.0.0.1:0", min_islands=2, store="memory", metrics_port=-1
     )
     async with hosted(coordinator) as host:
-        soak = Soak(host.address, folder, seed)
+        soak = Soak(host.address, folder, seed, speed)
         own = usage(os.getpid())
-        end = time.monotonic() + minutes * 60
+        deadline = time.monotonic() + minutes * 60
         try:
             for _ in range(3):
                 soak.start()
-            due = None  # until all of these train
-            while time.monotonic() < end and not soak.result.problems:
-                soak.look()
+            due = None  # the churn starts once all three train
+            while time.monotonic() < deadline and not soak.result.problems:
+                soak.poll()
                 trained = sum(1 for one in soak.islands if one.read)
                 if due is None and trained == 3:
                     due = time.monotonic()
                 if due is not None and time.monotonic() >= due:
-                    await asyncio.to_thread(soak.act)
+                    await asyncio.to_thread(soak.churn)
                     due = time.monotonic() + soak.pause_s()
                 if not quiet and sys.stderr.isatty():
                     result = soak.result
                     print(
                         f"\r{result.ops} ops, {trained} of {len(soak.islands)} islands, "
                         f"{result.started} started, {result.killed} killed ",
-                        end="",
+                        close="",
                         file=sys.stderr,
                     )
                 await asyncio.sleep(0.1)
-            soak.look()
+            soak.poll()
             soak.check_growth()
             memory = usage(os.getpid())[0] - own[0]
-            # The digests of all ops are the soak's own.
-            if memory > GROWTH_BYTES + 400 * soak.result.ops:
+            # Allow for the digests that the soak itself keeps in this process.
+            if memory > GROWTH_BYTES / speed + 400 * soak.result.ops:
                 soak.result.problems.append(f"the coordinator has grown by {memory / 1e6:.0f} MB")
         finally:
-            soak.end()
+            soak.close()
         return soak.result
 
 

@@ -1,10 +1,10 @@
 """One island of the soak: ten int8 all-reduces in flight, each of which changes the shared state.
 
-Op number r adds its mean to one tenth of a state of a million floats, which is then published, so a
-joiner can begin at any op. What an op must give follows from who was in its view. A line per
-op, its number and the state's digest, goes into a file that outlives a SIGKILL.
+Each op adds its sum to one tenth of a state of a million floats and publishes the state, so a
+joiner can begin at any op. The expected sum follows from the members of the op's view. After each
+op, its number and the state's digest are appended to a file that survives a SIGKILL.
 
-Runs in a forked process that has imported torch; anything wrong is an exception, and exit code 1.
+Runs in a forked process that has imported torch. Any error ends it with exit code 1.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from atoll.membership.messages import PeerId
 ELEMENTS = 1_000_000
 SLICES = 10
 IN_FLIGHT = 10
-# Two quantizations to int8 of equal numbers; a member more or less is at least 3 % of ten.
+# Covers two int8 quantizations. One member too many or too few changes a sum by at least 3 %.
 TOLERANCE = 0.01
 
 
 def contribution(peer: PeerId, op: int) -> float:
-    """What a member gives to an op: between 1 and 3."""
+    """Returns a member's input to an op, between 1 and 3."""
     return 1.0 + xxhash.xxh3_64_intdigest(peer + op.to_bytes(8, "little")) % 1000 / 500
 
 
 def absorb(state: atoll.SharedTensors, tape: torch.Tensor, total: torch.Tensor) -> str:
-    """Return the digest of the state after the op."""
+    """Applies an op's result to the state and returns the new digest."""
     width = ELEMENTS // SLICES
     at = state.op_number % SLICES * width
     tape[at : at + width] += total
@@ -48,26 +48,26 @@ def train(journal: Any) -> None:
         tape = torch.zeros(ELEMENTS)
         state = atoll.SharedTensors(session, {"tape": tape}, {"ops": 0})
         me = session.peer_id
-        flying: deque[Any] = deque()
+        in_flight: deque[Any] = deque()
         submitted = state.op_number
         width = ELEMENTS // SLICES
         while True:
-            while len(flying) < IN_FLIGHT:
+            while len(in_flight) < IN_FLIGHT:
                 source = torch.full((width,), contribution(me, submitted))
-                flying.append(session.all_reduce(source, codec="int8"))
+                in_flight.append(session.all_reduce(source, codec="int8"))
                 submitted += 1
-            handle = flying.popleft()
+            handle = in_flight.popleft()
             outcome = handle.wait()
             op, total = state.op_number, handle.target
             if outcome.sequence != op:
                 raise ValueError(f"op {op} is number {outcome.sequence} of its channel")
             members = session.members_of(outcome.epoch)
             expected = sum(contribution(peer, op) for peer in members)
-            least, most = total.min().item(), total.max().item()
-            if max(abs(least - expected), abs(most - expected)) > TOLERANCE * expected:
+            low, high = total.min().item(), total.max().item()
+            if max(abs(low - expected), abs(high - expected)) > TOLERANCE * expected:
                 raise ValueError(
                     f"op {op} of {len(members)} members in view {outcome.epoch}: "
-                    f"{least} to {most}, not {expected}"
+                    f"{low} to {high}, not {expected}"
                 )
             journal.write(f"{op} {absorb(state, tape, total)}\n")
             if op % SLICES == 0:

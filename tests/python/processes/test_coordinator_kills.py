@@ -1,11 +1,11 @@
-"""The coordinator of a real job is killed at random: no round is lost, all hold the same."""
+"""Killing a real job's coordinator at random loses no round and leaves all islands equal."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from cluster import Etcd
+from cluster import needs_etcd
 from coordinator_kills import Options, Outcome, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -17,15 +17,12 @@ def check(outcome: Outcome, folder: Path) -> None:
     assert sum(outcome.kills.values()) == 5
 
 
-def test_with_sqlite_the_same_one_comes_back(tmp_path: Path) -> None:
+def test_a_job_survives_restarts_of_a_coordinator_with_sqlite(tmp_path: Path) -> None:
     outcome = run(Options(kills=5, seed=3), tmp_path)
     check(outcome, tmp_path)
     assert outcome.idle_rounds > 0
 
 
-@pytest.mark.skipif(
-    not Etcd.installed(),
-    reason="NOT TESTED: high availability needs `etcd`; on Debian: apt-get install etcd-server",
-)
-def test_with_etcd_another_one_leads(tmp_path: Path) -> None:
+@needs_etcd
+def test_a_job_survives_failovers_between_coordinators_with_etcd(tmp_path: Path) -> None:
     check(run(Options(kills=5, seed=4, store="etcd"), tmp_path), tmp_path)

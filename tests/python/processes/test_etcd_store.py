@@ -1,19 +1,23 @@
-"""The store in etcd, against a real etcd: who leads, who may write, and what a leader notices."""
+"""`EtcdStore` against a real etcd: elections, fencing, outages, limits and authentication."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
-from cluster import Etcd
+from cluster import Etcd, needs_etcd
+from harness import async_test, closed_port
 
 from atoll.errors import ConfigError
 from atoll.membership.events import Snapshot
@@ -27,10 +31,7 @@ from atoll.store.locate import open_store
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(
-        not Etcd.installed(),
-        reason="NOT TESTED: high availability needs `etcd`; on Debian: apt-get install etcd-server",
-    ),
+    needs_etcd,
 ]
 
 FIRST = Snapshot(
@@ -61,51 +62,55 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
     running.kill()
 
 
-class Stage:
-    """Stores of one job, closed in the end."""
+@pytest.fixture
+def start_etcd(tmp_path: Path, request: pytest.FixtureRequest) -> Callable[..., Etcd]:
+    """Starts an etcd for one test alone."""
 
-    def __init__(self, etcd: Etcd, prefix: str) -> None:
-        self.etcd, self.prefix = etcd, prefix
-        self.stores: list[EtcdStore] = []
+    def start(**options: Any) -> Etcd:
+        running = Etcd(tmp_path, **options)
+        request.addfinalizer(running.kill)
+        return running
 
-    def store(self, **options: int) -> EtcdStore:
-        self.stores.append(EtcdStore([self.etcd.addresses], self.prefix, **options))
-        return self.stores[-1]
+    return start
 
 
-def play(etcd: Etcd, prefix: str, story: Callable[[Stage], Awaitable[None]]) -> None:
-    async def all_of_it() -> None:
-        stage = Stage(etcd, prefix)
-        try:
-            await story(stage)
-        finally:
-            for store in stage.stores:
-                await store.close()
+@contextlib.asynccontextmanager
+async def stores(etcd: Etcd, prefix: str) -> AsyncIterator[Callable[..., EtcdStore]]:
+    """Yields a factory for stores of one job, and closes them at the end."""
 
-    asyncio.run(all_of_it())
+    def new_store(url: str = "", **options: int) -> EtcdStore:
+        store = (
+            open_store(url, job="reef") if url else EtcdStore([etcd.addresses], prefix, **options)
+        )
+        stack.push_async_callback(store.close)
+        return store
+
+    async with contextlib.AsyncExitStack() as stack:
+        yield new_store
 
 
 def freeze(store: EtcdStore) -> None:
-    """As if its process were stopped: nobody renews the lease."""
-    assert store._keeper is not None
-    store._keeper.cancel()
+    """Stops renewing the lease, as if the process were frozen."""
+    assert store._renewal_task is not None
+    store._renewal_task.cancel()
 
 
 async def depose(store: EtcdStore) -> None:
-    """Ends its lease behind its back, sooner than it would run out."""
+    """Revokes a store's lease without its knowledge."""
     freeze(store)
     await store._client.revoke(store._lease, timeout_s=10)
 
 
-def unaware(store: EtcdStore) -> None:
-    """Its own clock tells it nothing: what protects is etcd alone."""
-    assert store._held is not None
-    store._held.until_s = time.monotonic() + 3600
+def disable_lease_clock(store: EtcdStore) -> None:
+    """Disables a store's own lease clock, so that only etcd can fence it."""
+    assert store._leadership is not None
+    store._leadership.expires_s = time.monotonic() + 3600
 
 
-def test_one_leads_and_another_follows_when_it_resigns(etcd: Etcd) -> None:
-    async def story(stage: Stage) -> None:
-        one, other = stage.store(), stage.store()
+@async_test
+async def test_a_standby_takes_over_when_the_leader_resigns(etcd: Etcd) -> None:
+    async with stores(etcd, "follows") as new_store:
+        one, other = new_store(), new_store()
         assert await one.lead("one:1") is None
         await one.save(attempt(1))
         await one.save(attempt(2))
@@ -122,12 +127,11 @@ def test_one_leads_and_another_follows_when_it_resigns(etcd: Etcd) -> None:
         with pytest.raises(Deposed):
             await one.save(attempt(4))
 
-    play(etcd, "follows", story)
 
-
-def test_the_lease_of_who_is_gone_runs_out(etcd: Etcd) -> None:
-    async def story(stage: Stage) -> None:
-        one, other = stage.store(), stage.store()
+@async_test
+async def test_a_frozen_leaders_lease_expires(etcd: Etcd) -> None:
+    async with stores(etcd, "runs-out") as new_store:
+        one, other = new_store(), new_store()
         await one.lead("one:1")
         await one.save(attempt(7))
         await asyncio.sleep(3.0)  # longer than the lease: it is renewed meanwhile
@@ -138,113 +142,108 @@ def test_the_lease_of_who_is_gone_runs_out(etcd: Etcd) -> None:
         with pytest.raises(Deposed, match="was not renewed in time"):  # by its own clock
             await one.save(attempt(9))
 
-    play(etcd, "runs-out", story)
 
-
-def test_a_deposed_leader_writes_nothing_though_it_knows_of_nothing(etcd: Etcd) -> None:
-    async def story(stage: Stage) -> None:
-        one, other = stage.store(), stage.store()
+@async_test
+async def test_etcd_rejects_the_write_of_a_deposed_leader(etcd: Etcd) -> None:
+    async with stores(etcd, "deposed") as new_store:
+        one, other = new_store(), new_store()
         await one.lead("one:1")
         await one.save(attempt(1))
         await depose(one)
         assert await other.lead("other:2") == attempt(1)
-        unaware(one)
+        disable_lease_clock(one)
         assert not one.lost()
-        # The snapshot is still the one that it wrote: the leadership alone keeps it out.
+        # The snapshot is unchanged, so only the fencing token can reject this write.
         with pytest.raises(Deposed, match="other:2 leads now"):
             await one.save(attempt(99))
-        unaware(one)
+        disable_lease_clock(one)
         assert one.lost() == "other:2 leads now"
         await other.save(attempt(2))
         await other.resign()
-        third = stage.store()
+        third = new_store()
         assert await third.lead("third:3") == attempt(2)
 
-    play(etcd, "deposed", story)
 
-
-def test_a_deposed_leader_that_asks_is_told(etcd: Etcd) -> None:
-    async def story(stage: Stage) -> None:
-        one, other = stage.store(), stage.store()
+@async_test
+async def test_confirm_fails_for_a_deposed_leader(etcd: Etcd) -> None:
+    async with stores(etcd, "asks") as new_store:
+        one, other = new_store(), new_store()
         await one.lead("one:1")
         await one.confirm()
         await depose(one)
         await other.lead("other:2")
         await other.confirm()
-        unaware(one)
+        disable_lease_clock(one)
         with pytest.raises(Deposed, match="other:2 leads now"):
             await one.confirm()
 
-    play(etcd, "asks", story)
 
-
-def test_a_write_that_was_under_way_cannot_undo_a_later_one(etcd: Etcd) -> None:
-    """A leader gave up while a write was on its way, and leads again by the same key."""
-
-    async def story(stage: Stage) -> None:
-        one = stage.store()
+@async_test
+async def test_a_delayed_write_cannot_undo_a_later_one(etcd: Etcd) -> None:
+    """The write arrives late, while the same leadership key is still valid."""
+    async with stores(etcd, "late") as new_store:
+        one = new_store()
         await one.lead("one:1")
         await one.save(attempt(1))
-        assert one._held is not None
-        late = one._write(one._held, b"late")
+        assert one._leadership is not None
+        late = one._save_request(one._leadership, b"late")
         await one.save(attempt(2))
         reply = await one._client.txn(late, timeout_s=3.0)
         assert not reply.succeeded
         await one.save(attempt(3))
 
-    play(etcd, "late", story)
 
-
-def test_a_write_that_was_applied_but_not_confirmed_counts(etcd: Etcd) -> None:
-    """A member of etcd took it and died before it said so; another one is asked again."""
-
-    async def story(stage: Stage) -> None:
-        one = stage.store()
+@async_test
+async def test_a_write_that_was_applied_but_not_confirmed_counts(etcd: Etcd) -> None:
+    """An etcd member applies the write and dies before replying, so the client retries."""
+    async with stores(etcd, "twice") as new_store:
+        one = new_store()
         await one.lead("one:1")
-        right = one._client.txn
+        original = one._client.txn
 
         async def twice(request: pb.TxnRequest, *, timeout_s: float) -> pb.TxnResponse:
-            await right(request, timeout_s=timeout_s)
-            return await right(request, timeout_s=timeout_s)
+            await original(request, timeout_s=timeout_s)
+            return await original(request, timeout_s=timeout_s)
 
         one._client.txn = twice  # type: ignore[method-assign]
         await one.save(attempt(1))
         await one.save(attempt(2))
-        one._client.txn = right  # type: ignore[method-assign]
+        one._client.txn = original  # type: ignore[method-assign]
         await one.save(attempt(3))
         assert not one.lost()
 
-    play(etcd, "twice", story)
 
-
-def test_a_state_that_somebody_else_changed_is_not_overwritten(etcd: Etcd) -> None:
-    async def story(stage: Stage) -> None:
-        one = stage.store()
+@async_test
+async def test_an_externally_changed_state_is_not_overwritten(etcd: Etcd) -> None:
+    async with stores(etcd, "changed") as new_store:
+        one = new_store()
         await one.lead("one:1")
         await one.save(attempt(1))
         put = pb.RequestOp(request_put=pb.PutRequest(key=b"changed/state", value=b"{}"))
         await one._client.txn(pb.TxnRequest(success=[put]), timeout_s=3.0)
         with pytest.raises(Deposed, match="changed by somebody else"):
             await one.save(attempt(2))
-        other = stage.store()
+        other = new_store()
         await one.resign()
         with pytest.raises(ConfigError, match="the state is corrupt"):
             await other.lead("other:1")
 
-    play(etcd, "changed", story)
 
+@async_test
+async def test_the_store_recovers_from_an_etcd_outage(start_etcd) -> None:
+    etcd = start_etcd()
 
-def test_an_etcd_that_is_away_is_unavailable_and_comes_back(tmp_path: Path) -> None:
-    etcd = Etcd(tmp_path)
-
-    async def story(stage: Stage) -> None:
-        one = stage.store()
+    async with stores(etcd, "away") as new_store:
+        one = new_store()
         await one.lead("one:1")
         await one.save(attempt(1))
         etcd.kill()
         with pytest.raises(StoreUnavailable):
             await one.save(attempt(2))
-        with pytest.raises(StoreUnavailable, match="etcd does not answer"):
+        with (
+            mock.patch("atoll.store.etcd.CALL_S", 0.5),
+            pytest.raises(StoreUnavailable, match="etcd does not answer"),
+        ):
             await one.lead("one:1")
         etcd.start()
         again = await one.lead("one:1")
@@ -252,15 +251,11 @@ def test_an_etcd_that_is_away_is_unavailable_and_comes_back(tmp_path: Path) -> N
         assert again.attempt in (1, 2)
         await one.save(attempt(3))
 
-    try:
-        play(etcd, "away", story)
-    finally:
-        etcd.kill()
 
-
-def test_another_member_is_asked_when_one_does_not_answer(etcd: Etcd) -> None:
-    async def story() -> None:
-        client = EtcdClient(["127.0.0.1:1", etcd.addresses])
+@async_test
+async def test_another_member_is_asked_when_one_does_not_answer(etcd: Etcd) -> None:
+    with closed_port() as dead:
+        client = EtcdClient([dead, etcd.addresses])
         assert await client.range(b"nothing", timeout_s=5.0) is None
         lease, ttl_s = await client.grant(2, timeout_s=5.0)
         assert ttl_s >= 2
@@ -272,38 +267,36 @@ def test_another_member_is_asked_when_one_does_not_answer(etcd: Etcd) -> None:
         assert error.value.answered
         await client.close()
 
-    asyncio.run(story())
-
 
 def bulky(nbytes: int) -> Snapshot:
-    """Three views share links that do not compress."""
+    """Returns a snapshot of three views that share `nbytes` of incompressible topology."""
     links = (random.Random(nbytes).randbytes(nbytes),)
     return replace(FIRST, issued=(replace(FIRST.issued[0], topologies=links),) * 3)
 
 
-def test_a_state_beyond_what_etcd_takes_is_compressed_or_refused_with_advice(etcd):
-    async def story(stage):
-        one = stage.store(lease_s=30)
+@async_test
+async def test_a_large_state_is_compressed_or_refused_with_advice(etcd):
+    async with stores(etcd, "large") as new_store:
+        one = new_store(lease_s=30)
         await one.lead("one:1")
         await one.save(bulky(1 << 20))  # 6 MiB of JSON
         with pytest.raises(StoreUnavailable, match="--max-request-bytes"):
             await one.save(bulky(2 << 20))
         assert await one.lead("one:1") == bulky(1 << 20)
 
-    play(etcd, "large", story)
 
-
-def test_a_full_etcd_is_compacted_unless_others_have_keys_there(tmp_path):
+@async_test
+async def test_a_full_etcd_is_compacted_unless_others_have_keys_there(start_etcd):
     limits = (f"--quota-backend-bytes={24 << 20}", f"--max-request-bytes={8 << 20}")
-    etcd = Etcd(tmp_path, options=limits)
+    etcd = start_etcd(options=limits)
     state = bulky(9 << 19)  # beyond gRPC's usual 4 MiB, even compressed
 
     async def fill(store):
         for _ in range(50):
             await store.save(state)
 
-    async def story(stage):
-        one = stage.store(lease_s=30)
+    async with stores(etcd, "full") as new_store:
+        one = new_store(lease_s=30)
         await one.lead("one:1")
         lease, _ = await one._client.grant(600, timeout_s=10)
         put = pb.RequestOp(request_put=pb.PutRequest(key=b"full-too/x", lease=lease))
@@ -313,28 +306,24 @@ def test_a_full_etcd_is_compacted_unless_others_have_keys_there(tmp_path):
         with pytest.raises(StoreUnavailable, match="etcdctl alarm disarm"):
             await one.lead("one:1")
         await one._client.revoke(lease, timeout_s=10)
-        other = stage.store(lease_s=30)
+        other = new_store(lease_s=30)
         assert await other.lead("other:2") == state
         await other.save(attempt(2))
 
-    try:
-        play(etcd, "full", story)
-    finally:
-        etcd.kill()
-
 
 @pytest.mark.skipif(shutil.which("etcdctl") is None, reason="apt-get install etcd-client")
-def test_a_user_with_a_password_and_rights_to_one_prefix(tmp_path, monkeypatch):
-    etcd = Etcd(tmp_path, options=("--bcrypt-cost=4",))
+@async_test
+async def test_a_user_with_a_password_and_rights_to_one_prefix(start_etcd, monkeypatch):
+    etcd = start_etcd(options=("--bcrypt-cost=4",))
 
     def etcdctl(*commands):
         for command in commands:
             subprocess.run(["etcdctl", "--endpoints", etcd.addresses, *command.split()], check=True)
 
-    async def story(stage):
+    async with stores(etcd, "mine") as new_store:
+
         def store(login, prefix="mine"):
-            stage.stores.append(open_store(f"etcd://{login}{etcd.addresses}/{prefix}", job="reef"))
-            return stage.stores[-1]
+            return new_store(f"etcd://{login}{etcd.addresses}/{prefix}")
 
         one = store("me:p%40ss@")
         await one.lead("one:1")  # etcd does not ask for it yet
@@ -353,11 +342,6 @@ def test_a_user_with_a_password_and_rights_to_one_prefix(tmp_path, monkeypatch):
         ):
             with pytest.raises(StoreUnavailable, match=cause):
                 await refused.lead("other:2")
-
-    try:
-        play(etcd, "mine", story)
-    finally:
-        etcd.kill()
 
 
 def test_concurrent_calls_get_past_a_member_that_is_frozen(etcd, monkeypatch):
@@ -378,7 +362,8 @@ def openssl(*arguments: str | Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="the openssl command is not installed")
-def test_over_tls_with_certificates_from_both_sides(tmp_path: Path) -> None:
+@async_test
+async def test_over_tls_with_certificates_from_both_sides(start_etcd, tmp_path) -> None:
     key = ("req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
     ca, own, private = (tmp_path / name for name in ("ca.pem", "own.pem", "own.key"))
     request, extra = tmp_path / "own.csr", tmp_path / "extra"
@@ -389,22 +374,15 @@ def test_over_tls_with_certificates_from_both_sides(tmp_path: Path) -> None:
     openssl("x509", "-req", "-in", request, "-days", "2", "-CA", ca, "-CAkey", tmp_path / "ca.key",
             "-CAcreateserial", "-extfile", extra, "-out", own)  # fmt: skip
     tls = ("--cert-file", own, "--key-file", private, "--client-cert-auth", "--trusted-ca-file", ca)
-    etcd = Etcd(tmp_path, tls=tls)
+    etcd = start_etcd(tls=tls)
 
-    async def story() -> None:
-        files = f"?ca={ca}&cert={own}&key={private}"
-        store = open_store(f"etcds://{etcd.addresses}/tls{files}", job="reef")
+    async with stores(etcd, "tls") as new_store:
+        url = f"etcds://{etcd.addresses}/tls"
+        store = new_store(f"{url}?ca={ca}&cert={own}&key={private}")
         assert await store.lead("one:1") is None
         await store.save(attempt(1))
-        assert store.where == f"etcds://{etcd.addresses}/tls"
+        assert store.where == url
         await store.close()
-        for wrong in (f"etcds://{etcd.addresses}/tls?ca={ca}", f"etcd://{etcd.addresses}/tls"):
-            stranger = open_store(wrong, job="reef")
-            with pytest.raises(StoreUnavailable):
-                await stranger.lead("one:1")
-            await stranger.close()
-
-    try:
-        asyncio.run(story())
-    finally:
-        etcd.kill()
+        strangers = new_store(f"{url}?ca={ca}"), new_store(f"etcd://{etcd.addresses}/tls")
+        errors = await asyncio.gather(*(s.lead("one:1") for s in strangers), return_exceptions=True)
+        assert all(isinstance(error, StoreUnavailable) for error in errors)

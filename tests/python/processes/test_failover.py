@@ -1,4 +1,4 @@
-"""Several coordinators of one job with a real etcd: killed, stopped and woken; etcd itself away."""
+"""Failover between real coordinators when they, or their etcd, are killed or stopped."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE_S, Cluster, Etcd
+from cluster import TIMEOUT_S, Cluster, Etcd, needs_etcd
 
 import forked
 from launched import atoll
@@ -22,18 +22,15 @@ from launched import atoll
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.timeout(180),
-    pytest.mark.skipif(
-        not Etcd.installed(),
-        reason="NOT TESTED: high availability needs `etcd`; on Debian: apt-get install etcd-server",
-    ),
+    needs_etcd,
 ]
 
-PAUSE_S = 0.005  # between two ops: the machine is for the coordinators, too
+PAUSE_S = 0.005  # between two ops, to leave CPU time for the coordinators
 ISLAND = Path(__file__).parent.parent / "control" / "island.py"
 
 
 class Island:
-    """Runs barriers, one after the other; `last` is the number of the newest and its view."""
+    """An island that runs barriers. `last` holds the latest one's op number and epoch."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         ports = ",".join(map(str, cluster.ports))
@@ -60,16 +57,16 @@ class Island:
                 self.ended = line.strip()
 
     def gaps(self) -> list[int]:
-        """Numbers of ops that did not follow the one before."""
-        told = self.sequences.copy()
-        return [number for index, number in enumerate(told) if number != index]
+        """Returns the op numbers that are out of sequence."""
+        numbers = self.sequences.copy()
+        return [number for index, number in enumerate(numbers) if number != index]
 
     def kill(self) -> None:
         self.process.kill()
         self.process.wait()
 
 
-class Stage:
+class FailoverJob:
     """A job with three coordinators and some islands."""
 
     def __init__(self, folder: Path, *, etcds: int = 1) -> None:
@@ -90,8 +87,8 @@ class Stage:
         self.cluster.wait(happened, what)
         assert not any(island.ended for island in self.islands), [i.ended for i in self.islands]
 
-    def goes_on(self) -> None:
-        """All islands commit more ops."""
+    def wait_for_progress(self) -> None:
+        """Waits until all islands have committed more ops."""
         before = [island.last[0] for island in self.islands]
         self.until(
             lambda: all(i.last[0] > n + 20 for i, n in zip(self.islands, before, strict=True)),
@@ -99,7 +96,7 @@ class Stage:
         )
 
     def connected(self) -> bool:
-        """Whether the leader has a stream from every island."""
+        """Returns whether the leader has a stream from every island."""
         leader = self.cluster.leader()
         status = None if leader is None else self.cluster.status(leader)
         if status is None or len(status.peers) < len(self.islands):
@@ -107,7 +104,7 @@ class Stage:
         return all(peer.heard_ago_s < 1.5 for peer in status.peers)
 
     def lost(self) -> str:
-        """What coordinators said of islands that left."""
+        """Returns the coordinators' log lines about departed islands."""
         logs = [self.cluster.log(number) for number in range(3)]
         return "\n".join(line for log in logs for line in log.splitlines() if " left (" in line)
 
@@ -119,132 +116,131 @@ class Stage:
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Iterator[Stage]:
-    stage = Stage(tmp_path)
-    yield stage
-    stage.close()
+def job(tmp_path: Path) -> Iterator[FailoverJob]:
+    job = FailoverJob(tmp_path)
+    yield job
+    job.close()
 
 
-def test_a_standby_leads_when_the_leader_is_killed_and_islands_follow(stage: Stage) -> None:
-    """`FAILOVER_KILLS=10 pytest -s` measures the median and the worst."""
-    cluster = stage.cluster
+def test_a_standby_leads_when_the_leader_is_killed_and_islands_follow(job: FailoverJob) -> None:
+    """`FAILOVER_KILLS=10 pytest -s` prints the median and the worst failover time."""
+    cluster = job.cluster
     took_s = []
     for _ in range(int(os.environ.get("FAILOVER_KILLS", 3))):
         leader = cluster.wait_leader()
         cluster.kill(leader)
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         cluster.wait_leader(other_than=leader)
-        took_s.append(time.monotonic() - began_s)
-        stage.until(stage.connected, "the islands to follow")
+        took_s.append(time.monotonic() - start_s)
+        job.until(job.connected, "the islands to follow")
         cluster.start(leader)
     print(f"standby leads after: median {statistics.median(took_s):.2f} s, worst {max(took_s):.2f}")
-    stage.goes_on()
-    assert not stage.lost(), "a change of leaders cost an island"
-    for island in stage.islands:
+    job.wait_for_progress()
+    assert not job.lost(), "a change of leaders cost an island"
+    for island in job.islands:
         assert not island.gaps(), "an op was lost"
-    joiner = stage.join("c")
-    stage.until(lambda: joiner.last[0] > 0, "a joiner under the new leader")
+    joiner = job.join("c")
+    job.until(lambda: joiner.last[0] > 0, "a joiner under the new leader")
 
 
-def test_a_leader_that_was_stopped_past_its_lease_is_fenced(stage: Stage) -> None:
-    cluster = stage.cluster
+def test_a_leader_that_was_stopped_past_its_lease_is_fenced(job: FailoverJob) -> None:
+    cluster = job.cluster
     old = cluster.wait_leader()
-    cluster.stop(old, signal.SIGSTOP)
+    cluster.send_signal(old, signal.SIGSTOP)
     new = cluster.wait_leader(other_than=old)
-    joiner = stage.join("c")
-    stage.until(lambda: joiner.last[0] > 0, "a join under the new leader")
+    joiner = job.join("c")
+    job.until(lambda: joiner.last[0] > 0, "a join under the new leader")
     seen = len(cluster.log(old))
-    cluster.stop(old, signal.SIGCONT)
+    cluster.send_signal(old, signal.SIGCONT)
     cluster.wait(lambda: "leads no more" in cluster.log(old)[seen:], "the old leader to notice")
     cluster.wait(
         lambda: f"the leader is at 127.0.0.1:{cluster.ports[new]}" in cluster.log(old),
         "the old leader to stand by",
     )
-    said = cluster.log(old)[seen:]
-    assert " left (" not in said, "the old leader decided something"
-    assert " INFO view " not in said
+    output = cluster.log(old)[seen:]
+    assert " left (" not in output, "the old leader decided something"
+    assert " INFO view " not in output
     status = cluster.status(old)
     assert status is not None
     assert status.standby
     assert status.leader == f"127.0.0.1:{cluster.ports[new]}"
     assert cluster.leader() == new
-    stage.goes_on()
-    assert not stage.lost(), "islands were given up while they were on the stopped leader"
+    job.wait_for_progress()
+    assert not job.lost(), "islands were given up while they were on the stopped leader"
 
 
-def test_training_goes_on_without_etcd_and_membership_waits(stage: Stage) -> None:
-    cluster = stage.cluster
+def test_training_continues_without_etcd_and_joiners_wait(job: FailoverJob) -> None:
+    cluster = job.cluster
     cluster.wait_leader()
-    stage.etcd.kill()
+    job.etcd.kill()
     cluster.wait(lambda: cluster.leader() is None, "the leader to give up")
-    stage.goes_on()
-    stage.goes_on()
-    joiner = stage.join("c")
+    job.wait_for_progress()
+    job.wait_for_progress()
+    joiner = job.join("c")
     for number in range(3):
-        stage.until(lambda: "etcd does not answer" in cluster.log(number), "a word about etcd")  # noqa: B023
+        job.until(lambda: "etcd does not answer" in cluster.log(number), "a word about etcd")  # noqa: B023
     time.sleep(2.0)  # several attempts more
     assert joiner.last == (-1, 0)
-    stage.until(lambda: all(i.last[0] > 0 for i in stage.islands[:2]), "ops without etcd")
-    before = [island.last[0] for island in stage.islands[:2]]
-    stage.etcd.start()
-    stage.until(lambda: joiner.last[0] > 0, "the joiner, once etcd is back")
-    for island, sequence in zip(stage.islands[:2], before, strict=True):
+    job.until(lambda: all(i.last[0] > 0 for i in job.islands[:2]), "ops without etcd")
+    before = [island.last[0] for island in job.islands[:2]]
+    job.etcd.start()
+    job.until(lambda: joiner.last[0] > 0, "the joiner, once etcd is back")
+    for island, sequence in zip(job.islands[:2], before, strict=True):
         assert island.last[0] > sequence
         assert not island.gaps()
     for number in range(3):
-        stage.until(lambda: "the store answers again" in cluster.log(number), "word of it")  # noqa: B023
+        job.until(lambda: "the store answers again" in cluster.log(number), "word of it")  # noqa: B023
         log = cluster.log(number)
         assert log.count("etcd does not answer") == 1, log
         assert log.count("the store answers again") == 1, log
         assert "islands train on" in log
-    assert not stage.lost()
+    assert not job.lost()
 
 
 @pytest.mark.parametrize("how", ["killed", "stopped"])
-def test_a_member_of_etcd_that_is_lost_costs_nothing(tmp_path: Path, how: str) -> None:
-    """Of three. The coordinators go to another one; leadership and state are in all of them."""
-    stage = Stage(tmp_path, etcds=3)
+def test_losing_one_of_three_etcd_members_loses_no_island(tmp_path: Path, how: str) -> None:
+    job = FailoverJob(tmp_path, etcds=3)
     try:
-        cluster = stage.cluster
+        cluster = job.cluster
         for number in range(3):
             cluster.wait_leader()
             if how == "killed":
-                stage.etcd.kill_member(number)
+                job.etcd.kill_member(number)
             else:
-                stage.etcd.signal_member(number, signal.SIGSTOP)
+                job.etcd.signal_member(number, signal.SIGSTOP)
             time.sleep(2.5)  # more than a lease
-            stage.goes_on()
+            job.wait_for_progress()
             cluster.wait_leader()
             if how == "killed":
-                stage.etcd.start_member(number)
+                job.etcd.start_member(number)
             else:
-                stage.etcd.signal_member(number, signal.SIGCONT)
-        joiner = stage.join("c")
-        stage.until(lambda: joiner.last[0] > 0, "a joiner after all that")
-        assert not stage.lost()
-        for island in stage.islands[:2]:
+                job.etcd.signal_member(number, signal.SIGCONT)
+        joiner = job.join("c")
+        job.until(lambda: joiner.last[0] > 0, "a joiner after all that")
+        assert not job.lost()
+        for island in job.islands[:2]:
             assert not island.gaps()
     finally:
-        stage.close()
+        job.close()
 
 
-def test_a_leader_that_is_told_to_end_hands_over_at_once(stage: Stage) -> None:
-    cluster = stage.cluster
+def test_a_terminated_leader_hands_over(job: FailoverJob) -> None:
+    cluster = job.cluster
     leader = cluster.wait_leader()
     process = cluster.processes[leader]
     assert process is not None
     process.send_signal(signal.SIGTERM)
     new = cluster.wait_leader(other_than=leader)
-    assert process.wait(PATIENCE_S) == 0
+    assert process.wait(TIMEOUT_S) == 0
     cluster.processes[leader] = None
-    stage.until(stage.connected, "the islands to follow")
-    stage.goes_on()
-    assert not stage.lost()
+    job.until(job.connected, "the islands to follow")
+    job.wait_for_progress()
+    assert not job.lost()
     assert new != leader
 
 
-def test_status_and_metrics_say_who_leads(stage: Stage) -> None:
-    cluster = stage.cluster
+def test_status_and_metrics_show_the_leader(job: FailoverJob) -> None:
+    cluster = job.cluster
     leader = cluster.wait_leader()
     shown = atoll("status", cluster.addresses)
     assert shown.returncode == 0

@@ -1,4 +1,4 @@
-"""Real islands, real SIGKILL, in the middle of transfers: nothing lost, doubled or hung."""
+"""SIGKILL in the middle of transfers loses no sample, repeats none and hangs no island."""
 
 from __future__ import annotations
 
@@ -9,23 +9,25 @@ import pytest
 import torch
 from kill_rounds import Options, run
 
+pytestmark = pytest.mark.processes
 
-@pytest.mark.processes
+
+def check_kills(folder: Path, **settings: object) -> None:
+    options = Options(islands=3, elements=2_000_000, pause_s=0.5, **settings)
+    outcome = run(options, folder)
+    assert outcome.problems == [], (folder / "launcher.log").read_text()[-4000:]
+    assert len(outcome.recoveries_s) == options.kills
+
+
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("plan", "method", "seed"),
     [("direct", "diloco", 11), ("ring", "diloco", 11), ("auto", "streaming", 5)],
 )
 def test_islands_are_killed_at_random(tmp_path: Path, plan: str, method: str, seed: int) -> None:
-    options = Options(
-        islands=3, kills=3, seed=seed, elements=2_000_000, pause_s=0.5, plan=plan, method=method
-    )
-    outcome = run(options, tmp_path)
-    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert len(outcome.recoveries_s) == options.kills
+    check_kills(tmp_path, kills=3, seed=seed, plan=plan, method=method)
 
 
-@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an accelerator")
@@ -33,20 +35,14 @@ def test_islands_are_killed_at_random(tmp_path: Path, plan: str, method: str, se
 def test_islands_whose_models_are_on_an_accelerator_are_killed_at_random(
     tmp_path: Path, method: str
 ) -> None:
-    options = Options(
-        islands=3, kills=2, seed=7, elements=2_000_000, pause_s=0.5, method=method, device="cuda"
-    )
-    outcome = run(options, tmp_path)
-    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
-    assert len(outcome.recoveries_s) == options.kills
+    check_kills(tmp_path, kills=2, seed=7, method=method, device="cuda")
 
 
-@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(280)
 @pytest.mark.parametrize("how", ["ddp", "fsdp", "noloco"])
 def test_single_processes_of_islands_are_killed_near_an_exchange(tmp_path: Path, how: str) -> None:
-    """No process decides otherwise than the others on the op that was interrupted."""
+    """All processes reach the same verdict on the interrupted op."""
     options = kill_processes.Options(how=how, islands=2, kills=2, seed=3)
     outcome = kill_processes.run(options, tmp_path)
     assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]

@@ -1,4 +1,4 @@
-"""Forty peers, each with a stream of its own to a real coordinator: bench/python/scale_grpc.py."""
+"""Runs bench/python/scale_grpc.py with forty peers, each on its own stream to a coordinator."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ pytestmark = pytest.mark.processes
 
 
 def test_forty_peers_form_a_job_that_others_join_and_leave() -> None:
-    found = asyncio.run(measure(40, repeats=2, idle_s=1.0, calm_s=0.2))
-    assert found.formed_s > 0
-    assert len(found.join_s) == len(found.loss_s) == 2
+    result = asyncio.run(measure(40, repeats=2, idle_s=1.0, calm_s=0.2))
+    assert result.formed_s > 0
+    assert len(result.join_s) == len(result.loss_s) == 2

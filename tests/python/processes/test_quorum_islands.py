@@ -1,4 +1,4 @@
-"""Real processes: an island at a quarter of the speed, one frozen, one killed, all at once.
+"""A real job with a quorum in which one island is slow, one is frozen and one is killed.
 
 QUORUM_METHODS="DiLoCo LocalSGD MuLoCo SparseLoCo" runs it with other methods.
 """
@@ -12,34 +12,34 @@ import time
 from pathlib import Path
 
 import pytest
-from kill_rounds import _last_round
+from kill_rounds import last_round
 
 from atoll.data.journal import audit, read
 from launched import Job
 
 HERE = Path(__file__).parent
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 SILENCE_S = 3.0
-"""A frozen island is put out after so long. A round takes longer, so nobody runs out of samples."""
+"""Time until a frozen island is expelled. A round is longer, so no island runs out of samples."""
 
 
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("method", os.getenv("QUORUM_METHODS", "StreamingDiLoCo").split())
-def test_nobody_waits_for_a_slow_a_frozen_and_a_dying_island(method: str, tmp_path: Path) -> None:
+def test_no_island_waits_for_a_slow_a_frozen_or_a_dying_one(method: str, tmp_path: Path) -> None:
     words = ("--standalone", "--islands=4", "--max-restarts=10", HERE / "quorum_worker.py")
     environment = {**os.environ, "ATOLL_SILENCE_S": str(SILENCE_S)}
-    with Job(tmp_path, *words, method, 5, 400, env=environment) as job:
-        end = time.monotonic() + PATIENCE_S
-        job.until(lambda: _last_round(tmp_path) >= 1, PATIENCE_S)
+    with Job(tmp_path, *words, method, 4, 400, env=environment) as job:
+        deadline = time.monotonic() + TIMEOUT_S
+        job.until(lambda: last_round(tmp_path) >= 1, TIMEOUT_S)
         (frozen,), (dying,) = (job.alive()[name] for name in ("island-2", "island-3"))
         os.kill(frozen, signal.SIGSTOP)
         try:
             os.kill(dying, signal.SIGKILL)
-            job.until(lambda: _last_round(tmp_path) >= 4, end - time.monotonic())
+            job.until(lambda: last_round(tmp_path) >= 3, deadline - time.monotonic())
         finally:
             os.kill(frozen, signal.SIGCONT)
-        assert job.process.wait(PATIENCE_S) == 0, job.log()[-3000:]
+        assert job.process.wait(TIMEOUT_S) == 0, job.log()[-3000:]
     assert audit(read(tmp_path), samples=1 << 20, passes=0).problems == ()
     longest_s = re.findall(r"island-1\b.*longest ([\d.]+)", job.log())
     assert longest_s

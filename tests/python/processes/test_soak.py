@@ -1,4 +1,4 @@
-"""A minute of the soak: islands come and are killed, and nothing may break."""
+"""A short soak: the starts and kills of one minute, at double speed."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from soak import run
 
 @pytest.mark.processes
 @pytest.mark.timeout(240)
-def test_a_minute_of_churn(tmp_path: Path) -> None:
-    result = asyncio.run(run(1.0, 5, tmp_path, quiet=True))
+def test_ops_stay_correct_under_churn(tmp_path: Path) -> None:
+    result = asyncio.run(run(0.5, 5, tmp_path, quiet=True, speed=2.0))
     assert result.problems == []
     assert result.killed >= 3
     assert result.compared > result.ops > 100

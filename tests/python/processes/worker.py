@@ -21,7 +21,7 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 class Blocks(torch.nn.Module):
-    """So many parameters, in two blocks."""
+    """A model with `elements` parameters in two blocks."""
 
     def __init__(self, elements: int) -> None:
         super().__init__()

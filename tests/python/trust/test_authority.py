@@ -1,8 +1,9 @@
-"""Certificates: whom they name, what is not signed, what a damaged folder gives."""
+"""The certificate authority: signing, names, enrollment and damaged files."""
 
 from __future__ import annotations
 
 import subprocess
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -44,7 +45,7 @@ def token_for(authority: Authority, island: str = "") -> str:
     return encode(token, proof_key(authority.key))
 
 
-def test_a_certificate_names_its_holder_for_the_key_that_it_made(authority: Authority) -> None:
+def test_a_certificate_names_its_holder_and_matches_its_key(authority: Authority) -> None:
     key, request = new_request("palm")
     pem = authority.issue(request, PALM, days=30, now=NOW)
     certificate = x509.load_pem_x509_certificate(pem)
@@ -85,7 +86,7 @@ def test_a_folder_is_written_once_and_read_by_its_owner_alone(
         Authority.load(tmp_path / "nowhere")
 
 
-def test_nothing_outlives_its_authority(authority: Authority) -> None:
+def test_no_certificate_outlives_its_authority(authority: Authority) -> None:
     _, request = new_request("palm")
     late = NOW + timedelta(days=80)
     pem = authority.issue(request, PALM, days=30, now=late)
@@ -95,7 +96,7 @@ def test_nothing_outlives_its_authority(authority: Authority) -> None:
         authority.issue(request, PALM, days=30, now=NOW + timedelta(days=91))
 
 
-def test_requests_that_are_none_are_refused(authority: Authority) -> None:
+def test_invalid_signing_requests_are_refused(authority: Authority) -> None:
     big = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     other = ec.generate_private_key(ec.SECP384R1())
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
@@ -111,28 +112,17 @@ def test_requests_that_are_none_are_refused(authority: Authority) -> None:
             authority.issue(request, PALM, days=1, now=NOW)
 
 
-def test_an_identity_that_cannot_work_says_why(authority: Authority) -> None:
+def test_an_unusable_identity_is_refused_with_the_reason(authority: Authority) -> None:
     key, request = new_request("palm")
     pem = authority.issue(request, PALM, days=30, now=NOW)
     foreign = Authority.create(job=PALM.job, days=90, now=NOW)
+    valid = Identity(certificate=pem, key=key, authorities=authority.pem)
     cases = [
-        (
-            Identity(certificate=pem, key=new_request("x")[0], authorities=authority.pem),
-            NOW,
-            "not the key",
-        ),
-        (Identity(certificate=pem, key=key, authorities=foreign.pem), NOW, "not signed by"),
-        (
-            Identity(certificate=pem, key=key, authorities=authority.pem),
-            NOW + timedelta(days=31),
-            "expired",
-        ),
-        (
-            Identity(certificate=pem, key=key, authorities=authority.pem),
-            NOW - timedelta(days=1),
-            "clock",
-        ),
-        (Identity(certificate=b"x", key=key, authorities=authority.pem), NOW, "tls_cert"),
+        (replace(valid, key=new_request("x")[0]), NOW, "not the key"),
+        (replace(valid, authorities=foreign.pem), NOW, "not signed by"),
+        (valid, NOW + timedelta(days=31), "expired"),
+        (valid, NOW - timedelta(days=1), "clock"),
+        (replace(valid, certificate=b"x"), NOW, "tls_cert"),
     ]
     for identity, now, words in cases:
         with pytest.raises(ConfigError, match=words):
@@ -171,7 +161,7 @@ def test_a_joiner_is_refused_for_a_reason(authority: Authority) -> None:
         assert refused.value.reason == reason
 
 
-def test_whom_a_certificate_speaks_for() -> None:
+def test_a_certificate_covers_its_name_and_numbered_islands() -> None:
     assert speaks_for(PALM, "palm")
     assert speaks_for(PALM, "palm-0")
     assert speaks_for(PALM, "palm-12")
@@ -183,7 +173,7 @@ def test_whom_a_certificate_speaks_for() -> None:
 
 @given(st.text(min_size=1, max_size=3), st.sampled_from(["", "-", "-0", "-12", "-x", "-0-1"]))
 def test_links_accept_the_names_that_registration_does(name: str, more: str) -> None:
-    """What the core compares letter by letter says the same as what the coordinator asks."""
+    """The core's literal comparison of URIs agrees with the coordinator's rule."""
     island = name + more
     try:
         accepted = uris_of("reef", island)
@@ -198,7 +188,7 @@ def test_links_accept_the_names_that_registration_does(name: str, more: str) -> 
 
 @settings(max_examples=100)
 @given(st.text(min_size=1), st.sampled_from(Role), st.text(min_size=1))
-def test_names_come_back_from_their_uris(job: str, role: Role, name: str) -> None:
+def test_names_round_trip_through_uris(job: str, role: Role, name: str) -> None:
     try:
         holder = Holder(job=job, role=role, name=name)
         uri = holder.uri

@@ -1,10 +1,11 @@
-"""What strangers reach asks for certificates, or says aloud that it does not."""
+"""Listening beyond loopback requires certificates or an explicit `insecure`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
+from harness import closed_port
 
 import atoll
 from atoll import coordinator
@@ -28,16 +29,16 @@ from atoll_launcher.main import main
         ("palm", False),
     ],
 )
-def test_loopback_is_what_nobody_else_reaches(host: str, expected: bool) -> None:
+def test_is_loopback(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
 
 
-def coordinator_at(listen: str, advertise: str = "", **said: bool) -> None:
-    given = {"trusted": False, "insecure": False, **said}
+def coordinator_at(listen: str, advertise: str = "", **flags: bool) -> None:
+    given = {"trusted": False, "insecure": False, **flags}
     check_coordinator(listen=listen, advertise=advertise, **given)
 
 
-def test_a_coordinator_beyond_loopback_needs_certificates_or_a_word() -> None:
+def test_an_exposed_coordinator_needs_certificates_or_insecure() -> None:
     coordinator_at("127.0.0.1:0")
     coordinator_at("[::1]:7000", "localhost:7000")
     coordinator_at("0.0.0.0:7000", trusted=True)
@@ -47,7 +48,7 @@ def test_a_coordinator_beyond_loopback_needs_certificates_or_a_word() -> None:
             coordinator_at(listen, advertise)
 
 
-def test_an_island_beyond_loopback_needs_a_certificate_or_a_word() -> None:
+def test_an_exposed_island_needs_a_certificate_or_insecure() -> None:
     here = {"bind_host": "127.0.0.1", "advertise_hosts": ["127.0.0.1"]}
     for hosts in ({"bind_host": "0.0.0.0"}, {"advertise_hosts": ["127.0.0.1", "palm.example"]}):
         with pytest.raises(ConfigError, match=r"--token.*ATOLL_TLS_DIR.*ATOLL_INSECURE=1"):
@@ -57,15 +58,15 @@ def test_an_island_beyond_loopback_needs_a_certificate_or_a_word() -> None:
     check_island(**here, trusted=False, insecure=False)  # type: ignore[arg-type]
 
 
-# --- where it is asked ----------------------------------------------------------------------------
+# --- entry points ---------------------------------------------------------------------------------
 
 
 @pytest.fixture(autouse=True)
-def nobody_has_said_anything(monkeypatch: pytest.MonkeyPatch) -> None:
+def without_insecure_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ATOLL_INSECURE", raising=False)
 
 
-def test_the_coordinator_by_itself(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_coordinator_command_checks_exposure(capsys: pytest.CaptureFixture[str]) -> None:
     assert coordinator.main(["--listen", "0.0.0.0:0"]) == 2
     assert "without certificates" in capsys.readouterr().err
     assert main(["coordinator", "--listen", "0.0.0.0:0"]) == 2
@@ -74,7 +75,7 @@ def test_the_coordinator_by_itself(capsys: pytest.CaptureFixture[str]) -> None:
     assert err.count("\n") == 1
 
 
-def test_the_coordinator_in_the_launcher(
+def test_the_run_command_checks_exposure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -86,6 +87,6 @@ def test_the_coordinator_in_the_launcher(
     assert main(["run", "--standalone", "--insecure", "--listen", "0.0.0.0:0", "x.py"]) == 0
 
 
-def test_a_session() -> None:
-    with pytest.raises(ConfigError, match=r"ATOLL_BIND_HOST=0\.0\.0\.0"):
-        atoll.join({"coordinator": "127.0.0.1:9", "bind_host": "0.0.0.0"})
+def test_a_session_checks_exposure() -> None:
+    with closed_port() as address, pytest.raises(ConfigError, match=r"ATOLL_BIND_HOST=0\.0\.0\.0"):
+        atoll.join({"coordinator": address, "bind_host": "0.0.0.0"})

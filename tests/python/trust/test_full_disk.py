@@ -1,4 +1,4 @@
-"""Certificates on a full disk: all of them, or none, and the next attempt works."""
+"""Certificate files are written completely or not at all, even on a full disk."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
     assert make_authority("reef", tmp_path / "certs", days=1)
 
 
-def test_what_exists_is_not_replaced(tmp_path: Path) -> None:
+def test_an_existing_file_is_not_replaced(tmp_path: Path) -> None:
     (tmp_path / "b").write_text("mine")
     with pytest.raises(FileExistsError):
         write_new({tmp_path / "a": b"1"}, {tmp_path / "b": b"2"})

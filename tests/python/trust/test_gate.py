@@ -1,4 +1,4 @@
-"""The coordinator's door: who has a certificate of the job comes in, all others are named."""
+"""The gate admits callers with a certificate of the job, and counts all refusals by reason."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
+from harness import async_test, closed_port
 
 from atoll.control.gate import Caller, Gate
 from atoll.errors import CannotJoin
@@ -38,50 +39,45 @@ def identity(
     job: str = JOB,
     authority: Authority = AUTHORITY,
     now: datetime = NOW,
-    believes: Authority = AUTHORITY,
+    trusts: Authority = AUTHORITY,
 ) -> Identity:
     key, request = new_request(name)
     holder = Holder(job=job, role=role, name=name)
     certificate = authority.issue(request, holder, days=1, now=now)
-    return Identity(certificate=certificate, key=key, authorities=believes.pem)
+    return Identity(certificate=certificate, key=key, authorities=trusts.pem)
 
 
-class Door:
-    """A gate with a gRPC server behind it that tells callers who they are."""
+class GatedServer:
+    """A gate in front of a gRPC server that answers with the caller's identity."""
 
-    def __init__(self, gate: Gate) -> None:
-        self.gate = gate
+    def __init__(self, strangers: bool) -> None:
+        own = identity("here", Role.COORDINATOR)
+        self.gate = Gate(own, job=JOB, strangers=strangers, is_revoked=self._is_revoked)
         self.port = 0
         self.revoked: set[str] = set()
-        self.held = 0
+
+    def _is_revoked(self, caller: Caller) -> bool:
+        return caller.holder is not None and caller.holder.name in self.revoked
 
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
     async def ask(self, credentials: grpc.ChannelCredentials) -> str:
-        """What the server makes of a caller. Raises AioRpcError."""
+        """Returns the identity that the server sees. Raises AioRpcError if refused."""
         async with grpc.aio.secure_channel(self.address, credentials, channel_options()) as channel:
             return (await channel.unary_unary("/Door/Who")(b"", timeout=10)).decode()
 
-    async def count(self, reason: str) -> None:
+    async def wait_for_refusal(self, reason: str) -> None:
         async with asyncio.timeout(10):
             while not self.gate.refused[reason]:
                 await asyncio.sleep(0.01)
 
 
 @asynccontextmanager
-async def door(*, strangers: bool = False) -> AsyncIterator[Door]:
-    opened = Door.__new__(Door)
-    gate = Gate(
-        identity("here", Role.COORDINATOR),
-        job=JOB,
-        strangers=strangers,
-        is_revoked=lambda caller: (
-            caller.holder is not None and caller.holder.name in opened.revoked
-        ),
-    )
-    Door.__init__(opened, gate)
+async def gated_server(*, strangers: bool = False) -> AsyncIterator[GatedServer]:
+    opened = GatedServer(strangers)
+    gate = opened.gate
 
     async def who(_: bytes, context: Any) -> bytes:
         caller: Caller = gate.caller(context.peer())
@@ -89,21 +85,14 @@ async def door(*, strangers: bool = False) -> AsyncIterator[Door]:
 
     async def stay(_: bytes, context: Any) -> AsyncIterator[bytes]:
         yield b"hello"
-        opened.held += 1
         await asyncio.Event().wait()
 
     server = grpc.aio.server()
-    server.add_generic_rpc_handlers(
-        (
-            grpc.method_handlers_generic_handler(
-                "Door",
-                {
-                    "Who": grpc.unary_unary_rpc_method_handler(who),
-                    "Stay": grpc.unary_stream_rpc_method_handler(stay),
-                },
-            ),
-        )
-    )
+    methods = {
+        "Who": grpc.unary_unary_rpc_method_handler(who),
+        "Stay": grpc.unary_stream_rpc_method_handler(stay),
+    }
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Door", methods)])
     server.add_insecure_port(gate.target)
     await server.start()
     opened.port = await gate.start("127.0.0.1", 0)
@@ -114,22 +103,20 @@ async def door(*, strangers: bool = False) -> AsyncIterator[Door]:
         await server.stop(0)
 
 
-def test_members_are_known_by_their_certificates() -> None:
-    async def story() -> None:
-        async with door() as here:
-            asked = [
-                here.ask(channel_credentials(identity(name, role)))
-                for name, role in (("palm", Role.ISLAND), ("me", Role.OPERATOR))
-            ]
-            assert await asyncio.gather(*asked) == [
-                "island 'palm' of job 'reef'",
-                "operator 'me' of job 'reef'",
-            ]
-
-    asyncio.run(story())
+@async_test
+async def test_members_are_known_by_their_certificates() -> None:
+    async with gated_server() as gated:
+        asked = [
+            gated.ask(channel_credentials(identity(name, role)))
+            for name, role in (("palm", Role.ISLAND), ("me", Role.OPERATOR))
+        ]
+        assert await asyncio.gather(*asked) == [
+            "island 'palm' of job 'reef'",
+            "operator 'me' of job 'reef'",
+        ]
 
 
-OTHERS = Authority.create(job=JOB, days=10, now=NOW)
+OTHER_AUTHORITY = Authority.create(job=JOB, days=10, now=NOW)
 LONG_AGO = NOW - timedelta(days=5)
 
 
@@ -137,63 +124,57 @@ LONG_AGO = NOW - timedelta(days=5)
     ("make", "reason"),
     [
         (lambda: stranger_credentials(AUTHORITY.pem), "no_certificate"),
-        (lambda: channel_credentials(identity("palm", authority=OTHERS)), "authority"),
+        (lambda: channel_credentials(identity("palm", authority=OTHER_AUTHORITY)), "authority"),
         (lambda: channel_credentials(identity("palm", now=LONG_AGO)), "expired"),
         (lambda: channel_credentials(identity("palm", job="atoll")), "job"),
         (lambda: channel_credentials(identity("gone")), "revoked"),
     ],
 )
-def test_others_are_turned_away_for_a_reason(
+@async_test
+async def test_invalid_certificates_are_refused_and_counted(
     make: Callable[[], grpc.ChannelCredentials], reason: str
 ) -> None:
-    async def story() -> None:
-        async with door() as here:
-            here.revoked.add("gone")
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
-                await here.ask(make())
-            assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-            await here.count(reason)
-            assert await here.ask(channel_credentials(identity("palm"))) != ""
-
-    asyncio.run(story())
+    async with gated_server() as gated:
+        gated.revoked.add("gone")
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await gated.ask(make())
+        assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+        await gated.wait_for_refusal(reason)
+        assert await gated.ask(channel_credentials(identity("palm"))) != ""
 
 
-def test_plaintext_and_old_tls_are_turned_away() -> None:
-    async def story() -> None:
-        async with door() as here:
-            reader, writer = await asyncio.open_connection("127.0.0.1", here.port)
-            writer.write(b"GET / HTTP/1.1\r\n\r\n")
-            assert b"This port speaks TLS 1.3 alone, with certificates" in await reader.read()
-            await here.count("plaintext")
-            writer.close()
-            old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            old.check_hostname = False
-            old.verify_mode = ssl.CERT_NONE
-            old.maximum_version = ssl.TLSVersion.TLSv1_2
-            with pytest.raises(ssl.SSLError, match="alert protocol version"):
-                await asyncio.open_connection("127.0.0.1", here.port, ssl=old)
-            await here.count("old_tls")
-
-    asyncio.run(story())
+@async_test
+async def test_plaintext_and_old_tls_are_refused() -> None:
+    async with gated_server() as gated:
+        reader, writer = await asyncio.open_connection("127.0.0.1", gated.port)
+        writer.write(b"GET / HTTP/1.1\r\n\r\n")
+        assert b"This port speaks TLS 1.3 alone, with certificates" in await reader.read()
+        await gated.wait_for_refusal("plaintext")
+        writer.close()
+        old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        old.check_hostname = False
+        old.verify_mode = ssl.CERT_NONE
+        old.maximum_version = ssl.TLSVersion.TLSv1_2
+        with pytest.raises(ssl.SSLError, match="alert protocol version"):
+            await asyncio.open_connection("127.0.0.1", gated.port, ssl=old)
+        await gated.wait_for_refusal("old_tls")
 
 
-def test_whoever_is_turned_away_in_the_handshake_is_counted_for_what_it_lacks() -> None:
-    async def story() -> None:
-        async with door() as here:
-            async with grpc.aio.insecure_channel(here.address) as channel:  # no certificate at all
-                with pytest.raises(grpc.aio.AioRpcError):
-                    await channel.unary_unary("/Door/Who")(b"", timeout=10)
-            await here.count("no_certificate")
-            foreign = identity("palm", authority=OTHERS, believes=OTHERS)
+@async_test
+async def test_handshake_failures_are_counted_by_reason() -> None:
+    async with gated_server() as gated:
+        async with grpc.aio.insecure_channel(gated.address) as channel:  # no certificate at all
             with pytest.raises(grpc.aio.AioRpcError):
-                await here.ask(channel_credentials(foreign))
-            await here.count("authority")  # it has seen our certificate, and hung up
-            _, writer = await asyncio.open_connection("127.0.0.1", here.port)
-            writer.close()
-            await here.count("silent")
-            assert set(here.gate.refused) == {"no_certificate", "authority", "silent"}
-
-    asyncio.run(story())
+                await channel.unary_unary("/Door/Who")(b"", timeout=10)
+        await gated.wait_for_refusal("no_certificate")
+        foreign = identity("palm", authority=OTHER_AUTHORITY, trusts=OTHER_AUTHORITY)
+        with pytest.raises(grpc.aio.AioRpcError):
+            await gated.ask(channel_credentials(foreign))
+        await gated.wait_for_refusal("authority")  # the caller rejected the gate's certificate
+        _, writer = await asyncio.open_connection("127.0.0.1", gated.port)
+        writer.close()
+        await gated.wait_for_refusal("silent")
+        assert set(gated.gate.refused) == {"no_certificate", "authority", "silent"}
 
 
 @pytest.mark.parametrize(
@@ -202,84 +183,79 @@ def test_whoever_is_turned_away_in_the_handshake_is_counted_for_what_it_lacks() 
         (lambda: None, "asks for certificates, and none was shown; name yours"),
         (lambda: identity("palm", now=LONG_AGO), "expired at"),
         (
-            lambda: identity("palm", authority=OTHERS, believes=OTHERS),
+            lambda: identity("palm", authority=OTHER_AUTHORITY, trusts=OTHER_AUTHORITY),
             "not the coordinator of your",
         ),
         (lambda: identity("palm", job="atoll"), "is of job 'atoll', not 'reef'"),
         (lambda: identity("gone"), "island 'gone' of job 'reef' was revoked; ask the job's"),
     ],
 )
-def test_who_is_turned_away_can_ask_why(make: Callable[[], Any], text: str) -> None:
-    async def story() -> None:
-        async with door() as here:
-            here.revoked.add("gone")
-            found = await asyncio.to_thread(refusal, here.address, make(), now=NOW)
-            assert text in str(found)
-            welcome = identity("palm")
-            assert await asyncio.to_thread(refusal, here.address, welcome, now=NOW) is None
-
-    asyncio.run(story())
+@async_test
+async def test_a_refused_caller_can_ask_for_the_reason(make: Callable[[], Any], text: str) -> None:
+    async with gated_server() as gated:
+        gated.revoked.add("gone")
+        diagnosis = await asyncio.to_thread(refusal, gated.address, make(), now=NOW)
+        assert text in str(diagnosis)
 
 
-def test_nobody_is_asked_where_nobody_listens_or_where_it_is_no_question_of_trust() -> None:
-    async def story() -> None:
-        server = await asyncio.start_server(
-            lambda _, w: w.write(b"hello there") or w.close(), "127.0.0.1", 0
-        )
-        port = server.sockets[0].getsockname()[1]
-        async with server:
-            for own in (None, identity("palm")):
-                found = await asyncio.to_thread(refusal, f"127.0.0.1:{port}", own, now=NOW)
-                assert ("speaks no TLS" in str(found)) is (own is not None)
-        assert refusal(f"127.0.0.1:{port}", None, now=NOW) is None
-
-    asyncio.run(story())
+@async_test
+async def test_an_accepted_caller_gets_no_objection() -> None:
+    async with gated_server() as gated:
+        gated.revoked.add("gone")
+        assert await asyncio.to_thread(refusal, gated.address, identity("palm"), now=NOW) is None
 
 
-def test_strangers_come_in_only_where_certificates_are_signed() -> None:
-    async def story() -> None:
-        async with door(strangers=True) as here:
-            assert await here.ask(stranger_credentials(AUTHORITY.pem)) == "None"
+@async_test
+async def test_a_plain_server_or_a_closed_port_is_diagnosed() -> None:
+    server = await asyncio.start_server(
+        lambda _, w: w.write(b"hello there") or w.close(), "127.0.0.1", 0
+    )
+    port = server.sockets[0].getsockname()[1]
+    async with server:
+        for own in (None, identity("palm")):
+            diagnosis = await asyncio.to_thread(refusal, f"127.0.0.1:{port}", own, now=NOW)
+            assert ("speaks no TLS" in str(diagnosis)) is (own is not None)
+    assert refusal(f"127.0.0.1:{port}", None, now=NOW) is None
+
+
+@async_test
+async def test_callers_without_a_certificate_are_admitted_for_enrollment() -> None:
+    async with gated_server(strangers=True) as gated:
+        assert await gated.ask(stranger_credentials(AUTHORITY.pem)) == "None"
+        with pytest.raises(grpc.aio.AioRpcError):
+            await gated.ask(channel_credentials(identity("palm", authority=OTHER_AUTHORITY)))
+        await gated.wait_for_refusal("authority")
+
+
+@async_test
+async def test_a_revoked_caller_is_disconnected_immediately() -> None:
+    async with gated_server() as gated:
+        credentials = channel_credentials(identity("palm"))
+        async with grpc.aio.secure_channel(
+            gated.address, credentials, channel_options()
+        ) as channel:
+            call = channel.unary_stream("/Door/Stay")(b"")
+            assert await call.read() == b"hello"
+            gated.revoked.add("palm")
+            gated.gate.disconnect_revoked()
             with pytest.raises(grpc.aio.AioRpcError):
-                await here.ask(channel_credentials(identity("palm", authority=OTHERS)))
-            await here.count("authority")
-
-    asyncio.run(story())
+                async with asyncio.timeout(10):
+                    await call.read()
 
 
-def test_who_is_revoked_loses_the_connection_at_once() -> None:
-    async def story() -> None:
-        async with door() as here:
-            credentials = channel_credentials(identity("palm"))
-            async with grpc.aio.secure_channel(
-                here.address, credentials, channel_options()
-            ) as channel:
-                call = channel.unary_stream("/Door/Stay")(b"")
-                assert await call.read() == b"hello"
-                here.revoked.add("palm")
-                here.gate.put_out()
-                with pytest.raises(grpc.aio.AioRpcError):
-                    async with asyncio.timeout(10):
-                        await call.read()
-
-    asyncio.run(story())
-
-
-def test_who_says_nothing_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+@async_test
+async def test_a_silent_caller_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("atoll.control.gate.HANDSHAKE_S", 0.2)
-
-    async def story() -> None:
-        async with door() as here:
-            _, writer = await asyncio.open_connection("127.0.0.1", here.port)
-            await here.count("timeout")
-            writer.close()
-
-    asyncio.run(story())
+    async with gated_server() as gated:
+        _, writer = await asyncio.open_connection("127.0.0.1", gated.port)
+        await gated.wait_for_refusal("timeout")
+        writer.close()
 
 
-def test_a_token_tells_whom_to_believe() -> None:
-    def token(authority: Authority, *addresses: str) -> Token:
-        return Token(
+@async_test
+async def test_the_authority_is_trusted_only_if_it_matches_the_token() -> None:
+    async def fetch(authority: Authority, *addresses: str) -> tuple[str, bytes]:
+        token = Token(
             id="ab" * 16,
             job=JOB,
             island="",
@@ -288,20 +264,14 @@ def test_a_token_tells_whom_to_believe() -> None:
             made_s=0.0,
             expires_s=0.0,
         )
+        return await asyncio.to_thread(fetch_authority, token, timeout_s=10)
 
-    async def story() -> None:
-        async with door(strangers=True) as here, door() as closed:
-            dead = "127.0.0.1:1"
-            address, pem = await asyncio.to_thread(
-                fetch_authority, token(AUTHORITY, dead, here.address), timeout_s=10
-            )
-            assert (address, pem) == (here.address, AUTHORITY.pem)
-            with pytest.raises(CannotJoin, match="its authority is another one"):
-                await asyncio.to_thread(fetch_authority, token(OTHERS, here.address), timeout_s=10)
+    async with gated_server(strangers=True) as gated, gated_server() as closed:
+        with closed_port() as dead:
+            assert await fetch(AUTHORITY, dead, gated.address) == (gated.address, AUTHORITY.pem)
             with pytest.raises(CannotJoin, match="Connection refused"):
-                await asyncio.to_thread(fetch_authority, token(AUTHORITY, dead), timeout_s=10)
-            signer = token(AUTHORITY, closed.address)
-            with pytest.raises(CannotJoin, match="signs no certificates"):
-                await asyncio.to_thread(fetch_authority, signer, timeout_s=10)
-
-    asyncio.run(story())
+                await fetch(AUTHORITY, dead)
+        with pytest.raises(CannotJoin, match="its authority is another one"):
+            await fetch(OTHER_AUTHORITY, gated.address)
+        with pytest.raises(CannotJoin, match="signs no certificates"):
+            await fetch(AUTHORITY, closed.address)

@@ -1,4 +1,4 @@
-"""Messages that travel together: what was said first is heard first, and nothing is lost."""
+"""Batches of control messages keep their order and lose nothing."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from atoll.control.attached import also, parse
-from atoll.control.channel import BREATH_BYTES, breath
+from atoll.control.attached import as_batch_entry, parse
+from atoll.control.channel import BATCH_BYTES, fill_batch
 from atoll.control.convert import coordinator_message_to_pb, peer_message_to_pb
 from atoll.control.differences import Incoming
 from atoll.control.fields import MalformedMessage
@@ -24,7 +24,7 @@ from atoll.membership.messages import (
 )
 from atoll.pb import control_pb2 as pb
 
-SAID: list[PeerMessage] = [
+MESSAGES: list[PeerMessage] = [
     LinkedMore(removed=frozenset({b"a" * 16})),
     Fenced(attempt=1, epoch=2, progress={}),
     Heartbeat(),
@@ -42,35 +42,35 @@ def queue_of(messages: list[PeerMessage]) -> asyncio.Queue[PeerMessage]:
     return queue
 
 
-def test_what_waits_goes_with_the_next_one() -> None:
-    waiting = queue_of(SAID[1:])
-    sent = breath(peer_message_to_pb(SAID[0]), waiting)
+def test_queued_messages_join_the_batch() -> None:
+    waiting = queue_of(MESSAGES[1:])
+    sent = fill_batch(peer_message_to_pb(MESSAGES[0]), waiting)
     assert waiting.empty()
-    assert parse(sent.SerializeToString()) == SAID
+    assert parse(sent.SerializeToString()) == MESSAGES
 
 
-def test_a_breath_ends() -> None:
-    many = LinkedMore(added=ids(BREATH_BYTES // 64))
+def test_a_batch_is_bounded_in_size() -> None:
+    many = LinkedMore(added=ids(BATCH_BYTES // 64))
     waiting = queue_of([many] * 10)
-    sent = breath(peer_message_to_pb(many), waiting)
+    sent = fill_batch(peer_message_to_pb(many), waiting)
     assert 0 < len(sent.also) < 10
     assert len(sent.also) + waiting.qsize() == 10
 
 
 @pytest.mark.parametrize("count", [0, 1, 5, 6, 10, 900])
-def test_encoded_messages_are_put_behind_one_another(count: int) -> None:
-    said: list[CoordinatorMessage] = [
+def test_encoded_messages_can_be_concatenated(count: int) -> None:
+    batch: list[CoordinatorMessage] = [
         Fence(attempt=3, kind=ChangeKind.ABORT),
         Measure(number=1, epoch=1, fresh=ids(count), burst_s=0.1, slot_s=0.25),
         Heartbeat(),
     ]
-    first, *others = (coordinator_message_to_pb(m).SerializeToString() for m in said)
-    message = pb.CoordinatorMessage.FromString(first + b"".join(map(also, others)))
+    first, *others = (coordinator_message_to_pb(m).SerializeToString() for m in batch)
+    message = pb.CoordinatorMessage.FromString(first + b"".join(map(as_batch_entry, others)))
     incoming = Incoming()
-    assert [incoming.decode(one) for one in (message, *message.also)] == said
+    assert [incoming.decode(one) for one in (message, *message.also)] == batch
 
 
-def test_one_bad_message_spoils_the_breath() -> None:
+def test_one_malformed_message_rejects_the_batch() -> None:
     message = peer_message_to_pb(Heartbeat())
     message.also.add()
     with pytest.raises(MalformedMessage):

@@ -1,4 +1,4 @@
-"""A coordinator that has stopped leaves nothing of gRPC's behind in its loop."""
+"""A stopped coordinator leaves no gRPC tasks in its event loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CALLERS, TIMES = 4, 40
 TIMEOUT_S = 20.0
 
 
-def call_until_it_is_gone(port: int, answered: threading.Event) -> None:
+def call_until_stopped(port: int, answered: threading.Event) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{port}") as opened:
         status = opened.unary_unary(
             f"/{channel.SERVICE}/Status",
@@ -33,15 +33,15 @@ def call_until_it_is_gone(port: int, answered: threading.Event) -> None:
             return
 
 
-async def called_and_stopped() -> list[asyncio.Task[object]]:
-    """Tasks of calls that came when it had begun to stop."""
+async def stop_under_load() -> list[asyncio.Task[object]]:
+    """Stops a server under load and returns the gRPC tasks that remain."""
     options = ServerOptions(
         coordinator=CoordinatorOptions(job="reef"), listen="127.0.0.1:0", metrics_port=0
     )
     server = CoordinatorServer(options)
     port = await server.start()
     answered = [threading.Event() for _ in range(CALLERS)]
-    callers = [threading.Thread(target=call_until_it_is_gone, args=(port, e)) for e in answered]
+    callers = [threading.Thread(target=call_until_stopped, args=(port, e)) for e in answered]
     for caller in callers:
         caller.start()
     for event in answered:
@@ -52,25 +52,25 @@ async def called_and_stopped() -> list[asyncio.Task[object]]:
     return left
 
 
-def test_its_loop_may_be_closed_at_once() -> None:
-    """A call must come in the very moment: one time in a hundred, so there are many."""
+def test_the_loop_can_be_closed_right_after_stop() -> None:
+    """A call hits the race in about one run of a hundred, hence the repetitions."""
     for _ in range(TIMES):
-        assert asyncio.run(called_and_stopped()) == []
+        assert asyncio.run(stop_under_load()) == []
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_calls_are_waited_for_and_not_for_ever(monkeypatch: pytest.MonkeyPatch, ends: bool) -> None:
+def test_the_wait_for_calls_is_bounded(monkeypatch: pytest.MonkeyPatch, ends: bool) -> None:
     monkeypatch.setattr(channel, "CALLS_END_S", TIMEOUT_S if ends else 0.05)
 
-    async def _schedule_rpc_coro(over: asyncio.Event) -> None:  # as gRPC calls it
-        await over.wait()
+    async def _schedule_rpc_coro(finished: asyncio.Event) -> None:  # gRPC's name for the task
+        await finished.wait()
 
     async def stopped() -> bool:
-        over = asyncio.Event()
-        task = asyncio.create_task(_schedule_rpc_coro(over))
+        finished = asyncio.Event()
+        task = asyncio.create_task(_schedule_rpc_coro(finished))
         if ends:
-            asyncio.get_running_loop().call_later(0.01, over.set)
-        await channel.ended_calls()
+            asyncio.get_running_loop().call_later(0.01, finished.set)
+        await channel.wait_for_call_tasks()
         return task.done()
 
     assert asyncio.run(stopped()) == ends

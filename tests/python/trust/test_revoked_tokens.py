@@ -1,4 +1,4 @@
-"""What a revocation does to tokens that were made before it, used or not."""
+"""A revocation invalidates the tokens issued before it, whether used or not."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _, REQUEST = new_request("palm")
 
 
 def admission(token_island: str, asked: str = "palm") -> Admission:
-    """Of a token that was made now, for one island or for any."""
+    """Returns the admission for a token issued at `NOW`, for one island or ("") for any."""
     token = Token(
         id="ab" * 16,
         job="reef",
@@ -41,11 +41,11 @@ def admission(token_island: str, asked: str = "palm") -> Admission:
         ("palm", {"palm": NOW_S - 0.001}),
         ("", {"palm": NOW_S - 0.001, "fern": NOW_S - 1}),
         ("palm", {"fern": NOW_S + 30}),
-        # As with certificates: the one of palm speaks for palm-0, but is another one.
+        # As with certificates: palm's covers palm-0, but revoking palm-0 does not affect it.
         ("palm", {"palm-0": NOW_S + 30}),
     ],
 )
-def test_a_token_made_afterwards_or_of_another_island_is_good(
+def test_a_later_token_or_one_for_another_island_stays_valid(
     token_island: str, revoked: Mapping[str, float]
 ) -> None:
     refuse_void(admission(token_island), revoked)
@@ -56,12 +56,12 @@ def test_a_token_made_afterwards_or_of_another_island_is_good(
     [
         ("palm", "palm", {"palm": NOW_S}, "it was made before 'palm' was revoked; ask"),
         ("palm", "", {"palm": NOW_S + 30}, "it was made before 'palm' was revoked; ask"),
-        # Whoever was revoked may hold it too, and would come back by another name.
+        # The revoked island may hold an unnamed token and return under another name.
         ("", "palm", {"palm": NOW_S + 30}, "'palm' was revoked and names no island; ask"),
         ("", "fern", {"reed": 1.0, "palm": NOW_S}, "'palm' was revoked and names no island; ask"),
     ],
 )
-def test_a_token_made_before_is_void(
+def test_an_earlier_token_is_refused(
     token_island: str, asked: str, revoked: Mapping[str, float], words: str
 ) -> None:
     with pytest.raises(EnrollmentRefused, match=words) as refused:
