@@ -27,11 +27,10 @@ def block_after(first: Fraction, members: tuple[PeerId, ...], plan: Plan | None)
     for peer in members:
         end = first + relative_size(peer)
         if plan is not None:
-            passes = first // _blocks_per_pass(plan)
-            if (
-                end - passes * _blocks_per_pass(plan)
-            ) * plan.batch_size * plan.steps >= plan.samples:
-                end = Fraction((passes + 1) * _blocks_per_pass(plan))
+            per_pass = _blocks_per_pass(plan)
+            passes = first // per_pass
+            if (end - passes * per_pass) * plan.batch_size * plan.steps >= plan.samples:
+                end = Fraction((passes + 1) * per_pass)
         first = end
     return first
 
@@ -56,9 +55,8 @@ class BlockShares:
         plan = self._shared.ledger.plan
         if plan is None:
             return (), 0
-        epoch, block = divmod(
-            block_after(self._first(round_), members[:rank], plan), _blocks_per_pass(plan)
-        )
+        start = block_after(self._first(round_), members[:rank], plan)
+        epoch, block = divmod(start, _blocks_per_pass(plan))
         size = plan.batch_size * plan.steps
         end = int((block + relative_size(peer)) * size)
         return ((int(block * size), min(plan.samples, end)),), epoch

@@ -138,7 +138,8 @@ class Rounds:
         if closes(staged.index, self.fragments):
             staged.memo = self.session.sibling.once(self.stream.tell) if has_share else b""
             ids, peer = self.session.view.ids, self.session.peer_id
-            shared.attached.contribute(staged, self.running * len(ids) + (*ids, peer).index(peer))
+            rank = ids.index(peer) if peer in ids else len(ids)
+            shared.attached.contribute(staged, turn=self.running * len(ids) + rank)
             staged.loss = self.tally.take_loss()
             if staged.weight > 0:
                 staged.trained = self.tally.trained(has_data=shared.has_data)
@@ -194,7 +195,7 @@ class Rounds:
         shared.advance(staged, exchanged, has_stepped=has_stepped, mid_step=mid_step)
         shared.attached.merge_buffers(staged, exchanged)
         settled = self.shares.settle(exchanged) if closes(staged.index, self.fragments) else None
-        if settled is not None and staged.late:
+        if settled is not None and staged.late:  # A late island carries its data share over.
             self._enter_round(self.running + 1)
         if is_corrupt and not mid_step:
             self._heal(exchanged)

@@ -30,6 +30,7 @@ class Method:
     A subclass only chooses a schedule, an exchange and an outer step, and passes them to the
     engine. This is a complete method with a new outer step:
 
+        import atoll
         from atoll.methods.all_reduce import AllReduce
         from atoll.methods.engine import Rounds
         from atoll.methods.outer import OuterStep

@@ -133,9 +133,9 @@ class Pairs(Exchange[GroupData]):
                 for index, partner in arrived.items()
                 if all(bits & 4 << index for bits in votes)
             ]
-            if received or not (
-                all(bits & 1 for bits in votes) and any(bits & 2 for bits in votes)
-            ):
+            all_in_time = all(bits & 1 for bits in votes)
+            view_changed = any(bits & 2 for bits in votes)
+            if received or not (all_in_time and view_changed):
                 return received
             self._swap.release()
             self._swap = self._start_swap()
@@ -176,12 +176,10 @@ class Pairs(Exchange[GroupData]):
         # is fetching it.
         served = self.shared.session.engine.stats().donated_bytes
         is_fetched, self._served_bytes = served != self._served_bytes, served
-        self._deferred_rounds = (
-            self._deferred_rounds + 1
-            if is_fetched and self._deferred_rounds < _MAX_DEFERRED_ROUNDS
-            else 0
-        )
-        if not self._deferred_rounds:
+        if is_fetched and self._deferred_rounds < _MAX_DEFERRED_ROUNDS:
+            self._deferred_rounds += 1
+        else:
+            self._deferred_rounds = 0
             self.shared.publish()
 
     def has_contributed(self, staged: Staged) -> bool:
