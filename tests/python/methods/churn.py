@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,8 +24,14 @@ from atoll.state.manifest import digest
 
 PATIENCE_S = 60.0
 SCALE = 1 << 20
+STEPS = 6
 
 Make = Callable[[Session, torch.nn.Module, torch.optim.Optimizer], Any]
+
+
+def method(kind: str, **options: Any) -> Make:
+    """Returns a factory of `atoll.<kind>`, by default with STEPS steps per round."""
+    return partial(getattr(atoll, kind), **{"sync_every": STEPS, **options})
 
 
 class Model(torch.nn.Module):
@@ -71,15 +79,18 @@ class Island:
     session: Session | None = None
     method: Method | None = None
     model: torch.nn.Module | None = None
-    begun: threading.Event = field(default_factory=threading.Event)
+    healed: list[str] = field(default_factory=list)
+    ready: threading.Event = field(default_factory=threading.Event)
     thread: threading.Thread | None = None
 
     def die(self) -> None:
         """Simulates a crash. Call it from the island's own thread."""
-        assert self.session is not None
         self.session._client.engine.close()
         self.session._client.close()
         raise Died
+
+    def has_contributed(self) -> bool:
+        return any(contributed for _, contributed in self.contributed)
 
 
 OnStep = Callable[["Job", Island, int, int], None]
@@ -113,7 +124,7 @@ class Job:
         self._settings, self._model = settings or {}, model
         self._survives = survives
         self.islands: list[Island] = []
-        self._coordinator = Coordinator(min_islands=founders)
+        self._coordinator = Coordinator(min_islands=founders, form_settle_s=0.0)
         self._founders = founders
 
     def __enter__(self) -> Job:
@@ -142,18 +153,18 @@ class Job:
         Returns once the joiner is in the view, or is ready and waits for an op in flight.
         """
         joiner = self.start()
-        assert joiner.begun.wait(PATIENCE_S)
-        assert joiner.session is not None
-        assert member.session is not None
-        peer = joiner.session.peer_id
-        with contextlib.suppress(atoll.errors.DeadlineExceeded):
-            member.session._client.wait(lambda now: peer in now.view.ids, 0.5)
+        assert joiner.ready.wait(PATIENCE_S)
+        peer, deadline = joiner.session.peer_id, time.monotonic() + 0.5
+        while peer not in member.session.view.ids and time.monotonic() < deadline:
+            change = self._coordinator.ask(lambda server: server.machine._state.views.change)
+            if change is not None and peer in change.withheld:
+                break
+            time.sleep(0.005)
         return joiner
 
     def wait(self) -> None:
         """Waits for all islands to finish, and raises the first error of any."""
-        for island in list(self.islands):
-            assert island.thread is not None
+        for island in self.islands:  # The list grows while islands join.
             island.thread.join(PATIENCE_S)
             assert not island.thread.is_alive(), f"{island.name} hangs: {self.describe()}"
         for island in self.islands:
@@ -238,6 +249,8 @@ class Job:
         def round_over(**fields: Any) -> None:
             island.rounds[fields["round_"]] = fields["digest"]
             island.contributed.append((fields["round_"], fields["contributed"]))
+            if fields["healed"]:
+                island.healed.append(fields["healed"])
             stats = engine.stats()
             sent = sum(link.sent_bytes for link in stats.links) - stats.donated_bytes
             island.sent[fields["round_"]] = sent
@@ -245,7 +258,7 @@ class Job:
 
         def report_ready() -> None:
             ready()
-            island.begun.set()
+            island.ready.set()
 
         session.round_over = round_over  # type: ignore[method-assign]
         session._client.ready = report_ready  # type: ignore[method-assign]
@@ -253,3 +266,22 @@ class Job:
         session.__class__ = type(
             "WatchedSession", (session.__class__,), {"engine": property(lambda self: watched)}
         )
+
+
+def run_job(make: Make, **options: Any) -> Job:
+    """Runs a `Job` to its end, and returns it for inspection."""
+    with Job(make, **options) as job:
+        job.wait()
+    return job
+
+
+def churn_at(*, death: tuple[int, int], joins: Sequence[tuple[int, int]] = ()) -> OnStep:
+    """Returns a hook that kills island b, and starts joiners, at these (round, step)."""
+
+    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+        if island.name == "a" and (round_, step) in joins:
+            job.join_now(island)
+        if island.name == "b" and (round_, step) == death:
+            island.die()
+
+    return on_step

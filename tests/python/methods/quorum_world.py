@@ -27,7 +27,6 @@ class Island:
     attendance: Attendance
     steps: int = 0
     since: int = 0
-    begins: float = 0.0
     marks: list[int] = field(default_factory=lambda: [0] * FRAGMENTS)
     plans: dict[int, tuple[int, int]] = field(
         default_factory=dict

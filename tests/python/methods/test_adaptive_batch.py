@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job, Make
+from churn import Island, churn_at, method, run_job
 
 import atoll
 from atoll.data.journal import audit, read
@@ -17,16 +18,10 @@ from atoll.methods.batch_size import AdaptiveBatchSize, squared_norm
 
 STEPS = 3
 GROWING = AdaptiveBatchSize(cap=48, eta=0.002, every=2)
-
-
-def make(**options: Any) -> Make:
-    chosen = {"adaptive_batch": GROWING, "sync_every": STEPS, **options}
-    return lambda session, model, inner: atoll.DiLoCo(session, model, inner, **chosen)
+make = partial(method, "DiLoCo", adaptive_batch=GROWING, sync_every=STEPS)
 
 
 def size_of(island: Island) -> int:
-    assert island.method is not None
-    assert island.method.ledger.plan is not None
     return island.method.ledger.plan.size
 
 
@@ -40,15 +35,8 @@ def test_all_members_use_the_same_size_through_churn(
     options: dict[str, Any], tmp_path: Path
 ) -> None:
     """One island dies and one joins. Every sample is still used once per pass."""
-
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        number = job.islands.index(island)
-        if number == 0 and round_ == 6 and step == 2:
-            job.join_now(island)
-        if number == 1 and round_ == 3 and step == 2:
-            island.die()
-
-    job = Job(
+    on_step = churn_at(death=(3, 2), joins=[(6, 2)])
+    job = run_job(
         make(**options),
         rounds=10,
         founders=3,
@@ -56,14 +44,12 @@ def test_all_members_use_the_same_size_through_churn(
         samples=3000,
         settings={"log_dir": tmp_path},
     )
-    with job:
-        job.wait()
-        assert job.unequal() == []
-        living = [island for island in job.islands if island.error is None]
-        assert len(living) == 3
-        sizes = {size_of(island) for island in living}
-        assert len(sizes) == 1
-        assert 4 < sizes.pop() <= GROWING.cap
+    assert job.unequal() == []
+    living = [island for island in job.islands if island.error is None]
+    assert len(living) == 3
+    sizes = {size_of(island) for island in living}
+    assert len(sizes) == 1
+    assert 4 < sizes.pop() <= GROWING.cap
     assert audit(read(tmp_path), samples=3000, passes=0).problems == ()
 
 
@@ -79,15 +65,14 @@ def test_the_size_matches_the_formula(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(AllReduce, "run", record_delta)
     test = AdaptiveBatchSize(cap=10_000, eta=0.02)
-    with Job(make(adaptive_batch=test, sync_every=1), rounds=1, founders=2) as job:
-        job.wait()
-        first, second = (delta.double() for delta in deltas)
-        mean = (first + second) / 2
-        variance = ((first - mean) ** 2 + (second - mean) ** 2).sum()
-        assert job.islands[0].sums
-        expected = 4 * float(variance) / (0.02**2 * float((mean**2).sum()))
-        assert 4 < expected < 10_000
-        assert size_of(job.islands[0]) == pytest.approx(expected, rel=1e-3, abs=1)
+    job = run_job(make(adaptive_batch=test, sync_every=1), rounds=1, founders=2)
+    first, second = (delta.double() for delta in deltas)
+    mean = (first + second) / 2
+    variance = ((first - mean) ** 2 + (second - mean) ** 2).sum()
+    assert job.islands[0].sums
+    expected = 4 * float(variance) / (0.02**2 * float((mean**2).sum()))
+    assert 4 < expected < 10_000
+    assert size_of(job.islands[0]) == pytest.approx(expected, rel=1e-3, abs=1)
 
 
 def test_the_norm_is_summed_in_order() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job, Model
+from churn import Island, Job, Model, method, run_job
 
 import atoll
 from atoll.errors import MisuseError, NotFinite
@@ -80,36 +80,27 @@ METHODS: dict[str, dict[str, Any]] = {
 def test_a_nan_is_contained_and_repaired(name: str) -> None:
     """After one NaN in mid-training, all islands are finite and the affected one contributes
     again."""
-
-    def make(session: Any, model: Any, inner: Any) -> Any:
-        kind = getattr(atoll, name.split()[0])
-        return kind(session, model, inner, sync_every=6, **METHODS[name])
+    make = method(name.split()[0], sync_every=6, **METHODS[name])
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        assert island.model is not None
         if island is job.islands[1] and len(island.sums) == 15:
             with torch.no_grad():
                 for parameter in island.model.parameters():
                     parameter[0] = float("nan")
 
-    with Job(make, rounds=8, founders=2, on_step=on_step) as job:
-        job.wait()
-        for island in job.islands:
-            assert island.model is not None
-            assert island.method is not None
-            assert all(bool(torch.isfinite(p).all()) for p in island.model.parameters())
-            assert bool(torch.isfinite(island.method.outer_parameters()).all())
-        if job.islands[0].method.consistency == "identical":  # type: ignore[union-attr]
-            assert job.unequal() == []
-        assert job.islands[1].contributed[-1][1]
+    job = run_job(make, rounds=8, founders=2, on_step=on_step)
+    for island in job.islands:
+        assert all(bool(torch.isfinite(p).all()) for p in island.model.parameters())
+        assert bool(torch.isfinite(island.method.outer_parameters()).all())
+    if job.islands[0].method.consistency == "identical":  # type: ignore[union-attr]
+        assert job.unequal() == []
+    assert job.islands[1].contributed[-1][1]
 
 
 def test_a_diverged_island_leaves_and_the_others_continue() -> None:
-    def make(session: Any, model: Any, inner: Any) -> Any:
-        return atoll.DiLoCo(session, model, inner, sync_every=2)
+    make = method("DiLoCo", sync_every=2)
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        assert island.model is not None
         if island is job.islands[1] and round_ >= 2:
             with torch.no_grad():
                 island.model.embedding.weight[0] = float("inf")  # type: ignore[union-attr,index]

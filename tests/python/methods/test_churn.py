@@ -4,46 +4,25 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from typing import Any
+from functools import partial
 
 import pytest
 import torch
-from churn import PATIENCE_S, Island, Job, Make, Model
-
-import atoll
+from churn import PATIENCE_S, STEPS, Island, Job, Model, method, run_job
 
 pytestmark = pytest.mark.processes
 
-STEPS = 6  # of a round
-
-
-def diloco(**options: Any) -> Make:
-    return lambda session, model, inner, **more: atoll.DiLoCo(
-        session, model, inner, sync_every=STEPS, **options, **more
-    )
-
-
-def streaming(**options: Any) -> Make:
-    chosen = {"fragments": 3, "delay_steps": 1, "codec": None, **options}
-    return lambda session, model, inner, **more: atoll.StreamingDiLoCo(
-        session, model, inner, sync_every=STEPS, **chosen, **more
-    )
-
-
-def other(kind: str, **options: Any) -> Make:
-    return lambda session, model, inner, **more: getattr(atoll, kind)(
-        session, model, inner, sync_every=STEPS, **options, **more
-    )
-
+diloco = partial(method, "DiLoCo")
+streaming = partial(method, "StreamingDiLoCo", fragments=3, delay_steps=1, codec=None)
 
 METHODS = {
     "diloco": diloco(),
     "diloco int8": diloco(codec="int8"),
     "diloco econtrol": diloco(codec="two_bit", error_feedback="econtrol", allocation=2),
     "diloco delayed": diloco(overlap="delayed"),
-    "local sgd": other("LocalSGD"),
-    "sparse": other("SparseLoCo"),
-    "sparse, 2 steps later": other("SparseLoCo", delay_steps=2),
+    "local sgd": method("LocalSGD"),
+    "sparse": method("SparseLoCo"),
+    "sparse, 2 steps later": method("SparseLoCo", delay_steps=2),
     "streaming": streaming(),
     "streaming fp4, 4 steps later": streaming(codec="fp4", delay_steps=4),
     "streaming sequential, at once": streaming(order="sequential", delay_steps=0),
@@ -52,8 +31,8 @@ METHODS = {
 
 DIVERGENT = {
     "diloco eager": diloco(overlap="eager"),
-    "noloco": other("NoLoCo", deadline_s=5.0),
-    "noloco, 2 steps later": other("NoLoCo", deadline_s=5.0, delay_steps=2),
+    "noloco": method("NoLoCo", deadline_s=5.0),
+    "noloco, 2 steps later": method("NoLoCo", deadline_s=5.0, delay_steps=2),
 }
 
 
@@ -65,15 +44,14 @@ def test_an_island_joins_at_every_step(name: str) -> None:
         if island is job.islands[0] and round_ >= 2 and step == (round_ - 2) + 1:
             job.join_now(island)
 
-    with Job(METHODS[name], rounds=STEPS + 5, founders=2, on_step=on_step) as job:
-        job.wait()
-        assert len(job.islands) == 2 + STEPS
-        check_equal(job)
-        first = job.islands[0]
-        assert sorted(first.rounds) == list(range(1, STEPS + 6))
-        # Every joiner but the last has had time to contribute.
-        for joiner in job.islands[2:-1]:
-            assert any(did for _, did in joiner.contributed), joiner
+    job = run_job(METHODS[name], rounds=STEPS + 5, founders=2, on_step=on_step)
+    assert len(job.islands) == 2 + STEPS
+    check_equal(job)
+    first = job.islands[0]
+    assert sorted(first.rounds) == list(range(1, STEPS + 6))
+    # Every joiner but the last has had time to contribute.
+    for joiner in job.islands[2:-1]:
+        assert joiner.has_contributed(), joiner
 
 
 @pytest.mark.parametrize("name", METHODS)
@@ -85,10 +63,9 @@ def test_an_island_dies_at_every_step(name: str) -> None:
         if number and round_ == number + 1 and step == number:
             island.die()
 
-    with Job(METHODS[name], rounds=STEPS + 4, founders=STEPS + 1, on_step=on_step) as job:
-        job.wait()
-        check_equal(job)
-        assert sorted(job.islands[0].rounds) == list(range(1, STEPS + 5))
+    job = run_job(METHODS[name], rounds=STEPS + 4, founders=STEPS + 1, on_step=on_step)
+    check_equal(job)
+    assert sorted(job.islands[0].rounds) == list(range(1, STEPS + 5))
 
 
 def check_equal(job: Job) -> None:
@@ -116,11 +93,10 @@ def test_divergent_methods_survive_churn(name: str) -> None:
                 all_dead.set()
             island.die()
 
-    with Job(DIVERGENT[name], rounds=STEPS + 6, founders=2, on_step=on_step) as job:
-        job.wait()
-        assert len(deaths) == STEPS
-        assert sorted(job.islands[0].rounds) == list(range(1, STEPS + 7))
-        assert all(digest == "" for digest in job.islands[0].rounds.values())
+    job = run_job(DIVERGENT[name], rounds=STEPS + 6, founders=2, on_step=on_step)
+    assert len(deaths) == STEPS
+    assert sorted(job.islands[0].rounds) == list(range(1, STEPS + 7))
+    assert all(digest == "" for digest in job.islands[0].rounds.values())
 
 
 @pytest.mark.parametrize("name", ["diloco econtrol", "streaming", "sparse", "noloco"])
@@ -132,9 +108,7 @@ def test_the_default_device_does_not_affect_results(name: str) -> None:
 
     ended = []
     for model in (model_with_meta_default, Model):
-        with Job({**METHODS, **DIVERGENT}[name], rounds=4, founders=1, model=model) as job:
-            job.wait()
-            assert len(job.islands[0].rounds) == 4
-            assert job.islands[0].model is not None
-            ended.append(job.islands[0].model.state_dict())
+        job = run_job({**METHODS, **DIVERGENT}[name], rounds=4, founders=1, model=model)
+        assert len(job.islands[0].rounds) == 4
+        ended.append(job.islands[0].model.state_dict())
     assert all(torch.equal(value, ended[1][key]) for key, value in ended[0].items())

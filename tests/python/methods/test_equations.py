@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from churn import SCALE, Island, Job, Model
+from churn import SCALE, Island, Job, Model, OnStep, method, run_job
 
-import atoll
 from atoll import _core
 from atoll.methods import gossip, schedule
 from atoll.methods.error_feedback import Residual, ef_step
@@ -33,29 +31,20 @@ def initial_parameters() -> Named:
     return {n: p.detach().double().numpy().copy() for n, p in Model().named_parameters()}
 
 
-def train(kind: str, **options: Any) -> list[Island]:
-    """Returns the islands after their last round, oldest first."""
-
-    def make(session: Any, model: Any, inner: Any) -> Any:
-        return getattr(atoll, kind)(session, model, inner, sync_every=STEPS, **options)
-
-    with Job(make, rounds=ROUNDS, founders=ISLANDS, fixed_view=kind == "NoLoCo") as job:
-        job.wait()
-        first = job.islands[0]
-        assert first.method is not None
-        assert first.session is not None
-        ids = first.session.members_of(1)
-        by_peer = {one.session.peer_id: one for one in job.islands if one.session is not None}
-        return [by_peer[peer] for peer in ids]
+def train(kind: str, on_step: OnStep = lambda *_: None, **options: Any) -> list[Island]:
+    """Returns the islands after their last round, in rank order."""
+    make = method(kind, sync_every=STEPS, **options)
+    job = run_job(
+        make, rounds=ROUNDS, founders=ISLANDS, on_step=on_step, fixed_view=kind == "NoLoCo"
+    )
+    return job.islands
 
 
 def outer_of(island: Island) -> Vector:
-    assert island.method is not None
     return flat({n: t.numpy() for n, t in island.method.named_outer_parameters().items()})
 
 
 def local_of(island: Island) -> Vector:
-    assert island.model is not None
     return flat({n: p.detach().numpy() for n, p in island.model.named_parameters()})
 
 
@@ -187,7 +176,13 @@ def test_streaming(delay_steps: int, mixing: float) -> None:
 
 def test_sparseloco_without_decay_loses_no_update() -> None:
     """The shared parameters and all residuals add up, so updates are delayed but never lost."""
-    islands = train("SparseLoCo", k=600, residual_decay=1.0)
+    history = []  # theta at the start of each round
+
+    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+        if (island.name, step) == ("a", 1):
+            history.append(outer_of(island))
+
+    islands = train("SparseLoCo", on_step, k=600, residual_decay=1.0)
     theta = flat(initial_parameters())
     names = [name for name, _ in Model().named_parameters()]
     sizes = {name: value.size for name, value in initial_parameters().items()}
@@ -199,36 +194,14 @@ def test_sparseloco_without_decay_loses_no_update() -> None:
     # theta_0 - theta_T = mean of what was sent = mean of (all Delta - residual).
     shared = outer_of(islands[0])
     moved = theta - shared
-    deltas = replayed(islands, theta)
+    deltas = sum(
+        np.mean([start - inner_steps(start, one, round_) for one in islands], axis=0)
+        for round_, start in enumerate([theta, *history[1:]])
+    )
     assert_close(moved, deltas - total / ISLANDS)
     assert np.abs(moved).max() > 1e-3
     for one in islands:
         assert np.array_equal(outer_of(one), shared)
-
-
-def replayed(islands: list[Island], theta: Vector) -> Vector:
-    """The sum of the means of all Delta, each round from the parameters that were shared then."""
-    total = np.zeros_like(theta)
-    for round_, shared in enumerate([theta, *SHARED[:-1]]):
-        total += np.mean([shared - inner_steps(shared, one, round_) for one in islands], axis=0)
-    return total
-
-
-SHARED: list[Vector] = []
-
-
-@pytest.fixture(autouse=True)
-def _shared(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Notes the shared parameters after every round of the first island."""
-    SHARED.clear()
-    real: Callable[..., None] = atoll.SparseLoCo.step
-
-    def noting(self: Any, *rest: Any) -> None:
-        real(self, *rest)
-        if self.just_synced and self.rounds.session.island == "a":
-            SHARED.append(flat({n: t.numpy() for n, t in self.named_outer_parameters().items()}))
-
-    monkeypatch.setattr(atoll.SparseLoCo, "step", noting)
 
 
 def test_noloco() -> None:
@@ -257,7 +230,6 @@ def test_error_feedback_keeps_what_the_codec_loses() -> None:
     shared = outer_of(islands[0])
     for one in islands:
         assert np.array_equal(outer_of(one), shared)
-        assert one.method is not None
         (residual,) = one.method.rounds.exchange.residuals
         assert 0 < float(residual.e.abs().max()) < 0.1
 

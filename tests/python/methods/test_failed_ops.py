@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 import pytest
-from churn import PATIENCE_S, Island, Job
-from test_churn import METHODS, STEPS
+from churn import PATIENCE_S, STEPS, Island, Job, run_job
+from test_churn import METHODS
 
 from atoll.errors import DeadlineExceeded
 
@@ -25,17 +25,16 @@ def test_all_islands_discard_an_exchange_that_times_out(name: str) -> None:
             while not all(one.survived for one in others) and time.monotonic() < deadline:
                 time.sleep(0.01)
 
-    with Job(
+    job = run_job(
         METHODS[name],
         rounds=7,
         founders=3,
         on_step=on_step,
         settings={"op_timeout_s": 3.0},
         survives=(DeadlineExceeded,),
-    ) as job:
-        job.wait()
-        assert all(one.survived for one in job.islands)
-        assert job.unequal() == []
-        assert max(job.islands[0].rounds) == 7
-        # Later work enters the shared state again.
-        assert [did for _, did in job.islands[0].contributed][-2:] == [True, True]
+    )
+    assert all(one.survived for one in job.islands)
+    assert job.unequal() == []
+    assert max(job.islands[0].rounds) == 7
+    # Later work enters the shared state again.
+    assert [did for _, did in job.islands[0].contributed][-2:] == [True, True]

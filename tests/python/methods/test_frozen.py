@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 import torch
-from churn import Job, Model
+from churn import Job, Model, method
 
 import atoll
 from atoll.methods import frozen
@@ -58,7 +58,7 @@ def test_the_first_that_differs_is_named() -> None:
 def test_an_island_with_other_frozen_weights_is_refused(differ: bool) -> None:
     seeds = itertools.count() if differ else itertools.repeat(0)
     with Job(
-        lambda session, model, inner: atoll.DiLoCo(session, model, inner, sync_every=2),
+        method("DiLoCo", sync_every=2),
         rounds=2,
         founders=2,
         model=lambda: with_base(next(seeds)),

@@ -2,50 +2,33 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job, Make, Model
+from churn import Island, Model, churn_at, method, run_job
 
-import atoll
 from atoll.methods.allocation import CANDIDATES, Layered
 from atoll.methods.error_feedback import Feedback
 
-STEPS = 5
-
-
-def make(**options: Any) -> Make:
-    return lambda session, model, inner: atoll.DiLoCo(
-        session, model, inner, sync_every=STEPS, **options
-    )
+make = partial(method, "DiLoCo", sync_every=5)
 
 
 def train(rounds: int = 6, **options: Any) -> list[Island]:
-    with Job(make(**options), rounds=rounds, founders=3) as job:
-        job.wait()
-        assert job.unequal() == []
-        return job.islands
+    job = run_job(make(**options), rounds=rounds, founders=3)
+    assert job.unequal() == []
+    return job.islands
 
 
 def outer(island: Island) -> torch.Tensor:
-    assert island.method is not None
     return island.method.outer_parameters()
 
 
-def method_of(island: Island) -> atoll.DiLoCo:
-    assert isinstance(island.method, atoll.DiLoCo)
-    return island.method
-
-
-def feedback_of(island: Island) -> Feedback:
-    feedback = method_of(island).rounds.exchange.feedback
-    assert feedback is not None
-    return feedback
-
-
 def mean_h(islands: list[Island]) -> torch.Tensor:
-    return torch.stack([feedback_of(island).h.double() for island in islands]).mean(0)
+    return torch.stack(
+        [island.method.rounds.exchange.feedback.h.double() for island in islands]
+    ).mean(0)
 
 
 @pytest.mark.processes
@@ -54,9 +37,9 @@ def mean_h(islands: list[Island]) -> torch.Tensor:
 def test_all_know_the_mean_of_h(kind: str, codec: str) -> None:
     """H is identical on all islands, and equals the mean of their h up to fp32 rounding."""
     islands = train(codec=codec, error_feedback=kind)
-    shared = method_of(islands[0]).rounds.shared.state.now[0].tensors["mean"]
+    shared = islands[0].method.rounds.shared.state.now[0].tensors["mean"]
     for island in islands:
-        assert torch.equal(method_of(island).rounds.shared.state.now[0].tensors["mean"], shared)
+        assert torch.equal(island.method.rounds.shared.state.now[0].tensors["mean"], shared)
         assert torch.equal(outer(island), outer(islands[0]))
     assert float(shared.abs().max()) > 0
     torch.testing.assert_close(shared.double(), mean_h(islands), rtol=1e-4, atol=1e-8)
@@ -83,12 +66,11 @@ def test_without_loss_it_is_diloco() -> None:
 def test_each_layer_gets_its_own_codec(kind: Any) -> None:
     """All islands choose the same codecs, which send fewer bytes than the uniform one."""
     islands = train(codec="int8", allocation=2, error_feedback=kind)
-    chosen = method_of(islands[0]).layer_codecs
-    assert all(method_of(island).layer_codecs == chosen for island in islands)
+    chosen = islands[0].method.layer_codecs
+    assert all(island.method.layer_codecs == chosen for island in islands)
     assert set(chosen.values()) <= set(CANDIDATES)
     assert set(chosen.values()) != {"int8"}
-    encoding = method_of(islands[0]).rounds.exchange.encoding
-    assert encoding is not None
+    encoding = islands[0].method.rounds.exchange.encoding
     assert encoding.nbytes < Layered(encoding.sizes, ["int8"] * len(encoding.sizes)).nbytes
 
 
@@ -103,9 +85,8 @@ class Uneven(Model):
 
 @pytest.mark.processes
 def test_the_layer_with_large_values_gets_more_bits() -> None:
-    with Job(make(codec="int4", allocation=1), rounds=3, founders=2, model=Uneven) as job:
-        job.wait()
-        chosen = method_of(job.islands[0]).layer_codecs
+    job = run_job(make(codec="int4", allocation=1), rounds=3, founders=2, model=Uneven)
+    chosen = job.islands[0].method.layer_codecs
     bits = {name: CANDIDATES.index(codec) for name, codec in chosen.items()}
     assert bits["embedding.weight"] > bits["blocks.0.weight"]
 
@@ -114,31 +95,22 @@ def test_the_layer_with_large_values_gets_more_bits() -> None:
 @pytest.mark.parametrize("kind", ["ef21", "econtrol"])
 def test_a_change_of_members_resets_h(kind: str) -> None:
     """After a death and two joins, H is still the mean of the contributors' h."""
-
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        number = job.islands.index(island)
-        if number == 0 and step == 2 and round_ in (2, 5):
-            job.join_now(island)
-        if number == 1 and round_ == 4 and step == 3:
-            island.die()
-
-    job = Job(
+    on_step = churn_at(death=(4, 3), joins=[(2, 2), (5, 2)])
+    job = run_job(
         make(codec="two_bit", error_feedback=kind, allocation=3),
         rounds=12,
         founders=3,
         on_step=on_step,
     )
-    with job:
-        job.wait()
-        assert job.unequal() == []
-        living = [island for island in job.islands if island.error is None]
-        assert len(living) == 4
-        assert all(any(did for _, did in one.contributed) for one in living)
-        shared = method_of(living[0]).rounds.shared.state.now[0].tensors["mean"]
-        assert all(torch.equal(outer(one), outer(living[0])) for one in living)
-        torch.testing.assert_close(shared.double(), mean_h(living), rtol=1e-4, atol=1e-8)
-        # Every change of contributors cost an extra op.
-        assert method_of(living[0]).rounds.shared.op_number > method_of(living[0]).round
+    assert job.unequal() == []
+    living = [island for island in job.islands if island.error is None]
+    assert len(living) == 4
+    assert all(one.has_contributed() for one in living)
+    shared = living[0].method.rounds.shared.state.now[0].tensors["mean"]
+    assert all(torch.equal(outer(one), outer(living[0])) for one in living)
+    torch.testing.assert_close(shared.double(), mean_h(living), rtol=1e-4, atol=1e-8)
+    # Every change of contributors cost an extra op.
+    assert living[0].method.rounds.shared.op_number > living[0].method.round
 
 
 def test_layers_travel_each_in_its_codec() -> None:

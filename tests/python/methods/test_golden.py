@@ -17,7 +17,7 @@ if __name__ == "__main__":
     sys.path[:0] = [str(_HERE), str(_HERE.parent / "collectives"), str(_HERE.parent / "control")]
 
 import pytest
-from churn import Island, Job, Model
+from churn import Island, Job, Model, method, run_job
 
 import atoll
 from atoll.state.manifest import bytes_of, digest
@@ -77,8 +77,7 @@ def run(name: str) -> list[str]:
     kind, founders, options = RUNS[name]
     resume = threading.Event()
 
-    def make(session: Any, model: Any, inner: Any) -> Any:
-        return getattr(atoll, kind)(session, model, inner, sync_every=STEPS, **options)
+    make = method(kind, sync_every=STEPS, **options)
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         """Stalls the second island for two rounds if the method has a straggler proxy."""
@@ -89,7 +88,7 @@ def run(name: str) -> list[str]:
         if island is job.islands[0] and round_ == 3:
             resume.set()
 
-    job = Job(
+    job = run_job(
         make,
         rounds=7,
         founders=founders,
@@ -98,14 +97,10 @@ def run(name: str) -> list[str]:
         settings={"probe": False},
         model=Model if kind != "SparseLoCo" else lambda: Model(80),
     )
-    with job:
-        job.wait()
-        return [digest_of(island) for island in job.islands]
+    return [digest_of(island) for island in job.islands]
 
 
 def digest_of(island: Island) -> str:
-    assert island.method is not None
-    assert island.model is not None
     tensors = {
         name: value for name, value in island.method.state_dict().items() if hasattr(value, "numel")
     }

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 import torch
-from churn import Island, Job
+from churn import Island, Job, run_job
 from test_churn import DIVERGENT, METHODS
 
 from atoll.methods.keeping.kept import LARGE_BYTES, KeptSnapshot
@@ -27,8 +27,7 @@ ROUNDS = 7
 class Recorder:
     """Gives each island a schedule, a generator and a large module, and records their values."""
 
-    def __init__(self, **keeps: Any) -> None:
-        self._keeps = keeps
+    def __init__(self) -> None:
         self.seen: dict[str, dict[tuple[int, int], tuple[float, int]]] = {}
         self.drawn: dict[str, list[float]] = {}
         self._of: dict[str, Any] = {}
@@ -43,8 +42,7 @@ class Recorder:
             torch.nn.init.zeros_(average.weight)
             self._of[session.island] = inner, schedule, average, generator
             keep = {"schedule": schedule, "average": average, "random": generator}
-            method: Method = kind(session, model, inner, keep=keep)
-            return method
+            return kind(session, model, inner, keep=keep)
 
         return make
 
@@ -70,8 +68,7 @@ def test_a_joiner_begins_where_the_others_are(name: str) -> None:
         if island is job.islands[0] and (round_, step) == (2, 3):
             job.join_now(island)
 
-    with Job(recorder.make(ALL[name]), rounds=ROUNDS, founders=2, on_step=on_step) as job:
-        job.wait()
+    run_job(recorder.make(ALL[name]), rounds=ROUNDS, founders=2, on_step=on_step)
     first, joiner = recorder.seen["a"], recorder.seen["c"]
     # Large objects may arrive a round late if members do not wait for each other.
     begun = min(joiner)
@@ -87,14 +84,13 @@ def test_kept_objects_resume_from_a_checkpoint(name: str, tmp_path: Path) -> Non
     settings = {"checkpoint_url": str(tmp_path / "saved"), "checkpoint_every": 2}
     before, after = Recorder(), Recorder()
     for recorder, rounds in ((before, 3), (after, 6)):
-        with Job(
+        run_job(
             recorder.make(ALL[name]),
             rounds=rounds,
             founders=2,
             on_step=recorder.on_step,
             settings=settings,
-        ) as job:
-            job.wait()
+        )
     last, first = max(before.seen["a"]), min(after.seen["a"])
     assert first == (3, 1)
     rate, steps = before.seen["a"][last]
@@ -114,15 +110,14 @@ def test_keep_may_change_between_runs(tmp_path: Path, caplog: pytest.LogCaptureF
     plain, keeping = ALL["diloco"], recorder.make(ALL["diloco"])
     rates = {}
     for rounds, make in ((1, plain), (2, keeping), (3, plain)):
-        with Job(
+        job = run_job(
             make,
             rounds=rounds,
             founders=1,
             on_step=recorder.on_step if make is keeping else lambda *_: None,
             settings=settings,
-        ) as job:
-            job.wait()
-            assert sorted(job.islands[0].rounds) == [rounds]
+        )
+        assert sorted(job.islands[0].rounds) == [rounds]
         rates[rounds] = recorder.seen.get("a")
     assert rates[2] is not None
     assert rates[2][1, 1] == (1.0, 0)

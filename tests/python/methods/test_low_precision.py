@@ -89,19 +89,15 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
     return islands.each(train)
 
 
-@pytest.mark.parametrize(
-    ("name", "dtype"),
-    [*((name, torch.bfloat16) for name in METHODS), ("streaming", torch.float16)],
-)
-def test_changes_below_the_resolution_add_up(name: str, dtype: torch.dtype, form: Form) -> None:
+@pytest.mark.parametrize("name", METHODS)
+def test_changes_below_the_resolution_add_up(name: str, form: Form) -> None:
     """The inner steps are exact in both dtypes, and the outer steps are hundredths of an ULP. The
     shared parameters must still move by several ULP, within 2 % of an ULP of the fp32 run."""
-    low, full = trained(form, name, dtype), trained(form, name, torch.float32)
-    for one, other in zip(low, full, strict=True):
-        for key, value in other.items():
-            torch.testing.assert_close(one[key], value, rtol=0, atol=0.02 * ULP)
-        distance = torch.cat([value.flatten() for value in other.values()])
-        assert distance.mean() > 2 * ULP, distance.mean() / ULP
+    full = trained(form, name, torch.float32)
+    for moved in full:
+        assert torch.cat([value.flatten() for value in moved.values()]).mean() > 2 * ULP
+    for dtype in [torch.bfloat16, torch.float16] if name == "streaming" else [torch.bfloat16]:
+        torch.testing.assert_close(trained(form, name, dtype), full, rtol=0, atol=0.02 * ULP)
 
 
 def test_checkpoints_and_exports_keep_full_precision(tmp_path: Path) -> None:

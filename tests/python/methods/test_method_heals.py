@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from churn import PATIENCE_S, Island, Job
-from test_churn import METHODS, STEPS
+from churn import PATIENCE_S, Island, Job, run_job
+from test_churn import METHODS
 
 from atoll.methods.outer_state import OuterState
 from atoll.state.parity import Vote
@@ -21,21 +21,12 @@ def flip(state: OuterState) -> None:
     state.now[-1].theta.view(torch.int32)[0] ^= 1 << 30
 
 
-def watch_heals(island: Island, healed: list[str]) -> None:
-    session = island.session
-    assert session is not None
-    over = session.round_over
-
-    def round_over_hook(**fields: object) -> None:
-        if fields["healed"]:
-            healed.append(str(fields["healed"]))
-        over(**fields)  # type: ignore[arg-type]
-
-    session.round_over = round_over_hook  # type: ignore[method-assign]
+def corrupt_b(job: Job, island: Island, round_: int, step: int) -> None:
+    if (island.name, round_, step) == ("b", 2, 3):
+        flip(island.method.rounds.shared.state)
 
 
 def check_healed(job: Job, rounds: int) -> None:
-    job.wait()
     states = [one.method.outer_parameters() for one in job.islands]  # type: ignore[union-attr]
     assert all(torch.equal(state, states[0]) for state in states)
     assert bool(torch.isfinite(states[0]).all())
@@ -47,29 +38,17 @@ def check_healed(job: Job, rounds: int) -> None:
 
 @pytest.mark.parametrize("name", ["diloco", "sparse", "streaming", "streaming fp4, 4 steps later"])
 def test_corrupt_state_is_healed(name: str) -> None:
-    healed: list[str] = []
-
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        if island is job.islands[1] and (round_, step) == (2, 3):
-            watch_heals(island, healed)
-            assert island.method is not None
-            flip(island.method.rounds.shared.state)
-
-    with Job(METHODS[name], rounds=7, founders=3, on_step=on_step) as job:
-        check_healed(job, 7)
-        (report,) = healed
-        assert "1 of" in report or "2 of" in report
-        assert STEPS == 6
+    job = run_job(METHODS[name], rounds=7, founders=3, on_step=corrupt_b)
+    check_healed(job, 7)
+    (report,) = job.islands[1].healed
+    assert "1 of" in report or "2 of" in report
 
 
 def test_state_corrupted_as_an_exchange_begins_is_healed() -> None:
     """With overlap="delayed", the exchange thread detects the corruption."""
-    healed: list[str] = []
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[1] and (round_, step) == (2, 3):
-            watch_heals(island, healed)
-            assert island.method is not None
             parity = island.method.rounds.guard.parity
             examine = parity.examine
 
@@ -80,22 +59,19 @@ def test_state_corrupted_as_an_exchange_begins_is_healed() -> None:
 
             parity.examine = late  # type: ignore[method-assign]
 
-    with Job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step) as job:
-        check_healed(job, 7)
-        (report,) = healed
-        assert "1 of" in report or "2 of" in report
+    job = run_job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step)
+    check_healed(job, 7)
+    (report,) = job.islands[1].healed
+    assert "1 of" in report or "2 of" in report
 
 
 def test_a_delta_from_a_corrupt_anchor_is_left_out(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """With overlap="delayed", Delta's anchor is replaced before its exchange begins."""
-    healed: list[str] = []
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[1] and (round_, step) == (2, 3):
-            watch_heals(island, healed)
-            assert island.method is not None
             (op,) = island.method.rounds.under_way
             deadline = time.monotonic() + PATIENCE_S
             while not op.flight.done():  # wait until the next state has been computed
@@ -103,10 +79,10 @@ def test_a_delta_from_a_corrupt_anchor_is_left_out(
                 time.sleep(0.001)
             flip(island.method.rounds.shared.state)
 
-    with Job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step) as job:
-        check_healed(job, 7)
-        assert healed == []  # the corrupt state was replaced anyway
-        assert [number for number, did in job.islands[1].contributed if not did] == [3]
+    job = run_job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step)
+    check_healed(job, 7)
+    assert job.islands[1].healed == []  # the corrupt state was replaced anyway
+    assert [number for number, did in job.islands[1].contributed if not did] == [3]
     messages = [record.getMessage() for record in caplog.records]
     assert sum("its work is left out of this round" in line for line in messages) == 1
     assert not any("the mean of all members is not finite" in line for line in messages)

@@ -2,11 +2,12 @@
 
 import copy
 import re
+import textwrap
 from pathlib import Path
 
 import pytest
 import torch
-from churn import Job
+from churn import Model, run_job
 
 import atoll
 from atoll.methods import schedule
@@ -16,10 +17,9 @@ pytestmark = pytest.mark.processes
 
 
 def trained(kind, **options):
-    with Job(lambda *given: kind(*given, **options), rounds=4, founders=2) as job:
-        job.wait()
-        assert job.unequal() == []
-        return job.islands[0].method.outer_parameters()
+    job = run_job(lambda *given: kind(*given, **options), rounds=4, founders=2)
+    assert job.unequal() == []
+    return job.islands[0].method.outer_parameters()
 
 
 def test_muloco_is_diloco_in_two_bits_with_error_feedback():
@@ -63,9 +63,8 @@ def test_des_loc_averages_each_moment_at_its_own_period():
         state = island.method.inner.state[island.model.embedding.bias]
         seen[island.name, round_] = float(state["exp_avg"][0]), float(state["exp_avg_sq"][0])
 
-    with Job(make, rounds=4, founders=2, on_step=on_step) as job:
-        job.wait()
-        assert job.unequal() == []
+    job = run_job(make, rounds=4, founders=2, on_step=on_step)
+    assert job.unequal() == []
     expected = {"a": [(1, 0.1), (2, 0.1), (2, 0.5)], "b": [(3, 0.9), (2, 0.9), (2, 0.5)]}
     for name, moments in expected.items():
         assert [seen[name, n] for n in (1, 2, 3)] == [pytest.approx(one) for one in moments]
@@ -78,6 +77,15 @@ def test_the_method_in_the_manual_trains():
     still, moved = (trained(defined["SignLoCo"], lr=lr) for lr in (0.0, 1e-3))
     far = still.abs() > 0.01  # every inner step pulls towards 0
     torch.testing.assert_close(moved[far], (still - 4e-3 * still.sign())[far])
+
+
+def test_the_method_in_the_docstring_trains():
+    defined = {}
+    exec(textwrap.dedent(atoll.Method.__doc__.split("step:\n")[1]), defined)
+    start = torch.nn.utils.parameters_to_vector(Model().parameters()).detach()
+    far = start.abs() > 0.01
+    expected = start - 4e-3 * start.sign()
+    torch.testing.assert_close(trained(defined["SignLoCo"])[far], expected[far])
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job, Model
+from churn import Model, churn_at, run_job
 from test_churn import check_equal
-from test_method_heals import check_healed, flip, watch_heals
+from test_method_heals import check_healed, corrupt_b
 
 import atoll
 from atoll.methods.all_reduce import AllReduce
@@ -79,27 +79,19 @@ def model() -> torch.nn.Module:
 
 @pytest.mark.parametrize("name", METHODS)
 def test_state_stays_equal_through_a_death_and_a_join(name: str) -> None:
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        number = job.islands.index(island)
-        if number == 1 and (round_, step) == (3, 4):
-            island.die()
-        if number == 0 and (round_, step) == (4, 3):
-            job.join_now(island)
-
+    on_step = churn_at(death=(3, 4), joins=[(4, 3)])
     make = maker(name, "ad")
-    with Job(make, rounds=ROUNDS, founders=3, on_step=on_step, model=model) as job:
-        job.wait()
-        check_equal(job)
-        assert any(did for _, did in job.islands[3].contributed)
+    job = run_job(make, rounds=ROUNDS, founders=3, on_step=on_step, model=model)
+    check_equal(job)
+    assert job.islands[3].has_contributed()
 
 
 @pytest.mark.parametrize("name", ["diloco int8", "streaming fp4"])
 def test_a_single_island_rounds_nothing(name: str) -> None:
     finals = []
     for on_device in ("", "a"):
-        with Job(maker(name, on_device), rounds=3, founders=1, model=model) as job:
-            job.wait()
-            finals.append(job.islands[0].method.outer_parameters())
+        job = run_job(maker(name, on_device), rounds=3, founders=1, model=model)
+        finals.append(job.islands[0].method.outer_parameters())
     assert torch.equal(*finals)
 
 
@@ -128,8 +120,7 @@ def test_a_checkpoint_resumes_identically_on_either_device(name, tmp_path):
         settings = {"checkpoint_url": str(tmp_path / "-".join(places)), "checkpoint_every": 2}
         for rounds, on_device in zip((2, 4), places, strict=True):
             make = maker(name, on_device)
-            with Job(make, rounds=rounds, founders=1, model=model, settings=settings) as job:
-                job.wait()
+            job = run_job(make, rounds=rounds, founders=1, model=model, settings=settings)
         assert sorted(job.islands[0].rounds) == [3, 4]
         finals.append(job.islands[0].method.outer_parameters())
     assert all(torch.equal(one, finals[0]) for one in finals)
@@ -137,15 +128,7 @@ def test_a_checkpoint_resumes_identically_on_either_device(name, tmp_path):
 
 def test_corrupt_state_is_healed() -> None:
     """The other islands copy their state to the host on demand."""
-    healed: list[str] = []
-
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
-        if island is job.islands[1] and (round_, step) == (2, 3):
-            watch_heals(island, healed)
-            assert island.method is not None
-            flip(island.method.rounds.shared.state)
-
     make = maker("diloco int8", "abc")
-    with Job(make, rounds=7, founders=3, on_step=on_step, model=model) as job:
-        check_healed(job, 7)
-    assert len(healed) == 1
+    job = run_job(make, rounds=7, founders=3, on_step=corrupt_b, model=model)
+    check_healed(job, 7)
+    assert len(job.islands[1].healed) == 1

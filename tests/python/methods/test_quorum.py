@@ -40,12 +40,12 @@ STORIES = {
         2.0 new view             called, late at 3.25
         2.5 begins b 10          called, late at 3.25
         """,
-    "nobody else has anything to train on": """
+    "no other island has data": """
         least 1 gamma 1.0 delay 4 members 3
         1.0 begins a 0           not called
         1.0 begins b 0           called
         """,
-    "without slack nobody waits": """
+    "without slack there is no grace period": """
         least 1 gamma 1.0 delay 0 members 5
         1.0 begins a 10          called, late at 1.0
         """,
@@ -115,7 +115,7 @@ def test_slow_frozen_dying_and_joining_islands(seed: int) -> None:
         world.run(world.now + world.rng.uniform(5, 60))
         world.rng.choice([world.lose, world.join])()
     world.run(world.now + 10)
-    before, fastest_s = world.op, min(island.step_s for island in world.members)
+    before = world.op
     world.run(world.now + 400)
     paced_by = sorted(island.step_s for island in world.members)
     pace_s = paced_by[min(world.rules.least, len(paced_by)) - 1]
@@ -123,7 +123,6 @@ def test_slow_frozen_dying_and_joining_islands(seed: int) -> None:
     assert world.op - before >= 400 / (BETWEEN * pace_s + world.transfer_s + 3 * pace_s) - 3
     max_wait_s = world.rules.gamma * world.delay_steps * pace_s * 1.5 + 2 * world.latency_s + 1e-9
     quiet = [seconds for seconds in world.exchanges[before + 6 :] if seconds is not None]
-    assert fastest_s
     assert quiet
     assert max(quiet) <= max_wait_s
     for fragment in range(FRAGMENTS):

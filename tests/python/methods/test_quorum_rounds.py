@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job
+from churn import Island, Job, run_job
 
 import atoll
 from atoll.data.journal import audit, read
@@ -46,13 +46,12 @@ def pace(*speeds: float) -> Callable[[Job, Island, int, int], None]:
 @every_method
 def test_a_slow_island_blocks_no_other_and_its_work_counts(kind: str, tmp_path: Path) -> None:
     settings = {"log_dir": tmp_path}
-    with Job(make(kind), rounds=10, founders=3, on_step=pace(1, 1, 0.2), settings=settings) as job:
-        job.wait()
-        assert job.unequal() == []
-        fast, _, slow = job.islands
-        assert torch.equal(fast.method.outer_parameters(), slow.method.outer_parameters())
-        assert sum(did for _, did in slow.contributed) >= 3
-        assert len(slow.sums) < len(fast.sums) / 2  # they would be equal if the others had waited
+    job = run_job(make(kind), rounds=10, founders=3, on_step=pace(1, 1, 0.2), settings=settings)
+    assert job.unequal() == []
+    fast, _, slow = job.islands
+    assert torch.equal(fast.method.outer_parameters(), slow.method.outer_parameters())
+    assert sum(did for _, did in slow.contributed) >= 3
+    assert len(slow.sums) < len(fast.sums) / 2  # they would be equal if the others had waited
     assert audit(read(tmp_path), samples=1 << 16, passes=0).problems == ()
 
 
@@ -69,11 +68,10 @@ def test_islands_join_and_die_while_others_train(kind: str, tmp_path: Path) -> N
         pace(1, 0.3, 1, 0.5)(job, island, round_, step)
 
     settings = {"log_dir": tmp_path}
-    with Job(make(kind), rounds=14, founders=2, on_step=on_step, settings=settings) as job:
-        job.wait()
-        assert job.unequal() == []
-        assert len(job.islands) == 8
-        assert sum(any(did for _, did in joiner.contributed) for joiner in job.islands[2:]) >= 5
+    job = run_job(make(kind), rounds=14, founders=2, on_step=on_step, settings=settings)
+    assert job.unequal() == []
+    assert len(job.islands) == 8
+    assert sum(joiner.has_contributed() for joiner in job.islands[2:]) >= 5
     assert audit(read(tmp_path), samples=1 << 16, passes=0).problems == ()
 
 
@@ -83,15 +81,12 @@ def test_a_run_is_replayed_to_the_bit(kind: str, tmp_path: Path) -> None:
 
     def run(speeds: tuple[float, ...], mode: str) -> list[torch.Tensor]:
         method = make(kind, atoll.Quorum(**{mode: str(tmp_path / "{island}.jsonl")}))
-        with Job(method, rounds=6, founders=3, on_step=pace(*speeds)) as job:
-            job.wait()
-            tensors = []
-            for island in job.islands:
-                assert island.model is not None
-                assert island.method is not None
-                tensors += [parameter.detach().clone() for parameter in island.model.parameters()]
-                tensors += [torch.tensor(island.sums), island.method.outer_parameters()]
-            return tensors
+        job = run_job(method, rounds=6, founders=3, on_step=pace(*speeds))
+        tensors = []
+        for island in job.islands:
+            tensors += [parameter.detach().clone() for parameter in island.model.parameters()]
+            tensors += [torch.tensor(island.sums), island.method.outer_parameters()]
+        return tensors
 
     first = run((1, 0.7, 0.15), "record")
     again = run((1, 1, 1), "replay")
@@ -102,6 +97,5 @@ def test_a_run_is_replayed_to_the_bit(kind: str, tmp_path: Path) -> None:
 def test_islands_without_samples_are_no_quorum(kind: str) -> None:
     """The pass has one step, which is slow. The other island must not run through empty rounds."""
     slow = pace(0.03)
-    with Job(make(kind), rounds=None, epochs=1, samples=1, founders=2, on_step=slow) as job:
-        job.wait()
-        assert [island.method.stood_in for island in job.islands if island.sums] == [0]
+    job = run_job(make(kind), rounds=None, epochs=1, samples=1, founders=2, on_step=slow)
+    assert [island.method.stood_in for island in job.islands if island.sums] == [0]

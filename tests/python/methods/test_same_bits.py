@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import torch
+from churn import Numbers
 
 import atoll
 from atoll.state.manifest import bytes_of, digest
@@ -21,14 +22,6 @@ if TYPE_CHECKING:
 ROUNDS = 5
 
 
-class Numbers:
-    def __len__(self) -> int:
-        return 4096
-
-    def __getitem__(self, index: int) -> torch.Tensor:
-        return torch.tensor(float(index))
-
-
 def train(session: Session) -> str:
     generator = torch.Generator().manual_seed(11)
     model = torch.nn.Linear(1000, 3)
@@ -37,7 +30,7 @@ def train(session: Session) -> str:
             parameter.copy_(torch.randn(parameter.shape, generator=generator))
     inner = torch.optim.SGD(model.parameters(), lr=1.0)
     outer = atoll.DiLoCo(session, model, inner, sync_every=2)
-    for batch in session.batches(Numbers(), batch_size=4, rounds=ROUNDS):
+    for batch in session.batches(Numbers(4096), batch_size=4, rounds=ROUNDS):
         with torch.no_grad():
             for parameter in model.parameters():
                 parameter.sub_(parameter * (batch.sum() / 65536.0))

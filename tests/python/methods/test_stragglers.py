@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job
+from churn import Island, Job, method, run_job
 
 import atoll
 from atoll.data.journal import audit, read
@@ -21,8 +21,7 @@ def test_rounds_proceed_without_a_straggler_and_count_its_work_later(tmp_path: P
     resume = threading.Event()
     late: list[str] = []
 
-    def make(session: Any, model: Any, inner: Any) -> Any:
-        return atoll.DiLoCo(session, model, inner, sync_every=3, straggler_s=0.5)
+    make = method("DiLoCo", sync_every=3, straggler_s=0.5)
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[1] and len(island.sums) == 5:
@@ -32,18 +31,16 @@ def test_rounds_proceed_without_a_straggler_and_count_its_work_later(tmp_path: P
             resume.set()
 
     settings = {"log_dir": tmp_path}
-    with Job(make, rounds=9, founders=2, on_step=on_step, samples=300, settings=settings) as job:
-        job.wait()
-        assert late
-        assert job.unequal() == []
-        first, second = job.islands
-        assert second.method is not None
-        assert second.method.stood_in >= 2  # type: ignore[attr-defined]
-        without = [round_ for round_, did in second.contributed if not did]
-        assert {2, 3} <= set(without)
-        # It came back with the work of the round in which it was late.
-        assert any(did for round_, did in second.contributed if round_ > 4)
-        assert sorted(first.rounds) == list(range(1, 10))
+    job = run_job(make, rounds=9, founders=2, on_step=on_step, samples=300, settings=settings)
+    assert late
+    assert job.unequal() == []
+    first, second = job.islands
+    assert second.method.stood_in >= 2  # type: ignore[attr-defined]
+    without = [round_ for round_, did in second.contributed if not did]
+    assert {2, 3} <= set(without)
+    # It came back with the work of the round in which it was late.
+    assert any(did for round_, did in second.contributed if round_ > 4)
+    assert sorted(first.rounds) == list(range(1, 10))
     found = audit(read(tmp_path), samples=300, passes=0)
     assert found.problems == ()
 
@@ -52,20 +49,18 @@ def test_a_timed_round_returns_unused_samples(tmp_path: Path) -> None:
     """Only the samples that a slow island has trained on count as used."""
     slow = threading.Event()
 
-    def make(session: Any, model: Any, inner: Any) -> Any:
-        return atoll.DiLoCo(session, model, inner, sync_every=50, every="0.3s")
+    make = method("DiLoCo", sync_every=50, every="0.3s")
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[1]:
             slow.wait(0.1)  # a slow island: a tenth of a second a step
 
     settings = {"log_dir": tmp_path}
-    with Job(make, rounds=4, founders=2, on_step=on_step, settings=settings) as job:
-        job.wait()
-        assert job.unequal() == []
-        fast, slower = (len(island.sums) for island in job.islands)
-        assert fast > slower
-        journals = read(tmp_path)
+    job = run_job(make, rounds=4, founders=2, on_step=on_step, settings=settings)
+    assert job.unequal() == []
+    fast, slower = (len(island.sums) for island in job.islands)
+    assert fast > slower
+    journals = read(tmp_path)
     assert audit(journals, samples=1 << 16, passes=0).problems == ()
     used = {
         sum(e - b for entry in entries for b, e in entry.spans) for entries in journals.values()

@@ -40,7 +40,7 @@ class Sites:
         folder.mkdir()
 
     def job(self, islands, groups, settings=None, **job):
-        coordinator = harness.Coordinator(min_islands=islands, **PATIENT)
+        coordinator = harness.Coordinator(min_islands=islands, form_settle_s=0.0, **PATIENT)
         address = f"127.0.0.1:{self._stack.enter_context(coordinator).port}"
         own = {"coordinator": address, "job": "reef", "log_dir": str(self.folder)}
         own |= {"silence_s": 60.0, **({"shard_groups": groups} if groups else {})}
@@ -61,7 +61,7 @@ class Sites:
             self.islands[island].append(process)
 
     def records(self, key, **where):
-        texts = [path.read_text() for path in self.folder.glob("said-*")]
+        texts = [path.read_text() for path in self.folder.glob("records-*")]
         lines = [json.loads(line) for text in texts for line in text.split("\n")[:-1]]
         return [line for line in lines if key in line and where.items() <= line.items()]
 

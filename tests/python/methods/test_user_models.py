@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 import torch
-from churn import Job, Model
+from churn import Model, method, run_job
 from safetensors.torch import load_model
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -231,16 +231,12 @@ def test_islands_and_a_joiner_share_their_buffers(kind, options):
         if island.name == "a" and round_ >= 2 and len(job.islands) == 2:
             job.join_now(island)
 
-    def make(*arguments):
-        return getattr(atoll, kind)(*arguments, sync_every=4, **options)
-
-    with Job(make, rounds=8, founders=2, on_step=on_step, model=model) as job:
-        job.wait()
-        job.wait()  # for the joiner
-        actual = set()
-        for island in job.islands:
-            with island.method.shared_weights():
-                actual.add(tuple(map(float, island.model.extra.buffers())))
+    make = method(kind, sync_every=4, **options)
+    job = run_job(make, rounds=8, founders=2, on_step=on_step, model=model)
+    actual = set()
+    for island in job.islands:
+        with island.method.shared_weights():
+            actual.add(tuple(map(float, island.model.extra.buffers())))
     assert len({constant for _, constant in actual}) == 1
     if kind != "NoLoCo":
         assert not job.unequal()

@@ -6,9 +6,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from churn import Job, Model
-
-import atoll
+from churn import Model, method, run_job
 
 pytestmark = pytest.mark.processes
 
@@ -39,19 +37,14 @@ def test_sent_bytes_match_the_formulas(name: str) -> None:
     width = 768 if name == "sparse" else 384
     islands = 2 if kind == "NoLoCo" else 3
 
-    def make(session: Any, model: Any, inner: Any) -> Any:
-        return getattr(atoll, kind)(session, model, inner, sync_every=4, **options)
-
-    job = Job(
+    make = method(kind, sync_every=4, **options)
+    job = run_job(
         make,
         rounds=ROUNDS,
         founders=islands,
         model=partial(Model, width),
         settings={"shared_memory": False, "probe": False},
     )
-    with job:
-        job.wait()
-        for island in job.islands:
-            sent = (island.sent[LAST] - island.sent[FIRST]) / (LAST - FIRST)
-            assert island.method is not None
-            assert sent == pytest.approx(island.method.bytes_per_round(islands), rel=0.02)
+    for island in job.islands:
+        sent = (island.sent[LAST] - island.sent[FIRST]) / (LAST - FIRST)
+        assert sent == pytest.approx(island.method.bytes_per_round(islands), rel=0.02)

@@ -27,7 +27,10 @@ def test_islands_of_one_process(options, stream, tmp_path):
         with atoll.join({"coordinator": f"127.0.0.1:{coordinator.port}", **own}) as session:
             return counting_island.train(session, stream=stream, **options)
 
-    with Coordinator(min_islands=3) as coordinator, ThreadPoolExecutor(3) as threads:
+    with (
+        Coordinator(min_islands=3, form_settle_s=0.0) as coordinator,
+        ThreadPoolExecutor(3) as threads,
+    ):
         ended = list(threads.map(island, range(3)))
     check(ended, tmp_path)
     assert (ended[0][1] > 0) == ("quorum" in options)

@@ -134,7 +134,7 @@ def main():
     torch.set_num_threads(1)
     folder, island = Path(sys.argv[1]), os.environ["ATOLL_ISLAND"]
     dist.init_process_group("gloo", os.environ.get("ISLAND_STORE"))
-    with (folder / f"said-{os.getpid()}").open("w") as file:
+    with (folder / f"records-{os.getpid()}").open("w") as file:
         for number, job in enumerate(json.loads(sys.argv[2])):
 
             def record(job=number, **fields):

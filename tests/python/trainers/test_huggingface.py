@@ -17,12 +17,7 @@ pytestmark = needs("transformers", "accelerate")
 def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> None:
     """43 steps are 10 rounds of 4, and the trainer stops at the end of the last one."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "2")
-    assert job.wait() == 0, job.log()
-    first, second = job.ends("island-0"), job.ends("island-1")
-    assert first == second
-    assert [round_ for round_, _ in first] == [10]
-    assert job.events("parity") == []
-    losses = [event["loss"] for event in job.events("round") if event.get("loss") is not None]
+    losses = job.check_equal_ends(rounds=10)
     assert 3 < losses[0] < 5  # log 64 = 4.2 per step, regardless of accumulation
     assert losses[-1] < losses[0]
     # Each island shuffles differently, so their gradients differ.
@@ -34,12 +29,7 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
 
 def test_one_island_is_killed_and_the_other_trains_to_the_end(start: Callable[..., Job]) -> None:
     job = start(SCRIPT, "--steps", "120", "--sync-every", "4", options="--max-restarts 0")
-    job.until_round(2)
-    job.kill("island-1")
-    job.wait()
-    assert [round_ for round_, _ in job.ends("island-0")] == [30], job.log()
-    assert job.ends("island-1") == []
-    assert ["island-0"] in [event["members"] for event in job.events("view")]
+    job.check_survives_a_kill(rounds=30)
 
 
 def test_a_checkpoint_is_exported_and_loaded(

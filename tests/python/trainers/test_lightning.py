@@ -15,12 +15,7 @@ pytestmark = needs("lightning")
 def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> None:
     """43 steps are 10 rounds of 4, and the trainer stops at the end of the last one."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "4")
-    assert job.wait() == 0, job.log()
-    first, second = job.ends("island-0"), job.ends("island-1")
-    assert first == second
-    assert [round_ for round_, _ in first] == [10]
-    assert job.events("parity") == []
-    losses = [event["loss"] for event in job.events("round") if event.get("loss") is not None]
+    losses = job.check_equal_ends(rounds=10)
     # The labels' mean square is 0.79. A wrong scaling of the micro-batches would be off by 4.
     assert 0.35 < losses[0] < 1.4
     assert losses[-1] < losses[0]
@@ -29,12 +24,7 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
 def test_one_island_is_killed_and_the_other_trains_to_the_end(start: Callable[..., Job]) -> None:
     """The 2,000 steps are several passes over the data, too."""
     job = start(SCRIPT, "--steps", "2000", "--sync-every", "20", options="--max-restarts 0")
-    job.until_round(2)
-    job.kill("island-1")
-    job.wait()
-    assert [round_ for round_, _ in job.ends("island-0")] == [100], job.log()
-    assert job.ends("island-1") == []
-    assert ["island-0"] in [event["members"] for event in job.events("view")]
+    job.check_survives_a_kill(rounds=100)
 
 
 def test_islands_shuffle_with_different_seeds() -> None:

@@ -70,3 +70,21 @@ class Job(launched.Job):
         text = (self.folder / f"{island}.log").read_text()
         matches = re.findall(r"after round (\d+) the parameters are ([0-9a-f]+)", text)
         return [(int(round_), digest) for round_, digest in matches]
+
+    def check_equal_ends(self, rounds: int, shard: str = "") -> list[float]:
+        """Checks that both islands end with the same parameters. Returns the rounds' losses."""
+        assert self.wait() == 0, self.log()
+        first, second = self.ends(f"island-0{shard}"), self.ends(f"island-1{shard}")
+        assert first == second
+        assert [round_ for round_, _ in first] == [rounds], self.log()
+        assert self.events("parity") == []
+        return [event["loss"] for event in self.events("round") if event.get("loss") is not None]
+
+    def check_survives_a_kill(self, rounds: int) -> None:
+        """Kills island-1 after two rounds, and checks that island-0 finishes alone."""
+        self.until_round(2)
+        self.kill("island-1")
+        self.wait()
+        assert [round_ for round_, _ in self.ends("island-0")] == [rounds], self.log()
+        assert self.ends("island-1") == []
+        assert ["island-0"] in [event["members"] for event in self.events("view")]
