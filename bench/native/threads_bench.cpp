@@ -155,11 +155,11 @@ Case codec_case(Memory& memory, const char* name) {
       return std::span(*encoded).subspan(from, encoded_bytes(id, end / 4) - from);
     };
     constexpr std::size_t kBlock = kCodecBlock * sizeof(float);
-    in_parts(&workers, kCodedChunk, kBlock, [&](std::size_t begin, std::size_t end) {
+    parallel_ranges(&workers, kCodedChunk, kBlock, [&](std::size_t begin, std::size_t end) {
       const auto* in = reinterpret_cast<const float*>(memory.in.data() + at + begin);
       (void)encode({.id = id}, {in, (end - begin) / 4}, cut(begin, end), begin / 4);
     });
-    in_parts(&workers, kCodedChunk, kBlock, [&](std::size_t begin, std::size_t end) {
+    parallel_ranges(&workers, kCodedChunk, kBlock, [&](std::size_t begin, std::size_t end) {
       auto* out = reinterpret_cast<float*>(memory.out.data() + at + begin);
       decode_add(id, cut(begin, end), {out, (end - begin) / 4});
     });
@@ -188,7 +188,7 @@ std::vector<NamedCase> cases(Memory& memory, const TlsContext& tls, unsigned max
       {"sum fp32",
        [&memory, at = std::size_t{0}](Workers& workers) mutable {
          at = (at + kChunk) % kMemory;
-         in_parts(&workers, kChunk, 64, [&](std::size_t begin, std::size_t end) {
+         parallel_ranges(&workers, kChunk, 64, [&](std::size_t begin, std::size_t end) {
            const std::span<std::byte> out = memory.out.subspan(at + begin, end - begin);
            combine(DType::f32, Reduction::sum, out, out,
                    memory.in.subspan(at + begin, end - begin));

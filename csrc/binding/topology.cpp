@@ -103,11 +103,11 @@ void define_topology(py::module_& module) {
             }
             return seconds;
           },
-          py::arg("wire_bytes"), py::arg("chunk_bytes") = std::uint64_t{limits::kMostChunkBytes})
+          py::arg("wire_bytes"), py::arg("chunk_bytes") = std::uint64_t{limits::kMaxChunkBytes})
       .def(
           "choose",
           [](const Topology& self, std::uint64_t wire_bytes) {
-            const PlanChoice choice = choose_plan(self, wire_bytes, limits::kMostChunkBytes);
+            const PlanChoice choice = choose_plan(self, wire_bytes, limits::kMaxChunkBytes);
             return kPlanNames[static_cast<std::size_t>(choice.plan)];
           },
           py::arg("wire_bytes"));

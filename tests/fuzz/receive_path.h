@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "atoll/base/limits.h"
-#include "atoll/net/slot_log.h"
 #include "atoll/net/stream_connection.h"
+#include "atoll/net/subflow_log.h"
 #include "atoll/net/wakeup.h"
 #include "atoll/wire/frame.h"
 
@@ -81,7 +81,7 @@ class CheckingOwner final : public ConnectionOwner {
   }
   [[nodiscard]] bool is_closed() const override { return false; }
 
-  SlotLog log;
+  SubflowLog log;
   std::size_t delivered = 0;
   int displacements = 0;
   int depth = 0;

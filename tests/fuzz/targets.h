@@ -119,7 +119,7 @@ inline bool run_description(Input bytes) {
 // ---- packed payloads ----------------------------------------------------------------------------
 
 inline Bytes sample_packed(Random& random) {
-  Bytes payload(kLeastPacked + random() % 99);
+  Bytes payload(kMinPackedBytes + random() % 99);
   const std::size_t width = std::size_t{1} << random() % 3;
   for (std::size_t i = 0; i < payload.size(); ++i) {
     const std::uint64_t bits = random();

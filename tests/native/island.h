@@ -107,7 +107,7 @@ class Island {
     ADD_FAILURE() << "peer " << peer.shorthand() << " is unknown";
     return {};
   }
-  void install(const View& view, const Starts& first_ops = {}, Change kind = Change::abort) {
+  void install(const View& view, const FirstOps& first_ops = {}, Change kind = Change::abort) {
     engine->install(view, first_ops, kind);
     await<Installed>([&](const Installed& event) { return event.epoch == view.epoch; });
   }

@@ -89,7 +89,7 @@ class Scenario {
     ops_[process].push_back(net_->submit(process, net_->all_reduce(*mine.back())));
   }
 
-  void install(const Starts& first_ops, Change kind) {
+  void install(const FirstOps& first_ops, Change kind) {
     ++epoch_;
     members_[epoch_] = living_;
     for (std::size_t process = 0; process < islands_.processes(); ++process) {
@@ -103,7 +103,7 @@ class Scenario {
   // the lowest done count.
   void kill_island(std::size_t island) {
     living_.erase(island);
-    Starts first_ops;
+    FirstOps first_ops;
     bool first = true;
     for (std::size_t process = 0; process < islands_.processes(); ++process) {
       if (!is_alive(process)) continue;

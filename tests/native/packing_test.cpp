@@ -139,7 +139,7 @@ TEST(Payload, IsNotPackedBelowTheMinimumSaving) {
   const Bytes fp32 = weights<std::uint32_t>(random, 65'536);
   EXPECT_TRUE(pack(fp32, 0.25).bytes.empty());
   EXPECT_FALSE(pack(fp32, 0.1).bytes.empty());
-  EXPECT_TRUE(pack(Bytes(kLeastPacked - 1), 0).bytes.empty());
+  EXPECT_TRUE(pack(Bytes(kMinPackedBytes - 1), 0).bytes.empty());
 }
 
 TEST(Payload, CorruptInputIsHandledSafely) {

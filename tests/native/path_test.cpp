@@ -104,8 +104,8 @@ TEST(Path, ChunkSizeFollowsTheBandwidthDelayProduct) {
   EXPECT_EQ(chunk_in(25e6, 0.08), 16u << 10);
   EXPECT_EQ(chunk_in(250e6, 0.08), 128u << 10);
   EXPECT_EQ(chunk_in(25e6, 0.08, CodecId::int8), 64u << 10) << "as many bytes travel";
-  EXPECT_EQ(chunk_in(1e3, 0.08), kLeastLongChunkBytes);
-  EXPECT_EQ(chunk_in(25e6, 0.001), limits::kMostChunkBytes) << "a short path has large ones";
+  EXPECT_EQ(chunk_in(1e3, 0.08), kMinLongPathChunkBytes);
+  EXPECT_EQ(chunk_in(25e6, 0.001), limits::kMaxChunkBytes) << "a short path has large ones";
 }
 
 }  // namespace path_test

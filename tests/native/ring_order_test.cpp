@@ -88,7 +88,6 @@ TEST(RingOrder, ExactIsTheBestOfAllPermutations) {
   EXPECT_GE(sites, 20);
 }
 
-// docs/collectives.md quotes this test's output.
 TEST(RingOrder, SearchIsNearlyOptimal) {
   for (const int kind : {0, 1, 2, 3}) {
     const bool map = kind % 2 == 1;

@@ -43,9 +43,9 @@ TEST(Simulation, PreservesInvariantsUnderFaults) {
     EXPECT_GT(sum.repairs, last);
     EXPECT_GT(sum.resent, last);
     EXPECT_GT(sum.cut_short, last / 4);
-    EXPECT_GT(sum.thrown_away, last / 100);
+    EXPECT_GT(sum.discarded, last / 100);
     EXPECT_GT(sum.old_attempts, last / 100);
-    EXPECT_GT(sum.hopeless, last / 50);
+    EXPECT_GT(sum.failed_repairs, last / 50);
   }
 }
 

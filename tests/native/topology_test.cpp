@@ -281,16 +281,16 @@ TEST(Connections, CoverTheBandwidthDelayProduct) {
 TEST(Connections, OneForEveryFiveMillisecondsOfTheRoundTrip) {
   const DiallingSide cubic{.max_connections = 16, .threads = 8};
   const DiallingSide bbr{.max_connections = 16, .threads = 8, .relayed_by_bbr = true};
-  EXPECT_EQ(connections_of_new_link(100e-6, cubic), 8u);  // threads
-  EXPECT_EQ(connections_of_new_link(100e-6, bbr), 8u);
-  EXPECT_EQ(connections_of_new_link(0.03, cubic), 6u);  // the round trip
-  EXPECT_EQ(connections_of_new_link(0.03, bbr), 2u);
-  EXPECT_EQ(connections_of_new_link(0.2, cubic), 16u);
-  EXPECT_EQ(connections_of_new_link(0.2, bbr), 2u);
-  EXPECT_EQ(connections_of_new_link(0.2, {.max_connections = 3}), 3u);
-  EXPECT_EQ(connections_from_round_trip(0), limits::kUsualConnections);
-  EXPECT_EQ(connections_from_round_trip(NAN), limits::kUsualConnections);
-  EXPECT_EQ(connections_from_round_trip(30e-6), limits::kUsualConnections);
+  EXPECT_EQ(connections_for_new_link(100e-6, cubic), 8u);  // threads
+  EXPECT_EQ(connections_for_new_link(100e-6, bbr), 8u);
+  EXPECT_EQ(connections_for_new_link(0.03, cubic), 6u);  // the round trip
+  EXPECT_EQ(connections_for_new_link(0.03, bbr), 2u);
+  EXPECT_EQ(connections_for_new_link(0.2, cubic), 16u);
+  EXPECT_EQ(connections_for_new_link(0.2, bbr), 2u);
+  EXPECT_EQ(connections_for_new_link(0.2, {.max_connections = 3}), 3u);
+  EXPECT_EQ(connections_from_round_trip(0), limits::kDefaultConnections);
+  EXPECT_EQ(connections_from_round_trip(NAN), limits::kDefaultConnections);
+  EXPECT_EQ(connections_from_round_trip(30e-6), limits::kDefaultConnections);
   EXPECT_EQ(connections_from_round_trip(0.021), 5u);
   EXPECT_EQ(connections_from_round_trip(0.08), 16u);
   EXPECT_EQ(connections_from_round_trip(3.0), limits::kMaxConnectionsPerLink);

@@ -27,7 +27,7 @@ class Members : public ::testing::Test {
     for (std::size_t peer : peers) fence(peer, kind);
   }
   void install(std::size_t peer, Epoch epoch, const std::vector<std::size_t>& peers,
-               const Starts& first_ops, Change kind) {
+               const FirstOps& first_ops, Change kind) {
     net.core(peer).install(Loopback::view_of(epoch, peers), first_ops, kind, 0);
     net.collect();
   }

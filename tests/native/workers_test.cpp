@@ -53,7 +53,7 @@ TEST(Workers, PartsAreAlignedAndCoverTheRange) {
         3 * Workers::kMinParallelBytes + 77, 64 * Workers::kMinParallelBytes}) {
     std::vector<std::uint8_t> covered(length, 0);
     std::atomic<int> parts{0};
-    in_parts(&workers, length, 1024, [&](std::size_t begin, std::size_t end) {
+    parallel_ranges(&workers, length, 1024, [&](std::size_t begin, std::size_t end) {
       ++parts;
       EXPECT_EQ(begin % 1024, 0u);
       for (std::size_t at = begin; at < end; ++at) ++covered[at];

@@ -298,7 +298,7 @@ def test_state_is_fetched(pair: tuple[_core.Engine, _core.Engine]) -> None:
     op = pair[1].fetch(peer_of(1), 5, 0, 0, target.ctypes.data, 10, PATIENCE_NS)
     outcome = pair[1].wait(op, PATIENCE_NS)
     assert outcome is not None
-    assert (outcome.code, outcome.op_number) == ("wrong_op_number", 4)
+    assert (outcome.code, outcome.op_number) == ("wrong_revision", 4)
 
 
 def test_published_memory_is_kept_until_it_is_replaced() -> None:

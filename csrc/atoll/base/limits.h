@@ -15,7 +15,7 @@ inline constexpr std::size_t kMaxEarlyBytesPerPeer = 64u << 20;
 inline constexpr std::size_t kMaxEarlyFramesPerPeer = 16'384;
 inline constexpr std::uint32_t kMaxConnectionsPerLink = 16;
 // Two connections cover for each other when one is lost, and use a lossy path better than one.
-inline constexpr std::uint32_t kUsualConnections = 2;
+inline constexpr std::uint32_t kDefaultConnections = 2;
 inline constexpr std::size_t kMaxPendingHandshakes = 64;
 // A TLS connection renews its sending key after this many records (at most 16 GiB). AES-GCM allows
 // 2^24.5 (RFC 8446, section 5.5), and OpenSSL does not count them.
@@ -51,8 +51,8 @@ inline constexpr std::uint64_t kMaxVectorBytes = std::uint64_t{1} << 40;
 // The default chunk is half of a member's part, clamped to this range: the vector is pipelined, and
 // headers and system calls cost little. An encoded chunk is smaller on the wire, so more of the
 // vector goes into one.
-inline constexpr std::uint32_t kLeastChunkBytes = 64u << 10;
-inline constexpr std::uint32_t kMostChunkBytes = 512u << 10;
-inline constexpr std::uint32_t kMostCodedChunkBytes = 1u << 20;
+inline constexpr std::uint32_t kMinChunkBytes = 64u << 10;
+inline constexpr std::uint32_t kMaxChunkBytes = 512u << 10;
+inline constexpr std::uint32_t kMaxCodedChunkBytes = 1u << 20;
 
 }  // namespace atoll_core::limits

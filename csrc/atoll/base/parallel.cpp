@@ -31,7 +31,8 @@ class SignalsBlocked {
 
 }  // namespace
 
-void in_pieces(std::size_t pieces, unsigned threads, const std::function<void(std::size_t)>& work) {
+void parallel_for(std::size_t pieces, unsigned threads,
+                  const std::function<void(std::size_t)>& work) {
   std::atomic<std::size_t> next{0};
   const auto run = [&] {
     for (std::size_t piece = next++; piece < pieces; piece = next++) work(piece);

@@ -10,6 +10,7 @@ namespace atoll_core {
 // Calls work(piece) once for each piece in [0, pieces), on this thread and up to `threads` - 1
 // others that are joined before it returns. Starting a few threads costs less than 0.1 ms. Uses
 // fewer threads if the system runs out. `work` must not throw.
-void in_pieces(std::size_t pieces, unsigned threads, const std::function<void(std::size_t)>& work);
+void parallel_for(std::size_t pieces, unsigned threads,
+                  const std::function<void(std::size_t)>& work);
 
 }  // namespace atoll_core

@@ -28,7 +28,7 @@ const char* code_name(Code code) {
     case Code::io:
       return "io";
     case Code::wrong_op_number:
-      return "wrong_op_number";
+      return "wrong_revision";  // the released spelling
     case Code::view_changed:
       return "view_changed";
   }

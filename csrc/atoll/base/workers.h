@@ -73,7 +73,7 @@ class Workers {
 // single part if `workers` is null or the range is small. The work must be elementwise, so that the
 // split does not affect the result.
 template <typename Work>
-void in_parts(Workers* workers, std::size_t length, std::size_t granule, Work&& work) {
+void parallel_ranges(Workers* workers, std::size_t length, std::size_t granule, Work&& work) {
   const std::size_t max_threads = workers == nullptr ? 1 : workers->threads();
   const std::size_t parts = std::min(max_threads, length / Workers::kMinParallelBytes);
   if (parts < 2) {

@@ -8,7 +8,7 @@ namespace atoll_core::codec {
 namespace {
 
 // Encoding a block depends on its largest value, so the processor cannot run far enough ahead to
-// saturate memory. Prefetching 4 KiB ahead fixes that (docs/codecs.md has the measurement).
+// saturate memory. Prefetching 4 KiB ahead fixes that (fp4: 30 instead of 24 GB/s).
 constexpr std::size_t kPrefetchElements = 1024;
 constexpr std::size_t kLineElements = 16;
 

@@ -136,7 +136,7 @@ void Core::fence(std::uint64_t attempt, Change kind, Nanos /*now*/) {
   if (!state_->closed) state_->fence(attempt, kind);
 }
 
-void Core::install(const View& view, const Starts& first_ops, Change kind, Nanos /*now*/) {
+void Core::install(const View& view, const FirstOps& first_ops, Change kind, Nanos /*now*/) {
   if (!state_->closed) state_->install(view, first_ops, kind);
 }
 

@@ -178,7 +178,7 @@ class Core {
   // others rerun. A drain switches once all ops below `first_ops` have committed in the current
   // view. A peer that is not in `view` is left without a view. Epochs that are not newer than the
   // installed one are ignored.
-  void install(const View& view, const Starts& first_ops, Change kind, Nanos now);
+  void install(const View& view, const FirstOps& first_ops, Change kind, Nanos now);
 
   // Returns the memory into which the frame's payload should be received, and sets `op` to the op
   // that owns it. Returns an empty span if the reactor must use its own buffer.

@@ -86,7 +86,7 @@ void Core::State::start(ChannelState& channel) {
   if (reason == Reason::none) {
     if (in_place(op.request)) {
       op.input_consumed = works_in_place(params.description);
-      if (!op.input_consumed) set_input_aside(op.request);
+      if (!op.input_consumed) back_up_input(op.request);
     }
     plan = make_plan(op.request, params.description, context.self, context.view, weights, workers);
   }

@@ -42,9 +42,9 @@ Plan plan_by_size(std::uint64_t bytes, Rank members, bool coded, std::uint64_t d
 // Returns half of a member's part, rounded up to a power of two and clamped to the limits.
 std::uint32_t default_chunk_bytes(std::uint64_t bytes, Rank members, bool coded) {
   const std::uint64_t half = std::bit_ceil(std::max<std::uint64_t>(bytes / members / 2, 1));
-  const std::uint32_t max_bytes = coded ? limits::kMostCodedChunkBytes : limits::kMostChunkBytes;
+  const std::uint32_t max_bytes = coded ? limits::kMaxCodedChunkBytes : limits::kMaxChunkBytes;
   return static_cast<std::uint32_t>(
-      std::clamp<std::uint64_t>(half, limits::kLeastChunkBytes, max_bytes));
+      std::clamp<std::uint64_t>(half, limits::kMinChunkBytes, max_bytes));
 }
 
 // Returns the codec's compression ratio.
@@ -70,7 +70,7 @@ std::uint32_t limit_chunk_bytes(const Topology& topology, std::uint32_t chunk_by
   const double connections = connections_from_round_trip(2 * latency_s);
   const double target_bytes =
       compression * line * latency_s / (connections * static_cast<double>(topology.members - 1));
-  std::uint32_t chunk = kLeastLongChunkBytes;
+  std::uint32_t chunk = kMinLongPathChunkBytes;
   while (chunk < chunk_bytes && 2.0 * chunk <= target_bytes) chunk *= 2;
   return std::min(chunk, chunk_bytes);
 }

@@ -11,7 +11,7 @@
 namespace atoll_core {
 
 // The minimum chunk size on high-latency paths, which is below the general minimum in limits.h.
-inline constexpr std::uint32_t kLeastLongChunkBytes = 16u << 10;
+inline constexpr std::uint32_t kMinLongPathChunkBytes = 16u << 10;
 
 struct Choice {
   Plan plan = Plan::none;

@@ -173,7 +173,7 @@ bool in_place(const OpRequest& request) {
          request.in.size() == request.out.size();
 }
 
-void set_input_aside(OpRequest& request) {
+void back_up_input(OpRequest& request) {
   const std::size_t bytes = request.in.size();
   const std::shared_ptr<std::byte[]> copy(new std::byte[bytes]);
   std::memcpy(copy.get(), request.in.data(), bytes);

@@ -86,7 +86,7 @@ struct OpRequest {
 [[nodiscard]] bool in_place(const OpRequest& request);
 
 // Replaces the input with a copy, so that it survives a rerun or a failure.
-void set_input_aside(OpRequest& request);
+void back_up_input(OpRequest& request);
 
 // Hashes the counts of an all-gather. Returns 0 for an empty list.
 [[nodiscard]] std::uint64_t digest_of(std::span<const std::uint64_t> counts);

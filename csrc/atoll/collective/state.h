@@ -96,7 +96,7 @@ struct Core::State {
   bool frozen = false;  // running ops make no progress either
   struct PendingInstall {
     View view;
-    Starts first_ops;
+    FirstOps first_ops;
   };
   std::optional<PendingInstall> pending;  // a drain in progress
 
@@ -164,9 +164,9 @@ struct Core::State {
 
   // view_change.cpp
   void fence(std::uint64_t attempt, Change kind);
-  void install(const View& view, const Starts& first_ops, Change kind);
+  void install(const View& view, const FirstOps& first_ops, Change kind);
   bool try_switch();
-  void switch_to(const View& view, const Starts& first_ops);
+  void switch_to(const View& view, const FirstOps& first_ops);
   void commit_or_rerun(ChannelState& channel, Sequence first_op, bool stays);
   void set_next_op(ChannelState& channel, Sequence first_op);
   [[nodiscard]] Progress progress() const;

@@ -26,7 +26,7 @@ struct View {
 };
 
 // The number of each channel's first op in a view. Channels that are not listed start at 0.
-using Starts = std::map<Channel, Sequence>;
+using FirstOps = std::map<Channel, Sequence>;
 
 // One channel's progress, in ops since the job began. A failed op counts as done only after its
 // failure has committed. A member that holds an op's result cannot know that another has failed it,

@@ -27,7 +27,7 @@ void Core::State::fence(std::uint64_t attempt, Change kind) {
   context.actions.emplace_back(Fenced{attempt, context.view.epoch, progress()});
 }
 
-void Core::State::install(const View& view, const Starts& first_ops, Change kind) {
+void Core::State::install(const View& view, const FirstOps& first_ops, Change kind) {
   if (view.epoch <= context.view.epoch) return;
   for (const auto& [id, first_op] : first_ops) channel(id);
   if (kind == Change::abort || !member) {
@@ -56,7 +56,7 @@ bool Core::State::try_switch() {
   return true;
 }
 
-void Core::State::switch_to(const View& view, const Starts& first_ops) {
+void Core::State::switch_to(const View& view, const FirstOps& first_ops) {
   pending.reset();
   const std::optional<Rank> rank = view.rank_of(self);
   for (auto& [id, each] : channels) {

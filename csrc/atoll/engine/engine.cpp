@@ -152,13 +152,13 @@ void Engine::fence(std::uint64_t attempt, Change kind) {
   impl_->mailbox->post(FenceCommand{attempt, kind});
 }
 
-void Engine::install(const View& view, const Starts& first_ops, Change kind) {
+void Engine::install(const View& view, const FirstOps& first_ops, Change kind) {
   impl_->mailbox->post(InstallCommand{view, first_ops, kind});
 }
 
 Result<OpId> Engine::submit(OpRequest request) {
   if (in_place(request) && !request.overwrite) {
-    set_input_aside(request);
+    back_up_input(request);
   }
   if (Status status = check_request(request); !status.ok()) {
     return status.error();
@@ -208,7 +208,7 @@ void Engine::unpublish() {
 Result<OpId> Engine::fetch(const PeerId& holder, std::uint64_t op_number, std::uint32_t buffer,
                            std::uint64_t offset, std::span<std::byte> out, Nanos timeout) {
   if (op_number == kAnyOpNumber && buffer != 0) {
-    return invalid("only buffer 0 can be fetched at any op_number");
+    return invalid("only buffer 0 can be fetched at any op number");
   }
   if (out.size() > limits::kMaxStateRequestBytes) {
     return invalid("a fetch has at most 1 GiB");

@@ -43,8 +43,8 @@ struct EngineOptions {
   std::array<std::uint8_t, 32> secret{};
   // Connections of each link that this side dials. 0 derives the number from the view's
   // measurements (connections_between), or else from the round trip; all links together then have
-  // about kConnectionsOfAll.
-  std::uint32_t connections = limits::kUsualConnections;
+  // about kMaxEngineConnections.
+  std::uint32_t connections = limits::kDefaultConnections;
   Nanos heartbeat = 500 * kMillisecond;  // sent on a connection that has been idle this long
   Nanos silence = 5 * kSecond;           // a link that receives nothing for this long is lost
   // How long to wait for the peer to redial when all connections are lost and only the peer can
@@ -182,7 +182,7 @@ class Engine {
 
   // These carry out a view change (see Core), and are answered by Fenced and Installed events.
   void fence(std::uint64_t attempt, Change kind);
-  void install(const View& view, const Starts& first_ops, Change kind);
+  void install(const View& view, const FirstOps& first_ops, Change kind);
 
   // Starts an op and returns its id for wait(). If `in` and `out` are the same memory, the op runs
   // in place: the input is copied and restored on failure, unless OpRequest::overwrite is set.

@@ -184,11 +184,11 @@ void Fetcher::deliver_nack(Fetch& fetch, std::uint64_t held_op_number) {
   const OpId op = fetch.request.op;
   fetch.op_number = held_op_number;
   if (held_op_number == kAnyOpNumber) {
-    end(fetch, Code::wrong_op_number, "the holder holds no shared state");
+    end(fetch, Code::wrong_op_number, "the peer holds no shared state");
   } else if (fetch.request.op_number != kAnyOpNumber && fetch.request.op_number != held_op_number) {
     end(fetch, Code::wrong_op_number,
-        "op_number " + std::to_string(fetch.request.op_number) +
-            " was asked for, the holder holds " + std::to_string(held_op_number));
+        "the state at op " + std::to_string(fetch.request.op_number) +
+            " was asked for, the peer holds " + std::to_string(held_op_number));
   } else {
     end(fetch, Code::invalid, "the holder has no such buffer, or it is shorter");
   }

@@ -63,7 +63,7 @@ struct FenceCommand {
 };
 struct InstallCommand {
   View view;
-  Starts first_ops;
+  FirstOps first_ops;
   Change kind = Change::drain;
 };
 struct PublishCommand {

@@ -1,4 +1,4 @@
-// Measures a link's round trip and outgoing rate. docs/collectives.md ("Probe") gives the
+// Measures a link's round trip and outgoing rate. docs/collectives.md ("Links") gives the
 // background, and docs/wire.md the frames.
 //
 // Prober and ProbeResponder are pure state machines on the reactor thread; next() yields their

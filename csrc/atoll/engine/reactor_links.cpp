@@ -49,7 +49,7 @@ std::uint32_t Reactor::connections_to(const PeerId& peer, const DiallingSide& si
     return 0;
   }
   const double rtt_s = view.topology->link(*mine, *other).rtt_s;
-  const std::uint32_t by_round_trip = connections_of_new_link(rtt_s, side);
+  const std::uint32_t by_round_trip = connections_for_new_link(rtt_s, side);
   const std::uint32_t by_windows =
       connections_between(*view.topology, *mine, *other, send_window());
   return std::max(by_round_trip, std::min(by_windows, share_of_connections()));
@@ -57,9 +57,9 @@ std::uint32_t Reactor::connections_to(const PeerId& peer, const DiallingSide& si
 
 // Returns one link's share of the connections that an engine may have.
 std::uint32_t Reactor::share_of_connections() const {
-  const std::size_t share = kConnectionsOfAll / std::max<std::size_t>(1, peers_.size());
+  const std::size_t share = kMaxEngineConnections / std::max<std::size_t>(1, peers_.size());
   return static_cast<std::uint32_t>(
-      std::clamp<std::size_t>(share, limits::kUsualConnections, limits::kMaxConnectionsPerLink));
+      std::clamp<std::size_t>(share, limits::kDefaultConnections, limits::kMaxConnectionsPerLink));
 }
 
 bool Reactor::uses_bbr() {

@@ -304,7 +304,7 @@ bool all_finite(std::span<const float> vector, unsigned threads) {
 void digest_chunks(std::span<const std::byte> memory, Digests out, unsigned threads) {
   check(out.size() == (memory.size() + kDigestChunk - 1) / kDigestChunk,
         "digest_chunks: digests of another size");
-  in_pieces(out.size(), threads, [&](std::size_t number) {
+  parallel_for(out.size(), threads, [&](std::size_t number) {
     const std::size_t begin = number * kDigestChunk;
     out[number] =
         digest_of_chunk(memory.subspan(begin, std::min(kDigestChunk, memory.size() - begin)));

@@ -24,7 +24,7 @@ using Tile = std::array<float, kTile>;
 // Calls chunk(chunk number, first element, element count) for each chunk of a vector, in parallel.
 template <class Chunk>
 void for_each_chunk(std::size_t elements, unsigned threads, const Chunk& chunk) {
-  in_pieces((elements + kChunk - 1) / kChunk, threads, [&](std::size_t number) {
+  parallel_for((elements + kChunk - 1) / kChunk, threads, [&](std::size_t number) {
     const ExactFloats scope;
     const std::size_t begin = number * kChunk;
     chunk(number, begin, std::min(kChunk, elements - begin));

@@ -36,7 +36,7 @@ void pick_all(std::span<const float> tensor, const ChunkGrid& grid, std::size_t 
   }
   check(indices.size() == total && values.size() == total, "sparse: entries of another tensor");
   const SmallDivisor width(grid.width);
-  in_pieces(begins.size(), threads, [&](std::size_t run) {
+  parallel_for(begins.size(), threads, [&](std::size_t run) {
     const auto picker = std::make_unique<TopPicker>();
     std::size_t at = begins[run];
     for (std::size_t number = run * kChunksPerRun;

@@ -41,7 +41,7 @@ class ConnectionsInUse {
   }
 
  private:
-  std::uint32_t count_ = limits::kUsualConnections;
+  std::uint32_t count_ = limits::kDefaultConnections;
   std::uint64_t acked_bytes_ = 0;
   Nanos seen_at_ = kNever;
   Nanos due_ = 0;

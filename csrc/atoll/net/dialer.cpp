@@ -415,7 +415,7 @@ bool Dialer::open_connection(Attempt& attempt, std::uint32_t index) {
 // Opens as many further connections as the first one's round trip calls for.
 void Dialer::open_remaining(Attempt& attempt, const Handshake& first) {
   const std::uint32_t wanted =
-      connections_of_new_link(round_trip_s(first.stream->fd()), attempt.task.side);
+      connections_for_new_link(round_trip_s(first.stream->fd()), attempt.task.side);
   attempt.connections = 1;
   while (attempt.connections < wanted && open_connection(attempt, attempt.connections)) {
     ++attempt.connections;

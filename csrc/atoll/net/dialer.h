@@ -82,7 +82,7 @@ class Dialer {
   Dialer& operator=(const Dialer&) = delete;
 
   // Starts dialling a link, replacing any earlier dial of this peer. If `connections` is 0, the
-  // first connection's round trip decides the number (connections_of_new_link). The timeout counts
+  // first connection's round trip decides the number (connections_for_new_link). The timeout counts
   // from `started_at`.
   void dial(const PeerId& peer, const Endpoints& endpoints, std::uint32_t connections,
             const DiallingSide& side, Nanos started_at, Nanos now,

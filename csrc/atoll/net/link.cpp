@@ -403,7 +403,7 @@ bool Link::take(Connection& connection, OutFrame& frame) {
     return true;
   }
   const auto pull = [this](OutFrame& data) { return pull_paced(data); };
-  if (subflow.log.take_again(frame)) return true;
+  if (subflow.log.take_resend(frame)) return true;
   if (subflow.log.full() || !is_in_use(connection.subflow) || !queue_.take(frame, pull)) {
     return false;
   }
@@ -592,7 +592,7 @@ bool Link::pull(OutFrame& frame) {
 
 // Replaces the payload by its packed form if the policy finds it worthwhile.
 void Link::pack_payload(OutFrame& frame) {
-  if (!may_pack_ || !peer_unpacks_ || frame.payload.size() < kLeastPacked) return;
+  if (!may_pack_ || !peer_unpacks_ || frame.payload.size() < kMinPackedBytes) return;
   PackingPolicy& policy = owner_.packing_policy();
   const Nanos started_at = monotonic_now();
   const double min_saving = policy.min_saving(started_at);

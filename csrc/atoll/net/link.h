@@ -3,7 +3,8 @@
 //
 // A link has a fixed number of subflows, as in Multipath TCP, and each subflow has one connection
 // at a time. When a connection is lost, the other subflows continue while a new one is dialled
-// (accept_repair(), resume()). SlotLog ensures that no frame is lost or duplicated in the process.
+// (accept_repair(), resume()). SubflowLog ensures that no frame is lost or duplicated in the
+// process.
 //
 // The reactor owns its links. A link ends once, by calling on_link_ended(), and then neither sends
 // nor delivers. The owner must not destroy it while one of its methods is on the stack.
@@ -26,7 +27,7 @@
 #include "atoll/net/packing_policy.h"
 #include "atoll/net/repair_attempts.h"
 #include "atoll/net/send_queue.h"
-#include "atoll/net/slot_log.h"
+#include "atoll/net/subflow_log.h"
 #include "atoll/wire/frame.h"
 
 namespace atoll_core {
@@ -190,7 +191,7 @@ class Link final : public ConnectionOwner {
   enum class Stage : std::uint8_t { up, closing, ended };
   struct Subflow {
     std::unique_ptr<Connection> connection;  // null while disconnected
-    SlotLog log;
+    SubflowLog log;
     RepairAttempts attempts;
     std::uint32_t damaged = 0;  // consecutive checksum failures
     Nanos lost_at = 0;

@@ -93,7 +93,7 @@ std::span<std::byte> scratch(std::size_t bytes) {
 }  // namespace
 
 Packed pack(std::span<const std::byte> payload, double min_saving) {
-  if (payload.size() < kLeastPacked || payload.size() > limits::kMaxPayload) return {};
+  if (payload.size() < kMinPackedBytes || payload.size() > limits::kMaxPayload) return {};
   const PlaneLayout layout = choose_layout(payload);
   if (layout.saving <= min_saving) return {};
   const std::size_t count = payload.size() / layout.width;
@@ -138,7 +138,7 @@ Packed pack(std::span<const std::byte> payload, double min_saving) {
 Result<std::size_t> unpacked_size(std::span<const std::byte> packed) {
   if (packed.size() < kPackedHeaderBytes) return malformed_payload();
   const std::size_t size = load_le<std::uint32_t>(packed.data());
-  if (size < kLeastPacked || size > limits::kMaxPayload) return malformed_payload();
+  if (size < kMinPackedBytes || size > limits::kMaxPayload) return malformed_payload();
   return size;
 }
 

@@ -22,7 +22,7 @@
 namespace atoll_core {
 
 // Smaller payloads cannot amortize the code tables.
-inline constexpr std::size_t kLeastPacked = 8u << 10;
+inline constexpr std::size_t kMinPackedBytes = 8u << 10;
 
 // The result of pack(). It is not a vector, because zeroing new pages would take as long as
 // packing.

@@ -7,6 +7,9 @@
 //   140           four streams of codes, lowest bit first. Each covers a quarter of the input,
 //                 rounded up; the last covers the rest.
 //
+// Codes are canonical: shorter ones come first, then lower byte values, and each is the previous
+// code plus 1. A code's highest bit goes into the lowest free bit of a byte.
+//
 // A decoder needs one code's length to find the next code. Four independent streams hide that
 // latency.
 #pragma once

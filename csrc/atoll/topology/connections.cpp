@@ -45,18 +45,18 @@ std::uint32_t connections_from_delay(double path_bytes_per_s, double rtt_s, doub
 }
 
 std::uint32_t connections_from_round_trip(double rtt_s) {
-  if (!(rtt_s > 0)) return limits::kUsualConnections;
-  return std::max(limits::kUsualConnections, ceil_connections(rtt_s / kRttPerConnectionS));
+  if (!(rtt_s > 0)) return limits::kDefaultConnections;
+  return std::max(limits::kDefaultConnections, ceil_connections(rtt_s / kRttPerConnectionS));
 }
 
-std::uint32_t connections_of_new_link(double rtt_s, const DiallingSide& side) {
+std::uint32_t connections_for_new_link(double rtt_s, const DiallingSide& side) {
   std::uint32_t wanted = connections_from_round_trip(rtt_s);
   if (!(rtt_s >= kLongRoundTripS)) {
     wanted = std::max(wanted, side.threads);
   } else if (side.relayed_by_bbr) {
-    wanted = limits::kUsualConnections;
+    wanted = limits::kDefaultConnections;
   }
-  return std::max(limits::kUsualConnections, std::min(wanted, side.max_connections));
+  return std::max(limits::kDefaultConnections, std::min(wanted, side.max_connections));
 }
 
 std::uint32_t connections_between(const Topology& topology, Rank a, Rank b, double window_bytes) {

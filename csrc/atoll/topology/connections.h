@@ -20,7 +20,7 @@ inline constexpr double kLongRoundTripS = 0.005;
 // The limit on an engine's connections in total, although every link gets the default number. It
 // equals the limit on pending handshakes, because a link's connections wait for one another at the
 // acceptor.
-inline constexpr std::size_t kConnectionsOfAll = limits::kMaxPendingHandshakes;
+inline constexpr std::size_t kMaxEngineConnections = limits::kMaxPendingHandshakes;
 
 // Returns enough connections to cover the bandwidth-delay product: rate * round trip / window,
 // rounded up, at most limits::kMaxConnectionsPerLink. `path_bytes_per_s` is the path's estimated
@@ -35,8 +35,9 @@ inline constexpr std::size_t kConnectionsOfAll = limits::kMaxPendingHandshakes;
 
 // The dialling side of a link whose path has not been measured.
 struct DiallingSide {
-  std::uint32_t max_connections = limits::kUsualConnections;  // its share of kConnectionsOfAll
-  std::uint32_t threads = 1;                                  // threads that serve its links
+  std::uint32_t max_connections =
+      limits::kDefaultConnections;  // its share of kMaxEngineConnections
+  std::uint32_t threads = 1;        // threads that serve its links
   bool relayed_by_bbr = false;
 };
 
@@ -44,7 +45,7 @@ struct DiallingSide {
 // that all threads can share its work. A long path follows connections_from_round_trip(), and a BBR
 // sender uses only those that it needs (net/connections_in_use.h). BBR through a relay gets two,
 // because a relay's connections are scarce.
-[[nodiscard]] std::uint32_t connections_of_new_link(double rtt_s, const DiallingSide& side);
+[[nodiscard]] std::uint32_t connections_for_new_link(double rtt_s, const DiallingSide& side);
 
 // Returns connections_from_delay() for two members of a measured view. The capacity in each
 // direction is estimated as the rate that both ends have reached on links at least half as long,

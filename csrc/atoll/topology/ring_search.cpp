@@ -13,7 +13,7 @@ namespace atoll_core {
 namespace {
 
 constexpr Rank kStarts = 8;
-// Measured on 640 rings of 9 to 12 members (docs/collectives.md): half were suboptimal without
+// Measured on 640 rings of 9 to 12 members: half were suboptimal without
 // kicks, a few with ten kicks, and none with twenty.
 constexpr int kKicks = 20;
 // Up to this many members, segments of any length are swapped. Above it, one of the two is short.

@@ -246,7 +246,7 @@ class Collectives:
                 return errors.SessionClosed(f"{what}: the session was closed")
             case "invalid":
                 return errors.MisuseError(text)
-            case "wrong_op_number":
+            case "wrong_revision":
                 return errors.StateUnavailable(text)
             case "peer_lost":
                 return errors.PeerLost(what, "its link is gone", outcome.elapsed_ns / 1e9)

@@ -198,7 +198,7 @@ class Session(CollectiveCalls):
         """Requests a new measurement of all links and returns immediately.
 
         The islands measure in turn, which takes a few seconds and occupies each link for up to 0.7
-        s. Changed results are published with a new view, at most every 30 s.
+        s. Changed results are published with a new view, at most every 10 s.
         """
         self._raw_ops()
         self._client.measure_links()

@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "atoll/net/repair_attempts.h"
-#include "atoll/net/slot_log.h"
+#include "atoll/net/subflow_log.h"
 #include "sim/events.h"
 
 namespace atoll_core::sim {
@@ -20,19 +20,19 @@ namespace atoll_core::sim {
 // A deliberate bug in connection repair. The simulation must detect each one.
 enum class Mutation : std::uint8_t {
   none,
-  resends_nothing,            // drops unacknowledged frames on resume
-  resends_backwards,          // resends them in reverse order
-  resends_all,                // ignores the peer's received count on resume
-  resends_after_new_frames,   // resends only when there are no new frames
-  resends_in_another_slot,    // resends on any connection of the link
-  loses_what_waited,          // drops a lost connection's unwritten frames
-  forgets_what_it_received,   // reports a received count of 0 in the handshake
-  counts_half_a_frame,        // counts a half-received frame as received
-  counts_heartbeats,          // counts heartbeats as received frames
-  remembers_forgotten_ops,    // keeps a released op's frames in the log
-  admits_old_attempts,        // accepts the HELLO of an abandoned attempt
-  greets_twice,               // sends two HELLOs concurrently; the first answer wins
-  overtakes_in_a_connection,  // reorders frames within a connection
+  resends_nothing,             // drops unacknowledged frames on resume
+  resends_backwards,           // resends them in reverse order
+  resends_all,                 // ignores the peer's received count on resume
+  resends_after_new_frames,    // resends only when there are no new frames
+  resends_in_another_subflow,  // resends on any connection of the link
+  loses_what_waited,           // drops a lost connection's unwritten frames
+  forgets_what_it_received,    // reports a received count of 0 in the handshake
+  counts_half_a_frame,         // counts a half-received frame as received
+  counts_heartbeats,           // counts heartbeats as received frames
+  remembers_forgotten_ops,     // keeps a released op's frames in the log
+  admits_old_attempts,         // accepts the HELLO of an abandoned attempt
+  greets_twice,                // sends two HELLOs concurrently; the first answer wins
+  overtakes_in_a_connection,   // reorders frames within a connection
 };
 
 struct NamedMutation {
@@ -44,7 +44,7 @@ inline constexpr std::array kMutations = {
     NamedMutation{Mutation::resends_backwards, "ResendsBackwards"},
     NamedMutation{Mutation::resends_all, "ResendsAll"},
     NamedMutation{Mutation::resends_after_new_frames, "ResendsAfterNewFrames"},
-    NamedMutation{Mutation::resends_in_another_slot, "ResendsOnAnotherSubflow"},
+    NamedMutation{Mutation::resends_in_another_subflow, "ResendsOnAnotherSubflow"},
     NamedMutation{Mutation::loses_what_waited, "LosesWhatWaited"},
     NamedMutation{Mutation::forgets_what_it_received, "ForgetsWhatItReceived"},
     NamedMutation{Mutation::counts_half_a_frame, "CountsHalfAFrame"},
@@ -68,7 +68,7 @@ class Book {
   [[nodiscard]] static std::uint64_t number(const OutFrame& frame) {
     return std::static_pointer_cast<const Ticket>(frame.keep)->number;
   }
-  bool take_again(OutFrame& frame) { return log_.take_again(frame); }
+  bool take_resend(OutFrame& frame) { return log_.take_resend(frame); }
   [[nodiscard]] bool again() const { return log_.again(); }
   [[nodiscard]] bool full() const { return log_.full(); }
   void wrote(OutFrame frame) { log_.wrote(std::move(frame)); }
@@ -98,7 +98,7 @@ class Book {
   }
   std::vector<OutFrame> take_all() {
     std::vector<OutFrame> again;
-    for (OutFrame frame; log_.take_again(frame);) again.push_back(std::move(frame));
+    for (OutFrame frame; log_.take_resend(frame);) again.push_back(std::move(frame));
     return again;
   }
   // Records that a frame has arrived at the other end, and checks its order.
@@ -164,7 +164,7 @@ class Book {
 
   Mutation mutation_;
   Failure& failure_;
-  SlotLog log_;
+  SubflowLog log_;
   RepairAttempts attempts_;
   std::uint64_t next_ = 1;
   std::map<std::uint64_t, Expected> expected_;

@@ -25,7 +25,7 @@ struct FenceOrder {
 };
 struct InstallOrder {
   View view;
-  Starts first_ops;
+  FirstOps first_ops;
   Change kind = Change::abort;
 };
 struct ExpelOrder {};
@@ -100,7 +100,7 @@ class Coordinator {
   struct Proposal {
     Epoch epoch = 0;
     Peers members;
-    Starts first_ops;
+    FirstOps first_ops;
     std::set<std::size_t> waiting;
   };
   struct FenceRound {
@@ -159,7 +159,7 @@ class Coordinator {
     }
   }
   void decide_drain() {
-    Starts first_ops;
+    FirstOps first_ops;
     for (const auto& [peer, answer] : fence_->answers) {
       for (const auto& [channel, counters] : answer.progress) {
         first_ops[channel] = std::max(first_ops[channel], counters.started);
@@ -211,7 +211,7 @@ class Coordinator {
         first_op = first_op ? std::min(*first_op, done) : done;
       }
     }
-    Starts first_ops;
+    FirstOps first_ops;
     for (const auto& [channel, first_op] : smallest) first_ops[channel] = first_op.value_or(0);
     base_ = newest;
     const Peers fenced_peers = fence_->peers;
@@ -223,7 +223,7 @@ class Coordinator {
     }
   }
 
-  void propose(const Peers& members, const Starts& first_ops, Change kind) {
+  void propose(const Peers& members, const FirstOps& first_ops, Change kind) {
     Proposal proposal{++epoch_, members, first_ops, {members.begin(), members.end()}};
     View view;
     view.epoch = proposal.epoch;

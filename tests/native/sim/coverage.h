@@ -14,13 +14,13 @@ struct Coverage {
   std::uint64_t early = 0;
   std::uint64_t aborts = 0;
   std::uint64_t drains = 0;
-  std::uint64_t breaks = 0;        // connections
-  std::uint64_t repairs = 0;       // connections
-  std::uint64_t resent = 0;        // frames
-  std::uint64_t cut_short = 0;     // frames
-  std::uint64_t thrown_away = 0;   // frames of released ops
-  std::uint64_t old_attempts = 0;  // stale HELLOs that were rejected
-  std::uint64_t hopeless = 0;      // links whose repair took too long
+  std::uint64_t breaks = 0;          // connections
+  std::uint64_t repairs = 0;         // connections
+  std::uint64_t resent = 0;          // frames
+  std::uint64_t cut_short = 0;       // frames
+  std::uint64_t discarded = 0;       // frames of released ops
+  std::uint64_t old_attempts = 0;    // stale HELLOs that were rejected
+  std::uint64_t failed_repairs = 0;  // links whose repair took too long
 
   Coverage& operator+=(const Coverage& other) {
     committed += other.committed;
@@ -34,9 +34,9 @@ struct Coverage {
     repairs += other.repairs;
     resent += other.resent;
     cut_short += other.cut_short;
-    thrown_away += other.thrown_away;
+    discarded += other.discarded;
     old_attempts += other.old_attempts;
-    hopeless += other.hopeless;
+    failed_repairs += other.failed_repairs;
     return *this;
   }
   void print() const {
@@ -50,13 +50,13 @@ struct Coverage {
     print_count("early", early);
     print_count("resent", resent);
     print_count("cut short", cut_short);
-    print_count("thrown away", thrown_away);
+    print_count("thrown away", discarded);
     print_count("\ninstalls: abort", aborts);
     print_count("drain", drains);
     print_count("\nconnections: lost", breaks);
     print_count("repaired", repairs);
     print_count("old attempts", old_attempts);
-    print_count("not repaired in time", hopeless);
+    print_count("not repaired in time", failed_repairs);
     std::printf("\n");
   }
 };

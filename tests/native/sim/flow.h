@@ -16,19 +16,19 @@
 
 #include "atoll/engine/frame_of.h"
 #include "sim/hosts.h"
-#include "sim/slots.h"
+#include "sim/subflows.h"
 
 namespace atoll_core::sim {
 
 class Flow {
  public:
   struct Tally {
-    std::uint64_t resent = 0;       // frames sent again after a repair
-    std::uint64_t cut_short = 0;    // frames interrupted while being written or read
-    std::uint64_t thrown_away = 0;  // frames whose op was released while they were received
+    std::uint64_t resent = 0;     // frames sent again after a repair
+    std::uint64_t cut_short = 0;  // frames interrupted while being written or read
+    std::uint64_t discarded = 0;  // frames whose op was released while they were received
   };
 
-  Flow(Hosts& hosts, Events& events, Random& random, Failure& failure, Slots& subflows,
+  Flow(Hosts& hosts, Events& events, Random& random, Failure& failure, Subflows& subflows,
        Mutation mutation)
       : hosts_(hosts),
         events_(events),
@@ -45,16 +45,16 @@ class Flow {
   }
   // Runs `action` after `delay`, once the peer's process is not stopped, even if its core is
   // closed.
-  void when_it_runs(std::size_t number, std::uint64_t delay, std::function<void()> action) {
+  void when_running(std::size_t number, std::uint64_t delay, std::function<void()> action) {
     events_.after(delay + remaining_stop(number),
                   [this, number, action = std::move(action)]() mutable {
                     if (remaining_stop(number) > 0)
-                      return when_it_runs(number, 0, std::move(action));
+                      return when_running(number, 0, std::move(action));
                     action();
                   });
   }
   void kick(std::size_t number, std::size_t other) {
-    for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+    for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
       transmit_later(subflows_.index(number, other, subflow));
     }
   }
@@ -69,7 +69,7 @@ class Flow {
     End& end = subflows_[end_id];
     end.book.forget(op);
     if (end.begun && end.receiving_op == op) {
-      end.thrown_away = true;
+      end.discarded = true;
       end.place = {};
       end.receiving_op = 0;
     }
@@ -86,7 +86,7 @@ class Flow {
     End& end = subflows_[end_id];
     if (end.half || end.begun) ++tally_.cut_short;
     if (end.begun && mutation_ == Mutation::counts_half_a_frame) end.book.arrived(1);
-    end.begun = end.receiving = end.thrown_away = false;
+    end.begun = end.receiving = end.discarded = false;
     end.place = {};
     end.receiving_op = 0;
     end.half = false;
@@ -109,7 +109,7 @@ class Flow {
     End& end = subflows_[end_id];
     if (end.transmitting || !end.wire || !hosts_.exists(subflows_.owner(end_id))) return;
     end.transmitting = true;
-    when_it_runs(subflows_.owner(end_id), delay(), [this, end_id] { transmit(end_id); });
+    when_running(subflows_.owner(end_id), delay(), [this, end_id] { transmit(end_id); });
   }
   void transmit(std::size_t end_id) {
     End& end = subflows_[end_id];
@@ -141,13 +141,13 @@ class Flow {
       return resent();
     }
     const bool late = mutation_ == Mutation::resends_after_new_frames;
-    if (!late && end.book.take_again(frame)) return resent();
+    if (!late && end.book.take_resend(frame)) return resent();
     const auto pull = [this, end_id](OutFrame& data) { return pull_data(end_id, data); };
     if (!end.book.full() && subflows_.side_of(end_id).queue.take(frame, pull)) {
       end.book.track(frame);
       return true;
     }
-    return late && end.book.take_again(frame) && resent();
+    return late && end.book.take_resend(frame) && resent();
   }
   bool resent() {
     ++tally_.resent;
@@ -201,7 +201,7 @@ class Flow {
     End& end = subflows_[end_id];
     if (end.receiving || !end.wire || subflows_.incoming(*end.wire, end_id).empty()) return;
     end.receiving = true;
-    when_it_runs(subflows_.owner(end_id), delay(),
+    when_running(subflows_.owner(end_id), delay(),
                  [this, end_id, wire = end.wire] { header(end_id, wire); });
   }
   // Returns true if this end has dropped the connection, or the frames in flight were lost.
@@ -227,7 +227,7 @@ class Flow {
       }
       std::memcpy(end.place.data(), frame.bytes.data(), frame.bytes.size() / 2);
     }
-    when_it_runs(subflows_.owner(end_id), random_.percent(70) ? 0 : delay(),
+    when_running(subflows_.owner(end_id), random_.percent(70) ? 0 : delay(),
                  [this, end_id, wire] { payload(end_id, wire); });
   }
   void payload(std::size_t end_id, const std::shared_ptr<Wire>& wire) {
@@ -241,15 +241,15 @@ class Flow {
       std::memcpy(end.place.data() + half, bytes.data() + half, bytes.size() - half);
       bytes = end.place;
     }
-    const bool thrown_away = std::exchange(end.thrown_away, false);
+    const bool discarded = std::exchange(end.discarded, false);
     end.place = {};
     end.receiving_op = 0;
     end.begun = end.receiving = false;
-    deliver(end_id, frame, bytes, thrown_away);
+    deliver(end_id, frame, bytes, discarded);
     receive_later(end_id);
   }
   void deliver(std::size_t end_id, const Flight& frame, std::span<const std::byte> bytes,
-               bool thrown_away) {
+               bool discarded) {
     End& end = subflows_[end_id];
     const FrameHeader header = parse_header(frame.header).value();
     if (frame.number == 0) {
@@ -260,8 +260,8 @@ class Flow {
     end.book.arrived(kHeaderBytes + bytes.size());
     subflows_[subflows_.opposite(end_id)].book.delivered(frame.number);
     if (random_.percent(20)) transmit_later(end_id);  // an acknowledgement
-    if (thrown_away) {
-      ++tally_.thrown_away;
+    if (discarded) {
+      ++tally_.discarded;
       return;
     }
     const std::size_t to = subflows_.owner(end_id);
@@ -275,7 +275,7 @@ class Flow {
   Events& events_;
   Random& random_;
   Failure& failure_;
-  Slots& subflows_;
+  Subflows& subflows_;
   Mutation mutation_;
   Tally tally_;
   std::uint64_t pace_ = 1;

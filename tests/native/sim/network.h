@@ -9,7 +9,7 @@
 #include "sim/flow.h"
 #include "sim/hosts.h"
 #include "sim/repair.h"
-#include "sim/slots.h"
+#include "sim/subflows.h"
 
 namespace atoll_core::sim {
 
@@ -47,7 +47,7 @@ class Network {
     for (std::size_t other = 0; other < subflows_.peers(); ++other) {
       if (other == peer) continue;
       subflows_.side(peer, other).queue.purge(op);
-      for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+      for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
         flow_.forget(subflows_.index(peer, other, subflow), op);
       }
     }
@@ -58,22 +58,22 @@ class Network {
     std::size_t end_id = random_end();
     for (int tries = 0; tries < 20 && !busy(end_id); ++tries) end_id = random_end();
     const bool all = random_.percent(25);
-    for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+    for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
       const std::size_t other =
           subflows_.index(subflows_.owner(end_id), subflows_.other(end_id), subflow);
       if (all || other == end_id) repair_.break_one(other);
     }
   }
-  void be_kind() { repair_.be_kind(); }
+  void stop_faults() { repair_.stop_faults(); }
   // Notifies `peer` that its link to `other` has ended. Frames in flight to it are lost.
   void link_down(std::size_t peer, std::size_t other) {
     Side& side = subflows_.side(peer, other);
     if (std::exchange(side.down, true)) return;
     side.queue = SendQueue();
-    for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+    for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
       const std::size_t end_id = subflows_.index(peer, other, subflow);
       for (auto wire : {subflows_[end_id].wire, subflows_[end_id].call}) {
-        if (wire) repair_.snap(end_id, wire);
+        if (wire) repair_.break_wire(end_id, wire);
       }
       if (subflows_[end_id].wire) flow_.detach(end_id);
       subflows_[end_id].call.reset();
@@ -88,7 +88,7 @@ class Network {
       if (other == peer) continue;
       subflows_.side(peer, other).down = true;
       subflows_.side(peer, other).queue = SendQueue();
-      for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+      for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
         End& end = subflows_[subflows_.index(peer, other, subflow)];
         end.batch.clear();
         end.half = false;
@@ -117,7 +117,7 @@ class Network {
       for (std::size_t two = 0; two < subflows_.peers(); ++two) {
         if (one == two || !hosts_.alive(one) || !hosts_.alive(two)) continue;
         if (subflows_.side(one, two).down || subflows_.side(two, one).down) continue;
-        for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+        for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
           if (!subflows_[subflows_.index(one, two, subflow)].book.all_delivered()) {
             failure_.report("a frame from peer " + std::to_string(one) + " to peer " +
                             std::to_string(two) + " never arrived");
@@ -131,7 +131,7 @@ class Network {
   std::size_t random_end() {
     const std::size_t one = random_.below(subflows_.peers());
     const std::size_t two = (one + random_.between(1, subflows_.peers() - 1)) % subflows_.peers();
-    return subflows_.index(one, two, random_.below(subflows_.slots()));
+    return subflows_.index(one, two, random_.below(subflows_.subflows()));
   }
   [[nodiscard]] bool busy(std::size_t end_id) {
     const End& end = subflows_[end_id];
@@ -143,7 +143,7 @@ class Network {
     for (std::size_t other = 0; other < subflows_.peers(); ++other) {
       if (other == peer || !hosts_.alive(other)) continue;
       if (subflows_.side(other, peer).down || subflows_.side(peer, other).down) continue;
-      for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+      for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
         if (!holds(subflows_.index(peer, other, subflow))) return false;
       }
     }
@@ -154,7 +154,7 @@ class Network {
   Events& events_;
   Random& random_;
   Failure& failure_;
-  Slots subflows_;
+  Subflows subflows_;
   Flow flow_;
   Repair repair_;
 };

@@ -18,14 +18,14 @@ class Repair {
  public:
   struct Tally {
     std::uint64_t breaks = 0;
-    std::uint64_t repairs = 0;   // counted by the dialling side
-    std::uint64_t stale = 0;     // HELLOs rejected as outdated
-    std::uint64_t hopeless = 0;  // links that ended because a repair timed out
+    std::uint64_t repairs = 0;         // counted by the dialling side
+    std::uint64_t stale = 0;           // HELLOs rejected as outdated
+    std::uint64_t failed_repairs = 0;  // links that ended because a repair timed out
   };
   // link_down(number, other) reports that peer `number` has lost its link to `other`.
   using LinkDown = std::function<void(std::size_t, std::size_t)>;
 
-  Repair(Hosts& hosts, Events& events, Random& random, Failure& failure, Slots& subflows,
+  Repair(Hosts& hosts, Events& events, Random& random, Failure& failure, Subflows& subflows,
          Flow& flow, Mutation mutation, LinkDown link_down)
       : hosts_(hosts),
         events_(events),
@@ -44,17 +44,17 @@ class Repair {
 
   [[nodiscard]] const Tally& tally() const { return tally_; }
   // Attempts succeed from now on.
-  void be_kind() { failure_percent_ = rebreak_percent_ = 0; }
+  void stop_faults() { failure_percent_ = rebreak_percent_ = 0; }
 
   void break_one(std::size_t at) {
     if (!subflows_[at].wire || subflows_[at].wire->broken) return;
     note("breaks", at);
     ++tally_.breaks;
-    snap(at, subflows_[at].wire);
+    break_wire(at, subflows_[at].wire);
   }
   // Breaks a connection. A random prefix of the frames in flight still arrives, and each end
   // notices after its own delay.
-  void snap(std::size_t at, const std::shared_ptr<Wire>& wire) {
+  void break_wire(std::size_t at, const std::shared_ptr<Wire>& wire) {
     if (wire->broken) return;
     wire->broken = true;
     for (auto& pipe : wire->pipes) pipe.resize(random_.below(pipe.size() + 1));
@@ -78,14 +78,14 @@ class Repair {
     return (one + two) % 2 == 0 ? one < two : one > two;
   }
   void note(const char* what, std::size_t at) {
-    hosts_.note("connection " + std::to_string(at % subflows_.slots()) + " of " +
+    hosts_.note("connection " + std::to_string(at % subflows_.subflows()) + " of " +
                 std::to_string(subflows_.owner(at)) + " to " + std::to_string(subflows_.other(at)) +
                 " " + what);
   }
 
   // ---- losses ----
   void notice_later(std::size_t at, const std::shared_ptr<Wire>& wire) {
-    flow_.when_it_runs(subflows_.owner(at), random_.between(1, max_notice_delay_),
+    flow_.when_running(subflows_.owner(at), random_.between(1, max_notice_delay_),
                        [this, at, wire] {
                          if (subflows_[at].wire == wire && !is_down(at)) lose(at);
                        });
@@ -99,10 +99,10 @@ class Repair {
     disconnect(at);
     if (is_dialer(at)) return call_later(at, kMinBackoff);
     if (!both_dial_) return;
-    for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+    for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
       if (subflows_[sibling(at, subflow)].wire) return;
     }
-    for (std::size_t subflow = 0; subflow < subflows_.slots(); ++subflow) {
+    for (std::size_t subflow = 0; subflow < subflows_.subflows(); ++subflow) {
       call_later(sibling(at, subflow), kMinBackoff);
     }
   }
@@ -111,16 +111,16 @@ class Repair {
   }
   // Ends the link unless this loss is repaired within the grace period.
   void start_grace_timer(std::size_t at, std::uint64_t losses) {
-    flow_.when_it_runs(subflows_.owner(at), grace_, [this, at, losses] {
+    flow_.when_running(subflows_.owner(at), grace_, [this, at, losses] {
       End& end = subflows_[at];
       if (end.wire || end.losses != losses || is_down(at)) return;
       if (hosts_.alive(subflows_.other(at)) &&
           !hosts_.part(subflows_.owner(at), subflows_.other(at))) {
-        be_kind();
+        stop_faults();
         return start_grace_timer(at, losses);
       }
       note("was not mended", at);
-      ++tally_.hopeless;
+      ++tally_.failed_repairs;
       link_down_(subflows_.owner(at), subflows_.other(at));
     });
   }
@@ -131,7 +131,7 @@ class Repair {
     if (end.calling || end.call || end.wire) return;
     end.calling = true;
     const std::uint64_t wait = backoff == kMinBackoff ? flow_.delay() : backoff;
-    flow_.when_it_runs(subflows_.owner(at), wait, [this, at, backoff] {
+    flow_.when_running(subflows_.owner(at), wait, [this, at, backoff] {
       subflows_[at].calling = false;
       call(at, backoff);
     });
@@ -145,7 +145,7 @@ class Repair {
     send_hello(at, backoff);
     if (!random_.percent(20)) return;
     // A second address answers at the same time. Only the latest HELLO counts.
-    flow_.when_it_runs(subflows_.owner(at), flow_.delay(),
+    flow_.when_running(subflows_.owner(at), flow_.delay(),
                        [this, at, backoff, first = subflows_[at].call] {
                          if (subflows_[at].call != first || is_down(at)) return;
                          if (mutation_ != Mutation::greets_twice) hang_up(at);
@@ -163,13 +163,13 @@ class Repair {
     const Greeting hello{end.book.next_attempt(), end.book.received()};
     // A HELLO may arrive even though its attempt fails.
     if (!random_.percent(failure_percent_) || random_.percent(20)) {
-      flow_.when_it_runs(other, flow_.delay(), [this, at, hello, wire] {
+      flow_.when_running(other, flow_.delay(), [this, at, hello, wire] {
         on_hello(subflows_.opposite(at), hello, wire);
       });
     }
     const std::uint64_t timeout =
         random_.between(1, random_.percent(failure_percent_) ? 60 : 3'000);
-    flow_.when_it_runs(subflows_.owner(at), timeout, [this, at, backoff, wire] {
+    flow_.when_running(subflows_.owner(at), timeout, [this, at, backoff, wire] {
       if (subflows_[at].call == wire) give_up(at, std::min<std::uint64_t>(2 * backoff, 500));
     });
   }
@@ -187,10 +187,10 @@ class Repair {
   }
   // Abandons the attempt. If the peer has already adopted the connection, it sees it break.
   void hang_up(std::size_t at) {
-    if (const auto wire = std::exchange(subflows_[at].call, nullptr)) snap(at, wire);
+    if (const auto wire = std::exchange(subflows_[at].call, nullptr)) break_wire(at, wire);
   }
   void on_ack(std::size_t at, const Greeting& ack, const std::shared_ptr<Wire>& wire) {
-    if (subflows_[at].call != wire || is_down(at)) return snap(at, wire);
+    if (subflows_[at].call != wire || is_down(at)) return break_wire(at, wire);
     subflows_[at].call.reset();
     ++tally_.repairs;
     adopt(at, ack, wire);
@@ -202,14 +202,14 @@ class Repair {
     End& end = subflows_[at];
     if (is_dialer(at) && end.call) {  // if both redial, the link's original dialer wins
       if (wire->broken) return;
-      flow_.when_it_runs(subflows_.owner(at), 20,
+      flow_.when_running(subflows_.owner(at), 20,
                          [this, at, hello, wire] { on_hello(at, hello, wire); });
       return;
     }
     if (!end.book.admits(hello.attempt)) {
       ++tally_.stale;
       const std::size_t caller = wire->caller;
-      flow_.when_it_runs(subflows_.owner(caller), flow_.delay(), [this, caller, wire] {
+      flow_.when_running(subflows_.owner(caller), flow_.delay(), [this, caller, wire] {
         if (subflows_[caller].call == wire) give_up(caller, kMinBackoff);
       });
       return;
@@ -221,23 +221,23 @@ class Repair {
       }
       const auto old = end.wire;
       disconnect(at);
-      snap(at, old);
+      break_wire(at, old);
     }
     hang_up(at);
     const Greeting ack{attempt, end.book.received()};
     adopt(at, hello, wire);
     const std::size_t caller = wire->caller;
-    flow_.when_it_runs(subflows_.owner(caller), flow_.delay(),
+    flow_.when_running(subflows_.owner(caller), flow_.delay(),
                        [this, caller, ack, wire] { on_ack(caller, ack, wire); });
   }
   // Installs a connection in place of the lost one.
   void adopt(std::size_t at, const Greeting& peer, const std::shared_ptr<Wire>& wire) {
     End& end = subflows_[at];
-    if (is_down(at) || end.wire) return snap(at, wire);
+    if (is_down(at) || end.wire) return break_wire(at, wire);
     note("is mended", at);
     end.book.established(peer.attempt);
     end.book.resume(peer.received);
-    if (mutation_ == Mutation::resends_in_another_slot) {
+    if (mutation_ == Mutation::resends_in_another_subflow) {
       for (OutFrame& frame : end.book.take_all()) {
         subflows_.side_of(at).anywhere.push_back(std::move(frame));
       }
@@ -259,7 +259,7 @@ class Repair {
   Events& events_;
   Random& random_;
   Failure& failure_;
-  Slots& subflows_;
+  Subflows& subflows_;
   Flow& flow_;
   Mutation mutation_;
   LinkDown link_down_;

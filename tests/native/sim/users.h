@@ -45,7 +45,7 @@ class Users {
         users_(peers) {}
 
   // Sets a joiner's first op number on each channel.
-  void set_first_ops(std::size_t peer, const Starts& first_ops) {
+  void set_first_ops(std::size_t peer, const FirstOps& first_ops) {
     if (users_[peer].started) return;
     for (const auto& [channel, start] : first_ops) users_[peer].next[channel] = start;
   }

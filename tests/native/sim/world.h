@@ -70,10 +70,10 @@ class World final : private Hosts {
     sum.breaks = network_.repair().breaks;
     sum.repairs = network_.repair().repairs;
     sum.old_attempts = network_.repair().stale;
-    sum.hopeless = network_.repair().hopeless;
+    sum.failed_repairs = network_.repair().failed_repairs;
     sum.resent = network_.flow().resent;
     sum.cut_short = network_.flow().cut_short;
-    sum.thrown_away = network_.flow().thrown_away;
+    sum.discarded = network_.flow().discarded;
     for (const auto& peer : peers_) {
       sum.committed += peer->core->tally().ops_committed;
       sum.failed += peer->core->tally().ops_failed;
@@ -245,7 +245,7 @@ class World final : private Hosts {
         events_.after(random_.below(kFaultTime), [this] { network_.break_any(); });
       }
     }
-    events_.after(2 * kFaultTime, [this] { network_.be_kind(); });
+    events_.after(2 * kFaultTime, [this] { network_.stop_faults(); });
     for (std::size_t number = initial_; number < total_; ++number) {
       events_.after(random_.below(kFaultTime), [this, number] {
         if (alive(number)) coordinator_.request_join(number);

@@ -53,7 +53,7 @@ std::span<const std::byte> Operand::apply_weight(std::span<std::byte> out,
     fill_identity(dtype_, reduction_, out);
     return out;
   }
-  in_parts(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
+  parallel_ranges(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
     scale(dtype_, weight_, out.subspan(begin, end - begin),
           in_.subspan(offset + begin, end - begin));
   });
@@ -89,22 +89,23 @@ Payload Operand::encode_payload(std::span<const std::byte> values, std::uint64_t
   const std::span<std::byte> out(buffer.get(), bytes);
   std::atomic<std::uint64_t> non_finite{0};
   std::atomic<std::uint64_t> saturated{0};
-  in_parts(workers_, values.size(), kCodecBlockBytes, [&](std::size_t begin, std::size_t end) {
-    const std::size_t from = encoded_bytes(codec.id, begin / sizeof(float));
-    const std::size_t to = encoded_bytes(codec.id, end / sizeof(float));
-    const EncodeReport part_report =
-        encode(codec, floats(values.subspan(begin, end - begin)), out.subspan(from, to - from),
-               (offset + begin) / sizeof(float));
-    non_finite += part_report.non_finite;
-    saturated += part_report.saturated;
-  });
+  parallel_ranges(workers_, values.size(), kCodecBlockBytes,
+                  [&](std::size_t begin, std::size_t end) {
+                    const std::size_t from = encoded_bytes(codec.id, begin / sizeof(float));
+                    const std::size_t to = encoded_bytes(codec.id, end / sizeof(float));
+                    const EncodeReport part_report =
+                        encode(codec, floats(values.subspan(begin, end - begin)),
+                               out.subspan(from, to - from), (offset + begin) / sizeof(float));
+                    non_finite += part_report.non_finite;
+                    saturated += part_report.saturated;
+                  });
   report_ += {non_finite, saturated};
   return {{buffer.get(), bytes}, buffer};
 }
 
 void Operand::parallel_combine(std::span<std::byte> out, std::span<const std::byte> a,
                                std::span<const std::byte> b) const {
-  in_parts(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
+  parallel_ranges(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
     const std::size_t length = end - begin;
     combine(dtype_, reduction_, out.subspan(begin, length), a.subspan(begin, length),
             b.subspan(begin, length));
@@ -113,14 +114,14 @@ void Operand::parallel_combine(std::span<std::byte> out, std::span<const std::by
 
 void Operand::parallel_copy(std::span<std::byte> out, std::span<const std::byte> from) const {
   if (from.data() == out.data()) return;  // received in place
-  in_parts(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
+  parallel_ranges(workers_, out.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
     copy_unless_in_place(out.subspan(begin, end - begin), from.subspan(begin, end - begin));
   });
 }
 
 void Operand::parallel_decode(std::span<std::byte> out, std::span<const std::byte> payload,
                               bool accumulate) const {
-  in_parts(workers_, out.size(), kCodecBlockBytes, [&](std::size_t begin, std::size_t end) {
+  parallel_ranges(workers_, out.size(), kCodecBlockBytes, [&](std::size_t begin, std::size_t end) {
     const std::size_t from = encoded_bytes(codec_.id, begin / sizeof(float));
     const std::size_t to = encoded_bytes(codec_.id, end / sizeof(float));
     const std::span<const std::byte> part = payload.subspan(from, to - from);
@@ -179,7 +180,7 @@ void Operand::finish(std::span<std::byte> sum, const Weights& weights) const {
   if (!needs_all_weights()) return;
   const double total = weights.total();
   if (!(total > 0) || total == 1) return;
-  in_parts(workers_, sum.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
+  parallel_ranges(workers_, sum.size(), kCacheLineBytes, [&](std::size_t begin, std::size_t end) {
     divide(dtype_, total, sum.subspan(begin, end - begin));
   });
 }

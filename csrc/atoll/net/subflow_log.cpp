@@ -1,4 +1,4 @@
-#include "atoll/net/slot_log.h"
+#include "atoll/net/subflow_log.h"
 
 #include <algorithm>
 #include <iterator>
@@ -20,7 +20,7 @@ bool is_placeholder(const OutFrame& frame) {
 
 }  // namespace
 
-bool SlotLog::take_again(OutFrame& frame) {
+bool SubflowLog::take_resend(OutFrame& frame) {
   if (resend_.empty()) {
     return false;
   }
@@ -29,14 +29,14 @@ bool SlotLog::take_again(OutFrame& frame) {
   return true;
 }
 
-void SlotLog::wrote(OutFrame frame) {
+void SubflowLog::wrote(OutFrame frame) {
   if (is_counted(frame)) {
     unacked_bytes_ += frame.payload.size();
     unacked_.push_back(std::move(frame));
   }
 }
 
-void SlotLog::drop_first(std::uint64_t count) {
+void SubflowLog::drop_first(std::uint64_t count) {
   for (; count > 0; --count) {
     unacked_bytes_ -= unacked_.front().payload.size();
     unacked_.pop_front();
@@ -44,7 +44,7 @@ void SlotLog::drop_first(std::uint64_t count) {
   }
 }
 
-Status SlotLog::acknowledged(std::uint64_t received) {
+Status SubflowLog::acknowledged(std::uint64_t received) {
   if (received < acked_ || received - acked_ > unacked_.size()) {
     return Error{Code::protocol, 0,
                  "the peer says that it has " + std::to_string(received) + " frames; " +
@@ -55,7 +55,7 @@ Status SlotLog::acknowledged(std::uint64_t received) {
   return Unit{};
 }
 
-void SlotLog::forget(OpId op) {
+void SubflowLog::forget(OpId op) {
   for (OutFrame& frame : unacked_) {
     if (frame.op == op) {
       unacked_bytes_ -= frame.payload.size();
@@ -65,13 +65,13 @@ void SlotLog::forget(OpId op) {
   std::erase_if(resend_, [op](const OutFrame& frame) { return frame.op == op; });
 }
 
-void SlotLog::lost(std::vector<OutFrame> unsent) {
+void SubflowLog::lost(std::vector<OutFrame> unsent) {
   std::erase_if(unsent, [](const OutFrame& frame) { return !is_counted(frame); });
   resend_.insert(resend_.begin(), std::make_move_iterator(unsent.begin()),
                  std::make_move_iterator(unsent.end()));
 }
 
-Status SlotLog::resume(std::uint64_t received) {
+Status SubflowLog::resume(std::uint64_t received) {
   if (Status status = acknowledged(received); !status.ok()) {
     return status;
   }
@@ -84,7 +84,7 @@ Status SlotLog::resume(std::uint64_t received) {
   return Unit{};
 }
 
-void SlotLog::arrived(std::size_t bytes) {
+void SubflowLog::arrived(std::size_t bytes) {
   ++received_;
   received_since_ack_ += bytes;
 }

@@ -22,7 +22,7 @@
 
 namespace atoll_core {
 
-class SlotLog {
+class SubflowLog {
  public:
   // A receiver acknowledges after this many bytes, besides its heartbeats.
   static constexpr std::uint64_t kBytesPerAck = 2u << 20;
@@ -32,7 +32,7 @@ class SlotLog {
   static constexpr std::size_t kMaxFrames = 65'536;
 
   // Takes the next frame to resend. Returns false if there is none.
-  bool take_again(OutFrame& frame);
+  bool take_resend(OutFrame& frame);
   [[nodiscard]] bool again() const { return !resend_.empty(); }
 
   // Returns whether new frames must wait for an acknowledgement.

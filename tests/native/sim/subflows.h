@@ -44,7 +44,7 @@ struct End {
   // Receiving: progress on the first frame in the pipe.
   bool receiving = false;
   bool begun = false;
-  bool thrown_away = false;  // its op was released meanwhile
+  bool discarded = false;  // its op was released meanwhile
   std::span<std::byte> place;
   OpId receiving_op = 0;
   // Repair: whether an attempt is scheduled, and the attempt that has sent its HELLO.
@@ -56,12 +56,12 @@ struct End {
 struct Side {
   SendQueue queue;
   bool down = false;               // this side considers the link lost
-  std::vector<OutFrame> anywhere;  // Mutation::resends_in_another_slot
+  std::vector<OutFrame> anywhere;  // Mutation::resends_in_another_subflow
 };
 
-class Slots {
+class Subflows {
  public:
-  Slots(std::size_t peers, std::size_t subflows, Mutation mutation, Failure& failure)
+  Subflows(std::size_t peers, std::size_t subflows, Mutation mutation, Failure& failure)
       : peers_(peers), subflows_(subflows), sides_(peers * peers) {
     for (std::size_t i = 0; i < peers * peers * subflows; ++i) {
       ends_.emplace_back(Book(mutation, failure));
@@ -73,7 +73,7 @@ class Slots {
   }
 
   [[nodiscard]] std::size_t peers() const { return peers_; }
-  [[nodiscard]] std::size_t slots() const { return subflows_; }
+  [[nodiscard]] std::size_t subflows() const { return subflows_; }
   // Returns the index of peer `number`'s end of a subflow to `other`.
   [[nodiscard]] std::size_t index(std::size_t number, std::size_t other,
                                   std::size_t subflow) const {

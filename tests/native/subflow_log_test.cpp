@@ -1,4 +1,4 @@
-// Tests that SlotLog resends exactly the frames that a lost connection did not deliver.
+// Tests that SubflowLog resends exactly the frames that a lost connection did not deliver.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -6,10 +6,10 @@
 #include <random>
 #include <vector>
 
-#include "atoll/net/slot_log.h"
+#include "atoll/net/subflow_log.h"
 
 namespace atoll_core {
-namespace slot_log_test {
+namespace subflow_log_test {
 
 OutFrame frame_of(std::uint64_t number, OpId op = 0, FrameType type = FrameType::data) {
   FrameHeader header;
@@ -25,9 +25,9 @@ std::uint64_t number_of(const OutFrame& frame) {
   return parse_header(frame.header).value().sequence;
 }
 
-std::vector<std::uint64_t> take_all(SlotLog& log) {
+std::vector<std::uint64_t> take_all(SubflowLog& log) {
   std::vector<std::uint64_t> numbers;
-  for (OutFrame frame; log.take_again(frame);) {
+  for (OutFrame frame; log.take_resend(frame);) {
     numbers.push_back(number_of(frame));
   }
   return numbers;
@@ -43,8 +43,8 @@ std::vector<OutFrame> frames_of(const std::vector<std::uint64_t>& numbers) {
 
 using Numbers = std::vector<std::uint64_t>;
 
-TEST(SlotLog, ResendsUnreceivedFrames) {
-  SlotLog log;
+TEST(SubflowLog, ResendsUnreceivedFrames) {
+  SubflowLog log;
   for (std::uint64_t number = 1; number <= 5; ++number) {
     log.wrote(frame_of(number));
   }
@@ -58,17 +58,17 @@ TEST(SlotLog, ResendsUnreceivedFrames) {
   EXPECT_TRUE(log.acknowledged(4).ok());
 }
 
-TEST(SlotLog, KeepsTheOrderOverSeveralLosses) {
-  SlotLog log;
+TEST(SubflowLog, KeepsTheOrderOverSeveralLosses) {
+  SubflowLog log;
   for (std::uint64_t number = 1; number <= 4; ++number) {
     log.wrote(frame_of(number));
   }
   log.lost(frames_of({5}));
   ASSERT_TRUE(log.resume(1).ok());
   OutFrame frame;
-  ASSERT_TRUE(log.take_again(frame));  // 2 goes out, 3 is half written, 4 and 5 still wait
+  ASSERT_TRUE(log.take_resend(frame));  // 2 goes out, 3 is half written, 4 and 5 still wait
   log.wrote(std::move(frame));
-  ASSERT_TRUE(log.take_again(frame));
+  ASSERT_TRUE(log.take_resend(frame));
   std::vector<OutFrame> half;
   half.push_back(std::move(frame));
   log.lost(std::move(half));
@@ -76,8 +76,8 @@ TEST(SlotLog, KeepsTheOrderOverSeveralLosses) {
   EXPECT_EQ(take_all(log), (Numbers{2, 3, 4, 5}));
 }
 
-TEST(SlotLog, HeartbeatsAreNeitherCountedNorSentAgain) {
-  SlotLog log;
+TEST(SubflowLog, HeartbeatsAreNeitherCountedNorSentAgain) {
+  SubflowLog log;
   log.wrote(frame_of(1));
   log.wrote(frame_of(0, 0, FrameType::heartbeat));
   log.wrote(frame_of(2));
@@ -90,8 +90,8 @@ TEST(SlotLog, HeartbeatsAreNeitherCountedNorSentAgain) {
   EXPECT_EQ(take_all(log), (Numbers{2, 3}));
 }
 
-TEST(SlotLog, ForgottenFramesAreCountedButNotResent) {
-  SlotLog log;
+TEST(SubflowLog, ForgottenFramesAreCountedButNotResent) {
+  SubflowLog log;
   auto alive = std::make_shared<int>(1);
   for (std::uint64_t number = 1; number <= 6; ++number) {
     OutFrame frame = frame_of(number, number % 2 == 0 ? 8 : 9);
@@ -110,8 +110,8 @@ TEST(SlotLog, ForgottenFramesAreCountedButNotResent) {
   EXPECT_EQ(alive.use_count(), 1);
 }
 
-TEST(SlotLog, RejectsImpossibleCounts) {
-  SlotLog log;
+TEST(SubflowLog, RejectsImpossibleCounts) {
+  SubflowLog log;
   EXPECT_FALSE(log.acknowledged(1).ok());
   for (std::uint64_t number = 1; number <= 3; ++number) {
     log.wrote(frame_of(number));
@@ -125,9 +125,9 @@ TEST(SlotLog, RejectsImpossibleCounts) {
   EXPECT_TRUE(log.resume(3).ok());
 }
 
-TEST(SlotLog, BoundsUnacknowledgedFrames) {
-  const std::vector<std::byte> payload(SlotLog::kMaxBytes / 4);
-  SlotLog log;
+TEST(SubflowLog, BoundsUnacknowledgedFrames) {
+  const std::vector<std::byte> payload(SubflowLog::kMaxBytes / 4);
+  SubflowLog log;
   for (int i = 0; i < 4; ++i) {
     EXPECT_FALSE(log.full());
     OutFrame frame = frame_of(1, 5);
@@ -137,17 +137,17 @@ TEST(SlotLog, BoundsUnacknowledgedFrames) {
   EXPECT_TRUE(log.full());
   ASSERT_TRUE(log.acknowledged(1).ok());
   EXPECT_FALSE(log.full());
-  SlotLog many;
-  for (std::size_t i = 0; i < SlotLog::kMaxFrames; ++i) {
+  SubflowLog many;
+  for (std::size_t i = 0; i < SubflowLog::kMaxFrames; ++i) {
     EXPECT_FALSE(many.full());
     many.wrote(frame_of(i));
   }
   EXPECT_TRUE(many.full());
 }
 
-TEST(SlotLog, AnAckIsDueAtTheByteThreshold) {
-  SlotLog log;
-  log.arrived(SlotLog::kBytesPerAck - 1);
+TEST(SubflowLog, AnAckIsDueAtTheByteThreshold) {
+  SubflowLog log;
+  log.arrived(SubflowLog::kBytesPerAck - 1);
   EXPECT_FALSE(log.ack_due());
   log.arrived(1);
   EXPECT_TRUE(log.ack_due());
@@ -213,7 +213,7 @@ class Simulation {
     if (batch_.empty()) {
       for (std::size_t room = 1 + random_() % 3; room > 0; --room) {
         OutFrame frame;
-        if (!sender_.take_again(frame)) {
+        if (!sender_.take_resend(frame)) {
           if (next_ > last) break;
           frame = frame_of(next_, 1 + next_ % 4);
           ++next_;
@@ -264,8 +264,8 @@ class Simulation {
   }
 
   std::mt19937_64 random_;
-  SlotLog sender_;
-  SlotLog receiver_;
+  SubflowLog sender_;
+  SubflowLog receiver_;
   std::uint64_t next_ = 1;
   std::vector<OutFrame> batch_;
   std::size_t written_ = 0;
@@ -275,7 +275,7 @@ class Simulation {
   std::vector<std::uint64_t> forgotten_;
 };
 
-TEST(SlotLog, DeliversExactlyOnceUnderRandomLosses) {
+TEST(SubflowLog, DeliversExactlyOnceUnderRandomLosses) {
   for (std::uint64_t seed = 1; seed <= 300; ++seed) {
     SCOPED_TRACE(seed);
     Simulation simulation(seed);
@@ -285,5 +285,5 @@ TEST(SlotLog, DeliversExactlyOnceUnderRandomLosses) {
   }
 }
 
-}  // namespace slot_log_test
+}  // namespace subflow_log_test
 }  // namespace atoll_core
