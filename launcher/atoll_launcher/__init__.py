@@ -3,4 +3,4 @@
 Start at `main.py`, which registers all commands. Each subpackage implements a group of them.
 """
 
-import atoll.moved_modules  # noqa: F401 - keeps the former modules of this package importable
+import atoll.compat  # noqa: F401 - keeps the former modules of this package importable

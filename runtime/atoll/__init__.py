@@ -19,7 +19,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.moved_modules import MovedModules, RenamedNames
+from atoll.compat.import_hooks import MovedModules, RenamedNames
 
 if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
@@ -46,11 +46,11 @@ if TYPE_CHECKING:
     from atoll.streams.mixture import Mixture
     from atoll.streams.token_files import TokenFiles
 
-# gRPC's own resolver asks DNS servers: not what else the system resolves names by (nsswitch, mDNS,
-# VPNs), and where no server answers not even /etc/hosts. It reads this once, when it is imported.
+# gRPC's own resolver ignores nsswitch, mDNS and VPNs, and even /etc/hosts when no DNS server
+# answers. gRPC reads this variable once, on import.
 os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
-# Unless it is told not to, gRPC starts its threads anew in forked children: DataLoader workers then
-# abort or hang. It reads this when it is first used.
+# By default gRPC restarts its threads in forked children, which makes DataLoader workers abort or
+# hang. gRPC reads this variable on first use.
 if not os.environ.get("GRPC_ENABLE_FORK_SUPPORT"):
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
@@ -88,7 +88,7 @@ __all__ = [
     "split_layers",
 ]
 
-_HOMES = {
+_LAZY_MODULES = {
     "AdaptiveBatchSize": "atoll.methods.batch_size",
     "DesLoc": "atoll.methods.des_loc",
     "DiLoCo": "atoll.methods.diloco",
@@ -118,12 +118,12 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOMES.get(name)
-    if home is None:
+    module = _LAZY_MODULES.get(name)
+    if module is None:
         raise AttributeError(f"module 'atoll' has no attribute '{name}'")
     import importlib
 
-    return getattr(importlib.import_module(home), name)
+    return getattr(importlib.import_module(module), name)
 
 
 def __dir__() -> list[str]:

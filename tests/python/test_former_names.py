@@ -11,7 +11,7 @@ import torch
 import atoll
 from atoll.elastic.outer import InterIslandDiLoCo
 from atoll.elastic.reference_run import ReferenceRun
-from atoll.moved_modules import MOVED, RENAMED
+from atoll.compat.tables import MOVED, RENAMED
 
 
 @pytest.mark.parametrize("former", MOVED)

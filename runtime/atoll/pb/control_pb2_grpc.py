@@ -105,91 +105,91 @@ class CoordinatorServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Attach(self, request_iterator, context):
-        """A peer's life. The first message must be Register.
+        """Connects a peer to the job. The first message must be Register.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
-        """What the job looks like now.
+        """Returns the job's current status.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Events from `after` on, and then as they happen.
+        """Streams past events after a given number, and then new ones as they happen.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stop(self, request, context):
-        """Asks every peer to leave politely.
+        """Stops the job by asking every peer to leave.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Asks an island to leave politely, after its running round. For operators.
+        """Asks an island to leave after its current round. For operators.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Kill(self, request, context):
-        """Puts an island out, now. For operators.
+        """Expels an island immediately. For operators.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Supervise(self, request_iterator, context):
-        """A launcher says which islands' logs it has, and sends of them what is asked for.
+        """Connects a launcher, which names its islands, reports on them and sends logs on request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Logs(self, request, context):
-        """The last lines of islands' logs, and those that come. For operators.
+        """Streams the tail of islands' logs, and optionally follows them. For operators.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ShowLinks(self, request, context):
-        """What was measured of the members' links.
+        """Returns the measured figures of the members' links.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Echo(self, request, context):
-        """For whoever looks into the way to this coordinator: bytes there and back, its clock and version.
+        """Exchanges bytes to test the path to the coordinator, and returns its clock and version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DialBack(self, request, context):
-        """Tries to connect to ports of the caller, at the address that it is seen to come from.
+        """Tries to connect to the given ports at the caller's source address.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Enroll(self, request, context):
-        """Signs a joiner's certificate for a token. Also for callers without a certificate.
+        """Signs a joiner's certificate in exchange for a token. Needs no client certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Revoke(self, request, context):
-        """Declares an island's certificates void and puts it out. For operators.
+        """Revokes an island's certificates and expels it. For operators.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -1,19 +1,3 @@
-"""Keeps the module paths and names of release 0.1 importable, with a warning that names the new.
-
-The tables stand here so that no other module has to carry its former names. Where an internal
-class was rebuilt, its former name gives the successor, whose arguments may differ.
-"""
-
-from __future__ import annotations
-
-import importlib
-import sys
-import warnings
-from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
-from types import ModuleType
-from typing import Any
-
 MOVED = {
     "atoll.alone": "atoll.session.standalone",
     "atoll.checkpoint.keeper": "atoll.checkpoint.checkpointer",
@@ -139,70 +123,6 @@ RENAMED = {
     "atoll_launcher.watch.running_jobs": {"Whereabouts": "RunningJob"},
     "atoll_launcher.watch.status": {"PIPE_WIDTH": "atoll_launcher.watch.table.PIPE_WIDTH"},
 }
-"""Maps a present module to its former names, and each to a name in that module or a full path."""
 
-
-class MovedModules:
-    """An entry of `sys.meta_path` that answers a former module with the present one."""
-
-    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        # Deriving from importlib.abc.Loader would slow down `import atoll`.
-        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Leaves it to the import system to create the placeholder that `exec_module` replaces."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        former = module.__name__
-        warnings.warn(f"{former} is now {MOVED[former]}", DeprecationWarning, stacklevel=2)
-        sys.modules[former] = importlib.import_module(MOVED[former])
-
-
-class RenamedNames:
-    """An early entry of `sys.meta_path`: it adds former names to the modules of `RENAMED`."""
-
-    def find_spec(
-        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if name not in RENAMED:
-            return None
-        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
-                spec.loader = _Loader(spec.loader)  # type: ignore[assignment]
-                return spec
-        return None
-
-
-class _Loader:
-    """Wraps a module's own loader, and adds the former names when the module has run."""
-
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def exec_module(self, module: ModuleType) -> None:
-        assert module.__spec__ is not None
-        module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
-        _add_former_names(module)
-
-
-def _add_former_names(module: ModuleType) -> None:
-    home, own_lookup = module.__name__, vars(module).get("__getattr__")
-
-    def lookup(name: str) -> object:
-        present = RENAMED[home].get(name)
-        if present is None:
-            if own_lookup is not None:
-                return own_lookup(name)
-            raise AttributeError(f"module {home!r} has no attribute {name!r}")
-        import pkgutil
-
-        if not present.startswith("atoll"):
-            present = f"{home}.{present}"
-        warnings.warn(f"{name} is now {present}", DeprecationWarning, stacklevel=2)
-        return pkgutil.resolve_name(present)
-
-    vars(module)["__getattr__"] = lookup
+MEMBERS = {}
+ARGUMENTS = {}
