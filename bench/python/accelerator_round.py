@@ -25,7 +25,7 @@ from typing import Any
 
 from groups import GroupError, atoll_group
 
-from atoll.planning.job import Choice, Job, accelerator_bytes_per_param
+from atoll.planning.job import Job, MethodChoice, accelerator_bytes_per_param
 
 LAYERS = 96
 WARM_UP = 2
@@ -96,7 +96,7 @@ def predicted(case: str, state: str, parameters: int) -> str:
     if method == "LocalSGD" or "error_feedback" in options:
         return "none"
     choice, job = (
-        Choice(method=method.lower(), every=1, **options),
+        MethodChoice(method=method.lower(), every=1, **options),
         Job(params=parameters, layers=1),
     )
     return f"{accelerator_bytes_per_param(choice, job, outer_device=STATES[state][0]):.1f}"

@@ -35,8 +35,8 @@ from rich.table import Table
 from atoll.config import SessionSettings
 from atoll.errors import AtollError
 from atoll.session import Session
-from atoll_launcher.measure.bench_report import Machine
-from atoll_launcher.measure.bench_request import parse_size, shown_size
+from atoll_launcher.measure.bench_report import LoadSample
+from atoll_launcher.measure.bench_request import format_size, parse_size
 
 SIZES = ["1KiB", "1MiB", "16MiB", "256MiB"]
 CODECS = ["int8", "fp4"]
@@ -98,7 +98,7 @@ async def measure_members(
                     iterations = args.iterations or iterations_for(nbytes)
                     warm_up = 3 if turn == 0 else 1
                     show_progress(
-                        f"{members} members, {shown_size(nbytes)}, turn {turn + 1}: {variant}"
+                        f"{members} members, {format_size(nbytes)}, turn {turn + 1}: {variant}"
                     )
                     if variant in FLOORS:
                         buffer = FLOORS[variant]
@@ -118,7 +118,7 @@ async def measure_members(
 
 def cpu_times(groups: dict[str, Group]) -> tuple[float, float, float]:
     """Return the machine's CPU seconds, this benchmark's share of them, and the clock."""
-    machine = Machine.now()
+    machine = LoadSample.now()
     own = machine.own_s
     for group in groups.values():
         for pid in group.pids():
@@ -157,7 +157,7 @@ def show(
         for members, nbytes in background_load:
             values = [cell(members, nbytes, name) for name in columns]
             texts = ["-" if value is None else f"{value:.3g}" for value in values]
-            grid.add_row(str(members), shown_size(nbytes), *texts)
+            grid.add_row(str(members), format_size(nbytes), *texts)
         console.print(f"\n{title}")
         console.print(grid)
 

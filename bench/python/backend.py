@@ -29,7 +29,7 @@ from rich.console import Console
 from rich.table import Table
 
 from atoll.errors import AtollError
-from atoll_launcher.measure.bench_request import parse_size, shown_size
+from atoll_launcher.measure.bench_request import format_size, parse_size
 
 SIZES = ["1KiB", "16KiB", "256KiB", "1MiB", "16MiB", "256MiB"]
 OPS = [
@@ -68,7 +68,7 @@ async def measure_members(members: int, args: argparse.Namespace, samples: Sampl
                     first = turn % len(args.backends)
                     for name in args.backends[first:] + args.backends[:first]:
                         show_progress(
-                            f"{op}, {members} members, {shown_size(nbytes)}, turn {turn + 1}"
+                            f"{op}, {members} members, {format_size(nbytes)}, turn {turn + 1}"
                         )
                         sample = await groups[name].measure(
                             nbytes, iterations_for(nbytes), 3 if turn == 0 else 1, None, op
@@ -96,7 +96,7 @@ def show(samples: Samples, backends: list[str]) -> None:
             values += [median_s(turns["gloo"]) / median_s(turns[name]) for name in ours]
             values += [cpu_s(turns["gloo"]) / cpu_s(turns[name]) for name in ours]
         texts = [f"{value:.3g}" for value in values]
-        shown.add_row(op, str(members), shown_size(nbytes), *texts)
+        shown.add_row(op, str(members), format_size(nbytes), *texts)
     console.print(shown)
 
 

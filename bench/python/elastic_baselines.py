@@ -52,7 +52,7 @@ def drop_pipeline_recovery(member: Any) -> Callable[..., Any]:
     """Returns a recovery that drops the workers at the dead one's position in all stages, and
     restarts the step without their micro-batches."""
     from atoll.elastic.placement import moves, place
-    from atoll.elastic.recovery import current_holders, fresh, recovery
+    from atoll.elastic.recovery import current_holders, full_step, recovery
     from atoll.elastic.transition import _stages, cuts_of
 
     def dropped(layout: Any, reports: Any, spec: Any) -> Any:
@@ -80,7 +80,7 @@ def drop_pipeline_recovery(member: Any) -> Callable[..., Any]:
         moved = moves(current_holders(reports, spec), after, fewer)
         if member.name not in after.workers:
             member.worker.owned, member.worker._backups = {}, {}
-        again = fresh(fewer, len(after.stages))
+        again = full_step(fewer, len(after.stages))
         return replace(plan, layout=after, moves=moved, redo=again)
 
     return dropped

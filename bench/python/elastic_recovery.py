@@ -6,7 +6,7 @@ Workers train a GPT, all on one device. One gets SIGKILL at a random moment, and
 the others have reached a steady state.
 
     recovery    from the kill to the end of the next step, less an undisturbed step
-    extra       how much longer that step took; `atoll.elastic.spans` explains its parts
+    extra       how much longer that step took; `atoll.elastic.step_timer` explains its parts
     throughput  without the worker, divided by that before
     restart     as recovery, when all workers start again from the last checkpoint
 

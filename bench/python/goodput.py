@@ -26,7 +26,7 @@ import numpy as np
 
 import atoll
 from atoll.data import journal, ledger
-from atoll.planning.goodput import Faults, goodput
+from atoll.planning.goodput import FailureModel, goodput
 
 SAMPLES = 1 << 24
 ATOLL = [sys.executable, "-m", "atoll_launcher"]
@@ -140,7 +140,9 @@ def main() -> None:
     ]
     first_s = [life.steps[0][0] - life.ready_s for life in lives if life.steps]
     losses = max(1, kills)
-    faults = Faults(mtbf_s=alive_s / losses, restart_s=(total_s - alive_s) / losses, pause_s=0)
+    faults = FailureModel(
+        mtbf_s=alive_s / losses, restart_s=(total_s - alive_s) / losses, pause_s=0
+    )
     paces_s = args.step_s / np.array(args.speeds)
     predicted = goodput("quorum", paces_s, faults, every=args.every, wait_s=0).goodput
     grace_s = atoll.Quorum().gamma * args.delay_steps * args.step_s

@@ -11,7 +11,7 @@ from pathlib import Path
 import matplotlib
 import numpy as np
 
-from atoll.planning.goodput import Faults, goodput
+from atoll.planning.goodput import FailureModel, goodput
 
 RESULTS = Path(__file__).parents[2] / "docs/results"
 ISLANDS = 8
@@ -33,7 +33,7 @@ def main() -> None:
             goodput(
                 rounds,
                 np.ones(ISLANDS),
-                Faults(mtbf_s=ISLANDS * YEAR_S / count, **published["fitted"]),
+                FailureModel(mtbf_s=ISLANDS * YEAR_S / count, **published["fitted"]),
                 every=1,
                 wait_s=0,
             ).goodput

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
+from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
 from atoll_launcher.trust.certs import issue_island, make_authority
 
 WORKER = Path(__file__).with_name("allreduce_worker.py")
@@ -187,7 +187,7 @@ async def atoll_group(transport: str, members: int, worker: Path = WORKER) -> As
             metrics_port=-1,
             authority=authority,
         )
-        async with hosted(coordinator) as running:
+        async with run_embedded(coordinator) as running:
             environments = [
                 {
                     "ATOLL_COORDINATOR": running.address,

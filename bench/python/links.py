@@ -19,7 +19,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from atoll_launcher.measure.bench_request import shown_size
+from atoll_launcher.measure.bench_request import format_size
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ROOT / "build-bench"
@@ -92,7 +92,7 @@ def main(arguments: list[str] | None = None) -> int:
         "transports": ["tcp", "tls"],
         "threads": thread_counts,
     }
-    title = f"Two processes, {shown_size(size)}"
+    title = f"Two processes, {format_size(size)}"
     pair = run([PROGRAMS / "link_bench"], links | {"turns": [1]}, title)
 
     for members in (4, 8):

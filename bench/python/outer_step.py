@@ -76,7 +76,7 @@ def measure_interference(elements: int, steps: int = 400) -> tuple[float, float]
 
 
 def is_exchanging(outer: atoll.DiLoCo) -> bool:
-    return any(not exchange.flight.done() for exchange in outer.rounds.under_way)
+    return any(not exchange.flight.done() for exchange in outer.rounds.in_flight)
 
 
 def main() -> None:

@@ -33,7 +33,7 @@ from rich.box import MARKDOWN
 from rich.console import Console
 from rich.table import Table
 
-from atoll_launcher.measure.bench_request import parse_size, shown_size
+from atoll_launcher.measure.bench_request import format_size, parse_size
 
 sys.path.insert(0, str(Path(__file__).with_name("peers")))
 
@@ -115,7 +115,7 @@ def print_table(rows: list[tuple[str, int, int, dict[str, list[float]]]], state_
             median = statistics.median(values)
             texts = [f"{value * 1e3:.1f} ms" for value in (normal, median, max(values))]
             beyond = f"{(median - normal) * 1e3:+.1f} ms"
-            size = shown_size(nbytes)
+            size = format_size(nbytes)
             if event == "fetch":
                 beyond = f"{(state_mib << 20) / median / 1e9:.2f} GB/s"
             table.add_row(event, str(members), size, str(len(values)), *texts, beyond)

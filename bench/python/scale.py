@@ -61,7 +61,7 @@ from atoll.membership.messages import (
     Suspect,
     View,
 )
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 from atoll.store.encode import to_json
 
 HEARTBEAT_S = CoordinatorOptions(job="bench").heartbeat_s
@@ -104,7 +104,7 @@ class DrivenCoordinator:
             next_event=1,
             attempt=1,
             pending=False,
-            issued=(Issued(view=view, kind=ChangeKind.ABORT, base=0),),
+            issued=(IssuedView(view=view, kind=ChangeKind.ABORT, base=0),),
             holders=frozenset(self.ids),
             state_epoch=1,
             trained=True,

@@ -27,7 +27,6 @@ from atoll.membership.peer_events import (
     AppReady,
     Dial,
     Drop,
-    Ended,
     EngineFenced,
     EngineInstalled,
     EngineStarted,
@@ -37,10 +36,11 @@ from atoll.membership.peer_events import (
     LinkDown,
     LinkUp,
     PeerAction,
+    PeerEnded,
     PeerEvent,
     Probe,
     Reconnect,
-    Say,
+    SendMessage,
     StartEngine,
     Tick,
 )
@@ -76,7 +76,7 @@ class LightPeer:
 
     def _act(self, action: PeerAction) -> None:
         match action:
-            case Say(message=message):
+            case SendMessage(message=message):
                 self.stream.say(message)
             case Reconnect(at_s=at_s, coordinator=coordinator):
                 self.stream.reopen(at_s, coordinator)
@@ -94,7 +94,7 @@ class LightPeer:
                 if view.epoch == 1:
                     self._schedule(AppHolding(epoch=1))
                 asyncio.get_running_loop().call_soon(self._host.report_view)
-            case Ended(error=error):
+            case PeerEnded(error=error):
                 raise SystemExit(f"a peer ended: {error}")
             case Drop() | Probe():
                 pass

@@ -19,9 +19,9 @@ from dataclasses import replace
 import torch
 
 import atoll
-from atoll.data import shard_ledger as ledgers
-from atoll.data.shard_items import Opened, Piece, Unopened, unread
-from atoll.data.shard_plan import ShardPlan
+from atoll.data.shards import ledger as ledgers
+from atoll.data.shards.items import Opened, ShardPiece, Unopened, unread
+from atoll.data.shards.plan import ShardPlan
 
 LENGTH, BATCH, STEPS = 1_000, 16, 64
 
@@ -44,14 +44,14 @@ def measure_commits(shards: int, islands: int, processes: int, rounds: int) -> t
     return statistics.median(times), len(text)
 
 
-def _read(ledger: ledgers.ShardLedger, peer: bytes, part: int, wanted: int) -> list[Piece]:
+def _read(ledger: ledgers.ShardLedger, peer: bytes, part: int, wanted: int) -> list[ShardPiece]:
     """Returns the report of a reader that has used `wanted` samples."""
     items, pieces = ledger.items_of(peer, part), []
     while wanted and items:
         first = items[0]
         shard = Opened(place=first.begin) if isinstance(first, Unopened) else first
         count = min(wanted, len(range(shard.start, LENGTH, shard.step)))
-        piece = Piece(place=shard.place, start=shard.start, step=shard.step, count=count)
+        piece = ShardPiece(place=shard.place, start=shard.start, step=shard.step, count=count)
         pieces.append(replace(piece, length=LENGTH) if piece.next >= LENGTH else piece)
         items, wanted = unread(items, pieces[-1:]), wanted - count
     return pieces

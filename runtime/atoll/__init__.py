@@ -23,9 +23,9 @@ from atoll.compat.import_hooks import MovedModules, RenamedNames
 
 if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
-    from atoll.data.shard_source import ShardMixture, Shards
+    from atoll.data.shards.source import ShardMixture, Shards
+    from atoll.elastic.export import load_layers
     from atoll.elastic.island import ElasticIsland
-    from atoll.elastic.saved import load_layers
     from atoll.elastic.split import split_layers
     from atoll.methods.batch_size import AdaptiveBatchSize
     from atoll.methods.des_loc import DesLoc
@@ -105,14 +105,14 @@ _LAZY_MODULES = {
     "NoLoCo": "atoll.methods.noloco",
     "Quorum": "atoll.methods.timing.quorum",
     "Session": "atoll.session.session",
-    "ShardMixture": "atoll.data.shard_source",
-    "Shards": "atoll.data.shard_source",
+    "ShardMixture": "atoll.data.shards.source",
+    "Shards": "atoll.data.shards.source",
     "SharedTensors": "atoll.state.tensors",
     "SparseLoCo": "atoll.methods.sparse_loco",
     "StreamingDiLoCo": "atoll.methods.streaming",
     "TokenFiles": "atoll.streams.token_files",
     "join": "atoll.session.session",
-    "load_layers": "atoll.elastic.saved",
+    "load_layers": "atoll.elastic.export",
     "split_layers": "atoll.elastic.split",
 }
 

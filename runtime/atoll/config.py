@@ -28,7 +28,7 @@ from typing import Any, Generic, TypeVar
 from atoll.checkpoint.compression import mode_of
 from atoll.config_values import converted
 from atoll.errors import ConfigError
-from atoll.saved_text import parsed_toml
+from atoll.text_files import parse_toml
 
 PREFIX = "ATOLL_"
 BUSY_S = 300.0
@@ -135,7 +135,7 @@ def read_toml(path: Path, tables: Sequence[str]) -> dict[str, TomlTable]:
     Raises ConfigError if the file is unreadable, is not valid TOML, or has any other top-level key.
     """
     try:
-        data = parsed_toml(path.read_bytes())
+        data = parse_toml(path.read_bytes())
     except OSError as error:
         reason = error.strerror or "cannot be read"
         raise ConfigError(f"{path}: {reason}; check the path given with --config") from error

@@ -47,7 +47,7 @@ ITEM_BYTES = {
     "int64": 8,
     "int32": 4,
 }
-FEWEST_ITERATIONS = 7
+MIN_ITERATIONS = 7
 _MAX_ITERATIONS = 100
 _TARGET_TOTAL_BYTES = 256 << 20
 # Bounds the rounding error of a float32 sum over a few members, in any order.
@@ -55,7 +55,7 @@ _FLOAT32_TOLERANCE = 1e-5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AllReduce:
+class AllReduceSpec:
     """The op to measure. `nbytes` is the size of each member's vector, `dtype` a key of DTYPES."""
 
     nbytes: int
@@ -82,7 +82,7 @@ class Samples:
 class Measurement:
     """The results of all members. Values are per op, and summed over members unless by rank."""
 
-    what: AllReduce
+    what: AllReduceSpec
     members: int
     plan: str
     """The plan that the engine reported, or else the requested one."""
@@ -132,7 +132,7 @@ class Measurement:
 
 def iterations_for(nbytes: int) -> int:
     """Returns how often to time an op of this size: from 7 for large ops to 100 for small ones."""
-    return max(FEWEST_ITERATIONS, min(_MAX_ITERATIONS, _TARGET_TOTAL_BYTES // max(1, nbytes)))
+    return max(MIN_ITERATIONS, min(_MAX_ITERATIONS, _TARGET_TOTAL_BYTES // max(1, nbytes)))
 
 
 def warm_up_for(iterations: int) -> int:
@@ -155,7 +155,7 @@ def timed(operation: Callable[[], object], iterations: int, warm_up: int) -> Sam
     return Samples(times_s=tuple(times), cpu_s=cpu, sleeps=sleeps, began_s=began_s)
 
 
-def measure_all_reduce(session: Session, what: AllReduce) -> Measurement:
+def measure_all_reduce(session: Session, what: AllReduceSpec) -> Measurement:
     """Times an all-reduce and returns all members' results. All must pass equal arguments.
 
     Raises:
@@ -254,7 +254,7 @@ class _Group:
         return handle.target
 
 
-def _dtype_of(what: AllReduce) -> torch.dtype:
+def _dtype_of(what: AllReduceSpec) -> torch.dtype:
     import torch
 
     name = DTYPES.get(what.dtype)

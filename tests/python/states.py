@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 
-from atoll.checkpoint.part_store import PartStore, Restored
+from atoll.checkpoint.part_store import PartStore, RestoredPart
 from atoll.checkpoint.storage import Storage
-from atoll.checkpoint.write import Origin, Snapshot, Written
+from atoll.checkpoint.write import Origin, Snapshot, WrittenPart
 
 ORIGIN = Origin(job="reef", island="island-0", software="test")
 SHAPES = {"a.weight": (300, 40), "a.bias": (40,), "b": (), "none": (0, 3)}
@@ -39,11 +39,11 @@ def snapshot(round_: int, scale: int = 1) -> Snapshot:
     )
 
 
-def save(storage: Storage, round_: int, scale: int = 1) -> Written:
+def save(storage: Storage, round_: int, scale: int = 1) -> WrittenPart:
     return PartStore(storage.url).write(snapshot(round_, scale), ORIGIN, epoch=3, line="a")
 
 
-def retire(storage: Storage, written: Written, keep: int) -> list[str]:
+def retire(storage: Storage, written: WrittenPart, keep: int) -> list[str]:
     return PartStore(storage.url).retire(written, keep)
 
 
@@ -63,7 +63,7 @@ class Reader:
 
     def restore(
         self, storage: Storage, *, job: str = "reef", newer_than: int = 0
-    ) -> Restored | None:
+    ) -> RestoredPart | None:
         return PartStore(storage.url).restore(
             job=job,
             newer_than=newer_than,

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from atoll import _core
+from atoll.compat.tables import MEMBERS
 
 STUB = Path(__file__).resolve().parents[2] / "runtime/atoll/_core.pyi"
 
@@ -42,7 +43,7 @@ def test_the_stub_has_the_names_of_the_module() -> None:
 
 @pytest.mark.parametrize("stub", stub_classes(), ids=lambda stub: str(stub.name))
 def test_the_stub_has_the_members_of_each_class(stub: ast.ClassDef) -> None:
-    own = vars(getattr(_core, stub.name))
+    own = vars(getattr(_core, stub.name)).keys() - MEMBERS["atoll._core"].get(stub.name, {}).keys()
     assert stub_names(stub.body) == public(own)
 
 

@@ -10,9 +10,9 @@ import pytest
 SCRIPT = """
 import atexit
 from atoll import errors
-from atoll.session.exit_hook import end_in_one_line
-end_in_one_line()
-end_in_one_line()
+from atoll.session.exit_hook import install_exit_hook
+install_exit_hook()
+install_exit_hook()
 atexit.register(print, "cleaned up")
 def loop():
     raise errors.{error}

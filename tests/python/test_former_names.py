@@ -1,6 +1,9 @@
 """Names of earlier releases go on working, and say what has replaced them."""
 
+import dataclasses
 import importlib
+import inspect
+import pkgutil
 import subprocess
 import sys
 from typing import Any
@@ -9,9 +12,10 @@ import pytest
 import torch
 
 import atoll
+from atoll.compat.tables import ARGUMENTS, MEMBERS, MOVED, RENAMED
 from atoll.elastic.outer import InterIslandDiLoCo
 from atoll.elastic.reference_run import ReferenceRun
-from atoll.compat.tables import MOVED, RENAMED
+from atoll.state.manifest import Manifest
 
 
 @pytest.mark.parametrize("former", MOVED)
@@ -30,6 +34,41 @@ def test_former_names_warn_at_the_callers_line(home: str) -> None:
             getattr(module, former)
         assert told[-1].filename == __file__
     assert not hasattr(module, "never_there")
+
+
+def test_former_members_and_arguments_lead_to_present_ones():
+    for module, classes in MEMBERS.items():
+        for name, members in classes.items():
+            owner = pkgutil.resolve_name(f"{module}:{name}")
+            for present in members.values():
+                first = present.partition(".")[0]
+                is_declared = hasattr(owner, first) or first in inspect.get_annotations(owner)
+                assert is_declared or f"self.{first}" in inspect.getsource(owner), (name, present)
+    for module, functions in ARGUMENTS.items():
+        for name, arguments in functions.items():
+            function = pkgutil.resolve_name(f"{module}:{name}")
+            is_native = module == "atoll._core"  # pybind11 has the signature in the docstring.
+            known = function.__doc__ if is_native else inspect.signature(function).parameters
+            assert all(present in known for present in arguments.values()), name
+
+
+def test_a_former_field_is_accepted_read_and_replaced():
+    def use():
+        manifest = Manifest(revision=3, values={}, tensors=())
+        return manifest.revision, dataclasses.replace(manifest, revision=4).op_number
+
+    with pytest.warns(DeprecationWarning, match="revision is now op_number") as warned:
+        assert use() == (3, 4)
+    assert [warning.filename for warning in warned][:2] == [__file__] * 2
+
+
+def test_the_revision_of_shared_tensors():
+    with atoll.join({"metrics_port": -1}) as session:
+        state = atoll.SharedTensors(session, {"w": torch.ones(2)}, {}, channel=1)
+        session.all_reduce(torch.ones(2), channel=1).wait()
+        state.advance({})
+        with pytest.warns(DeprecationWarning, match="revision is now op_number"):
+            assert state.revision == 1
 
 
 def test_a_former_module_of_the_launcher_as_the_first_import() -> None:

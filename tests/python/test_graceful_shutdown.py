@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from atoll.membership.messages import Departure
-from atoll.session.graceful_shutdown import ONE_NOTICE_S, reason_of
+from atoll.session.graceful_shutdown import SIGTERM_DEBOUNCE_S, departure_reason
 
 pytestmark = pytest.mark.processes
 
@@ -58,14 +58,14 @@ notice = SigtermNotice(drain, {leave_s})
 print("ready", flush=True)
 while True:
     time.sleep(0.05)
-    if told and time.monotonic() - notice._told_s > {after_s}:
+    if told and time.monotonic() - notice._first_signal_s > {after_s}:
         print("later", flush=True)
         told.clear()
 """
 
 
 def test_two_signals_in_quick_succession_are_one_notice(start: Start) -> None:
-    process = start(WAITS.format(leave_s=30, after_s=ONE_NOTICE_S + 0.1))
+    process = start(WAITS.format(leave_s=30, after_s=SIGTERM_DEBOUNCE_S + 0.1))
     process.send_signal(signal.SIGTERM)
     assert line_of(process) == "told SIGTERM\n"
     process.send_signal(signal.SIGTERM)  # A batch system and the launcher may both send one.
@@ -122,9 +122,11 @@ def test_a_closed_or_disabled_notice_restores_the_default(start: Start) -> None:
 
 
 def test_an_island_that_was_asked_to_leave_reports_drained() -> None:
-    assert reason_of(None, False) is Departure.FINISHED
-    assert reason_of(RuntimeError(), False) is Departure.CRASHED
-    assert reason_of(None, True) is reason_of(RuntimeError(), True) is Departure.DRAINED
+    assert departure_reason(None, False) is Departure.FINISHED
+    assert departure_reason(RuntimeError(), False) is Departure.CRASHED
+    assert (
+        departure_reason(None, True) is departure_reason(RuntimeError(), True) is Departure.DRAINED
+    )
 
 
 LOADS = """

@@ -26,7 +26,7 @@ def test_processes_of_an_island_report_its_tokens_together(shards: int) -> None:
         _metrics=None,
         _rounds_due=lambda round_: 0,
         _journal=lambda entry: None,
-        _saving=SimpleNamespace(round_over=lambda epoch: None),
+        _checkpoints=SimpleNamespace(round_over=lambda epoch: None),
     )
     for _ in range(shards):
         Session.round_over(

@@ -23,7 +23,7 @@ from atoll.control.diagnosis import ECHO_BYTES_PER_S
 from atoll.errors import ConfigError
 from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import is_loopback
-from atoll.trust.why import refusal
+from atoll.trust.refusals import explain_refusal
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis import probes, rules
 from atoll_launcher.diagnosis.path_size import largest_packet
@@ -231,7 +231,7 @@ async def _explain_status_error(
 ) -> CheckResult:
     if "stands by" in str(error):
         return rules.warn("coordinator", str(error), "name all of the job's coordinators")
-    why = await asyncio.to_thread(refusal, address, identity, now=datetime.now(UTC))
+    why = await asyncio.to_thread(explain_refusal, address, identity, now=datetime.now(UTC))
     if why is not None:
         return rules.fail("coordinator", why.text, why.step)
     hole = await _check_black_hole(address, identity, facts)

@@ -17,7 +17,7 @@ import grpc
 import grpc.aio
 
 from atoll.control.channel import open_channel
-from atoll.control.diagnosis import MOST_ECHO_BYTES
+from atoll.control.diagnosis import MAX_ECHO_BYTES
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
 
@@ -175,7 +175,7 @@ class EchoClient:
                         raise
                     moved += piece
                     quick = time.perf_counter() - call_s < 0.2 * (RATE_DURATION_S - elapsed_s)
-                    piece = min(MOST_ECHO_BYTES, 4 * piece) if quick else piece
+                    piece = min(MAX_ECHO_BYTES, 4 * piece) if quick else piece
 
             await asyncio.gather(*(stream(stub) for stub in stubs))
             return moved / (time.perf_counter() - start)

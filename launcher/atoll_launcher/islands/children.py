@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
-from atoll.session.exit_hook import NOT_WANTED
+from atoll.session.exit_hook import EXIT_NO_RESTART
 from atoll_launcher.islands import bootstrap
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.traces import exit_message, parse_failure, starts_traceback
@@ -289,6 +289,6 @@ def _exit_of(child: _Child, now_s: float) -> Exit:
         tail=tail,
         failure=parse_failure(tail) if status > 0 and not message else None,
         said=message,
-        refused=message if status == NOT_WANTED else "",
+        refused=message if status == EXIT_NO_RESTART else "",
         failed_s=now_s if status < 0 or child.traceback_at_s is None else child.traceback_at_s,
     )

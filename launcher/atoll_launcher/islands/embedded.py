@@ -50,7 +50,7 @@ def _tls_options(authority: Path | None) -> dict[str, Any]:
 
 
 @contextlib.asynccontextmanager
-async def hosted(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoordinator]:
+async def run_embedded(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoordinator]:
     """Runs a coordinator for the duration of the context. Raises ConfigError if it cannot start."""
     check_coordinator(
         listen=wanted.listen,

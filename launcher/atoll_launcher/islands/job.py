@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import Any, assert_never
 
 from atoll.pb import control_pb2 as pb
-from atoll.session.graceful_shutdown import ONE_NOTICE_S
+from atoll.session.graceful_shutdown import SIGTERM_DEBOUNCE_S
 from atoll.watching.discovery import metrics_endpoint
 from atoll.watching.phrases import span, time_tag
 from atoll_launcher import exit_codes
@@ -374,7 +374,7 @@ class Job:
         elif self._sigterm_s is None:
             self._sigterm_s = now_s
             self._leave("SIGTERM")
-        elif now_s - self._sigterm_s > ONE_NOTICE_S:
+        elif now_s - self._sigterm_s > SIGTERM_DEBOUNCE_S:
             self._feed(sv.StopRequested(exit_code=code))
 
     def _leave(self, why: str) -> None:

@@ -21,7 +21,7 @@ from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands import preflight
 from atoll_launcher.islands.accelerator_shares import AcceleratorRequest, AcceleratorShares
 from atoll_launcher.islands.advice import advice_for
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
+from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.job import Job
 from atoll_launcher.islands.job_plan import JobPlan
@@ -190,7 +190,7 @@ async def _coordinator(
             insecure=settings.insecure,
             busy_s=request.settings.session.value.busy_s,
         )
-        async with hosted(coordinator) as running:
+        async with run_embedded(coordinator) as running:
             yield JobContact(
                 name=name,
                 address=running.address,

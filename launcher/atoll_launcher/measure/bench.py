@@ -16,15 +16,15 @@ from atoll.measure import Measurement
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands import preflight
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
+from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.job import Job
 from atoll_launcher.islands.job_plan import JobPlan
 from atoll_launcher.islands.run import explain_failure
 from atoll_launcher.islands.supervisor_events import Finish
 from atoll_launcher.measure import bench_island
-from atoll_launcher.measure.bench_report import Machine, build_report, print_table
-from atoll_launcher.measure.bench_request import BenchRequest, check_memory, shown_size
+from atoll_launcher.measure.bench_report import LoadSample, build_report, print_table
+from atoll_launcher.measure.bench_request import BenchRequest, check_memory, format_size
 from atoll_launcher.settings import IslandPlan, load_settings
 from atoll_launcher.watch.events import Event
 from atoll_launcher.watch.verdict import LocalVerdict
@@ -37,7 +37,7 @@ def run_allreduce(request: BenchRequest, islands: int | None, *, as_json: bool) 
 
     Starts `islands` local islands. If that is None, this process joins an existing job as one.
     """
-    before = Machine.now()
+    before = LoadSample.now()
     if islands is None:
         measurements = _measure_in_job(request)
         if measurements is None:
@@ -47,7 +47,7 @@ def run_allreduce(request: BenchRequest, islands: int | None, *, as_json: bool) 
         if measurements is None:
             return code
     standalone = islands is not None
-    report = build_report(request, measurements, before, Machine.now(), standalone=standalone)
+    report = build_report(request, measurements, before, LoadSample.now(), standalone=standalone)
     if as_json:
         print(json.dumps(report, indent=2))
     else:
@@ -109,7 +109,7 @@ async def _run(
         store="memory",
         metrics_port=-1,
     )
-    async with hosted(coordinator) as running:
+    async with run_embedded(coordinator) as running:
         plans = [
             IslandPlan(
                 name=f"island-{number}",
@@ -141,7 +141,7 @@ class _Progress:
     """Shows the benchmark's progress as one line on a terminal's stderr."""
 
     def __init__(self, request: BenchRequest) -> None:
-        self._sizes = [shown_size(one.nbytes) for one in request.series]
+        self._sizes = [format_size(one.nbytes) for one in request.series]
         self._is_terminal = sys.stderr.isatty()
         self._show("starting islands")
 

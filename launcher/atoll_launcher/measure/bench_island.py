@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from atoll.errors import AtollError
-from atoll.measure import AllReduce, Measurement, measure_all_reduce
+from atoll.measure import AllReduceSpec, Measurement, measure_all_reduce
 from atoll_launcher.measure.bench_request import BenchRequest
 
 _SHARED_MEMORY = {"tcp": "0", "shm": "1"}
@@ -69,7 +69,7 @@ def read_results(path: Path) -> list[Measurement]:
         Measurement(
             **{
                 **entry,
-                "what": AllReduce(**entry["what"]),
+                "what": AllReduceSpec(**entry["what"]),
                 "times_s": tuple(tuple(times) for times in entry["times_s"]),
                 "sent_bytes": tuple(entry["sent_bytes"]),
                 "began_s": tuple(entry["began_s"]),

@@ -13,13 +13,13 @@ from typing import Any
 
 import atoll
 from atoll.measure import Measurement
-from atoll_launcher.measure.bench_request import BenchRequest, shown_size
+from atoll_launcher.measure.bench_request import BenchRequest, format_size
 from atoll_launcher.watch.plain import count, rate_text, scaled, scaled_bytes
 from atoll_launcher.watch.table import plain_console
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Machine:
+class LoadSample:
     """A sample of this machine's load. CPU seconds count from boot; NaN means unknown."""
 
     clock_s: float
@@ -30,11 +30,11 @@ class Machine:
     """CPU time of this process and its terminated children."""
 
     @staticmethod
-    def now() -> Machine:
+    def now() -> LoadSample:
         """Takes a sample."""
         scopes = (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
         usages = [resource.getrusage(scope) for scope in scopes]
-        return Machine(
+        return LoadSample(
             clock_s=time.monotonic(),
             load=os.getloadavg()[0],
             busy_s=_busy_s(),
@@ -42,7 +42,7 @@ class Machine:
         )
 
 
-def others_busy(before: Machine, after: Machine) -> float:
+def others_busy(before: LoadSample, after: LoadSample) -> float:
     """Returns how many cores other processes kept busy between two samples, or NaN if unknown."""
     others = after.busy_s - before.busy_s - (after.own_s - before.own_s)
     elapsed = max(1e-9, after.clock_s - before.clock_s)
@@ -63,8 +63,8 @@ def _busy_s() -> float:
 def build_report(
     request: BenchRequest,
     measurements: Sequence[Measurement],
-    before: Machine,
-    after: Machine,
+    before: LoadSample,
+    after: LoadSample,
     *,
     standalone: bool,
 ) -> dict[str, Any]:
@@ -135,7 +135,7 @@ def print_table(shown: dict[str, Any]) -> None:
     for row in shown["results"]:
         sent = row["sent_bytes_per_island"]
         table.add_row(
-            shown_size(row["bytes"]),
+            format_size(row["bytes"]),
             *(_milliseconds(row[name]) for name in ("median_s", "min_s", "max_s")),
             str(row["iterations"]),
             rate_text(row["bytes_per_s"]),

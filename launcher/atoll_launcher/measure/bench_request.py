@@ -12,7 +12,7 @@ from pathlib import Path
 from atoll.collectives.options import CODECS, PLANS
 from atoll.config import nearest
 from atoll.errors import MisuseError
-from atoll.measure import DTYPES, FEWEST_ITERATIONS, ITEM_BYTES, AllReduce
+from atoll.measure import DTYPES, ITEM_BYTES, MIN_ITERATIONS, AllReduceSpec
 from atoll_launcher.exit_codes import LauncherError
 
 DEFAULT_SIZES = ("1KiB", "1MiB", "16MiB")
@@ -29,7 +29,7 @@ for _power, _letter in enumerate("kmgt", start=1):
 class BenchRequest:
     """The validated options. `transport` is auto, tcp or shm."""
 
-    series: tuple[AllReduce, ...]
+    series: tuple[AllReduceSpec, ...]
     transport: str
 
     def to_json(self) -> str:
@@ -40,7 +40,7 @@ class BenchRequest:
     def from_json(text: str) -> BenchRequest:
         """Parses the output of `to_json`."""
         fields = json.loads(text)
-        series = tuple(AllReduce(**op) for op in fields["series"])
+        series = tuple(AllReduceSpec(**op) for op in fields["series"])
         return BenchRequest(series=series, transport=fields["transport"])
 
 
@@ -51,11 +51,11 @@ def parse_size(text: str) -> int:
         raise MisuseError(f"--size {text}: expected bytes, for example 1KiB, 16MiB or 268435456")
     nbytes = int(match[1]) * _UNITS[match[2]]
     if not 1 <= nbytes <= LARGEST_BYTES:
-        raise MisuseError(f"--size {text}: must be from 1 byte to {shown_size(LARGEST_BYTES)}")
+        raise MisuseError(f"--size {text}: must be from 1 byte to {format_size(LARGEST_BYTES)}")
     return nbytes
 
 
-def shown_size(nbytes: int) -> str:
+def format_size(nbytes: int) -> str:
     """Formats a size in the largest binary unit that divides it, such as 16MiB."""
     for power, unit in ((4, "TiB"), (3, "GiB"), (2, "MiB"), (1, "KiB")):
         if nbytes >= 1024**power and nbytes % 1024**power == 0:
@@ -77,9 +77,9 @@ def parse_request(
     _check_choice("--dtype", dtype, tuple(DTYPES))
     if codec is not None:
         _check_choice("--codec", codec, CODECS)
-    if iterations is not None and not FEWEST_ITERATIONS <= iterations <= MAX_ITERATIONS:
+    if iterations is not None and not MIN_ITERATIONS <= iterations <= MAX_ITERATIONS:
         raise MisuseError(
-            f"--iterations {iterations}: must be from {FEWEST_ITERATIONS} to {MAX_ITERATIONS}; "
+            f"--iterations {iterations}: must be from {MIN_ITERATIONS} to {MAX_ITERATIONS}; "
             "a median of fewer says little"
         )
     name = DTYPES[dtype]
@@ -91,7 +91,7 @@ def parse_request(
                 f"--size {text}: no whole number of {name} values, {ITEM_BYTES[name]} bytes each"
             )
         series.append(
-            AllReduce(nbytes=nbytes, dtype=name, plan=plan, codec=codec, iterations=iterations)
+            AllReduceSpec(nbytes=nbytes, dtype=name, plan=plan, codec=codec, iterations=iterations)
         )
     return BenchRequest(series=tuple(series), transport=transport)
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from atoll.errors import MisuseError
-from atoll.planning.goodput import ROUNDS, Faults, Goodput, best, goodput
+from atoll.planning.goodput import ROUNDS, FailureModel, Goodput, best, goodput
 from atoll.planning.job import DEFAULT_EVERY
 from atoll.planning.network import Floats
 from atoll.planning.predict import predict
@@ -59,7 +59,7 @@ class GoodputOptions:
 class GoodputRequest:
     """The validated options. `step_s` has shape [islands]; the mappings are by kind of round."""
 
-    faults: list[Faults]
+    faults: list[FailureModel]
     step_s: Floats
     every: Mapping[str, int]
     wait_s: Mapping[str, float]
@@ -103,7 +103,7 @@ def parse_goodput_request(given: GoodputOptions, options: Mapping[str, Any]) -> 
 
 
 def _request_with_network(
-    faults: list[Faults], speeds: Sequence[float], options: Mapping[str, Any]
+    faults: list[FailureModel], speeds: Sequence[float], options: Mapping[str, Any]
 ) -> GoodputRequest:
     for name in ("params", "layers", "step_s"):
         if options[name] is None:
@@ -127,18 +127,18 @@ def _request_with_network(
     )
 
 
-def _parse_faults(given: GoodputOptions) -> list[Faults]:
+def _parse_faults(given: GoodputOptions) -> list[FailureModel]:
     restart_s = parse_duration("--restart", given.restart or "3min")
     pause_s = parse_duration("--pause", given.pause or "300ms")
     if given.mtbf is None:
-        return [Faults(mtbf_s=math.inf, restart_s=restart_s, pause_s=pause_s)]
+        return [FailureModel(mtbf_s=math.inf, restart_s=restart_s, pause_s=pause_s)]
     times = given.mtbf.split(",")
     if len(times) > MAX_ROWS:
         raise MisuseError(f"--mtbf: {len(times)} times; {MAX_ROWS} at most")
     mtbfs_s = [parse_duration("--mtbf", text) for text in times]
     if min(mtbfs_s) < 1e-3:
         raise MisuseError(f"--mtbf {given.mtbf}: must be at least 1ms")
-    return [Faults(mtbf_s=mtbf_s, restart_s=restart_s, pause_s=pause_s) for mtbf_s in mtbfs_s]
+    return [FailureModel(mtbf_s=mtbf_s, restart_s=restart_s, pause_s=pause_s) for mtbf_s in mtbfs_s]
 
 
 def _parse_speeds(text: str) -> list[float]:
@@ -171,7 +171,7 @@ def _check_target(target: float) -> float:
     return target
 
 
-def _predict_row(request: GoodputRequest, faults: Faults) -> dict[str, Goodput]:
+def _predict_row(request: GoodputRequest, faults: FailureModel) -> dict[str, Goodput]:
     return {
         rounds: goodput(
             rounds,

@@ -12,7 +12,7 @@ import numpy as np
 from atoll.config import nearest
 from atoll.errors import MisuseError
 from atoll.planning.network import Network, uniform
-from atoll.saved_text import decoded, parsed_toml
+from atoll.text_files import decode_text, parse_toml
 from atoll_launcher.planning.units import parse_line, parse_rate, parse_time
 
 MAX_ISLANDS = 10_000
@@ -35,12 +35,12 @@ def from_file(path: Path, step_s: float) -> Network:
     """Returns the network in a .toml or .json file. Raises MisuseError."""
     try:
         data = path.read_bytes()
-        text = decoded(data)
+        text = decode_text(data)
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is no text"
         raise MisuseError(f"--links {path}: cannot be read: {reason}") from None
     try:
-        value = json.loads(text) if path.suffix.lower() == ".json" else parsed_toml(data)
+        value = json.loads(text) if path.suffix.lower() == ".json" else parse_toml(data)
     except ValueError as error:
         raise MisuseError(f"--links {path}: {str(error).splitlines()[0]}") from None
     except RecursionError:

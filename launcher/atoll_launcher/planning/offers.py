@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 
 from atoll.config import nearest
 from atoll.errors import MisuseError
-from atoll.planning.fleet import MOST_ISLANDS, Offer
-from atoll.saved_text import decoded
+from atoll.planning.fleet import MAX_ISLANDS, RentalOffer
+from atoll.text_files import decode_text
 from atoll_launcher.planning.network import check_step
 from atoll_launcher.planning.units import parse_duration, parse_line
 
@@ -25,7 +25,7 @@ MAX_OFFERS = 20
 _CURRENCIES = "$€£¥"
 
 
-def parse_offers(where: str, data: bytes, payload_share: float = 1.0) -> list[Offer]:
+def parse_offers(where: str, data: bytes, payload_share: float = 1.0) -> list[RentalOffer]:
     """Returns the offers in a CSV file. `where` names it in messages. Raises MisuseError."""
     rows = _read_rows(where, data)
     if not 2 <= len(rows) <= MAX_OFFERS + 1:
@@ -33,7 +33,7 @@ def parse_offers(where: str, data: bytes, payload_share: float = 1.0) -> list[Of
             f"{where}: expected a heading ({','.join(COLUMNS)}) and 1 to {MAX_OFFERS} offers"
         )
     heading = _parse_heading(where, rows[0][1])
-    offers: dict[str, Offer] = {}
+    offers: dict[str, RentalOffer] = {}
     currencies: set[str] = set()
     for line, cells in rows[1:]:
         here = f"{where}, line {line}"
@@ -59,7 +59,7 @@ def _read_rows(where: str, data: bytes) -> list[tuple[int, list[str]]]:
     """Returns the line number and the cells of each row that is not empty."""
     rows = []
     try:
-        text = decoded(data)
+        text = decode_text(data)
         delimiter = max(",;\t", key=text.lstrip("\n ").partition("\n")[0].count)
         text = re.sub(r"\Asep=.", "", text)  # Excel's hint at the delimiter.
         reader = csv.reader(io.StringIO(text), delimiter=delimiter, skipinitialspace=True)
@@ -89,7 +89,7 @@ def _parse_heading(where: str, cells: Sequence[str]) -> list[str]:
     return names
 
 
-def _parse_offer(where: str, row: Mapping[str, str], payload_share: float) -> Offer:
+def _parse_offer(where: str, row: Mapping[str, str], payload_share: float) -> RentalOffer:
     for name in REQUIRED:
         if name not in row:
             raise MisuseError(f"{where}: {name} is missing")
@@ -107,12 +107,12 @@ def _parse_offer(where: str, row: Mapping[str, str], payload_share: float) -> Of
 
     up, down, rtt_s = parse_line(where, f"{cells['rate']},{cells['rtt']}")
     count = number("count", "1")
-    if count != int(count) or count > MOST_ISLANDS:
-        raise MisuseError(f"{where}: count must be a whole number up to {MOST_ISLANDS}")
+    if count != int(count) or count > MAX_ISLANDS:
+        raise MisuseError(f"{where}: count must be a whole number up to {MAX_ISLANDS}")
     mtbf_s = parse_duration(f"{where}: mtbf", cells["mtbf"]) if "mtbf" in cells else math.inf
     if mtbf_s < 1:
         raise MisuseError(f"{where}: mtbf must be at least 1s; leave it empty for no losses")
-    return Offer(
+    return RentalOffer(
         name=row["name"],
         price_per_h=number("price"),
         count=int(count),

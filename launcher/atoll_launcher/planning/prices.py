@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.errors import MisuseError
-from atoll.planning.fleet import MOST_ISLANDS, Fleet, Market, search
+from atoll.planning.fleet import MAX_ISLANDS, Fleet, Market, search
 from atoll.planning.network import payload_share
 from atoll.watching.phrases import span
 from atoll_launcher import exit_codes
@@ -100,5 +100,5 @@ def _format_report(
         ),
         "",
         f"{market.job.steps:,} steps of all islands together, {method}",
-        f"compared {which} fleets of up to {MOST_ISLANDS} islands",
+        f"compared {which} fleets of up to {MAX_ISLANDS} islands",
     ]

@@ -16,8 +16,8 @@ from atoll.planning.job import (
     DEFAULT_OVERLAP,
     METHODS,
     SPARSE_CHUNK,
-    Choice,
     Job,
+    MethodChoice,
 )
 from atoll.planning.network import Network, payload_share
 from atoll_launcher.planning.network import check_step, from_file, uniform_network
@@ -41,7 +41,7 @@ class PlanRequest:
     job: Job
     network: Network
     asked: str | None
-    choices: dict[str, Choice]
+    choices: dict[str, MethodChoice]
     target: float
 
 
@@ -117,7 +117,7 @@ def _network(options: Options) -> Network:
     return network if options.bits is not None else network.with_payload_share(payload_share(mtu))
 
 
-def _choice(method: str, asked: str | None, options: Options) -> Choice:
+def _choice(method: str, asked: str | None, options: Options) -> MethodChoice:
     """Returns the configuration of one method.
 
     Codec, plan and overlap options apply to the method that the user named, so that the others are
@@ -145,7 +145,7 @@ def _choice(method: str, asked: str | None, options: Options) -> Choice:
     bits = options.bits
     if bits is not None and not (math.isfinite(bits) and 1e-6 <= bits <= 1e6):
         raise MisuseError(f"--bits {bits:g}: must be from 1e-6 to 1e6 bits a parameter")
-    return Choice(
+    return MethodChoice(
         method=method,
         every=every,
         overlap=overlap,

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from atoll.config import TomlTable, load, nearest, parse_address, setting
 from atoll.errors import ConfigError
-from atoll.saved_text import parsed_toml
+from atoll.text_files import parse_toml
 from atoll.trust.names import check_name
 from atoll_launcher.islands.spot import parse_spot
 from atoll_launcher.outlets.targets import parse_track, webhook_of
@@ -193,7 +193,7 @@ class UpRequest:
 def read(path: Path) -> UpRequest:
     """Reads a job's file. Raises ConfigError."""
     try:
-        data = parsed_toml(path.read_bytes())
+        data = parse_toml(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or 'cannot be read'}") from None
     except ValueError as error:

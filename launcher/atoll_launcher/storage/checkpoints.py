@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from atoll.checkpoint import catalog
-from atoll.checkpoint.catalog import Checkpoint, Located
+from atoll.checkpoint.catalog import Checkpoint, LocatedPart
 from atoll.checkpoint.manifest import Manifest
-from atoll.checkpoint.read import Entry, problem_of
+from atoll.checkpoint.read import PartEntry, problem_of
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.watch.plain import scaled_bytes
@@ -20,7 +20,7 @@ from atoll_launcher.watch.table import plain_console
 class PartStatus:
     """One part of a checkpoint and its problem, if any. It is `verified` if its files were read."""
 
-    entry: Entry
+    entry: PartEntry
     problem: str | None
     verified: bool
 
@@ -95,7 +95,7 @@ def show(url: str, *, verify: bool, as_json: bool) -> int:
     return exit_codes.DAMAGED if damaged else exit_codes.OK
 
 
-def _check_part(part: Located, verify: bool) -> PartStatus:
+def _check_part(part: LocatedPart, verify: bool) -> PartStatus:
     entry = part.entry
     problem = entry.problem
     if verify and entry.manifest is not None:

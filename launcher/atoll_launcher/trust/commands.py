@@ -34,12 +34,12 @@ TOKEN_FILE = click.option(
 def token_of(token: str | None, file: str | None) -> str | None:
     """Returns the token from `file` if one is named, and else `token`. Raises ConfigError."""
     from atoll.errors import ConfigError
-    from atoll.saved_text import decoded
+    from atoll.text_files import decode_text
 
     if file is None:
         return token or None
     try:
-        text = sys.stdin.readline() if file == "-" else decoded(Path(file).read_bytes())
+        text = sys.stdin.readline() if file == "-" else decode_text(Path(file).read_bytes())
         line = text.lstrip().partition("\n")[0]
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "no text"

@@ -27,8 +27,8 @@ from atoll.trust.identity import (
     stranger_credentials,
 )
 from atoll.trust.names import Role, holder_of
+from atoll.trust.refusals import explain_refusal
 from atoll.trust.tokens import Token, TokenRefused, read
-from atoll.trust.why import refusal
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError
 from atoll_launcher.trust.certs import save_identity
@@ -78,7 +78,7 @@ def _should_replace(existing: Identity, token: Token, *, is_named: bool) -> bool
         return False
     if is_expired or is_named:
         return is_expired
-    return any(refusal(address, existing, now=now) for address in token.enroll.split(","))
+    return any(explain_refusal(address, existing, now=now) for address in token.enroll.split(","))
 
 
 async def _request_certificate(

@@ -15,7 +15,7 @@ import grpc.aio
 
 from atoll.config import parse_addresses
 from atoll.control.channel import open_channel
-from atoll.membership.route import Route
+from atoll.membership.route import CoordinatorRoute
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
 from atoll.watching.phrases import time_tag
@@ -167,10 +167,10 @@ async def connection_error(
     addresses: str, identity: Identity | None, error: grpc.aio.AioRpcError
 ) -> LauncherError:
     """Returns the error for a failed call, checking first whether a certificate was refused."""
-    from atoll.trust.why import refusal
+    from atoll.trust.refusals import explain_refusal
 
     for address in parse_addresses(addresses) if error.code() in _NO_ANSWER_CODES else ():
-        why = await asyncio.to_thread(refusal, address, identity, now=datetime.now(UTC))
+        why = await asyncio.to_thread(explain_refusal, address, identity, now=datetime.now(UTC))
         if why is not None:
             return LauncherError(
                 f"not let in by the coordinator at {address}: {why}", exit_codes.CANNOT_JOIN
@@ -190,7 +190,7 @@ async def find_leader(
 
     Raises LauncherError if none answers, or none becomes the leader in time.
     """
-    route = Route(parse_addresses(addresses))
+    route = CoordinatorRoute(parse_addresses(addresses))
     deadline = time.monotonic() + CALL_TIMEOUT_S + (ELECTION_S if route.several else 0.0)
     standby: LauncherError | None = None
     problem: grpc.aio.AioRpcError | None = None
@@ -277,7 +277,7 @@ class Observer:
         """
         self._identity = identity
         self._before_event = before_event
-        self._route = Route(parse_addresses(address))
+        self._route = CoordinatorRoute(parse_addresses(address))
         self._on_event = on_event
         self._on_status = on_status
         self._channels: dict[str, Any] = {}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from atoll.accelerator.kernels import codecs as kernels
 from atoll.accelerator.kernels.codecs import BLOCK
-from atoll.accelerator.launches import programs_for, start
+from atoll.accelerator.launches import launch, programs_for
 
 if TYPE_CHECKING:
     import torch
@@ -32,7 +32,7 @@ def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.
     blocks = x.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
     rows, warps = _ENCODING[codec]
-    start(
+    launch(
         kernels.encode_blocks,
         programs_for(blocks, rows),
         x.device,
@@ -60,7 +60,7 @@ def decode(
     """Decodes into `out`, or adds the decoded values to it if `accumulate` is set."""
     blocks = out.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
-    start(
+    launch(
         kernels.decode_blocks,
         programs_for(blocks, _ROWS),
         out.device,
@@ -93,7 +93,7 @@ def feed_back(
     """Runs `atoll.methods.vectors.passes.feed_back` on the accelerator."""
     blocks = delta.numel() // BLOCK
     tails = [vector[blocks * BLOCK :].cpu() for vector in (delta, residual)]
-    start(
+    launch(
         kernels.feed_back_blocks,
         programs_for(blocks, _ROWS),
         delta.device,

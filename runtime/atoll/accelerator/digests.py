@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from atoll.accelerator.kernels import digests as kernels
-from atoll.accelerator.launches import programs_for, start
+from atoll.accelerator.launches import launch, programs_for
 from atoll.state.manifest import CHUNK_BYTES, bytes_of, digest
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def _digest(
 ) -> None:
     secrets, initial, scramble, merging, begin, avalanche = constants
     device, blocks, rows = data.device, chunks * kernels.BLOCKS, 8
-    start(
+    launch(
         kernels.sum_blocks,
         programs_for(blocks, rows),
         device,
@@ -87,7 +87,7 @@ def _digest(
     )
     accumulators = sums.new_empty(chunks * 8)
     programs = programs_for(chunks, 4)
-    start(
+    launch(
         kernels.scramble_blocks,
         programs,
         device,
@@ -100,7 +100,7 @@ def _digest(
         num_warps=1,
     )
     programs = programs_for(chunks, 64)
-    start(
+    launch(
         kernels.merge,
         programs,
         device,

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     import torch
 
 
-def start(kernel: Any, programs: int, device: torch.device, *arguments: Any, **fixed: Any) -> None:
+def launch(kernel: Any, programs: int, device: torch.device, *arguments: Any, **fixed: Any) -> None:
     """Launches a grid of `programs`, which may be empty, on the device's current stream."""
     import torch
 

@@ -89,7 +89,7 @@ class AcceleratorMean:
             sums.zero_()
         if piece.total_weight > 0 and piece.total_weight != 1:
             encoded.divide(sums, piece.total_weight)
-        if piece.alone:
+        if piece.is_sole_member:
             return
         encoded.encode(codec, sums, bytes_)
         _copy(bytes_, piece.room)

@@ -16,7 +16,7 @@ import torch
 from atoll import _core
 from atoll.accelerator.host_memory import pinned
 from atoll.accelerator.kernels import sparse as kernels
-from atoll.accelerator.launches import start
+from atoll.accelerator.launches import launch
 
 if TYPE_CHECKING:
     from atoll.methods.sparse import Bytes, Section, SparseLayout
@@ -68,4 +68,4 @@ def _start(
     """Starts a program for each chunk of a tensor."""
     grid = part.grid
     matrix = vector[grid.begin :], grid.rows, grid.columns
-    start(kernel, grid.chunks, vector.device, *matrix, *more, k=k, width=grid.width, **fixed)
+    launch(kernel, grid.chunks, vector.device, *matrix, *more, k=k, width=grid.width, **fixed)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from atoll.accelerator.kernels import vectors as kernels
-from atoll.accelerator.launches import programs_for, start
+from atoll.accelerator.launches import launch, programs_for
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,7 +45,7 @@ def take_delta(
     for (stored_dtype, precision, alignment), table in _tables(
         _by_address(parameters), theta.device
     ).items():
-        start(
+        launch(
             kernels.take_delta,
             len(table),
             theta.device,
@@ -70,7 +70,7 @@ def hand_out(theta: torch.Tensor, parameters: Sequence[Placement]) -> None:
     for (stored_dtype, _, alignment), table in _tables(
         _by_address(parameters), theta.device
     ).items():
-        start(
+        launch(
             kernels.hand_out,
             len(table),
             theta.device,
@@ -96,7 +96,7 @@ def take_outer_step(
     """Runs `passes.take_outer_step` without digests. Returns a one-element tensor that is 0 if
     `total` is finite."""
     non_finite = theta.new_zeros(1, dtype=_int32())
-    start(
+    launch(
         kernels.take_outer_step,
         programs_for(theta.numel(), _STEP_TILE),
         theta.device,
@@ -121,7 +121,7 @@ def add_weighted(
 ) -> None:
     """Writes weight * own to `total`, or adds it if `accumulate` is set."""
     programs = programs_for(total.numel(), _TILE)
-    start(
+    launch(
         kernels.add_weighted,
         programs,
         total.device,
@@ -140,7 +140,7 @@ def divide(total: torch.Tensor, divisor: float) -> None:
 
     exact = torch.tensor([divisor], dtype=torch.float64).to(total.device)
     programs = programs_for(total.numel(), _TILE)
-    start(kernels.divide, programs, total.device, total, exact, total.numel(), tile=_TILE)
+    launch(kernels.divide, programs, total.device, total, exact, total.numel(), tile=_TILE)
 
 
 _Addressed = tuple[tuple[int, int, int, str, str], ...]

@@ -9,24 +9,24 @@ from dataclasses import dataclass, field
 from atoll.checkpoint import read
 from atoll.checkpoint.folders import folder_of, join_url, owner_of, shard_of, worker_of
 from atoll.checkpoint.parts import stamp_of
-from atoll.checkpoint.read import Entry
+from atoll.checkpoint.read import PartEntry
 from atoll.checkpoint.rules import round_of
 from atoll.checkpoint.storage import Storage, open_storage
 
 Key = tuple[int, str]
 """Identifies a checkpoint by its round (or an elastic island's step) and its stamp."""
 
-Check = Callable[[Storage, list[Entry]], None]
+Check = Callable[[Storage, list[PartEntry]], None]
 """Validates the parts of one folder, raising an exception to reject them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Located:
+class LocatedPart:
     """A part and its location. `folder` is relative to the job's URL."""
 
     storage: Storage
     folder: str
-    entry: Entry
+    entry: PartEntry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class Checkpoint:
 
     key: Key
     count: int
-    parts: dict[int, Located] = field(default_factory=dict)
+    parts: dict[int, LocatedPart] = field(default_factory=dict)
     whole_before: int = 0
     by_workers: bool = False
     own: dict[str, list[OwnPart]] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class Checkpoint:
         return self.is_whole and all(part.entry.manifest for part in self.parts.values())
 
     @property
-    def in_order(self) -> list[Located]:
+    def in_order(self) -> list[LocatedPart]:
         """The parts of a whole checkpoint, by number."""
         return [self.parts[number] for number in range(self.count)]
 
@@ -94,7 +94,7 @@ def survey(url: str, check: Check | None = None) -> list[Checkpoint]:
         if check is not None:
             check(storage, entries)
         for entry in entries:
-            part = Located(storage=storage, folder=folder, entry=entry)
+            part = LocatedPart(storage=storage, folder=folder, entry=entry)
             if worker is None:
                 _add_part(checkpoints, part, *(shard or (0, 1)))
             else:
@@ -120,7 +120,7 @@ def folders_of(checkpoint: Checkpoint) -> list[str]:
 
 
 def _add_part(
-    checkpoints: dict[tuple[Key, int], Checkpoint], part: Located, number: int, count: int
+    checkpoints: dict[tuple[Key, int], Checkpoint], part: LocatedPart, number: int, count: int
 ) -> None:
     """Adds a part to its checkpoint. If the part was written twice, the newer copy wins."""
     entry = part.entry
@@ -136,7 +136,7 @@ def _add_part(
 
 
 def _add_legacy_part(
-    checkpoints: dict[tuple[Key, int], Checkpoint], part: Located, number: int
+    checkpoints: dict[tuple[Key, int], Checkpoint], part: LocatedPart, number: int
 ) -> None:
     """Adds a part in the legacy elastic format, whose manifest holds the layout.
 

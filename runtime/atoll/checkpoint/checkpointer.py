@@ -21,11 +21,11 @@ from atoll.checkpoint import parts, rules
 
 if TYPE_CHECKING:
     from atoll.checkpoint.metrics import CheckpointMetrics
-    from atoll.checkpoint.write import Origin, Snapshot, Written
+    from atoll.checkpoint.write import Origin, Snapshot, WrittenPart
 
 logger = logging.getLogger(__name__)
 
-Tell = Callable[[str, str], None]
+ReportEvent = Callable[[str, str], None]
 """Reports an event (kind, message) to the user, from any thread."""
 
 
@@ -43,16 +43,18 @@ class PartWriter(Protocol):
     def description(self) -> str:
         """A description of the contents, for messages."""
 
-    def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> Written: ...
-    def completes_checkpoint(self, written: Written) -> bool:
+    def write(
+        self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str
+    ) -> WrittenPart: ...
+    def completes_checkpoint(self, written: WrittenPart) -> bool:
         """Returns whether this part completes a checkpoint, which is then reported."""
 
-    def retire(self, written: Written, keep: int) -> object:
+    def retire(self, written: WrittenPart, keep: int) -> object:
         """Deletes the parts that are no longer needed after this write."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lent:
+class WriteRequest:
     """A snapshot and the store to write it to.
 
     `epoch` is the view in which its round committed, and `line` identifies this run of the job (see
@@ -65,7 +67,7 @@ class Lent:
     line: str
 
 
-TakeSnapshots = Callable[[], Sequence[Lent]]
+TakeSnapshots = Callable[[], Sequence[WriteRequest]]
 """Takes the snapshots of a checkpoint, in writing order. Called on the user's thread."""
 
 
@@ -78,7 +80,7 @@ class Checkpointer:
         *,
         every: int,
         keep: int,
-        tell: Tell,
+        tell: ReportEvent,
         metrics: CheckpointMetrics | None = None,
         counts: str = "round",
     ) -> None:
@@ -177,11 +179,11 @@ class Checkpointer:
         thread.start()
         self._thread = thread  # set after the start, because another thread may join it
 
-    def _write(self, requests: list[Lent]) -> None:
+    def _write(self, requests: list[WriteRequest]) -> None:
         while requests:
             self._write_one(requests.pop(0))  # Popping releases the snapshot's tensors early.
 
-    def _write_one(self, request: Lent) -> None:
+    def _write_one(self, request: WriteRequest) -> None:
         store, round_ = request.store, request.snapshot.round
         try:
             written = store.write(

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from atoll.checkpoint import catalog, rules
 from atoll.checkpoint.pieces import assembled
-from atoll.checkpoint.read import Entry, entry_of, load_some
+from atoll.checkpoint.read import PartEntry, entry_of, load_some
 from atoll.checkpoint.tensor_files import tensors_in
 from atoll.errors import CheckpointError, MisuseError
 from atoll.model.tensors import plain_name
@@ -26,7 +26,7 @@ from atoll.model.tensors import plain_name
 if TYPE_CHECKING:
     import torch
 
-    from atoll.checkpoint.catalog import Checkpoint, Located
+    from atoll.checkpoint.catalog import Checkpoint, LocatedPart
     from atoll.checkpoint.storage import Storage
 
 WEIGHTS = "model.safetensors"
@@ -155,12 +155,12 @@ def _own_buffers(
     return {}
 
 
-def _is_sharded(entry: Entry) -> bool:
+def _is_sharded(entry: PartEntry) -> bool:
     part = None if entry.manifest is None else entry.manifest.part
     return part is not None and part.shards > 1
 
 
-def _assemble_parts(parts: Sequence[Located]) -> dict[str, torch.Tensor]:
+def _assemble_parts(parts: Sequence[LocatedPart]) -> dict[str, torch.Tensor]:
     shards = []
     for part in parts:
         tensors = _load_parameters(part.storage, part.entry)
@@ -179,7 +179,7 @@ def _assemble_parts(parts: Sequence[Located]) -> dict[str, torch.Tensor]:
         raise CheckpointError(str(error)) from None
 
 
-def _load_parameters(storage: Storage, entry: Entry) -> dict[str, torch.Tensor]:
+def _load_parameters(storage: Storage, entry: PartEntry) -> dict[str, torch.Tensor]:
     """Reads a part's parameters and buffers. Raises CheckpointError for a checkpoint that is
     damaged, or holds no parameters."""
     groups = _load_groups(storage, entry, (GROUP, BUFFERS))
@@ -195,7 +195,7 @@ def _load_parameters(storage: Storage, entry: Entry) -> dict[str, torch.Tensor]:
 
 
 def _load_groups(
-    storage: Storage, entry: Entry, groups: Sequence[str]
+    storage: Storage, entry: PartEntry, groups: Sequence[str]
 ) -> dict[str, dict[str, torch.Tensor]]:
     """Reads a part's tensors by group and name. Raises CheckpointError if it is damaged."""
     import torch

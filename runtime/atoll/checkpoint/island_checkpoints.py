@@ -10,9 +10,9 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from atoll.checkpoint.checkpointer import Checkpointer, Lent, Tell
+from atoll.checkpoint.checkpointer import Checkpointer, ReportEvent, WriteRequest
 from atoll.checkpoint.compression import mode_of
-from atoll.checkpoint.own_store import Beginning, OwnStore
+from atoll.checkpoint.own_store import OwnStore, ResumePoint
 from atoll.checkpoint.part_store import Gatherer, LocalGatherer, PartStore
 from atoll.checkpoint.write import Origin, Snapshot
 from atoll.errors import MismatchError
@@ -20,7 +20,7 @@ from atoll.errors import MismatchError
 if TYPE_CHECKING:
     from atoll.checkpoint.metrics import CheckpointMetrics
     from atoll.checkpoint.read import Targets
-    from atoll.checkpoint.rendezvous import Ended
+    from atoll.checkpoint.rendezvous import GetSessionError
     from atoll.config import SessionSettings
     from atoll.session.metrics import IslandMetrics
 
@@ -30,14 +30,14 @@ Members = Callable[[], Sequence[tuple[str, str]]]
 """Returns (hex peer id, island name) for each member of the current view, by rank."""
 
 
-class Saved(Protocol):
+class Checkpointable(Protocol):
     """A state that can be saved to and restored from checkpoints. Used on the user's thread."""
 
     line: str
     """Identifies this run of the job (see `atoll.checkpoint.parts`). Joiners fetch it with the
     state."""
 
-    beginning: Beginning | None
+    beginning: ResumePoint | None
     """The checkpoint that the job resumed from, until its first round ends. Joiners fetch it
     too."""
 
@@ -77,7 +77,7 @@ class IslandCheckpoints:
 
     def __init__(self, is_oldest: Callable[[int], bool], members: Members) -> None:
         """`is_oldest(epoch)` returns whether this island was the oldest member of that view."""
-        self.saved: Saved | None = None
+        self.saved: Checkpointable | None = None
         """The state to save."""
         self._is_oldest, self._members = is_oldest, members
         self._job = ""
@@ -92,9 +92,9 @@ class IslandCheckpoints:
         self,
         settings: SessionSettings,
         island: str,
-        tell: Tell,
+        tell: ReportEvent,
         metrics: IslandMetrics | None,
-        ended: Ended,
+        ended: GetSessionError,
         processes: int | None = None,
     ) -> None:
         """Opens the storage that the settings name. Raises ConfigError."""
@@ -133,7 +133,7 @@ class IslandCheckpoints:
 
     # --- restoring --------------------------------------------------------------------------------
 
-    def restore(self, saved: Saved) -> bool:
+    def restore(self, saved: Checkpointable) -> bool:
         """Loads the newest checkpoint into `saved` if it is newer, and returns whether it did.
 
         Called on the island whose state the other members will fetch. Reports damaged checkpoints,
@@ -164,7 +164,7 @@ class IslandCheckpoints:
         saved.line = shared.line
         return restored is not None
 
-    def restore_own(self, saved: Saved, peer: str) -> bool:
+    def restore_own(self, saved: Checkpointable, peer: str) -> bool:
         """Loads the own state that is assigned to `peer`, this process's id in hex.
 
         Returns False if the job did not resume from a checkpoint, no state is assigned, or loading
@@ -207,7 +207,7 @@ class IslandCheckpoints:
             round_ = 0 if self.saved is None or not self._epoch else self.saved.round
             self._checkpointer.finish(round_, self._take_snapshots, timeout_s)
 
-    def _take_snapshots(self) -> list[Lent]:
+    def _take_snapshots(self) -> list[WriteRequest]:
         saved, shared, own = self.saved, self._shared, self._own
         assert saved is not None  # Only a saved state makes a checkpoint due.
         assert shared is not None
@@ -215,11 +215,15 @@ class IslandCheckpoints:
         requests = []
         if self._is_oldest(self._epoch):
             requests.append(
-                Lent(store=shared, snapshot=saved.snapshot(), epoch=self._epoch, line=saved.line)
+                WriteRequest(
+                    store=shared, snapshot=saved.snapshot(), epoch=self._epoch, line=saved.line
+                )
             )
         snapshot = saved.own_snapshot() if self._keeps_own else None
         if snapshot is not None:
-            requests.append(Lent(store=own, snapshot=snapshot, epoch=self._epoch, line=saved.line))
+            requests.append(
+                WriteRequest(store=own, snapshot=snapshot, epoch=self._epoch, line=saved.line)
+            )
         return requests
 
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from atoll.checkpoint import read as reading
 from atoll.checkpoint.folders import join_url, own_folder_of, own_name_of, owner_of
 from atoll.checkpoint.manifest import Part
-from atoll.checkpoint.part_store import Begin, delete, problem_with
+from atoll.checkpoint.part_store import MakeTargets, delete, problem_with
 from atoll.checkpoint.parts import obsolete_own_parts, stamp_of
-from atoll.checkpoint.read import Entry
+from atoll.checkpoint.read import PartEntry
 from atoll.checkpoint.rules import round_of
 from atoll.checkpoint.storage import open_storage
 from atoll.checkpoint.write import write
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from atoll.checkpoint.part_store import PartStore
     from atoll.checkpoint.storage import Storage
-    from atoll.checkpoint.write import Origin, Snapshot, Written
+    from atoll.checkpoint.write import Origin, Snapshot, WrittenPart
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ _DIGITS = re.compile(r"([0-9]+)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Beginning:
+class ResumePoint:
     """The checkpoint that the job resumed from. `heirs` maps each member's hex peer id to the
     island whose own state it takes over."""
 
@@ -50,9 +50,9 @@ class Beginning:
         return {"round": self.round, "stamp": self.stamp, "heirs": dict(self.heirs)}
 
 
-def beginning_from(value: Mapping[str, Any]) -> Beginning:
+def resume_point_from_json(value: Mapping[str, Any]) -> ResumePoint:
     """Decodes the result of `to_json`. Raises KeyError, TypeError or ValueError if malformed."""
-    return Beginning(
+    return ResumePoint(
         round=int(value["round"]),
         stamp=str(value["stamp"]),
         heirs={str(peer): str(name) for peer, name in value["heirs"].items()},
@@ -102,17 +102,17 @@ class OwnStore:
     def description(self) -> str:
         return "checkpoint of this island's own state"
 
-    def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> Written:
+    def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> WrittenPart:
         part = Part(shard=self._number, shards=self._count, line=line, whole=0)
         compression = self._shared.compression
         return write(
             self._storage, snapshot, origin, epoch=epoch, part=part, compression=compression
         )
 
-    def completes_checkpoint(self, written: Written) -> bool:
+    def completes_checkpoint(self, written: WrittenPart) -> bool:
         return False
 
-    def retire(self, written: Written, keep: int) -> list[str]:
+    def retire(self, written: WrittenPart, keep: int) -> list[str]:
         """Deletes own parts whose shared checkpoint is gone; returns the names."""
         problem = problem_with(self._storage, written)
         if problem is not None:
@@ -125,7 +125,7 @@ class OwnStore:
 
     # --- reading ----------------------------------------------------------------------------------
 
-    def beginning(self, name: str, members: Sequence[tuple[str, str]]) -> Beginning:
+    def beginning(self, name: str, members: Sequence[tuple[str, str]]) -> ResumePoint:
         """Assigns own states to the members that resume from this part of the shared state. All
         processes of an island get the same result. Raises OSError."""
         round_, stamp = round_of(name) or 0, stamp_of(name)
@@ -138,9 +138,9 @@ class OwnStore:
                 has_part = any((round_of(one), stamp_of(one)) == (round_, stamp) for one in names)
                 part_counts[parsed[0]] = part_counts.get(parsed[0], 0) + has_part
         saved_islands = [owner for owner, parts in part_counts.items() if parts == self._count]
-        return Beginning(round=round_, stamp=stamp, heirs=assign_heirs(members, saved_islands))
+        return ResumePoint(round=round_, stamp=stamp, heirs=assign_heirs(members, saved_islands))
 
-    def restore(self, beginning: Beginning, peer: str, begin: Begin) -> str:
+    def restore(self, beginning: ResumePoint, peer: str, begin: MakeTargets) -> str:
         """Loads the own state assigned to `peer` into the tensors that `begin` returns.
 
         Returns a description of the problem, or "" on success or if no state is assigned.
@@ -172,7 +172,7 @@ class OwnStore:
         )
 
 
-def _find_entry(storage: Storage, beginning: Beginning) -> Entry:
+def _find_entry(storage: Storage, beginning: ResumePoint) -> PartEntry:
     """Returns the part that belongs to the resumed checkpoint, or raises CheckpointError."""
     for entry in reading.survey(storage):
         matches = (entry.round, stamp_of(entry.name)) == (beginning.round, beginning.stamp)

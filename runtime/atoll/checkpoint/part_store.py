@@ -19,15 +19,15 @@ from atoll.checkpoint import read as reading
 from atoll.checkpoint.compression import CompressionPolicy, Mode
 from atoll.checkpoint.folders import folder_of, join_url, owner_of, shard_of, worker_of
 from atoll.checkpoint.manifest import Manifest, Part
-from atoll.checkpoint.read import Damaged, Entry, Targets
-from atoll.checkpoint.rules import Known, round_of
+from atoll.checkpoint.read import Damaged, PartEntry, Targets
+from atoll.checkpoint.rules import PartInfo, round_of
 from atoll.checkpoint.storage import Storage, open_storage
-from atoll.checkpoint.write import Origin, Snapshot, Written, write
+from atoll.checkpoint.write import Origin, Snapshot, WrittenPart, write
 from atoll.errors import CheckpointError, ConfigError
 
 logger = logging.getLogger(__name__)
 
-Begin = Callable[[dict[str, Any]], Targets]
+MakeTargets = Callable[[dict[str, Any]], Targets]
 """Returns the tensors that a restore should fill, given the `values` of a manifest."""
 
 
@@ -46,7 +46,7 @@ class LocalGatherer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
+class RestoredPart:
     """The name and manifest of the restored part. `damaged` lists (name, problem) for each
     checkpoint that was skipped."""
 
@@ -92,7 +92,7 @@ class PartStore:
             else f"checkpoint, part {self.number + 1} of {self.count},"
         )
 
-    def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> Written:
+    def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> WrittenPart:
         """Writes this part of a checkpoint. On OSError, nothing is left behind."""
         whole = max((version.round for version in self.whole()), default=0)
         part = Part(shard=self.number, shards=self.count, line=line, whole=whole)
@@ -100,7 +100,7 @@ class PartStore:
             self.storage, snapshot, origin, epoch=epoch, part=part, compression=self.compression
         )
 
-    def completes_checkpoint(self, written: Written) -> bool:
+    def completes_checkpoint(self, written: WrittenPart) -> bool:
         """Returns whether all other parts of the checkpoint exist too. Raises OSError.
 
         Among concurrent writers, at least the last one gets True.
@@ -110,12 +110,15 @@ class PartStore:
     def whole(self) -> list[parts.Version]:
         """Returns the whole checkpoints, newest first, without reading any manifest."""
         listed = [
-            [Known(name=name, round=round_of(name) or 0, created_s=0.0) for name in storage.names()]
+            [
+                PartInfo(name=name, round=round_of(name) or 0, created_s=0.0)
+                for name in storage.names()
+            ]
             for storage in self._storages
         ]
         return parts.versions(listed)
 
-    def retire(self, written: Written, keep: int) -> list[str]:
+    def retire(self, written: WrittenPart, keep: int) -> list[str]:
         """Deletes this process's parts that are older than the newest `keep` whole checkpoints.
 
         Returns their names. Equally old parts of departed islands and of earlier layouts are
@@ -182,10 +185,10 @@ class PartStore:
         *,
         job: str,
         newer_than: int,
-        begin: Begin,
+        begin: MakeTargets,
         on_damaged: Callable[[str, str], None],
         gatherer: Gatherer | None = None,
-    ) -> Restored | None:
+    ) -> RestoredPart | None:
         """Loads this part of the newest checkpoint that all processes can read, and sets `line`.
 
         All processes of the island must call this. They restore the same round, or all raise.
@@ -205,7 +208,7 @@ class PartStore:
             CheckpointError: The URL cannot be listed, or no checkpoint is whole.
         """
         gatherer = gatherer or LocalGatherer()
-        entries: dict[str, Entry] = {}
+        entries: dict[str, PartEntry] = {}
 
         def list_parts() -> dict[str, Any]:
             entries.update((entry.name, entry) for entry in self._survey(job))
@@ -232,7 +235,9 @@ class PartStore:
             failures = [(number, problem) for number, problem in enumerate(problems) if problem]
             if not failures:
                 assert entry.manifest is not None  # it was loaded
-                return Restored(name=entry.name, manifest=entry.manifest, damaged=tuple(damaged))
+                return RestoredPart(
+                    name=entry.name, manifest=entry.manifest, damaged=tuple(damaged)
+                )
             number, problem = failures[0]
             damaged.append((version.names[number], problem))
             if problems[self.number]:
@@ -248,7 +253,7 @@ class PartStore:
             "URL to begin anew"
         )
 
-    def _survey(self, job: str) -> list[Entry]:
+    def _survey(self, job: str) -> list[PartEntry]:
         self._require_count()
         entries = reading.listed(self.storage, lambda: reading.survey(self.storage))
         reading.require_job(self.storage, entries, job)
@@ -268,7 +273,7 @@ class PartStore:
                 f"with ATOLL_SHARD_GROUPS={other}"
             )
 
-    def _check_part_number(self, entry: Entry) -> Entry:
+    def _check_part_number(self, entry: PartEntry) -> PartEntry:
         """Returns the entry, marked as damaged if it was copied from another part's folder."""
         part = entry.manifest.part if entry.manifest is not None else None
         if entry.manifest is None or (part is None and self.count == 1):
@@ -276,9 +281,9 @@ class PartStore:
         if part is not None and (part.shard, part.shards) == (self.number, self.count):
             return entry
         whose = "of no shard" if part is None else f"of shard {part.shard} of {part.shards}"
-        return Entry(name=entry.name, manifest=None, problem=f"the manifest is {whose}")
+        return PartEntry(name=entry.name, manifest=None, problem=f"the manifest is {whose}")
 
-    def _try_load(self, entry: Entry, begin: Begin) -> str:
+    def _try_load(self, entry: PartEntry, begin: MakeTargets) -> str:
         """Loads a part. Returns "" on success, or else a description of the damage."""
         try:
             reading.load(self.storage, entry, begin)
@@ -287,7 +292,7 @@ class PartStore:
         return ""
 
 
-def problem_with(storage: Storage, written: Written) -> str | None:
+def problem_with(storage: Storage, written: WrittenPart) -> str | None:
     """Returns the reason why a part just written cannot be read back, or None if it can."""
     problem = reading.problem_of(
         storage, written.name, written.manifest, digests=storage.reads_are_cheap
@@ -308,7 +313,7 @@ def _processes(number: int) -> str:
     return "1 process" if number == 1 else f"{number} processes"
 
 
-def _listing_to_json(entries: list[Entry], held: int) -> dict[str, Any]:
+def _listing_to_json(entries: list[PartEntry], held: int) -> dict[str, Any]:
     stored = [entry.manifest.part for entry in entries if entry.manifest is not None]
     return {
         "token": secrets.token_hex(8),
@@ -325,12 +330,12 @@ def _listing_from_json(report: dict[str, Any]) -> parts.Listing:
         held=report["held"],
         whole=report["whole"],
         parts=tuple(
-            Known(name=name, round=round_of(name) or 0, created_s=created_s, sound=sound)
+            PartInfo(name=name, round=round_of(name) or 0, created_s=created_s, sound=sound)
             for name, created_s, sound in report["parts"]
         ),
     )
 
 
-def _line_of(entry: Entry) -> str | None:
+def _line_of(entry: PartEntry) -> str | None:
     part = None if entry.manifest is None else entry.manifest.part
     return None if part is None else part.line

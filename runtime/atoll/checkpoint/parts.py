@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import xxhash
 
-from atoll.checkpoint.rules import Known, round_of
+from atoll.checkpoint.rules import PartInfo, round_of
 
 _PART = re.compile(r"round-\d{10,19}-([0-9a-f]{16})[0-9a-f]{8}")
 
@@ -44,11 +44,11 @@ class Listing:
 
     held: int
     whole: int
-    parts: tuple[Known, ...]
+    parts: tuple[PartInfo, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Choice:
+class RestoreChoice:
     """The checkpoints to try, in order. If there are none, the processes keep their state.
 
     With `may_keep` they also keep it if all checkpoints are damaged. A non-empty `problem` explains
@@ -77,7 +77,7 @@ def stamp_of(name: str) -> str:
     return match[1] if match else ""
 
 
-def versions(parts: Sequence[Iterable[Known]]) -> list[Version]:
+def versions(parts: Sequence[Iterable[PartInfo]]) -> list[Version]:
     """Returns the whole checkpoints, newest first. `parts` is indexed by part number."""
     return [
         _version(key, by_number)
@@ -86,7 +86,7 @@ def versions(parts: Sequence[Iterable[Known]]) -> list[Version]:
     ]
 
 
-def torn(parts: Sequence[Iterable[Known]]) -> list[tuple[int, list[int]]]:
+def torn(parts: Sequence[Iterable[PartInfo]]) -> list[tuple[int, list[int]]]:
     """Returns (round, missing part numbers) for each incomplete checkpoint, newest first."""
     return [
         (round_, [shard for shard in range(len(parts)) if shard not in by_number])
@@ -95,24 +95,26 @@ def torn(parts: Sequence[Iterable[Known]]) -> list[tuple[int, list[int]]]:
     ]
 
 
-def choose(listings: Sequence[Listing]) -> Choice:
+def choose(listings: Sequence[Listing]) -> RestoreChoice:
     """Chooses the checkpoints from which an island may start, given each process's listing."""
     parts = [listing.parts for listing in listings]
     held = [listing.held for listing in listings]
     whole = versions(parts)
     if len(set(held)) > 1:  # The state holders were lost before all processes had fetched.
         if whole:
-            return Choice(versions=tuple(whole))
+            return RestoreChoice(versions=tuple(whole))
         rounds = ", ".join(map(str, held))
-        return Choice(problem=f"the shards hold different rounds ({rounds}), and none is saved")
+        return RestoreChoice(
+            problem=f"the shards hold different rounds ({rounds}), and none is saved"
+        )
     newer = tuple(version for version in whole if version.round > held[0])
     if newer or whole or held[0]:
-        return Choice(versions=newer, may_keep=held[0] > 0)
+        return RestoreChoice(versions=newer, may_keep=held[0] > 0)
     missing = torn(parts)
     if not missing or not any(listing.whole for listing in listings):
-        return Choice()  # The job ended before its first checkpoint was whole.
+        return RestoreChoice()  # The job ended before its first checkpoint was whole.
     round_, absent = missing[0]
-    return Choice(
+    return RestoreChoice(
         problem=f"of none of {len(missing)} checkpoints the parts of all shards are there (of the "
         f"newest, round {round_}, {_shards_have(absent)} none)"
     )
@@ -187,18 +189,18 @@ def stride(every: int, missed: int) -> int:
     return every << missed.bit_length()
 
 
-def _known(name: str) -> Known:
-    return Known(name=name, round=round_of(name) or 0, created_s=0.0)
+def _known(name: str) -> PartInfo:
+    return PartInfo(name=name, round=round_of(name) or 0, created_s=0.0)
 
 
 _Key = tuple[int, str]
 """(round, stamp). A single-part checkpoint uses its name in place of the stamp."""
 
 
-def _group_parts(parts: Sequence[Iterable[Known]]) -> dict[_Key, dict[int, Known]]:
+def _group_parts(parts: Sequence[Iterable[PartInfo]]) -> dict[_Key, dict[int, PartInfo]]:
     """Groups parts by checkpoint and number. If a part was written twice, the later readable one
     wins. A single part is a checkpoint by itself."""
-    groups: dict[_Key, dict[int, Known]] = {}
+    groups: dict[_Key, dict[int, PartInfo]] = {}
     for number, own in enumerate(parts):
         for part in sorted(own, key=lambda part: (part.sound, part.created_s, part.name)):
             stamp = part.name if len(parts) == 1 else stamp_of(part.name)
@@ -208,18 +210,18 @@ def _group_parts(parts: Sequence[Iterable[Known]]) -> dict[_Key, dict[int, Known
 
 
 def _newest_first(
-    groups: dict[_Key, dict[int, Known]],
-) -> list[tuple[_Key, dict[int, Known]]]:
+    groups: dict[_Key, dict[int, PartInfo]],
+) -> list[tuple[_Key, dict[int, PartInfo]]]:
     """Sorts by round, then by time of writing."""
 
-    def age(item: tuple[_Key, dict[int, Known]]) -> tuple[int, float, str]:
+    def age(item: tuple[_Key, dict[int, PartInfo]]) -> tuple[int, float, str]:
         (round_, stamp), by_number = item
         return round_, max(part.created_s for part in by_number.values()), stamp
 
     return sorted(groups.items(), key=age, reverse=True)
 
 
-def _version(key: _Key, by_number: dict[int, Known]) -> Version:
+def _version(key: _Key, by_number: dict[int, PartInfo]) -> Version:
     round_, stamp = key
     names = tuple(by_number[number].name for number in sorted(by_number))
     return Version(round=round_, stamp=stamp, names=names)

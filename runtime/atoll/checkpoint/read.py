@@ -10,7 +10,7 @@ from atoll.checkpoint import manifest as manifests
 from atoll.checkpoint import rules
 from atoll.checkpoint.compression import SUFFIX, decompress
 from atoll.checkpoint.manifest import FileEntry, Manifest
-from atoll.checkpoint.rules import Known
+from atoll.checkpoint.rules import PartInfo
 from atoll.checkpoint.tensor_files import tensors_in
 from atoll.errors import CheckpointError, ConfigError
 
@@ -30,7 +30,7 @@ class Damaged(Exception):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class PartEntry:
     """A stored part, with either its manifest or the reason why that cannot be read."""
 
     name: str
@@ -44,14 +44,14 @@ class Entry:
         return rules.round_of(self.name) or 0
 
     @property
-    def known(self) -> Known:
+    def known(self) -> PartInfo:
         """The facts by which `atoll.checkpoint.rules` orders parts."""
         created_s = 0.0 if self.manifest is None else self.manifest.created_s
         sound = self.manifest is not None
-        return Known(name=self.name, round=self.round, created_s=created_s, sound=sound)
+        return PartInfo(name=self.name, round=self.round, created_s=created_s, sound=sound)
 
 
-def survey(storage: Storage) -> list[Entry]:
+def survey(storage: Storage) -> list[PartEntry]:
     """Lists the parts, newest first. Raises OSError when the storage cannot be listed."""
     entries = []
     for name in storage.names():
@@ -63,7 +63,7 @@ def survey(storage: Storage) -> list[Entry]:
     return [by_name[one.name] for one in rules.newest_first(entry.known for entry in entries)]
 
 
-def entry_of(storage: Storage, name: str) -> Entry:
+def entry_of(storage: Storage, name: str) -> PartEntry:
     """Reads a part's manifest. Errors are returned in the entry, not raised."""
     try:
         nbytes = storage.size(name, manifests.FILE)
@@ -73,10 +73,10 @@ def entry_of(storage: Storage, name: str) -> Entry:
         if rules.round_of(name) != manifest.round:
             raise ValueError(f"the manifest is of round {manifest.round}")
     except FileNotFoundError:
-        return Entry(name=name, manifest=None, problem="it has no manifest")
+        return PartEntry(name=name, manifest=None, problem="it has no manifest")
     except (OSError, ValueError) as error:
-        return Entry(name=name, manifest=None, problem=str(error))
-    return Entry(name=name, manifest=manifest)
+        return PartEntry(name=name, manifest=None, problem=str(error))
+    return PartEntry(name=name, manifest=manifest)
 
 
 def problem_of(
@@ -99,7 +99,7 @@ def problem_of(
     return None
 
 
-def require_job(storage: Storage, entries: list[Entry], job: str) -> None:
+def require_job(storage: Storage, entries: list[PartEntry], job: str) -> None:
     """Raises ConfigError if any entry belongs to another job."""
     other_jobs = {entry.manifest.job for entry in entries if entry.manifest is not None} - {job}
     if other_jobs:
@@ -120,7 +120,9 @@ def listed(storage: Storage, listing: Callable[[], T]) -> T:
         ) from error
 
 
-def load(storage: Storage, entry: Entry, begin: Callable[[dict[str, Any]], Targets]) -> Manifest:
+def load(
+    storage: Storage, entry: PartEntry, begin: Callable[[dict[str, Any]], Targets]
+) -> Manifest:
     """Loads all of a part's tensors into the targets that `begin` returns. Raises Damaged."""
     if entry.manifest is None:
         raise Damaged(entry.problem)
@@ -132,7 +134,7 @@ def load(storage: Storage, entry: Entry, begin: Callable[[dict[str, Any]], Targe
     return entry.manifest
 
 
-def load_some(storage: Storage, entry: Entry, targets: Targets) -> set[tuple[str, str]]:
+def load_some(storage: Storage, entry: PartEntry, targets: Targets) -> set[tuple[str, str]]:
     """Loads only the tensors named in `targets`, and returns (group, name) of each one found.
 
     Raises CheckpointError if the part is damaged or a shape or dtype differs.

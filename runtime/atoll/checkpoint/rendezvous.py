@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _POLL_INTERVAL_S = 0.02
 
-Ended = Callable[[], errors.AtollError | None]
+GetSessionError = Callable[[], errors.AtollError | None]
 """Returns the error that has ended the session, if any."""
 
 
@@ -34,7 +34,7 @@ class Rendezvous:
         shards: int,
         *,
         timeout_s: float,
-        ended: Ended,
+        ended: GetSessionError,
         processes: int | None = None,
     ) -> None:
         """`timeout_s` limits the wait for the other processes in each gather."""

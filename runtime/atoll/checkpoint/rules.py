@@ -19,7 +19,7 @@ _FILE = re.compile(r"[a-z][a-z0-9_]{0,63}-\d{5,9}\.safetensors(\.atz)?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Known:
+class PartInfo:
     """The facts about a stored part that ordering and pruning need.
 
     `created_s` is the writer's Unix time. `sound` is whether the manifest can be read.
@@ -57,12 +57,12 @@ def is_due(round_: int, every: int) -> bool:
     return round_ > 0 and round_ % every == 0
 
 
-def newest_first(known: Iterable[Known]) -> list[Known]:
+def newest_first(known: Iterable[PartInfo]) -> list[PartInfo]:
     """Sorts by round, then by time of writing, because a restart may write a round again."""
     return sorted(known, key=lambda part: (part.round, part.created_s, part.name), reverse=True)
 
 
-def divided(sizes: Mapping[str, int]) -> list[list[str]]:
+def pack_into_files(sizes: Mapping[str, int]) -> list[list[str]]:
     """Packs tensors, given their sizes in bytes, into files in order. Returns each file's names."""
     files: list[list[str]] = []
     free_bytes = 0

@@ -56,7 +56,7 @@ class Origin:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Written:
+class WrittenPart:
     """A part that has been written."""
 
     name: str
@@ -72,7 +72,7 @@ def write(
     epoch: int,
     part: Part,
     compression: CompressionPolicy | None = None,
-) -> Written:
+) -> WrittenPart:
     """Writes a part and returns once it is durable. On OSError, nothing is left behind.
 
     `epoch` is the view in which the round committed. `compression` is this storage's policy;
@@ -101,7 +101,7 @@ def write(
     except BaseException:
         draft.abandon()
         raise
-    return Written(name=name, manifest=manifest, seconds=time.monotonic() - start_s)
+    return WrittenPart(name=name, manifest=manifest, seconds=time.monotonic() - start_s)
 
 
 def _write_files(
@@ -109,7 +109,7 @@ def _write_files(
 ) -> Iterator[FileEntry]:
     for group, tensors in snapshot.groups.items():
         sizes = {name: tensor.nbytes for name, tensor in tensors.items()}
-        for number, names in enumerate(rules.divided(sizes)):
+        for number, names in enumerate(rules.pack_into_files(sizes)):
             chosen = {name: tensors[name] for name in names}
             yield _write_file(draft, rules.file_of(group, number), group, chosen, compression)
 

@@ -52,7 +52,7 @@ class Piece:
     """Keeps the contributions' memory alive, if the caller supplied it."""
 
     @property
-    def alone(self) -> bool:
+    def is_sole_member(self) -> bool:
         """Whether the view has no other member.
 
         The result is then the caller's unrounded fp32 sum, because an all-reduce rounds only data

@@ -36,16 +36,16 @@ from atoll.membership.peer_events import (
     Carry,
     Dial,
     Drop,
-    Ended,
     EngineStarted,
     Expect,
     FenceEngine,
     InstallEngine,
     PeerAction,
+    PeerEnded,
     PeerEvent,
     Probe,
     Reconnect,
-    Say,
+    SendMessage,
     StartEngine,
     Tick,
 )
@@ -168,7 +168,7 @@ class ControlClient:
 
     def _diagnose_timeout(self) -> errors.CannotJoin:
         """Returns the most specific explanation of why joining timed out."""
-        from atoll.trust.why import refusal
+        from atoll.trust.refusals import explain_refusal
 
         job, limit_s = self._job, self._connect_timeout_s
         if self._machine.turned_away:
@@ -177,7 +177,7 @@ class ControlClient:
                 f"({self._machine.turned_away}); look at what they log: does their store answer?"
             )
         for address in parse_addresses(self._coordinator):
-            why = refusal(address, self._identity, now=datetime.now(UTC))
+            why = explain_refusal(address, self._identity, now=datetime.now(UTC))
             if why is not None:
                 return errors.CannotJoin(
                     f"the coordinator of job '{job}' at {address} does not let this island in: "
@@ -311,15 +311,15 @@ class ControlClient:
 
     def _act(self, action: PeerAction) -> None:
         match action:
-            case Say(message=Heartbeat()):
+            case SendMessage(message=Heartbeat()):
                 self._stream.say(Heartbeat(steps=self._steps()))
-            case Say(message=message):
+            case SendMessage(message=message):
                 self._stream.say(message)
             case Reconnect(at_s=at_s, coordinator=coordinator):
                 self._stream.reopen(at_s, coordinator)
             case StartEngine(secret=secret):
                 self._start_engine(secret)
-            case Ended():
+            case PeerEnded():
                 self._end()
             case Expect() | Dial() | Carry() | Drop() | FenceEngine() | InstallEngine() | Probe():
                 self._command(action)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from atoll.control import fields
 from atoll.pb import control_pb2 as pb
-from atoll.watching.facts import Supervised
+from atoll.watching.facts import SupervisedIsland
 from atoll.watching.health import Health
 from atoll.watching.verdict import Finding, Level, Stage, Verdict
 
@@ -81,7 +81,7 @@ def verdict_from_pb(value: pb.Verdict) -> Verdict | None:
     )
 
 
-def supervised_to_pb(one: Supervised) -> pb.SupervisedIsland:
+def supervised_to_pb(one: SupervisedIsland) -> pb.SupervisedIsland:
     """Encodes a launcher's report on an island."""
     return pb.SupervisedIsland(
         island=one.name,
@@ -94,11 +94,11 @@ def supervised_to_pb(one: Supervised) -> pb.SupervisedIsland:
     )
 
 
-def supervised_from_pb(value: pb.SupervisedIsland) -> Supervised:
+def supervised_from_pb(value: pb.SupervisedIsland) -> SupervisedIsland:
     """Decodes and validates a launcher's report on an island."""
     fields.require(value.state in STATES, f"unknown state {value.state!r}")
     fields.require(len(value.tail) <= MAX_TAIL_LINES, f"more than {MAX_TAIL_LINES} lines")
-    return Supervised(
+    return SupervisedIsland(
         name=fields.name(value.island, "an island"),
         state=value.state,
         restarts=value.restarts,

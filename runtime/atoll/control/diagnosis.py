@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from atoll.control.term import Term
     from atoll.control.trust_calls import AccessControl
 
-MOST_ECHO_BYTES = 1 << 20
+MAX_ECHO_BYTES = 1 << 20
 ECHO_BYTES_PER_S = 256 << 20
 """All callers together may use a quarter of what the loop can carry."""
 MAX_PORTS = 4
@@ -73,7 +73,7 @@ class Diagnosis:
 
         await self._trust.require(context, *Role)
         total_bytes = len(request.payload) + request.reply_bytes
-        if max(len(request.payload), request.reply_bytes) > MOST_ECHO_BYTES:
+        if max(len(request.payload), request.reply_bytes) > MAX_ECHO_BYTES:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "that is too much for one echo")
         now_s = time.monotonic()
         self._free_at_s = max(now_s, self._free_at_s) + total_bytes / ECHO_BYTES_PER_S

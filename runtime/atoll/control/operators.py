@@ -29,7 +29,7 @@ from atoll.trust.names import Role
 if TYPE_CHECKING:
     from atoll.control.term import Term
     from atoll.control.trust_calls import AccessControl
-    from atoll.watching.facts import Supervised
+    from atoll.watching.facts import SupervisedIsland
     from atoll.watching.health import Health
 
 _GONE = "{} was gone already; nobody waits for it any more, and it is not started again"
@@ -183,7 +183,7 @@ class Operators:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._launchers.discard(launcher)
-            self._health.deserted(launcher.islands)
+            self._health.launcher_lost(launcher.islands)
             self._publish_troubles()
             for log_read in self._log_reads.values():
                 _enqueue_part(log_read, launcher, pb.LogPart(end=True))
@@ -225,7 +225,7 @@ class Operators:
 
     def _publish_troubles(self) -> None:
         texts = [text for launcher in self._launchers for text in launcher.troubles]
-        self._health.trouble(texts, time.time())
+        self._health.set_troubles(texts, time.time())
 
     async def _logs(self, request: pb.LogsRequest, context: Any) -> AsyncIterator[pb.LogLines]:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
@@ -268,7 +268,7 @@ class Operators:
                 launcher.commands.put_nowait(ended)
 
 
-def _saved_tail(island: Supervised, lines: int) -> pb.LogLines:
+def _saved_tail(island: SupervisedIsland, lines: int) -> pb.LogLines:
     """Returns the log tail that an island's launcher sent when the island ended."""
     where = f"(its launcher has ended; the whole log is {island.log})"
     return pb.LogLines(label=island.name, lines=[*island.tail[-max(1, lines) :], where])

@@ -19,7 +19,6 @@ from typing import Any, assert_never
 import grpc
 
 from atoll.config import parse_address
-from atoll.control.attached import PeerStream, parse, write
 from atoll.control.channel import SERVER_OPTIONS, SERVICE, unary_handler, wait_for_call_tasks
 from atoll.control.convert import coordinator_message_to_pb
 from atoll.control.convert_health import add_health
@@ -28,8 +27,9 @@ from atoll.control.coordinator_metrics import CoordinatorMetrics
 from atoll.control.diagnosis import Diagnosis
 from atoll.control.differences import Encoder
 from atoll.control.fields import MalformedMessage
-from atoll.control.leading import LeaderLoop
+from atoll.control.leader_loop import LeaderLoop
 from atoll.control.operators import Operators
+from atoll.control.peer_stream import PeerStream, parse, write
 from atoll.control.server_options import ServerOptions
 from atoll.control.term import ServerAction, Term
 from atoll.control.trust_calls import AccessControl
@@ -264,7 +264,7 @@ class CoordinatorServer:
             case Publish(event=job_event):
                 logger.info("%s", job_event.message)
                 self.metrics.observe_event(job_event)
-                self._overview.tell(job_event, job_event.at_s + self._unix_minus_machine_s)
+                self._overview.record_event(job_event, job_event.at_s + self._unix_minus_machine_s)
                 self._status_stale = True
                 self._wake_watchers()
             case _:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from atoll.membership.events import CoordinatorOptions
 from atoll.store import Store
 from atoll.store.memory import MemoryStore
+from atoll.trust.authority_record import AuthorityRecord
 from atoll.trust.identity import Identity
-from atoll.trust.remembered import Remembered
 
 if TYPE_CHECKING:
     from atoll.trust.authority import Authority
@@ -33,7 +33,7 @@ class ServerOptions:
     """Enables TLS. Callers then need a certificate of the job."""
     authority: Authority | None = None
     """Lets joiners exchange tokens for certificates."""
-    remembered: Remembered | None = None
+    remembered: AuthorityRecord | None = None
     """The authority's record of revocations and used tokens. If None, only the store keeps them."""
 
 

@@ -21,9 +21,9 @@ from atoll.control.gate import Caller, Gate
 from atoll.errors import ConfigError
 from atoll.membership.events import Redeem, Revoke
 from atoll.pb import control_pb2 as pb
+from atoll.trust.authority_record import AuthorityRecord
 from atoll.trust.enrollment import Enrollment, EnrollmentRefused, admit, certify, refuse_void
 from atoll.trust.names import Role, holder_of, may_speak_for, speaks_for
-from atoll.trust.remembered import Remembered
 from atoll.trust.signing import CLOCK_SKEW
 from atoll.watching.job_rules import COORDINATOR
 
@@ -45,7 +45,7 @@ class AccessControl:
         job: str,
         identity: Identity | None,
         authority: Authority | None,
-        remembered: Remembered | None,
+        remembered: AuthorityRecord | None,
         term: Callable[[], Term | None],
         leading: Callable[[Any], Awaitable[Term]],
         on_refused: Callable[[str], None],
@@ -56,7 +56,7 @@ class AccessControl:
         """
         self._job = job
         self._authority = authority
-        self._remembered = remembered or Remembered(None)
+        self._remembered = remembered or AuthorityRecord(None)
         self._term = term
         self._leading = leading
         self._on_refused = on_refused

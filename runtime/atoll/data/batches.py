@@ -19,8 +19,8 @@ from atoll.data import ledger as ledgers
 from atoll.data.agreement import AgreedShare, Gather, agree_on_share, local_gather
 from atoll.data.loading import Loader
 from atoll.data.order import order_of, permuted
-from atoll.data.parts import WHOLE, DataRank
 from atoll.data.plan import Plan, part
+from atoll.data.ranks import WHOLE, DataRank
 from atoll.data.sampling import Pass, next_positions, sample_lists
 from atoll.data.tokens import TokenCounter, tokens_of
 from atoll.membership.peer_ids import relative_size

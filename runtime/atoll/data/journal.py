@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.data.ledger import Span, count, union
-from atoll.data.shard_audit import audit_source
-from atoll.data.shard_items import Piece, piece_from_json, piece_to_json
+from atoll.data.shards.audit import audit_source
+from atoll.data.shards.items import ShardPiece, piece_from_json, piece_to_json
 
 logger = logging.getLogger(__name__)
 
@@ -39,14 +39,14 @@ class Entry:
     digest: str
     used: dict[str, tuple[Span, ...]]
     shard: int = 0
-    read: dict[str, tuple[tuple[Piece, ...], ...]] = field(default_factory=dict)
+    read: dict[str, tuple[tuple[ShardPiece, ...], ...]] = field(default_factory=dict)
     """For streams: maps each contributor to the pieces it read, by source."""
 
     @property
     def spans(self) -> list[Span]:
         return [span for spans in self.used.values() for span in spans]
 
-    def pieces(self, source: int = 0) -> list[Piece]:
+    def pieces(self, source: int = 0) -> list[ShardPiece]:
         """Returns the pieces that all contributors read from one source of a stream."""
         return [p for by in self.read.values() if source < len(by) for p in by[source]]
 
@@ -172,10 +172,10 @@ def read(*folders: Path) -> dict[str, list[Entry]]:
                     entries.append(record)
             island = path.stem.removeprefix("ledger-")
             journals[island if number == 0 else f"{island} ({number})"] = entries
-    return {island: standing(entries, restarts) for island, entries in journals.items()}
+    return {island: drop_void_entries(entries, restarts) for island, entries in journals.items()}
 
 
-def standing(entries: Iterable[Entry], restarts: Sequence[Restart]) -> list[Entry]:
+def drop_void_entries(entries: Iterable[Entry], restarts: Sequence[Restart]) -> list[Entry]:
     """Returns the entries that no later restart has made void.
 
     This compares timestamps, so the clock skew between islands must be shorter than a restart.

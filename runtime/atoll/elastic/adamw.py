@@ -102,10 +102,10 @@ def apply(settings: AdamW, p: Tensor, m: Tensor, v: Tensor, g: Tensor, *, step: 
 def apply_fused(settings: AdamW, p: Tensor, m: Tensor, v: Tensor, g: Tensor, *, step: int) -> None:
     """Computes the same update as `apply` in one Triton kernel."""
     from atoll.accelerator.kernels.adamw import update
-    from atoll.accelerator.launches import programs_for, start
+    from atoll.accelerator.launches import launch, programs_for
 
     programs, factors = programs_for(p.numel(), _DEVICE_BLOCK), _factors(settings, step, p.device)
-    start(update, programs, p.device, p, m, v, g, factors, p.numel(), block=_DEVICE_BLOCK)
+    launch(update, programs, p.device, p, m, v, g, factors, p.numel(), block=_DEVICE_BLOCK)
 
 
 @lru_cache(maxsize=4)

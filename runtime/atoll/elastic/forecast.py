@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from atoll.elastic.identity import RunSpec, Worker
 from atoll.elastic.layout import Layout, Stage
 from atoll.elastic.planner import Costs
-from atoll.elastic.schedule import Order, Schedule, Stretch, next_pass, order
+from atoll.elastic.schedule import Order, PendingPasses, Schedule, next_pass, order
 from atoll.elastic.tree import cover
 
 _TIME_SHARE = {"forward": 1 / 3, "backward": 2 / 3}
@@ -100,7 +100,7 @@ def _received_elements(layout: Layout, spec: RunSpec) -> Counter[Worker]:
 
 @dataclass(slots=True, kw_only=True)
 class _SimulatedStage:
-    """A mutable `Stretch`, which the simulation updates."""
+    """A mutable `PendingPasses`, which the simulation updates."""
 
     forwards: set[int]
     backwards: set[int]
@@ -108,8 +108,8 @@ class _SimulatedStage:
     gradients: set[int]
     tapes: set[int] = field(default_factory=set)
 
-    def pending(self) -> Stretch:
-        return Stretch(
+    def pending(self) -> PendingPasses:
+        return PendingPasses(
             forwards=self.forwards,
             backwards=self.backwards,
             inputs=self.inputs,

@@ -28,16 +28,16 @@ from atoll.checkpoint.write import Origin
 from atoll.elastic import device as devices
 from atoll.elastic import forecast
 from atoll.elastic.adamw import AdamW
-from atoll.elastic.durable import WorkerCheckpoints
+from atoll.elastic.checkpoints import WorkerCheckpoints
+from atoll.elastic.driver import SessionDriver
 from atoll.elastic.fingerprint import fingerprint
-from atoll.elastic.links import SessionDriver
 from atoll.elastic.member import Member
 from atoll.elastic.outer import InterIslandMethod
 from atoll.elastic.planner import BelowMemoryFloor
 from atoll.elastic.profile import measure
-from atoll.elastic.schedule import checked
-from atoll.elastic.spans import Notice, StepTimer
+from atoll.elastic.schedule import parse_schedule
 from atoll.elastic.split import split_layers
+from atoll.elastic.step_timer import Notice, StepTimer
 from atoll.elastic.task import Batch, Loss, Task
 from atoll.errors import MisuseError
 
@@ -134,7 +134,7 @@ class ElasticIsland:
         else:
             layers = split_layers(given, inputs, device=device)
         _check_stages(pipeline, chunks, len(layers))
-        self._schedule = checked(schedule)
+        self._schedule = parse_schedule(schedule)
         task = Task(
             seed=seed,
             micro_batches=micro_batches,

@@ -18,8 +18,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll.elastic import routes
+from atoll.elastic.checkpoints import WorkerCheckpoints, copy_initial_state, resume
 from atoll.elastic.device import HOST
-from atoll.elastic.durable import WorkerCheckpoints, copy_initial_state, resume
 from atoll.elastic.exchange import (
     Allocator,
     allocate_states,
@@ -36,7 +36,14 @@ from atoll.elastic.live_migration import LiveMigration
 from atoll.elastic.outer_round import OuterRound
 from atoll.elastic.placement import Move, holders, moves
 from atoll.elastic.planner import BelowMemoryFloor, Costs
-from atoll.elastic.recovery import Agreed, Recovery, Report, current_holders, fresh, recovery
+from atoll.elastic.recovery import (
+    Recovery,
+    StepResult,
+    WorkerReport,
+    current_holders,
+    full_step,
+    recovery,
+)
 from atoll.elastic.requests import (
     Gather,
     Interrupted,
@@ -50,7 +57,7 @@ from atoll.elastic.requests import (
     load_report,
 )
 from atoll.elastic.routes import ExtraTargets, Route
-from atoll.elastic.schedule import checked
+from atoll.elastic.schedule import parse_schedule
 from atoll.elastic.stage_worker import Shard, StageWorker
 from atoll.elastic.step import StepCommitter, compute
 from atoll.elastic.task import Task
@@ -100,7 +107,7 @@ class Member:
         self._spec = self.worker.spec
         self._pipeline, self._chunks = pipeline, chunks
         self._arithmetic = arithmetic
-        self._schedule = checked(schedule)
+        self._schedule = parse_schedule(schedule)
         self.costs = costs or even_costs(self._spec)
         """The costs that all workers plan with: the oldest worker's, with the smallest memory."""
         self._memory_bytes = self.costs.memory_bytes
@@ -116,7 +123,7 @@ class Member:
         self._outer = None
         if task.outer is not None:
             self._outer = OuterRound(task.outer, self.worker, durable)
-        self._todo = fresh(self._spec, pipeline * chunks)
+        self._todo = full_step(self._spec, pipeline * chunks)
         self._admitted: tuple[Worker, ...] = ()
         """The members that are compatible with the run and may enter the layout."""
         self._needs_recovery = True
@@ -205,12 +212,12 @@ class Member:
         if migration.layout is not None:
             yield from self._change_layout(migration.layout, received, migration.targets)
             self._gate_failures = 0
-            self._todo = fresh(self._spec, len(migration.layout.stages))
+            self._todo = full_step(self._spec, len(migration.layout.stages))
         yield from self._send_parameters(
             routes.to_stage(self._current_layout(), self._spec, step=self.worker.step)
         )
 
-    def _run_until_commit(self, extra_targets: ExtraTargets) -> Program[Agreed]:
+    def _run_until_commit(self, extra_targets: ExtraTargets) -> Program[StepResult]:
         layout = self._current_layout()
         if self.name in layout.workers:
             yield from compute(self.worker, layout, self._todo, self._schedule)
@@ -244,12 +251,12 @@ class Member:
 
     # ---- one step --------------------------------------------------------------------------------
 
-    def _apply(self, agreed: Agreed, received: Mapping[VShard, Shard]) -> None:
+    def _apply(self, agreed: StepResult, received: Mapping[VShard, Shard]) -> None:
         self.worker.commit(agreed)
         self.worker.apply(received)
         self._pending_loss = agreed.loss
         self._leavers = self._committer.leavers
-        self._todo = fresh(self._spec, len(self._current_layout().stages))
+        self._todo = full_step(self._spec, len(self._current_layout().stages))
 
     def _send_parameters(self, todo: Sequence[Route]) -> Program[None]:
         """Sends updated parameters, in the dtype of the passes, to the workers that use them."""
@@ -329,7 +336,7 @@ class Member:
         yield from self._send_missing_parameters(plan.layout, reports)
         self._needs_recovery = False
 
-    def _require_memory(self, layout: Layout, reports: Sequence[Report]) -> None:
+    def _require_memory(self, layout: Layout, reports: Sequence[WorkerReport]) -> None:
         """Raises BelowMemoryFloor on all survivors, before any state moves, if they do not fit."""
         try:
             require_fit(layout, self._spec, self.costs, self._schedule)
@@ -361,7 +368,7 @@ class Member:
             yield from copy_initial_state(self.worker, layout)
         yield from self._pass_gate(layout, {}, None)
         self.layout = layout
-        self._todo = fresh(self._spec, len(layout.stages))
+        self._todo = full_step(self._spec, len(layout.stages))
         yield from self._send_parameters(routes.to_stage(layout, self._spec, step=self.worker.step))
         self._needs_recovery = False
 
@@ -380,7 +387,9 @@ class Member:
         if agreed is not None:
             self._pending_loss = agreed.loss
 
-    def _send_missing_parameters(self, layout: Layout, reports: Sequence[Report]) -> Program[None]:
+    def _send_missing_parameters(
+        self, layout: Layout, reports: Sequence[WorkerReport]
+    ) -> Program[None]:
         """Sends parameters to the workers that lack them according to the reports."""
         versions = routes.versions_in(layout, reports, self._spec)
         step = self.worker.step

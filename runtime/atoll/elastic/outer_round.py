@@ -61,7 +61,7 @@ from atoll.errors import DeadlineExceeded, MismatchError
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from atoll.elastic.durable import WorkerCheckpoints
+    from atoll.elastic.checkpoints import WorkerCheckpoints
 
 logger = logging.getLogger(__name__)
 

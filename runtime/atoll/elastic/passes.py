@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from atoll.elastic.recovery import Computed
+from atoll.elastic.recovery import StageProgress
 from atoll.elastic.task import Layer, Tape, Task, loss_and_gradient
 from atoll.elastic.tree import Merger
 from atoll.errors import MisuseError
@@ -57,9 +57,9 @@ class Passes:
         """Returns a tensor like the stage's output."""
         return self._border(self._last)
 
-    def computed(self) -> Computed:
+    def computed(self) -> StageProgress:
         """Summarizes the results so far, for a recovery."""
-        return Computed(
+        return StageProgress(
             first=self._first,
             last=self._last,
             nodes=frozenset(self._sums[self._first].nodes()),

@@ -19,7 +19,7 @@ from atoll.errors import StateUnavailable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Agreed:
+class StepResult:
     """The clip factor and the step's loss, which all workers know before PREPARE."""
 
     factor: float
@@ -27,7 +27,7 @@ class Agreed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Computed:
+class StageProgress:
     """One worker's results of a step in its stage of the layers [first, last).
 
     Attributes:
@@ -46,15 +46,15 @@ class Computed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class WorkerReport:
     """The state that one worker holds. `step` is the number of steps that it has applied."""
 
     worker: Worker
     step: int
     committed: bool
     """Whether it has seen COMMIT of `step`."""
-    agreed: Agreed | None
-    computed: tuple[Computed, ...]
+    agreed: StepResult | None
+    computed: tuple[StageProgress, ...]
     """Its results in each of its stages."""
     owned: Mapping[VShard, int]
     """The version of each owned vshard: the number of updates applied to it."""
@@ -80,13 +80,13 @@ class Redo:
     leaf: frozenset[int]
 
 
-def fresh(spec: RunSpec, stages: int) -> tuple[Redo, ...]:
+def full_step(spec: RunSpec, stages: int) -> tuple[Redo, ...]:
     """Returns the work of a whole step, by stage."""
     everything = frozenset(range(spec.micro_batches))
     return (Redo(forward=everything, backward=everything, leaf=everything),) * stages
 
 
-def held(computed: Iterable[Computed], spec: RunSpec) -> frozenset[int]:
+def held(computed: Iterable[StageProgress], spec: RunSpec) -> frozenset[int]:
     """Returns the micro-batches whose gradients the workers of one stage hold."""
     return frozenset(
         micro_batch
@@ -96,7 +96,7 @@ def held(computed: Iterable[Computed], spec: RunSpec) -> frozenset[int]:
     )
 
 
-def redo(reports: Sequence[Report], layout: Layout, spec: RunSpec) -> tuple[Redo, ...]:
+def redo(reports: Sequence[WorkerReport], layout: Layout, spec: RunSpec) -> tuple[Redo, ...]:
     """Returns, for each stage of the survivors' `layout`, the least work that finishes the step.
 
     Tensors that cross a stage boundary are kept until COMMIT, so neighbours can resend them. Only
@@ -142,7 +142,7 @@ def _union(sets: Iterable[frozenset[int]]) -> frozenset[int]:
     return frozenset[int]().union(*sets)
 
 
-def rolls_forward(reports: Sequence[Report], spec: RunSpec) -> bool:
+def rolls_forward(reports: Sequence[WorkerReport], spec: RunSpec) -> bool:
     """Returns whether the survivors can apply the interrupted step without computing more.
 
     They can if one of them has applied it. They cannot while a copy of some vshard lacks the
@@ -159,13 +159,13 @@ def rolls_forward(reports: Sequence[Report], spec: RunSpec) -> bool:
     return all(len(distinct) == 1 and None not in distinct for distinct in by_shard)
 
 
-def next_step(reports: Sequence[Report], spec: RunSpec) -> int:
+def next_step(reports: Sequence[WorkerReport], spec: RunSpec) -> int:
     """Returns the step that the survivors work on after any roll forward."""
     steps = {report.step for report in reports}
     return max(steps) + (len(steps) == 1 and rolls_forward(reports, spec))
 
 
-def current_holders(reports: Sequence[Report], spec: RunSpec) -> dict[VShard, list[Worker]]:
+def current_holders(reports: Sequence[WorkerReport], spec: RunSpec) -> dict[VShard, list[Worker]]:
     """Returns the workers that have each vshard's next state, or the gradient that leads to it."""
     step = next_step(reports, spec)
     holders: dict[VShard, list[Worker]] = {shard: [] for shard in spec.shards()}
@@ -180,7 +180,7 @@ def current_holders(reports: Sequence[Report], spec: RunSpec) -> dict[VShard, li
 class Recovery:
     """The survivors' plan: roll forward, move state, adopt the layout, and resume computing."""
 
-    agreed: Agreed | None
+    agreed: StepResult | None
     """The clip factor and loss of the step that lagging workers must apply, if any."""
     step: int
     """The step that all work on afterwards."""
@@ -190,7 +190,7 @@ class Recovery:
     """The remaining work of each stage."""
 
 
-def recovery(layout: Layout, reports: Sequence[Report], spec: RunSpec) -> Recovery:
+def recovery(layout: Layout, reports: Sequence[WorkerReport], spec: RunSpec) -> Recovery:
     """Returns the recovery plan. All workers compute the same one from the same reports.
 
     Raises StateUnavailable if a vshard has lost both its owner and its backup.
@@ -216,6 +216,6 @@ def recovery(layout: Layout, reports: Sequence[Report], spec: RunSpec) -> Recove
     )
 
 
-def _at_start_of(report: Report, step: int) -> Report:
+def _at_start_of(report: WorkerReport, step: int) -> WorkerReport:
     """Returns a worker's report as of the start of `step`, with nothing computed yet."""
     return replace(report, step=step, computed=())

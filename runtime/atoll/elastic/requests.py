@@ -17,7 +17,7 @@ import torch
 
 from atoll.elastic.gate import Copy, Evidence
 from atoll.elastic.identity import VShard, Worker
-from atoll.elastic.recovery import Agreed, Computed, Report
+from atoll.elastic.recovery import StageProgress, StepResult, WorkerReport
 from atoll.errors import MismatchError
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ def load(text: bytes) -> dict[str, Any]:
     return fields
 
 
-def dump_report(report: Report) -> dict[str, Any]:
+def dump_report(report: WorkerReport) -> dict[str, Any]:
     return {
         "worker": report.worker,
         "step": report.step,
@@ -169,14 +169,14 @@ def dump_report(report: Report) -> dict[str, Any]:
     }
 
 
-def load_report(found: Mapping[str, Any]) -> Report:
-    return Report(
+def load_report(found: Mapping[str, Any]) -> WorkerReport:
+    return WorkerReport(
         worker=found["worker"],
         step=found["step"],
         committed=found["committed"],
-        agreed=None if found["agreed"] is None else Agreed(**found["agreed"]),
+        agreed=None if found["agreed"] is None else StepResult(**found["agreed"]),
         computed=tuple(
-            Computed(
+            StageProgress(
                 first=first,
                 last=last,
                 nodes=frozenset((k, i) for k, i in nodes),

@@ -13,7 +13,7 @@ from functools import lru_cache
 from atoll.elastic.identity import RunSpec, VShard, Worker
 from atoll.elastic.layout import Layout
 from atoll.elastic.placement import Move
-from atoll.elastic.recovery import Redo, Report
+from atoll.elastic.recovery import Redo, WorkerReport
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +111,7 @@ def for_moves(made: Sequence[Move]) -> tuple[Route, ...]:
     return tuple(route for each in by_layer.values() for route in group_by_pair(each))
 
 
-def versions_in(layout: Layout, reports: Sequence[Report], spec: RunSpec) -> Versions:
+def versions_in(layout: Layout, reports: Sequence[WorkerReport], spec: RunSpec) -> Versions:
     """Returns the versions of the parameters that each worker keeps in `layout`: those in layers
     that it held before and still holds."""
     layers: dict[Worker, set[int]] = {}

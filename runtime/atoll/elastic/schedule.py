@@ -25,7 +25,7 @@ ReadyPasses = list[tuple[int, int]]
 """(index among the worker's stages, micro-batch) of each pass that can run now."""
 
 
-def checked(schedule: str) -> Schedule:
+def parse_schedule(schedule: str) -> Schedule:
     """Returns the name as a `Schedule`. Raises MisuseError for an unknown one."""
     for known in get_args(Schedule):
         if schedule == known:
@@ -86,7 +86,7 @@ def max_in_flight(workers: Sequence[int], group: int, chunks: int = 1) -> int:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stretch:
+class PendingPasses:
     """A worker's unfinished micro-batches in one of its stages.
 
     Attributes:
@@ -102,7 +102,7 @@ class Stretch:
     tapes: AbstractSet[int]
 
 
-def next_pass(schedule: Schedule, stretches: Sequence[Stretch], order: Order) -> Pass | None:
+def next_pass(schedule: Schedule, stretches: Sequence[PendingPasses], order: Order) -> Pass | None:
     """Returns a worker's next pass, or None if it must wait or has finished.
 
     `stretches` describes its stages in pipeline order. With 1F1B a worker starts up to `order.most`

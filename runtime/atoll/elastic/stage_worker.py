@@ -17,7 +17,7 @@ from atoll.elastic.gate import VECTORS, Copy, Evidence
 from atoll.elastic.identity import VShard, Worker
 from atoll.elastic.layout import Layout, Stage
 from atoll.elastic.passes import Passes
-from atoll.elastic.recovery import Agreed, Report
+from atoll.elastic.recovery import StepResult, WorkerReport
 from atoll.elastic.roster import LATE
 from atoll.elastic.task import Layer, Task
 from atoll.elastic.tree import Merger, Node
@@ -140,7 +140,7 @@ class StageWorker:
 
     def _begin_step(self) -> None:
         self.committed = False
-        self.agreed: Agreed | None = None
+        self.agreed: StepResult | None = None
         self.forget_reduction()  # its tensors may alias the sums that are freed below
         for index, sums in self._sums.items():
             if index in self.layers:
@@ -188,8 +188,8 @@ class StageWorker:
             self._borders = self.task.borders()
         return self._borders[layer]
 
-    def report(self) -> Report:
-        return Report(
+    def report(self) -> WorkerReport:
+        return WorkerReport(
             worker=self.name,
             step=self.step,
             committed=self.committed,
@@ -249,7 +249,7 @@ class StageWorker:
         worker owns."""
         return flat.compact_sum(flat.squares(*map(self.gradient, self.owned)))
 
-    def agree(self, agreed: Agreed) -> None:
+    def agree(self, agreed: StepResult) -> None:
         """Records the step's clip factor and loss."""
         self.agreed = agreed
 
@@ -281,7 +281,7 @@ class StageWorker:
         """Returns the digest of each clipped gradient that is held here."""
         return {shard: flat.digest(gradient) for shard, gradient in self._prepared.items()}
 
-    def commit(self, agreed: Agreed) -> None:
+    def commit(self, agreed: StepResult) -> None:
         """Marks the step as decided; no later loss undoes it."""
         self.agreed = agreed
         self.committed = True

@@ -12,10 +12,10 @@ from atoll.elastic import flat, routes
 from atoll.elastic.exchange import elements, exchange, split_message
 from atoll.elastic.identity import Worker
 from atoll.elastic.layout import Layout
-from atoll.elastic.recovery import Agreed, Redo
+from atoll.elastic.recovery import Redo, StepResult
 from atoll.elastic.requests import Gather, Key, PostReceive, Program, Receive, Send, dump, load
 from atoll.elastic.routes import ExtraTargets, Route, assignment
-from atoll.elastic.schedule import Schedule, Stretch, next_pass, order
+from atoll.elastic.schedule import PendingPasses, Schedule, next_pass, order
 from atoll.elastic.stage_worker import StageWorker
 from atoll.elastic.tree import cover
 from atoll.errors import MismatchError, StateUnavailable
@@ -82,9 +82,9 @@ class StageWork:
         for micro_batch in self._assigned.gradients_to.keys() - self.backwards:
             yield self._send_gradient(micro_batch)
 
-    def pending(self) -> Stretch:
+    def pending(self) -> PendingPasses:
         passes = self._passes
-        return Stretch(
+        return PendingPasses(
             forwards=self.forwards,
             backwards=self.backwards,
             inputs=self.forwards if passes.is_first else self.arrived["input"],
@@ -141,7 +141,7 @@ class StepCommitter:
         self.leavers: frozenset[Worker] = frozenset()
         """The workers that have announced in this step that they want to leave."""
 
-    def run(self, layout: Layout, also: ExtraTargets) -> Program[Agreed]:
+    def run(self, layout: Layout, also: ExtraTargets) -> Program[StepResult]:
         """Runs REDUCE and PREPARE until the step commits.
 
         `also` lists the workers that need prepared gradients in addition to the backups. Raises
@@ -199,7 +199,7 @@ class StepCommitter:
     def _cover(self, layout: Layout, worker: Worker) -> tuple[tuple[int, int], ...]:
         return cover(layout.micro_batches_of(worker), self._spec.micro_batches)
 
-    def _agree(self, layout: Layout) -> Program[Agreed]:
+    def _agree(self, layout: Layout) -> Program[StepResult]:
         """Gathers norms and losses, and derives the clip factor and the step's loss.
 
         The same gather carries requests to leave and the digests of the audited vshard.
@@ -220,7 +220,7 @@ class StepCommitter:
             )
         norm = flat.gradient_norm(x for report in reports for x in report["squares"])
         losses = dict(pair for report in reports for pair in report["losses"])
-        agreed = Agreed(
+        agreed = StepResult(
             factor=flat.clip_factor(norm, self._worker.task.max_norm),
             loss=flat.total_loss([losses[mb] for mb in range(self._spec.micro_batches)]),
         )

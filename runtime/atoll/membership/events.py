@@ -22,7 +22,7 @@ from atoll.membership.messages import (
     Relayed,
     Report,
 )
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +158,7 @@ class Snapshot:
     next_event: int
     attempt: int
     pending: bool  # a change of view was under way
-    issued: tuple[Issued, ...]  # from the last view that all members have installed
+    issued: tuple[IssuedView, ...]  # from the last view that all members have installed
     holders: frozenset[PeerId]
     state_epoch: int  # the view in which the shared state began
     trained: bool  # some round has committed

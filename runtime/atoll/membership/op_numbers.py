@@ -12,7 +12,7 @@ FirstOps = Mapping[int, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Issued:
+class IssuedView:
     """A view that the coordinator has sent. It continues the op numbers of view `base`."""
 
     view: View
@@ -27,7 +27,7 @@ class Issued:
         return self.topologies[shard] if shard < len(self.topologies) else b""
 
 
-def first_ops_after_drain(answers: Iterable[Fenced], newest: Issued) -> dict[int, int]:
+def first_ops_after_drain(answers: Iterable[Fenced], newest: IssuedView) -> dict[int, int]:
     """Returns the largest *started* of each channel. All ops before it run in the old view.
 
     All processes run the same program, so a process that has started the last op before the cut has
@@ -64,7 +64,7 @@ def all_done(answers: Iterable[Fenced], first_ops: FirstOps) -> bool:
 
 
 def first_ops_after_abort(
-    answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]
+    answers: Mapping[PeerId, Fenced], issued: Sequence[IssuedView]
 ) -> tuple[int, dict[int, int]]:
     """Returns the epoch that the survivors continue from, and each channel's smallest *done*.
 

@@ -58,7 +58,6 @@ from atoll.membership.peer_events import (
     AppObservedRates,
     AppReady,
     AppReport,
-    Ended,
     EngineFenced,
     EngineInstalled,
     EngineProbed,
@@ -69,17 +68,18 @@ from atoll.membership.peer_events import (
     LinkUp,
     MessageReceived,
     PeerAction,
+    PeerEnded,
     PeerEvent,
     Probe,
     Reconnect,
-    Say,
+    SendMessage,
     StartEngine,
     StreamLost,
     StreamUp,
     Tick,
 )
 from atoll.membership.peer_links import PeerLinks
-from atoll.membership.route import Route
+from atoll.membership.route import CoordinatorRoute
 
 RECONNECT_FIRST_S = 0.05
 RECONNECT_MAX_S = 0.5
@@ -142,7 +142,7 @@ class PeerMachine:
         self._last_sent_s = 0.0
         self._last_received_s = 0.0
         self._retries = 0
-        self._route = Route(coordinators)
+        self._route = CoordinatorRoute(coordinators)
         self._stream_open = False
         self._departure = PendingDeparture(leave_s)
         self._ready = False
@@ -254,7 +254,7 @@ class PeerMachine:
     def _send(self, message: PeerMessage) -> None:
         if self._stream_open and not self._fences.defer(message):
             self._last_sent_s = self._now_s
-            self._actions.append(Say(message=message))
+            self._actions.append(SendMessage(message=message))
 
     def _stream_up(self) -> None:
         """Registers and repeats the peer's state, ordered so that no prefix is misleading."""
@@ -292,7 +292,7 @@ class PeerMachine:
 
     def _end(self, error: AtollError) -> None:
         self.ended = error
-        self._actions.append(Ended(error=error))
+        self._actions.append(PeerEnded(error=error))
 
     def _tick(self) -> None:
         for queued in self._fences.release_overdue(self._now_s):

@@ -164,7 +164,7 @@ PeerEvent = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Say:
+class SendMessage:
     message: PeerMessage
 
 
@@ -253,14 +253,14 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ended:
+class PeerEnded:
     """The peer has left the job for the reason given by `error`."""
 
     error: AtollError
 
 
 PeerAction = (
-    Say
+    SendMessage
     | Reconnect
     | StartEngine
     | Expect
@@ -270,5 +270,5 @@ PeerAction = (
     | FenceEngine
     | InstallEngine
     | Probe
-    | Ended
+    | PeerEnded
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-class Route:
+class CoordinatorRoute:
     """Cycles through the configured addresses, but follows a redirect first."""
 
     def __init__(self, coordinators: Sequence[str]) -> None:

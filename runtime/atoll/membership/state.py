@@ -24,7 +24,7 @@ from atoll.membership.messages import (
     StopNotice,
 )
 from atoll.membership.missing_links import MissingLinks
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 from atoll.membership.peer_bitset import SPARE_BITS, PeerBitset
 from atoll.membership.records import IslandRecord, Peer, Relays
 from atoll.membership.state_parts import (
@@ -137,7 +137,7 @@ class State:
         return max(1, self.options.min_islands - gone)
 
     @property
-    def newest(self) -> Issued:
+    def newest(self) -> IssuedView:
         return self.views.issued[-1]
 
     def alive(self, ids: Iterable[PeerId]) -> list[Peer]:

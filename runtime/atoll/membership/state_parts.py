@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from atoll.membership.events import JobEvent
 from atoll.membership.messages import ChangeKind, Departure, LinkFigures, PeerId, Peers, View
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 from atoll.membership.records import Change, DepartureLog, IslandRecord, MemberCache
 
 KEPT_EVENTS = 10_000
@@ -23,8 +23,8 @@ KEPT_DEPARTURES = 1_000
 class Views:
     """The issued views and the change to the next one. Owner: `view_change`."""
 
-    issued: list[Issued] = field(
-        default_factory=lambda: [Issued(view=View(), kind=ChangeKind.ABORT)]
+    issued: list[IssuedView] = field(
+        default_factory=lambda: [IssuedView(view=View(), kind=ChangeKind.ABORT)]
     )
     """The views that some member may still be in, newest last."""
     attempt: int = 0

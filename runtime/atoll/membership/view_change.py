@@ -38,7 +38,7 @@ from atoll.membership.messages import (
 )
 from atoll.membership.next_view import clique, needs_new_view, next_islands, sort_founders
 from atoll.membership.op_numbers import (
-    Issued,
+    IssuedView,
     all_done,
     first_ops_after_abort,
     first_ops_after_drain,
@@ -203,7 +203,9 @@ def _is_disputed(state: State) -> bool:
     )
 
 
-def _is_behind(state: State, change: Change, peer: Peer, to: Issued, current: Issued) -> bool:
+def _is_behind(
+    state: State, change: Change, peer: Peer, to: IssuedView, current: IssuedView
+) -> bool:
     """Returns whether a fenced peer has yet to start some op that precedes view `to`."""
     return is_behind(change.answers[peer.id], to.first_ops, current.first_ops)
 
@@ -318,7 +320,9 @@ def _issue(
         for shard in range(state.shards)
     )
     state.views.issued.append(
-        Issued(view=view, kind=change.kind, first_ops=first_ops, topologies=topologies, base=base)
+        IssuedView(
+            view=view, kind=change.kind, first_ops=first_ops, topologies=topologies, base=base
+        )
     )
     state.begin_view()
     state.views.holders &= set(view.ids)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from atoll.data.shard_plan import ShardPlan
+    from atoll.data.shards.plan import ShardPlan
     from atoll.methods.exchange import Exchange, Result
     from atoll.methods.outer import OuterStep
     from atoll.methods.outer_state import StateBuffer
@@ -79,7 +79,7 @@ class Rounds:
         self.staged: Staged | None = None
         self.launched = 0
         """The index of the next op to launch."""
-        self.under_way: deque[PendingOp] = deque()
+        self.in_flight: deque[PendingOp] = deque()
         self.running = 0
         """The round that this island is training in. The previous one may not have committed."""
         self.turn = 0
@@ -132,11 +132,11 @@ class Rounds:
         weight = self.tally.take_weight(staged.fragment, has_data=shared.has_data)
         if weight > 0 and (has_share or self.schedule.counts_partial_rounds):
             staged.weight = weight
-            staged.anchor = anchor or shared.state.now[staged.fragment]
+            staged.anchor = anchor or shared.state.current[staged.fragment]
             staged.lease = shared.state.lend()
             staged.ready = self.exchange.take_delta(staged, staged.anchor.theta)
         if closes(staged.index, self.fragments):
-            staged.memo = self.session.sibling.once(self.stream.tell) if has_share else b""
+            staged.memo = self.session.sibling.once(self.stream.get_memo) if has_share else b""
             ids, peer = self.session.view.ids, self.session.peer_id
             rank = ids.index(peer) if peer in ids else len(ids)
             shared.attached.contribute(staged, turn=self.running * len(ids) + rank)
@@ -160,7 +160,7 @@ class Rounds:
         self.launched += 1
         work = self._exchange_stream.wrap(lambda: self.combine(staged))
         flight = Inline(work) if self._background is None else self._background.start(work)
-        self.under_way.append(PendingOp(staged=staged, flight=flight))
+        self.in_flight.append(PendingOp(staged=staged, flight=flight))
 
     def combine(self, staged: Staged) -> Exchanged:
         """Exchanges Delta and writes the outer step's result to the spare buffer.
@@ -171,7 +171,7 @@ class Rounds:
         checked = self.guard.check(staged)
         exchanged, result = self.exchange.run(staged, checked.vote)
         exchanged.refused, exchanged.sound = checked.refused, checked.sound
-        current, out = state.now[staged.fragment], staged.spare
+        current, out = state.current[staged.fragment], staged.spare
         if self.outer_step.take(current, result, out):
             state.set_digests(staged.fragment, out, out.digests)
             exchanged.slot = out
@@ -241,12 +241,12 @@ class Rounds:
         self.exchange.finish()
 
     def absorb_all(self) -> None:
-        while self.under_way:
+        while self.in_flight:
             self.absorb()
 
     def _empty_contribution(self, *, late: bool = False) -> Staged:
         fragment = fragment_of(self.launched, self.fragments)
-        buffer = self.shared.state.next(fragment)
+        buffer = self.shared.state.acquire(fragment)
         delta = self.exchange.delta_buffer(fragment, buffer)
         return Staged(index=self.launched, fragment=fragment, delta=delta, buffer=buffer, late=late)
 
@@ -257,7 +257,7 @@ class Rounds:
     # --- failures ---------------------------------------------------------------------------------
 
     def _wait_for_oldest(self) -> tuple[Staged, Exchanged]:
-        oldest = self.under_way.popleft()
+        oldest = self.in_flight.popleft()
         if not oldest.flight.done():
             self.session.report(phase="exchanging")
         try:
@@ -288,7 +288,7 @@ class Rounds:
         """Replaces a corrupt state with that of the other islands."""
         # The others cannot commit an op that this island has not launched, so they keep serving the
         # state that follows its last launched op.
-        if self.under_way:
+        if self.in_flight:
             self.shared.publish()
             self.absorb_all()
         self.guard.fetch_if_corrupt(exchanged)

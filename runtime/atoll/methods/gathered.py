@@ -170,7 +170,7 @@ class Gather(Exchange[Mean]):
         out = spare.tensors.get("mean", spare.theta)
         if wires:
             self.encoding.decode_mean(
-                wires, out, before=self.shared.state.now[0].tensors.get("mean")
+                wires, out, before=self.shared.state.current[0].tensors.get("mean")
             )
         return out
 
@@ -180,7 +180,7 @@ class Gather(Exchange[Mean]):
         self._contributors = None
         self.feedback.forget()
         if self._shares_mean:
-            current, spare = state.now[0], state.next(0)
+            current, spare = state.current[0], state.acquire(0)
             for kind, tensor in spare.tensors.items():
                 tensor.zero_() if kind == "mean" else tensor.copy_(current.tensors[kind])
             state.advance(0, spare)

@@ -118,8 +118,8 @@ class Method:
         import torch
 
         shared = self.rounds.shared
-        if len(shared.state.now) == 1 and not shared.layout.sliced:
-            return shared.state.now[0].theta.cpu()
+        if len(shared.state.current) == 1 and not shared.layout.sliced:
+            return shared.state.current[0].theta.cpu()
         return torch.cat([value.view(-1) for value in self.named_outer_parameters().values()])
 
     def named_outer_parameters(self) -> dict[str, torch.Tensor]:
@@ -171,6 +171,6 @@ if not TYPE_CHECKING:
     def __getattr__(name):
         if name != "OuterMethod":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from atoll.methods.former import OuterMethod
+        from atoll.methods.legacy import OuterMethod
 
         return OuterMethod

@@ -175,7 +175,7 @@ class Eager(OuterStep[Mean]):
             self._first = staged, staged.delta.clone()
             return
         if self._mean is not None:
-            current, out = shared.state.now[0], shared.state.next(0)
+            current, out = shared.state.current[0], shared.state.acquire(0)
             early = self._store_early(out, staged.weight, staged.delta)
             gradient = eager_update(self._mean, early, current.tensors["early"], share=1.0)
             if self._step.take(current, Mean(total=gradient), out):

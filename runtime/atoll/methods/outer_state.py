@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any
 from atoll.accelerator.host_memory import pinned, zeros
 from atoll.errors import MismatchError
 from atoll.methods.vectors import passes
-from atoll.state.apart import Arrival, Offer, OnDemand
-from atoll.state.held_memory import Current, HeldMemory, open_held
+from atoll.state.device_state import DeviceReceiver, DeviceVersion, OnDemandPublisher
+from atoll.state.held_memory import CurrentRegion, HeldMemory, open_held
 from atoll.state.lease import Lease
 from atoll.state.manifest import Manifest, TensorEntry, digest, encode
-from atoll.state.transfer import put_here
+from atoll.state.transfer import fill_locally
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     import torch
 
     from atoll.methods.vectors.passes import Digests
-    from atoll.state.beside import Publisher
+    from atoll.state.attachments import Publisher
     from atoll.state.fetch import Chunk
 
 logger = logging.getLogger(__name__)
@@ -111,8 +111,8 @@ class OuterState:
         """
         self._numels, self._kinds = tuple(numels), tuple(kinds)
         self._pinned, self._device = pinned, device
-        self._on_demand = OnDemand()
-        self._arrival: Arrival | None = None
+        self._on_demand = OnDemandPublisher()
+        self._arrival: DeviceReceiver | None = None
         self._identity = {**identity, "parameters": _digest_of(names)}
         # Reentrant, because a lease's finalizer can run while this thread holds the lock.
         self._lock = threading.RLock()
@@ -131,12 +131,12 @@ class OuterState:
         self._hashes: dict[int, str] = {}  # of inherited buffers, by fragment
         if self._memory is not None:
             self._inherit(self._memory)
-        self.now = [self.next(index) for index in range(len(self._numels))]
-        for buffer in self.now:
+        self.current = [self.acquire(index) for index in range(len(self._numels))]
+        for buffer in self.current:
             for tensor in buffer.tensors.values():
                 tensor.zero_()
 
-    def next(self, fragment: int) -> StateBuffer:
+    def acquire(self, fragment: int) -> StateBuffer:
         """Returns an unused buffer with arbitrary contents."""
         with self._released:
             free, deadline = self._free[fragment], time.monotonic() + _RELEASE_WAIT_S
@@ -168,7 +168,7 @@ class OuterState:
         import torch
 
         if self._device is None:
-            return self.next(fragment)
+            return self.acquire(fragment)
         numel = self._numels[fragment]
         return StateBuffer(
             tensors={kind: zeros(numel, dtype=torch.float32) for kind in self._kinds}
@@ -178,7 +178,7 @@ class OuterState:
         """Moves a received buffer to the state's device, so that it can become current."""
         if self._device is None:
             return received
-        buffer, first = self.next(fragment), fragment * len(self._kinds)
+        buffer, first = self.acquire(fragment), fragment * len(self._kinds)
         sources = self.bytes_of([received])
         for number, target in enumerate(self.bytes_of([buffer]), start=first):
             source = sources[number - first]
@@ -194,10 +194,10 @@ class OuterState:
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         """Implements `atoll.state.transfer.Receiver.finder` for targets from `receive_buffer`."""
-        current_bytes = self.bytes_of(self.now)
+        current_bytes = self.bytes_of(self.current)
         if self._device is None:
-            return partial(put_here, current_bytes, targets)
-        self._arrival = Arrival(current_bytes)
+            return partial(fill_locally, current_bytes, targets)
+        self._arrival = DeviceReceiver(current_bytes)
         return self._arrival.has
 
     @property
@@ -209,7 +209,7 @@ class OuterState:
         """Makes a buffer the fragment's current state, and frees the old one unless it is
         leased."""
         with self._lock:
-            before, self.now[fragment] = self.now[fragment], slot
+            before, self.current[fragment] = self.current[fragment], slot
             self._hashes.pop(fragment, None)
             if before is not slot and not self._leases.get(id(before)):
                 self._free[fragment].append(before)
@@ -217,10 +217,10 @@ class OuterState:
     def give_back(self, fragment: int, buffer: StateBuffer | None) -> None:
         """Returns a buffer to the pool, unless it has become the current state."""
         with self._lock:
-            if buffer is not None and buffer is not self.now[fragment]:
+            if buffer is not None and buffer is not self.current[fragment]:
                 self._free[fragment].append(buffer)
 
-    def take_left(self) -> None:
+    def adopt_inherited(self) -> None:
         """Makes the previous process's buffers current, since they may be nearly up to date. Does
         nothing if there are none or they were already adopted."""
         inherited, self._inherited = self._inherited, []
@@ -230,12 +230,12 @@ class OuterState:
 
     def hash_of(self, fragment: int) -> str:
         """Returns the hash of a fragment's current state, or "" if it has not been computed."""
-        entries = self.now[fragment].entries
+        entries = self.current[fragment].entries
         return digest_of(entries) if entries else self._hashes.get(fragment, "")
 
     def set_entries(self, entries: Sequence[TensorEntry]) -> None:
         """Records that the current buffers match these manifest entries."""
-        for buffer, own in zip(self.now, self._by_fragment(entries), strict=True):
+        for buffer, own in zip(self.current, self._by_fragment(entries), strict=True):
             buffer.entries = own
 
     def hashes_in(self, entries: Sequence[TensorEntry]) -> dict[int, str]:
@@ -282,13 +282,13 @@ class OuterState:
 
     def manifest(self, op_number: int, values: dict[str, Any]) -> Manifest:
         """Returns the manifest of the current state, computing any missing digests."""
-        for fragment, buffer in enumerate(self.now):
+        for fragment, buffer in enumerate(self.current):
             buffer.entries = buffer.entries or self.described(fragment, buffer, buffer.digests)
         self._persist()
         return Manifest(
             op_number=op_number,
             values=self.values(values),
-            tensors=tuple(entry for buffer in self.now for entry in buffer.entries),
+            tensors=tuple(entry for buffer in self.current for entry in buffer.entries),
         )
 
     def check(self, manifest: Manifest) -> None:
@@ -331,7 +331,7 @@ class OuterState:
         """Returns a lease that keeps the current buffers unchanged until any thread drops it."""
         lease = Lease()
         with self._lock:
-            lent = list(self.now)
+            lent = list(self.current)
             for buffer in lent:
                 self._leases[id(buffer)] = self._leases.get(id(buffer), 0) + 1
         weakref.finalize(lease, self._end_lease, lent)
@@ -348,9 +348,9 @@ class OuterState:
         encoded = encode(manifest)
         lease = self.lend()
         header = torch.frombuffer(bytearray(encoded), dtype=torch.uint8)
-        tensors = self.bytes_of(self.now)
+        tensors = self.bytes_of(self.current)
         if self._device is not None:
-            offer = Offer(
+            offer = DeviceVersion(
                 engine=engine,
                 op_number=manifest.op_number,
                 header=header,
@@ -381,7 +381,7 @@ class OuterState:
                 self._leases[id(buffer)] -= 1
                 if not self._leases[id(buffer)]:
                     del self._leases[id(buffer)]
-                    if buffer is not self.now[fragment]:
+                    if buffer is not self.current[fragment]:
                         self._free[fragment].append(buffer)
             self._released.notify_all()
 
@@ -401,12 +401,12 @@ class OuterState:
 
     def _persist(self) -> None:
         """Marks the current buffers as the ones that a restarted process inherits."""
-        if self._memory is None or any(buffer.region is None for buffer in self.now):
+        if self._memory is None or any(buffer.region is None for buffer in self.current):
             return
         self._memory.describe(
             [
-                Current(region=buffer.region, digest=digest_of(buffer.entries))
-                for buffer in self.now
+                CurrentRegion(region=buffer.region, digest=digest_of(buffer.entries))
+                for buffer in self.current
                 if buffer.region is not None
             ]
         )

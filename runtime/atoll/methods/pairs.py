@@ -109,7 +109,7 @@ class Pairs(Exchange[GroupData]):
             self.shared.session.count("unpaired")
         deltas = [staged.delta] if staged.weight > 0 else []
         deltas += [partner.delta for partner in received if partner.delta is not None]
-        phis = [self.shared.state.now[0].theta, *(partner.phi for partner in received)]
+        phis = [self.shared.state.current[0].theta, *(partner.phi for partner in received)]
         exchanged = Exchanged(epoch=self._epoch, members=self._ids, notes=[], weights=[])
         return exchanged, GroupData(deltas=deltas or [staged.delta.zero_()], phis=phis)
 
@@ -163,7 +163,7 @@ class Pairs(Exchange[GroupData]):
         ranks = partners(rank, count, seed=self.seed, epoch=view.epoch, round_=self._nth)
         for index, other in enumerate(ranks):
             try:
-                swap.send_phi(view.ids[other], shared.state.now[0].theta, index=index)
+                swap.send_phi(view.ids[other], shared.state.current[0].theta, index=index)
             except MisuseError:
                 logger.debug("round %d: a partner has just left", shared.round)
         return swap
@@ -192,7 +192,7 @@ class Pairs(Exchange[GroupData]):
         return BlockShares(self)
 
     def own_tensors(self) -> dict[str, Tensor]:
-        return dict(self.shared.state.now[0].tensors)
+        return dict(self.shared.state.current[0].tensors)
 
     def values(self) -> dict[str, Any]:
         first = self.first_block

@@ -68,8 +68,8 @@ class Guard:
     def check(self, staged: Staged) -> CheckResult:
         """Waits for Delta, and withdraws it from the op if it or the state is invalid."""
         state, island = self._shared.state, self._shared.island
-        round_, info = round_of(staged.index, len(state.now)), staged.ready()
-        is_current = staged.anchor is state.now[staged.fragment]
+        round_, info = round_of(staged.index, len(state.current)), staged.ready()
+        is_current = staged.anchor is state.current[staged.fragment]
         seen = info.theta if is_current else ()
         vote = self.parity.examine(state, staged.fragment, round_, theta=seen, later="momentum")
         is_usable = vote is not None and (
@@ -90,7 +90,7 @@ class Guard:
 
     def is_momentum_intact(self, staged: Staged, current: StateBuffer) -> bool:
         """Returns whether the momentum that the outer step read matches its published digests."""
-        round_ = round_of(staged.index, len(self._shared.state.now))
+        round_ = round_of(staged.index, len(self._shared.state.current))
         return self.parity.is_unchanged(current, staged.spare, round_)
 
     def judge(self, exchanged: Exchanged) -> tuple[bool, bool]:
@@ -111,7 +111,7 @@ class Guard:
         if fetched is None:
             logger.error("round %d: nobody is left to mend this island's state from", shared.round)
         else:
-            self._healed = self._healed or f"after round {shared.round}: {described(fetched)}"
+            self._healed = self._healed or f"after round {shared.round}: {describe_repair(fetched)}"
 
     def take_healed(self) -> str:
         """Returns a description of the first repair since the last call, or ""."""
@@ -174,7 +174,7 @@ class Parity:
         """
         if not self._is_due(round_):
             return parity.NO_VOTE
-        current = state.now[fragment]
+        current = state.current[fragment]
         actual = state.described(
             fragment, current, {"theta": theta, later: current.published(later)}
         )
@@ -223,15 +223,15 @@ class Parity:
 
 def holders(votes: Sequence[Vote], members: Sequence[PeerId], peer: PeerId) -> frozenset[PeerId]:
     """Returns the members other than `peer` whose state has won these votes."""
-    return frozenset(members[rank] for rank in parity.judged(votes).right) - {peer}
+    return frozenset(members[rank] for rank in parity.count_votes(votes).right) - {peer}
 
 
 def outvoted(votes: Sequence[Vote], members: Sequence[PeerId], peer: PeerId) -> bool:
     """Returns whether the state of `peer` lost the vote."""
-    return any(members[rank] == peer for rank in parity.judged(votes).wrong)
+    return any(members[rank] == peer for rank in parity.count_votes(votes).wrong)
 
 
-def described(fetched: Fetched) -> str:
+def describe_repair(fetched: Fetched) -> str:
     """Describes which chunks were corrupt, and how many islands supplied replacements."""
     names = [
         f"{fetched.manifest.tensors[chunk.tensor].name} at byte {chunk.offset}"

@@ -19,21 +19,21 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from atoll.methods.vectors.lossless import packed, unpacked
-from atoll.state.beside import PLACES, fetch_from, look
+from atoll.state.attachments import RESERVED_PLACES, fetch_attachment, fetch_attachment_values
 
 if TYPE_CHECKING:
     import torch
 
     from atoll.collectives.in_flight import Collectives
     from atoll.membership.messages import PeerId
-    from atoll.state.beside import Beside
+    from atoll.state.attachments import AttachmentPublisher
 
 logger = logging.getLogger(__name__)
 
 MAX_STEPS = 32
 """The maximum number of steps served."""
 
-_INDEX = PLACES
+_INDEX = RESERVED_PLACES
 """The place that serves the index. The steps occupy the places after it."""
 
 _POLL_INTERVAL_S = 0.02
@@ -46,7 +46,7 @@ class PastSteps:
     """Records and serves the results of one method's last exchanges."""
 
     def __init__(
-        self, beside: Beside, codec: str | None, *, most_bytes: int, awaits_lost: bool
+        self, beside: AttachmentPublisher, codec: str | None, *, most_bytes: int, awaits_lost: bool
     ) -> None:
         """Starts with no recorded steps.
 
@@ -62,16 +62,16 @@ class PastSteps:
         self._wanted_until_s = 0.0
         self._number = 0
         self._lock = threading.Lock()
-        self._steps: dict[int, Link] = {}  # by place, the oldest first
+        self._steps: dict[int, PastStep] = {}  # by place, the oldest first
         self._packing: list[int] = []  # the numbers of the steps still being packed
 
-    def are_wanted(self, members: Collection[PeerId], *, is_somebody_coming: bool) -> bool:
+    def are_wanted(self, members: Collection[PeerId], *, has_joiners: bool) -> bool:
         """Returns whether to record the result of an exchange among these members."""
         current, before = frozenset(members), self._members
         self._members = current
         if before - current and self._awaits_lost:
             self._wanted_until_s = time.monotonic() + _RETURN_TIMEOUT_S
-        return is_somebody_coming or time.monotonic() < self._wanted_until_s
+        return has_joiners or time.monotonic() < self._wanted_until_s
 
     def record(
         self, fragment: int, before: str, after: str, result: torch.Tensor, *, alone: bool
@@ -86,7 +86,7 @@ class PastSteps:
         def pack() -> None:
             try:
                 data = packed(result, codec)
-                past = Link(
+                past = PastStep(
                     fragment=fragment, before=before, after=after, nbytes=len(data), codec=codec
                 )
                 self._serve(_INDEX + 1 + number % MAX_STEPS, past, data)
@@ -101,7 +101,7 @@ class PastSteps:
         # A daemon thread would abort the process if the interpreter ended in the middle of this.
         threading.Thread(target=pack, name="atoll-past", daemon=False).start()
 
-    def _serve(self, place: int, past: Link, data: torch.Tensor) -> None:
+    def _serve(self, place: int, past: PastStep, data: torch.Tensor) -> None:
         self._beside.put(place, asdict(past), data)  # This hashes the data, so no lock is held.
         with self._lock:
             self._steps.pop(place, None)
@@ -120,7 +120,7 @@ class PastSteps:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Link:
+class PastStep:
     """One outer step: the state's hashes before and after, and the size and codec of its mean."""
 
     fragment: int
@@ -130,8 +130,8 @@ class Link:
     codec: str | None
 
 
-def way(
-    served: Mapping[int, Link],
+def replay_path(
+    served: Mapping[int, PastStep],
     here: Mapping[int, str],
     there: Mapping[int, str],
     sizes: Sequence[int],
@@ -165,7 +165,7 @@ def way(
     return path
 
 
-def taken_again(
+def replay_missed_steps(
     collectives: Collectives,
     holders: Sequence[PeerId],
     *,
@@ -179,7 +179,7 @@ def taken_again(
     """Fetches the missed steps and calls `step(fragment, mean)` for each.
 
     `after` is the number of published buffers that belong to the shared state, and `end` is a
-    monotonic deadline. See `way` for the other arguments.
+    monotonic deadline. See `replay_path` for the other arguments.
 
     Returns:
         The number of steps replayed, and their size in bytes.
@@ -190,10 +190,10 @@ def taken_again(
     replayed, nbytes = 0, 0
     for holder in holders:
         served = _read_index(collectives, holder, after, end)
-        places = way(served, here, there, sizes)
+        places = replay_path(served, here, there, sizes)
         for place in places:
             past = served[place]
-            fetched = fetch_from(
+            fetched = fetch_attachment(
                 collectives,
                 holder,
                 after=after,
@@ -218,7 +218,7 @@ def taken_again(
 
 def _read_index(
     collectives: Collectives, holder: PeerId, after: int, deadline: float
-) -> dict[int, Link]:
+) -> dict[int, PastStep]:
     """Returns a member's steps by place, or none if its index is malformed.
 
     It waits for the steps being packed, because without them the whole state would be fetched.
@@ -227,7 +227,8 @@ def _read_index(
     def index() -> Mapping[str, Any]:
         # A read fails if the member publishes between two of its requests, so retry.
         attempts = (
-            look(collectives, holder, after=after, place=_INDEX, end=deadline) for _ in range(3)
+            fetch_attachment_values(collectives, holder, after=after, place=_INDEX, end=deadline)
+            for _ in range(3)
         )
         return next(filter(None, attempts), {})
 
@@ -237,6 +238,6 @@ def _read_index(
         while awaited.intersection(values.get("packing", ())) and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL_S)
             values = index()
-        return {int(place): Link(**fields) for place, fields in values["steps"].items()}
+        return {int(place): PastStep(**fields) for place, fields in values["steps"].items()}
     except (KeyError, TypeError, ValueError, AttributeError):
         return {}

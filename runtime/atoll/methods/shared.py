@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.accelerator.host_memory import copied, pinned
-from atoll.checkpoint.own_store import Beginning, beginning_from
+from atoll.checkpoint.own_store import ResumePoint, resume_point_from_json
 from atoll.data import ledger as ledgers
-from atoll.data.shard_position import StreamPosition
+from atoll.data.shards.position import StreamPosition
 from atoll.methods.attached_model import AttachedModel
 from atoll.methods.exchange import Mean
 from atoll.methods.island.division import Division
@@ -26,9 +26,9 @@ from atoll.methods.keeping.kept_sync import KeptSync
 from atoll.methods.keeping.own_state import OwnState
 from atoll.methods.layout import Layout
 from atoll.methods.outer_state import OuterState, StateBuffer
-from atoll.methods.past_steps import PastSteps, taken_again
+from atoll.methods.past_steps import PastSteps, replay_missed_steps
 from atoll.methods.vectors.outer_device import device_for
-from atoll.state.beside import Beside
+from atoll.state.attachments import AttachmentPublisher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -94,7 +94,7 @@ class SharedOuter:
         self.channel = channel
         self.round = 0
         self.line = ""
-        self.beginning: Beginning | None = None
+        self.beginning: ResumePoint | None = None
         self.session = session
         self.layout = layout
         self._kinds = kinds
@@ -107,7 +107,7 @@ class SharedOuter:
             held=session.settings.held_state,
             device=self.device,
         )
-        for fragment, buffer in zip(layout.fragments, self.state.now, strict=True):
+        for fragment, buffer in zip(layout.fragments, self.state.current, strict=True):
             fragment.gather(buffer.theta)
         self.ledger = ledgers.Ledger(lead=schedule.overlaps)
         self.stream = StreamPosition(lead=schedule.overlaps)
@@ -119,7 +119,7 @@ class SharedOuter:
         )
         self._receiving: list[StateBuffer] | None = None
         self._undivided: Targets | None = None
-        self._beside = Beside(lambda: session.engine)
+        self._beside = AttachmentPublisher(lambda: session.engine)
         self.kept_sync: KeptSync | None = None
         self._restored: KeptSnapshot | None = None
         self._own: OwnState | None = None
@@ -160,7 +160,7 @@ class SharedOuter:
 
     def by_fragment(self) -> list[tuple[Fragment, StateBuffer]]:
         """Returns each fragment of the model with its current state."""
-        return list(zip(self.layout.fragments, self.state.now, strict=True))
+        return list(zip(self.layout.fragments, self.state.current, strict=True))
 
     def empty(self, numel: int) -> torch.Tensor:
         """Allocates an fp32 vector in the same kind of memory as the state."""
@@ -209,8 +209,8 @@ class SharedOuter:
     def copy_if_wanted(self, mean: torch.Tensor, members: Sequence[PeerId]) -> torch.Tensor | None:
         """Returns a host copy of the mean if an island is missing or joining, else None."""
         new_members = set(self.session.view.ids) - set(members)
-        has_joiner = self.session.is_somebody_coming or bool(new_members)
-        if self._past is None or not self._past.are_wanted(members, is_somebody_coming=has_joiner):
+        has_joiner = self.session.has_joiners or bool(new_members)
+        if self._past is None or not self._past.are_wanted(members, has_joiners=has_joiner):
             return None
         return copied(mean)
 
@@ -219,12 +219,12 @@ class SharedOuter:
         self._beside.unpublish()
 
     def state_dict(self) -> dict[str, Any]:
-        held = zip(self.state.tensor_names, self._tensors(self.state.now), strict=True)
+        held = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
         return {name: tensor.to("cpu", copy=True) for name, tensor in held} | self._values()
 
     def resume_from(self, state: Mapping[str, Any]) -> None:
         """Loads an earlier `state_dict()`. Raises MisuseError if it is for a different model."""
-        mine = zip(self.state.tensor_names, self._tensors(self.state.now), strict=True)
+        mine = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
         try:
             for name, tensor in mine:
                 if state[name].shape != tensor.shape:
@@ -249,7 +249,7 @@ class SharedOuter:
 
     def present(self) -> list[torch.Tensor]:
         """Returns the bytes of the current state, in manifest order. Do not write to them."""
-        return self.state.bytes_of(self.state.now)
+        return self.state.bytes_of(self.state.current)
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         return self.state.finder(targets)
@@ -257,19 +257,19 @@ class SharedOuter:
     def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
         """Replays missed outer steps on a state that was inherited or has just been fetched."""
         self.state.check(manifest)
-        self.state.take_left()
-        fragments = range(len(self.state.now))
+        self.state.adopt_inherited()
+        fragments = range(len(self.state.current))
         here = {fragment: self.state.hash_of(fragment) for fragment in fragments}
         if self._past is None or not any(here.values()):
             return
-        replayed, nbytes = taken_again(
+        replayed, nbytes = replay_missed_steps(
             self.session.collectives,
             holders,
             after=1 + self.state.buffers,
             end=end,
             here=here,
             there=self.state.hashes_in(manifest.tensors),
-            sizes=[sum(t.nbytes for t in buffer.tensors.values()) for buffer in self.state.now],
+            sizes=[sum(t.nbytes for t in buffer.tensors.values()) for buffer in self.state.current],
             step=self._replay_step,
         )
         if replayed:
@@ -289,7 +289,7 @@ class SharedOuter:
     def publish(self) -> None:
         """Serves the current state to joiners, and to members that must be healed."""
         manifest = self.state.manifest(self.op_number, self._values())
-        has_joiner = self.session.is_somebody_coming
+        has_joiner = self.session.has_joiners
         self.digest = self.state.publish(self._beside, manifest, keeps_former=has_joiner)
 
     # --- called by checkpoints (atoll.checkpoint) -------------------------------------------------
@@ -299,7 +299,7 @@ class SharedOuter:
         island's kept objects."""
         from atoll.checkpoint.write import Snapshot
 
-        values, groups = self.state.values(self._values()), self._groups(self.state.now)
+        values, groups = self.state.values(self._values()), self._groups(self.state.current)
         if self.kept_sync is not None:
             kept = self.kept_sync.saved(self.round, large=not self.session.settings.checkpoint_own)
             values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
@@ -365,7 +365,7 @@ class SharedOuter:
         assert self._own is not None  # set by `register_own_state`
         is_state_own = not self._exchange.is_collective
         if is_state_own:  # restore into a buffer that no joiner is reading
-            self.state.advance(0, self.state.next(0))
+            self.state.advance(0, self.state.acquire(0))
         self._own.restored(self.session.island)
         if is_state_own:
             self.attached.buffers.capture()
@@ -380,7 +380,7 @@ class SharedOuter:
         """Repeats an outer step that the other members have already taken."""
         if result.numel() != self.layout.fragments[fragment].numel:
             return
-        current, out = self.state.now[fragment], self.state.next(fragment)
+        current, out = self.state.current[fragment], self.state.acquire(fragment)
         self._exchange.replay_into(result, out)
         if self._step.take(current, Mean(total=result.to(self.device or "cpu")), out):
             self.state.set_digests(fragment, out, out.digests)
@@ -407,7 +407,7 @@ class SharedOuter:
         try:
             round_ = int(values["round"])
             if "beginning" in values:
-                beginning_from(values["beginning"])
+                resume_point_from_json(values["beginning"])
             ledger, index = ledgers.from_json(values["ledger"]), int(values.get("index", round_))
         except (KeyError, TypeError, ValueError, IndexError) as error:
             raise errors.MismatchError(
@@ -427,11 +427,11 @@ class SharedOuter:
         self.stream.take(values.get("stream", ()))
         self.line = str(values.get("line", ""))
         has_beginning = "beginning" in values
-        self.beginning = beginning_from(values["beginning"]) if has_beginning else None
+        self.beginning = resume_point_from_json(values["beginning"]) if has_beginning else None
 
     def _receive_buffers(self) -> list[StateBuffer]:
         if self._receiving is None:
-            fragments = range(len(self.state.now))
+            fragments = range(len(self.state.current))
             self._receiving = [self.state.receive_buffer(index) for index in fragments]
         return self._receiving
 

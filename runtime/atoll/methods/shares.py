@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 from atoll.data import ledger as ledgers
 
 if TYPE_CHECKING:
-    from atoll.data.shard_position import Read
+    from atoll.data.shards.position import PiecesByIsland
     from atoll.membership.messages import PeerId
     from atoll.methods.exchange import Exchanged
     from atoll.methods.shared import SharedOuter
@@ -21,7 +21,7 @@ class Settled:
     round: int
     data_epoch: int
     used: tuple[ledgers.Share, ...] = ()
-    read: Read = field(default_factory=dict)
+    read: PiecesByIsland = field(default_factory=dict)
 
 
 class Shares(Protocol):

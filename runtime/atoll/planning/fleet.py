@@ -13,15 +13,15 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from atoll.planning.goodput import Faults, goodput
-from atoll.planning.job import Choice, Job
+from atoll.planning.goodput import FailureModel, goodput
+from atoll.planning.job import Job, MethodChoice
 from atoll.planning.network import Network
 from atoll.planning.predict import predict
 from atoll.planning.traffic import Wires
 
-MOST_ISLANDS = 32
+MAX_ISLANDS = 32
 """The cost model gets slower with fleet size, and the search evaluates hundreds of fleets."""
-MOST_EXHAUSTIVE = 500
+MAX_EXHAUSTIVE = 500
 """The search tries every fleet if there are no more than this."""
 
 Counts = tuple[int, ...]
@@ -29,7 +29,7 @@ Counts = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Offer:
+class RentalOffer:
     """A kind of island, of which up to `count` can be rented."""
 
     name: str
@@ -48,15 +48,15 @@ class Market:
     """The inputs of a search. With `quorum`, no island waits for a slower one."""
 
     job: Job
-    choice: Choice
-    offers: Sequence[Offer]
+    choice: MethodChoice
+    offers: Sequence[RentalOffer]
     restart_s: float
     quorum: bool = False
 
     @property
     def is_small(self) -> bool:
         """Whether the search tries every fleet."""
-        return math.prod(offer.count + 1 for offer in self.offers) <= MOST_EXHAUSTIVE
+        return math.prod(offer.count + 1 for offer in self.offers) <= MAX_EXHAUSTIVE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +69,7 @@ class Fleet:
     egress_cost: float
 
 
-def priced(market: Market, counts: Counts) -> Fleet:
+def price_fleet(market: Market, counts: Counts) -> Fleet:
     """Predicts the time and cost of one fleet. An island is billed while it restarts, too."""
     rented = [(offer, count) for offer, count in zip(market.offers, counts, strict=True) if count]
     pace_s = (min if market.quorum else max)(offer.step_s for offer, _ in rented)
@@ -77,7 +77,7 @@ def priced(market: Market, counts: Counts) -> Fleet:
     every = market.choice.every
     steps_per_s = 1e-30  # A fleet that never completes a round still needs a finite time.
     for offer, count in rented:
-        faults = Faults(mtbf_s=offer.mtbf_s, restart_s=market.restart_s, pause_s=0.0)
+        faults = FailureModel(mtbf_s=offer.mtbf_s, restart_s=market.restart_s, pause_s=0.0)
         rounds = "quorum" if market.quorum else "overlapped"
         kept = goodput(rounds, np.array([prediction.round_s]), faults, every=1, wait_s=0.0).goodput
         steps = every * pace_s / offer.step_s if market.quorum else every
@@ -89,7 +89,7 @@ def priced(market: Market, counts: Counts) -> Fleet:
     return Fleet(counts=counts, seconds=seconds, cost=rent + egress, egress_cost=egress)
 
 
-def _network(rented: Sequence[tuple[Offer, int]], pace_s: float) -> Network:
+def _network(rented: Sequence[tuple[RentalOffer, int]], pace_s: float) -> Network:
     links = [(offer.up_bytes_per_s, offer.down_bytes_per_s, offer.rtt_s) for offer, _ in rented]
     up, down, rtt = np.array(links).T
     site = np.repeat(np.arange(len(rented)), [count for _, count in rented])
@@ -111,14 +111,14 @@ def search(market: Market, within_s: float) -> list[Fleet]:
 
     def sort_key(counts: Counts) -> tuple[float, float, float]:
         if counts not in tried:
-            tried[counts] = priced(market, counts)
+            tried[counts] = price_fleet(market, counts)
         fleet = tried[counts]
         # Rounding lets the faster of two equally expensive fleets win.
         return max(fleet.seconds, within_s), float(f"{fleet.cost:.9g}"), fleet.seconds
 
     def is_allowed(counts: Counts) -> bool:
         pairs = zip(counts, market.offers, strict=True)
-        return 0 < sum(counts) <= MOST_ISLANDS and all(0 <= n <= offer.count for n, offer in pairs)
+        return 0 < sum(counts) <= MAX_ISLANDS and all(0 <= n <= offer.count for n, offer in pairs)
 
     if market.is_small:
         for counts in filter(
@@ -144,7 +144,7 @@ def _greedy(market: Market, within_s: float) -> Iterator[Counts]:
             i for i, offer in enumerate(offers) if offer.step_s <= pace_s and links[i] >= min_rate
         ]
         ranked = sorted((offers[i].price_per_h * step_s[i], i) for i in fit)
-        islands = [i for _, i in ranked for _ in range(offers[i].count)][:MOST_ISLANDS]
+        islands = [i for _, i in ranked for _ in range(offers[i].count)][:MAX_ISLANDS]
         steps = np.cumsum([within_s / step_s[i] for i in islands])
         # Exchanges and losses take time, so fleets with spare capacity are tried as well.
         for spare in (1.0, 1.25, 2.0) if islands else ():

@@ -20,7 +20,7 @@ WAIT_FOR_ALL = ROUNDS[:3]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Faults:
+class FailureModel:
     """The failure model.
 
     An island fails every `mtbf_s` on average (never, if infinite) and trains again `restart_s`
@@ -51,7 +51,9 @@ class Goodput:
     lost: float
 
 
-def goodput(rounds: str, step_s: Floats, faults: Faults, *, every: int, wait_s: float) -> Goodput:
+def goodput(
+    rounds: str, step_s: Floats, faults: FailureModel, *, every: int, wait_s: float
+) -> Goodput:
     """Returns how the islands' time is spent.
 
     Args:

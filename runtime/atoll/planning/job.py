@@ -1,4 +1,4 @@
-"""The inputs of a prediction: the model (`Job`) and the method's settings (`Choice`)."""
+"""The inputs of a prediction: the model (`Job`) and the method's settings (`MethodChoice`)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Choice:
+class MethodChoice:
     """A method and its exchange settings.
 
     Attributes:
@@ -90,7 +90,7 @@ class Fragment:
     outside_params: int
 
 
-def fragments(job: Job, choice: Choice) -> list[Fragment]:
+def fragments(job: Job, choice: MethodChoice) -> list[Fragment]:
     """Splits the model into fragments and spreads their exchanges over the period.
 
     Streaming puts block l into fragment l mod P, where P = ceil(layers / fragment_layers), and the
@@ -121,7 +121,7 @@ def fragments(job: Job, choice: Choice) -> list[Fragment]:
     ]
 
 
-def memory_bytes_per_param(choice: Choice, job: Job, islands: int) -> float:
+def memory_bytes_per_param(choice: MethodChoice, job: Job, islands: int) -> float:
     """Returns a method's memory per parameter, beyond the model and the inner optimizer.
 
     The outer state is fp32 and exists twice, so that joiners read one copy while the step writes
@@ -144,7 +144,7 @@ def memory_bytes_per_param(choice: Choice, job: Job, islands: int) -> float:
             return 16.0 + islands * choice.sparse_bits / 8 + kept
 
 
-def accelerator_bytes_per_param(choice: Choice, job: Job, *, outer_device: bool) -> float:
+def accelerator_bytes_per_param(choice: MethodChoice, job: Job, *, outer_device: bool) -> float:
     """Returns a method's accelerator memory per parameter.
 
     With the outer state on the host, this is only the fp32 buffer for copies to and from it.

@@ -10,9 +10,9 @@ import numpy as np
 from atoll.planning.job import (
     ADVISED_OVERLAP,
     METHODS,
-    Choice,
     Fragment,
     Job,
+    MethodChoice,
     fragments,
     memory_bytes_per_param,
 )
@@ -41,7 +41,7 @@ class Prediction:
         hours: The duration of `job.steps` steps.
     """
 
-    choice: Choice
+    choice: MethodChoice
     compute_utilization: float
     plan: str
     exchanges_per_round: int
@@ -56,7 +56,7 @@ class Prediction:
     memory_bytes_per_param: float
 
 
-def predict(job: Job, choice: Choice, wires: Wires) -> Prediction:
+def predict(job: Job, choice: MethodChoice, wires: Wires) -> Prediction:
     """Predicts how `job` trains with the method `choice` on the network of `wires`."""
     network = wires.network
     timing = _timing(job, choice, wires)
@@ -91,7 +91,7 @@ def _peak(network: Network, largest: Traffic) -> float:
     return min(largest.most_sent_bytes / largest.busy_s, network.fastest_bytes_per_s)
 
 
-def schedule(job: Job, choice: Choice, wires: Wires) -> Schedule:
+def schedule(job: Job, choice: MethodChoice, wires: Wires) -> Schedule:
     """Returns the exchanges of a period."""
     exchanges: list[Exchange] = []
     in_pairs = choice.method == "noloco" and choice.bits is None
@@ -115,7 +115,7 @@ def schedule(job: Job, choice: Choice, wires: Wires) -> Schedule:
 
 
 def _by_layer(
-    job: Job, choice: Choice, wires: Wires, number: int, part: Fragment
+    job: Job, choice: MethodChoice, wires: Wires, number: int, part: Fragment
 ) -> Iterator[Exchange]:
     """Yields an exchange for each layer, last layer first, ready when its gradient is."""
     needed_in = part.offset + 1 + choice.overlap
@@ -138,7 +138,7 @@ def _exchange(
     )
 
 
-def _cost_of(choice: Choice, wires: Wires, params: int) -> Callable[[int], Cost]:
+def _cost_of(choice: MethodChoice, wires: Wires, params: int) -> Callable[[int], Cost]:
     if choice.method == "noloco" and choice.bits is None:
         wire = pair_bytes(choice, params)
         return lambda round_: pair_cost(wires.network, wire, round_)
@@ -147,7 +147,7 @@ def _cost_of(choice: Choice, wires: Wires, params: int) -> Callable[[int], Cost]
     return lambda round_: cost
 
 
-def utilization(job: Job, choice: Choice, wires: Wires) -> float:
+def utilization(job: Job, choice: MethodChoice, wires: Wires) -> float:
     """Predicts only the compute utilization."""
     period_s = _timing(job, choice, wires).period_s
     return _mean_utilization(wires.network.step_s * choice.every, period_s)
@@ -157,7 +157,7 @@ def _mean_utilization(computing_s: Floats, period_s: Floats) -> float:
     return min(1.0, float(np.mean(computing_s / period_s)))  # Rounding may exceed 1.
 
 
-def _timing(job: Job, choice: Choice, wires: Wires) -> Timing:
+def _timing(job: Job, choice: MethodChoice, wires: Wires) -> Timing:
     """Simulates the islands. Unless they form pairs, one per distinct step time suffices."""
     step_s = wires.network.step_s
     if len(step_s) < 2:
@@ -170,7 +170,7 @@ def _timing(job: Job, choice: Choice, wires: Wires) -> Timing:
     return Timing(period_s=timing.period_s[pace_of], sync_s=timing.sync_s)
 
 
-def needed_gbit(job: Job, choice: Choice, network: Network, target: float) -> float:
+def needed_gbit(job: Job, choice: MethodChoice, network: Network, target: float) -> float:
     """Returns the lowest rate in `GRID_GBIT` at which utilization reaches `target`, or infinity.
 
     Every link gets that rate. Bisection works because utilization is monotonic in the rate.
@@ -186,7 +186,7 @@ def needed_gbit(job: Job, choice: Choice, network: Network, target: float) -> fl
     return float(GRID_GBIT[low]) if low < len(GRID_GBIT) else float("inf")
 
 
-def enough_overlap(job: Job, choice: Choice, wires: Wires, target: float) -> int | None:
+def enough_overlap(job: Job, choice: MethodChoice, wires: Wires, target: float) -> int | None:
     """Returns the smallest overlap, up to `ADVISED_OVERLAP`, at which `choice` reaches `target`.
 
     Returns None if there is none, or if the choice's own overlap already suffices.

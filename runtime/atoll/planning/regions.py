@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from atoll.planning.job import ADVISED_OVERLAP, SPARSE_CHUNK, Choice, Job, codec_bits, fragments
+from atoll.planning.job import (
+    ADVISED_OVERLAP,
+    SPARSE_CHUNK,
+    Job,
+    MethodChoice,
+    codec_bits,
+    fragments,
+)
 from atoll.planning.network import Network
 
 MAX_MEMBERS = 4096
@@ -13,7 +20,7 @@ _INT8_BITS = 8
 _USEFUL_KEPT = (32, 128)
 
 
-def break_even_members(choice: Choice) -> int:
+def break_even_members(choice: MethodChoice) -> int:
     """Returns the member count up to which SparseLoCo sends less than an int8 ring all-reduce.
 
     At b bits per parameter, (N-1) * b < 2 (N-1)/N * 8 gives N < 16 / b. That is 73 when 64 of 4,096
@@ -22,7 +29,7 @@ def break_even_members(choice: Choice) -> int:
     return int(2 * _INT8_BITS / choice.sparse_bits)
 
 
-def warnings(job: Job, choice: Choice, network: Network) -> list[str]:
+def warnings(job: Job, choice: MethodChoice, network: Network) -> list[str]:
     """Returns one sentence for each questionable setting."""
     messages = list(_schedule_warnings(job, choice))
     if choice.method == "sparseloco" and choice.bits is None:
@@ -35,7 +42,7 @@ def warnings(job: Job, choice: Choice, network: Network) -> list[str]:
     return messages
 
 
-def _schedule_warnings(job: Job, choice: Choice) -> Iterator[str]:
+def _schedule_warnings(job: Job, choice: MethodChoice) -> Iterator[str]:
     method, every, overlap = choice.method, choice.every, choice.overlap
     if method == "data-parallel" and overlap:
         yield (
@@ -64,7 +71,7 @@ def _schedule_warnings(job: Job, choice: Choice) -> Iterator[str]:
         )
 
 
-def _density_warnings(choice: Choice, islands: int) -> Iterator[str]:
+def _density_warnings(choice: MethodChoice, islands: int) -> Iterator[str]:
     bits = choice.sparse_bits
     low, high = _USEFUL_KEPT
     dense = {name: codec_bits(name) for name in ("two_bit", "fp4", "int8")}

@@ -9,7 +9,7 @@ import numpy as np
 
 from atoll import _core
 from atoll.methods.traffic import all_gather_bytes, all_reduce_bytes
-from atoll.planning.job import Choice
+from atoll.planning.job import MethodChoice
 from atoll.planning.network import Ints, Network
 from atoll.planning.simulate import Cost
 
@@ -64,7 +64,7 @@ class Wires:
         """The topology that the members would measure."""
         return self.network.topology()
 
-    def traffic(self, choice: Choice, params: int) -> Traffic:
+    def traffic(self, choice: MethodChoice, params: int) -> Traffic:
         """Predicts one exchange of `params` numbers. For pairs it is the mean over all links."""
         network = self.network
         if network.islands < 2 or params == 0:
@@ -86,7 +86,7 @@ class Wires:
             case _:
                 return self.all_reduce(choice.codec, choice.plan, params)
 
-    def _fitted(self, choice: Choice, params: int) -> Traffic:
+    def _fitted(self, choice: MethodChoice, params: int) -> Traffic:
         """Predicts an exchange of `choice.bits` per parameter over the slowest link."""
         assert choice.bits is not None
         wire = choice.bits * params / 8
@@ -206,7 +206,7 @@ def wire_bytes(codec: str, params: int) -> int:
     return pieces * _core.encoded_bytes(codec, _PIECE_ELEMENTS) + _core.encoded_bytes(codec, rest)
 
 
-def pair_bytes(choice: Choice, params: int) -> float:
+def pair_bytes(choice: MethodChoice, params: int) -> float:
     """Returns the bytes sent to one partner, with headers. Pairs send no notices."""
     wire = wire_bytes(choice.codec, params)
     return float(wire + HEADER_BYTES * (1 + wire // EAGER_BYTES))

@@ -25,7 +25,7 @@ from atoll.state.lease import Lease
 if TYPE_CHECKING:
     from torch.optim.lr_scheduler import LRScheduler
 
-    from atoll.checkpoint.own_store import Beginning
+    from atoll.checkpoint.own_store import ResumePoint
     from atoll.checkpoint.read import Targets
     from atoll.replicas.parallel import FaultTolerantDDP
 
@@ -37,7 +37,7 @@ _CHANGEABLE_SETTINGS = {"buckets", "max_norm"}
 
 
 class DurableReplicas:
-    """Implements `atoll.checkpoint.island_checkpoints.Saved` for a model and its optimizer.
+    """Implements `Checkpointable` for a model and its optimizer.
 
     Args:
         identity: The settings that all replicas must have in common, as JSON.
@@ -76,11 +76,11 @@ class DurableReplicas:
         self._ddp.exchange.line = line
 
     @property
-    def beginning(self) -> Beginning | None:
+    def beginning(self) -> ResumePoint | None:
         return self._ddp.exchange.beginning
 
     @beginning.setter
-    def beginning(self, beginning: Beginning | None) -> None:
+    def beginning(self, beginning: ResumePoint | None) -> None:
         self._ddp.exchange.beginning = beginning
 
     def snapshot(self) -> Snapshot:

@@ -21,7 +21,7 @@ from atoll.replicas.position import Position
 if TYPE_CHECKING:
     import torch
 
-    from atoll.checkpoint.own_store import Beginning
+    from atoll.checkpoint.own_store import ResumePoint
     from atoll.collectives.handle import Handle
     from atoll.replicas.combining import Combiner
     from atoll.session import Session
@@ -60,7 +60,7 @@ class StepExchange:
         self.notes: dict[bytes, int] = {}
         self.memo = b""
         self.line = ""  # the job's checkpoint lineage
-        self.beginning: Beginning | None = None  # the checkpoint that the job resumed from
+        self.beginning: ResumePoint | None = None  # the checkpoint that the job resumed from
         self.position = Position(buckets=len(buckets))
         self.serve: Callable[[], None] = lambda: None
         self._buckets = buckets

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn
 import torch
 
 from atoll import errors
-from atoll.checkpoint.own_store import beginning_from
+from atoll.checkpoint.own_store import resume_point_from_json
 from atoll.replicas import schedule
 from atoll.replicas import state as states
 from atoll.replicas.durable import DurableReplicas
@@ -171,7 +171,7 @@ class FaultTolerantOptimizer:
         self._exchange.line = str(values.get("line", ""))
         self._reducer.edits.seen = values["state"].get("edits")
         beginning = values.get("beginning")
-        self._exchange.beginning = None if beginning is None else beginning_from(beginning)
+        self._exchange.beginning = None if beginning is None else resume_point_from_json(beginning)
 
     def take_step(self, totals: Totals) -> None:
         """Replays a step that other replicas have computed."""

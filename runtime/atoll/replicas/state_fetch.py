@@ -20,7 +20,7 @@ from atoll import errors
 from atoll.accelerator import host_memory
 from atoll.state.fetch import ChunkFetch
 from atoll.state.manifest import Manifest, TensorEntry, decode
-from atoll.state.transfer import Fetched, Transfer, fetch_manifests, put_here
+from atoll.state.transfer import Fetched, Transfer, fetch_manifests, fill_locally
 
 if TYPE_CHECKING:
     from atoll.collectives.in_flight import Collectives
@@ -155,7 +155,7 @@ class StateFetch:
         chunks = ChunkFetch(
             Manifest(op_number=best.op_number, values={}, tensors=part),
             holders,
-            partial(put_here, [], targets),
+            partial(fill_locally, [], targets),
         )
         first = 1 + begin  # buffer 0 is the manifest
         if Transfer(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from atoll import errors
 from atoll.config import parse_hosts
-from atoll.session.exit_hook import end_in_one_line
+from atoll.session.exit_hook import install_exit_hook
 from atoll.trust.exposure import check_island
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ def identity_of(settings: SessionSettings) -> Identity | None:
     return Identity.read(cert=cert, key=key, ca=ca)
 
 
-def usual_link_threads(env: Mapping[str, str], processors: int | None = None) -> int:
+def default_link_threads(env: Mapping[str, str], processors: int | None = None) -> int:
     """Returns the default number of link threads, between 1 and 8.
 
     Half of the usable processors are divided among the island's processes on this machine
@@ -103,7 +103,7 @@ def make_engine(
             tls_authorities="" if identity is None else identity.authorities.decode(),
             compress=settings.link_compress,
             congestion="" if settings.congestion == "system" else settings.congestion,
-            threads=settings.link_threads or usual_link_threads(os.environ),
+            threads=settings.link_threads or default_link_threads(os.environ),
         )
     except _core.CoreError as error:
         raise errors.CannotJoin(f"cannot listen: {error}") from None
@@ -165,7 +165,7 @@ def make_client(
     from atoll import __version__
     from atoll.control.client import ControlClient
 
-    end_in_one_line()
+    install_exit_hook()
 
     return ControlClient(
         coordinator=settings.coordinator,

@@ -16,13 +16,13 @@ from atoll import errors
 from atoll.data.agreement import check_arguments, gather_of
 from atoll.data.batches import Batches, Cursor, Limits, Source, arguments_of, check_plan, iterate
 from atoll.data.loading import Loader
-from atoll.data.others import plan_of, stream_of
-from atoll.data.parts import DataRank, check_parts, part_of
+from atoll.data.peer_plans import fetch_plan, fetch_stream_plans
 from atoll.data.plan import Plan
-from atoll.data.shard_batches import check_plans
-from atoll.data.shard_calls import Collate, InIsland, StreamCalls, check_options, plans_of
-from atoll.data.shard_plan import ShardPlan
-from atoll.data.shard_source import sources_of
+from atoll.data.ranks import DataRank, check_data_ranks, data_rank_of
+from atoll.data.shards.batches import check_plans
+from atoll.data.shards.calls import Collate, StreamCalls, StreamSession, check_options, plans_of
+from atoll.data.shards.plan import ShardPlan
+from atoll.data.shards.source import sources_of
 from atoll.membership.peer_ids import relative_size
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from atoll.collectives.in_flight import Collectives
     from atoll.membership.messages import View
-    from atoll.session.progress import Method
+    from atoll.session.progress import AttachedMethod
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ comparison. All islands wait for the slowest at the end of the first round anywa
 _POLL_INTERVAL_S = 0.02
 
 
-class DataHost(InIsland, Protocol):
+class DataHost(StreamSession, Protocol):
     """The part of `Session` that data loading uses."""
 
     @property
@@ -84,25 +84,25 @@ class DataCalls:
     ) -> None:
         self._session, self._leave_view, self._announce = session, leave, announce
         self._cursor = Cursor(gather_of(session, session.shards))
-        compare = partial(self._compare_with_oldest, stream_of, check_plans)
+        compare = partial(self._compare_with_oldest, fetch_stream_plans, check_plans)
         self._streams = StreamCalls(session, self._cursor, self._leave, compare)
         self._has_left = False
 
-    def batches(self, method: Method, request: DataRequest) -> Iterator[Any]:
+    def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
         """Returns the iterator for one call. Raises MisuseError."""
         for name, value in (("batch_size", request.batch_size), ("accumulate", request.accumulate)):
             if value < 1:
                 raise errors.MisuseError(f"{name} must be at least 1, not {value}")
         part = DataRank(index=self._session.shard, count=self._session.shards)
         if request.data_parallel is not None:
-            part = part_of(request.data_parallel)
+            part = data_rank_of(request.data_parallel)
         arguments, run = self._plan(method, request, part)
         arguments |= {"rounds": request.rounds, "epochs": request.epochs}
 
         def begin() -> Iterator[Any]:
             if self._has_left:
                 return iter(())
-            check_parts(part, self._cursor.gather)
+            check_data_ranks(part, self._cursor.gather)
             check_arguments(arguments, self._cursor.gather)
             limits = self._cursor.limits(request.rounds, request.epochs)
             self._announce(limits)
@@ -115,7 +115,7 @@ class DataCalls:
         self._streams.close()
 
     def _plan(
-        self, method: Method, request: DataRequest, part: DataRank
+        self, method: AttachedMethod, request: DataRequest, part: DataRank
     ) -> tuple[dict[str, object], Callable[[Limits], Iterator[Any]]]:
         """Returns the arguments that the island's processes must agree on, and a function that
         creates the iterator."""
@@ -157,7 +157,7 @@ class DataCalls:
             island_size=size,
             is_leaving=lambda: self._session.leaving,
             leave=self._leave,
-            compare=partial(self._compare_with_oldest, plan_of, check_plan),
+            compare=partial(self._compare_with_oldest, fetch_plan, check_plan),
         )
         return arguments_of(source.plan), partial(iterate, source)
 

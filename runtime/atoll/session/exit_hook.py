@@ -12,10 +12,10 @@ from types import TracebackType
 
 from atoll.errors import CannotJoin, Drained, Expelled, JobStopped
 
-LEFT = 0
-NOT_WANTED = 3
+EXIT_DRAINED = 0
+EXIT_NO_RESTART = 3
 """The island must not be restarted: it was revoked, killed, or refused for its certificate."""
-OUT = 1
+EXIT_MAY_RESTART = 1
 """The island may rejoin if it is restarted, as after any other error."""
 
 
@@ -23,16 +23,16 @@ def exit_code(error: BaseException) -> int | None:
     """Returns the exit code for an uncaught error, or None to leave it to Python."""
     match error:
         case Drained():
-            return LEFT
+            return EXIT_DRAINED
         case Expelled() | CannotJoin():
-            return NOT_WANTED if error.final else OUT
+            return EXIT_NO_RESTART if error.final else EXIT_MAY_RESTART
         case JobStopped():
-            return OUT
+            return EXIT_MAY_RESTART
         case _:
             return None
 
 
-def end_in_one_line() -> None:
+def install_exit_hook() -> None:
     """Installs the exception hook, unless it is already installed."""
     if not isinstance(sys.excepthook, _Hook):
         sys.excepthook = _Hook()

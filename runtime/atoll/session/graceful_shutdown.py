@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _CHANNEL = 5
 """The channel that `LeaveDecision` uses."""
 
-ONE_NOTICE_S = 1.0
+SIGTERM_DEBOUNCE_S = 1.0
 """SIGTERMs within this interval count as one. Batch systems often signal both the launcher and its
 islands, and the launcher forwards the signal as well."""
 
@@ -35,7 +35,7 @@ def is_success(error: BaseException | None) -> bool:
     return error is None or (isinstance(error, SystemExit) and not error.code)
 
 
-def reason_of(error: BaseException | None, leaving: bool) -> Departure:
+def departure_reason(error: BaseException | None, leaving: bool) -> Departure:
     """Returns the departure reason of a session that ends with `error`."""
     if leaving:
         return Departure.DRAINED
@@ -71,7 +71,7 @@ class SigtermNotice:
     def __init__(self, drain: Callable[[str], None], leave_s: float) -> None:
         self._drain = drain
         self._leave_s = leave_s
-        self._told_s: float | None = None
+        self._first_signal_s: float | None = None
         self._timer: threading.Timer | None = None
         self._installed = False
         is_main = threading.current_thread() is threading.main_thread()
@@ -96,13 +96,13 @@ class SigtermNotice:
         # The handler interrupts the main thread, so it must not take a lock that the main thread
         # could be holding.
         now_s = time.monotonic()
-        if self._told_s is None:
-            self._told_s = now_s
+        if self._first_signal_s is None:
+            self._first_signal_s = now_s
             self._drain("SIGTERM")
             self._timer = threading.Timer(self._leave_s, _exit_immediately)
             self._timer.daemon = True
             self._timer.start()
-        elif now_s - self._told_s > ONE_NOTICE_S:
+        elif now_s - self._first_signal_s > SIGTERM_DEBOUNCE_S:
             _exit_by_signal()
 
 

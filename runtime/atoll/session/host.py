@@ -10,15 +10,15 @@ if TYPE_CHECKING:
     import torch
 
     from atoll import _core
-    from atoll.checkpoint.island_checkpoints import Saved
+    from atoll.checkpoint.island_checkpoints import Checkpointable
     from atoll.collectives.handle import Handle
     from atoll.collectives.in_flight import Collectives
     from atoll.collectives.pieces import PieceHandle
     from atoll.config import SessionSettings
     from atoll.data.ledger import Share
-    from atoll.data.shard_position import Read
+    from atoll.data.shards.position import PiecesByIsland
     from atoll.membership.messages import PeerId, View
-    from atoll.session.progress import Method, MethodState, Progress
+    from atoll.session.progress import AttachedMethod, MethodState, Progress
     from atoll.session.siblings import Sibling
     from atoll.state.transfer import Fetched
 
@@ -43,7 +43,7 @@ class MethodHost(Protocol):
     @property
     def view(self) -> View: ...
     @property
-    def is_somebody_coming(self) -> bool: ...
+    def has_joiners(self) -> bool: ...
     def members_of(self, epoch: int) -> tuple[PeerId, ...]: ...
 
     # --- the shared state -------------------------------------------------------------------------
@@ -52,8 +52,8 @@ class MethodHost(Protocol):
     def engine(self) -> _core.Engine: ...
     @property
     def collectives(self) -> Collectives: ...
-    def attach(self, method: Method, state: MethodState) -> None: ...
-    def restore_own(self, saved: Saved) -> bool: ...
+    def attach(self, method: AttachedMethod, state: MethodState) -> None: ...
+    def restore_own(self, saved: Checkpointable) -> bool: ...
     def heal(self, op_number: int, holders: frozenset[PeerId]) -> Fetched | None: ...
 
     # --- exchanges --------------------------------------------------------------------------------
@@ -140,5 +140,5 @@ class MethodHost(Protocol):
         contributed: bool,
         sync_s: float,
         healed: str = ...,
-        read: Read | None = ...,
+        read: PiecesByIsland | None = ...,
     ) -> None: ...

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from atoll.session.metrics_now import EngineCollector
+from atoll.session.engine_metrics import EngineCollector
 from atoll.state.metrics import StateMetrics
 from atoll.trust.exposure import is_loopback
 from atoll.watching.site import metrics_page

@@ -7,17 +7,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from atoll.checkpoint.island_checkpoints import Saved
+from atoll.checkpoint.island_checkpoints import Checkpointable
 from atoll.data.batches import Limits, RoundMethod
-from atoll.data.shard_batches import StreamMethod
+from atoll.data.shards.batches import StreamMethod
 from atoll.state.sync import SharedState
 
 
-class MethodState(SharedState, Saved, Protocol):
+class MethodState(SharedState, Checkpointable, Protocol):
     """A method's state, which is served to joiners and saved in checkpoints."""
 
 
-class Method(RoundMethod, StreamMethod, Protocol):
+class AttachedMethod(RoundMethod, StreamMethod, Protocol):
     """The part of a training method that data loading and heartbeats use."""
 
     @property

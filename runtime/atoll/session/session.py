@@ -11,20 +11,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from atoll import errors
-from atoll.checkpoint.island_checkpoints import IslandCheckpoints, Saved
+from atoll.checkpoint.island_checkpoints import Checkpointable, IslandCheckpoints
 from atoll.collectives.calls import CollectiveCalls
 from atoll.collectives.in_flight import Collectives
 from atoll.config import SessionSettings, session_settings
 from atoll.data.journal import Entry, Restart, append
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
-from atoll.data.outlook import rounds_due
+from atoll.data.round_estimate import rounds_due
 from atoll.membership.messages import Departure
 from atoll.session.client import identity_of, make_client
 from atoll.session.data_calls import DataCalls, DataRequest
-from atoll.session.graceful_shutdown import SigtermNotice, reason_of
+from atoll.session.graceful_shutdown import SigtermNotice, departure_reason
 from atoll.session.metrics import IslandMetrics
-from atoll.session.progress import Method, MethodState, Progress
+from atoll.session.progress import AttachedMethod, MethodState, Progress
 from atoll.session.reporting import Reporter
 from atoll.session.siblings import Sibling
 from atoll.state.holders import HolderTracker
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
     from atoll import _core
     from atoll.data.batches import Limits
-    from atoll.data.shard_position import Read
-    from atoll.data.shard_source import ShardMixture, Shards
+    from atoll.data.shards.position import PiecesByIsland
+    from atoll.data.shards.source import ShardMixture, Shards
     from atoll.membership.messages import PeerId, View
     from atoll.state.transfer import Fetched
 
@@ -102,9 +102,9 @@ class Session(CollectiveCalls):
         self._closed = False
         self._pid = os.getpid()
         self._entered = False
-        self._method: Method | None = None
+        self._method: AttachedMethod | None = None
         self._data = DataCalls(self, leave=self._leave, announce=self._announce)
-        self._saving = IslandCheckpoints(self._was_oldest, self._member_names)
+        self._checkpoints = IslandCheckpoints(self._was_oldest, self._member_names)
         self._client = make_client(
             settings,
             self.island,
@@ -222,46 +222,46 @@ class Session(CollectiveCalls):
 
     # --- methods and data -------------------------------------------------------------------------
 
-    def attach(self, method: Method, state: MethodState | None = None) -> None:
+    def attach(self, method: AttachedMethod, state: MethodState | None = None) -> None:
         """Enters the view as a holder of a training method's state. Called by the method.
 
         `state` defaults to the method itself.
         """
         shared = state or cast("MethodState", method)
         self._share(shared, lambda: self._restore(shared))
-        self._method, self._saving.saved = method, shared
+        self._method, self._checkpoints.saved = method, shared
         self.report(phase="training", round=method.round)
 
-    def share(self, shared: SharedState, saved: Saved | None = None) -> StateSync:
+    def share(self, shared: SharedState, saved: Checkpointable | None = None) -> StateSync:
         """Enters the view as a holder of the caller's state, without a training method.
 
         `batches` is then unavailable. Checkpoints contain only `saved`, and `step_over` writes
         them. Raises the same errors as `attach`.
         """
-        sync = self._share(shared, lambda: saved is not None and self._saving.restore(saved))
-        self._saving.saved = saved
+        sync = self._share(shared, lambda: saved is not None and self._checkpoints.restore(saved))
+        self._checkpoints.saved = saved
         return sync
 
-    def enter(self, saved: Saved) -> HolderTracker:
+    def enter(self, saved: Checkpointable) -> HolderTracker:
         """Works like `share`, but enters the view first and leaves fetching the state to the caller
         (see `atoll.state.holders`)."""
         self._claim_state()
         self._tracker = tracker = HolderTracker(
-            self._client, lambda: self._saving.restore(saved), self._state_fetched
+            self._client, lambda: self._checkpoints.restore(saved), self._state_fetched
         )
         tracker.enter(self.settings.form_timeout_s)
         self._mark_entered()
-        self._saving.saved = saved
+        self._checkpoints.saved = saved
         return tracker
 
-    def restore_own(self, saved: Saved) -> bool:
+    def restore_own(self, saved: Checkpointable) -> bool:
         """Restores island-local state from the checkpoint that the job resumed from.
 
         A training method calls this once it holds the shared state. The local state may have been
         saved by this island or by another one. Returns whether any was restored. Raises
         MismatchError if it is incompatible.
         """
-        return self._saving.restore_own(saved, self.peer_id.hex())
+        return self._checkpoints.restore_own(saved, self.peer_id.hex())
 
     def hold_state(self) -> None:
         """Reports this process as a state holder, for callers that transfer state themselves."""
@@ -269,7 +269,7 @@ class Session(CollectiveCalls):
 
     def step_over(self, epoch: int) -> None:
         """Records that a step has committed in view `epoch`, and saves a checkpoint if due."""
-        self._saving.round_over(epoch)
+        self._checkpoints.round_over(epoch)
 
     def batches(
         self,
@@ -355,7 +355,7 @@ class Session(CollectiveCalls):
         return self._state.heal(op_number, holders, timeout_s=self.settings.op_timeout_s / 2)
 
     @property
-    def is_somebody_coming(self) -> bool:
+    def has_joiners(self) -> bool:
         """Whether new or returning islands are registered but not in the view yet."""
         return self._state is not None and bool(self._state.missing()[1])
 
@@ -391,7 +391,7 @@ class Session(CollectiveCalls):
         contributed: bool,
         sync_s: float,
         healed: str = "",
-        read: Read | None = None,
+        read: PiecesByIsland | None = None,
     ) -> None:
         """Records a committed round in the report, the metrics and the data journal.
 
@@ -442,7 +442,7 @@ class Session(CollectiveCalls):
                 shard=self.shard,
             )
         )
-        self._saving.round_over(epoch)
+        self._checkpoints.round_over(epoch)
 
     # --- shutdown ---------------------------------------------------------------------------------
 
@@ -452,7 +452,7 @@ class Session(CollectiveCalls):
         The island that writes checkpoints first completes the last one, which may take another
         `checkpoint_close_s`. Closing twice is harmless.
         """
-        self._close(reason_of(None, self.leaving), timeout_s)
+        self._close(departure_reason(None, self.leaving), timeout_s)
 
     def __enter__(self) -> Session:
         return self
@@ -463,7 +463,7 @@ class Session(CollectiveCalls):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._close(reason_of(error, self.leaving))
+        self._close(departure_reason(error, self.leaving))
 
     # --- internals --------------------------------------------------------------------------------
 
@@ -502,7 +502,7 @@ class Session(CollectiveCalls):
                 if reason in (Departure.FINISHED, Departure.DRAINED):
                     if self._tracker is not None:
                         self._tracker.hand_over(timeout_s / 2)
-                    self._saving.finish(self.settings.checkpoint_close_s)
+                    self._checkpoints.finish(self.settings.checkpoint_close_s)
                 self._client.leave(reason, max(timeout_s / 2, deadline - time.monotonic()))
         finally:
             self._client.close()
@@ -524,7 +524,7 @@ class Session(CollectiveCalls):
     def _leave(self) -> None:
         if self.settings.coordinator is not None:
             self._client.leave(Departure.DRAINED, 10.0)
-            self._saving.finish(self.settings.checkpoint_close_s)
+            self._checkpoints.finish(self.settings.checkpoint_close_s)
 
     def _start(self) -> None:
         """Connects to the coordinator, then starts the metrics server and checkpointing."""
@@ -552,7 +552,7 @@ class Session(CollectiveCalls):
                 raise
             self.report(metrics_port=port)
         try:
-            self._saving.open(
+            self._checkpoints.open(
                 self.settings,
                 self.island,
                 self._reporter.notice,
@@ -576,7 +576,7 @@ class Session(CollectiveCalls):
         return [(member.id.hex(), member.island) for member in self.view.members]
 
     def _restore(self, method: MethodState) -> bool:
-        if not self._saving.restore(method):
+        if not self._checkpoints.restore(method):
             return False
         if self.shard == 0:  # one journal entry per island
             restored = method.round

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from atoll import errors
 from atoll.membership.messages import Departure
-from atoll.session.client import usual_link_threads
+from atoll.session.client import default_link_threads
 from atoll.session.data_calls import DataCalls
-from atoll.session.graceful_shutdown import SigtermNotice, reason_of
+from atoll.session.graceful_shutdown import SigtermNotice, departure_reason
 from atoll.session.session import Session
 from atoll.session.siblings import Sibling, SiblingThreads, groups_of, run_in_new_threads
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
     from atoll.config import SessionSettings
     from atoll.data.batches import Limits
-    from atoll.session.progress import Method
+    from atoll.session.progress import AttachedMethod
 
 _MIRRORED_OPS = {"all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast"}
 _MIRRORED_OPS |= {"start_barrier", "exchange", "send", "recv"}
@@ -44,7 +44,7 @@ class SmallIslandSession:
         self._first_groups = [groups_of(i, self.shards, groups)[0] for i in range(self.shards)]
         self.siblings: list[Session] = []
         self.threads = SiblingThreads(len(served), lambda: self._close(Departure.CRASHED))
-        self._method: Method | None = None
+        self._method: AttachedMethod | None = None
         self._data = DataCalls(cast("Session", self), leave=self._leave, announce=self._announce)
         # Install the handler before the first sibling does, so that SIGTERM drains all siblings.
         self._sigterm = SigtermNotice(self.drain, settings.leave_s)
@@ -69,7 +69,7 @@ class SmallIslandSession:
 
     batches = Session.batches
 
-    def attach(self, method: Method, state: object = None) -> None:
+    def attach(self, method: AttachedMethod, state: object = None) -> None:
         """Sets the method that `batches` feeds. Each sibling must have attached its part of it."""
         if any(sibling._method is None for sibling in self.siblings):
             self._refuse()
@@ -155,13 +155,13 @@ class SmallIslandSession:
             sibling.drain(why)
 
     def close(self, timeout_s: float = 10.0) -> None:
-        self._close(reason_of(None, self.leaving), timeout_s)
+        self._close(departure_reason(None, self.leaving), timeout_s)
 
     def __enter__(self) -> SmallIslandSession:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._close(reason_of(error, self.leaving))
+        self._close(departure_reason(error, self.leaving))
 
     def _leave(self) -> None:
         self._run_on_all(Session._leave)
@@ -194,7 +194,7 @@ def _sibling_settings(
     base: SessionSettings, served: range, index: int, groups: int
 ) -> SessionSettings:
     """Returns a sibling's settings. Only the first gets the process's port and held state."""
-    threads = base.link_threads or usual_link_threads(os.environ)
+    threads = base.link_threads or default_link_threads(os.environ)
     return replace(
         base,
         shard=served[index],

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from atoll.errors import AtollError, CannotJoin
 from atoll.membership.events import JobEvent
 from atoll.membership.messages import ChangeKind, Departure, PeerId, View
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 from atoll.sim.engine import Engine, Op, Result
 
 
@@ -31,7 +31,7 @@ class Checks:
         self.installs = 0
         self.told = 0  # installs with measured links
 
-    def on_issue(self, entries: Iterable[Issued]) -> None:
+    def on_issue(self, entries: Iterable[IssuedView]) -> None:
         """Checks that an epoch names one view, and that op numbers continue from its base."""
         for entry in entries:
             epoch = entry.view.epoch

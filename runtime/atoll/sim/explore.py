@@ -10,7 +10,7 @@ import struct
 from dataclasses import dataclass
 
 from atoll.sim.checks import Violation
-from atoll.sim.small import SmallWorld
+from atoll.sim.small_world import SmallWorld
 from atoll.sim.states import UNORDERED, Case, Move, State
 
 UNBOUNDED = 1

@@ -45,7 +45,6 @@ from atoll.membership.peer_events import (
     Carry,
     Dial,
     Drop,
-    Ended,
     EngineFenced,
     EngineInstalled,
     EngineStarted,
@@ -56,10 +55,11 @@ from atoll.membership.peer_events import (
     LinkUp,
     MessageReceived,
     PeerAction,
+    PeerEnded,
     PeerEvent,
     Probe,
     Reconnect,
-    Say,
+    SendMessage,
     StartEngine,
     StreamUp,
 )
@@ -273,7 +273,7 @@ class Node:
 
     def _act(self, action: PeerAction) -> None:
         match action:
-            case Say(message=message):
+            case SendMessage(message=message):
                 self._out.append(ToCoordinator(message))
             case Reconnect():
                 self.reconnects = True
@@ -293,7 +293,7 @@ class Node:
                 self.engine.fence(attempt, kind)
             case InstallEngine(view=view, first_ops=first_ops, kind=kind):
                 self.engine.install(view, first_ops, kind)
-            case Ended():
+            case PeerEnded():
                 self._out.append(Exited())
             case Expect(peer=peer):
                 self.wanted.add(peer)

@@ -19,7 +19,6 @@ from atoll.membership.peer_events import (
     Carry,
     Dial,
     Drop,
-    Ended,
     EngineProbed,
     EngineStarted,
     Expect,
@@ -29,10 +28,11 @@ from atoll.membership.peer_events import (
     LinkUp,
     MessageReceived,
     PeerAction,
+    PeerEnded,
     PeerEvent,
     Probe,
     Reconnect,
-    Say,
+    SendMessage,
     StartEngine,
     StreamLost,
     StreamUp,
@@ -156,7 +156,7 @@ class Process:
 
     def _act(self, action: PeerAction) -> None:
         match action:
-            case Say(message=message):
+            case SendMessage(message=message):
                 if self.stream is not None:
                     self.stream.say(message)
             case Reconnect(at_s=at_s):
@@ -184,7 +184,7 @@ class Process:
                 self._command(lambda: self.engine.install(view, first_ops, kind, island))
             case Probe(peer=peer):
                 self._probe(peer)
-            case Ended(error=error):
+            case PeerEnded(error=error):
                 if self.secret == self.job.secret:  # otherwise its job was lost with the store
                     self._checks.on_ended(self.id, self.machine.view, error)
                 self.world.after(0.001, self.die)

@@ -50,7 +50,7 @@ class Region:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Current:
+class CurrentRegion:
     """Names the newest copy of a fragment. `digest` is the writer's hash of it, or empty."""
 
     region: int
@@ -77,7 +77,7 @@ class HeldMemory:
         self._file, self._identity, self._sizes, self._pinned = file, identity, tuple(sizes), pinned
         self._sequence = 0  # of the newest header
         self.regions: list[Region] = []
-        self.current: list[Current] = []
+        self.current: list[CurrentRegion] = []
         for index in range(2):
             self._read_header(index)
         if not self.current:
@@ -102,7 +102,7 @@ class HeldMemory:
         self.regions.append(region)
         return len(self.regions) - 1
 
-    def describe(self, current: Sequence[Current]) -> None:
+    def describe(self, current: Sequence[CurrentRegion]) -> None:
         """Writes a header that marks these regions as current. They must be complete."""
         self._sequence += 1
         value = {
@@ -135,7 +135,9 @@ class HeldMemory:
         if value["number"] > self._sequence and is_same_state:
             self._sequence = value["number"]
             self.regions = [Region(fragment=f, offset=offset) for f, offset in value["regions"]]
-            self.current = [Current(region=n, digest=digest) for n, digest in value["current"]]
+            self.current = [
+                CurrentRegion(region=n, digest=digest) for n, digest in value["current"]
+            ]
 
 
 def open_held(

@@ -34,7 +34,7 @@ def vote_of(digest: str) -> Vote:
     return int(digest[:8], 16) or 1
 
 
-def judged(votes: Sequence[Vote]) -> ParityVerdict:
+def count_votes(votes: Sequence[Vote]) -> ParityVerdict:
     """Returns the verdict on `votes`, which are ordered by rank, oldest member first."""
     groups: dict[Vote, list[int]] = {}
     for rank, vote in enumerate(votes):

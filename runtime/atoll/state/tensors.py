@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from atoll import errors
 from atoll.state.copies import StateCopies, StateCopy
 from atoll.state.manifest import Manifest, bytes_of, describe, digest, encode
-from atoll.state.transfer import put_here
+from atoll.state.transfer import fill_locally
 
 if TYPE_CHECKING:
     import torch
@@ -99,7 +99,7 @@ class SharedTensors:
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         """Returns a function that copies a chunk from the current state if it matches."""
-        return partial(put_here, self.present(), targets)
+        return partial(fill_locally, self.present(), targets)
 
     def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
         """Does nothing, because only the program knows how to advance its state."""

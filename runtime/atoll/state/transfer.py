@@ -155,7 +155,7 @@ def fetch(
     )
 
 
-def put_here(present: list[torch.Tensor], targets: list[torch.Tensor], chunk: Chunk) -> bool:
+def fill_locally(present: list[torch.Tensor], targets: list[torch.Tensor], chunk: Chunk) -> bool:
     """Fills in a chunk that is all zeros or matches `present`, and returns whether it could."""
     if chunk.digest == digest_of_zeros(chunk.length):
         targets[chunk.tensor][chunk.offset : chunk.offset + chunk.length].zero_()

@@ -15,7 +15,7 @@ from atoll.membership.messages import (
     Relayed,
     View,
 )
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 
 
 def to_json(snapshot: Snapshot) -> str:
@@ -138,7 +138,7 @@ def _decode_end(data: Mapping[str, Any]) -> IslandDeparture:
     )
 
 
-def _encode_issued(entry: Issued) -> str:
+def _encode_issued(entry: IssuedView) -> str:
     head = json.dumps(
         {
             "epoch": entry.view.epoch,
@@ -157,10 +157,10 @@ _ISSUED = _JsonCache(_encode_issued, 8)
 _HOLDERS = _JsonCache(lambda holders: json.dumps(sorted(peer.hex() for peer in holders)), 8)
 
 
-def _decode_issued(data: Mapping[str, Any]) -> Issued:
+def _decode_issued(data: Mapping[str, Any]) -> IssuedView:
     members = tuple(_decode_info(info) for info in data["members"])
     first_ops, topologies = _decode_first_ops(data)
-    return Issued(
+    return IssuedView(
         view=View(epoch=int(data["epoch"]), members=members),
         kind=ChangeKind(data["kind"]),
         first_ops=first_ops,

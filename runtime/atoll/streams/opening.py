@@ -57,7 +57,7 @@ def open_stream(
     runs = None
     segments: Segments
     if suffix == ".parquet":
-        from atoll.streams.decoded import DecodedSegments
+        from atoll.streams.parquet_segments import DecodedSegments
 
         groups = RowGroups(files, column)
         _check_cache_size(groups, cache)

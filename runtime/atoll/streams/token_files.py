@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Union
 import numpy as np
 
 from atoll.data.loading import Following
-from atoll.data.shard_source import Shards
+from atoll.data.shards.source import Shards
 from atoll.errors import DataError, MisuseError
 from atoll.streams.block_memory import Sequences
 from atoll.streams.block_order import BlockOrder

@@ -1,6 +1,6 @@
 """Passes the job's state from the coordinator's loop to the page's event streams.
 
-The coordinator's loop calls `observe`, `tell` and `links`, which only store their immutable
+The coordinator's loop calls `observe`, `record_event` and `links`, which only store their immutable
 arguments. The HTTP threads convert them to JSON, once for all watchers.
 """
 
@@ -76,7 +76,7 @@ class Board:
             self._standby = "" if status is not None else leader or "nobody"
             self._condition.notify_all()
 
-    def tell(self, event: JobEvent, unix_s: float) -> None:
+    def record_event(self, event: JobEvent, unix_s: float) -> None:
         """Records an event."""
         if event.kind != "round":  # Rounds appear in the curves instead.
             with self._condition:

@@ -33,7 +33,7 @@ class IslandFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Supervised:
+class SupervisedIsland:
     """A launcher's report on one of its islands, which may have left the job."""
 
     name: str
@@ -91,7 +91,7 @@ class JobFacts:
     min_islands: int = 1
     islands: tuple[IslandFacts, ...] = ()
     gone: Mapping[str, LostIsland] = field(default_factory=dict)
-    supervised: Mapping[str, Supervised] = field(default_factory=dict)
+    supervised: Mapping[str, SupervisedIsland] = field(default_factory=dict)
     troubles: Mapping[str, float] = field(default_factory=dict)
     """Problems of the launchers' machines, with the time at which each began."""
     expiries: Mapping[str, float] = field(default_factory=dict)

@@ -17,7 +17,7 @@ from typing import Any
 from atoll.membership.events import JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import Departure
 from atoll.watching import judge
-from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, Supervised
+from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, SupervisedIsland
 from atoll.watching.history import compute_and_wait_s
 from atoll.watching.phrases import truncate
 from atoll.watching.verdict import Stage
@@ -52,12 +52,12 @@ _REASONS = {
 
 
 class Health:
-    """Keeps `verdict` current. Call `observe` regularly and `tell` for each event."""
+    """Keeps `verdict` current. Call `observe` regularly and `record_event` for each event."""
 
     def __init__(self, expiries: Callable[[], Mapping[str, float]] = dict) -> None:
         """`expiries` returns the expiry time of each certificate, by its holder."""
         self.verdict = judge.judge(JobFacts(now_s=0.0, stage=Stage.WAITING), ())
-        self.supervised: Mapping[str, Supervised] = {}
+        self.supervised: Mapping[str, SupervisedIsland] = {}
         """The launchers' reports by island, newest last."""
         self._expiries = expiries
         self._facts = JobFacts(now_s=0.0, stage=Stage.WAITING)
@@ -118,7 +118,7 @@ class Health:
         )
         self.verdict = judge.judge(self._facts, findings)
 
-    def tell(self, event: JobEvent, unix_s: float) -> None:
+    def record_event(self, event: JobEvent, unix_s: float) -> None:
         """Records an event."""
         match event.kind:
             case "round":
@@ -150,20 +150,20 @@ class Health:
                     first, text=text, island=event.island
                 )
 
-    def supervise(self, islands: Iterable[Supervised]) -> None:
+    def supervise(self, islands: Iterable[SupervisedIsland]) -> None:
         """Records a launcher's report on its islands."""
         reported = {island.name: island for island in islands}
         kept = {name: island for name, island in self.supervised.items() if name not in reported}
         self._set_supervised({**kept, **reported})
 
-    def deserted(self, names: Iterable[str]) -> None:
+    def launcher_lost(self, names: Iterable[str]) -> None:
         """Records that these islands' launcher is gone, so that they will not be restarted."""
         known = [self.supervised[name] for name in names if name in self.supervised]
         self._set_supervised(
             {**self.supervised, **{island.name: _with_unknown_state(island) for island in known}}
         )
 
-    def trouble(self, texts: Iterable[str], unix_s: float) -> None:
+    def set_troubles(self, texts: Iterable[str], unix_s: float) -> None:
         """Replaces the problems that launchers report of their machines."""
         self._troubles = {text: self._troubles.get(text, unix_s) for text in texts}
 
@@ -204,7 +204,7 @@ class Health:
         self._incidents = {name: Incident(**incident) for name, incident in saved["marks"].items()}
         self._gone = {name: LostIsland(**island) for name, island in saved["gone"].items()}
         known = [
-            Supervised(**{**island, "tail": tuple(island["tail"])})
+            SupervisedIsland(**{**island, "tail": tuple(island["tail"])})
             for island in saved["supervised"]
         ]
         self._set_supervised({island.name: _with_unknown_state(island) for island in known})
@@ -218,7 +218,7 @@ class Health:
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _set_supervised(self, supervised: dict[str, Supervised]) -> None:
+    def _set_supervised(self, supervised: dict[str, SupervisedIsland]) -> None:
         """Replaces the mapping instead of changing it, because other threads may be reading it."""
         self.supervised = dict(list(supervised.items())[-KEPT_ISLANDS:])
 
@@ -280,7 +280,7 @@ def _stage(status: JobStatus) -> Stage:
     return Stage.TRAINING if any(p.info.id in members for p in status.peers) else Stage.WAITING
 
 
-def _with_unknown_state(island: Supervised) -> Supervised:
+def _with_unknown_state(island: SupervisedIsland) -> SupervisedIsland:
     """Marks an island's state as unknown until its launcher reports again."""
     return replace(island, state="unknown") if island.returns else island
 

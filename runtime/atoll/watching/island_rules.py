@@ -9,7 +9,7 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 from shlex import quote
 
-from atoll.watching.facts import LEAVING_STATES, IslandFacts, JobFacts, Supervised
+from atoll.watching.facts import LEAVING_STATES, IslandFacts, JobFacts, SupervisedIsland
 from atoll.watching.phrases import ADDRESS, JOB, join_names, plural, short_span, span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage
 
@@ -172,7 +172,7 @@ def restarts(facts: JobFacts) -> Iterator[Finding]:
         )
 
 
-def _is_crash_looping(island: Supervised) -> bool:
+def _is_crash_looping(island: SupervisedIsland) -> bool:
     """Returns whether an island keeps restarting. One that was given up is missing instead."""
     return island.restarts >= CRASH_LOOP_RESTARTS and island.returns
 

@@ -23,7 +23,7 @@ FORMAT = 1
 
 
 class Overview:
-    """Feeds `health` and `board`. Call `observe` regularly and `tell` for each event."""
+    """Feeds `health` and `board`. Call `observe` regularly and `record_event` for each event."""
 
     def __init__(
         self,
@@ -49,10 +49,10 @@ class Overview:
                 self._on_verdict(self._last_verdict)
         self.board.observe(status, leader=leader, uptime_s=uptime_s, unix_s=unix_s)
 
-    def tell(self, event: JobEvent, unix_s: float) -> None:
+    def record_event(self, event: JobEvent, unix_s: float) -> None:
         """Records an event."""
-        self.health.tell(event, unix_s)
-        self.board.tell(event, unix_s)
+        self.health.record_event(event, unix_s)
+        self.board.record_event(event, unix_s)
 
     def saved(self) -> str:
         """Returns the history that outlives a restart, as JSON."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from atoll.membership.events import Departed, JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import LinkFigures, PeerId
-from atoll.watching.facts import Supervised
+from atoll.watching.facts import SupervisedIsland
 from atoll.watching.health import Health
 from atoll.watching.history import Point, compute_and_wait_s
 from atoll.watching.verdict import Verdict
@@ -89,14 +89,14 @@ def verdict(value: Verdict) -> Json:
     }
 
 
-def _supervised(report: Supervised | None) -> Json:
+def _supervised(report: SupervisedIsland | None) -> Json:
     """Returns the fields of an island that come from its launcher."""
     if report is None:
         return {"restarts": None, "error": "", "ended_s": None}
     return {"restarts": report.restarts, "error": report.error, "ended_s": report.ended_s or None}
 
 
-def _departed_island(name: str, departed: Departed | None, report: Supervised | None) -> Json:
+def _departed_island(name: str, departed: Departed | None, report: SupervisedIsland | None) -> Json:
     """Describes a departed island and why it left."""
     reason = "" if departed is None else departed.reason.value.replace("_", " ")
     return {

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 from atoll.checkpoint.export import export
 from atoll.checkpoint.folders import own_folder_of, own_name_of, owner_of
-from atoll.checkpoint.own_store import Beginning, assign_heirs, beginning_from
+from atoll.checkpoint.own_store import ResumePoint, assign_heirs, resume_point_from_json
 from atoll.checkpoint.parts import obsolete_own_parts, token_of
 from atoll.checkpoint.rules import name_of
 from launched import run_islands
@@ -52,8 +52,8 @@ def test_no_own_state_is_assigned_twice(present: set[int], saved: set[int]) -> N
     assigned = assign_heirs(members, [f"island-{n}" for n in saved])
     assert len(set(assigned.values())) == len(assigned) == min(len(present), len(saved))
     assert all(assigned[f"peer-{n}"] == f"island-{n}" for n in present & saved)
-    beginning = Beginning(round=3, stamp="a", heirs=assigned)
-    assert beginning_from(json.loads(json.dumps(beginning.to_json()))) == beginning
+    beginning = ResumePoint(round=3, stamp="a", heirs=assigned)
+    assert resume_point_from_json(json.loads(json.dumps(beginning.to_json()))) == beginning
 
 
 def test_own_parts_of_existing_checkpoints_are_kept() -> None:

@@ -12,10 +12,10 @@ import pytest
 import torch.distributed as dist
 from test_storage import edit, flip
 
-from atoll.checkpoint.part_store import PartStore, Restored
+from atoll.checkpoint.part_store import PartStore, RestoredPart
 from atoll.checkpoint.rendezvous import Rendezvous
 from atoll.checkpoint.storage import open_storage
-from atoll.checkpoint.write import Written, write
+from atoll.checkpoint.write import WrittenPart, write
 from atoll.errors import CheckpointError, ConfigError, Expelled, MisuseError
 from states import ORIGIN, Reader, save, snapshot
 
@@ -53,9 +53,9 @@ class Island:
             futures = [pool.submit(self._restore, s, held[s], job) for s in range(len(held))]
             self.errors = [each.exception(TIMEOUT_S) for each in futures]
             got = [None if each.exception() else each.result() for each in futures]
-        self.restored: list[Restored | None] = got
+        self.restored: list[RestoredPart | None] = got
 
-    def _restore(self, shard: int, held: int, job: str) -> Restored | None:
+    def _restore(self, shard: int, held: int, job: str) -> RestoredPart | None:
         reader = self.readers[shard]
         return self.shards[shard].restore(
             job=job,
@@ -76,11 +76,11 @@ class Island:
             assert round_ is None or reader.holds(round_, 1 + shard)
         return round_
 
-    def save(self, shard: int, round_: int, epoch: int = 1) -> Written:
+    def save(self, shard: int, round_: int, epoch: int = 1) -> WrittenPart:
         store = self.shards[shard]
         return store.write(snapshot(round_, 1 + shard), ORIGIN, epoch=epoch, line=store.line)
 
-    def save_all(self, *rounds: int) -> list[Written]:
+    def save_all(self, *rounds: int) -> list[WrittenPart]:
         return [self.save(shard, each) for each in rounds for shard in range(len(self.shards))]
 
     def rounds(self, shard: int) -> list[str]:
@@ -112,7 +112,7 @@ def test_the_last_writer_completes_the_checkpoint(url: str) -> None:
     assert (later.shard, later.shards, later.whole) == (0, 2, 10)
 
 
-def damage_part(url: str, shard: int, written: Written, change: Callable[[bytes], Any]) -> None:
+def damage_part(url: str, shard: int, written: WrittenPart, change: Callable[[bytes], Any]) -> None:
     storage = open_storage(f"{url}/shard-{shard}-of-2")
     edit(storage, written.name, "momentum-00000.safetensors", change)
 

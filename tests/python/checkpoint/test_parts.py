@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from atoll.checkpoint import folders, rules
 from atoll.checkpoint.parts import (
-    Choice,
     Listing,
+    RestoreChoice,
     choose,
     retention,
     stamp_of,
@@ -22,19 +22,19 @@ from atoll.checkpoint.parts import (
     torn,
     versions,
 )
-from atoll.checkpoint.rules import Known
+from atoll.checkpoint.rules import PartInfo
 
 
-def part(round_: int, line: str = "a", epoch: int = 1, own: int = 0, at_s: float = 0.0) -> Known:
+def part(round_: int, line: str = "a", epoch: int = 1, own: int = 0, at_s: float = 0.0) -> PartInfo:
     name = rules.name_of(round_, token_of(line, epoch, f"{own:08x}"))
-    return Known(name=name, round=round_, created_s=at_s or float(round_))
+    return PartInfo(name=name, round=round_, created_s=at_s or float(round_))
 
 
-def listing(*parts: Known, held: int = 0, whole: int = 0) -> Listing:
+def listing(*parts: PartInfo, held: int = 0, whole: int = 0) -> Listing:
     return Listing(held=held, whole=whole, parts=parts)
 
 
-def rounds(choice: Choice) -> list[int]:
+def rounds(choice: RestoreChoice) -> list[int]:
     assert choice.problem == ""
     return [version.round for version in choice.versions]
 
@@ -95,13 +95,13 @@ def test_a_part_whose_manifest_is_damaged_is_still_a_part() -> None:
 
 
 def test_empty_storage_gives_no_checkpoint() -> None:
-    assert choose([listing(), listing()]) == Choice()
+    assert choose([listing(), listing()]) == RestoreChoice()
     assert rounds(choose([listing(held=7), listing(held=7)])) == []
 
 
 def test_a_job_killed_during_its_first_checkpoint_starts_fresh() -> None:
-    assert choose([listing(part(10)), listing()]) == Choice()
-    assert choose([listing(part(10), part(20)), listing(part(30))]) == Choice()
+    assert choose([listing(part(10)), listing()]) == RestoreChoice()
+    assert choose([listing(part(10), part(20)), listing(part(30))]) == RestoreChoice()
 
 
 def test_a_lost_folder_is_a_problem() -> None:
@@ -147,7 +147,7 @@ def test_versions_are_the_intersection_of_all_listings(
     assert sorted(r for r, _ in torn(parts)) == sorted(r for r, _, _ in missing)
 
 
-def names(*parts: Known) -> list[str]:
+def names(*parts: PartInfo) -> list[str]:
     return [one.name for one in parts]
 
 

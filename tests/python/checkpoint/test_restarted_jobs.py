@@ -17,7 +17,7 @@ import torch
 import xxhash
 from job_worker import SAMPLES
 
-from atoll.checkpoint.read import Entry, survey
+from atoll.checkpoint.read import PartEntry, survey
 from atoll.checkpoint.storage import open_storage
 from atoll.data.journal import audit, parse, read
 from launched import Job, wait_for_death
@@ -97,7 +97,7 @@ def start() -> Iterator[Callable[..., Run]]:
     yield from starting(Run)
 
 
-def digest_of(url: str, entry: Entry) -> str:
+def digest_of(url: str, entry: PartEntry) -> str:
     """Returns the digest of a checkpoint's tensors, computed as the worker does."""
     parts = []
     for group in ("parameters", "momentum"):

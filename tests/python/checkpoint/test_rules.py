@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.checkpoint import rules
-from atoll.checkpoint.rules import Known
+from atoll.checkpoint.rules import PartInfo
 
 
 def test_only_valid_names_parse() -> None:
@@ -24,13 +24,13 @@ def test_every_nth_round_is_due() -> None:
 
 
 def test_a_rewritten_round_sorts_first() -> None:
-    first = Known(name=rules.name_of(5, "ffffffff"), round=5, created_s=1.0)
-    again = Known(name=rules.name_of(5, "00000000"), round=5, created_s=2.0)
+    first = PartInfo(name=rules.name_of(5, "ffffffff"), round=5, created_s=1.0)
+    again = PartInfo(name=rules.name_of(5, "00000000"), round=5, created_s=2.0)
     assert rules.newest_first([first, again]) == [again, first]
 
 
 def test_tensors_are_packed_into_bounded_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rules, "FILE_BYTES", 10)
     sizes = {"a": 4, "b": 6, "c": 1, "d": 99, "e": 0, "f": 10}
-    assert rules.divided(sizes) == [["a", "b"], ["c"], ["d"], ["e", "f"]]
-    assert rules.divided({}) == []
+    assert rules.pack_into_files(sizes) == [["a", "b"], ["c"], ["d"], ["e", "f"]]
+    assert rules.pack_into_files({}) == []

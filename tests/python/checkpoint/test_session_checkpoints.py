@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 import atoll
 from atoll.checkpoint import part_store
 from atoll.checkpoint import write as writing
-from atoll.checkpoint.checkpointer import Checkpointer, Lent
+from atoll.checkpoint.checkpointer import Checkpointer, WriteRequest
 from atoll.checkpoint.metrics import CheckpointMetrics
 from atoll.checkpoint.part_store import PartStore
 from atoll.checkpoint.read import survey
@@ -183,14 +183,14 @@ class Job:
     def finish(self, timeout_s: float = 30, *, last: bool = True) -> bool:
         return self._checkpointer.finish(self.round if last else 0, self._take_snapshots, timeout_s)
 
-    def _take_snapshots(self) -> list[Lent]:
+    def _take_snapshots(self) -> list[WriteRequest]:
         snapshot = writing.Snapshot(
             round=self.round,
             op_number=self.round,
             values={},
             groups={"parameters": {"t": self.tensor.clone()}},
         )
-        return [Lent(store=self._store, snapshot=snapshot, epoch=1, line="a")]
+        return [WriteRequest(store=self._store, snapshot=snapshot, epoch=1, line="a")]
 
 
 @pytest.fixture

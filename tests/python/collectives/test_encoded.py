@@ -99,7 +99,7 @@ def test_a_piece_describes_its_range_and_contributions(islands: Islands) -> None
     assert [bound % 256 for bound in bounds[:-1]] == [0, 0, 0]
     for rank, (piece,) in enumerate(pieces):
         assert (piece.rank, piece.weights, piece.total_weight) == (rank, (0.0, 1.0, 2.0), 3.0)
-        assert not piece.alone
+        assert not piece.is_sole_member
     assert [[one is None for one in it.contributions] for (it,) in pieces] == [
         [False, False],
         [True, False],
@@ -163,7 +163,7 @@ def test_one_member_has_its_own_sum_unrounded() -> None:
         parts = []
 
         def keep(piece: Piece) -> None:
-            assert piece.alone
+            assert piece.is_sole_member
             parts.append(sum_on_host(piece, x))
 
         assert handle.sum_with(keep).members == 1

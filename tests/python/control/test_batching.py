@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from atoll.control.attached import as_batch_entry, parse
 from atoll.control.channel import BATCH_BYTES, fill_batch
 from atoll.control.convert import coordinator_message_to_pb, peer_message_to_pb
 from atoll.control.differences import Incoming
 from atoll.control.fields import MalformedMessage
+from atoll.control.peer_stream import as_batch_entry, parse
 from atoll.membership.messages import (
     ChangeKind,
     CoordinatorMessage,

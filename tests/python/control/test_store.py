@@ -13,7 +13,7 @@ from harness import async_test
 from atoll.errors import ConfigError
 from atoll.membership.events import IslandDeparture, Snapshot
 from atoll.membership.messages import ChangeKind, Departure, Endpoint, PeerInfo, View
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 from atoll.store import StoreUnavailable
 from atoll.store.encode import from_json, to_json
 from atoll.store.locate import open_store
@@ -30,8 +30,8 @@ SNAPSHOT = Snapshot(
     attempt=9,
     pending=True,
     issued=(
-        Issued(view=View(), kind=ChangeKind.ABORT),
-        Issued(
+        IssuedView(view=View(), kind=ChangeKind.ABORT),
+        IssuedView(
             view=View(epoch=2, members=(PALM, PALM_1)),
             kind=ChangeKind.DRAIN,
             first_ops={0: 5, 7: 1},

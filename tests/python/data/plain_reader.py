@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from atoll.data.order import permuted
-from atoll.data.shard_items import Item, Opened, Piece, Unopened, merge_pieces, unread
-from atoll.data.shard_plan import ShardPlan
+from atoll.data.shards.items import Item, Opened, ShardPiece, Unopened, merge_pieces, unread
+from atoll.data.shards.plan import ShardPlan
 
 Sample = tuple[int, int]
 """(shard's place, index in the shard)"""
@@ -32,7 +32,7 @@ def samples_of(items: Iterable[Item], lengths: Sequence[int]) -> list[Sample]:
     return samples
 
 
-def pieces_of(items: Iterable[Item], lengths: Sequence[int], wanted: int) -> list[Piece]:
+def pieces_of(items: Iterable[Item], lengths: Sequence[int], wanted: int) -> list[ShardPiece]:
     """Returns a reader's report after `wanted` samples, with the length of each finished shard."""
     pieces = []
     for item in items:
@@ -47,7 +47,7 @@ def pieces_of(items: Iterable[Item], lengths: Sequence[int], wanted: int) -> lis
             size = len(range(shard.start, end, shard.step))
             count = min(size, wanted)
             reached_end = count == size and shard.end is None
-            piece = Piece(
+            piece = ShardPiece(
                 place=shard.place,
                 start=shard.start,
                 step=shard.step,
@@ -64,10 +64,10 @@ def pieces_of(items: Iterable[Item], lengths: Sequence[int], wanted: int) -> lis
 
 def rounds_of(
     parts: Sequence[Iterable[Item]], lengths: Sequence[int], plan: ShardPlan, steps: int
-) -> list[list[Piece]]:
+) -> list[list[ShardPiece]]:
     """Returns the pieces that each rank of an island uses in a round of up to `steps` steps."""
     left = [tuple(items) for items in parts]
-    used: list[list[Piece]] = [[] for _ in parts]
+    used: list[list[ShardPiece]] = [[] for _ in parts]
     step = plan.batch_size * plan.accumulate
     for _ in range(steps):
         sizes = [min(step, len(samples_of(items, lengths))) for items in left]
@@ -84,7 +84,7 @@ def rounds_of(
     return [list(merge_pieces(pieces)) for pieces in used]
 
 
-def _ends(items: Iterable[Item], lengths: Sequence[int]) -> list[Piece]:
+def _ends(items: Iterable[Item], lengths: Sequence[int]) -> list[ShardPiece]:
     """Returns the report of a reader that has prefetched all its items and used none."""
     pieces = []
     for item in items:
@@ -96,6 +96,6 @@ def _ends(items: Iterable[Item], lengths: Sequence[int]) -> list[Piece]:
             if shard.end is None:
                 length = length_of(shard.place, lengths)
                 pieces.append(
-                    Piece(place=shard.place, start=shard.start, step=shard.step, length=length)
+                    ShardPiece(place=shard.place, start=shard.start, step=shard.step, length=length)
                 )
     return pieces

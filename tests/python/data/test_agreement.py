@@ -21,7 +21,7 @@ from atoll.data.agreement import (
     gather_of,
 )
 from atoll.data.ledger import Spans
-from atoll.data.parts import DataRank, check_parts
+from atoll.data.ranks import DataRank, check_data_ranks
 from atoll.data.tokens import TokenCounter
 
 T = TypeVar("T")
@@ -116,7 +116,7 @@ def test_incomplete_or_unbalanced_ranks_are_refused_in_all_processes(
     def body(shard: int, gather: Gather) -> str:
         index, count = parts[shard]
         with pytest.raises(errors.MisuseError, match="give the dimensions of the") as caught:
-            check_parts(DataRank(index=index, count=count), gather)
+            check_data_ranks(DataRank(index=index, count=count), gather)
         return str(caught.value)
 
     (message,) = set(Island(len(parts)).run(body))
@@ -128,7 +128,7 @@ def test_incomplete_or_unbalanced_ranks_are_refused_in_all_processes(
 )
 def test_balanced_ranks_are_accepted(parts: list[tuple[int, int]]) -> None:
     Island(len(parts)).run(
-        lambda shard, gather: check_parts(
+        lambda shard, gather: check_data_ranks(
             DataRank(index=parts[shard][0], count=parts[shard][1]), gather
         )
     )

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from atoll.data.journal import Entry, Restart, audit, line_of, parse, read
-from atoll.data.shard_items import Piece
+from atoll.data.shards.items import ShardPiece
 
 
 def entry(round_: int, begin: int, end: int, data_epoch: int = 0) -> Entry:
@@ -77,28 +77,32 @@ def test_differing_digests_are_reported() -> None:
     )
 
 
-def read_by(round_: int, *pieces: Piece) -> Entry:
+def read_by(round_: int, *pieces: ShardPiece) -> Entry:
     return replace(entry(round_, 0, 0), used={}, read={"aa": (pieces,)})
 
 
 def test_streams_are_audited_by_shard() -> None:
     """The stream has shards of 5 and 0 samples, and two readers share the first."""
     good = [
-        read_by(1, Piece(place=0, count=2), Piece(place=1, length=0)),
+        read_by(1, ShardPiece(place=0, count=2), ShardPiece(place=1, length=0)),
         read_by(
             2,
-            Piece(place=0, start=2, step=2, count=2, length=5),
-            Piece(place=0, start=3, step=2, count=1),
+            ShardPiece(place=0, start=2, step=2, count=2, length=5),
+            ShardPiece(place=0, start=3, step=2, count=1),
         ),
     ]
     result = audit({"a": good, "b": good[1:]}, shards=2, passes=1)
     assert (result.problems, result.positions) == ((), {0: 5})
     assert audit({"a": good[1:]}, shards=2, passes=0).problems == ("round 1: nobody has it",)
     lost = audit(
-        {"a": [good[0], read_by(2, Piece(place=0, start=3, count=2, length=5))]}, shards=2, passes=1
+        {"a": [good[0], read_by(2, ShardPiece(place=0, start=3, count=2, length=5))]},
+        shards=2,
+        passes=1,
     )
     assert lost.problems == ("pass 0: 1 samples were lost",)
-    twice = audit({"a": [*good, read_by(3, Piece(place=0, start=4, count=1))]}, shards=2, passes=1)
+    twice = audit(
+        {"a": [*good, read_by(3, ShardPiece(place=0, start=4, count=1))]}, shards=2, passes=1
+    )
     assert twice.problems == ("pass 0: the shard at place 0: sample 4 was used twice",)
     half = audit({"a": good[:1]}, shards=3, passes=1)
     assert half.problems == (

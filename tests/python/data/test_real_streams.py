@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from atoll.data.shard_feed import ShardFeed
-from atoll.data.shard_items import Item, Opened, Unopened, merge_pieces, unread
-from atoll.data.shard_source import Shards, shards_of
+from atoll.data.shards.feed import ShardFeed
+from atoll.data.shards.items import Item, Opened, Unopened, merge_pieces, unread
+from atoll.data.shards.source import Shards, shards_of
 
 SHARDS, ROWS = 3, 200
 

@@ -13,18 +13,18 @@ from plain_reader import samples_of
 
 from atoll import errors
 from atoll.data.order import permuted
-from atoll.data.shard_feed import ShardFeed
-from atoll.data.shard_items import (
+from atoll.data.shards.feed import ShardFeed
+from atoll.data.shards.items import (
     Item,
     Opened,
-    Piece,
     ResumeMark,
+    ShardPiece,
     Unopened,
     merge_pieces,
     split,
     unread,
 )
-from atoll.data.shard_source import Shards
+from atoll.data.shards.source import Shards
 
 LENGTHS = [5, 0, 12, 7]
 
@@ -55,7 +55,7 @@ def feed_of(shards: Shards, ahead: int = 6, chunk: int = 3) -> ShardFeed:
     return ShardFeed(shards, seed=0, chunk=chunk, ahead=ahead)
 
 
-def drain(feed: ShardFeed, wanted: int) -> tuple[list[tuple[int, int]], list[Piece]]:
+def drain(feed: ShardFeed, wanted: int) -> tuple[list[tuple[int, int]], list[ShardPiece]]:
     """Takes up to `wanted` samples. Returns them as (place, index), and their pieces."""
     count = feed.available(wanted)
     assert count is not None

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from atoll import errors
-from atoll.data.shard_island import FAILED, IslandChannel
+from atoll.data.shards.island_channel import FAILED, IslandChannel
 
 
 class Gathers:

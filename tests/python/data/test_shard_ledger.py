@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plain_reader import Sample, pieces_of, rounds_of, samples_of
 
-from atoll.data import shard_ledger as ledgers
-from atoll.data.shard_items import Opened, Piece, Unopened, merge_pieces, split, unread
-from atoll.data.shard_ledger import ShardLedger
-from atoll.data.shard_plan import ShardPlan
+from atoll.data.shards import ledger as ledgers
+from atoll.data.shards.items import Opened, ShardPiece, Unopened, merge_pieces, split, unread
+from atoll.data.shards.ledger import ShardLedger
+from atoll.data.shards.plan import ShardPlan
 
 PEERS = [bytes([index]) * 16 for index in range(5)]
 
@@ -65,8 +65,8 @@ class Job:
         self.known = self.ledger
         """The ledger with which the current round began."""
         self.used: list[Sample] = []
-        self.unsettled: dict[bytes, list[list[Piece]]] = {}
-        self.held_back: dict[bytes, list[list[Piece]]] = {}
+        self.unsettled: dict[bytes, list[list[ShardPiece]]] = {}
+        self.held_back: dict[bytes, list[list[ShardPiece]]] = {}
         """Pieces that late islands have read and will report in a later round."""
         self.check()
 
@@ -79,7 +79,7 @@ class Job:
         )
         assert again == self.ledger
 
-    def read(self, ledger: ShardLedger, peer: bytes, steps: int) -> list[list[Piece]]:
+    def read(self, ledger: ShardLedger, peer: bytes, steps: int) -> list[list[ShardPiece]]:
         """Returns the pieces that an island reads from `ledger`, minus its unsettled ones."""
         before = self.unsettled.get(peer, [[]] * self.plan.processes)
         items = [
@@ -186,12 +186,12 @@ def test_a_restart_loses_nothing(
 def test_items_split_and_pieces_merge() -> None:
     item = Opened(place=3, start=2, step=3)
     assert split(item, 2) == (Opened(place=3, start=2, step=6), Opened(place=3, start=5, step=6))
-    assert merge_pieces([Piece(place=3, count=2), Piece(place=3, start=2, count=1, length=3)]) == (
-        Piece(place=3, count=3, length=3),
-    )
+    assert merge_pieces(
+        [ShardPiece(place=3, count=2), ShardPiece(place=3, start=2, count=1, length=3)]
+    ) == (ShardPiece(place=3, count=3, length=3),)
     assert pieces_of([Unopened(0, 3)], [2, 3], 4) == [
-        Piece(place=0, count=2, length=2),
-        Piece(place=1, count=2),
+        ShardPiece(place=0, count=2, length=2),
+        ShardPiece(place=1, count=2),
     ]
 
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.data.shard_items import Piece, ResumeMark
-from atoll.data.shard_memo import decode, decode_part, encode, encode_part, shrink_to_fit
+from atoll.data.shards.items import ResumeMark, ShardPiece
+from atoll.data.shards.memo import decode, decode_part, encode, encode_part, shrink_to_fit
 
 NUMBERS = st.integers(0, (1 << 62) - 1)
 MARKS = st.builds(
@@ -19,7 +19,7 @@ MARKS = st.builds(
     state=st.text("abc=+/", max_size=9),
 )
 PIECES = st.builds(
-    Piece,
+    ShardPiece,
     place=NUMBERS,
     start=NUMBERS,
     step=st.integers(1, 1 << 40),
@@ -34,7 +34,7 @@ PARTS = st.lists(
 
 
 @given(PARTS)
-def test_a_memo_round_trips(parts: tuple[tuple[tuple[Piece, ...], ...], ...]) -> None:
+def test_a_memo_round_trips(parts: tuple[tuple[tuple[ShardPiece, ...], ...], ...]) -> None:
     assert decode(encode(parts)) == parts
     for part in parts:
         assert decode_part(encode_part(part)) == part
@@ -42,7 +42,7 @@ def test_a_memo_round_trips(parts: tuple[tuple[tuple[Piece, ...], ...], ...]) ->
 
 @given(PARTS, st.data())
 def test_truncated_and_extended_memos_are_refused(
-    parts: tuple[tuple[tuple[Piece, ...], ...], ...], data: st.DataObject
+    parts: tuple[tuple[tuple[ShardPiece, ...], ...], ...], data: st.DataObject
 ) -> None:
     memo = encode(parts)
     with pytest.raises(ValueError, match=r"."):
@@ -58,6 +58,6 @@ def test_any_bytes_are_refused_or_read(memo: bytes) -> None:
 
 
 def test_states_are_dropped_from_an_oversized_memo() -> None:
-    piece = Piece(place=1, count=2, mark=ResumeMark(at=1, digest=5, state="a" * 100))
+    piece = ShardPiece(place=1, count=2, mark=ResumeMark(at=1, digest=5, state="a" * 100))
     assert shrink_to_fit(((piece,),), 50)[0][0].mark == ResumeMark(at=1, digest=5)
     assert shrink_to_fit(((piece,),), 200) == ((piece,),)

@@ -10,6 +10,7 @@ from functools import cache
 
 import torch
 import torch.nn.functional as F
+from local_island import LocalIsland
 from torch import Tensor, nn
 
 from atoll.elastic.adamw import AdamW
@@ -18,7 +19,6 @@ from atoll.elastic.keyed import Dropout, generator
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.stage_worker import StageWorker
 from atoll.elastic.task import Task
-from local_island import LocalIsland
 
 SEQUENCES, POSITIONS, WIDTH, HEADS, VOCABULARY = 2, 7, 24, 3, 37
 

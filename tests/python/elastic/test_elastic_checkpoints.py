@@ -10,7 +10,7 @@ from models import small_task, task
 from simulated import Simulation
 
 from atoll.checkpoint.write import Origin
-from atoll.elastic.durable import WorkerCheckpoints
+from atoll.elastic.checkpoints import WorkerCheckpoints
 from atoll.elastic.member import Member
 from atoll.elastic.task import Task
 from atoll.errors import CheckpointError, ConfigError, MismatchError, StateUnavailable

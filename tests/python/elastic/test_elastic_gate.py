@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+import local_island
 import pytest
 import torch
+from local_island import LocalIsland
 from models import assert_equal, reference_of, small_task, step_and_compare
 
-import local_island
 from atoll.elastic import flat
 from atoll.elastic.fingerprint import fingerprint
 from atoll.elastic.gate import Copy, Evidence, faults
@@ -18,7 +19,6 @@ from atoll.elastic.stage_worker import Shard
 from atoll.elastic.transition import even_costs, first_layout, improve
 from atoll.elastic.tree import Merger
 from atoll.errors import GateClosed
-from local_island import LocalIsland
 
 pytestmark = pytest.mark.training
 

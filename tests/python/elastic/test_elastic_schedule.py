@@ -11,22 +11,22 @@ import pytest
 
 from atoll.elastic.schedule import (
     Order,
+    PendingPasses,
     Schedule,
-    Stretch,
-    checked,
     max_in_flight,
     next_pass,
     order,
+    parse_schedule,
     ranks,
 )
 from atoll.errors import MisuseError
 
 
-def stretch(**given: set[int]) -> Stretch:
+def stretch(**given: set[int]) -> PendingPasses:
     """Fields that are not given are empty."""
     empty: set[int] = set()
     names = ("forwards", "backwards", "inputs", "gradients", "tapes")
-    return Stretch(**{name: given.get(name, empty) for name in names})
+    return PendingPasses(**{name: given.get(name, empty) for name in names})
 
 
 def test_all_workers_of_the_smallest_stage_start_together() -> None:
@@ -81,7 +81,7 @@ def test_the_in_flight_limit_blocks_only_the_first_stage() -> None:
 
 def test_an_unknown_schedule_is_refused() -> None:
     with pytest.raises(MisuseError, match="there are gpipe, 1f1b"):
-        checked("2f2b")
+        parse_schedule("2f2b")
 
 
 # ---- whole pipelines -----------------------------------------------------------------------------
@@ -150,9 +150,9 @@ class Pipeline:
                 held = sum(len(state.tapes) for state in self.states[worker])
                 self.peak_tapes[worker] = max(self.peak_tapes[worker], held)
 
-    def _stretch(self, group: int, chunk: int, state: StageState) -> Stretch:
+    def _stretch(self, group: int, chunk: int, state: StageState) -> PendingPasses:
         stage = chunk * len(self.shares) + group
-        return Stretch(
+        return PendingPasses(
             forwards=state.forwards,
             backwards=state.backwards,
             inputs=state.forwards if stage == 0 else state.inputs,

@@ -25,7 +25,7 @@ from test_outer_processes import diloco_reference
 from torch import Tensor
 
 from atoll.checkpoint.write import Origin
-from atoll.elastic.durable import WorkerCheckpoints
+from atoll.elastic.checkpoints import WorkerCheckpoints
 from atoll.elastic.layout import Layout
 from atoll.elastic.member import Member
 from atoll.elastic.outer import InterIslandDiLoCo

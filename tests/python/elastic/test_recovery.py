@@ -9,9 +9,9 @@ import pytest
 from atoll.elastic.identity import RunSpec
 from atoll.elastic.layout import Layout
 from atoll.elastic.recovery import (
-    Agreed,
-    Computed,
-    Report,
+    StageProgress,
+    StepResult,
+    WorkerReport,
     next_step,
     recovery,
     redo,
@@ -27,17 +27,17 @@ LAYOUT = first_layout(SPEC, WORKERS, pipeline=3)  # two workers a stage, two mic
 NOTHING = frozenset[int]()
 
 
-def report(worker: str, layout: Layout = LAYOUT, *, done: bool = True) -> Report:
+def report(worker: str, layout: Layout = LAYOUT, *, done: bool = True) -> WorkerReport:
     """Returns the report of a worker before REDUCE that has computed everything, or nothing."""
     index = layout.stage_index(worker)
     own = frozenset(layout.micro_batches_of(worker)) if done else NOTHING
-    return Report(
+    return WorkerReport(
         worker=worker,
         step=7,
         committed=False,
         agreed=None,
         computed=(
-            Computed(
+            StageProgress(
                 first=layout.stages[index].first,
                 last=layout.stages[index].last,
                 nodes=frozenset(cover(own, SPEC.micro_batches)),
@@ -52,14 +52,14 @@ def report(worker: str, layout: Layout = LAYOUT, *, done: bool = True) -> Report
     )
 
 
-def without(given: Report, what: str) -> Report:
+def without(given: WorkerReport, what: str) -> WorkerReport:
     (computed,) = given.computed
     return replace(given, computed=(replace(computed, **{what: NOTHING}),))
 
 
-def prepared(given: Report, *, digest: str = "same") -> Report:
+def prepared(given: WorkerReport, *, digest: str = "same") -> WorkerReport:
     held = dict.fromkeys((*given.owned, *given.backups), digest)
-    return replace(given, prepared=held, agreed=Agreed(factor=1.0, loss=2.0))
+    return replace(given, prepared=held, agreed=StepResult(factor=1.0, loss=2.0))
 
 
 def redone(*dead: str, idle: tuple[str, ...] = ()) -> list[tuple[set[int], set[int], set[int]]]:
@@ -111,7 +111,7 @@ def test_a_step_that_is_prepared_everywhere_is_rolled_forward() -> None:
     assert rolls_forward(everywhere, SPEC)
     assert next_step(everywhere, SPEC) == 8
     plan = recovery(LAYOUT, everywhere, SPEC)
-    assert (plan.step, plan.agreed) == (8, Agreed(factor=1.0, loss=2.0))
+    assert (plan.step, plan.agreed) == (8, StepResult(factor=1.0, loss=2.0))
     # A dead owner's backup lacks the prepared gradient, so the step is redone.
     late = [replace(everywhere[0], prepared={}), *everywhere[1:]]
     assert not rolls_forward(late, SPEC)

@@ -6,7 +6,7 @@ import pytest
 
 from atoll.elastic.identity import RunSpec
 from atoll.elastic.requests import Gather, Receive
-from atoll.elastic.spans import STEPS, Notice, StepTimer, describe_layout
+from atoll.elastic.step_timer import STEPS, Notice, StepTimer, describe_layout
 from atoll.elastic.transition import first_layout, repair
 
 SPEC = RunSpec(seed=1, micro_batches=6, layer_sizes=(64,) * 5, vshards=6)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from local_island import LocalIsland
 from models import POSITIONS, VOCABULARY, WIDTH, Block, Embedding, Head, batch, loss, task
 from torch import Tensor, nn
 
@@ -16,7 +17,6 @@ from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.task import Task
 from atoll.elastic.transition import first_layout
 from atoll.errors import MisuseError
-from local_island import LocalIsland
 
 pytestmark = pytest.mark.training
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 import torch
 from histories import MOMENTS, Kills, names, random_layout, reshaped
+from local_island import LocalIsland
 from models import VOCABULARY, WIDTH, Block, Embedding, Head, assert_equal, batch, loss, task
 from torch import Tensor, nn
 
@@ -16,11 +17,10 @@ from atoll.elastic import routes
 from atoll.elastic.identity import RunSpec, Tie
 from atoll.elastic.keyed import Dropout
 from atoll.elastic.layout import Layout
-from atoll.elastic.recovery import Computed, Report
+from atoll.elastic.recovery import StageProgress, WorkerReport
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.task import Task
 from atoll.elastic.transition import even_costs, first_layout
-from local_island import LocalIsland
 
 pytestmark = pytest.mark.training
 
@@ -204,12 +204,12 @@ def test_a_tied_parameter_stays_valid_only_in_layers_that_a_worker_keeps() -> No
     def kept(first: int, layout: Layout) -> set[int]:
         """Returns the layers that `w1` keeps, if it has held those from `first` on."""
         layers = range(first, spec.layers)
-        report = Report(
+        report = WorkerReport(
             worker="w1",
             step=3,
             committed=False,
             agreed=None,
-            computed=(Computed(first=first, last=spec.layers),),
+            computed=(StageProgress(first=first, last=spec.layers),),
             owned={},
             backups={},
             prepared={},

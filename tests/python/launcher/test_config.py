@@ -21,7 +21,7 @@ from atoll.config import (
     unknown_variables,
 )
 from atoll.errors import ConfigError
-from atoll.session.client import make_client, usual_link_threads
+from atoll.session.client import default_link_threads, make_client
 from atoll_launcher.islands.run import threads_of
 from atoll_launcher.settings import RunSettings, advertise_variables
 from atoll_launcher.trust.commands import token_of
@@ -212,7 +212,7 @@ def test_link_settings_reach_the_engine(monkeypatch: pytest.MonkeyPatch) -> None
         "ATOLL_KEEPALIVE_S": "0",
         "ATOLL_CONGESTION": "cubic",
     }
-    monkeypatch.setattr("atoll.session.client.usual_link_threads", lambda env: 5)
+    monkeypatch.setattr("atoll.session.client.default_link_threads", lambda env: 5)
     for chosen in (env | {"ATOLL_LINK_THREADS": "6"}, {}):
         monkeypatch.setattr(
             "atoll.session.standalone.StandaloneClient", lambda **given: given["engine_factory"]
@@ -237,7 +237,7 @@ def test_link_settings_reach_the_engine(monkeypatch: pytest.MonkeyPatch) -> None
 def test_links_have_half_of_the_processors_among_an_islands_processes(
     processors: int, processes: str, threads: int
 ) -> None:
-    assert usual_link_threads({"LOCAL_WORLD_SIZE": processes}, processors) == threads
+    assert default_link_threads({"LOCAL_WORLD_SIZE": processes}, processors) == threads
 
 
 def test_advertise_sets_the_advertised_and_bind_hosts() -> None:

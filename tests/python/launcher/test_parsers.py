@@ -23,7 +23,7 @@ from atoll.watching.phrases import fill_times
 from atoll_launcher.islands import traces
 from atoll_launcher.islands.accelerators import Accelerator, select_visible
 from atoll_launcher.islands.spot import parse_spot
-from atoll_launcher.measure.bench_request import parse_size, shown_size
+from atoll_launcher.measure.bench_request import format_size, parse_size
 from atoll_launcher.outlets.targets import parse_track, webhook_of
 from atoll_launcher.planning import units
 from atoll_launcher.planning.network import from_file
@@ -151,7 +151,7 @@ def test_numbers_with_units_parse_exactly(number):
     assert units.parse_count("", f"{number / 100}B") == number * 10**7
     assert units.parse_rate("", f"{number} Mbit/s") == number * 125_000
     assert units.parse_duration("", f" {number}min") == number * 60
-    assert parse_size(shown_size(number * 512)) == number * 512
+    assert parse_size(format_size(number * 512)) == number * 512
 
 
 @quick

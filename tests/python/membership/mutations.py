@@ -22,7 +22,7 @@ from atoll.membership.messages import (
     View,
 )
 from atoll.membership.missing_links import MissingLinks
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 from atoll.membership.records import IslandRecord, Peer, Phase
 from atoll.membership.state import State
 from atoll.membership.state_parts import Views
@@ -35,7 +35,9 @@ FirstOps = dict[int, int]
 
 
 def an_abort_starts_at_the_largest_done(patch: pytest.MonkeyPatch) -> None:
-    def mutant(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, FirstOps]:
+    def mutant(
+        answers: Mapping[PeerId, Fenced], issued: Sequence[IssuedView]
+    ) -> tuple[int, FirstOps]:
         base, first_ops = op_numbers.first_ops_after_abort(answers, issued)
         for answer in answers.values():
             for channel, counters in answer.progress.items():
@@ -46,7 +48,7 @@ def an_abort_starts_at_the_largest_done(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_drain_starts_at_the_smallest_started(patch: pytest.MonkeyPatch) -> None:
-    def mutant(answers: Sequence[Fenced], newest: Issued) -> FirstOps:
+    def mutant(answers: Sequence[Fenced], newest: IssuedView) -> FirstOps:
         counts: dict[int, list[int]] = {}
         for answer in answers:
             for channel, counters in answer.progress.items():
@@ -58,7 +60,9 @@ def a_drain_starts_at_the_smallest_started(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_survivor_of_an_older_view_counts_with_its_own_done(patch: pytest.MonkeyPatch) -> None:
-    def mutant(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, FirstOps]:
+    def mutant(
+        answers: Mapping[PeerId, Fenced], issued: Sequence[IssuedView]
+    ) -> tuple[int, FirstOps]:
         base = max((answer.epoch for answer in answers.values()), default=0)
         first_ops: FirstOps = {}
         for answer in answers.values():
@@ -337,7 +341,9 @@ def done_is_sent_before_the_island_agrees(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_abort_asks_one_shard_group(patch: pytest.MonkeyPatch) -> None:
-    def mutant(answers: Mapping[PeerId, Fenced], issued: Sequence[Issued]) -> tuple[int, FirstOps]:
+    def mutant(
+        answers: Mapping[PeerId, Fenced], issued: Sequence[IssuedView]
+    ) -> tuple[int, FirstOps]:
         first = {info.id for entry in issued for info in entry.view.members if info.shard == 0}
         asked = {peer: answer for peer, answer in answers.items() if peer in first}
         return op_numbers.first_ops_after_abort(asked or answers, issued)

@@ -29,7 +29,7 @@ from atoll.membership.messages import (
 )
 from atoll.membership.peer import SILENT_HEARTBEATS, WELCOME_HEARTBEATS, PeerMachine
 from atoll.membership.peer_events import MessageReceived, Reconnect, StreamLost, StreamUp, Tick
-from atoll.membership.route import Route
+from atoll.membership.route import CoordinatorRoute
 from atoll.sim.leader import Leader, SimulatedStore
 
 REFUSED = Refused(message="")
@@ -37,13 +37,13 @@ THREE = ("one:1", "two:2", "three:3")
 
 
 def test_a_route_cycles_through_the_coordinators() -> None:
-    route = Route(THREE)
+    route = CoordinatorRoute(THREE)
     assert route.several
     assert [route.current, *(route.failed() for _ in range(3))] == [*THREE, "one:1"]
 
 
 def test_a_route_follows_a_redirect_once() -> None:
-    route = Route(THREE)
+    route = CoordinatorRoute(THREE)
     assert route.failed("three:3") == "three:3"
     assert route.current == "three:3"
     assert route.failed() == "two:2"  # the cycle resumes after one:1
@@ -52,7 +52,7 @@ def test_a_route_follows_a_redirect_once() -> None:
 
 
 def test_a_route_of_one_address_returns_to_it() -> None:
-    route = Route(["one:1"])
+    route = CoordinatorRoute(["one:1"])
     assert not route.several
     assert route.failed() == "one:1"
     assert route.failed("two:2") == "two:2"

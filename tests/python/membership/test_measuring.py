@@ -33,7 +33,7 @@ from atoll.membership.peer_events import (
     LinkUp,
     PeerAction,
     Probe,
-    Say,
+    SendMessage,
     StreamLost,
     StreamUp,
     Tick,
@@ -255,7 +255,7 @@ class Member(PeerBench):
                     actions = actions + self.feed(
                         EngineProbed(peer=action.peer, figures=link(1e6 * action.peer[0]))
                     )
-            self.sent += [a.message for a in actions if isinstance(a, Say)]
+            self.sent += [a.message for a in actions if isinstance(a, SendMessage)]
             self.now_s += 0.05
             actions = self.feed(Tick())
         return probes
@@ -289,7 +289,7 @@ def test_a_peer_with_probes_disabled_reports_immediately() -> None:
     member.measure()
     assert member.run(1.5) == []
     assert member.reports == [] or member.reports == [Links(number=3, figures={})]
-    assert Say(message=Links(number=3, figures={})) in member.actions
+    assert SendMessage(message=Links(number=3, figures={})) in member.actions
 
 
 def test_a_new_view_cancels_the_remaining_probes() -> None:
@@ -307,7 +307,7 @@ def test_results_are_sent_again_on_a_new_stream() -> None:
     member.run(1.5)
     (report,) = member.reports
     member.feed(StreamLost())
-    assert Say(message=report) in member.feed(StreamUp())
+    assert SendMessage(message=report) in member.feed(StreamUp())
 
 
 def test_the_engine_gets_the_topology_unchanged() -> None:
@@ -318,7 +318,7 @@ def test_the_engine_gets_the_topology_unchanged() -> None:
 
 def test_the_program_can_request_a_measurement() -> None:
     member = Member("a")
-    assert member.feed(AppMeasure()) == [Say(message=MeasureRequest())]
+    assert member.feed(AppMeasure()) == [SendMessage(message=MeasureRequest())]
 
 
 def test_corrections_within_one_view_do_not_compound() -> None:
@@ -329,7 +329,7 @@ def test_corrections_within_one_view_do_not_compound() -> None:
     (report,) = member.reports
     for times in (0.5, 0.25):  # both are relative to the same view's figures
         (sent,) = member.feed(AppObservedRates(times={B: times}))
-        assert isinstance(sent, Say)
+        assert isinstance(sent, SendMessage)
         assert isinstance(sent.message, Links)
         rate = report.figures[B].rate_bytes_per_s
         assert sent.message.figures[B].rate_bytes_per_s == times * rate

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from atoll.membership.messages import ChangeKind, Counters, Fenced, PeerInfo, View
 from atoll.membership.op_numbers import (
-    Issued,
+    IssuedView,
     all_done,
     first_ops_after_abort,
     first_ops_after_drain,
@@ -22,11 +22,11 @@ def answer(epoch: int, *counts: tuple[int, int, int]) -> Fenced:
     return Fenced(attempt=1, epoch=epoch, progress=progress)
 
 
-def issued(epoch: int, members: tuple[bytes, ...], **first_ops: int) -> Issued:
+def issued(epoch: int, members: tuple[bytes, ...], **first_ops: int) -> IssuedView:
     infos = tuple(
         PeerInfo(id=m, island=m.hex(), order=i, endpoints=()) for i, m in enumerate(members)
     )
-    return Issued(
+    return IssuedView(
         view=View(epoch=epoch, members=infos),
         kind=ChangeKind.ABORT,
         first_ops={int(channel[1:]): first_op for channel, first_op in first_ops.items()},

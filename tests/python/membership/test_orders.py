@@ -20,10 +20,10 @@ from atoll.membership.messages import (
 from atoll.membership.peer_events import (
     AppDrain,
     AppLeave,
-    Ended,
     EngineInstalled,
     PeerAction,
-    Say,
+    PeerEnded,
+    SendMessage,
     Tick,
 )
 
@@ -119,7 +119,7 @@ class Island(PeerBench):
 
 
 def leaves(actions: list[PeerAction]) -> bool:
-    return Say(message=Leave(reason=Departure.DRAINED)) in actions
+    return SendMessage(message=Leave(reason=Departure.DRAINED)) in actions
 
 
 def test_a_drained_island_continues_until_its_program_leaves() -> None:
@@ -129,7 +129,7 @@ def test_a_drained_island_continues_until_its_program_leaves() -> None:
     assert island.machine.draining == "its disk is full"
     assert not leaves(island.at(14.9))
     assert leaves(island.feed(AppLeave(reason=Departure.DRAINED)))
-    (ended,) = [a for a in island.install(2, OTHER) if isinstance(a, Ended)]
+    (ended,) = [a for a in island.install(2, OTHER) if isinstance(a, PeerEnded)]
     assert isinstance(ended.error, errors.SessionClosed)
     assert "its disk is full" in str(ended.error)
     assert island.machine.left
@@ -141,8 +141,8 @@ def test_a_drained_island_leaves_after_three_quarters_of_its_time() -> None:
     island.feed(AppDrain(message="SIGTERM"))
     assert not leaves(island.at(14.9))
     assert leaves(island.at(15.0))
-    assert not [a for a in island.at(17.9) if isinstance(a, Ended)]
-    (ended,) = [a for a in island.at(18.0) if isinstance(a, Ended)]  # no view has arrived
+    assert not [a for a in island.at(17.9) if isinstance(a, PeerEnded)]
+    (ended,) = [a for a in island.at(18.0) if isinstance(a, PeerEnded)]  # no view has arrived
     assert "SIGTERM" in str(ended.error)
 
 
@@ -150,4 +150,4 @@ def test_a_drained_island_without_a_view_leaves_immediately() -> None:
     island = Island()
     actions = island.feed(AppDrain(message="SIGTERM"))
     assert leaves(actions)
-    assert any(isinstance(a, Ended) for a in actions)
+    assert any(isinstance(a, PeerEnded) for a in actions)

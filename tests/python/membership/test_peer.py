@@ -41,7 +41,6 @@ from atoll.membership.peer_events import (
     AppReady,
     Dial,
     Drop,
-    Ended,
     EngineFenced,
     EngineInstalled,
     EngineStarted,
@@ -51,9 +50,10 @@ from atoll.membership.peer_events import (
     LinkDown,
     LinkUp,
     PeerAction,
+    PeerEnded,
     PeerEvent,
     Reconnect,
-    Say,
+    SendMessage,
     StartEngine,
     StreamLost,
     StreamUp,
@@ -73,7 +73,7 @@ class PeerB(PeerBench):
     """Peer b, the second to register."""
 
     def messages_for(self, *events: PeerEvent) -> list[PeerMessage]:
-        return [action.message for action in self.feed(*events) if isinstance(action, Say)]
+        return [action.message for action in self.feed(*events) if isinstance(action, SendMessage)]
 
     def begin(self) -> PeerB:
         self.connect()
@@ -96,7 +96,7 @@ class PeerB(PeerBench):
 def test_registration_step_by_step() -> None:
     bench = PeerB()
     register = Register(software_version="1", job="reef", peer=B, island="b")
-    assert bench.feed(StreamUp()) == [Say(message=register)]
+    assert bench.feed(StreamUp()) == [SendMessage(message=register)]
     welcome = Welcome(order=2, secret=b"s" * 32, heartbeat_s=1.0, min_islands=1)
     assert bench.receive(welcome) == [StartEngine(secret=b"s" * 32)]
     assert bench.messages_for(EngineStarted(endpoints=(HERE,))) == [Listening(endpoints=(HERE,))]
@@ -145,7 +145,7 @@ def test_a_self_fenced_peer_answers_an_abort_without_asking_the_engine() -> None
     bench.feed(LinkDown(peer=A, reason="died", message="gone"))
     progress = {0: Counters(started=3, done=2, committed=2)}
     bench.feed(EngineFenced(attempt=UNASKED, epoch=1, progress=progress))
-    answer = Say(message=Fenced(attempt=2, epoch=1, progress=progress))
+    answer = SendMessage(message=Fenced(attempt=2, epoch=1, progress=progress))
     assert bench.receive(Fence(attempt=2, kind=ChangeKind.ABORT)) == [answer]
     drain = FenceEngine(attempt=3, kind=ChangeKind.DRAIN)
     assert bench.receive(Fence(attempt=3, kind=ChangeKind.DRAIN)) == [drain]
@@ -205,7 +205,7 @@ def test_fences_and_installs_go_to_the_engine_and_its_answers_back() -> None:
     ]
     actions = bench.install(2, ChangeKind.DRAIN, A, B)
     assert isinstance(actions[0], InstallEngine)
-    assert actions[1:] == [Say(message=Installed(epoch=2))]
+    assert actions[1:] == [SendMessage(message=Installed(epoch=2))]
     assert bench.machine.view.ids == (A, B)
 
 
@@ -213,14 +213,14 @@ def test_a_repeated_install_is_answered_immediately() -> None:
     bench = PeerB().member()
     view = bench.machine.view
     assert bench.receive(Install(view=view, kind=ChangeKind.ABORT)) == [
-        Say(message=Installed(epoch=1))
+        SendMessage(message=Installed(epoch=1))
     ]
 
 
 def test_a_member_that_it_never_linked_with_is_suspected() -> None:
     bench = PeerB().begin()
     bench.feed(LinkUp(peer=A))
-    sent = [a.message for a in bench.install(1, ChangeKind.ABORT) if isinstance(a, Say)]
+    sent = [a.message for a in bench.install(1, ChangeKind.ABORT) if isinstance(a, SendMessage)]
     assert sent[0] == Installed(epoch=1)
     assert isinstance(sent[1], Suspect)
     assert sent[1].peer == C
@@ -312,7 +312,7 @@ def test_a_peer_without_a_view_leaves_immediately() -> None:
 )
 def test_a_fatal_message_ends_the_peer_with_the_matching_error(message: object, kind: type) -> None:
     bench = PeerB().member()
-    ended = [action for action in bench.receive(message) if isinstance(action, Ended)]
+    ended = [action for action in bench.receive(message) if isinstance(action, PeerEnded)]
     assert [type(action.error) for action in ended] == [kind]
     assert bench.feed(Tick(), LinkUp(peer=A)) == []
 
@@ -320,7 +320,7 @@ def test_a_fatal_message_ends_the_peer_with_the_matching_error(message: object, 
 def test_a_refusal_ends_a_new_peer_but_not_a_reconnecting_one() -> None:
     bench = PeerB()
     bench.feed(StreamUp())
-    assert isinstance(bench.receive(Refused(message="no"))[0], Ended)
+    assert isinstance(bench.receive(Refused(message="no"))[0], PeerEnded)
     bench = PeerB().begin()
     bench.feed(StreamLost(), StreamUp())
     assert bench.receive(Refused(message="a peer with this id is connected")) == []

@@ -29,7 +29,7 @@ from atoll.membership.peer_events import (
     LinkDown,
     LinkUp,
     PeerAction,
-    Say,
+    SendMessage,
     StreamUp,
     Tick,
 )
@@ -230,10 +230,12 @@ def test_the_older_one_dials_when_the_younger_one_cannot() -> None:
     assert peer.wait(0.9 * FALLBACK_DIAL_AFTER_S) == []
     assert peer.wait(0.2 * FALLBACK_DIAL_AFTER_S) == [Dial(peer=C, island="c", endpoints=HERE)]
     actions = peer.feed(LinkDown(peer=C, reason="unreachable"))
-    assert Say(message=Unreached(peer=C)) in actions
-    assert Say(message=Unreached(peer=C)) in peer.feed(StreamUp())  # repeated on a new stream
+    assert SendMessage(message=Unreached(peer=C)) in actions
+    assert SendMessage(message=Unreached(peer=C)) in peer.feed(
+        StreamUp()
+    )  # repeated on a new stream
     peer.feed(LinkUp(peer=C))
-    assert Say(message=Unreached(peer=C)) not in peer.feed(StreamUp())
+    assert SendMessage(message=Unreached(peer=C)) not in peer.feed(StreamUp())
     assert peer.wait(100.0) == []
 
 
@@ -246,7 +248,7 @@ def test_the_younger_one_asks_the_relay() -> None:
     assert peer.announce(through) == [Dial(peer=A, island="a", endpoints=HERE, detour=detour)]
     assert peer.announce(through) == []
     actions = peer.feed(LinkDown(peer=A, reason="unreachable"))
-    assert Say(message=Unreached(peer=A, relay=C)) in actions
+    assert SendMessage(message=Unreached(peer=A, relay=C)) in actions
     assert peer.wait(10.0) == [Dial(peer=A, island="a", endpoints=HERE, detour=detour)]
     assert peer.announce() == [Dial(peer=A, island="a", endpoints=HERE)]  # the relay was withdrawn
 

@@ -80,7 +80,7 @@ def main() -> None:
                 fault = ""
             outer.step()
             if outer.just_synced:
-                for launched in outer.rounds.under_way:  # Their bytes count in every round.
+                for launched in outer.rounds.in_flight:  # Their bytes count in every round.
                     launched.flight.result()
                 stats = session.engine.stats()
                 sent = sum(link.sent_bytes for link in stats.links) - stats.donated_bytes

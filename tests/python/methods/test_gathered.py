@@ -37,9 +37,9 @@ def mean_h(islands: list[Island]) -> torch.Tensor:
 def test_all_know_the_mean_of_h(kind: str, codec: str) -> None:
     """H is identical on all islands, and equals the mean of their h up to fp32 rounding."""
     islands = train(codec=codec, error_feedback=kind)
-    shared = islands[0].method.rounds.shared.state.now[0].tensors["mean"]
+    shared = islands[0].method.rounds.shared.state.current[0].tensors["mean"]
     for island in islands:
-        assert torch.equal(island.method.rounds.shared.state.now[0].tensors["mean"], shared)
+        assert torch.equal(island.method.rounds.shared.state.current[0].tensors["mean"], shared)
         assert torch.equal(outer(island), outer(islands[0]))
     assert float(shared.abs().max()) > 0
     torch.testing.assert_close(shared.double(), mean_h(islands), rtol=1e-4, atol=1e-8)
@@ -106,7 +106,7 @@ def test_a_change_of_members_resets_h(kind: str) -> None:
     living = [island for island in job.islands if island.error is None]
     assert len(living) == 4
     assert all(one.has_contributed() for one in living)
-    shared = living[0].method.rounds.shared.state.now[0].tensors["mean"]
+    shared = living[0].method.rounds.shared.state.current[0].tensors["mean"]
     assert all(torch.equal(outer(one), outer(living[0])) for one in living)
     torch.testing.assert_close(shared.double(), mean_h(living), rtol=1e-4, atol=1e-8)
     # Every change of contributors cost an extra op.

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.processes
 
 def flip(state: OuterState) -> None:
     """Flips a bit in the last fragment, so that other ops are in flight when it is detected."""
-    state.now[-1].theta.view(torch.int32)[0] ^= 1 << 30
+    state.current[-1].theta.view(torch.int32)[0] ^= 1 << 30
 
 
 def corrupt_b(job: Job, island: Island, round_: int, step: int) -> None:
@@ -72,7 +72,7 @@ def test_a_delta_from_a_corrupt_anchor_is_left_out(
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         if island is job.islands[1] and (round_, step) == (2, 3):
-            (op,) = island.method.rounds.under_way
+            (op,) = island.method.rounds.in_flight
             deadline = time.monotonic() + PATIENCE_S
             while not op.flight.done():  # wait until the next state has been computed
                 assert time.monotonic() < deadline

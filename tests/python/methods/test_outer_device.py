@@ -17,7 +17,7 @@ from test_method_heals import check_healed, corrupt_b
 import atoll
 from atoll.methods.all_reduce import AllReduce
 from atoll.methods.vectors import outer_device
-from atoll.state.apart import OnDemand
+from atoll.state.device_state import OnDemandPublisher
 
 pytestmark = pytest.mark.processes
 
@@ -51,13 +51,13 @@ def fake_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def record_every_op_number(monkeypatch):
     """Records offered states, since the engine skips those replaced during an earlier copy."""
-    usual = OnDemand.offer
+    usual = OnDemandPublisher.offer
 
     def offer(self, one):
         one.engine._engine().note(one.op_number, one.header)
         usual(self, one)
 
-    monkeypatch.setattr(OnDemand, "offer", offer)
+    monkeypatch.setattr(OnDemandPublisher, "offer", offer)
 
 
 def maker(name: str, on_device: str) -> Any:

@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Iterator, Sequence
 
-from atoll.planning.goodput import WAIT_FOR_ALL, Faults
+from atoll.planning.goodput import WAIT_FOR_ALL, FailureModel
 
 Change = tuple[float, int, bool]  # (time, island, whether it returns)
 
@@ -14,7 +14,7 @@ Change = tuple[float, int, bool]  # (time, island, whether it returns)
 def useful_share(
     rounds: str,
     step_s: Sequence[float],
-    faults: Faults,
+    faults: FailureModel,
     *,
     every: int,
     wait_s: float,
@@ -35,7 +35,9 @@ def useful_share(
     return useful / until / len(step_s)
 
 
-def _changes(island: int, faults: Faults, until: float, rng: random.Random) -> Iterator[Change]:
+def _changes(
+    island: int, faults: FailureModel, until: float, rng: random.Random
+) -> Iterator[Change]:
     now = 0.0
     while True:
         now += rng.expovariate(1 / faults.mtbf_s)

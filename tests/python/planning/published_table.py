@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.planning.job import Choice, Job
+from atoll.planning.job import Job, MethodChoice
 
 TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
 FITTED_BITS = 13.4
@@ -25,10 +25,10 @@ PUBLISHED = {
 }
 
 
-def choice_of(row: str, bits: float) -> Choice:
+def choice_of(row: str, bits: float) -> MethodChoice:
     """Returns the settings of the method in a row of the table."""
     method, *more = row.split(", ")
-    return Choice(
+    return MethodChoice(
         method=method,
         every=1 if method == "data-parallel" else 100,
         overlap=1 if "overlapped" in more else 0,

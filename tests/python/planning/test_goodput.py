@@ -12,14 +12,14 @@ from goodput_twin import useful_share
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from atoll.planning.goodput import ROUNDS, Faults, Goodput, best, goodput
+from atoll.planning.goodput import ROUNDS, FailureModel, Goodput, best, goodput
 
 YEAR_S = 365 * 86_400.0
 PUBLISHED = Path(__file__).parents[3] / "docs/results/goodput.json"
 
 
 def predicted(
-    rounds: str, steps: list[float], faults: Faults, every: int, wait_s: float
+    rounds: str, steps: list[float], faults: FailureModel, every: int, wait_s: float
 ) -> Goodput:
     return goodput(rounds, np.array(steps), faults, every=every, wait_s=wait_s)
 
@@ -45,7 +45,9 @@ def test_the_formula_matches_a_simulation(
 ) -> None:
     round_s = every * max(steps)
     mtbf_s = mtbf_rounds * round_s
-    faults = Faults(mtbf_s=mtbf_s, restart_s=away * mtbf_s, pause_s=pause * mtbf_s / len(steps))
+    faults = FailureModel(
+        mtbf_s=mtbf_s, restart_s=away * mtbf_s, pause_s=pause * mtbf_s / len(steps)
+    )
     wait_s = wait * round_s
     prediction = predicted(rounds, steps, faults, every, wait_s)
     simulated = useful_share(rounds, steps, faults, every=every, wait_s=wait_s, lives=400, seed=1)
@@ -54,7 +56,7 @@ def test_the_formula_matches_a_simulation(
 
 @pytest.mark.parametrize("rounds", ROUNDS)
 def test_the_shares_add_up_to_all_of_the_time(rounds: str) -> None:
-    faults = Faults(mtbf_s=3600, restart_s=600, pause_s=5)
+    faults = FailureModel(mtbf_s=3600, restart_s=600, pause_s=5)
     prediction = predicted(rounds, [1, 2, 2, 5], faults, 100, 30)
     shares = (
         prediction.goodput,
@@ -70,21 +72,21 @@ def test_the_shares_add_up_to_all_of_the_time(rounds: str) -> None:
 
 @pytest.mark.parametrize("rounds", ROUNDS)
 def test_equal_islands_without_failures_waste_nothing(rounds: str) -> None:
-    faults = Faults(mtbf_s=math.inf, restart_s=600, pause_s=5)
+    faults = FailureModel(mtbf_s=math.inf, restart_s=600, pause_s=5)
     assert predicted(rounds, [2.0] * 4, faults, 100, 0) == Goodput(
         goodput=1, away=0, paused=0, waiting=0, lost=0
     )
 
 
 def test_only_quorum_rounds_do_not_wait_for_a_slow_island() -> None:
-    faults = Faults(mtbf_s=math.inf, restart_s=0, pause_s=0)
+    faults = FailureModel(mtbf_s=math.inf, restart_s=0, pause_s=0)
     prediction = [predicted(rounds, [1, 1, 2, 1], faults, 10, 0).goodput for rounds in ROUNDS]
     assert prediction == pytest.approx([5 / 8, 5 / 8, 5 / 8, 1])
 
 
 def test_the_formula_scales_to_ten_thousand_speeds() -> None:
     steps = np.linspace(1, 2, 10_000)
-    faults = Faults(mtbf_s=21_600, restart_s=180, pause_s=0.3)
+    faults = FailureModel(mtbf_s=21_600, restart_s=180, pause_s=0.3)
     prediction = {rounds: goodput(rounds, steps, faults, every=100, wait_s=1) for rounds in ROUNDS}
     assert prediction["quorum"].goodput > 0.98 > 0.75 > prediction["blocking"].goodput
 
@@ -111,7 +113,7 @@ def test_the_prediction_matches_the_published_curves() -> None:
         strict=True,
     )
     for chips, elastic, decoupled in curves:
-        faults = Faults(mtbf_s=8 * YEAR_S / chips, **published["fitted"])
+        faults = FailureModel(mtbf_s=8 * YEAR_S / chips, **published["fitted"])
         one = predicted("data-parallel", [1.0] * 8, faults, 1, 0)
         other = predicted("quorum", [1.0] * 8, faults, 1, 0)
         assert one.goodput == pytest.approx(elastic, abs=0.045)

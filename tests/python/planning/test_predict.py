@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from atoll.methods import schedule as real_fragments
-from atoll.planning.job import METHODS, Choice, Job, fragments
+from atoll.planning.job import METHODS, Job, MethodChoice, fragments
 from atoll.planning.network import Network, uniform
 from atoll.planning.predict import Prediction, enough_overlap, predict, recommended
 from atoll.planning.regions import break_even_members, warnings
@@ -19,13 +19,13 @@ JOB = Job(params=100_000_000, layers=12)
 LINK_RATE = 25e6
 
 
-def predicted(choice: Choice, network: Network, job: Job = JOB) -> Prediction:
+def predicted(choice: MethodChoice, network: Network, job: Job = JOB) -> Prediction:
     return predict(job, choice, Wires(network))
 
 
 def test_a_blocking_exchange_adds_its_full_time() -> None:
     network = uniform(4, LINK_RATE, 0.08, 0.5)
-    choice = Choice(method="diloco", every=40)
+    choice = MethodChoice(method="diloco", every=40)
     prediction = predicted(choice, network)
     exchange_s = Wires(network).traffic(choice, JOB.params).seconds
     assert prediction.sync_s == pytest.approx(exchange_s)
@@ -41,7 +41,7 @@ def test_a_blocking_exchange_adds_its_full_time() -> None:
 
 def test_streaming_hides_exchanges_within_its_overlap() -> None:
     network = uniform(4, LINK_RATE, 0.08, 0.5)
-    choice = Choice(method="streaming", every=40, overlap=5, codec="fp4")
+    choice = MethodChoice(method="streaming", every=40, overlap=5, codec="fp4")
     prediction = predicted(choice, network)
     assert prediction.sync_s < 2.5  # five steps
     assert prediction.compute_utilization == pytest.approx(1.0)
@@ -54,7 +54,7 @@ def test_streaming_hides_exchanges_within_its_overlap() -> None:
 
 def test_the_least_overlap_that_is_enough_is_found() -> None:
     wires = Wires(uniform(4, LINK_RATE, 0.08, 0.5))
-    choice = Choice(method="streaming", every=40, overlap=1, codec="fp4")
+    choice = MethodChoice(method="streaming", every=40, overlap=1, codec="fp4")
     least = enough_overlap(JOB, choice, wires, 0.95)
     assert least is not None
     for overlap in range(1, 6):
@@ -68,7 +68,9 @@ def test_the_least_overlap_that_is_enough_is_found() -> None:
 
 def test_a_single_island_never_waits() -> None:
     for method in METHODS:
-        prediction = predicted(Choice(method=method, every=5), uniform(1, LINK_RATE, 0.1, 0.5))
+        prediction = predicted(
+            MethodChoice(method=method, every=5), uniform(1, LINK_RATE, 0.1, 0.5)
+        )
         assert prediction.compute_utilization == 1
         assert (
             prediction.sent_bytes_per_round == prediction.sync_s == prediction.peak_bytes_per_s == 0
@@ -77,7 +79,7 @@ def test_a_single_island_never_waits() -> None:
 
 def test_noloco_sends_slow_weights_during_the_inner_steps() -> None:
     network = uniform(4, LINK_RATE, 0.08, 0.5)
-    prediction = predicted(Choice(method="noloco", every=50), network)
+    prediction = predicted(MethodChoice(method="noloco", every=50), network)
     one_way_s = 4 * JOB.params / LINK_RATE
     assert prediction.sent_bytes_per_round == pytest.approx(2 * 4 * JOB.params, rel=1e-3)
     assert prediction.round_s == pytest.approx(25 + one_way_s + 0.04, rel=1e-3)
@@ -88,8 +90,8 @@ def test_a_slow_island_limits_the_job_even_with_pairs() -> None:
     steps = network.step_s.copy()
     steps[0] = 1.0
     network = dataclasses.replace(network, step_s=steps)
-    together = predicted(Choice(method="diloco", every=50), network)
-    in_pairs = predicted(Choice(method="noloco", every=50), network)
+    together = predicted(MethodChoice(method="diloco", every=50), network)
+    in_pairs = predicted(MethodChoice(method="noloco", every=50), network)
     assert together.compute_utilization == pytest.approx((15 * 0.5 + 1) / 16, rel=0.02)
     assert in_pairs.compute_utilization == pytest.approx(together.compute_utilization, rel=0.05)
 
@@ -108,23 +110,23 @@ def test_ten_thousand_islands_take_seconds() -> None:
     )
     began = time.process_time()
     for method in METHODS:
-        prediction = predicted(Choice(method=method, every=20), network)
+        prediction = predicted(MethodChoice(method=method, every=20), network)
         assert 0 < prediction.compute_utilization < 1
     assert time.process_time() - began < 60
 
 
 def test_fragments_are_strided_and_spread_over_the_period() -> None:
     job = Job(params=1_000, layers=5, outside_params=100)
-    parts = fragments(job, Choice(method="streaming", every=30, fragment_layers=2))
+    parts = fragments(job, MethodChoice(method="streaming", every=30, fragment_layers=2))
     assert [part.layers for part in parts] == [(0, 3), (1, 4), (2,), ()]
     assert [part.offset for part in parts] == [0, 7, 15, 22]
     assert [part.params for part in parts] == [360, 360, 180, 100]
-    whole = fragments(job, Choice(method="diloco", every=30))
+    whole = fragments(job, MethodChoice(method="diloco", every=30))
     assert [(part.layers, part.params) for part in whole] == [((0, 1, 2, 3, 4), 1_000)]
 
 
 def with_busy(**busy: float) -> dict[str, Prediction]:
-    prediction = predicted(Choice(method="diloco", every=5), uniform(1, LINK_RATE, 0.1, 0.5))
+    prediction = predicted(MethodChoice(method="diloco", every=5), uniform(1, LINK_RATE, 0.1, 0.5))
     return {
         name.replace("_", "-"): dataclasses.replace(prediction, compute_utilization=value)
         for name, value in busy.items()
@@ -146,26 +148,32 @@ def test_the_least_invasive_sufficient_method_is_recommended() -> None:
 @pytest.mark.parametrize(
     ("choice", "islands", "message"),
     [
-        (Choice(method="streaming", every=5, overlap=5), 4, "overlap 5 is not below every 5"),
-        (Choice(method="streaming", every=30, overlap=6), 4, "at most 5 is advised"),
+        (MethodChoice(method="streaming", every=5, overlap=5), 4, "overlap 5 is not below every 5"),
+        (MethodChoice(method="streaming", every=30, overlap=6), 4, "at most 5 is advised"),
         (
-            Choice(method="streaming", every=30, fragment_layers=13),
+            MethodChoice(method="streaming", every=30, fragment_layers=13),
             4,
             "fragments of 13 layers, and the model has 12",
         ),
         (
-            Choice(method="streaming", every=3, fragment_layers=1),
+            MethodChoice(method="streaming", every=3, fragment_layers=1),
             4,
             "12 fragments in 3 steps",
         ),
-        (Choice(method="data-parallel", every=1, overlap=1), 4, "gradients that are 1 steps old"),
-        (Choice(method="sparseloco", every=30, kept=700), 4, "dense two_bit takes 2.12"),
-        (Choice(method="sparseloco", every=30, kept=200), 4, "32 to 128 is the range"),
-        (Choice(method="sparseloco", every=30), 74, "above 73 members"),
-        (Choice(method="diloco", every=30), 5_000, "at most 4096"),
+        (
+            MethodChoice(method="data-parallel", every=1, overlap=1),
+            4,
+            "gradients that are 1 steps old",
+        ),
+        (MethodChoice(method="sparseloco", every=30, kept=700), 4, "dense two_bit takes 2.12"),
+        (MethodChoice(method="sparseloco", every=30, kept=200), 4, "32 to 128 is the range"),
+        (MethodChoice(method="sparseloco", every=30), 74, "above 73 members"),
+        (MethodChoice(method="diloco", every=30), 5_000, "at most 4096"),
     ],
 )
-def test_questionable_settings_give_a_warning(choice: Choice, islands: int, message: str) -> None:
+def test_questionable_settings_give_a_warning(
+    choice: MethodChoice, islands: int, message: str
+) -> None:
     messages = warnings(JOB, choice, uniform(islands, LINK_RATE, 0.1, 0.5))
     assert len(messages) == 1
     assert message in messages[0]
@@ -173,19 +181,19 @@ def test_questionable_settings_give_a_warning(choice: Choice, islands: int, mess
 
 def test_sound_settings_give_no_warning() -> None:
     for choice in (
-        Choice(method="streaming", every=30, overlap=5, fragment_layers=12),
-        Choice(method="sparseloco", every=30),
-        Choice(method="data-parallel", every=1),
-        Choice(method="noloco", every=50),
+        MethodChoice(method="streaming", every=30, overlap=5, fragment_layers=12),
+        MethodChoice(method="sparseloco", every=30),
+        MethodChoice(method="data-parallel", every=1),
+        MethodChoice(method="noloco", every=50),
     ):
         assert warnings(JOB, choice, uniform(73, LINK_RATE, 0.1, 0.5)) == []
-    assert break_even_members(Choice(method="sparseloco", every=30)) == 73
+    assert break_even_members(MethodChoice(method="sparseloco", every=30)) == 73
 
 
 @pytest.mark.parametrize(("layers", "each", "every"), [(12, 3, 100), (7, 2, 30), (5, 9, 8)])
 def test_fragments_are_those_of_the_method(layers: int, each: int, every: int) -> None:
     job = Job(params=layers * 10 + 5, layers=layers, outside_params=5)
-    parts = fragments(job, Choice(method="streaming", every=every, fragment_layers=each))
+    parts = fragments(job, MethodChoice(method="streaming", every=every, fragment_layers=each))
     names = ["embedding", *(f"blocks.{layer}.weight" for layer in range(layers))]
     real = real_fragments.fragments(names, len(parts) - 1)
     shown = [tuple(f"blocks.{layer}.weight" for layer in part.layers) for part in parts]

@@ -10,7 +10,7 @@ import torch
 
 import atoll
 from atoll.accelerator import mean
-from atoll.planning.job import Choice, Job, accelerator_bytes_per_param
+from atoll.planning.job import Job, MethodChoice, accelerator_bytes_per_param
 
 
 def storages():
@@ -61,5 +61,5 @@ def test_outer_state_takes_what_is_predicted(kind, options, choice, monkeypatch)
         for _ in range(15):
             outer.step()
         held = sum(storages().values()) - before - sum(one.nbytes for one in on_host)
-    predicted = accelerator_bytes_per_param(Choice(every=4, **choice), job, outer_device=True)
+    predicted = accelerator_bytes_per_param(MethodChoice(every=4, **choice), job, outer_device=True)
     assert held / job.params == pytest.approx(predicted, rel=0.03)

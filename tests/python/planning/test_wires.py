@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from atoll import _core
-from atoll.planning.job import Choice
+from atoll.planning.job import MethodChoice
 from atoll.planning.network import Network, payload_share, uniform
 from atoll.planning.traffic import Traffic, Wires, pair_cost, pairs_of
 
@@ -18,7 +18,7 @@ def all_reduced(
     network: Network, codec: str = "fp32", plan: str = "auto", elements: int = ELEMENTS
 ) -> Traffic:
     return Wires(network).traffic(
-        Choice(method="diloco", every=1, codec=codec, plan=plan), elements
+        MethodChoice(method="diloco", every=1, codec=codec, plan=plan), elements
     )
 
 
@@ -65,7 +65,7 @@ def test_a_fast_link_idles_until_start_arrives() -> None:
 def test_equal_links_cost_the_same_without_a_topology(islands: int) -> None:
     network = uniform(islands, LINK_RATE, 0.08, 1.0)
     wires = Wires(network)
-    with_figures = wires.traffic(Choice(method="diloco", every=1), ELEMENTS)
+    with_figures = wires.traffic(MethodChoice(method="diloco", every=1), ELEMENTS)
     without = Wires(network)
     without.__dict__["topology"] = None  # as in a view too large to measure
     modelled = without._seconds(4 * ELEMENTS, 512 << 10)
@@ -106,7 +106,7 @@ def test_sites_with_a_shared_uplink_are_grouped() -> None:
 
 def test_sparse_payloads_go_to_all_other_islands() -> None:
     network = uniform(10, LINK_RATE, 0.08, 1.0)
-    choice = Choice(method="sparseloco", every=30)
+    choice = MethodChoice(method="sparseloco", every=30)
     assert choice.sparse_bits == 0.21875
     assert 32 / choice.sparse_bits == pytest.approx(146.29, abs=0.01)
     exchange = Wires(network).traffic(choice, ELEMENTS)

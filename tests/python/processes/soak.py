@@ -26,7 +26,7 @@ from pathlib import Path
 
 from soak_island import main as island_main
 
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, hosted
+from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
 from forked import forkserver
 
 MIN_ISLANDS, MAX_ISLANDS = 2, 10
@@ -213,7 +213,7 @@ async def run(
     coordinator = EmbeddedCoordinator(
         job="soak", listen="127.0.0.1:0", min_islands=2, store="memory", metrics_port=-1
     )
-    async with hosted(coordinator) as host:
+    async with run_embedded(coordinator) as host:
         soak = Soak(host.address, folder, seed, speed)
         own = usage(os.getpid())
         deadline = time.monotonic() + minutes * 60

@@ -22,7 +22,7 @@ from harness import async_test, closed_port
 from atoll.errors import ConfigError
 from atoll.membership.events import Snapshot
 from atoll.membership.messages import ChangeKind, View
-from atoll.membership.op_numbers import Issued
+from atoll.membership.op_numbers import IssuedView
 from atoll.pb import etcd_pb2 as pb
 from atoll.store import Deposed, StoreUnavailable
 from atoll.store.etcd import EtcdStore
@@ -41,7 +41,7 @@ FIRST = Snapshot(
     next_event=1,
     attempt=1,
     pending=False,
-    issued=(Issued(view=View(), kind=ChangeKind.ABORT),),
+    issued=(IssuedView(view=View(), kind=ChangeKind.ABORT),),
     holders=frozenset(),
     state_epoch=0,
     trained=False,

@@ -72,7 +72,7 @@ def main() -> None:
             if what == "step":
                 _core.take_outer_step = wrong_step(300_000)
             elif what == "momentum":
-                flip(outer.rounds.shared.state.now[0].momentum, 599_999)
+                flip(outer.rounds.shared.state.current[0].momentum, 599_999)
             elif what is not None:
                 flip(outer.outer_parameters(), 0)
                 if what == "twice":

@@ -62,7 +62,7 @@ def main() -> None:
         noise = torch.Generator().manual_seed(int(island[-1]) + 10 * start)
         while outer.round < rounds:
             if outer.round == 6 and is_slow:
-                wait_until(lambda: session.is_somebody_coming or session.size == ISLANDS)
+                wait_until(lambda: session.has_joiners or session.size == ISLANDS)
             elif outer.round in (0, 6, 20):
                 wait_until(lambda: session.size == ISLANDS)
             if outer.round >= 6 and session.size < ISLANDS:  # the slow fetch is running

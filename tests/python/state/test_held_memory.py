@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from atoll.methods.outer_state import OuterState
-from atoll.state.held_memory import Current, HeldMemory, open_held
+from atoll.state.held_memory import CurrentRegion, HeldMemory, open_held
 
 SIZES = (8000, 100)
 
@@ -27,8 +27,8 @@ def test_the_next_process_finds_the_current_regions(tmp_path: Path) -> None:
     numbers = [first.add(fragment) for fragment in (0, 1, 0)]
     for number in numbers:
         first.tensor(number).fill_(number + 1)
-    first.describe([Current(region=0, digest="x"), Current(region=1, digest="y")])
-    first.describe([Current(region=2, digest="z"), Current(region=1, digest="y")])
+    first.describe([CurrentRegion(region=0, digest="x"), CurrentRegion(region=1, digest="y")])
+    first.describe([CurrentRegion(region=2, digest="z"), CurrentRegion(region=1, digest="y")])
     assert open_held(path, "a", SIZES, pinned=False) is None  # the file is locked
     first.release()
     first.add(0)  # no header lists this region
@@ -43,7 +43,10 @@ def test_the_next_process_finds_the_current_regions(tmp_path: Path) -> None:
 def test_the_file_of_another_model_is_emptied(tmp_path: Path) -> None:
     first = open_memory(tmp_path / "held")
     first.describe(
-        [Current(region=first.add(0), digest=""), Current(region=first.add(1), digest="")]
+        [
+            CurrentRegion(region=first.add(0), digest=""),
+            CurrentRegion(region=first.add(1), digest=""),
+        ]
     )
     first.release()
     other = open_memory(tmp_path / "held", "b")
@@ -54,8 +57,12 @@ def test_a_torn_header_falls_back_to_the_older_one(tmp_path: Path) -> None:
     """The process is killed while it writes the newer header."""
     first = open_memory(tmp_path / "held")
     regions = [first.add(0), first.add(1), first.add(0)]
-    first.describe([Current(region=regions[0], digest="old"), Current(region=1, digest="")])
-    first.describe([Current(region=regions[2], digest="new"), Current(region=1, digest="")])
+    first.describe(
+        [CurrentRegion(region=regions[0], digest="old"), CurrentRegion(region=1, digest="")]
+    )
+    first.describe(
+        [CurrentRegion(region=regions[2], digest="new"), CurrentRegion(region=1, digest="")]
+    )
     os.pwrite(first._file, b"x", 40)  # the second header is at offset 0
     first.release()
     assert open_memory(tmp_path / "held").current[0].digest == "old"
@@ -77,26 +84,26 @@ def test_an_outer_state_survives_a_restart(tmp_path: Path) -> None:
     first = state(tmp_path / "held")
     for number in range(1, 4):
         for fragment in range(2):
-            slot = first.next(fragment)
+            slot = first.acquire(fragment)
             slot.theta.fill_(number)
             slot.momentum.fill_(-number)
             first.advance(fragment, slot)
         first.manifest(number, {})
-    half = first.next(0)
+    half = first.acquire(0)
     half.theta.fill_(99)  # killed while computing the next state
     assert first._memory is not None
     first._memory.release()
     second = state(tmp_path / "held")
-    assert [float(slot.theta.sum()) for slot in second.now] == [0.0, 0.0]
-    second.take_left()
-    assert [slot.theta.unique().tolist() for slot in second.now] == [[3.0], [3.0]]
-    assert second.now[0].momentum.unique().tolist() == [-3.0]
+    assert [float(slot.theta.sum()) for slot in second.current] == [0.0, 0.0]
+    second.adopt_inherited()
+    assert [slot.theta.unique().tolist() for slot in second.current] == [[3.0], [3.0]]
+    assert second.current[0].momentum.unique().tolist() == [-3.0]
     for fragment in range(2):
-        slot = second.next(fragment)
+        slot = second.acquire(fragment)
         assert slot.theta.numel() == (10, 3)[fragment]
         second.advance(fragment, slot)
-    second.take_left()
-    assert torch.isfinite(second.now[0].theta).all()
+    second.adopt_inherited()
+    assert torch.isfinite(second.current[0].theta).all()
 
 
 def test_a_failure_to_pin_falls_back_to_ordinary_memory(
@@ -112,6 +119,6 @@ def test_a_failure_to_pin_falls_back_to_ordinary_memory(
 
     monkeypatch.setattr(HeldMemory, "tensor", refuse)
     second = state(tmp_path / "held")
-    second.take_left()
-    assert second.next(0).theta.numel() == 10
+    second.adopt_inherited()
+    assert second.acquire(0).theta.numel() == 10
     assert "will not outlive it" in caplog.text

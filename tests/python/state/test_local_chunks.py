@@ -6,7 +6,7 @@ import torch
 
 from atoll.state.fetch import Chunk
 from atoll.state.manifest import bytes_of, digest
-from atoll.state.transfer import put_here
+from atoll.state.transfer import fill_locally
 
 
 def chunk_of(tensor: torch.Tensor, offset: int, length: int) -> Chunk:
@@ -21,7 +21,9 @@ def test_matching_and_zero_chunks_are_filled_locally() -> None:
     mine[600] ^= 1
     mine[1100] = 9  # a chunk of zeros needs no local match
     target = torch.full_like(theirs, 77)
-    filled = [put_here([mine], [target], chunk_of(theirs, at, 512)) for at in range(0, 2048, 512)]
+    filled = [
+        fill_locally([mine], [target], chunk_of(theirs, at, 512)) for at in range(0, 2048, 512)
+    ]
     assert filled == [True, False, True, True]
     assert torch.equal(target[:512], theirs[:512])
     assert target[512:1024].eq(77).all()  # to be fetched
@@ -31,6 +33,6 @@ def test_matching_and_zero_chunks_are_filled_locally() -> None:
 def test_zero_chunks_need_no_local_state() -> None:
     zeros = torch.zeros(300, dtype=torch.uint8)
     target = torch.full_like(zeros, 5)
-    assert put_here([], [target], chunk_of(zeros, 0, 300))
+    assert fill_locally([], [target], chunk_of(zeros, 0, 300))
     assert target.eq(0).all()
-    assert not put_here([], [target], chunk_of(zeros + 1, 0, 300))
+    assert not fill_locally([], [target], chunk_of(zeros + 1, 0, 300))

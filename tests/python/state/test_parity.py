@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.state.parity import NO_VOTE, Vote, judged, vote_of
+from atoll.state.parity import NO_VOTE, Vote, count_votes, vote_of
 
 A, B, C = (vote_of(text * 32) for text in "abc")
 
@@ -29,7 +29,7 @@ A, B, C = (vote_of(text * 32) for text in "abc")
 def test_the_verdict_follows_majority_and_age(
     votes: list[Vote], right: tuple[int, ...], wrong: tuple[int, ...]
 ) -> None:
-    verdict = judged(votes)
+    verdict = count_votes(votes)
     assert (verdict.right, verdict.wrong) == (right, wrong)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.methods.past_steps import Link, way
+from atoll.methods.past_steps import PastStep, replay_path
 from atoll.methods.vectors import lossless
 from launched import logs_of_islands, run_islands
 
@@ -45,8 +45,8 @@ def test_a_fetch_that_outlasts_a_round_is_followed_by_a_replay(tmp_path: Path) -
     assert re.search(r"took \d+ steps again that were missed", logs_of_islands(tmp_path))
 
 
-def link(fragment: int, before: str, after: str, nbytes: int = 10) -> Link:
-    return Link(fragment=fragment, before=before, after=after, nbytes=nbytes, codec=None)
+def link(fragment: int, before: str, after: str, nbytes: int = 10) -> PastStep:
+    return PastStep(fragment=fragment, before=before, after=after, nbytes=nbytes, codec=None)
 
 
 def test_steps_are_chained_only_if_complete_and_smaller_than_the_state() -> None:
@@ -57,12 +57,14 @@ def test_steps_are_chained_only_if_complete_and_smaller_than_the_state() -> None
         5: link(1, "x", "y"),
     }
     there = {0: "d", 1: "y"}
-    assert way(served, {0: "a", 1: "x"}, there, [100, 100]) == [3, 4, 2, 5]
-    assert way(served, {0: "c", 1: "y"}, there, [100, 100]) == [2]
-    assert way(served, {0: "a", 1: "x"}, there, [29, 100]) == [5]  # the full state is smaller
-    assert way(served, {0: "z", 1: ""}, there, [100, 100]) == []
-    assert way(served, {0: "a"}, {0: "e"}, [100]) == []  # the last step is no longer served
-    assert way({2: link(0, "a", "a")}, {0: "a"}, {0: "b"}, [100]) == []
+    assert replay_path(served, {0: "a", 1: "x"}, there, [100, 100]) == [3, 4, 2, 5]
+    assert replay_path(served, {0: "c", 1: "y"}, there, [100, 100]) == [2]
+    assert replay_path(served, {0: "a", 1: "x"}, there, [29, 100]) == [
+        5
+    ]  # the full state is smaller
+    assert replay_path(served, {0: "z", 1: ""}, there, [100, 100]) == []
+    assert replay_path(served, {0: "a"}, {0: "e"}, [100]) == []  # the last step is no longer served
+    assert replay_path({2: link(0, "a", "a")}, {0: "a"}, {0: "b"}, [100]) == []
 
 
 @pytest.mark.parametrize("codec", [None, "int8", "int4", "fp4", "two_bit", "fp8", "bf16", "fp16"])

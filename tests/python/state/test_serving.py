@@ -10,7 +10,7 @@ import torch
 from atoll.accelerator import host_memory
 from atoll.methods import past_steps
 from atoll.methods.vectors import lossless
-from atoll.state import apart
+from atoll.state import device_state
 from atoll.state.lease import Lease
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
@@ -32,7 +32,9 @@ class Engine:
     def offer(self, op_number, lease=None):
         data = torch.ones(8, dtype=torch.uint8)
         state = {"header": data, "tensors": [data.to(DEVICE)], "lease": lease}
-        return apart.Offer(engine=self, op_number=op_number, keeps_former=True, **state)
+        return device_state.DeviceVersion(
+            engine=self, op_number=op_number, keeps_former=True, **state
+        )
 
 
 class Clock:
@@ -45,13 +47,13 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     """Replaces the clock and disables the serving thread, so that the test can poll."""
-    monkeypatch.setattr(apart, "_serve", lambda server: None)
-    monkeypatch.setattr(apart, "time", fake := Clock())
+    monkeypatch.setattr(device_state, "_serve", lambda server: None)
+    monkeypatch.setattr(device_state, "time", fake := Clock())
     return fake
 
 
 def test_a_copy_stays_for_a_slow_joiner_and_holds_no_memory_of_the_device(clock):
-    engine, server, lease = Engine(), apart.OnDemand(), Lease()
+    engine, server, lease = Engine(), device_state.OnDemandPublisher(), Lease()
     server.offer(engine.offer(1, lease))
     lease = weakref.ref(lease)
     engine.refusals += 1
@@ -66,8 +68,8 @@ def test_a_copy_stays_for_a_slow_joiner_and_holds_no_memory_of_the_device(clock)
 
 
 def test_a_copy_is_served_though_rounds_end_while_it_is_made(clock, monkeypatch):
-    engine, server = Engine(), apart.OnDemand()
-    monkeypatch.setattr(apart, "copied", lambda one: server.offer(engine.offer(2)) or one)
+    engine, server = Engine(), device_state.OnDemandPublisher()
+    monkeypatch.setattr(device_state, "copied", lambda one: server.offer(engine.offer(2)) or one)
     server.offer(engine.offer(1))
     engine.refusals += 1
     server.poll()
@@ -91,12 +93,12 @@ def test_a_joiner_waits_for_a_step_that_is_being_packed(monkeypatch):
         return values
 
     monkeypatch.setattr(past_steps, "packed", lambda *x: looked.wait(60) and lossless.packed(*x))
-    monkeypatch.setattr(past_steps, "look", look)
-    monkeypatch.setattr(past_steps, "fetch_from", lambda *_, place, **__: places[place])
+    monkeypatch.setattr(past_steps, "fetch_attachment_values", look)
+    monkeypatch.setattr(past_steps, "fetch_attachment", lambda *_, place, **__: places[place])
     past = past_steps.PastSteps(Beside(), "int8", most_bytes=8000, awaits_lost=True)
     past.record(0, "a", "b", mean := torch.randn(1000), alone=True)
     way = {"here": {0: "a"}, "there": {0: "b"}, "sizes": [8000], "end": time.monotonic() + 60}
-    replayed = past_steps.taken_again(
+    replayed = past_steps.replay_missed_steps(
         None, [b"x"], after=3, step=lambda _, x: taken.append(x), **way
     )
     assert replayed == (1, 16 + mean.nbytes)
@@ -106,9 +108,9 @@ def test_a_joiner_waits_for_a_step_that_is_being_packed(monkeypatch):
 @pytest.mark.parametrize("awaits_lost", [False, True])
 def test_steps_are_kept_only_for_islands_that_can_use_them(awaits_lost):
     past = past_steps.PastSteps(None, None, most_bytes=1, awaits_lost=awaits_lost)
-    assert past.are_wanted([b"a"], is_somebody_coming=True)
-    assert not past.are_wanted([b"a", b"b"], is_somebody_coming=False)
-    assert past.are_wanted([b"a"], is_somebody_coming=False) == awaits_lost
+    assert past.are_wanted([b"a"], has_joiners=True)
+    assert not past.are_wanted([b"a", b"b"], has_joiners=False)
+    assert past.are_wanted([b"a"], has_joiners=False) == awaits_lost
 
 
 def test_a_vector_is_packed_in_parts(monkeypatch):

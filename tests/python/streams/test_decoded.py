@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.streams.blocks import Blocks
-from atoll.streams.decoded import cut, pieces_of
+from atoll.streams.parquet_segments import cut, pieces_of
 
 
 @given(

@@ -9,25 +9,25 @@ from pathlib import Path
 import pytest
 
 from atoll.errors import ConfigError
-from atoll.trust.remembered import FILE, KEPT_AFTER_S, Remembered
+from atoll.trust.authority_record import FILE, KEPT_AFTER_S, AuthorityRecord
 
 NOW_S = 1_000_000.0
 
 
 def test_the_record_survives_a_restart(tmp_path: Path) -> None:
-    first = Remembered(tmp_path)
+    first = AuthorityRecord(tmp_path)
     assert (first.revoked, first.used_by("ab")) == ({}, None)
     first.revoke("palm", NOW_S)
     first.revoke("palm", NOW_S - 5)  # an earlier time does not undo a later one
     first.use("ab", "key", expires_s=NOW_S + 60, now_s=NOW_S)
     first.use("ab", "other", expires_s=NOW_S + 60, now_s=NOW_S)
-    second = Remembered(tmp_path)
+    second = AuthorityRecord(tmp_path)
     assert (second.revoked, second.used_by("ab")) == ({"palm": NOW_S}, "key")
     assert os.stat(tmp_path / FILE).st_mode & 0o777 == 0o600
 
 
 def test_long_expired_tokens_are_forgotten(tmp_path: Path) -> None:
-    record = Remembered(tmp_path)
+    record = AuthorityRecord(tmp_path)
     record.use("old", "key", expires_s=NOW_S, now_s=NOW_S)
     record.use("new", "key", expires_s=NOW_S + 9e9, now_s=NOW_S + KEPT_AFTER_S + 1)
     assert (record.used_by("old"), record.used_by("new")) == (None, "key")
@@ -37,13 +37,13 @@ def test_long_expired_tokens_are_forgotten(tmp_path: Path) -> None:
 def test_a_damaged_file_is_a_config_error(tmp_path: Path, text: str) -> None:
     (tmp_path / FILE).write_text(text)
     with pytest.raises(ConfigError, match="whose certificates are void"):
-        Remembered(tmp_path)
+        AuthorityRecord(tmp_path)
 
 
 def test_an_unwritable_record_lasts_in_memory(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for record in (Remembered(None), Remembered(tmp_path / "gone")):
+    for record in (AuthorityRecord(None), AuthorityRecord(tmp_path / "gone")):
         with caplog.at_level(logging.WARNING):
             record.revoke("palm", NOW_S)
         assert record.revoked == {"palm": NOW_S}

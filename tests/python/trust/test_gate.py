@@ -24,8 +24,8 @@ from atoll.trust.identity import (
     stranger_credentials,
 )
 from atoll.trust.names import Holder, Role
+from atoll.trust.refusals import explain_refusal
 from atoll.trust.tokens import Token
-from atoll.trust.why import refusal
 
 JOB = "reef"
 NOW = datetime.now(UTC)
@@ -194,7 +194,7 @@ async def test_handshake_failures_are_counted_by_reason() -> None:
 async def test_a_refused_caller_can_ask_for_the_reason(make: Callable[[], Any], text: str) -> None:
     async with gated_server() as gated:
         gated.revoked.add("gone")
-        diagnosis = await asyncio.to_thread(refusal, gated.address, make(), now=NOW)
+        diagnosis = await asyncio.to_thread(explain_refusal, gated.address, make(), now=NOW)
         assert text in str(diagnosis)
 
 
@@ -202,7 +202,10 @@ async def test_a_refused_caller_can_ask_for_the_reason(make: Callable[[], Any], 
 async def test_an_accepted_caller_gets_no_objection() -> None:
     async with gated_server() as gated:
         gated.revoked.add("gone")
-        assert await asyncio.to_thread(refusal, gated.address, identity("palm"), now=NOW) is None
+        assert (
+            await asyncio.to_thread(explain_refusal, gated.address, identity("palm"), now=NOW)
+            is None
+        )
 
 
 @async_test
@@ -213,9 +216,9 @@ async def test_a_plain_server_or_a_closed_port_is_diagnosed() -> None:
     port = server.sockets[0].getsockname()[1]
     async with server:
         for own in (None, identity("palm")):
-            diagnosis = await asyncio.to_thread(refusal, f"127.0.0.1:{port}", own, now=NOW)
+            diagnosis = await asyncio.to_thread(explain_refusal, f"127.0.0.1:{port}", own, now=NOW)
             assert ("speaks no TLS" in str(diagnosis)) is (own is not None)
-    assert refusal(f"127.0.0.1:{port}", None, now=NOW) is None
+    assert explain_refusal(f"127.0.0.1:{port}", None, now=NOW) is None
 
 
 @async_test

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from atoll.membership.events import JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import Departure, Endpoint, LinkFigures, PeerId, PeerInfo, Report
-from atoll.watching.facts import Supervised
+from atoll.watching.facts import SupervisedIsland
 from atoll.watching.overview import Overview
 
 BEGAN_S = 1_764_000_000.0
@@ -68,7 +68,7 @@ class FakeJob:
         """Fails an island permanently, and lets `seconds` pass."""
         name = self._names[number]
         self._emit(overview, "left", f"{name} left: crashed", number, Departure.CRASHED)
-        ended = Supervised(name=name, state="failed", error=error, ended_s=self._now_s)
+        ended = SupervisedIsland(name=name, state="failed", error=error, ended_s=self._now_s)
         overview.health.supervise([ended])
         self._gone.add(number)
         self._publish(overview)
@@ -135,7 +135,7 @@ class FakeJob:
             departure=left,
             round=self.round,
         )
-        overview.tell(event, self._now_s)
+        overview.record_event(event, self._now_s)
 
     def _status(self) -> JobStatus:
         here = [number for number in range(self._islands) if number not in self._gone]

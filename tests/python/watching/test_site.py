@@ -186,7 +186,7 @@ def test_a_new_watcher_receives_the_complete_state(site: WebServer, board: Board
         peer(1, round=7, sync_s=0.5, round_s=2.0, tokens=8), peer(2), round=7, loss=1.5
     )
     board.links(1, {(b"\1" * 16, b"\2" * 16): LinkFigures(rate_bytes_per_s=1e6, rtt_s=0.08)})
-    board.tell(
+    board.record_event(
         JobEvent(
             number=4,
             at_s=0.0,
@@ -288,7 +288,9 @@ def test_the_history_survives_a_coordinator_restart() -> None:
         before.observe(
             job_status(peer(1), round=round_), leader="", uptime_s=1, unix_s=1e9 + round_
         )
-    before.tell(JobEvent(number=9, at_s=0, kind="joined", message="a joined", island="a"), 1e9)
+    before.record_event(
+        JobEvent(number=9, at_s=0, kind="joined", message="a joined", island="a"), 1e9
+    )
     after.restore(before.saved())
     after.observe(job_status(peer(1), round=3), leader="", uptime_s=0, unix_s=1e9 + 60)
     frames = next(after.board.stream()).decode()

@@ -13,7 +13,7 @@ from fake_job import job_status
 from atoll.membership.events import JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import Departure, PeerInfo, Report
 from atoll.watching import judge
-from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, Supervised
+from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, SupervisedIsland
 from atoll.watching.health import Health
 from atoll.watching.history import compute_and_wait_s
 from atoll.watching.job_rules import COORDINATOR
@@ -69,7 +69,7 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
     "an island that is started again and again": (
         {
             "supervised": {
-                "island-2": Supervised(
+                "island-2": SupervisedIsland(
                     name="island-2", restarts=4, error="ValueError: bad shard", ended_s=NOW_S - 9
                 )
             }
@@ -83,7 +83,9 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
             "islands": (island(0), island(1)),
             "gone": {"island-2": LostIsland(since_s=NOW_S - 600, reason="its process ended")},
             "supervised": {
-                "island-2": Supervised(name="island-2", state="failed", error="CUDA error: no more")
+                "island-2": SupervisedIsland(
+                    name="island-2", state="failed", error="CUDA error: no more"
+                )
             },
         },
         "island-2 is gone since 03:04 and is not started again: CUDA error: no more; "
@@ -211,10 +213,10 @@ def event(kind: str, island: str = "", **rest: Any) -> JobEvent:
 def test_lost_rounds_are_still_reported_after_a_restart() -> None:
     health = Health()
     health.observe(status("a", "b", round=59), NOW_S)
-    health.tell(event("state_lost"), NOW_S + 1)
+    health.record_event(event("state_lost"), NOW_S + 1)
     health.observe(status("a", "b", round=59), NOW_S + 2)
     assert read(health.verdict.headline).startswith("Began to look for a checkpoint")
-    health.tell(event("round", round=1), NOW_S + 9)
+    health.record_event(event("round", round=1), NOW_S + 9)
     health.observe(status("a", "b", round=1), NOW_S + 10)
     text = "Began anew at 03:14, 59 rounds lost"
     assert read(health.verdict.headline).startswith(text)
@@ -227,10 +229,10 @@ def test_lost_rounds_are_still_reported_after_a_restart() -> None:
 def test_an_island_that_was_asked_to_leave_is_not_missed() -> None:
     health = Health()
     health.observe(status("a", "b"), NOW_S)
-    health.tell(event("left", "b", departure=Departure.DRAINED), NOW_S + 1)
+    health.record_event(event("left", "b", departure=Departure.DRAINED), NOW_S + 1)
     health.observe(status("a"), NOW_S + 100)
     assert (health.verdict.present, health.verdict.wanted) == (1, 1)
-    health.tell(event("left", "c", departure=Departure.CRASHED), NOW_S + 101)
+    health.record_event(event("left", "c", departure=Departure.CRASHED), NOW_S + 101)
     health.observe(status("a"), NOW_S + 200)
     assert (health.verdict.present, health.verdict.wanted) == (1, 2)
     assert health.dismiss("c")

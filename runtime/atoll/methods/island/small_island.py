@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from atoll.data.plan import Plan
-    from atoll.data.shard_plan import ShardPlan
+    from atoll.data.shards.plan import ShardPlan
     from atoll.methods.method import Method
     from atoll.session import Session
     from atoll.session.small_island import SmallIslandSession

@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll.methods.keeping.kept import KeptSnapshot, snapshot_from
-from atoll.state.beside import PLACES, fetch_from
+from atoll.state.attachments import RESERVED_PLACES, fetch_attachment
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from atoll.membership.messages import PeerId
     from atoll.methods.keeping.kept import KeptObjects
     from atoll.session.host import MethodHost
-    from atoll.state.beside import Beside
+    from atoll.state.attachments import AttachmentPublisher
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class KeptSync:
     """Captures, serves and fetches the kept objects of one method."""
 
     def __init__(
-        self, session: MethodHost, beside: Beside, keep: KeptObjects, *, after: int
+        self, session: MethodHost, beside: AttachmentPublisher, keep: KeptObjects, *, after: int
     ) -> None:
         """`after` is the number of published buffers that belong to the shared state."""
         self._session, self._beside, self._keep = session, beside, keep
@@ -95,8 +95,8 @@ class KeptSync:
         # Only the oldest island copies large objects, and only when a new member needs them.
         large = bool(new) and round_ > 0 and members[0] == mine
         kept = self._keep.capture(round_, self._session.island, large=large)
-        self._captured = (*self._captured[1 - PLACES :], kept)
-        self._beside.put(round_ % PLACES, kept.values(), kept.data)
+        self._captured = (*self._captured[1 - RESERVED_PLACES :], kept)
+        self._beside.put(round_ % RESERVED_PLACES, kept.values(), kept.data)
 
     def mark_loaded(self) -> None:
         """Records that all objects already hold the job's state, so none is fetched."""
@@ -168,7 +168,7 @@ class KeptSync:
 
         while others := self._others():
             for holder in others:
-                expected, other = round_ % PLACES, (round_ + 1) % PLACES
+                expected, other = round_ % RESERVED_PLACES, (round_ + 1) % RESERVED_PLACES
                 fetched = self._fetch(holder, expected, wanted)
                 if fetched is None:
                     fetched = self._fetch(holder, other, wanted)
@@ -185,7 +185,9 @@ class KeptSync:
     def _newest(self) -> KeptSnapshot | None:
         """Returns the latest snapshot of the oldest member that serves one."""
         for holder in self._others():
-            fetched = [self._fetch(holder, place, lambda values: True) for place in range(PLACES)]
+            fetched = [
+                self._fetch(holder, place, lambda values: True) for place in range(RESERVED_PLACES)
+            ]
             available = [kept for kept in fetched if kept is not None]
             if available:
                 return max(available, key=lambda kept: kept.round)
@@ -196,7 +198,7 @@ class KeptSync:
         return [peer for peer in self._session.view.ids if peer != mine]
 
     def _fetch(self, holder: PeerId, place: int, wanted: Any) -> KeptSnapshot | None:
-        fetched = fetch_from(
+        fetched = fetch_attachment(
             self._session.collectives,
             holder,
             after=self._after,

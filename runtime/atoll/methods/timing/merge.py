@@ -79,7 +79,9 @@ class KeepWork(Merge):
         elif fragment in self._as_staged and not staged.late:
             self._pending[fragment] = _Base(self._as_staged[fragment])
         elif fragment not in self._pending:
-            self._pending[fragment] = _Base(shared.state.now[fragment].theta, shared.state.lend())
+            self._pending[fragment] = _Base(
+                shared.state.current[fragment].theta, shared.state.lend()
+            )
 
     def apply(self, shared: SharedOuter, staged: Staged, exchanged: Exchanged) -> None:
         self.catch_up(shared)

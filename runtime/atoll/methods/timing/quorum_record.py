@@ -14,7 +14,7 @@ from collections import deque
 from pathlib import Path
 
 from atoll.errors import MisuseError
-from atoll.saved_text import decoded
+from atoll.text_files import decode_text
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ def read(path: str, island: str) -> deque[Entry]:
     """Returns the entries of a record. Raises MisuseError if it is unreadable or malformed."""
     file = _path_of(path, island)
     try:
-        lines = map(json.loads, filter(str.strip, decoded(file.read_bytes()).splitlines()))
+        lines = map(json.loads, filter(str.strip, decode_text(file.read_bytes()).splitlines()))
         return deque((int(moment), Action(action), int(op)) for moment, action, op in lines)
     except (OSError, ValueError, TypeError) as error:
         raise MisuseError(f"{file} is no record of exchanges: {error}") from None

@@ -162,7 +162,7 @@ class QuorumRounds(Schedule):
             if not is_due:
                 return False
             self._perform(Action.LAUNCH)
-        elif len(rounds.under_way) >= min(MAX_IN_FLIGHT, rounds.fragments):
+        elif len(rounds.in_flight) >= min(MAX_IN_FLIGHT, rounds.fragments):
             if not is_over:
                 return False
             self._perform(Action.ABSORB)  # the result assigns the next data share
@@ -210,7 +210,7 @@ class QuorumRounds(Schedule):
         return index * self.period // count - (index - 1) * self.period // count
 
     def _absorb_all(self) -> None:
-        while self.rounds.under_way:
+        while self.rounds.in_flight:
             self._perform(Action.ABSORB)
 
     def _replay_actions(
@@ -238,14 +238,14 @@ class QuorumRounds(Schedule):
             self._catch_up()
             if rounds.staged is not None:
                 self._execute(Action.LAUNCH)
-            while rounds.under_way:
+            while rounds.in_flight:
                 self._execute(Action.ABSORB)
 
     # --- either thread, with the lock -------------------------------------------------------------
 
     def _agree_on_status(self, *, overdue: bool = False) -> Status:
         """Returns the union of the status flags of all processes of the island."""
-        under_way = self.rounds.under_way
+        under_way = self.rounds.in_flight
         status = Status.OVERDUE if overdue else Status(0)
         if not (under_way and under_way[0].flight.done()):
             status |= Status.NO_RESULT
@@ -261,7 +261,7 @@ class QuorumRounds(Schedule):
         rounds = self.rounds
         if rounds.staged is not None:
             self._perform(Action.LAUNCH)
-        elif len(rounds.under_way) < rounds.fragments:
+        elif len(rounds.in_flight) < rounds.fragments:
             self._perform(Action.LATE)
         else:  # the fragment's previous op must be absorbed first
             try:
@@ -293,7 +293,7 @@ class QuorumRounds(Schedule):
                 with self._changed:
                     self._attendance.record_duration(seconds)
                     # A gather that a new view has interrupted takes several op numbers.
-                    self._attendance.skip_to(rounds.shared.op_number + len(rounds.under_way))
+                    self._attendance.skip_to(rounds.shared.op_number + len(rounds.in_flight))
             case Action.BEGIN:
                 rounds.begin_round(self._next_round())
             case _:

@@ -145,7 +145,7 @@ class Blocking(Schedule):
             if rounds.launched != index:
                 return None
             if self._anchor is None:
-                self._anchor, self._lease = state.now[0], state.lend()
+                self._anchor, self._lease = state.current[0], state.lend()
             rounds.launch()
             rounds.absorb(mid_step=True)
             return rounds.launched
@@ -167,7 +167,7 @@ class RoundLate(Schedule):
             return
         rounds, eager = self.rounds, self._eager
         staged = rounds.staged or rounds.stage()  # still staged if `absorb` raised last time
-        has_result = bool(rounds.under_way)
+        has_result = bool(rounds.in_flight)
         if has_result:
             rounds.absorb(final=eager is None)
         if eager is not None:

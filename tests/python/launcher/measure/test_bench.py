@@ -15,11 +15,17 @@ import forked
 from atoll import measure
 from atoll.collectives.options import PLANS
 from atoll.errors import AtollError, MisuseError, RuntimeFault
-from atoll.measure import AllReduce, Measurement, iterations_for, measure_all_reduce, warm_up_for
+from atoll.measure import (
+    AllReduceSpec,
+    Measurement,
+    iterations_for,
+    measure_all_reduce,
+    warm_up_for,
+)
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.main import main
 from atoll_launcher.measure import bench_island, bench_report
-from atoll_launcher.measure.bench_report import Machine, others_busy
+from atoll_launcher.measure.bench_report import LoadSample, others_busy
 from atoll_launcher.measure.bench_request import (
     BenchRequest,
     check_memory,
@@ -111,7 +117,7 @@ def test_small_ops_are_timed_often_and_large_ones_seven_times() -> None:
 
 def measurement(**changes: Any) -> Measurement:
     fields: dict[str, Any] = {
-        "what": AllReduce(nbytes=1000),
+        "what": AllReduceSpec(nbytes=1000),
         "members": 3,
         "plan": "direct",
         "iterations": 2,
@@ -135,11 +141,11 @@ def test_the_numbers_of_a_measurement() -> None:
 
 
 def test_foreign_load_excludes_our_own_cpu_time() -> None:
-    before = Machine(clock_s=10.0, load=0.0, busy_s=100.0, own_s=1.0)
-    after = Machine(clock_s=14.0, load=0.0, busy_s=109.0, own_s=4.0)
+    before = LoadSample(clock_s=10.0, load=0.0, busy_s=100.0, own_s=1.0)
+    after = LoadSample(clock_s=14.0, load=0.0, busy_s=109.0, own_s=4.0)
     assert others_busy(before, after) == pytest.approx(1.5)
     assert math.isnan(others_busy(dataclasses.replace(before, busy_s=math.nan), after))
-    now = Machine.now()
+    now = LoadSample.now()
     assert now.busy_s >= now.own_s > 0
 
 
@@ -186,7 +192,7 @@ class FakeSession:
 
 
 def measured(session: FakeSession, **what: Any) -> Measurement:
-    return measure_all_reduce(session, AllReduce(nbytes=64, **what))  # type: ignore[arg-type]
+    return measure_all_reduce(session, AllReduceSpec(nbytes=64, **what))  # type: ignore[arg-type]
 
 
 def test_a_job_of_one_measures() -> None:
@@ -216,7 +222,7 @@ def test_a_new_view_with_the_same_members_is_no_error() -> None:
 
 def test_the_size_must_be_a_multiple_of_the_dtype() -> None:
     with pytest.raises(MisuseError, match="no whole number of float32"):
-        measure_all_reduce(FakeSession(), AllReduce(nbytes=6))  # type: ignore[arg-type]
+        measure_all_reduce(FakeSession(), AllReduceSpec(nbytes=6))  # type: ignore[arg-type]
 
 
 # --- real islands ---------------------------------------------------------------------------------
@@ -284,6 +290,6 @@ def test_an_islands_error_is_reported_in_one_line() -> None:
 
 
 def test_vectors_beyond_the_memory_are_refused() -> None:
-    request = BenchRequest(series=(AllReduce(nbytes=1 << 40),), transport="auto")
+    request = BenchRequest(series=(AllReduceSpec(nbytes=1 << 40),), transport="auto")
     with pytest.raises(LauncherError, match=r"need 6144\.0 GiB"):
         check_memory(request, 2)

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.errors import MisuseError
 from atoll.planning import fleet
-from atoll.planning.job import Choice, Job
+from atoll.planning.job import Job, MethodChoice
 from atoll_launcher.main import main
 from atoll_launcher.planning.offers import parse_offers
 from atoll_launcher.planning.units import parse_deadline
@@ -44,16 +44,20 @@ def test_the_deadline_chooses_the_fleet(options, islands, hours, cost, tmp_path,
 def market_of(offers, **rest):
     job = Job(params=10**9, layers=3, steps=360_000)
     return fleet.Market(
-        job=job, choice=Choice(method="diloco", every=100), offers=offers, restart_s=3600, **rest
+        job=job,
+        choice=MethodChoice(method="diloco", every=100),
+        offers=offers,
+        restart_s=3600,
+        **rest,
     )
 
 
 def test_exchanges_losses_and_egress_cost_money():
     offer = replace(parse_offers("", TABLE.encode())[0], price_per_gb=0.1)
-    steady = fleet.priced(market_of([offer]), (2,))
+    steady = fleet.price_fleet(market_of([offer]), (2,))
     # There are 1,800 rounds, and in each both islands send 4 GB, which takes 32 s.
     assert (steady.seconds, steady.egress_cost) == pytest.approx((1800 * 132, 1440), rel=0.01)
-    spot = fleet.priced(market_of([replace(offer, mtbf_s=36_000)]), (2,))
+    spot = fleet.price_fleet(market_of([replace(offer, mtbf_s=36_000)]), (2,))
     assert spot.seconds / steady.seconds == pytest.approx(1.1, rel=0.01)
 
 
@@ -67,7 +71,7 @@ def test_the_greedy_search_comes_close_to_the_exhaustive_one(seed, monkeypatch):
         parse_offers("", "\n".join([TABLE.split()[0], *rows]).encode()), quorum=seed % 2
     )
     exact = fleet.search(market, 300_000)[0]
-    monkeypatch.setattr(fleet, "MOST_EXHAUSTIVE", 0)
+    monkeypatch.setattr(fleet, "MAX_EXHAUSTIVE", 0)
     greedy = fleet.search(market, 300_000)[0]
     assert greedy.seconds <= 300_000
     assert greedy.cost == pytest.approx(exact.cost, rel=0.02)

@@ -15,7 +15,7 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.trust.authority import Authority, fingerprint
-from atoll.trust.remembered import Remembered
+from atoll.trust.authority_record import AuthorityRecord
 from atoll.trust.signing import CLOCK_SKEW
 from atoll_launcher.main import main
 from atoll_launcher.remote import up_commands
@@ -361,7 +361,7 @@ def test_a_host_revoked_in_an_earlier_run_stays_out(launch: Launch, tmp_path: Pa
     make_authority("lagoon", certs, days=1)
     folder = up_commands.identity_folder("palm", fingerprint(Authority.load(certs).certificate))
     issue_island(certs, "palm", tmp_path / folder, days=1)
-    Remembered(certs).revoke("palm", time.time() + CLOCK_SKEW.total_seconds())
+    AuthorityRecord(certs).revoke("palm", time.time() + CLOCK_SKEW.total_seconds())
     job = f'[job]\nname = "lagoon"\nscript = "{script}"\n[coordinator]\nport = {free_port()}\n'
     path = write_job(tmp_path, f"{job}[hosts.palm]\n[hosts.reef]\n")
     code, out, err = launch("up", str(path)).end()

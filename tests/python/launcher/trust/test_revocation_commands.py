@@ -18,8 +18,8 @@ import forked
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
 from atoll.trust.authority import new_request
+from atoll.trust.authority_record import FILE
 from atoll.trust.identity import channel_options, stranger_credentials
-from atoll.trust.remembered import FILE
 from atoll_launcher.main import main
 from atoll_launcher.trust.certs import make_authority, make_token
 from ports import free_port

@@ -18,10 +18,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.data.shard_items import Piece, ResumeMark
+from atoll.data.shards.items import ResumeMark, ShardPiece
 
 if TYPE_CHECKING:
-    from atoll.data.shard_source import Shards
+    from atoll.data.shards.source import Shards
 
 logger = logging.getLogger(__name__)
 
@@ -177,7 +177,7 @@ class _End:
 _END = _End()
 
 
-def pack_state(piece: Piece, warnings: StreamWarnings) -> Piece:
+def pack_state(piece: ShardPiece, warnings: StreamWarnings) -> ShardPiece:
     """Compresses a piece's shard state for sending, or drops the state if it is too long."""
     mark = piece.mark
     if mark is None or not mark.state:

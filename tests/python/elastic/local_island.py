@@ -15,8 +15,8 @@ from atoll.elastic.identity import VShard, Worker
 from atoll.elastic.layout import Layout, problems
 from atoll.elastic.passes import Passes
 from atoll.elastic.placement import Move, holders, moves
-from atoll.elastic.recovery import Agreed, Redo, fresh, recovery
-from atoll.elastic.schedule import Pass, Stretch, checked, next_pass, order
+from atoll.elastic.recovery import Redo, StepResult, full_step, recovery
+from atoll.elastic.schedule import Pass, PendingPasses, next_pass, order, parse_schedule
 from atoll.elastic.stage_worker import Shard, StageWorker
 from atoll.elastic.task import Task
 from atoll.errors import GateClosed, MisuseError
@@ -54,14 +54,14 @@ class LocalIsland:
     ) -> None:
         self.task = task
         self.spec = task.spec()
-        self._schedule = checked(schedule)
+        self._schedule = parse_schedule(schedule)
         self._killer = killer
         self._check(layout)
         self.layout = layout
         self.workers = {name: StageWorker(name, task) for name in layout.workers}
         for worker in self.workers.values():
             worker.start(layout)
-        self._todo = fresh(self.spec, len(layout.stages))
+        self._todo = full_step(self.spec, len(layout.stages))
         self._loss: float | None = None
         self.moved: list[Move] = []
         """Vshards that were sent from worker to worker so far."""
@@ -100,7 +100,7 @@ class LocalIsland:
             self.workers[name] = StageWorker(name, self.task)
             self.workers[name].join(step)
         self._adopt(layout, moves(there, layout, self.spec))
-        self._todo = fresh(self.spec, len(layout.stages))
+        self._todo = full_step(self.spec, len(layout.stages))
         self._gather()
 
     def shard(self, shard: VShard) -> Shard:
@@ -151,7 +151,7 @@ class LocalIsland:
         for index in indices:
             passes = self.workers[name].passes(layout.stages[index])
             stretches.append(
-                Stretch(
+                PendingPasses(
                     forwards=left[index]["forward"] & own,
                     backwards=left[index]["backward"] & own,
                     inputs=own if passes.is_first else self._kept(index - 1, "outputs"),
@@ -202,7 +202,7 @@ class LocalIsland:
             self._maybe_kill("reduce")
         norm = flat.gradient_norm(x for worker in self.workers.values() for x in worker.squares())
         losses = {mb: x for w in self.workers.values() for mb, x in w.losses.items()}
-        agreed = Agreed(
+        agreed = StepResult(
             factor=flat.clip_factor(norm, self.task.max_norm),
             loss=flat.total_loss([losses[mb] for mb in range(self.spec.micro_batches)]),
         )
@@ -228,7 +228,7 @@ class LocalIsland:
             if worker.step < target:
                 worker.apply()
                 self._maybe_kill("apply")
-        self._todo = fresh(self.spec, len(self.layout.stages))
+        self._todo = full_step(self.spec, len(self.layout.stages))
 
     def _gather(self) -> None:
         for worker in self.workers.values():

@@ -11,16 +11,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
-from atoll.data import shard_ledger as ledgers
 from atoll.data.agreement import Topic
-from atoll.data.shard_reading import StreamReader
+from atoll.data.shards import ledger as ledgers
+from atoll.data.shards.reader import StreamReader
 from atoll.data.tokens import tokens_of
 
 if TYPE_CHECKING:
     from atoll.data.batches import Cursor, Limits
     from atoll.data.ledger import Ledger
-    from atoll.data.shard_plan import ShardPlan
-    from atoll.data.shard_position import StreamPosition
+    from atoll.data.shards.plan import ShardPlan
+    from atoll.data.shards.position import StreamPosition
 
 Plans = tuple["ShardPlan", ...]
 
@@ -73,7 +73,7 @@ def iterate(source: StreamSource, limits: Limits) -> Iterator[Any]:
         DataError: This island cannot read the stream.
     """
     method, is_open = source.method, False
-    method.stream.tell = lambda: source.reader.memo(method.turn, method.running)
+    method.stream.get_memo = lambda: source.reader.memo(method.turn, method.running)
     while True:
         words = source.cursor.gather(Topic.SHARE, method.stream.epoch << 1 | source.is_leaving())
         is_leaving = any(word & 1 for word in words)
@@ -86,7 +86,7 @@ def iterate(source: StreamSource, limits: Limits) -> Iterator[Any]:
             open_stream(source)
             is_open = True
     method.finish()
-    method.stream.tell = bytes
+    method.stream.get_memo = bytes
     source.reader.close()
     if not limit_reached:
         # The others keep training, so any later collective of this script would not match theirs.

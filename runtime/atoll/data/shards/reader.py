@@ -14,17 +14,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.data import shard_memo as memos
 from atoll.data.plan import part as part_of_range
-from atoll.data.shard_feed import ShardFeed
-from atoll.data.shard_island import FAILED, IslandChannel
-from atoll.data.shard_items import Item, Opened, Piece, merge_pieces, unread
-from atoll.data.shard_mix import Interleaver
+from atoll.data.shards import memo as memos
+from atoll.data.shards.feed import ShardFeed
+from atoll.data.shards.interleaver import Interleaver
+from atoll.data.shards.island_channel import FAILED, IslandChannel
+from atoll.data.shards.items import Item, Opened, ShardPiece, merge_pieces, unread
 
 if TYPE_CHECKING:
-    from atoll.data.parts import DataRank
-    from atoll.data.shard_ledger import ShardLedger, ShardPlan
-    from atoll.data.shard_source import Shards
+    from atoll.data.ranks import DataRank
+    from atoll.data.shards.ledger import ShardLedger, ShardPlan
+    from atoll.data.shards.source import Shards
 
 _PREFETCH_STEPS = 2
 """The number of steps to prefetch beyond the current one."""
@@ -64,8 +64,8 @@ class StreamReader:
         self._max_memo_bytes = memos.MAX_BYTES // len(set(parts)) - 8
         # States are gathered within the island 8 bytes at a time, so keep them small.
         self._max_bytes_with_states = min(self._max_memo_bytes, _MAX_STATE_BYTES // len(set(parts)))
-        self._used: list[list[Piece]] = [[] for _ in sources]
-        self._unsettled: dict[int, memos.Read] = {}
+        self._used: list[list[ShardPiece]] = [[] for _ in sources]
+        self._unsettled: dict[int, memos.PiecesBySource] = {}
         self._turn = -1
         self.is_closed = False
         self.steps = 0
@@ -149,7 +149,7 @@ class StreamReader:
         self._unsettled[round_] = own
         if self._island.is_single_process:
             return memos.encode([own])
-        by_part: dict[int, memos.Read] = {}
+        by_part: dict[int, memos.PiecesBySource] = {}
         for index, data in zip(
             self._parts, self._island.gather(memos.encode_part(own)), strict=True
         ):
@@ -213,7 +213,7 @@ class StreamReader:
         return [next(order[source]) for source in sources]
 
 
-def _drop_final_mark(piece: Piece) -> Piece:
+def _drop_final_mark(piece: ShardPiece) -> ShardPiece:
     """Drops the mark of a piece that reaches its shard's end, since no reader resumes there."""
     is_finished = piece.length is not None and piece.next >= piece.length
     return replace(piece, mark=None) if is_finished else piece

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from atoll.checkpoint import catalog, read
-from atoll.checkpoint.checkpointer import Checkpointer, Lent
+from atoll.checkpoint.checkpointer import Checkpointer, WriteRequest
 from atoll.checkpoint.part_store import PartStore
 from atoll.checkpoint.write import Origin, Snapshot
 from atoll.elastic.device import HOST
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from atoll.checkpoint.catalog import Checkpoint
     from atoll.checkpoint.compression import Mode
     from atoll.checkpoint.metrics import CheckpointMetrics
-    from atoll.checkpoint.read import Entry
+    from atoll.checkpoint.read import PartEntry
     from atoll.checkpoint.storage import Storage
-    from atoll.checkpoint.write import Written
+    from atoll.checkpoint.write import WrittenPart
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class _WorkerStore(PartStore):
         super().__init__(url, number, count, compress=compress)
         self.steps: tuple[int, ...] = ()
 
-    def is_news(self, written: Written) -> bool:
+    def is_news(self, written: WrittenPart) -> bool:
         whole = self.whole()
         self.steps = tuple(version.round for version in whole)
         return any(written.name in version.names for version in whole)
@@ -129,7 +129,7 @@ class WorkerCheckpoints:
         is_due = self._outer is not None and self._outer.due(worker.step, worker.rounds)
         return worker.name in layout.workers and worker.step > 0 and not is_due
 
-    def _take_snapshot(self, worker: StageWorker, layout: Layout) -> list[Lent]:
+    def _take_snapshot(self, worker: StageWorker, layout: Layout) -> list[WriteRequest]:
         """Copies the owned vshards to the host, as this worker's part of a checkpoint."""
         groups: dict[str, dict[str, Tensor]] = {name: {} for name in worker.vectors}
         for shard, state in worker.held.items():
@@ -144,7 +144,7 @@ class WorkerCheckpoints:
         values = {"spine": worker.spec.digest(), "outer": self._outer_text}
         snapshot = Snapshot(round=worker.step, op_number=0, values=values, groups=groups)
         line = layout.digest()
-        return [Lent(store=self._store, snapshot=snapshot, epoch=layout.epoch, line=line)]
+        return [WriteRequest(store=self._store, snapshot=snapshot, epoch=layout.epoch, line=line)]
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Blocks until no write is in progress."""
@@ -183,7 +183,7 @@ class WorkerCheckpoints:
             MismatchError: A checkpoint belongs to another task or outer method.
         """
 
-        def check_entries(storage: Storage, entries: list[Entry]) -> None:
+        def check_entries(storage: Storage, entries: list[PartEntry]) -> None:
             read.require_job(storage, entries, self._origin.job)
             for entry in entries:
                 if entry.manifest is None:

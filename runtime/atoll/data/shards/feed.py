@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.data.order import permuted
-from atoll.data.shard_cursor import ShardCursor, StreamWarnings, digest_of, pack_state
-from atoll.data.shard_items import Item, Opened, Piece, ResumeMark, Unopened, unread
+from atoll.data.shards.cursor import ShardCursor, StreamWarnings, digest_of, pack_state
+from atoll.data.shards.items import Item, Opened, ResumeMark, ShardPiece, Unopened, unread
 
 if TYPE_CHECKING:
-    from atoll.data.shard_source import Shards
+    from atoll.data.shards.source import Shards
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ likely at fault than the data."""
 class SampleChunk:
     """The loaded samples of one piece."""
 
-    piece: Piece
+    piece: ShardPiece
     samples: list[Any]
 
     def intersect(self, item: Item) -> SampleChunk | None:
@@ -70,7 +70,7 @@ class ShardFeed:
         self._buffered = 0
         self._unread: tuple[Item, ...] = ()
         self._lengths: dict[int, int] = {}
-        self._failed: Piece | None = None
+        self._failed: ShardPiece | None = None
         self._fatal: errors.DataError | None = None
         self._failures: list[int] = []
         self._finished_shards = 0
@@ -138,14 +138,14 @@ class ShardFeed:
             self._changed.notify_all()
         return taken
 
-    def pack_state(self, piece: Piece) -> Piece:
+    def pack_state(self, piece: ShardPiece) -> ShardPiece:
         """Returns the piece with its shard state packed for sending."""
         return pack_state(piece, self._warnings)
 
-    def observations(self) -> list[Piece]:
+    def observations(self) -> list[ShardPiece]:
         """Returns empty pieces that report the shard lengths and the failure seen while reading."""
         with self._changed:
-            ends = [Piece(place=place, length=n) for place, n in self._lengths.items()]
+            ends = [ShardPiece(place=place, length=n) for place, n in self._lengths.items()]
             return ends if self._failed is None else [*ends, self._failed]
 
     def close(self, timeout_s: float = 0.0) -> None:
@@ -180,7 +180,7 @@ class ShardFeed:
     def _record_length(self, place: int, length: int) -> None:
         """Records a shard's length and trims the unread items to it."""
         self._lengths[place] = length
-        self._unread = unread(self._unread, [Piece(place=place, length=length)])
+        self._unread = unread(self._unread, [ShardPiece(place=place, length=length)])
 
     def _next_item(self) -> Opened | None:
         """Returns the next item to read, preferring the shard that is already open."""
@@ -197,7 +197,7 @@ class ShardFeed:
     def _fail(self, item: Opened, at: int, error: Exception) -> None:
         """Records that sample `at` of the item's shard cannot be read."""
         start = max(item.start, item.start + -(-(at - item.start) // item.step) * item.step)
-        self._failed = Piece(place=item.place, start=start, step=item.step, failed=True)
+        self._failed = ShardPiece(place=item.place, start=start, step=item.step, failed=True)
         number = self._shard_number(item.place)
         logger.error(
             "shard %d cannot be read here from sample %d on (%r); another island tries",
@@ -266,7 +266,7 @@ class ShardFeed:
     def _read(self, item: Opened) -> tuple[SampleChunk, int | None, Exception | None]:
         """Reads one chunk. Also returns the shard's length if it ended, and any exception."""
         samples: list[Any] = []
-        piece = Piece(place=item.place, start=item.start, step=item.step)
+        piece = ShardPiece(place=item.place, start=item.start, step=item.step)
         length, error = None, None
         try:
             cursor = self._cursor_of(item)

@@ -9,7 +9,7 @@ buffers after those of the shared state:
     manifest size (8 bytes), manifest, data     (place 1)
     ...
 
-Thread: any for `Beside`, the user's for `fetch_from`.
+Thread: any for `AttachmentPublisher`, the user's for `fetch_attachment`.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ _HEADER_BUFFERS = ("size", "manifest")
 
 _BUFFERS_PER_PLACE = len(_HEADER_BUFFERS) + 1
 
-PLACES = 2
-"""The number of places reserved for `atoll.methods.keeping.following`. It alternates between them,
+RESERVED_PLACES = 2
+"""The number of places reserved for `atoll.methods.keeping.kept_sync`. It alternates between them,
 so that writing one leaves the other intact. Other users take the places after these."""
 
 _EMPTY = {"empty": True}
@@ -70,7 +70,7 @@ class Publisher(Protocol):
     def withheld(self) -> int: ...
 
 
-class Beside:
+class AttachmentPublisher:
     """Publishes the shared state together with its attachments whenever either changes."""
 
     def __init__(self, engine: Callable[[], _core.Engine]) -> None:
@@ -103,7 +103,7 @@ class Beside:
 
         buffers = _encode_attachment(values, data)
         with self._lock:
-            missing = range(len(self._attachments), max(PLACES, place + 1))
+            missing = range(len(self._attachments), max(RESERVED_PLACES, place + 1))
             self._attachments += [_encode_attachment(_EMPTY, data[:0]) for _ in missing]
             self._attachments[place] = buffers
             if self._shared is not None:
@@ -153,7 +153,7 @@ def _encode_attachment(values: dict[str, Any], data: torch.Tensor) -> list[torch
     return [size, header, data]
 
 
-def fetch_from(
+def fetch_attachment(
     collectives: Collectives,
     holder: PeerId,
     *,
@@ -213,12 +213,12 @@ def fetch_from(
     return None
 
 
-def look(
+def fetch_attachment_values(
     collectives: Collectives, holder: PeerId, *, after: int, place: int, end: float
 ) -> dict[str, Any]:
     """Fetches only an attachment's values, or returns an empty dict if none are served.
 
-    The arguments are those of `fetch_from`. Raises the session's error if it has ended.
+    The arguments are those of `fetch_attachment`. Raises the session's error if it has ended.
     """
     served = _fetch_manifest(collectives, holder, after + _BUFFERS_PER_PLACE * place, end)
     return {} if served is None else served[1].values

@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from atoll.data.shard_items import Piece, ResumeMark
+from atoll.data.shards.items import ResumeMark, ShardPiece
 
-Read = tuple[tuple[Piece, ...], ...]
+PiecesBySource = tuple[tuple[ShardPiece, ...], ...]
 """The pieces that one process has read, by source."""
 
 MAX_BYTES = 64 << 10
@@ -30,12 +30,12 @@ _MARKED = 2
 _MAX_BITS = 63
 
 
-def encode(parts: Sequence[Read]) -> bytes:
+def encode(parts: Sequence[PiecesBySource]) -> bytes:
     """Encodes an island's memo."""
     return _encode_varint(len(parts)) + b"".join(map(encode_part, parts))
 
 
-def encode_part(read: Read) -> bytes:
+def encode_part(read: PiecesBySource) -> bytes:
     """Encodes one data-parallel rank's part of the memo."""
     fields = [_encode_varint(len(read))]
     for pieces in read:
@@ -44,7 +44,7 @@ def encode_part(read: Read) -> bytes:
     return b"".join(fields)
 
 
-def shrink_to_fit(read: Read, max_bytes: int) -> Read:
+def shrink_to_fit(read: PiecesBySource, max_bytes: int) -> PiecesBySource:
     """Drops the shard states if the part exceeds `max_bytes`; they only speed up seeking."""
     if len(encode_part(read)) <= max_bytes:
         return read
@@ -57,7 +57,7 @@ def shrink_to_fit(read: Read, max_bytes: int) -> Read:
     )
 
 
-def decode(memo: bytes) -> tuple[Read, ...]:
+def decode(memo: bytes) -> tuple[PiecesBySource, ...]:
     """Decodes an island's memo. An empty memo has no parts."""
     if not memo:
         return ()
@@ -67,7 +67,7 @@ def decode(memo: bytes) -> tuple[Read, ...]:
     return parts
 
 
-def decode_part(data: bytes) -> Read:
+def decode_part(data: bytes) -> PiecesBySource:
     """Decodes one part of a memo."""
     reader = _Reader(data)
     part = reader.part()
@@ -84,7 +84,7 @@ def _encode_varint(value: int) -> bytes:
     return bytes(encoded)
 
 
-def _encode_piece(piece: Piece) -> bytes:
+def _encode_piece(piece: ShardPiece) -> bytes:
     length = 0 if piece.length is None else piece.length + 1
     mark = piece.mark
     flags = _FAILED * piece.failed | _MARKED * (mark is not None)
@@ -121,10 +121,10 @@ class _Reader:
             raise ValueError("it is cut off")
         return self._data[self._offset - size : self._offset]
 
-    def part(self) -> Read:
+    def part(self) -> PiecesBySource:
         return tuple(tuple(self.piece() for _ in range(self.count())) for _ in range(self.count()))
 
-    def piece(self) -> Piece:
+    def piece(self) -> ShardPiece:
         place, start, step, count, length, flags = (self.varint() for _ in range(6))
         if not step or flags & ~(_FAILED | _MARKED):
             raise ValueError("a piece without a step, or of an unknown kind")
@@ -132,7 +132,7 @@ class _Reader:
         if flags & _MARKED:
             at, digest, size = (self.varint() for _ in range(3))
             mark = ResumeMark(at=at, digest=digest, state=self.take(size).decode("ascii"))
-        return Piece(
+        return ShardPiece(
             place=place,
             start=start,
             step=step,

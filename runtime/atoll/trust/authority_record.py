@@ -24,7 +24,7 @@ KEPT_AFTER_S = 3600.0
 """How long a used token is remembered after it expires, to allow for clock skew."""
 
 
-class Remembered:
+class AuthorityRecord:
     """The record, read once and rewritten on every change. Without a writable folder it lasts only
     as long as this process."""
 

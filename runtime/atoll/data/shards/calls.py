@@ -8,23 +8,23 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data.agreement import Topic
-from atoll.data.shard_batches import Plans, StreamSource, iterate
-from atoll.data.shard_island import GathersInIsland, IslandChannel
-from atoll.data.shard_reading import StreamReader
+from atoll.data.shards.batches import Plans, StreamSource, iterate
+from atoll.data.shards.island_channel import GathersInIsland, IslandChannel
+from atoll.data.shards.reader import StreamReader
 
 if TYPE_CHECKING:
     from atoll.data.batches import Cursor, Limits
-    from atoll.data.parts import DataRank
-    from atoll.data.shard_batches import StreamMethod
-    from atoll.data.shard_plan import ShardPlan
-    from atoll.data.shard_source import Shards
+    from atoll.data.ranks import DataRank
+    from atoll.data.shards.batches import StreamMethod
+    from atoll.data.shards.plan import ShardPlan
+    from atoll.data.shards.source import Shards
 
 Collate = Callable[[Any], Any]
 
 _CLOSE_TIMEOUT_S = 2.0
 
 
-class InIsland(GathersInIsland, Protocol):
+class StreamSession(GathersInIsland, Protocol):
     """The part of a session that streams need."""
 
     @property
@@ -41,7 +41,7 @@ class StreamCalls:
 
     def __init__(
         self,
-        session: InIsland,
+        session: StreamSession,
         cursor: Cursor,
         leave: Callable[[], None],
         compare: Callable[[Plans, Plans], None],

@@ -17,8 +17,8 @@ from atoll.errors import CheckpointError, MismatchError, MisuseError
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from atoll.checkpoint.catalog import Located
-    from atoll.checkpoint.read import Entry
+    from atoll.checkpoint.catalog import LocatedPart
+    from atoll.checkpoint.read import PartEntry
     from atoll.checkpoint.storage import Storage
 
 logger = logging.getLogger(__name__)
@@ -71,13 +71,13 @@ def load_layers(url: str, layers: Sequence[nn.Module]) -> int:
     raise CheckpointError(f"{url}: nothing can be loaded: {problem}")
 
 
-def _require_elastic(storage: Storage, entries: list[Entry]) -> None:
+def _require_elastic(storage: Storage, entries: list[PartEntry]) -> None:
     for entry in entries:
         if entry.manifest is not None and "spine" not in entry.manifest.values:
             raise MisuseError(f"{storage.url}/{entry.name} is not an elastic island's")
 
 
-def _read_parameters(parts: Sequence[Located]) -> dict[int, Tensor]:
+def _read_parameters(parts: Sequence[LocatedPart]) -> dict[int, Tensor]:
     """Returns each layer's flat parameters [n]. Raises CheckpointError."""
     shards: dict[str, Tensor] = {}
     for part in parts:

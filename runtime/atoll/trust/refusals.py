@@ -48,7 +48,7 @@ class Refusal:
         return f"{self.text}; {self.step}" if self.step else self.text
 
 
-def refusal(
+def explain_refusal(
     address: str, identity: Identity | None, *, now: datetime, timeout_s: float = 3.0
 ) -> Refusal | None:
     """Returns why the coordinator at HOST:PORT does not accept this identity.

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from atoll.data.shard_items import Handover, Item, Opened, ReaderId, Unopened, split
-from atoll.data.shard_plan import ShardPlan
+from atoll.data.shards.items import Handover, Item, Opened, ReaderId, Unopened, split
+from atoll.data.shards.plan import ShardPlan
 
 _UNKNOWN_LENGTH = 1 << 40
 """The assumed number of samples per shard until some shard has been read to its end."""

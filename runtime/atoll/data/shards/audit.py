@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from atoll.data.shard_items import Piece, lengths_of
+from atoll.data.shards.items import ShardPiece, lengths_of
 
 
 def audit_source(
-    read: Iterable[Iterable[Piece]], *, shards: int, passes: int, left: int
+    read: Iterable[Iterable[ShardPiece]], *, shards: int, passes: int, left: int
 ) -> tuple[dict[int, int], list[str]]:
     """Audits one source of a stream.
 
@@ -21,7 +21,7 @@ def audit_source(
     Returns:
         The number of samples used in each pass, and a description of each problem.
     """
-    by_place: dict[int, list[Piece]] = {}
+    by_place: dict[int, list[ShardPiece]] = {}
     for pieces in read:
         for piece in pieces:
             by_place.setdefault(piece.place, []).append(piece)
@@ -51,7 +51,7 @@ def audit_source(
     return used, problems
 
 
-def _count_samples(pieces: Sequence[Piece]) -> tuple[int, list[int]]:
+def _count_samples(pieces: Sequence[ShardPiece]) -> tuple[int, list[int]]:
     """Returns the number of distinct samples in a shard's pieces, and the first duplicate of each
     piece that has one."""
     seen = bytearray(max((piece.next for piece in pieces), default=0))

@@ -10,15 +10,15 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from atoll import errors
-from atoll.data import shard_ledger as ledgers
-from atoll.data import shard_memo as memos
 from atoll.data.order import permuted
-from atoll.data.shard_items import Opened, Piece
-from atoll.data.shard_ledger import ShardLedger, ShardPlan
+from atoll.data.shards import ledger as ledgers
+from atoll.data.shards import memo as memos
+from atoll.data.shards.items import Opened, ShardPiece
+from atoll.data.shards.ledger import ShardLedger, ShardPlan
 
 logger = logging.getLogger(__name__)
 
-Read = dict[bytes, tuple[tuple[Piece, ...], ...]]
+PiecesByIsland = dict[bytes, tuple[tuple[ShardPiece, ...], ...]]
 """Maps an island to the pieces that its processes read from each source."""
 
 
@@ -28,7 +28,7 @@ class StreamPosition:
     def __init__(self, *, lead: bool) -> None:
         """`lead` means that the next round has already begun when a round commits."""
         self.sources: tuple[ShardLedger, ...] = ()
-        self.tell: Callable[[], bytes] = bytes
+        self.get_memo: Callable[[], bytes] = bytes
         """Returns this island's memo for the current round. The iterator sets it."""
         self._lead = lead
 
@@ -57,7 +57,7 @@ class StreamPosition:
         weights: Mapping[bytes, float],
         members: Sequence[bytes],
         late: Collection[bytes],
-    ) -> Read:
+    ) -> PiecesByIsland:
         """Applies a committed round and returns the pieces read in it.
 
         Args:
@@ -68,7 +68,7 @@ class StreamPosition:
         """
         if not self.sources:
             return {}
-        read: dict[bytes, tuple[memos.Read, ...]] = {}
+        read: dict[bytes, tuple[memos.PiecesBySource, ...]] = {}
         for peer, memo in island_memos.items():
             try:
                 parts = memos.decode(memo)

@@ -31,7 +31,7 @@ class DataRank:
 WHOLE = DataRank()
 
 
-def part_of(data_parallel: DeviceMesh | ProcessGroup) -> DataRank:
+def data_rank_of(data_parallel: DeviceMesh | ProcessGroup) -> DataRank:
     """Returns this process's rank in a mesh or group. Raises MisuseError if it is not a member."""
     import torch.distributed as dist
     from torch.distributed.device_mesh import DeviceMesh
@@ -62,7 +62,7 @@ def part_of(data_parallel: DeviceMesh | ProcessGroup) -> DataRank:
     return DataRank(index=index, count=count)
 
 
-def check_parts(part: DataRank, gather: Gather) -> None:
+def check_data_ranks(part: DataRank, gather: Gather) -> None:
     """Raises MisuseError in all processes unless the island covers every part equally often."""
     words = gather(Topic.PART, part.index << 20 | part.count)
     if len(words) == 1:

@@ -25,7 +25,7 @@ from atoll.state.manifest import CHUNK_BYTES, chunks, digest_of_zeros
 if TYPE_CHECKING:
     import torch
 
-    from atoll.state.beside import Publisher
+    from atoll.state.attachments import Publisher
     from atoll.state.fetch import Chunk
 
 _POLL_INTERVAL_S = 0.05
@@ -36,7 +36,7 @@ fetching it. After that, the engine keeps it as long as the peer keeps sending r
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Offer:
+class DeviceVersion:
     """One version of the state, ready to be published.
 
     Attributes:
@@ -67,7 +67,7 @@ class Offer:
         return [self.header[:0]] * len(self.tensors)
 
 
-class Arrival:
+class DeviceReceiver:
     """Assembles a fetched state on an accelerator, reusing the chunks that are already there.
 
     Args:
@@ -114,18 +114,18 @@ class Arrival:
                 target[span].zero_()
 
 
-class OnDemand:
+class OnDemandPublisher:
     """Publishes each version's manifest, and its tensors only after a peer has requested them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._offer: Offer | None = None
+        self._offer: DeviceVersion | None = None
         self._deferred_until_s = 0.0  # Newer versions are not published before this time.
         self._is_published = False
         self._withheld = 0
         self._thread: threading.Thread | None = None
 
-    def offer(self, offer: Offer) -> None:
+    def offer(self, offer: DeviceVersion) -> None:
         """Replaces the version that is served."""
         with self._lock:
             self._offer, self._is_published = offer, False
@@ -162,7 +162,7 @@ class OnDemand:
             self._is_published = True
 
 
-def _serve(reference: weakref.ref[OnDemand]) -> None:
+def _serve(reference: weakref.ref[OnDemandPublisher]) -> None:
     # A daemon thread would abort the process if the interpreter ended in the middle of a copy.
     while threading.main_thread().is_alive() and (server := reference()) is not None:
         try:

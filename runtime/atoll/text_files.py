@@ -21,7 +21,7 @@ _TYPOGRAPHIC = {"“": '"', "”": '"', "„": '"', "‘": "'", "’": "'", "\u0
 """Maps the characters that word processors substitute to the ones that were typed."""
 
 
-def decoded(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Returns a file's text with Unix line endings. Raises UnicodeDecodeError."""
     for mark, encoding in _BOMS:
         if data.startswith(mark):
@@ -34,9 +34,9 @@ def decoded(data: bytes) -> str:
         return _normalize_newlines(data.decode("cp1252"))
 
 
-def parsed_toml(data: bytes) -> dict[str, Any]:
+def parse_toml(data: bytes) -> dict[str, Any]:
     """Parses a TOML file. Raises ValueError, pointing out any typographic quote, dash or space."""
-    text = decoded(data)
+    text = decode_text(data)
     try:
         return tomllib.loads(text)
     except RecursionError:

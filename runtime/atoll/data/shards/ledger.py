@@ -20,13 +20,13 @@ from dataclasses import asdict, dataclass, replace
 from fractions import Fraction
 from typing import Any
 
-from atoll.data.shard_deal import Balancer, ReaderQueue
-from atoll.data.shard_items import (
+from atoll.data.shards.balancer import Balancer, ReaderQueue
+from atoll.data.shards.items import (
     Handover,
     Item,
     Opened,
-    Piece,
     ReaderId,
+    ShardPiece,
     Unopened,
     from_json,
     lengths_of,
@@ -34,7 +34,7 @@ from atoll.data.shard_items import (
     trim_to_length,
     unread,
 )
-from atoll.data.shard_plan import ShardPlan as ShardPlan
+from atoll.data.shards.plan import ShardPlan as ShardPlan
 from atoll.membership.peer_ids import relative_size
 
 
@@ -152,7 +152,7 @@ def _clear_refusals(item: Item) -> Item:
 
 def advanced(
     ledger: ShardLedger,
-    read: Mapping[bytes, Sequence[Sequence[Piece]]],
+    read: Mapping[bytes, Sequence[Sequence[ShardPiece]]],
     members: Sequence[bytes],
     late: Collection[bytes] = (),
 ) -> ShardLedger:

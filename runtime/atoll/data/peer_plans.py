@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.data import ledger as ledgers
-from atoll.data.shard_ledger import ledger_from_json
+from atoll.data.shards.ledger import ledger_from_json
 from atoll.state.manifest import MAX_MANIFEST_BYTES, decode
 
 if TYPE_CHECKING:
     from atoll.collectives.in_flight import Collectives
     from atoll.data.plan import Plan
-    from atoll.data.shard_plan import ShardPlan
+    from atoll.data.shards.plan import ShardPlan
     from atoll.membership.messages import PeerId
 
 
-def plan_of(collectives: Collectives, peer: PeerId, *, timeout_s: float) -> Plan | None:
+def fetch_plan(collectives: Collectives, peer: PeerId, *, timeout_s: float) -> Plan | None:
     """Returns the plan that `peer` publishes, or None if it has none yet or is unreachable."""
     try:
         return ledgers.from_json(_fetch_values(collectives, peer, timeout_s)["ledger"]).plan
@@ -30,10 +30,10 @@ def plan_of(collectives: Collectives, peer: PeerId, *, timeout_s: float) -> Plan
         return None  # Its shared state is not that of a method.
 
 
-def stream_of(
+def fetch_stream_plans(
     collectives: Collectives, peer: PeerId, *, timeout_s: float
 ) -> tuple[ShardPlan, ...] | None:
-    """Returns the plan of each source of `peer`'s stream, or None as `plan_of` does."""
+    """Returns the plan of each source of `peer`'s stream, or None as `fetch_plan` does."""
     try:
         values = _fetch_values(collectives, peer, timeout_s)["stream"]
         plans = [ledger_from_json(value).plan for value in values]

@@ -69,7 +69,7 @@ class Handover:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Piece:
+class ShardPiece:
     """The `count` samples start, start + step, ... that were read from one shard.
 
     `length` is the shard's length, if known. `failed` means that the next sample could not be read.
@@ -89,9 +89,9 @@ class Piece:
         return self.start + self.count * self.step
 
 
-def merge_pieces(pieces: Iterable[Piece]) -> tuple[Piece, ...]:
+def merge_pieces(pieces: Iterable[ShardPiece]) -> tuple[ShardPiece, ...]:
     """Merges consecutive pieces that continue one another, preserving their order."""
-    merged: list[Piece] = []
+    merged: list[ShardPiece] = []
     for piece in pieces:
         last = merged[-1] if merged else None
         follows = last is not None and (last.place, last.next, last.step) == (
@@ -112,7 +112,9 @@ def merge_pieces(pieces: Iterable[Piece]) -> tuple[Piece, ...]:
     return tuple(merged)
 
 
-def _subtract(item: Item, piece: Piece, by: bytes = b"") -> tuple[tuple[Item, ...], int] | None:
+def _subtract(
+    item: Item, piece: ShardPiece, by: bytes = b""
+) -> tuple[tuple[Item, ...], int] | None:
     """Subtracts a piece that island `by` has read from an item.
 
     Returns the remaining items and the number of samples removed, or None if the piece does not
@@ -153,21 +155,23 @@ def _min_end(end: int, other: int | None) -> int:
     return end if other is None else min(end, other)
 
 
-def unread(items: Iterable[Item], pieces: Iterable[Piece], by: bytes = b"") -> tuple[Item, ...]:
+def unread(
+    items: Iterable[Item], pieces: Iterable[ShardPiece], by: bytes = b""
+) -> tuple[Item, ...]:
     """Returns the items minus the pieces that island `by` has read.
 
     A piece that matches no item still contributes its shard's length.
     """
     left, pieces = list(items), list(pieces)
     for piece in pieces:
-        rest: Piece | None = piece
+        rest: ShardPiece | None = piece
         while rest is not None:
             rest = _subtract_prefix(left, rest, by)
     lengths = lengths_of(pieces)
     return tuple(item for each in left for item in trim_to_length(each, lengths))
 
 
-def _subtract_prefix(items: list[Item], piece: Piece, by: bytes) -> Piece | None:
+def _subtract_prefix(items: list[Item], piece: ShardPiece, by: bytes) -> ShardPiece | None:
     """Subtracts the piece from the item in which it starts. Returns any rest of the piece."""
     for index, item in enumerate(items):
         result = _subtract(item, piece, by)
@@ -181,7 +185,7 @@ def _subtract_prefix(items: list[Item], piece: Piece, by: bytes) -> Piece | None
     return None
 
 
-def lengths_of(pieces: Iterable[Piece]) -> dict[int, int]:
+def lengths_of(pieces: Iterable[ShardPiece]) -> dict[int, int]:
     """Returns the shard lengths that the pieces reveal, by place."""
     return {piece.place: piece.length for piece in pieces if piece.length is not None}
 
@@ -235,15 +239,15 @@ def from_json(value: Any) -> Item:
     )
 
 
-def piece_to_json(piece: Piece) -> list[int | None]:
+def piece_to_json(piece: ShardPiece) -> list[int | None]:
     """Encodes a piece for the journal as [place, start, step, count, length]."""
     return [piece.place, piece.start, piece.step, piece.count, piece.length]
 
 
-def piece_from_json(value: Any) -> Piece:
+def piece_from_json(value: Any) -> ShardPiece:
     """Decodes a journal piece, which has no mark."""
     place, start, step, count, length = value
-    return Piece(
+    return ShardPiece(
         place=int(place),
         start=int(start),
         step=int(step),
