@@ -131,6 +131,8 @@ class RemoteFiles:
         except Exception as error:
             raise DataError(f"{url}: {_reason(error)}") from error
         files = [(name, info) for name, info in infos.items() if info["type"] == "file"]
+        if not _is_hidden(path):  # Skips the hidden ._NAME files of macOS.
+            files = [(name, info) for name, info in files if not _is_hidden(name)]
         if not files:
             raise no_match_error(url)
         return [self._describe(fs, name, info) for name, info in files]
@@ -176,6 +178,10 @@ def _range(fs: Any, path: str, begin: int, end: int) -> bytes:
 
 def _version(info: Mapping[str, Any]) -> str:
     return next((str(info[name]) for name in _VERSION_KEYS if info.get(name)), "")
+
+
+def _is_hidden(path: str) -> bool:
+    return path.rpartition("/")[2].startswith(".")
 
 
 def _reason(error: Exception) -> str:

@@ -145,3 +145,12 @@ def test_a_server_that_serves_no_ranges_is_named(
     files = RemoteFiles(["store://corpus"], cache=DiskCache(tmp_path, 1 << 20), options={})
     with pytest.raises(errors.DataError, match="must serve ranges"):
         files.fetch(files.listing[0], 2, 12)
+
+
+@pytest.mark.parametrize("url", ["store://corpus", "store://corpus/*.bin"])
+def test_hidden_files_are_skipped_as_in_a_local_folder(store, tmp_path, url):
+    put(store, tmp_path / "files", ".bin")
+    options = {"length": LENGTH, "cache": tmp_path / "cache"}
+    clean = atoll.TokenFiles(url, **options).fingerprint
+    store.pipe_file("/corpus/._a.bin", bytes(4096))
+    assert atoll.TokenFiles(url, **options).fingerprint == clean
