@@ -176,10 +176,12 @@ class _Chaos:
             yield
         finally:
             refresher.cancel()
-            await asyncio.gather(refresher, return_exceptions=True)
+            (outcome,) = await asyncio.gather(refresher, return_exceptions=True)
             count = cut.sockets
             cut.restore()
-            if count < 2:
+            if isinstance(outcome, LauncherError):
+                self._report(step, target.label, f"the cut has failed: {outcome}")
+            elif count < 2:
                 note = "it had no TCP link but to the coordinator: ATOLL_SHARED_MEMORY=0 makes some"
                 self._report(step, target.label, note)
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import itertools
+import os
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from atoll.pb import control_pb2 as pb
+from atoll_launcher.faults import chaos, cut_off
 from atoll_launcher.faults.own_processes import find_local_peers
 from atoll_launcher.faults.plan import MAX_HOLD_S, MIN_HOLD_S, Fault, Step, steps, victim
 from atoll_launcher.main import main
@@ -80,3 +85,11 @@ def test_remote_islands_are_foreign_and_dead_ones_are_ignored() -> None:
     gone = pb.PeerStatus(info=pb.PeerInfo(island="gone"))
     gone.info.endpoints.add(host="127.0.0.1", port=1)
     assert find_local_peers([far, gone]) == ([], ["far"])
+
+
+def test_a_cut_that_the_kernel_forbids_is_reported(monkeypatch, capsys):
+    monkeypatch.setattr(cut_off, "_duplicate", lambda pidfd, descriptor: -errno.EPERM)
+    step = Step(number=1, at_s=0.0, fault=Fault.CUT, pick=0.0, hold_s=0.01)
+    run = chaos._Chaos(Mock(as_json=False), None, ALL)
+    asyncio.run(run._hold_fault(step, Mock(pid=os.getpid(), label="palm")))
+    assert "ptrace_scope" in capsys.readouterr().out
