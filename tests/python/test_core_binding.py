@@ -7,7 +7,6 @@ import select
 import threading
 import time
 import weakref
-from collections.abc import Iterator
 from typing import Any, TypeVar
 
 import numpy as np
@@ -41,12 +40,12 @@ def await_event(engine: _core.Engine, kind: type[E]) -> E:
 
 
 @pytest.fixture(params=["tcp", "shm"])
-def transport(request: pytest.FixtureRequest) -> str:
+def transport(request):
     return str(request.param)
 
 
 @pytest.fixture
-def pair(transport: str) -> Iterator[tuple[_core.Engine, _core.Engine]]:
+def pair(transport):
     old, young = (engine_of(number, shared_memory=transport == "shm") for number in (1, 2))
     old.expect(peer_of(2))
     young.dial(peer_of(1), "127.0.0.1", old.port)
@@ -64,7 +63,7 @@ def pair(transport: str) -> Iterator[tuple[_core.Engine, _core.Engine]]:
 # ---- refusals ------------------------------------------------------------------------------------
 
 
-def test_refusals_are_one_sentence_and_carry_a_code() -> None:
+def test_refusals_are_one_sentence_and_carry_a_code():
     with pytest.raises(_core.CoreError, match=r"^peer id must be 16 bytes, got 3$") as refused:
         _core.Engine(peer=b"abc", secret=SECRET)
     assert refused.value.code == "invalid"
@@ -109,7 +108,7 @@ def test_refusals_are_one_sentence_and_carry_a_code() -> None:
 # ---- ops -----------------------------------------------------------------------------------------
 
 
-def test_ops_give_exact_results(pair: tuple[_core.Engine, _core.Engine]) -> None:
+def test_ops_give_exact_results(pair):
     inputs = [np.arange(1000, dtype=np.float32) * factor for factor in (1, 2)]
     for plan in ("auto", "ring", "direct"):
         outputs = [np.zeros(1000, np.float32) for _ in pair]
@@ -150,9 +149,7 @@ def test_ops_give_exact_results(pair: tuple[_core.Engine, _core.Engine]) -> None
     np.testing.assert_array_equal(target, inputs[0])
 
 
-def test_an_outcome_reports_plan_and_contributors(
-    pair: tuple[_core.Engine, _core.Engine],
-) -> None:
+def test_an_outcome_reports_plan_and_contributors(pair):
     inputs = [np.ones(600, np.float32), np.full(600, 3, np.float32)]
     inputs[0][0] = np.nan
     outputs = [np.zeros(600, np.float32) for _ in pair]
@@ -184,9 +181,7 @@ def test_an_outcome_reports_plan_and_contributors(
     np.testing.assert_array_equal(outputs[0], outputs[1])
 
 
-def test_an_op_for_another_view_is_refused_on_all(
-    pair: tuple[_core.Engine, _core.Engine],
-) -> None:
+def test_an_op_for_another_view_is_refused_on_all(pair):
     source = np.ones(4, np.int64)
     targets = [np.zeros(8, np.int64) for _ in pair]
     ops = [
@@ -201,13 +196,13 @@ def test_an_op_for_another_view_is_refused_on_all(
         assert (outcome.code, outcome.epoch, outcome.members) == ("view_changed", 1, 0)
 
 
-def test_parts_cover_the_vector() -> None:
+def test_parts_cover_the_vector():
     assert _core.part_bounds(10, 3, "fp32") == [0, 3, 6, 10]
     assert _core.part_bounds(1000, 3, "two_bit") == [0, 256, 512, 1000]
     assert _core.part_bounds(0, 2, "fp32") == [0, 0, 0]
 
 
-def test_a_timeout_is_not_an_outcome(pair: tuple[_core.Engine, _core.Engine]) -> None:
+def test_a_timeout_is_not_an_outcome(pair):
     op = pair[0].barrier(0)
     before = time.monotonic()
     assert pair[0].wait(op, 0) is None
@@ -224,7 +219,7 @@ def test_a_timeout_is_not_an_outcome(pair: tuple[_core.Engine, _core.Engine]) ->
     assert outcome.code == "deadline"
 
 
-def test_waiting_lets_other_threads_run(pair: tuple[_core.Engine, _core.Engine]) -> None:
+def test_waiting_lets_other_threads_run(pair):
     op = pair[0].barrier(0)
     outcomes: list[_core.Outcome | None] = []
     waiter = threading.Thread(target=lambda: outcomes.append(pair[0].wait(op, PATIENCE_NS)))
@@ -235,7 +230,7 @@ def test_waiting_lets_other_threads_run(pair: tuple[_core.Engine, _core.Engine])
     assert [outcome and outcome.code for outcome in outcomes] == ["ok"]
 
 
-def test_a_fence_reports_the_progress_of_channels(pair: tuple[_core.Engine, _core.Engine]) -> None:
+def test_a_fence_reports_the_progress_of_channels(pair):
     ops = [engine.barrier(3) for engine in pair]
     for engine, op in zip(pair, ops, strict=True):
         assert engine.wait(op, PATIENCE_NS) is not None
@@ -245,16 +240,14 @@ def test_a_fence_reports_the_progress_of_channels(pair: tuple[_core.Engine, _cor
     assert fenced.progress[3] == (1, 1, 1)
 
 
-def test_dropping_a_peer_is_an_event_on_both_sides(
-    pair: tuple[_core.Engine, _core.Engine],
-) -> None:
+def test_dropping_a_peer_is_an_event_on_both_sides(pair):
     pair[0].drop(peer_of(2))
     dropped = await_event(pair[0], _core.LinkDown)
     assert (dropped.peer, dropped.reason) == (peer_of(2), "dropped")
     assert await_event(pair[1], _core.LinkDown).reason == "bye"
 
 
-def test_statistics(transport: str, pair: tuple[_core.Engine, _core.Engine]) -> None:
+def test_statistics(transport, pair):
     ops = [engine.barrier(0) for engine in pair]
     for engine, op in zip(pair, ops, strict=True):
         engine.wait(op, PATIENCE_NS)
@@ -286,7 +279,7 @@ def publish(engine: _core.Engine, op_number: int, size: int) -> weakref.ref[Blob
     return weakref.ref(blob)
 
 
-def test_state_is_fetched(pair: tuple[_core.Engine, _core.Engine]) -> None:
+def test_state_is_fetched(pair):
     publish(pair[0], 4, 200)
     pair[0].stats()  # This returns only after the earlier commands have run.
     target = np.zeros(500, np.uint8)
@@ -301,7 +294,7 @@ def test_state_is_fetched(pair: tuple[_core.Engine, _core.Engine]) -> None:
     assert (outcome.code, outcome.op_number) == ("wrong_revision", 4)
 
 
-def test_published_memory_is_kept_until_it_is_replaced() -> None:
+def test_published_memory_is_kept_until_it_is_replaced():
     engine = engine_of(1)
     first = publish(engine, 1, 100)
     gc.collect()
@@ -322,7 +315,7 @@ def test_published_memory_is_kept_until_it_is_replaced() -> None:
     assert fourth() is None
 
 
-def test_a_deleted_engine_releases_published_memory() -> None:
+def test_a_deleted_engine_releases_published_memory():
     engine = engine_of(1)
     blob = publish(engine, 1, 100)
     del engine
@@ -333,7 +326,7 @@ def test_a_deleted_engine_releases_published_memory() -> None:
 # ---- the kernel ----------------------------------------------------------------------------------
 
 
-def test_nesterov_step_is_the_formula() -> None:
+def test_nesterov_step_is_the_formula():
     random = np.random.default_rng(2311_08105)
     theta, momentum, total = (random.standard_normal(1001).astype(np.float32) for _ in range(3))
     theta_out, momentum_out = np.empty_like(theta), np.empty_like(theta)

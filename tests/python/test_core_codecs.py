@@ -23,7 +23,7 @@ CODECS = {  # bytes of 256 elements, docs/codecs.md
 
 def encoded(codec: str, x: np.ndarray, **options: object) -> tuple[np.ndarray, tuple[int, int]]:
     target = np.empty(_core.encoded_bytes(codec, len(x)), np.uint8)
-    report = _core.encode(codec, x.ctypes.data, len(x), target.ctypes.data, **options)  # type: ignore[arg-type]
+    report = _core.encode(codec, x.ctypes.data, len(x), target.ctypes.data, **options)
     return target, report
 
 
@@ -34,7 +34,7 @@ def decoded(codec: str, payload: np.ndarray, count: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_decoding_approximates_the_input_and_accumulates(codec: str) -> None:
+def test_decoding_approximates_the_input_and_accumulates(codec):
     x = np.random.default_rng(1).standard_normal(1000).astype(np.float32)
     assert _core.encoded_bytes(codec, 256) == CODECS[codec]
     payload, report = encoded(codec, x)
@@ -47,7 +47,7 @@ def test_decoding_approximates_the_input_and_accumulates(codec: str) -> None:
     np.testing.assert_array_equal(acc, x + back)
 
 
-def test_fp4_is_the_nearest_power_of_two_in_the_log_domain() -> None:
+def test_fp4_is_the_nearest_power_of_two_in_the_log_domain():
     x = np.random.default_rng(2).standard_normal(256).astype(np.float32)
     x[0] = 7.0  # the block's scale is then 4
     payload, _ = encoded("fp4", x)
@@ -58,13 +58,13 @@ def test_fp4_is_the_nearest_power_of_two_in_the_log_domain() -> None:
     np.testing.assert_array_equal(decoded("fp4", payload, 256), np.sign(x) * wanted)
 
 
-def test_non_finite_values_are_counted() -> None:
+def test_non_finite_values_are_counted():
     x = np.array([1, np.nan, np.inf, 1e30], np.float32)
     assert encoded("fp16", x)[1] == (2, 1)
     assert encoded("fp4", x)[1] == (2, 0)
 
 
-def test_stochastic_rounding_follows_its_seed() -> None:
+def test_stochastic_rounding_follows_its_seed():
     x = np.random.default_rng(3).standard_normal(512).astype(np.float32)
     one, again, other = (
         encoded("int4", x, rounding="stochastic", seed=seed)[0] for seed in (1, 1, 2)
@@ -73,7 +73,7 @@ def test_stochastic_rounding_follows_its_seed() -> None:
     assert (one != other).any()
 
 
-def test_invalid_arguments_are_refused() -> None:
+def test_invalid_arguments_are_refused():
     x = np.zeros(8, np.float32)
     with pytest.raises(_core.CoreError, match='codec "fp5" is not known'):
         encoded("fp5", x)

@@ -37,12 +37,12 @@ def stub_classes() -> list[ast.ClassDef]:
     return [node for node in body if isinstance(node, ast.ClassDef) and public([node.name])]
 
 
-def test_the_stub_has_the_names_of_the_module() -> None:
+def test_the_stub_has_the_names_of_the_module():
     assert stub_names(ast.parse(STUB.read_text()).body) == public(dir(_core))
 
 
 @pytest.mark.parametrize("stub", stub_classes(), ids=lambda stub: str(stub.name))
-def test_the_stub_has_the_members_of_each_class(stub: ast.ClassDef) -> None:
+def test_the_stub_has_the_members_of_each_class(stub):
     own = vars(getattr(_core, stub.name)).keys() - MEMBERS["atoll._core"].get(stub.name, {}).keys()
     assert stub_names(stub.body) == public(own)
 
@@ -64,7 +64,7 @@ def stub_functions() -> list[tuple[str, ast.FunctionDef]]:
 @pytest.mark.parametrize(
     ("path", "stub"), stub_functions(), ids=lambda it: str(getattr(it, "name", it))
 )
-def test_the_stub_names_the_arguments(path: str, stub: ast.FunctionDef) -> None:
+def test_the_stub_names_the_arguments(path, stub):
     target: Any = _core
     for part in path.split("."):
         target = getattr(target, part)

@@ -49,11 +49,11 @@ def broken_links(page: Path) -> Iterator[str]:
             yield f"{page.relative_to(ROOT)}: {target}"
 
 
-def test_links_lead_to_a_page_and_a_heading() -> None:
+def test_links_lead_to_a_page_and_a_heading():
     assert [broken for page in PAGES for broken in broken_links(page)] == []
 
 
-def test_pages_and_sections_that_the_source_names_are_there() -> None:
+def test_pages_and_sections_that_the_source_names_are_there():
     listed = subprocess.run(
         ["git", "grep", "-hE", r"\bdocs/[a-z_/]+\.md", "--", ":!*.md"],
         cwd=ROOT,
@@ -71,7 +71,7 @@ def test_pages_and_sections_that_the_source_names_are_there() -> None:
     assert missing == []
 
 
-def test_names_of_the_source_are_right() -> None:
+def test_names_of_the_source_are_right():
     """Checks the modules, members and files that pages name in backticks."""
     listed = subprocess.run(
         ["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True
@@ -100,7 +100,7 @@ def resolves(name: str) -> bool:
     return True
 
 
-def test_commands_and_their_options_are_there() -> None:
+def test_commands_and_their_options_are_there():
     wrong = []
     for page in PAGES:
         blocks = "".join(CODE.findall(page.read_text())).replace("\\\n", " ")
@@ -125,7 +125,7 @@ def unknown(words: list[str]) -> Iterator[str]:
             yield word
 
 
-def test_prose_fits_120_columns() -> None:
+def test_prose_fits_120_columns():
     wide = [
         f"{page.name}: {line[:40]}"
         for page in PAGES
@@ -136,7 +136,7 @@ def test_prose_fits_120_columns() -> None:
     assert wide == []
 
 
-def test_every_metric_of_an_island_is_listed() -> None:
+def test_every_metric_of_an_island_is_listed():
     with atoll.join({"metrics_port": 0, "checkpoint_url": "memory://docs"}) as session:
         url = f"http://127.0.0.1:{session.metrics_port}/metrics"
         with urllib.request.urlopen(url, timeout=10) as answer:
@@ -146,12 +146,12 @@ def test_every_metric_of_an_island_is_listed() -> None:
     assert [name for name in names if f"`{name}`" not in text] == []
 
 
-def test_every_setting_is_listed() -> None:
+def test_every_setting_is_listed():
     text = (DOCS / "reference/settings.md").read_text()
     assert [name for name in variables(SessionSettings) if f"`{name}`" not in text] == []
 
 
-def test_every_metric_of_the_coordinator_is_listed() -> None:
+def test_every_metric_of_the_coordinator_is_listed():
     text = (DOCS / "metrics.md").read_text().partition("## Metrics of the coordinator")[2]
     served = generate_latest(CoordinatorMetrics("run").registry).decode()
     names = set(re.findall(r"^# TYPE atoll_coordinator_(\w+) (?:gauge|counter)", served, re.M))

@@ -39,13 +39,13 @@ def run_raising(error: str) -> tuple[int, str, str]:
         ("CannotJoin('expired', final=True)", 3, "expired"),
     ],
 )
-def test_one_line_and_a_code(error: str, code: int, text: str) -> None:
+def test_one_line_and_a_code(error, code, text):
     assert run_raising(error) == (code, "cleaned up\n", f"atoll: {text}\n")
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("error", ["SessionClosed('after close')", "MismatchError('sizes')"])
-def test_other_errors_keep_their_traceback(error: str) -> None:
+def test_other_errors_keep_their_traceback(error):
     code, out, err = run_raising(error)
     assert (code, out) == (1, "cleaned up\n")
     assert err.startswith("Traceback")

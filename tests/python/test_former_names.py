@@ -19,7 +19,7 @@ from atoll.state.manifest import Manifest
 
 
 @pytest.mark.parametrize("former", MOVED)
-def test_a_moved_module(former: str) -> None:
+def test_a_moved_module(former):
     sys.modules.pop(former, None)
     with pytest.warns(DeprecationWarning, match=f"is now {MOVED[former]}"):
         module = importlib.import_module(former)
@@ -27,7 +27,7 @@ def test_a_moved_module(former: str) -> None:
 
 
 @pytest.mark.parametrize("home", RENAMED)
-def test_former_names_warn_at_the_callers_line(home: str) -> None:
+def test_former_names_warn_at_the_callers_line(home):
     module = importlib.import_module(home)
     for former, present in RENAMED[home].items():
         with pytest.warns(DeprecationWarning, match=f"{former} is now .*{present}$") as told:
@@ -71,21 +71,21 @@ def test_the_revision_of_shared_tensors():
             assert state.revision == 1
 
 
-def test_a_former_module_of_the_launcher_as_the_first_import() -> None:
+def test_a_former_module_of_the_launcher_as_the_first_import():
     program = "from atoll_launcher.remote.far import Far; print(Far.__name__)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert done.stdout == "SshProcess\n", done.stderr
     assert "Far is now atoll_launcher.remote.ssh_process.SshProcess" in done.stderr
 
 
-def test_the_oracle() -> None:
+def test_the_oracle():
     sys.modules.pop("atoll.elastic.oracle", None)
     with pytest.warns(DeprecationWarning, match="reference_run"):
         from atoll.elastic.oracle import Oracle
     assert Oracle is ReferenceRun
 
 
-def test_the_outer_diloco() -> None:
+def test_the_outer_diloco():
     with pytest.warns(DeprecationWarning, match="InterIslandDiLoCo"):
         from atoll.elastic.outer import DiLoCo
     assert DiLoCo is InterIslandDiLoCo
@@ -97,7 +97,7 @@ def outer(session: atoll.Session, kind: str, **options: Any) -> Any:
     return getattr(atoll, kind)(session, model, inner, **options)
 
 
-def test_overlap_of_streaming_diloco() -> None:
+def test_overlap_of_streaming_diloco():
     options = {"sync_every": 8, "fragments": 1}
     with atoll.join({"metrics_port": -1}) as session:
         with pytest.warns(DeprecationWarning, match="overlap is now delay_steps"):
@@ -106,7 +106,7 @@ def test_overlap_of_streaming_diloco() -> None:
 
 
 @pytest.mark.parametrize("kind", ["DiLoCo", "StreamingDiLoCo", "SparseLoCo", "NoLoCo", "LocalSGD"])
-def test_earlier(kind: str) -> None:
+def test_earlier(kind):
     options = {"fragments": 1} if kind == "StreamingDiLoCo" else {}
     with atoll.join({"metrics_port": -1}) as session:
         state = outer(session, kind, **options).state_dict()

@@ -14,7 +14,7 @@ def generated(folder: Path) -> dict[str, str]:
     return {path.name: path.read_text() for path in files}
 
 
-def test_checked_in_code_is_what_protoc_generates(tmp_path: Path) -> None:
+def test_checked_in_code_is_what_protoc_generates(tmp_path):
     protos = sorted((ROOT / "proto").rglob("*.proto"))
     assert protos, "no .proto file under proto/"
     options = ["-I", "proto", *(f"--{o}_out={tmp_path}" for o in ("python", "grpc_python", "pyi"))]

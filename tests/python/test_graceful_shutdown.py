@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 
@@ -28,10 +28,10 @@ Start = Callable[[str], "subprocess.Popen[str]"]
 
 
 @pytest.fixture
-def start() -> Iterator[Start]:
+def start():
     begun: list[subprocess.Popen[str]] = []
 
-    def run(text: str) -> subprocess.Popen[str]:
+    def run(text):
         process = subprocess.Popen(
             [sys.executable, "-c", HEAD + text],
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
@@ -64,7 +64,7 @@ while True:
 """
 
 
-def test_two_signals_in_quick_succession_are_one_notice(start: Start) -> None:
+def test_two_signals_in_quick_succession_are_one_notice(start):
     process = start(WAITS.format(leave_s=30, after_s=SIGTERM_DEBOUNCE_S + 0.1))
     process.send_signal(signal.SIGTERM)
     assert line_of(process) == "told SIGTERM\n"
@@ -75,7 +75,7 @@ def test_two_signals_in_quick_succession_are_one_notice(start: Start) -> None:
     assert (process.returncode, out) == (-signal.SIGTERM, "")
 
 
-def test_the_process_ends_at_the_deadline(start: Start) -> None:
+def test_the_process_ends_at_the_deadline(start):
     process = start(WAITS.format(leave_s=0.3, after_s=60))
     process.send_signal(signal.SIGTERM)
     _, err = process.communicate(timeout=30)
@@ -83,7 +83,7 @@ def test_the_process_ends_at_the_deadline(start: Start) -> None:
     assert "ATOLL_LEAVE_S ago" in err
 
 
-def test_the_first_signal_ends_a_forked_child(start: Start) -> None:
+def test_the_first_signal_ends_a_forked_child(start):
     process = start(
         "notice = SigtermNotice(drain, 30)\n"
         "print('ready', flush=True)\n"
@@ -99,7 +99,7 @@ def test_the_first_signal_ends_a_forked_child(start: Start) -> None:
     assert out == "told SIGTERM\n"  # The parent still treats SIGTERM as a notice.
 
 
-def test_a_handler_of_the_program_stays(start: Start) -> None:
+def test_a_handler_of_the_program_stays(start):
     process = start(
         "def own(number, frame):\n"
         "    print('own', flush=True); sys.exit(0)\n"
@@ -113,7 +113,7 @@ def test_a_handler_of_the_program_stays(start: Start) -> None:
     assert (process.returncode, out) == (0, "own\n")
 
 
-def test_a_closed_or_disabled_notice_restores_the_default(start: Start) -> None:
+def test_a_closed_or_disabled_notice_restores_the_default(start):
     for text in ("SigtermNotice(drain, 30).close()\n", "SigtermNotice(drain, 0)\n"):
         process = start(f"{text}print('ready', flush=True)\nwhile True: time.sleep(1)\n")
         process.send_signal(signal.SIGTERM)
@@ -121,7 +121,7 @@ def test_a_closed_or_disabled_notice_restores_the_default(start: Start) -> None:
         assert process.returncode == -signal.SIGTERM
 
 
-def test_an_island_that_was_asked_to_leave_reports_drained() -> None:
+def test_an_island_that_was_asked_to_leave_reports_drained():
     assert departure_reason(None, False) is Departure.FINISHED
     assert departure_reason(RuntimeError(), False) is Departure.CRASHED
     assert (

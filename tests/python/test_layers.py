@@ -185,7 +185,7 @@ RULES: list[Rule] = [
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_this_repository_keeps(rule: Rule) -> None:
+def test_this_repository_keeps(rule):
     violations = list(rule(ROOT))
     assert not violations, "\n" + "\n".join(violations)
 
@@ -210,7 +210,7 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
 
 
 @pytest.fixture
-def clean_tree(tmp_path: Path) -> Path:
+def clean_tree(tmp_path):
     """A small tree that keeps all rules."""
     files = {
         "tests/python/a/test_a.py": "from other import conftest",
@@ -241,16 +241,16 @@ def write(path: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_a_clean_tree_passes(rule: Rule, clean_tree: Path) -> None:
+def test_a_clean_tree_passes(rule, clean_tree):
     assert list(rule(clean_tree)) == []
 
 
 @pytest.mark.parametrize(("rule", "name", "text"), VIOLATIONS)
-def test_a_violation_is_found(rule: Rule, name: str, text: str, clean_tree: Path) -> None:
+def test_a_violation_is_found(rule, name, text, clean_tree):
     write(clean_tree / name, text)
     assert len(list(rule(clean_tree))) == 1
 
 
-def test_a_pure_part_that_moved_is_noticed(clean_tree: Path) -> None:
+def test_a_pure_part_that_moved_is_noticed(clean_tree):
     (clean_tree / "runtime/atoll/data/ledger.py").unlink()
     assert len(list(pure_parts_import_nothing_impure(clean_tree))) == 1

@@ -24,7 +24,7 @@ def listed() -> set[str]:
     return set(re.findall(r"`(atoll_\w+)`", section))
 
 
-def test_every_listed_metric_is_served() -> None:
+def test_every_listed_metric_is_served():
     with atoll.join({"metrics_port": 0, "checkpoint_url": "memory://metrics"}) as session:
         session.all_reduce(torch.ones(8)).wait(10)
         assert session.metrics_port
@@ -84,7 +84,7 @@ class Island:
         return SimpleNamespace(view=View(), peers=peers)
 
 
-def test_each_link_has_its_counters() -> None:
+def test_each_link_has_its_counters():
     """The core's counters are labelled with the name of the island at the other end."""
     island = Island()
     island.links = [link(1), link(2, times=2, up=False)]
@@ -110,7 +110,7 @@ def test_each_link_has_its_counters() -> None:
     assert read("atoll_payload_bytes_total", {"codec": "int8"}) == 10
 
 
-def test_a_restarted_island_continues_its_series() -> None:
+def test_a_restarted_island_continues_its_series():
     """The island returns with a new peer id, and the core drops the old one at the next view."""
     island = Island()
     sent = "atoll_link_bytes_total", {"peer": "b", "direction": "sent"}
@@ -133,7 +133,7 @@ def test_a_restarted_island_continues_its_series() -> None:
     assert peers == {"b"}
 
 
-def test_a_round_is_split_into_compute_and_sync_time() -> None:
+def test_a_round_is_split_into_compute_and_sync_time():
     island = Island()
     for round_, (round_s, sync_s) in enumerate([(2.0, 0.5), (1.0, 0.9)], start=1):
         island.metrics.round_over(round_, 2.5, 100, round_s=round_s, sync_s=sync_s)

@@ -24,7 +24,7 @@ def test_two_islands_print_the_same_result(tmp_path, name):
     assert first == second
 
 
-def test_the_names_in_the_tables_exist() -> None:
+def test_the_names_in_the_tables_exist():
     """Checks the attributes and settings in the right column."""
     named = [
         (page.stem, code)

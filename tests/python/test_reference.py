@@ -1,14 +1,9 @@
 """The generated API reference is complete and up to date."""
 
-from __future__ import annotations
-
 import importlib
 import re
-from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
 
-import griffe
 import pytest
 
 import atoll
@@ -18,25 +13,25 @@ REFERENCE = Path(__file__).parents[2] / "docs/reference"
 
 
 @pytest.fixture(scope="module")
-def generator() -> Iterator[ModuleType]:
+def generator():
     with pytest.MonkeyPatch.context() as patched:
         patched.syspath_prepend(REFERENCE)
         yield importlib.import_module("generate")
 
 
 @pytest.fixture(scope="module")
-def package(generator: ModuleType) -> griffe.Module:
+def package(generator):
     return generator.load()
 
 
-def test_the_pages_match_the_docstrings(generator: ModuleType, package: griffe.Module) -> None:
+def test_the_pages_match_the_docstrings(generator, package):
     made = generator.rendered(package)
     assert sorted(made) == sorted(path.name for path in REFERENCE.glob("*.md"))
     old = [name for name, text in made.items() if (REFERENCE / name).read_text() != text]
     assert old == [], "run `make docs`"
 
 
-def test_every_public_name_is_on_a_page(generator: ModuleType, package: griffe.Module) -> None:
+def test_every_public_name_is_on_a_page(generator, package):
     shown = {
         name for page in generator.PAGES.values() for name, _ in generator._things(package, page)
     }
@@ -54,7 +49,7 @@ def test_every_public_name_is_on_a_page(generator: ModuleType, package: griffe.M
     assert all(f"## {name}\n" in text for name in public)
 
 
-def test_every_public_name_is_documented(generator: ModuleType, package: griffe.Module) -> None:
+def test_every_public_name_is_documented(generator, package):
     """A name needs a docstring, or a mention in the docstring of its class."""
     undocumented = []
     for page in generator.PAGES.values():

@@ -12,7 +12,7 @@ from atoll.session.progress import Progress
 
 
 @pytest.mark.parametrize("shards", [1, 2, 8])
-def test_processes_of_an_island_report_its_tokens_together(shards: int) -> None:
+def test_processes_of_an_island_report_its_tokens_together(shards):
     reported: list[dict[str, Any]] = []
     process = SimpleNamespace(
         shard=0,

@@ -1,7 +1,5 @@
 """A session that ends with an exception leaves as crashed, not as finished."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest
@@ -20,14 +18,12 @@ from atoll.membership.messages import Departure
         (KeyboardInterrupt(), Departure.CRASHED),
     ],
 )
-def test_the_reason_follows_the_error(
-    monkeypatch: pytest.MonkeyPatch, error: BaseException | None, reason: Departure
-) -> None:
+def test_the_reason_follows_the_error(monkeypatch, error, reason):
     monkeypatch.delenv("ATOLL_COORDINATOR", raising=False)
     session = atoll.join({"metrics_port": -1})
     client, reasons = session._client, []
 
-    def leave(reason: Departure, timeout_s: float) -> bool:
+    def leave(reason, timeout_s):
         reasons.append(reason)
         return True
 

@@ -18,7 +18,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.processes
-def test_gloo_and_ours_take_turns(tmp_path: Path) -> None:
+def test_gloo_and_ours_take_turns(tmp_path):
     raw = tmp_path / "raw.json"
     options = ["--members", "2", "--sizes", "4KiB", "--turns", "2", "--iterations", "7"]
     done = run(*options, "--variants", "gloo", "tcp", "--json", str(raw))
@@ -47,7 +47,7 @@ def test_gloo_and_ours_take_turns(tmp_path: Path) -> None:
         (["--variants", "floor", "--floor", "nowhere"], "nowhere is not built; `make bench`"),
     ],
 )
-def test_wrong_usage(arguments: list[str], message: str) -> None:
+def test_wrong_usage(arguments, message):
     done = run(*arguments)
     assert (done.returncode, done.stdout) == (2, "")
     assert message in done.stderr.splitlines()[-1]

@@ -26,7 +26,7 @@ def openssl(*arguments: str | Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def certificates(tmp_path_factory):
     """Creates two authorities and a member of each (a and b), as NAME.pem and NAME.key."""
     if shutil.which("openssl") is None:
         pytest.skip("the openssl command is not installed")
@@ -67,7 +67,7 @@ def await_event(engine: _core.Engine, kind: type[E]) -> E:
                 return event
 
 
-def test_an_all_reduce_over_tls(certificates: Path) -> None:
+def test_an_all_reduce_over_tls(certificates):
     old, young = engine_of(1, certificates, "a"), engine_of(2, certificates, "a")
     members = [bytes([1]) * 16, bytes([2]) * 16]
     old.expect(members[1])
@@ -92,7 +92,7 @@ def test_an_all_reduce_over_tls(certificates: Path) -> None:
         engine.close()
 
 
-def test_another_authoritys_member_is_refused(certificates: Path) -> None:
+def test_another_authoritys_member_is_refused(certificates):
     old, stranger = engine_of(1, certificates, "a"), engine_of(2, certificates, "b")
     old.expect(bytes([2]) * 16)
     stranger.dial(bytes([1]) * 16, "127.0.0.1", old.port)
@@ -103,8 +103,8 @@ def test_another_authoritys_member_is_refused(certificates: Path) -> None:
         engine.close()
 
 
-def test_the_settings_name_files(certificates: Path) -> None:
-    def settings(**tls: str) -> SessionSettings:
+def test_the_settings_name_files(certificates):
+    def settings(**tls):
         return load(SessionSettings, env={}, overrides=tls).value
 
     whole = {

@@ -45,7 +45,7 @@ def measure(lab: Lab, what: str, *words: str) -> dict[str, float]:
     return measured
 
 
-def test_delay_and_rate_are_as_asked() -> None:
+def test_delay_and_rate_are_as_asked():
     with Lab.start(two_hosts()) as lab:
         assert measure(lab, "ping")["seconds"] >= 2 * DELAY_MS / 1e3
         lab.mark()
@@ -59,7 +59,7 @@ def test_delay_and_rate_are_as_asked() -> None:
         assert measure(lab, "ping")["seconds"] >= 0.120
 
 
-def test_losses_are_those_of_packets_and_streams_survive_them() -> None:
+def test_losses_are_those_of_packets_and_streams_survive_them():
     with Lab.start(two_hosts(loss=0.02, delay_ms=1)) as lab:
         lab.mark()
         assert measure(lab, "send", str(4 << 20))["bytes"] == 4 << 20
@@ -68,14 +68,14 @@ def test_losses_are_those_of_packets_and_streams_survive_them() -> None:
         assert 0.01 * sent < report.hosts[0]["dropped_lost"] < 0.03 * sent
 
 
-def test_every_offloaded_burst_arrives_whole_where_queues_overflow() -> None:
+def test_every_offloaded_burst_arrives_whole_where_queues_overflow():
     with Lab.start(two_hosts(queue_ms=5, delay_ms=5)) as lab:
         lab.mark()
         assert measure(lab, "send", str(2 << 20))["bytes"] == 2 << 20
         assert lab.report().dropped("full") > 0
 
 
-def test_a_cut_holds_packets_back_until_it_heals() -> None:
+def test_a_cut_holds_packets_back_until_it_heals():
     with Lab.start(two_hosts(delay_ms=1)) as lab:
         lab.tell("cut 0 1")
         lab.mark()
@@ -93,7 +93,7 @@ def test_a_cut_holds_packets_back_until_it_heals() -> None:
         assert json.loads(output)["seconds"] > 0
 
 
-def test_hosts_have_the_congestion_control_that_was_asked_for() -> None:
+def test_hosts_have_the_congestion_control_that_was_asked_for():
     with Lab.start(two_hosts(), congestion="reno") as lab:
         command = ["cat", "/proc/sys/net/ipv4/tcp_congestion_control"]
         cat = lab.spawn(0, command, os.environ, stdout=subprocess.PIPE)
@@ -110,14 +110,14 @@ def names() -> set[str]:
     return {path.name for path in folder.iterdir()} if folder.exists() else set()
 
 
-def test_nothing_is_left_of_a_laboratory() -> None:
+def test_nothing_is_left_of_a_laboratory():
     with Lab.start(two_hosts()) as lab:
         mine = {f"{lab.name}-0", f"{lab.name}-1"}
         assert mine <= names()
     assert not mine & names()
 
 
-def test_the_next_start_cleans_up_after_a_killed_emulator(tmp_path: Path) -> None:
+def test_the_next_start_cleans_up_after_a_killed_emulator(tmp_path):
     lost = f"lost{os.getpid()}"
     command = [str(emulator()), "--name", lost, "--hosts", "3", "--control", str(tmp_path / "c")]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -131,7 +131,7 @@ def test_the_next_start_cleans_up_after_a_killed_emulator(tmp_path: Path) -> Non
         assert not left & names()
 
 
-def test_an_unknown_command_is_refused() -> None:
+def test_an_unknown_command_is_refused():
     with Lab.start(two_hosts()) as lab:
         with pytest.raises(LabError, match="no command 'explode'"):
             lab.tell("explode 0")
@@ -149,13 +149,13 @@ def test_an_unknown_command_is_refused() -> None:
         (["--name", "x"], "--control SOCKET is missing"),
     ],
 )
-def test_the_emulator_reports_wrong_usage(words: list[str], message: str) -> None:
+def test_the_emulator_reports_wrong_usage(words, message):
     done = subprocess.run([str(emulator()), *words], capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     assert message in done.stderr
 
 
-def test_the_emulator_reports_missing_root() -> None:
+def test_the_emulator_reports_missing_root():
     command = ["setpriv", "--reuid=65534", "--clear-groups", str(emulator())]
     command += ["--name", "x", "--control", "/tmp/none"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
@@ -163,6 +163,6 @@ def test_the_emulator_reports_missing_root() -> None:
     assert "needs root" in done.stderr
 
 
-def test_profiles_become_the_emulators_settings() -> None:
+def test_profiles_become_the_emulators_settings():
     with Lab.start(load("three-continents")) as lab:
         assert lab.hosts == 6

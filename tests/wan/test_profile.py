@@ -1,7 +1,5 @@
 """Valid profiles are parsed, and invalid ones are refused in one line."""
 
-from __future__ import annotations
-
 import pytest
 from wan_profile import PROFILES, ProfileError, load, parse
 
@@ -9,18 +7,18 @@ TWO = '[[host]]\nname = "a"\n[[host]]\nname = "b"\n'
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in PROFILES.glob("*.toml")))
-def test_every_profile_that_ships_can_be_read(name: str) -> None:
+def test_every_profile_that_ships_can_be_read(name):
     profile = load(name)
     assert 2 <= len(profile.hosts) <= 8
     assert len(profile.commands()) == len(profile.hosts) + len(profile.links)
 
 
-def test_the_documented_profiles_exist() -> None:
+def test_the_documented_profiles_exist():
     names = {path.stem for path in PROFILES.glob("*.toml")}
     assert {"transatlantic", "three-continents", "home-uplinks", "lossy"} <= names
 
 
-def test_missing_keys_come_from_the_defaults() -> None:
+def test_missing_keys_come_from_the_defaults():
     text = "[defaults]\nup_mbit = 20\ndelay_ms = 5\nloss = 0.01\n" + TWO
     text += 'down_mbit = 7\n[[link]]\nbetween = ["b", "a"]\ndelay_ms = 9\n'
     profile = parse(text, "x")
@@ -35,7 +33,7 @@ def test_missing_keys_come_from_the_defaults() -> None:
     ]
 
 
-def test_one_setting_can_be_changed_everywhere() -> None:
+def test_one_setting_can_be_changed_everywhere():
     profile = load("transatlantic").with_everywhere(loss=0.5, up_mbit=3)
     assert {link.loss for link in profile.links.values()} == {0.5}
     assert {host.up_mbit for host in profile.hosts} == {3}
@@ -73,7 +71,7 @@ def test_one_setting_can_be_changed_everywhere() -> None:
         ("link = 5\n" + TWO, "written as"),
     ],
 )
-def test_an_invalid_profile_is_refused_with_its_cause(text: str, message: str) -> None:
+def test_an_invalid_profile_is_refused_with_its_cause(text, message):
     with pytest.raises(ProfileError) as error:
         parse(text, "x")
     assert str(error.value).startswith("profile x")
@@ -81,6 +79,6 @@ def test_an_invalid_profile_is_refused_with_its_cause(text: str, message: str) -
     assert "\n" not in str(error.value).replace(str(error.value.__cause__ or ""), "")
 
 
-def test_an_unknown_name_lists_the_known_profiles() -> None:
+def test_an_unknown_name_lists_the_known_profiles():
     with pytest.raises(ProfileError, match="home-uplinks, lossy, three-continents, transatlantic"):
         load("mars")

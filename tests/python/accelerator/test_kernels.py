@@ -96,7 +96,7 @@ def test_delta_and_parameters(dtypes, options):
     theta = numbers(sum(sizes), 5).clamp(-1e4, 1e4)
     residual = numbers(sum(sizes), 6) if "decay" in options else None
 
-    def places(parameters: list[torch.Tensor]) -> list[passes.Placement]:
+    def places(parameters):
         begins = [0, *torch.tensor(sizes).cumsum(0).tolist()]
         offsets = zip(parameters, begins, strict=False)
         return [passes.place(one, begin, one.dtype) for one, begin in offsets]

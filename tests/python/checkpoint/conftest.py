@@ -1,15 +1,11 @@
-from __future__ import annotations
-
 import os
 import subprocess
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 
 @pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
+def small_disk(tmp_path):
     """Mounts a file system of 1 MiB."""
     path = tmp_path / "disk"
     path.mkdir()

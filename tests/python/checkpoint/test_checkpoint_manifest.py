@@ -31,14 +31,14 @@ GOOD = Manifest(
 )
 
 
-def test_a_manifest_round_trips() -> None:
+def test_a_manifest_round_trips():
     assert decode(encode(GOOD)) == GOOD
     assert GOOD.nbytes == 99
 
 
 @settings(max_examples=300)
 @given(st.integers(0, len(encode(GOOD)) - 1), st.integers(0, 7))
-def test_a_flipped_bit_is_noticed(at: int, bit: int) -> None:
+def test_a_flipped_bit_is_noticed(at, bit):
     data = bytearray(encode(GOOD))
     data[at] ^= 1 << bit
     try:
@@ -49,13 +49,13 @@ def test_a_flipped_bit_is_noticed(at: int, bit: int) -> None:
 
 
 @given(st.integers(0, len(encode(GOOD)) - 2))
-def test_truncation_is_noticed(length: int) -> None:
+def test_truncation_is_noticed(length):
     with pytest.raises(ValueError, match="not JSON"):
         decode(encode(GOOD)[:length])
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_refused(data: bytes) -> None:
+def test_garbage_is_refused(data):
     with pytest.raises(ValueError, match="manifest"):
         decode(data)
 
@@ -68,7 +68,7 @@ def _forged(**changes: object) -> bytes:
     return json.dumps({**value, "digest": manifests.digest(manifests._canonical(value))}).encode()
 
 
-def test_invalid_fields_are_refused_despite_a_valid_digest() -> None:
+def test_invalid_fields_are_refused_despite_a_valid_digest():
     entry = json.loads(encode(GOOD))["files"][0]
     for changes, text in (
         ({"format": 2}, "format 2, this release reads 1"),

@@ -1,7 +1,5 @@
 """The formats of checkpoint files, and the decision to compress them."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest
@@ -17,18 +15,18 @@ from states import ORIGIN, Reader
 
 
 @given(st.binary(max_size=200), st.sampled_from((2, 4, 8)))
-def test_compression_round_trips(data: bytes, width: int) -> None:
+def test_compression_round_trips(data, width):
     assert decompress(b"".join(compress(data, width))) == data
 
 
-def test_damaged_files_are_refused() -> None:
+def test_damaged_files_are_refused():
     data = b"".join(compress(bytes(1000), 4))
     for broken in (b"", data[:10], data[:-1], b"ATZ2" + data[4:], data[:24] + b"x" + data[25:]):
         with pytest.raises(ValueError, match="file"):
             decompress(broken)
 
 
-def test_weights_become_smaller() -> None:
+def test_weights_become_smaller():
     weights = torch.randn(1 << 18, generator=torch.Generator().manual_seed(0)) * 0.02
     data = b"".join(chunks_of({"w": weights}))
     assert sum(map(len, compress(data, 4))) < 0.86 * len(data)
@@ -46,7 +44,7 @@ def test_weights_become_smaller() -> None:
     ],
     ids=["fp32", "bf16", "fp16", "int64", "bool", "empty", "transposed", "complex"],
 )
-def test_tensor_files_are_compatible_with_safetensors(tensor: torch.Tensor) -> None:
+def test_tensor_files_are_compatible_with_safetensors(tensor):
     import safetensors.torch
 
     tensors = {"a": torch.ones(3, dtype=torch.uint8), "b": tensor}
@@ -61,7 +59,7 @@ def test_tensor_files_are_compatible_with_safetensors(tensor: torch.Tensor) -> N
         assert loaded["b"].dtype == tensor.dtype
 
 
-def test_auto_mode_compresses_only_if_it_saves_time() -> None:
+def test_auto_mode_compresses_only_if_it_saves_time():
     assert saves_time(link=100e6, compressor=1e9, ratio=0.84)
     assert not saves_time(link=1e9, compressor=1e9, ratio=0.84)
     policy = CompressionPolicy()
@@ -79,12 +77,12 @@ def test_auto_mode_compresses_only_if_it_saves_time() -> None:
 
 @pytest.mark.parametrize("before", ["always", "never"])
 @pytest.mark.parametrize("after", ["always", "never"])
-def test_restoring_is_independent_of_the_compression_mode(before: str, after: str) -> None:
+def test_restoring_is_independent_of_the_compression_mode(before, after):
     url = f"memory://{secrets.token_hex(8)}"
     from states import snapshot
 
-    PartStore(url, compress=before).write(snapshot(10, 20), ORIGIN, epoch=1, line="a")  # type: ignore[arg-type]
-    store, reader = PartStore(url, compress=after), Reader()  # type: ignore[arg-type]
+    PartStore(url, compress=before).write(snapshot(10, 20), ORIGIN, epoch=1, line="a")
+    store, reader = PartStore(url, compress=after), Reader()
     loaded = store.restore(
         job="reef", newer_than=0, begin=reader.begin, on_damaged=lambda name, problem: None
     )
@@ -94,7 +92,7 @@ def test_restoring_is_independent_of_the_compression_mode(before: str, after: st
     assert all(name.endswith(".atz") == (before == "always") for name in names)
 
 
-def test_auto_mode_leaves_parameters_uncompressed() -> None:
+def test_auto_mode_leaves_parameters_uncompressed():
     url = f"memory://{secrets.token_hex(8)}"
     store = PartStore(url, compress="auto")
     store.compression.link = store.compression.compressor = 1e9

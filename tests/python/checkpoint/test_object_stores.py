@@ -1,9 +1,5 @@
 """Checkpoints in S3, with moto as the server and s3fs as the driver."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator
-
 import pytest
 import torch
 from test_session_checkpoints import Job
@@ -23,7 +19,7 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[dict[str, str]]:
+def server():
     import s3fs
 
     with object_store() as environment, pytest.MonkeyPatch.context() as patched:
@@ -34,7 +30,7 @@ def server() -> Iterator[dict[str, str]]:
         yield environment
 
 
-def test_checkpoints_are_written_pruned_and_restored(server: dict[str, str]) -> None:
+def test_checkpoints_are_written_pruned_and_restored(server):
     storage = open_storage("s3://runs/a/run")
     assert storage.names() == []
     for round_ in (10, 20, 30):
@@ -43,7 +39,7 @@ def test_checkpoints_are_written_pruned_and_restored(server: dict[str, str]) -> 
     assert sorted(int(name.split("-")[1]) for name in storage.names()) == [20, 30]
 
 
-def test_a_mistyped_bucket_is_an_error_and_is_not_made(server: dict[str, str]) -> None:
+def test_a_mistyped_bucket_is_an_error_and_is_not_made(server):
     import s3fs
 
     storage = open_storage("s3://rusn/run")
@@ -54,19 +50,17 @@ def test_a_mistyped_bucket_is_an_error_and_is_not_made(server: dict[str, str]) -
     assert "rusn" not in s3fs.S3FileSystem().ls("")
 
 
-def test_credentials_for_a_prefix_suffice(
-    server: dict[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_credentials_for_a_prefix_suffice(server, monkeypatch):
     """Such credentials may neither list the bucket nor create one."""
     import s3fs
 
-    def refuse(self: object, *arguments: object, **named: object) -> None:
+    def refuse(self, *arguments, **named):
         raise PermissionError("Access Denied")
 
     storage = open_storage("s3://runs/only/below")
     listed = s3fs.S3FileSystem._ls
 
-    async def below(self: object, path: str, *arguments: object, **named: object) -> object:
+    async def below(self, path, *arguments, **named):
         if not path.strip("/").startswith("runs/only/below"):
             raise PermissionError("Access Denied")
         return await listed(self, path, *arguments, **named)
@@ -78,7 +72,7 @@ def test_credentials_for_a_prefix_suffice(
     assert Reader().restore(storage) is not None
 
 
-def test_a_large_file_uses_multipart_upload(server: dict[str, str]) -> None:
+def test_a_large_file_uses_multipart_upload(server):
     """A single request is limited to 5 GB, and a tensor may be larger."""
     import s3fs
 
@@ -90,7 +84,7 @@ def test_a_large_file_uses_multipart_upload(server: dict[str, str]) -> None:
     assert int(tag.rpartition("-")[2]) > 1
 
 
-def test_writing_recovers_from_a_failing_store(server: dict[str, str]) -> None:
+def test_writing_recovers_from_a_failing_store(server):
     """Failed writes are reported, not raised, and writing resumes when the store is back."""
     import s3fs
 

@@ -1,7 +1,5 @@
 """Each island's own state is saved, so that a restarted job continues bit for bit."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 
@@ -22,7 +20,7 @@ STEPS = 50
 """The number of optimizer steps to compare."""
 
 
-def test_any_island_name_gives_a_valid_folder() -> None:
+def test_any_island_name_gives_a_valid_folder():
     for island in ("island-0", "a/b c", "-1-of-2", "Ünï", "x" * 300, "..", "%41"):
         name = own_name_of(island)
         folder = own_folder_of(name, 1, 8)
@@ -33,7 +31,7 @@ def test_any_island_name_gives_a_valid_folder() -> None:
     assert owner_of("shard-0-of-2") is None
 
 
-def test_own_states_are_assigned_by_name_then_by_rank() -> None:
+def test_own_states_are_assigned_by_name_then_by_rank():
     members = [("p0", "island-2"), ("p1", "other"), ("p2", "island-0"), ("p3", "more")]
     saved = ["island-0", "island-10", "island-2", "island-9"]
     assert assign_heirs(members, saved) == {
@@ -47,7 +45,7 @@ def test_own_states_are_assigned_by_name_then_by_rank() -> None:
 
 
 @given(st.sets(st.integers(0, 9)), st.sets(st.integers(0, 9)))
-def test_no_own_state_is_assigned_twice(present: set[int], saved: set[int]) -> None:
+def test_no_own_state_is_assigned_twice(present, saved):
     members = [(f"peer-{n}", f"island-{n}") for n in sorted(present)]
     assigned = assign_heirs(members, [f"island-{n}" for n in saved])
     assert len(set(assigned.values())) == len(assigned) == min(len(present), len(saved))
@@ -56,7 +54,7 @@ def test_no_own_state_is_assigned_twice(present: set[int], saved: set[int]) -> N
     assert resume_point_from_json(json.loads(json.dumps(beginning.to_json()))) == beginning
 
 
-def test_own_parts_of_existing_checkpoints_are_kept() -> None:
+def test_own_parts_of_existing_checkpoints_are_kept():
     own = [name_of(r, token_of("a", 1, f"{r:08x}")) for r in range(1, 11)]
     shared = [name_of(r, token_of("a", 1, "00000000")) for r in (2, 4)]
     assert obsolete_own_parts(own, shared=shared, keep=1) == [own[n] for n in (0, 2, 4, 5, 6)]
@@ -77,13 +75,7 @@ def test_own_parts_of_existing_checkpoints_are_kept() -> None:
     ],
     ids=["diloco", "processes", "feedback", "sparse", "streaming", "replicas"],
 )
-def test_a_restart_changes_no_bit(
-    method: str,
-    options: dict[str, object],
-    processes: int,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_restart_changes_no_bit(method, options, processes, tmp_path, monkeypatch):
     """Compares 50 uninterrupted steps with 50 steps that are restarted after 20."""
     runs = {}
     for name, ends in (("whole", [STEPS]), ("broken", [20, STEPS])):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,7 +22,7 @@ TIMEOUT_S = 20.0
 
 
 @pytest.fixture(autouse=True)
-def store(monkeypatch: pytest.MonkeyPatch) -> Any:
+def store(monkeypatch):
     """Fakes an initialized torch.distributed with an in-memory store."""
     from torch.distributed import distributed_c10d
 
@@ -35,7 +34,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.fixture(params=["folder", "memory", "fsspec"])
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+def url(request, tmp_path):
     return {
         "folder": str(tmp_path / "deep" / "run"),
         "memory": f"memory://{secrets.token_hex(8)}/run",
@@ -87,7 +86,7 @@ class Island:
         return sorted(self.shards[shard].storage.names())
 
 
-def test_all_shards_restore_the_newest_whole_checkpoint(url: str) -> None:
+def test_all_shards_restore_the_newest_whole_checkpoint(url):
     island = Island(url)
     assert island.round is None
     island.save_all(10, 20)
@@ -100,7 +99,7 @@ def test_all_shards_restore_the_newest_whole_checkpoint(url: str) -> None:
     assert Island(url, held=(35, 0)).round == 30  # They must start from the same round.
 
 
-def test_the_last_writer_completes_the_checkpoint(url: str) -> None:
+def test_the_last_writer_completes_the_checkpoint(url):
     island = Island(url)
     assert not island.shards[0].completes_checkpoint(island.save(0, 10))
     last = island.save(1, 10)
@@ -118,7 +117,7 @@ def damage_part(url: str, shard: int, written: WrittenPart, change: Callable[[by
 
 
 @pytest.mark.parametrize("shard", [0, 1])
-def test_all_shards_skip_a_checkpoint_with_a_damaged_part(url: str, shard: int) -> None:
+def test_all_shards_skip_a_checkpoint_with_a_damaged_part(url, shard):
     island = Island(url)
     parts = island.save_all(10, 20)
     damage_part(url, shard, parts[2 + shard], flip)
@@ -136,7 +135,7 @@ def test_all_shards_skip_a_checkpoint_with_a_damaged_part(url: str, shard: int) 
     assert Island(url, held=(5, 5)).round is None  # They keep the state that they hold.
 
 
-def test_all_shards_skip_a_checkpoint_with_a_damaged_manifest(url: str) -> None:
+def test_all_shards_skip_a_checkpoint_with_a_damaged_manifest(url):
     island = Island(url)
     parts = island.save_all(10, 20)
     edit(open_storage(f"{url}/shard-1-of-2"), parts[3].name, "manifest.json", flip)
@@ -145,7 +144,7 @@ def test_all_shards_skip_a_checkpoint_with_a_damaged_manifest(url: str) -> None:
     assert len(after.readers[1].damaged) == 1
 
 
-def test_parts_of_different_runs_do_not_combine(url: str) -> None:
+def test_parts_of_different_runs_do_not_combine(url):
     first = Island(url)
     first.save_all(10)
     first.save(0, 20)
@@ -157,7 +156,7 @@ def test_parts_of_different_runs_do_not_combine(url: str) -> None:
     assert Island(url).round == 20
 
 
-def test_a_lost_shard_folder_is_an_error(url: str) -> None:
+def test_a_lost_shard_folder_is_an_error(url):
     island = Island(url)
     island.save(0, 10)
     assert Island(url).round is None  # The first checkpoint was still being written.
@@ -173,7 +172,7 @@ def test_a_lost_shard_folder_is_an_error(url: str) -> None:
     assert parts[0].name in island.rounds(0)
 
 
-def test_another_number_of_processes_is_refused(url: str) -> None:
+def test_another_number_of_processes_is_refused(url):
     Island(url).save_all(10)
     (first, *_) = Island(url, held=(0, 0, 0)).errors
     assert isinstance(first, ConfigError)
@@ -183,21 +182,21 @@ def test_another_number_of_processes_is_refused(url: str) -> None:
         Reader().restore(open_storage(url))
 
 
-def test_single_process_checkpoints_are_refused(url: str) -> None:
+def test_single_process_checkpoints_are_refused(url):
     save(open_storage(url), 10)
     for error in Island(url).errors:
         assert isinstance(error, ConfigError)
         assert "checkpoints of islands of 1 process, those of this job have 2" in str(error)
 
 
-def test_parts_of_another_job_are_refused(url: str) -> None:
+def test_parts_of_another_job_are_refused(url):
     Island(url).save_all(10)
     for error in Island(url, job="lagoon").errors:
         assert isinstance(error, ConfigError)
         assert "holds checkpoints of job 'reef'" in str(error)
 
 
-def test_a_part_in_the_wrong_folder_counts_as_damaged(url: str) -> None:
+def test_a_part_in_the_wrong_folder_counts_as_damaged(url):
     island = Island(url)
     island.save_all(10)
     written = island.save(0, 20)
@@ -209,7 +208,7 @@ def test_a_part_in_the_wrong_folder_counts_as_damaged(url: str) -> None:
     assert problem == "the manifest is of shard 0 of 2"
 
 
-def test_pruning_keeps_the_newest_whole_checkpoints(url: str) -> None:
+def test_pruning_keeps_the_newest_whole_checkpoints(url):
     island = Island(url)
     for round_ in (10, 20, 30, 40):
         for shard, written in enumerate(island.save_all(round_)):
@@ -223,7 +222,7 @@ def test_pruning_keeps_the_newest_whole_checkpoints(url: str) -> None:
     assert len(island.rounds(0)) == 5  # the newest two whole ones (30, 40) and all later
 
 
-def test_a_part_that_cannot_be_read_back_is_deleted(url: str) -> None:
+def test_a_part_that_cannot_be_read_back_is_deleted(url):
     """Otherwise the other shard would count its checkpoint as whole."""
     island = Island(url)
     island.save_all(10)
@@ -245,8 +244,8 @@ def rendezvous(
     return Rendezvous("a", shard, shards, timeout_s=timeout_s, ended=lambda: ended)
 
 
-def test_repeated_gathers_return_all_values() -> None:
-    def shard(number: int) -> list[list[str]]:
+def test_repeated_gathers_return_all_values():
+    def shard(number):
         mine = rendezvous(number)
         return [mine.gather(lambda n=n: f"{number}:{n}") for n in range(3)]
 
@@ -255,8 +254,8 @@ def test_repeated_gathers_return_all_values() -> None:
     assert first == second == [[f"0:{n}", f"1:{n}"] for n in range(3)]
 
 
-def test_an_error_in_one_shard_reaches_the_others() -> None:
-    def refuse() -> None:
+def test_an_error_in_one_shard_reaches_the_others():
+    def refuse():
         raise ConfigError("this is another model")
 
     with pytest.raises(ConfigError, match="another model"):
@@ -265,14 +264,14 @@ def test_an_error_in_one_shard_reaches_the_others() -> None:
         rendezvous(1).gather(lambda: 1)
 
 
-def test_a_gather_ends_on_timeout_or_with_the_session() -> None:
+def test_a_gather_ends_on_timeout_or_with_the_session():
     with pytest.raises(CheckpointError, match="shard 1 of this island has not said"):
         rendezvous(0, timeout_s=0.05).gather(lambda: 1)
     with pytest.raises(Expelled, match="shard 1 was lost"):
         rendezvous(0, ended=Expelled("shard_lost", "shard 1 was lost")).gather(lambda: 1)
 
 
-def test_a_gather_requires_torch_distributed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gather_requires_torch_distributed(monkeypatch):
     monkeypatch.setattr(dist, "is_initialized", lambda: False)
     with pytest.raises(MisuseError, match="the 2 processes of this island must agree"):
         rendezvous(0).gather(lambda: 1)

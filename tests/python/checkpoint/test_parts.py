@@ -39,7 +39,7 @@ def rounds(choice: RestoreChoice) -> list[int]:
     return [version.round for version in choice.versions]
 
 
-def test_folder_names_and_stamps_parse() -> None:
+def test_folder_names_and_stamps_parse():
     assert folders.folder_of(0, 2) == "shard-0-of-2"
     assert folders.shard_of("shard-11-of-16") == (11, 16)
     for other in ("shard-0-of-2x", "round-0000000003-1f3c9a2e", "part-00000", ".shard-0-of-2"):
@@ -53,7 +53,7 @@ def test_folder_names_and_stamps_parse() -> None:
     assert len(stamps) == 4
 
 
-def test_only_whole_checkpoints_are_chosen_newest_first() -> None:
+def test_only_whole_checkpoints_are_chosen_newest_first():
     full = [part(10), part(20), part(30)]
     assert rounds(choose([listing(*full), listing(*full)])) == [30, 20, 10]
     assert rounds(choose([listing(*full), listing(*full[:2])])) == [20, 10]  # killed between
@@ -65,7 +65,7 @@ def test_only_whole_checkpoints_are_chosen_newest_first() -> None:
     assert torn([one.parts for one in three]) == [(30, [0]), (10, [1])]
 
 
-def test_parts_of_different_runs_or_views_do_not_combine() -> None:
+def test_parts_of_different_runs_or_views_do_not_combine():
     """A restarted job reaches the same rounds again."""
     old, new = part(20, "a"), part(20, "b")
     both = [part(10, "a")]
@@ -76,7 +76,7 @@ def test_parts_of_different_runs_or_views_do_not_combine() -> None:
     assert rounds(choose([listing(*both, part(20)), listing(*both, part(20, epoch=2))])) == [10]
 
 
-def test_the_later_write_of_a_round_wins() -> None:
+def test_the_later_write_of_a_round_wins():
     old, new = part(20, "a", at_s=5.0), part(20, "b", at_s=9.0)
     result = choose([listing(old, new), listing(new, old)]).versions
     assert [version.names[0] for version in result] == [new.name, old.name]
@@ -88,23 +88,23 @@ def test_the_later_write_of_a_round_wins() -> None:
     assert names[0] == part(20).name
 
 
-def test_a_part_whose_manifest_is_damaged_is_still_a_part() -> None:
+def test_a_part_whose_manifest_is_damaged_is_still_a_part():
     """It must be tried and reported, not silently skipped."""
     broken = replace(part(20), sound=False, created_s=0.0)
     assert rounds(choose([listing(part(10), broken), listing(part(10), part(20))])) == [20, 10]
 
 
-def test_empty_storage_gives_no_checkpoint() -> None:
+def test_empty_storage_gives_no_checkpoint():
     assert choose([listing(), listing()]) == RestoreChoice()
     assert rounds(choose([listing(held=7), listing(held=7)])) == []
 
 
-def test_a_job_killed_during_its_first_checkpoint_starts_fresh() -> None:
+def test_a_job_killed_during_its_first_checkpoint_starts_fresh():
     assert choose([listing(part(10)), listing()]) == RestoreChoice()
     assert choose([listing(part(10), part(20)), listing(part(30))]) == RestoreChoice()
 
 
-def test_a_lost_folder_is_a_problem() -> None:
+def test_a_lost_folder_is_a_problem():
     result = choose([listing(part(20), part(30), whole=20), listing(), listing(part(30))])
     assert result.versions == ()
     assert "of none of 2 checkpoints the parts of all shards are there" in result.problem
@@ -113,7 +113,7 @@ def test_a_lost_folder_is_a_problem() -> None:
     assert "shards 1, 2 have none" in result.problem
 
 
-def test_a_held_state_is_kept_unless_a_checkpoint_is_newer() -> None:
+def test_a_held_state_is_kept_unless_a_checkpoint_is_newer():
     full = [part(10), part(20)]
     assert rounds(choose([listing(*full, held=20)] * 2)) == []
     assert rounds(choose([listing(*full, held=15)] * 2)) == [20]
@@ -121,7 +121,7 @@ def test_a_held_state_is_kept_unless_a_checkpoint_is_newer() -> None:
     assert not choose([listing(*full)] * 2).may_keep
 
 
-def test_shards_that_hold_different_rounds_cannot_keep_them() -> None:
+def test_shards_that_hold_different_rounds_cannot_keep_them():
     full = [part(10), part(20)]
     result = choose([listing(*full, held=25), listing(*full)])
     assert rounds(result) == [20, 10]
@@ -133,9 +133,7 @@ WRITES = st.tuples(st.integers(1, 5), st.sampled_from("ab"), st.integers(1, 2))
 
 
 @given(st.lists(st.sets(WRITES), min_size=1, max_size=4))
-def test_versions_are_the_intersection_of_all_listings(
-    writes: list[set[tuple[int, str, int]]],
-) -> None:
+def test_versions_are_the_intersection_of_all_listings(writes):
     parts = [[part(*one, own=shard) for one in sorted(own)] for shard, own in enumerate(writes)]
     result = versions(parts)
     common = set.intersection(*writes)
@@ -156,7 +154,7 @@ def expendable(stored: list[list[str]], *, number: int, **rest: Any) -> list[str
     return [] if result is None else result.expendable(stored[number])
 
 
-def test_parts_of_the_newest_whole_checkpoints_are_kept() -> None:
+def test_parts_of_the_newest_whole_checkpoints_are_kept():
     five = [part(r) for r in (10, 20, 30, 40, 50)]
     line = names(*five)
     # The other shard is late: 40 and 50 are not whole, and 30 and 20 are the newest two.
@@ -172,7 +170,7 @@ def test_parts_of_the_newest_whole_checkpoints_are_kept() -> None:
     assert deleted == []
 
 
-def test_a_single_part_counts_as_soon_as_it_is_written() -> None:
+def test_a_single_part_counts_as_soon_as_it_is_written():
     """The part just written was verified, so it counts. Older versions wrote no stamp."""
     three = [part(10), part(20), part(30)]
     line = names(*three)
@@ -185,7 +183,7 @@ def test_a_single_part_counts_as_soon_as_it_is_written() -> None:
     )
 
 
-def test_the_floor_keeps_older_checkpoints() -> None:
+def test_the_floor_keeps_older_checkpoints():
     line = names(*[part(r) for r in (10, 20, 30, 40)])
     common = {"number": 0, "keep": 1, "verified": line[3], "line": line}
     assert expendable([line], **common, floor=29) == line[:1]
@@ -193,7 +191,7 @@ def test_the_floor_keeps_older_checkpoints() -> None:
     assert expendable([line], **common, floor=99) == line[:3]
 
 
-def test_old_incomplete_checkpoints_are_deleted() -> None:
+def test_old_incomplete_checkpoints_are_deleted():
     old, mine = part(15, "z"), [part(10), part(20), part(30)]
     stored = names(old, *mine)
     deleted = expendable(
@@ -202,7 +200,7 @@ def test_old_incomplete_checkpoints_are_deleted() -> None:
     assert deleted == names(mine[0], old)
 
 
-def test_a_resumed_run_deletes_nothing_before_it_has_a_whole_checkpoint() -> None:
+def test_a_resumed_run_deletes_nothing_before_it_has_a_whole_checkpoint():
     """The old run's rounds 20 and 30 are damaged, which names do not show; it resumed from 10."""
     old = [part(10), part(20), part(30)]
     first, second = part(15, "b"), part(20, "b", at_s=50.0)
@@ -219,9 +217,7 @@ def test_a_resumed_run_deletes_nothing_before_it_has_a_whole_checkpoint() -> Non
     WRITES,
     st.integers(1, 3),
 )
-def test_the_newest_whole_checkpoints_are_never_deleted(
-    writes: list[set[tuple[int, str, int]]], written: tuple[int, str, int], keep: int
-) -> None:
+def test_the_newest_whole_checkpoints_are_never_deleted(writes, written, keep):
     writes[0].add(written)
     parts = [[part(*one) for one in sorted(own)] for own in writes]
     verified = part(*written).name
@@ -239,16 +235,14 @@ def test_the_newest_whole_checkpoints_are_never_deleted(
 
 
 @pytest.mark.parametrize(("missed", "rounds_"), [(0, 10), (1, 20), (2, 40), (3, 40), (4, 80)])
-def test_slow_writes_lengthen_the_interval(missed: int, rounds_: int) -> None:
+def test_slow_writes_lengthen_the_interval(missed, rounds_):
     assert stride(10, missed) == rounds_
 
 
 @given(
     st.lists(st.integers(1, 35), min_size=2, max_size=3), st.lists(st.integers(0, 9), min_size=3)
 )
-def test_unequally_slow_shards_still_write_common_rounds(
-    slow: list[int], starts: list[int]
-) -> None:
+def test_unequally_slow_shards_still_write_common_rounds(slow, starts):
     """Each shard's writes take a different number of rounds, and start at a different time."""
     every, last = 10, 2000
     wrote: list[set[int]] = []

@@ -41,18 +41,16 @@ def cases(draw: st.DrawFn) -> tuple[torch.Tensor, tuple[int, ...]]:
 
 
 @given(cases(), st.randoms(use_true_random=False))
-def test_pieces_may_be_unordered_and_duplicated(
-    case: tuple[torch.Tensor, tuple[int, ...]], random: object
-) -> None:
+def test_pieces_may_be_unordered_and_duplicated(case, random):
     """Duplicates occur when an island has several replicas of each shard."""
     whole, counts = case
     parts = split(whole, counts)
     parts += parts[:2]
-    random.shuffle(parts)  # type: ignore[attr-defined]
+    random.shuffle(parts)
     assert torch.equal(assembled(parts)["w"], whole)
 
 
-def test_unsplit_tensors_come_from_the_first_part() -> None:
+def test_unsplit_tensors_come_from_the_first_part():
     parts = split(torch.arange(6.0).view(3, 2), (2, 1))
     for number, (_, tensors) in enumerate(parts):
         tensors["norm"] = torch.full((2,), float(number))
@@ -62,7 +60,7 @@ def test_unsplit_tensors_come_from_the_first_part() -> None:
     assert result["norm"].tolist() == [0.0, 0.0]
 
 
-def test_missing_and_inconsistent_pieces_are_refused() -> None:
+def test_missing_and_inconsistent_pieces_are_refused():
     whole = torch.arange(6.0).view(3, 2)
     parts = split(whole, (2, 1))
     none = Piece(shape=(3, 2), offsets=None)

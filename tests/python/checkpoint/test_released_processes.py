@@ -1,7 +1,5 @@
 """Restores a checkpoint of release 0.1, in which every process wrote its entire state."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 
@@ -17,9 +15,7 @@ HERE = Path(__file__).parent
 ROUND = 360
 
 
-def test_processes_that_divide_their_model_resume_from_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_processes_that_divide_their_model_resume_from_it(tmp_path, monkeypatch):
     url = tmp_path / "checkpoints"
     shutil.copytree(HERE / "released" / "processes", url)
     (old,) = (url / "shard-0-of-2").glob("round-*")

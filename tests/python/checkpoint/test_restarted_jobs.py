@@ -93,7 +93,7 @@ def starting(kind: type[AnyRun]) -> Iterator[Callable[..., AnyRun]]:
 
 
 @pytest.fixture
-def start() -> Iterator[Callable[..., Run]]:
+def start():
     yield from starting(Run)
 
 
@@ -109,9 +109,7 @@ def digest_of(url: str, entry: PartEntry) -> str:
 @pytest.mark.parametrize(
     ("before", "after", "stored"), [(3, 2, True), (1, 3, False)], ids=["3-to-2", "1-to-3"]
 )
-def test_a_job_is_restarted_with_another_number_of_islands(
-    start: Callable[..., Run], tmp_path: Path, before: int, after: int, stored: bool
-) -> None:
+def test_a_job_is_restarted_with_another_number_of_islands(start, tmp_path, before, after, stored):
     url = str(tmp_path / "run")
     store = ("--store", str(tmp_path / "job.db")) if stored else ()
     first = start(tmp_path / "first", url, before, *store)
@@ -138,9 +136,7 @@ def test_a_job_is_restarted_with_another_number_of_islands(
 
 
 @pytest.mark.timeout(900)
-def test_repeated_kills_lose_and_repeat_no_sample(
-    start: Callable[..., Run], tmp_path: Path
-) -> None:
+def test_repeated_kills_lose_and_repeat_no_sample(start, tmp_path):
     """Kills the job during or after a write, and restarts it with a random number of islands.
 
     For a longer run, set CHECKPOINT_TEST_KILLS=20 CHECKPOINT_TEST_SEED=1.
@@ -164,9 +160,7 @@ def test_repeated_kills_lose_and_repeat_no_sample(
     assert result.problems == ()
 
 
-def test_islands_that_all_die_resume_from_the_checkpoint(
-    start: Callable[..., Run], tmp_path: Path
-) -> None:
+def test_islands_that_all_die_resume_from_the_checkpoint(start, tmp_path):
     """The launcher and the coordinator survive, and restart the islands."""
     url = str(tmp_path / "run")
     run = start(tmp_path / "first", url, 2)
@@ -182,13 +176,11 @@ def test_islands_that_all_die_resume_from_the_checkpoint(
     assert run.events("state_lost") != []
 
 
-def test_the_next_oldest_writes_when_the_writer_dies(
-    start: Callable[..., Run], tmp_path: Path
-) -> None:
+def test_the_next_oldest_writes_when_the_writer_dies(start, tmp_path):
     url = str(tmp_path / "run")
     run = start(tmp_path / "first", url, 2, "--max-restarts", "0")
     run.until(lambda: survey(open_storage(url)))
-    writer = str(survey(open_storage(url))[0].manifest.island)  # type: ignore[union-attr]
+    writer = str(survey(open_storage(url))[0].manifest.island)
     os.kill(run.pids()[writer], signal.SIGKILL)
     run.finish()
     manifests = [entry.manifest for entry in survey(open_storage(url))]
@@ -200,9 +192,7 @@ def test_the_next_oldest_writes_when_the_writer_dies(
     assert audit(read(run.folder), samples=SAMPLES, passes=1).problems == ()
 
 
-def test_a_full_disk_does_not_stop_a_job(
-    start: Callable[..., Run], tmp_path: Path, small_disk: Path
-) -> None:
+def test_a_full_disk_does_not_stop_a_job(start, tmp_path, small_disk):
     """Two checkpoints of 0.48 MB fit, and none is ever deleted."""
     run = start(tmp_path / "first", str(small_disk / "run"), 2)
     assert run.process.wait(2 * PATIENCE_S) == 0, run.log()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -84,7 +83,7 @@ def rounds_at(url: Path) -> list[int]:
     return [entry.round for entry in survey(open_storage(str(url)))]
 
 
-def test_a_restart_changes_no_bit(tmp_path: Path) -> None:
+def test_a_restart_changes_no_bit(tmp_path):
     """The inner optimizer is stateless, so the result must equal an uninterrupted run's."""
     expected, _ = train({"metrics_port": -1}, 9)
     logs = [tmp_path / "logs-0", tmp_path / "logs-1"]
@@ -101,7 +100,7 @@ def test_a_restart_changes_no_bit(tmp_path: Path) -> None:
     assert (checked.rounds, checked.positions) == (9, {0: SAMPLES, 1: SAMPLES // 2})
 
 
-def test_the_last_round_is_written_at_the_end(tmp_path: Path) -> None:
+def test_the_last_round_is_written_at_the_end(tmp_path):
     state, _ = train(settings_of(tmp_path, every=4), 7)
     assert rounds_at(tmp_path)[0] == 7
     assert 4 in rounds_at(tmp_path)
@@ -116,13 +115,13 @@ def _fails_after_a_round(settings: dict[str, object]) -> None:
         raise RuntimeError("by chance")
 
 
-def test_a_failing_script_writes_no_final_checkpoint(tmp_path: Path) -> None:
+def test_a_failing_script_writes_no_final_checkpoint(tmp_path):
     with pytest.raises(RuntimeError, match="by chance"):
         _fails_after_a_round(settings_of(tmp_path))
     assert rounds_at(tmp_path) == []
 
 
-def test_other_settings_are_refused(tmp_path: Path) -> None:
+def test_other_settings_are_refused(tmp_path):
     train(settings_of(tmp_path), 2)
     with pytest.raises(atoll.errors.MismatchError, match=r"outer_lr = 0.5, the job has 0.7"):
         train(settings_of(tmp_path), 4, outer_lr=0.5)
@@ -132,15 +131,13 @@ def test_other_settings_are_refused(tmp_path: Path) -> None:
         atoll.join({"checkpoint_url": "nosuch://bucket", "metrics_port": -1})
 
 
-def test_an_unreadable_url_is_an_error(tmp_path: Path) -> None:
+def test_an_unreadable_url_is_an_error(tmp_path):
     (tmp_path / "run").write_text("not a folder")
     with pytest.raises(atoll.errors.CheckpointError, match="cannot be listed: Not a directory"):
         train(settings_of(tmp_path / "run"), 2)
 
 
-def test_a_damaged_checkpoint_is_reported_and_skipped(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_damaged_checkpoint_is_reported_and_skipped(tmp_path, caplog):
     train(settings_of(tmp_path, every=3), 7)
     newest = survey(open_storage(str(tmp_path)))[0]
     file = tmp_path / newest.name / "momentum-00000.safetensors"
@@ -194,12 +191,12 @@ class Job:
 
 
 @pytest.fixture
-def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+def gate(monkeypatch):
     """Blocks all checkpoint writes until the event is set."""
     event = threading.Event()
     write = writing.write
 
-    def slow(*args: Any, **kwargs: Any) -> Any:
+    def slow(*args, **kwargs):
         assert event.wait(30)
         return write(*args, **kwargs)
 
@@ -208,9 +205,7 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     event.set()
 
 
-def test_checkpoints_due_during_a_write_are_skipped_and_counted(
-    tmp_path: Path, gate: threading.Event
-) -> None:
+def test_checkpoints_due_during_a_write_are_skipped_and_counted(tmp_path, gate):
     job = Job(tmp_path)
     count = job.count
     for round_ in (1, 2, 3):
@@ -228,7 +223,7 @@ def test_checkpoints_due_during_a_write_are_skipped_and_counted(
     assert count("atoll_checkpoint_bytes_total") == size
 
 
-def test_the_final_wait_times_out(tmp_path: Path, gate: threading.Event) -> None:
+def test_the_final_wait_times_out(tmp_path, gate):
     job = Job(tmp_path)
     job.round_over(1)
     assert not job.finish(0.01)
@@ -236,9 +231,7 @@ def test_the_final_wait_times_out(tmp_path: Path, gate: threading.Event) -> None
     assert "not written within 0.01 s" in job.messages[-1]
 
 
-def test_a_snapshot_is_unchanged_while_training_continues(
-    tmp_path: Path, gate: threading.Event
-) -> None:
+def test_a_snapshot_is_unchanged_while_training_continues(tmp_path, gate):
     """A slow checkpoint of round 1 must hold round 1's bits, although later rounds have run."""
     model = torch.nn.Linear(50, 1)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -263,13 +256,11 @@ def test_a_snapshot_is_unchanged_while_training_continues(
             assert torch.equal(flat, states[entry.round][key])
 
 
-def test_an_error_of_a_driver_is_reported_and_the_next_one_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_error_of_a_driver_is_reported_and_the_next_one_written(tmp_path, monkeypatch):
     job = Job(tmp_path)
     write = writing.write
 
-    def fails(*args: Any, **kwargs: Any) -> Any:
+    def fails(*args, **kwargs):
         monkeypatch.setattr(part_store, "write", write)
         raise ValueError("a driver's own")
 
@@ -283,7 +274,7 @@ def test_an_error_of_a_driver_is_reported_and_the_next_one_written(
     assert job.count("atoll_checkpoints_failed_total") == 1
 
 
-def test_a_late_island_saves_no_own_state_in_the_middle_of_a_step(tmp_path: Path) -> None:
+def test_a_late_island_saves_no_own_state_in_the_middle_of_a_step(tmp_path):
     """Its straggler proxy ends the round, and the shared state is saved."""
     model = torch.nn.Linear(2, 1)
     inner = torch.optim.AdamW(model.parameters())

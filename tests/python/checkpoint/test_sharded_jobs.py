@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -58,7 +57,7 @@ class ShardedRun(Run):
 
 
 @pytest.fixture
-def start() -> Iterator[Callable[..., ShardedRun]]:
+def start():
     yield from starting(ShardedRun)
 
 
@@ -100,9 +99,7 @@ def export_matches(run: ShardedRun, url: Path) -> bool:
     )
 
 
-def test_killed_replicas_resume_bit_for_bit(
-    start: Callable[..., ShardedRun], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_killed_replicas_resume_bit_for_bit(start, tmp_path, capsys):
     url = tmp_path / "run"
     first = start(tmp_path / "first", url, "replicas", 1000)
     kill_after(first, url, EVERY + 2)
@@ -126,9 +123,7 @@ def test_killed_replicas_resume_bit_for_bit(
     assert export_matches(second, url)
 
 
-def test_a_checkpoint_with_a_missing_part_is_skipped(
-    start: Callable[..., ShardedRun], tmp_path: Path
-) -> None:
+def test_a_checkpoint_with_a_missing_part_is_skipped(start, tmp_path):
     """Simulates a kill between the two shards' writes.
 
     The job resumes from the previous checkpoint with fewer islands. When it writes the same round

@@ -8,7 +8,6 @@ import re
 import secrets
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import fsspec
@@ -24,7 +23,7 @@ from states import Reader, groups, retire, save
 
 
 @pytest.fixture(params=["folder", "file", "memory", "fsspec"])
-def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
+def storage(request, tmp_path):
     url = {
         "folder": str(tmp_path / "deep" / "run"),
         "file": f"file://{tmp_path}/a%20run",
@@ -59,7 +58,7 @@ def assert_restores(storage: Storage, round_: int) -> Reader:
     return reader
 
 
-def test_the_newest_checkpoint_is_restored_bit_for_bit(storage: Storage) -> None:
+def test_the_newest_checkpoint_is_restored_bit_for_bit(storage):
     assert Reader().restore(storage) is None
     assert survey(storage) == []
     for round_ in (10, 20):
@@ -79,7 +78,7 @@ def test_the_newest_checkpoint_is_restored_bit_for_bit(storage: Storage) -> None
     assert [entry.round for entry in survey(storage)] == [20, 10]
 
 
-def test_safetensors_reads_the_files(tmp_path: Path) -> None:
+def test_safetensors_reads_the_files(tmp_path):
     import safetensors.torch
 
     written = save(open_storage(str(tmp_path)), 10)
@@ -91,9 +90,7 @@ def test_safetensors_reads_the_files(tmp_path: Path) -> None:
     assert value["files"][0]["tensors"]["a.weight"] == ["float32", [300, 40]]
 
 
-def test_a_large_state_goes_into_several_files(
-    storage: Storage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_large_state_goes_into_several_files(storage, monkeypatch):
     monkeypatch.setattr(rules, "FILE_BYTES", 48_100)
     written = save(storage, 10)
     assert len(written.manifest.files) == 4
@@ -120,7 +117,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_a_damaged_checkpoint_is_skipped(storage: Storage, damage: str) -> None:
+def test_a_damaged_checkpoint_is_skipped(storage, damage):
     file, change, pattern = DAMAGE[damage]
     save(storage, 10)
     newest = save(storage, 20)
@@ -130,30 +127,30 @@ def test_a_damaged_checkpoint_is_skipped(storage: Storage, damage: str) -> None:
     assert re.search(pattern, problem)
 
 
-def test_only_damaged_checkpoints_are_an_error(storage: Storage) -> None:
+def test_only_damaged_checkpoints_are_an_error(storage):
     for round_ in (10, 20):
         edit(storage, save(storage, round_).name, "manifest.json", flip)
     with pytest.raises(CheckpointError, match="none of the 2 checkpoints is whole"):
         Reader().restore(storage)
 
 
-def test_checkpoints_of_another_job_are_refused(storage: Storage) -> None:
+def test_checkpoints_of_another_job_are_refused(storage):
     save(storage, 10)
     with pytest.raises(ConfigError, match="holds checkpoints of job 'reef', this is job 'lagoon'"):
         Reader().restore(storage, job="lagoon")
 
 
-def test_a_state_that_is_newer_is_kept(storage: Storage) -> None:
+def test_a_state_that_is_newer_is_kept(storage):
     save(storage, 10)
     assert Reader().restore(storage, newer_than=10) is None
     assert Reader().restore(storage, newer_than=9) is not None
 
 
-def test_checkpoints_of_another_model_are_refused(storage: Storage) -> None:
+def test_checkpoints_of_another_model_are_refused(storage):
     save(storage, 10)
 
     class Other(Reader):
-        def begin(self, values: dict[str, Any]) -> dict[str, dict[str, torch.Tensor]]:
+        def begin(self, values):
             targets = super().begin(values)
             targets["parameters"]["more"] = torch.zeros(1)
             return targets
@@ -163,14 +160,14 @@ def test_checkpoints_of_another_model_are_refused(storage: Storage) -> None:
         other.restore(storage)
 
 
-def test_pruning_keeps_the_newest(storage: Storage) -> None:
+def test_pruning_keeps_the_newest(storage):
     for round_ in (10, 20, 30, 40):
         retire(storage, save(storage, round_), keep=2)
     assert [entry.round for entry in survey(storage)] == [40, 30]
     assert len(files_at(storage)) == 6
 
 
-def test_damaged_ones_do_not_push_out_the_last_good_one(storage: Storage) -> None:
+def test_damaged_ones_do_not_push_out_the_last_good_one(storage):
     for round_ in (10, 20, 30):
         save(storage, round_)
     for entry in survey(storage)[:2]:
@@ -180,7 +177,7 @@ def test_damaged_ones_do_not_push_out_the_last_good_one(storage: Storage) -> Non
     assert_restores(storage, 15)
 
 
-def test_nothing_is_deleted_when_the_new_one_cannot_be_read_back(storage: Storage) -> None:
+def test_nothing_is_deleted_when_the_new_one_cannot_be_read_back(storage):
     save(storage, 10)
     newest = save(storage, 20)
     edit(storage, newest.name, "momentum-00000.safetensors", lambda data: data[:-1])
@@ -189,19 +186,17 @@ def test_nothing_is_deleted_when_the_new_one_cannot_be_read_back(storage: Storag
     assert len(survey(storage)) == 2
 
 
-def test_a_write_that_fails_leaves_nothing(
-    storage: Storage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_write_that_fails_leaves_nothing(storage, monkeypatch):
     save(storage, 10)
     before = files_at(storage)
     drafts: list[Any] = []
     begin = type(storage).draft
 
-    def draft(self: Any, name: str) -> Any:
+    def draft(self, name):
         made = begin(self, name)
         wrote = made.write
 
-        def write(file: str, data: Any) -> None:
+        def write(file, data):
             if file == "momentum-00000.safetensors":
                 raise OSError(28, "No space left on device")
             wrote(file, data)
@@ -219,7 +214,7 @@ def test_a_write_that_fails_leaves_nothing(
         assert os.listdir(storage.url) == [survey(storage)[0].name]
 
 
-def test_an_uncommitted_draft_is_ignored_and_cleaned_up(storage: Storage) -> None:
+def test_an_uncommitted_draft_is_ignored_and_cleaned_up(storage):
     """A dead writer's files are not a checkpoint, and are removed once newer ones exist."""
     save(storage, 10)
     draft = storage.draft(rules.name_of(15, "0badc0de"))
@@ -235,7 +230,7 @@ def test_an_uncommitted_draft_is_ignored_and_cleaned_up(storage: Storage) -> Non
     assert [entry.round for entry in survey(storage)] == [30, 20]
 
 
-def test_the_draft_of_a_live_writer_is_kept(tmp_path: Path) -> None:
+def test_the_draft_of_a_live_writer_is_kept(tmp_path):
     storage = open_storage(str(tmp_path))
     draft = storage.draft(rules.name_of(5, "0badc0de"))
     draft.write("parameters-00000.safetensors", [memoryview(b"half a file")])
@@ -247,9 +242,7 @@ def test_the_draft_of_a_live_writer_is_kept(tmp_path: Path) -> None:
     assert not path.exists()
 
 
-def test_the_draft_of_another_machine_is_kept_for_a_day(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_draft_of_another_machine_is_kept_for_a_day(tmp_path, monkeypatch):
     """On a shared mount, one machine cannot see another's lock."""
     storage = open_storage(str(tmp_path))
     monkeypatch.setattr(local, "machine", lambda: "0badc0de")
@@ -264,7 +257,7 @@ def test_the_draft_of_another_machine_is_kept_for_a_day(
         assert path.exists() == is_kept
 
 
-def test_two_writers_of_one_round_do_not_collide(storage: Storage) -> None:
+def test_two_writers_of_one_round_do_not_collide(storage):
     """After a partition, two islands may both consider themselves the writer."""
     one, other = save(storage, 10), save(storage, 10)
     assert one.name != other.name
@@ -272,7 +265,7 @@ def test_two_writers_of_one_round_do_not_collide(storage: Storage) -> None:
     assert_restores(storage, 10)
 
 
-def test_unusable_urls_are_refused() -> None:
+def test_unusable_urls_are_refused():
     with pytest.raises(ConfigError, match="empty"):
         open_storage("")
     with pytest.raises(ConfigError, match="nosuch"):

@@ -10,7 +10,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from io import FileIO
 from multiprocessing.connection import wait
-from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +29,7 @@ KILLS = 15
 
 
 @pytest.fixture(scope="module")
-def spawn() -> ForkServerContext:
+def spawn():
     return forkserver()
 
 
@@ -86,9 +85,7 @@ def unfinished(url: str) -> list[Path]:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("scheme", "keep"), [("", 1), ("", 3), ("local://", 2)])
-def test_acknowledged_checkpoints_survive_repeated_kills(
-    spawn: Any, tmp_path: Path, scheme: str, keep: int
-) -> None:
+def test_acknowledged_checkpoints_survive_repeated_kills(spawn, tmp_path, scheme, keep):
     """Runs on local storage, and through fsspec, where a manifest may be truncated too."""
     rng = random.Random(keep)
     url = f"{scheme}{tmp_path}/run"
@@ -129,7 +126,7 @@ def test_acknowledged_checkpoints_survive_repeated_kills(
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_frozen_writer_can_resume_beside_its_successor(spawn: Any, tmp_path: Path) -> None:
+def test_a_frozen_writer_can_resume_beside_its_successor(spawn, tmp_path):
     """As after a partition, the expelled writer continues with its old round."""
     url = str(tmp_path / "run")
     writers = [Writer(spawn, url, keep=2)]
@@ -155,7 +152,7 @@ def test_a_frozen_writer_can_resume_beside_its_successor(spawn: Any, tmp_path: P
     assert restored.manifest.round >= max(writer.last for writer in writers)
 
 
-def test_a_file_size_limit_leaves_no_partial_checkpoint(spawn: Any, tmp_path: Path) -> None:
+def test_a_file_size_limit_leaves_no_partial_checkpoint(spawn, tmp_path):
     save(open_storage(str(tmp_path)), 10)
     reader, writer = spawn.Pipe(duplex=False)
     process = spawn.Process(target=writer_loop.limited, args=(str(tmp_path), 30_000, writer))
@@ -169,7 +166,7 @@ def test_a_file_size_limit_leaves_no_partial_checkpoint(spawn: Any, tmp_path: Pa
     assert_restores(open_storage(str(tmp_path)), 10)
 
 
-def test_a_full_disk_is_reported_and_writing_recovers(small_disk: Path) -> None:
+def test_a_full_disk_is_reported_and_writing_recovers(small_disk):
     job = Job(small_disk / "run")
     job.tensor = torch.randn(100_000)  # two fit, three do not
     for round_ in (1, 2, 3):
@@ -188,10 +185,10 @@ def test_a_full_disk_is_reported_and_writing_recovers(small_disk: Path) -> None:
     assert [entry.round for entry in survey(open_storage(str(small_disk / "run")))] == [4, 2, 1]
 
 
-def test_concurrent_writers_do_not_damage_checkpoints(tmp_path: Path) -> None:
+def test_concurrent_writers_do_not_damage_checkpoints(tmp_path):
     """Two writers both write every round and prune old checkpoints."""
 
-    def write_rounds(url: str) -> None:
+    def write_rounds(url):
         storage = open_storage(url)
         for round_ in range(1, 15):
             retire(storage, save(storage, round_), keep=2)

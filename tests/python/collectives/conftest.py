@@ -1,23 +1,20 @@
 """Islands for tests of collectives."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
-from island_group import Form, Islands, form_islands
+from island_group import form_islands
 
 
 @pytest.fixture(scope="module")
-def islands() -> Iterator[Islands]:
+def islands():
     """Three islands that all tests of a module share."""
     with ExitStack() as stack:
         yield form_islands(stack, 3)
 
 
 @pytest.fixture
-def form() -> Iterator[Form]:
+def form():
     """Creates fresh islands, for tests that break them."""
     with ExitStack() as stack:
         yield lambda count: form_islands(stack, count)

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import torch
-from island_group import Form, Islands
+from island_group import Islands
 
 import atoll
 from atoll import _core
-from atoll.collectives.pieces import Piece, PieceHandle, encode_on_host, sum_on_host
+from atoll.collectives.pieces import PieceHandle, encode_on_host, sum_on_host
 
 pytestmark = pytest.mark.processes
 
@@ -57,15 +57,13 @@ def ordinary(
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("weights", [(1.0, 1.0, 1.0), (3.0, 0.0, 0.7)])
-def test_all_get_the_bits_of_an_ordinary_all_reduce(
-    islands: Islands, codec: str, weights: tuple[float, ...]
-) -> None:
+def test_all_get_the_bits_of_an_ordinary_all_reduce(islands, codec, weights):
     count = 70_001
     expected = islands.each(
         lambda session, rank: ordinary(session, numbers(rank, count), codec, weight=weights[rank])
     )[0]
 
-    def mixed(session: atoll.Session, rank: int) -> torch.Tensor:
+    def mixed(session, rank):
         x = numbers(rank, count)
         if rank == 2:
             return ordinary(session, x, codec, weight=weights[rank], note=rank)
@@ -79,10 +77,10 @@ def test_all_get_the_bits_of_an_ordinary_all_reduce(
         assert torch.equal(result.view(torch.int32), expected.view(torch.int32))
 
 
-def test_a_piece_describes_its_range_and_contributions(islands: Islands) -> None:
+def test_a_piece_describes_its_range_and_contributions(islands):
     count = 3000
 
-    def collect_pieces(session: atoll.Session, rank: int) -> list[Piece]:
+    def collect_pieces(session, rank):
         x = numbers(rank, count)
         handle = start(session, x, weight=float(rank))
         seen = []
@@ -122,14 +120,14 @@ def assert_survivors_agree(islands: Islands, handles: dict[int, PieceHandle], co
     islands.each(finish)
 
 
-def test_a_member_that_is_lost_before_it_contributes_is_left_out(form: Form) -> None:
+def test_a_member_that_is_lost_before_it_contributes_is_left_out(form):
     islands, count = form(3), 5000
     handles = {rank: start(islands.sessions[rank], numbers(rank, count)) for rank in (0, 1)}
     islands.lose(2)
     assert_survivors_agree(islands, handles, count)
 
 
-def test_a_member_that_is_lost_while_others_sum_up_is_left_out(form: Form) -> None:
+def test_a_member_that_is_lost_while_others_sum_up_is_left_out(form):
     islands, count = form(3), 5000
     handles = {rank: start(islands.sessions[rank], numbers(rank, count)) for rank in range(3)}
     taken = handles[0].next_piece()  # includes the lost member's contribution
@@ -142,7 +140,7 @@ def test_a_member_that_is_lost_while_others_sum_up_is_left_out(form: Form) -> No
     assert_survivors_agree(islands, handles, count)
 
 
-def test_a_member_that_is_lost_while_it_owes_its_sum_is_left_out(form: Form) -> None:
+def test_a_member_that_is_lost_while_it_owes_its_sum_is_left_out(form):
     islands, count = form(3), 5000
     handles = {rank: start(islands.sessions[rank], numbers(rank, count)) for rank in range(3)}
     for rank in (0, 1):
@@ -155,14 +153,14 @@ def test_a_member_that_is_lost_while_it_owes_its_sum_is_left_out(form: Form) -> 
     assert_survivors_agree(islands, handles, count)
 
 
-def test_one_member_has_its_own_sum_unrounded() -> None:
+def test_one_member_has_its_own_sum_unrounded():
     x = numbers(0, 1000)
     with atoll.join({"coordinator": None, "metrics_port": -1}) as session:
         expected = ordinary(session, x, weight=3.0)
         handle = start(session, x, weight=3.0)
         parts = []
 
-        def keep(piece: Piece) -> None:
+        def keep(piece):
             assert piece.is_sole_member
             parts.append(sum_on_host(piece, x))
 
@@ -170,7 +168,7 @@ def test_one_member_has_its_own_sum_unrounded() -> None:
     assert torch.equal(torch.cat(parts), expected)
 
 
-def test_waiting_for_a_piece_ends_with_the_op(form: Form) -> None:
+def test_waiting_for_a_piece_ends_with_the_op(form):
     islands = form(2)
     a, b = islands.sessions
     x = numbers(0, 1000)
@@ -183,7 +181,7 @@ def test_waiting_for_a_piece_ends_with_the_op(form: Form) -> None:
 
     handles = [start(a, x), start(b, x)]
 
-    def fail(piece: Piece) -> None:
+    def fail(piece):
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
@@ -202,9 +200,7 @@ def test_waiting_for_a_piece_ends_with_the_op(form: Form) -> None:
         last.wait(WAIT_S)
 
 
-def test_a_caller_that_never_puts_its_piece_times_out_on_all_members(
-    islands: Islands,
-) -> None:
+def test_a_caller_that_never_puts_its_piece_times_out_on_all_members(islands):
     a, b, c = islands.sessions
     x = numbers(0, 1000)
 
@@ -237,9 +233,7 @@ def test_a_caller_that_never_puts_its_piece_times_out_on_all_members(
         ({"weight": -1.0}, "weight"),
     ],
 )
-def test_invalid_arguments_are_rejected(
-    islands: Islands, change: dict[str, Any], message: str
-) -> None:
+def test_invalid_arguments_are_rejected(islands, change, message):
     encoded = encode_on_host(numbers(0, 1000), "int8")
     options = {"count": 1000, "codec": "int8"} | change
     with pytest.raises((atoll.errors.MisuseError, atoll.errors.TensorError), match=message):

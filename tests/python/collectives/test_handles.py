@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from island_group import Form, Islands
+from island_group import Islands
 
 import atoll
 
@@ -29,8 +29,8 @@ def start_others(islands: Islands, **options: Any) -> list[atoll.Handle[torch.Te
     return [session.all_reduce(torch.ones(3), **options) for session in islands.sessions[1:]]
 
 
-def test_many_ops_can_be_awaited_concurrently(islands: Islands) -> None:
-    async def main() -> list[torch.Tensor]:
+def test_many_ops_can_be_awaited_concurrently(islands):
+    async def main():
         handles = []
         for number in range(40):
             for session in islands.sessions:
@@ -45,8 +45,8 @@ def test_many_ops_can_be_awaited_concurrently(islands: Islands) -> None:
     assert [len(result) for result in results[1::3]] == [200 + n for n in range(40)]
 
 
-def test_awaiting_does_not_block_the_loop(islands: Islands) -> None:
-    async def main() -> torch.Tensor:
+def test_awaiting_does_not_block_the_loop(islands):
+    async def main():
         first = islands.sessions[0].all_reduce(torch.ones(3))
         waiting = asyncio.ensure_future(first)
         await asyncio.sleep(0)  # let the task start waiting before the other islands call
@@ -57,19 +57,19 @@ def test_awaiting_does_not_block_the_loop(islands: Islands) -> None:
     assert asyncio.run(asyncio.wait_for(main(), WAIT_S)).tolist() == [3.0] * 3
 
 
-def test_a_finished_op_can_be_awaited(islands: Islands) -> None:
+def test_a_finished_op_can_be_awaited(islands):
     handles = start_sums(islands)
     for handle in handles:
         handle.wait(WAIT_S)
 
-    async def main() -> torch.Tensor:
+    async def main():
         return await handles[0]
 
     assert asyncio.run(main()).tolist() == [3.0] * 3
 
 
-def test_awaiting_a_failed_op_raises_its_error(islands: Islands) -> None:
-    async def main() -> list[Any]:
+def test_awaiting_a_failed_op_raises_its_error(islands):
+    async def main():
         handles = [
             session.all_reduce(torch.ones(3 + rank))
             for rank, session in enumerate(islands.sessions)
@@ -80,10 +80,10 @@ def test_awaiting_a_failed_op_raises_its_error(islands: Islands) -> None:
         assert isinstance(fault, atoll.errors.MismatchError)
 
 
-def test_cancelling_a_task_does_not_abort_its_op(islands: Islands) -> None:
+def test_cancelling_a_task_does_not_abort_its_op(islands):
     handle = islands.sessions[0].all_reduce(torch.ones(3))
 
-    async def main() -> None:
+    async def main():
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(handle, 0.02)
 
@@ -93,16 +93,14 @@ def test_cancelling_a_task_does_not_abort_its_op(islands: Islands) -> None:
     assert [handle.result(WAIT_S).tolist() for handle in start_sums(islands)] == [[3.0] * 3] * 3
 
 
-def test_callbacks_run_in_the_control_thread_and_may_fail(
-    islands: Islands, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_callbacks_run_in_the_control_thread_and_may_fail(islands, caplog):
     called: list[tuple[Any, str]] = []
     finished = threading.Event()
 
-    def fail(handle: Any) -> None:
+    def fail(handle):
         raise ValueError("the callback's own")
 
-    def record(handle: Any) -> None:
+    def record(handle):
         called.append((handle, threading.current_thread().name))
         finished.set()
 
@@ -119,7 +117,7 @@ def test_callbacks_run_in_the_control_thread_and_may_fail(
     assert called[1] == (handle, threading.current_thread().name)
 
 
-def test_a_dropped_handle_still_calls_back(islands: Islands) -> None:
+def test_a_dropped_handle_still_calls_back(islands):
     finished = threading.Event()
     islands.sessions[0].all_reduce(torch.ones(3)).add_done_callback(lambda handle: finished.set())
     gc.collect()
@@ -127,7 +125,7 @@ def test_a_dropped_handle_still_calls_back(islands: Islands) -> None:
     assert finished.wait(WAIT_S)
 
 
-def test_tensors_live_as_long_as_the_op(islands: Islands) -> None:
+def test_tensors_live_as_long_as_the_op(islands):
     source = torch.ones(100_000)
     gone = weakref.ref(source)
     handle = islands.sessions[0].all_reduce(source)
@@ -144,19 +142,17 @@ def test_tensors_live_as_long_as_the_op(islands: Islands) -> None:
     assert kept() is None  # without waiting for the op's event
 
 
-def test_only_ops_with_callbacks_wake_the_control_thread(
-    islands: Islands, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_ops_with_callbacks_wake_the_control_thread(islands, monkeypatch):
     session = islands.sessions[0]
     engine = session.engine
     watched: list[int] = []
 
     class Engine:
-        def watch(self, op: int) -> None:
+        def watch(self, op):
             watched.append(op)
             engine.watch(op)
 
-        def __getattr__(self, name: str) -> Any:
+        def __getattr__(self, name):
             return getattr(engine, name)
 
     with monkeypatch.context() as patch:
@@ -172,7 +168,7 @@ def test_only_ops_with_callbacks_wake_the_control_thread(
         assert finished.wait(WAIT_S)
 
 
-def test_abort_fails_the_op_on_all_members(islands: Islands) -> None:
+def test_abort_fails_the_op_on_all_members(islands):
     first = islands.sessions[0].all_reduce(torch.ones(3), channel=4)
     assert not first.done()
     assert first.outcome is None
@@ -190,7 +186,7 @@ def test_abort_fails_the_op_on_all_members(islands: Islands) -> None:
     ] * 3
 
 
-def test_a_deadline_fails_the_op_on_all_members(islands: Islands) -> None:
+def test_a_deadline_fails_the_op_on_all_members(islands):
     first = islands.sessions[0].all_reduce(torch.ones(3), channel=6, timeout_s=0.05)
     with pytest.raises(atoll.errors.DeadlineExceeded, match="not committed by its deadline"):
         first.wait(WAIT_S)
@@ -200,17 +196,17 @@ def test_a_deadline_fails_the_op_on_all_members(islands: Islands) -> None:
             handle.wait(WAIT_S)
 
 
-def test_options_reach_the_engine(islands: Islands, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_options_reach_the_engine(islands, monkeypatch):
     session = islands.sessions[0]
     engine = session.engine
     received: dict[str, Any] = {}
 
     class Engine:
-        def all_reduce(self, *arguments: Any, **options: Any) -> int:
+        def all_reduce(self, *arguments, **options):
             received.update(options)
             return engine.all_reduce(*arguments, **options)
 
-        def __getattr__(self, name: str) -> Any:
+        def __getattr__(self, name):
             return getattr(engine, name)
 
     options: dict[str, Any] = {"codec": "int8", "plan": "direct", "weight": 2.0, "op": "avg"}
@@ -236,10 +232,10 @@ def test_options_reach_the_engine(islands: Islands, monkeypatch: pytest.MonkeyPa
     }
 
 
-def test_closing_fails_awaited_ops(form: Form) -> None:
+def test_closing_fails_awaited_ops(form):
     session = form(2).sessions[0]
 
-    async def main() -> None:
+    async def main():
         handle = session.all_reduce(torch.ones(3))
         called: list[Any] = []
         handle.add_done_callback(called.append)

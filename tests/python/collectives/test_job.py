@@ -1,9 +1,6 @@
 """The collectives in a real job: processes that `atoll run` starts, one of which is killed."""
 
-from __future__ import annotations
-
 import json
-from pathlib import Path
 
 import pytest
 
@@ -43,7 +40,7 @@ with atoll.join({"metrics_port": -1}) as session:
 
 
 @pytest.mark.processes
-def test_collectives_continue_after_an_island_is_killed(tmp_path: Path) -> None:
+def test_collectives_continue_after_an_island_is_killed(tmp_path):
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     options = ["--islands", "3", "--min-islands", "1", "--max-restarts", "0", "--threads", "1"]

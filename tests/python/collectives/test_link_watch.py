@@ -24,7 +24,7 @@ class Simulation:
         self.corrections: list[tuple[float, Mapping[bytes, float]]] = []
         self.links = [link(8e6, 8e6)]
         self.watch = LinkWatch(
-            lambda: SimpleNamespace(links=self.links),  # type: ignore[arg-type, return-value]
+            lambda: SimpleNamespace(links=self.links),
             lambda ratios: self.corrections.append((self.now_s, ratios)),
             lambda: self.now_s,
         )
@@ -35,7 +35,7 @@ class Simulation:
             self.watch.op_over(epoch, plan)
 
 
-def test_only_links_outside_the_tolerance_deviate() -> None:
+def test_only_links_outside_the_tolerance_deviate():
     assert (
         find_deviating([link(0, 0), link(0, 8e6), link(6e6, 8e6), link(12e6, 8e6)], faster=True)
         == {}
@@ -45,13 +45,13 @@ def test_only_links_outside_the_tolerance_deviate() -> None:
     assert find_deviating([link(16e6, 8e6)], faster=False) == {}
 
 
-def test_links_at_their_expected_rate_are_not_corrected() -> None:
+def test_links_at_their_expected_rate_are_not_corrected():
     sim = Simulation()
     sim.run(100, epoch=2)
     assert sim.corrections == []
 
 
-def test_a_lasting_deviation_is_corrected_with_backoff() -> None:
+def test_a_lasting_deviation_is_corrected_with_backoff():
     sim = Simulation()
     sim.links = [link(4e6, 8e6)]
     sim.run(3000, epoch=2)
@@ -65,7 +65,7 @@ def test_a_lasting_deviation_is_corrected_with_backoff() -> None:
     assert max(waits) <= LONGEST_WAIT_S + 2
 
 
-def test_a_new_view_resets_the_backoff() -> None:
+def test_a_new_view_resets_the_backoff():
     sim = Simulation()
     sim.links = [link(4e6, 8e6)]
     sim.run(1000, epoch=2)
@@ -77,7 +77,7 @@ def test_a_new_view_resets_the_backoff() -> None:
     assert len(sim.corrections) >= before + 2
 
 
-def test_a_brief_deviation_is_ignored() -> None:
+def test_a_brief_deviation_is_ignored():
     sim = Simulation()
     for _ in range(50):
         sim.links = [link(4e6, 8e6)]
@@ -87,7 +87,7 @@ def test_a_brief_deviation_is_ignored() -> None:
     assert sim.corrections == []
 
 
-def test_fast_links_are_not_corrected_in_a_view_with_ring_ops() -> None:
+def test_fast_links_are_not_corrected_in_a_view_with_ring_ops():
     sim = Simulation()
     sim.links = [link(24e6, 8e6)]
     sim.run(1, epoch=2, plan="ring")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import torch
-from island_group import Islands
 
 import atoll
 
@@ -51,7 +50,7 @@ def is_identical(actual: torch.Tensor, expected: torch.Tensor) -> bool:
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_all_gather(islands: Islands, name: str) -> None:
+def test_all_gather(islands, name):
     for shape in ((0,), (1,), (7,), (3, 1001)):
         sources = [random_bits(name, *shape, rank=rank) for rank in range(3)]
         handles = islands.start(lambda session, rank, of=sources: session.all_gather(of[rank]))
@@ -61,9 +60,7 @@ def test_all_gather(islands: Islands, name: str) -> None:
 
 @pytest.mark.parametrize("name", ["float32", "int64", "bool"])
 @pytest.mark.parametrize("rows", [(1, 2, 3), (0, 500, 1), (0, 0, 0), (70_000, 0, 0)], ids=str)
-def test_all_gather_of_different_sizes(
-    islands: Islands, name: str, rows: tuple[int, int, int]
-) -> None:
+def test_all_gather_of_different_sizes(islands, name, rows):
     sources = [random_bits(name, rows[rank], 3, rank=rank) for rank in range(3)]
     gathered = islands.each(lambda session, rank: session.all_gather_list(sources[rank]).result(30))
     with_sizes = islands.start(
@@ -76,7 +73,7 @@ def test_all_gather_of_different_sizes(
         )
 
 
-def test_rows_that_differ_in_shape_are_a_mismatch_everywhere(islands: Islands) -> None:
+def test_rows_that_differ_in_shape_are_a_mismatch_everywhere(islands):
     faults = islands.fail(
         lambda session, rank: session.all_gather_list(torch.zeros(2, 3 + (rank == 1)))
     )
@@ -85,7 +82,7 @@ def test_rows_that_differ_in_shape_are_a_mismatch_everywhere(islands: Islands) -
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_all_to_all(islands: Islands, name: str) -> None:
+def test_all_to_all(islands, name):
     for rows in (0, 1, 5, 3000):
         sources = [random_bits(name, 3 * rows, 2, rank=rank) for rank in range(3)]
         handles = islands.start(lambda session, rank, of=sources: session.all_to_all(of[rank]))
@@ -95,7 +92,7 @@ def test_all_to_all(islands: Islands, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_broadcast(islands: Islands, name: str) -> None:
+def test_broadcast(islands, name):
     for size in (0, 1, 2, 70_001):
         sources = [random_bits(name, size, rank=rank) for rank in range(3)]
         kept = [source.clone() for source in sources]
@@ -116,7 +113,7 @@ def test_broadcast(islands: Islands, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["float32", "bool", "complex64"])
-def test_send_and_recv(islands: Islands, name: str) -> None:
+def test_send_and_recv(islands, name):
     for size in (0, 1, 33_333):
         source, target = random_bits(name, size, rank=0), random_bits(name, size, rank=1)
         sent = islands.sessions[0].send(source, 2, tag=4)
@@ -125,7 +122,7 @@ def test_send_and_recv(islands: Islands, name: str) -> None:
         assert is_identical(received.result(30), source)
 
 
-def test_two_members_can_send_to_each_other_concurrently(islands: Islands) -> None:
+def test_two_members_can_send_to_each_other_concurrently(islands):
     a, _, c = islands.sessions
     first, second = torch.full((9,), 1.0), torch.full((9,), 2.0)
     sent = [a.send(first, 2), c.send(second, 0)]
@@ -135,7 +132,7 @@ def test_two_members_can_send_to_each_other_concurrently(islands: Islands) -> No
         handle.wait(30)
 
 
-def test_exchange(islands: Islands) -> None:
+def test_exchange(islands):
     a, b, _ = islands.sessions
     mine, theirs = torch.arange(1000), torch.arange(1000) * 2
     handles = [a.exchange(mine, partner=1, tag=9), b.exchange(theirs, partner=a.peer_id, tag=9)]
@@ -148,13 +145,13 @@ def test_exchange(islands: Islands) -> None:
     assert theirs[1].item() == 1
 
 
-def test_a_receive_without_a_send_times_out(islands: Islands) -> None:
+def test_a_receive_without_a_send_times_out(islands):
     handle = islands.sessions[0].recv(torch.zeros(3), 1, tag=77, timeout_s=0.05)
     with pytest.raises(atoll.errors.DeadlineExceeded):
         handle.wait(30)
 
 
-def test_a_transfer_of_different_sizes_is_a_mismatch(islands: Islands) -> None:
+def test_a_transfer_of_different_sizes_is_a_mismatch(islands):
     a, b, _ = islands.sessions
     sent, received = a.send(torch.zeros(4), 1, tag=5), b.recv(torch.zeros(5), 0, tag=5)
     for handle in (sent, received):
@@ -162,7 +159,7 @@ def test_a_transfer_of_different_sizes_is_a_mismatch(islands: Islands) -> None:
             handle.wait(30)
 
 
-def test_barrier(islands: Islands) -> None:
+def test_barrier(islands):
     early = [session.start_barrier() for session in islands.sessions[:2]]
     with pytest.raises(atoll.errors.DeadlineExceeded, match="barrier: not over after"):
         early[0].wait(0.05)

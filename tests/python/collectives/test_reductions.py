@@ -8,7 +8,6 @@ from urllib.request import urlopen
 
 import pytest
 import torch
-from island_group import Islands
 
 import atoll
 from atoll.collectives.options import CODECS, OPS, PLANS
@@ -44,7 +43,7 @@ def reference(op: str, inputs: list[torch.Tensor]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_all_reduce_matches_torch(islands: Islands, name: str) -> None:
+def test_all_reduce_matches_torch(islands, name):
     dtype = getattr(torch, name)
     for size in SIZES:
         inputs = [numbers(dtype, size, rank) for rank in range(3)]
@@ -62,7 +61,7 @@ def test_all_reduce_matches_torch(islands: Islands, name: str) -> None:
 
 
 @pytest.mark.parametrize("plan", PLANS)
-def test_every_plan_gives_the_sum_and_is_named(islands: Islands, plan: str) -> None:
+def test_every_plan_gives_the_sum_and_is_named(islands, plan):
     inputs = [torch.randn(10_007) for _ in range(3)]
     handles = islands.start(lambda session, rank: session.all_reduce(inputs[rank], plan=plan))
     expected = torch.stack(inputs).double().sum(0).float()
@@ -76,7 +75,7 @@ def test_every_plan_gives_the_sum_and_is_named(islands: Islands, plan: str) -> N
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_reduce_scatter_gives_each_member_its_part(islands: Islands, name: str) -> None:
+def test_reduce_scatter_gives_each_member_its_part(islands, name):
     dtype = getattr(torch, name)
     for size in SIZES:
         inputs = [numbers(dtype, size, rank) for rank in range(3)]
@@ -89,7 +88,7 @@ def test_reduce_scatter_gives_each_member_its_part(islands: Islands, name: str) 
             assert torch.equal(handle.result(30), expected[part])
 
 
-def test_reduce_scatter_with_a_codec_cuts_at_blocks(islands: Islands) -> None:
+def test_reduce_scatter_with_a_codec_cuts_at_blocks(islands):
     inputs = [torch.randn(2000) for _ in range(3)]
     expected = torch.stack(inputs).sum(0)
     handles = islands.start(
@@ -104,7 +103,7 @@ def test_reduce_scatter_with_a_codec_cuts_at_blocks(islands: Islands) -> None:
 # ---- weights -------------------------------------------------------------------------------------
 
 
-def test_averages_are_weighted(islands: Islands) -> None:
+def test_averages_are_weighted(islands):
     weights = [2.0, 0.5, 1.25]
     inputs = [torch.randn(1001) for _ in range(3)]
     handles = islands.start(
@@ -119,7 +118,7 @@ def test_averages_are_weighted(islands: Islands) -> None:
 @pytest.mark.parametrize(
     ("op", "codec"), [*((op, None) for op in OPS), ("sum", "int8"), ("avg", "int8")]
 )
-def test_weight_zero_contributes_nothing(islands: Islands, op: str, codec: str | None) -> None:
+def test_weight_zero_contributes_nothing(islands, op, codec):
     inputs = [torch.randn(999), torch.full((999,), math.nan), torch.randn(999)]
     handles = islands.start(
         lambda session, rank: session.all_reduce(
@@ -134,7 +133,7 @@ def test_weight_zero_contributes_nothing(islands: Islands, op: str, codec: str |
         assert handle.outcome.non_finite == 0
 
 
-def test_the_result_is_the_identity_if_all_weights_are_zero(islands: Islands) -> None:
+def test_the_result_is_the_identity_if_all_weights_are_zero(islands):
     for op, identity in (("sum", 0.0), ("avg", 0.0), ("product", 1.0)):
         handles = islands.start(
             lambda session, rank, op=op: session.all_reduce(torch.ones(5), op=op, weight=0)
@@ -147,7 +146,7 @@ def test_the_result_is_the_identity_if_all_weights_are_zero(islands: Islands) ->
 # ---- in place ------------------------------------------------------------------------------------
 
 
-def test_all_reduce_works_in_place(islands: Islands) -> None:
+def test_all_reduce_works_in_place(islands):
     buffers = [torch.full((50_000,), float(rank)) for rank in range(3)]
     handles = islands.start(
         lambda session, rank: session.all_reduce(buffers[rank], buffers[rank], op="max")
@@ -157,7 +156,7 @@ def test_all_reduce_works_in_place(islands: Islands) -> None:
         assert bool((buffer == 2.0).all())
 
 
-def test_a_failed_in_place_op_restores_its_input(islands: Islands) -> None:
+def test_a_failed_in_place_op_restores_its_input(islands):
     buffers = [torch.full((50_000 + rank,), float(rank)) for rank in range(3)]
     faults = islands.fail(
         lambda session, rank: session.all_reduce(buffers[rank], buffers[rank]).wait(30)
@@ -186,7 +185,7 @@ TOLERANCES = {
 
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 @pytest.mark.parametrize("codec", CODECS)
-def test_codecs_give_the_same_bits_to_all(islands: Islands, codec: str, rounding: str) -> None:
+def test_codecs_give_the_same_bits_to_all(islands, codec, rounding):
     generator = torch.Generator().manual_seed(5)
     inputs = [torch.randn(5003, generator=generator) for _ in range(3)]
     for plan in ("auto", "ring", "direct", "grouped"):
@@ -203,7 +202,7 @@ def test_codecs_give_the_same_bits_to_all(islands: Islands, codec: str, rounding
         assert (loss > 0) or codec == "fp32"
 
 
-def test_non_finite_values_are_counted(islands: Islands) -> None:
+def test_non_finite_values_are_counted(islands):
     inputs = [torch.randn(3000) for _ in range(3)]
     inputs[1][[5, 700, 2999]] = torch.tensor([math.nan, math.inf, -math.inf])
     handles = islands.start(
@@ -221,7 +220,7 @@ def test_non_finite_values_are_counted(islands: Islands) -> None:
     assert count >= counts[1]
 
 
-def test_large_numbers_saturate(islands: Islands) -> None:
+def test_large_numbers_saturate(islands):
     big = torch.full((600,), 1e30)
     handles = islands.start(lambda session, rank: session.all_reduce(big, codec="fp16"))
     results = [handle.result(30) for handle in handles]
@@ -244,10 +243,8 @@ def test_large_numbers_saturate(islands: Islands) -> None:
     ],
     ids=str,
 )
-def test_mismatched_options_fail_on_all_members(
-    islands: Islands, different: dict[str, Any]
-) -> None:
-    def one(session: atoll.Session, rank: int) -> None:
+def test_mismatched_options_fail_on_all_members(islands, different):
+    def one(session, rank):
         options: dict[str, Any] = {"plan": "direct"}
         if rank == 1:
             options.update(different)
@@ -265,7 +262,7 @@ def test_mismatched_options_fail_on_all_members(
     assert [total.tolist() for total in sums] == [[3.0] * 4] * 3
 
 
-def test_weights_and_notes_are_known_to_all(islands: Islands) -> None:
+def test_weights_and_notes_are_known_to_all(islands):
     source = torch.ones(5)
     for plan in ("ring", "direct", "mesh", "doubling"):
         handles = islands.start(
@@ -284,7 +281,7 @@ def test_weights_and_notes_are_known_to_all(islands: Islands) -> None:
         islands.sessions[0].all_reduce(source, note=-1)
 
 
-def test_memos_are_known_to_all(islands: Islands) -> None:
+def test_memos_are_known_to_all(islands):
     source, memos = torch.ones(5), [b"", b"seven", bytes(64 << 10)]
     for handle in [
         *islands.start(lambda session, rank: session.all_reduce(source, memo=memos[rank])),

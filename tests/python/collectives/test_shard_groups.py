@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -31,7 +30,7 @@ def join(port: int, island: str, shard: int) -> Session:
 
 
 @pytest.fixture
-def sessions() -> Iterator[dict[tuple[str, int], Session]]:
+def sessions():
     """The sessions of islands a, b and c in one view, by island and shard."""
     with ExitStack() as stack:
         coordinator = stack.enter_context(Coordinator(min_islands=3, leave_patience_s=0.1))
@@ -58,9 +57,7 @@ def sums(sessions: dict[tuple[str, int], Session]) -> dict[tuple[str, int], floa
         return dict(zip(sessions, pool.map(part, sessions), strict=True))
 
 
-def test_shard_groups_reduce_separately_and_a_lost_shard_expels_its_island(
-    sessions: dict[tuple[str, int], Session],
-) -> None:
+def test_shard_groups_reduce_separately_and_a_lost_shard_expels_its_island(sessions):
     assert [(each.shard, each.shards, each.size) for each in sessions.values()] == [
         (shard, SHARDS, 3) for _ in "abc" for shard in range(SHARDS)
     ]
@@ -78,9 +75,7 @@ def test_shard_groups_reduce_separately_and_a_lost_shard_expels_its_island(
     assert raised.value.reason == "shard_lost"
 
 
-def test_a_shard_is_expelled_when_another_of_its_island_leaves(
-    sessions: dict[tuple[str, int], Session],
-) -> None:
+def test_a_shard_is_expelled_when_another_of_its_island_leaves(sessions):
     leaver, mate = sessions.pop(("c", 0)), sessions.pop(("c", 1))
     leaver.close()
     with pytest.raises(atoll.errors.Expelled) as raised:
@@ -104,12 +99,12 @@ def train(session: Session, rounds: int) -> torch.Tensor:
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 
 
-def test_a_method_runs_shard_group_by_shard_group() -> None:
+def test_a_method_runs_shard_group_by_shard_group():
     with ExitStack() as stack:
         coordinator = stack.enter_context(Coordinator(min_islands=2))
         pool = stack.enter_context(ThreadPoolExecutor(3 * SHARDS))
 
-        def part(name: str, shard: int) -> torch.Tensor:
+        def part(name, shard):
             with join(coordinator.port, name, shard) as session:
                 return train(session, 40)
 

@@ -1,12 +1,8 @@
 """Collectives in a standalone session, and the argument checks that all sessions share."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
 import torch
@@ -19,12 +15,12 @@ WAIT_S = 30.0
 
 
 @pytest.fixture(scope="module")
-def session() -> Iterator[atoll.Session]:
+def session():
     with atoll.join({"coordinator": None, "metrics_port": -1}) as standalone:
         yield standalone
 
 
-def test_every_op_returns_its_input(session: atoll.Session) -> None:
+def test_every_op_returns_its_input(session):
     x = torch.randn(7, 3)
     for op in OPS:
         for plan in PLANS:
@@ -47,15 +43,15 @@ def test_every_op_returns_its_input(session: atoll.Session) -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_codecs_do_not_round_in_a_job_of_one(session: atoll.Session, codec: str) -> None:
+def test_codecs_do_not_round_in_a_job_of_one(session, codec):
     x = torch.randn(1000)
     assert torch.equal(session.all_reduce(x, codec=codec).result(WAIT_S), x)
 
 
-def test_awaiting_and_callbacks(session: atoll.Session) -> None:
+def test_awaiting_and_callbacks(session):
     finished = threading.Event()
 
-    async def main() -> list[torch.Tensor]:
+    async def main():
         handles = [session.all_reduce(torch.full((5,), float(n))) for n in range(100)]
         handles[0].add_done_callback(lambda handle: finished.set())
         return await asyncio.gather(*handles)
@@ -105,9 +101,7 @@ ONES = torch.ones(4)
         ),
     ],
 )
-def test_all_reduce_rejects_invalid_arguments(
-    session: atoll.Session, error: type[Exception], message: str, arguments: dict[str, Any]
-) -> None:
+def test_all_reduce_rejects_invalid_arguments(session, error, message, arguments):
     before = session.engine.stats()
     with pytest.raises(error) as raised:
         session.all_reduce(**{"source": ONES, **arguments})
@@ -117,7 +111,7 @@ def test_all_reduce_rejects_invalid_arguments(
     assert after.ops_committed + after.ops_failed == before.ops_committed + before.ops_failed
 
 
-def test_other_ops_reject_invalid_arguments(session: atoll.Session) -> None:
+def test_other_ops_reject_invalid_arguments(session):
     block = torch.ones(12)
     with pytest.raises(MisuseError, match="input and output must not overlap"):
         session.all_reduce(block[:8], block[4:])
@@ -145,7 +139,7 @@ def test_other_ops_reject_invalid_arguments(session: atoll.Session) -> None:
         session.broadcast(torch.ones(3, dtype=torch.complex64).conj(), root=0)
 
 
-def test_a_closed_session_rejects_ops() -> None:
+def test_a_closed_session_rejects_ops():
     session = atoll.join({"coordinator": None, "metrics_port": -1})
     session.close()
     with pytest.raises(atoll.errors.SessionClosed):

@@ -1,14 +1,12 @@
 """When a member is lost, ops that are bound to the view fail everywhere and the rest rerun."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading
 
 import pytest
 import torch
-from island_group import Form, Islands
+from island_group import Islands
 
 import atoll
 
@@ -17,7 +15,7 @@ pytestmark = pytest.mark.processes
 WAIT_S = 30.0
 
 
-def test_an_all_reduce_reruns_among_the_survivors(form: Form) -> None:
+def test_an_all_reduce_reruns_among_the_survivors(form):
     islands = form(3)
     sources = [torch.full((2000,), float(rank + 1)) for rank in range(3)]
     handles = [
@@ -30,7 +28,7 @@ def test_an_all_reduce_reruns_among_the_survivors(form: Form) -> None:
         assert (handle.outcome.members, handle.outcome.contributors) == (2, 2)
 
 
-def test_view_bound_ops_fail_after_a_loss_and_can_be_retried(form: Form) -> None:
+def test_view_bound_ops_fail_after_a_loss_and_can_be_retried(form):
     islands = form(3)
     sources = [torch.full((6,), float(rank + 1)) for rank in range(3)]
     a, b = islands.sessions[:2]
@@ -73,17 +71,17 @@ def test_view_bound_ops_fail_after_a_loss_and_can_be_retried(form: Form) -> None
         assert handle.result(WAIT_S).tolist() == [3.0] * 3
 
 
-def test_the_new_view_is_installed_when_an_awaited_op_fails(form: Form) -> None:
+def test_the_new_view_is_installed_when_an_awaited_op_fails(form):
     islands = form(3)
 
-    async def gather(session: atoll.Session) -> torch.Tensor:
+    async def gather(session):
         while True:
             try:
                 return await session.all_gather(torch.ones(2))
             except atoll.errors.ViewChanged:
                 assert session.size == 2
 
-    async def main() -> list[torch.Tensor]:
+    async def main():
         tasks = [asyncio.create_task(gather(session)) for session in islands.sessions[:2]]
         await asyncio.sleep(0)
         await asyncio.to_thread(islands.lose, 2)
@@ -93,13 +91,13 @@ def test_the_new_view_is_installed_when_an_awaited_op_fails(form: Form) -> None:
     assert [list(result.shape) for result in results] == [[2, 2]] * 2
 
 
-def test_sizes_are_exchanged_within_the_same_view(form: Form) -> None:
+def test_sizes_are_exchanged_within_the_same_view(form):
     islands = form(3)
     lost = threading.Timer(0.2, islands.lose, [2])
     a, b = islands.sessions[:2]
     lost.start()
 
-    def gather(session: atoll.Session) -> list[int]:
+    def gather(session):
         for _ in range(5):
             try:
                 every = session.all_gather_list(torch.ones(2 + (session is b), 4)).result(WAIT_S)
@@ -112,7 +110,7 @@ def test_sizes_are_exchanged_within_the_same_view(form: Form) -> None:
     lost.join(WAIT_S)
 
 
-def test_an_op_started_in_different_views_fails_on_all_members(form: Form) -> None:
+def test_an_op_started_in_different_views_fails_on_all_members(form):
     """One member calls before the view changes, and the other afterwards."""
     islands = form(3)
     a, b = islands.sessions[:2]
@@ -135,7 +133,7 @@ def test_an_op_started_in_different_views_fails_on_all_members(form: Form) -> No
     assert [list(handle.result(WAIT_S).shape) for handle in again] == [[2, 2]] * 2
 
 
-def test_a_broadcast_fails_when_its_root_is_lost(form: Form) -> None:
+def test_a_broadcast_fails_when_its_root_is_lost(form):
     islands = form(3)
     root = islands.sessions[2].peer_id
     handles = [session.broadcast(torch.ones(3), root=root) for session in islands.sessions[:2]]
@@ -145,7 +143,7 @@ def test_a_broadcast_fails_when_its_root_is_lost(form: Form) -> None:
             handle.wait(WAIT_S)
 
 
-def test_a_broadcast_from_a_peer_survives_the_loss_of_another(form: Form) -> None:
+def test_a_broadcast_from_a_peer_survives_the_loss_of_another(form):
     islands = form(3)
     root = islands.sessions[1].peer_id
     handles = [
@@ -156,7 +154,7 @@ def test_a_broadcast_from_a_peer_survives_the_loss_of_another(form: Form) -> Non
     assert [handle.result(WAIT_S).tolist() for handle in handles] == [[1.0] * 3] * 2
 
 
-def test_a_lost_partner_is_named(form: Form) -> None:
+def test_a_lost_partner_is_named(form):
     islands = form(2)
     partner = islands.sessions[1].peer_id
     handle = islands.sessions[0].recv(torch.zeros(3), partner)

@@ -42,14 +42,14 @@ def queue_of(messages: list[PeerMessage]) -> asyncio.Queue[PeerMessage]:
     return queue
 
 
-def test_queued_messages_join_the_batch() -> None:
+def test_queued_messages_join_the_batch():
     waiting = queue_of(MESSAGES[1:])
     sent = fill_batch(peer_message_to_pb(MESSAGES[0]), waiting)
     assert waiting.empty()
     assert parse(sent.SerializeToString()) == MESSAGES
 
 
-def test_a_batch_is_bounded_in_size() -> None:
+def test_a_batch_is_bounded_in_size():
     many = LinkedMore(added=ids(BATCH_BYTES // 64))
     waiting = queue_of([many] * 10)
     sent = fill_batch(peer_message_to_pb(many), waiting)
@@ -58,7 +58,7 @@ def test_a_batch_is_bounded_in_size() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 5, 6, 10, 900])
-def test_encoded_messages_can_be_concatenated(count: int) -> None:
+def test_encoded_messages_can_be_concatenated(count):
     batch: list[CoordinatorMessage] = [
         Fence(attempt=3, kind=ChangeKind.ABORT),
         Measure(number=1, epoch=1, fresh=ids(count), burst_s=0.1, slot_s=0.25),
@@ -70,7 +70,7 @@ def test_encoded_messages_can_be_concatenated(count: int) -> None:
     assert [incoming.decode(one) for one in (message, *message.also)] == batch
 
 
-def test_one_malformed_message_rejects_the_batch() -> None:
+def test_one_malformed_message_rejects_the_batch():
     message = peer_message_to_pb(Heartbeat())
     message.also.add()
     with pytest.raises(MalformedMessage):

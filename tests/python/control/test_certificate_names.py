@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
 
@@ -29,7 +28,7 @@ def identity(name: str, role: Role = Role.ISLAND) -> Identity:
 
 
 @pytest.fixture
-def coordinator() -> Iterator[harness.Coordinator]:
+def coordinator():
     with harness.Coordinator(identity=identity("here", Role.COORDINATOR)) as one:
         yield one
 
@@ -52,9 +51,7 @@ def client(coordinator: harness.Coordinator, island: str, *, links: Identity) ->
     return harness.client(coordinator.port, island, identity=own, engine_factory=engine)
 
 
-def test_islands_link_with_their_own_or_their_launchers_certificate(
-    coordinator: harness.Coordinator,
-) -> None:
+def test_islands_link_with_their_own_or_their_launchers_certificate(coordinator):
     clients = [
         client(coordinator, "palm", links=identity("palm")),
         client(coordinator, "reef-1", links=identity("reef")),
@@ -72,9 +69,7 @@ def test_islands_link_with_their_own_or_their_launchers_certificate(
 
 
 @pytest.mark.parametrize("first", ["honest", "posing"])
-def test_another_islands_certificate_on_the_links_is_refused(
-    coordinator: harness.Coordinator, first: str
-) -> None:
+def test_another_islands_certificate_on_the_links_is_refused(coordinator, first):
     """Member `fern` answers in place of `palm`, as the dialled side or as the dialling one."""
     honest = client(coordinator, "reef", links=identity("reef"))
     posing = client(coordinator, "palm", links=identity("fern"))
@@ -95,9 +90,7 @@ def test_another_islands_certificate_on_the_links_is_refused(
     harness.close(order)
 
 
-def test_a_refused_certificate_is_a_final_error_with_the_reason(
-    coordinator: harness.Coordinator,
-) -> None:
+def test_a_refused_certificate_is_a_final_error_with_the_reason(coordinator):
     others = Authority.create(job=JOB, days=1, now=NOW)
     key, request = new_request("palm")
     holder = Holder(job=JOB, role=Role.ISLAND, name="palm")

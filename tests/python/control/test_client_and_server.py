@@ -7,7 +7,6 @@ import contextlib
 import socket
 import time
 import urllib.request
-from collections.abc import Iterator
 from typing import Any
 
 import grpc
@@ -26,12 +25,12 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.fixture
-def coordinator() -> Iterator[harness.Coordinator]:
+def coordinator():
     with harness.Coordinator(min_islands=2) as running:
         yield running
 
 
-def test_islands_form_a_view_run_ops_and_leave(coordinator: harness.Coordinator) -> None:
+def test_islands_form_a_view_run_ops_and_leave(coordinator):
     clients = harness.join(coordinator.port, "abc")
     first = clients[0].membership()
     assert first.holders == {first.peer}
@@ -41,7 +40,7 @@ def test_islands_form_a_view_run_ops_and_leave(coordinator: harness.Coordinator)
     assert departures.count(Departure.FINISHED) == 3
 
 
-def test_a_joiner_starts_at_the_next_op(coordinator: harness.Coordinator) -> None:
+def test_a_joiner_starts_at_the_next_op(coordinator):
     clients = harness.join(coordinator.port, "ab")
     assert harness.barrier(clients) == ["ok"] * 2
     newcomer = harness.client(coordinator.port, "c")
@@ -58,7 +57,7 @@ def test_a_joiner_starts_at_the_next_op(coordinator: harness.Coordinator) -> Non
     harness.close(clients)
 
 
-def test_a_drain_waits_for_the_op_in_flight(coordinator: harness.Coordinator) -> None:
+def test_a_drain_waits_for_the_op_in_flight(coordinator):
     clients = harness.join(coordinator.port, "ab")
     early = clients[0].engine.barrier(0)
     newcomer = harness.client(coordinator.port, "c")
@@ -75,7 +74,7 @@ def test_a_drain_waits_for_the_op_in_flight(coordinator: harness.Coordinator) ->
     harness.close([*clients, newcomer])
 
 
-def test_ops_continue_promptly_after_a_member_is_lost(coordinator: harness.Coordinator) -> None:
+def test_ops_continue_promptly_after_a_member_is_lost(coordinator):
     clients = harness.join(coordinator.port, "abc")
     lost = clients.pop()
     ops = [each.engine.barrier(0) for each in clients]
@@ -92,7 +91,7 @@ def test_ops_continue_promptly_after_a_member_is_lost(coordinator: harness.Coord
     harness.close(clients)
 
 
-def test_a_refusal_gives_the_reason(coordinator: harness.Coordinator) -> None:
+def test_a_refusal_gives_the_reason(coordinator):
     with pytest.raises(errors.CannotJoin, match="runs job 'reef', not 'lagoon'"):
         harness.client(coordinator.port, "a", job="lagoon").start()
     clients = harness.join(coordinator.port, "ab")
@@ -101,7 +100,7 @@ def test_a_refusal_gives_the_reason(coordinator: harness.Coordinator) -> None:
     harness.close(clients)
 
 
-def test_an_unreachable_coordinator_gives_a_one_line_error_with_its_address() -> None:
+def test_an_unreachable_coordinator_gives_a_one_line_error_with_its_address():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
         lonely = harness.client(port, "a", connect_timeout_s=0.5)
@@ -112,13 +111,13 @@ def test_an_unreachable_coordinator_gives_a_one_line_error_with_its_address() ->
     lonely.close()
 
 
-def test_an_invalid_address_is_a_config_error() -> None:
+def test_an_invalid_address_is_a_config_error():
     with pytest.raises(errors.ConfigError, match="HOST:PORT"):
         harness.client(0, "a", coordinator="nowhere")
 
 
-def test_start_fails_if_the_engine_cannot_listen(coordinator: harness.Coordinator) -> None:
-    def refuse(peer: bytes, secret: bytes) -> None:
+def test_start_fails_if_the_engine_cannot_listen(coordinator):
+    def refuse(peer, secret):
         raise errors.CannotJoin("cannot listen: address in use")
 
     with pytest.raises(errors.CannotJoin, match="cannot listen"):
@@ -126,23 +125,21 @@ def test_start_fails_if_the_engine_cannot_listen(coordinator: harness.Coordinato
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_start_fails_on_an_unexpected_engine_error(
-    coordinator: harness.Coordinator,
-) -> None:
-    def fail(peer: bytes, secret: bytes) -> None:
+def test_start_fails_on_an_unexpected_engine_error(coordinator):
+    def fail(peer, secret):
         raise OSError("no memory for a ring")
 
     with pytest.raises(errors.SessionClosed, match="no memory for a ring"):
         harness.client(coordinator.port, "a", engine_factory=fail).start()
 
 
-def test_an_expelled_peer_wakes_with_the_reason(coordinator: harness.Coordinator) -> None:
+def test_an_expelled_peer_wakes_with_the_reason(coordinator):
     clients = harness.join(coordinator.port, "ab")
     victim = clients.pop()
     waiting = victim.engine.barrier(0)
 
     # Expel it directly, because a real expulsion needs a broken network.
-    def expel(server: CoordinatorServer) -> None:
+    def expel(server):
         inner = server.machine._state
         peer = inner.peers[victim.membership().peer]
         inner.lose(peer, Departure.UNREACHABLE, "by the test")
@@ -158,7 +155,7 @@ def test_an_expelled_peer_wakes_with_the_reason(coordinator: harness.Coordinator
     harness.close(clients)
 
 
-def test_waiting_ends_at_its_deadline(coordinator: harness.Coordinator) -> None:
+def test_waiting_ends_at_its_deadline(coordinator):
     lonely = harness.client(coordinator.port, "a")
     lonely.start()
     lonely.ready()
@@ -173,7 +170,7 @@ def test_waiting_ends_at_its_deadline(coordinator: harness.Coordinator) -> None:
 # --- operators ------------------------------------------------------------------------------------
 
 
-def test_status_watch_metrics_and_stop(coordinator: harness.Coordinator) -> None:
+def test_status_watch_metrics_and_stop(coordinator):
     clients = harness.join(coordinator.port, "ab")
     for each in clients:
         each.report(Report(round=1, loss=2.5, digest="aa", contributed=True))
@@ -206,8 +203,8 @@ def test_status_watch_metrics_and_stop(coordinator: harness.Coordinator) -> None
     assert 'atoll_coordinator_view_changes_total{job="reef",reason="formed"} 1.0' in text
 
 
-def test_a_port_in_use_is_a_config_error(coordinator: harness.Coordinator) -> None:
-    async def start() -> None:
+def test_a_port_in_use_is_a_config_error(coordinator):
+    async def start():
         options = ServerOptions(
             coordinator=CoordinatorOptions(job="other"), listen=f"127.0.0.1:{coordinator.port}"
         )
@@ -228,9 +225,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     [b"\x00" * 100, bytes(range(256)) * 40, HTTP, PREFACE + b"\xff" * 9, PREFACE + b"\x00\x40\x00"],
     ids=["zeros", "bytes", "http", "bad frame", "truncated frame"],
 )
-def test_garbage_on_the_port_does_not_disturb_the_job(
-    coordinator: harness.Coordinator, garbage: bytes
-) -> None:
+def test_garbage_on_the_port_does_not_disturb_the_job(coordinator, garbage):
     clients = harness.join(coordinator.port, "ab")
     with contextlib.ExitStack() as stack:
         for _ in range(20):
@@ -257,9 +252,7 @@ def test_garbage_on_the_port_does_not_disturb_the_job(
     ],
     ids=["no message", "empty", "short id"],
 )
-def test_a_malformed_message_ends_its_own_stream_only(
-    coordinator: harness.Coordinator, data: bytes
-) -> None:
+def test_a_malformed_message_ends_its_own_stream_only(coordinator, data):
     clients = harness.join(coordinator.port, "ab")
     with grpc.insecure_channel(f"127.0.0.1:{coordinator.port}") as channel:
         attach = channel.stream_stream(
@@ -269,13 +262,13 @@ def test_a_malformed_message_ends_its_own_stream_only(
         )
         with pytest.raises(grpc.RpcError) as caught:
             list(attach(iter([data])))
-        assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT  # type: ignore[attr-defined]
+        assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
     assert harness.barrier(clients) == ["ok", "ok"]
     assert coordinator.ask(lambda server: server.metrics.malformed._value.get()) == 1
     harness.close(clients)
 
 
-def test_a_peer_that_never_reads_does_not_block_the_job(coordinator: harness.Coordinator) -> None:
+def test_a_peer_that_never_reads_does_not_block_the_job(coordinator):
     clients = harness.join(coordinator.port, "ab")
     with grpc.insecure_channel(f"127.0.0.1:{coordinator.port}") as channel:
         attach = channel.stream_stream(
@@ -314,12 +307,10 @@ class Spy:
         return getattr(self._engine, name)
 
 
-def test_both_ends_of_a_link_get_all_endpoints_of_the_other(
-    coordinator: harness.Coordinator,
-) -> None:
+def test_both_ends_of_a_link_get_all_endpoints_of_the_other(coordinator):
     """The dialled side needs them to detect a dead process. The first endpoint is unreachable."""
 
-    def spy(peer: bytes, secret: bytes) -> Any:
+    def spy(peer, secret):
         engine = harness.engine(peer, secret)
         stack.enter_context(harness.closed_port(hosts[0], engine.port))
         return Spy(engine)

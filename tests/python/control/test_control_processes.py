@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from queue import Queue
 
@@ -64,10 +64,10 @@ class Running:
 
 
 @pytest.fixture
-def start() -> Iterator[Callable[..., Running]]:
+def start():
     running: list[Running] = []
 
-    def begin(*arguments: str) -> Running:
+    def begin(*arguments):
         running.append(Running(*arguments))
         return running[-1]
 
@@ -91,7 +91,7 @@ def islands(start: Callable[..., Running], port: int, names: str) -> list[Runnin
     return running
 
 
-def test_a_killed_island_is_removed_and_its_successor_joins(start: Callable[..., Running]) -> None:
+def test_a_killed_island_is_removed_and_its_successor_joins(start):
     port = free_port()
     coordinator(start, port, "--min-islands", "3")
     a, b, c = islands(start, port, "abc")
@@ -103,9 +103,7 @@ def test_a_killed_island_is_removed_and_its_successor_joins(start: Callable[...,
     a.until_epoch(3)
 
 
-def test_a_stopped_island_is_expelled_and_learns_it_on_waking(
-    start: Callable[..., Running],
-) -> None:
+def test_a_stopped_island_is_expelled_and_learns_it_on_waking(start):
     port = free_port()
     coordinator(start, port, "--min-islands", "2")
     a, b = islands(start, port, "ab")
@@ -140,7 +138,7 @@ def test_a_held_interpreter_lock_is_slow_and_a_frozen_process_is_dead(start, mon
     a.until_epoch(3)
 
 
-def test_a_leaving_island_departs_cleanly(start: Callable[..., Running]) -> None:
+def test_a_leaving_island_departs_cleanly(start):
     port = free_port()
     running = coordinator(start, port, "--min-islands", "2")
     a, b = islands(start, port, "ab")
@@ -151,9 +149,7 @@ def test_a_leaving_island_departs_cleanly(start: Callable[..., Running]) -> None
     assert "in good order" in running.until(lambda line: "b left" in line)
 
 
-def test_ops_continue_while_the_coordinator_is_killed_and_restarted(
-    start: Callable[..., Running], tmp_path: Path
-) -> None:
+def test_ops_continue_while_the_coordinator_is_killed_and_restarted(start, tmp_path):
     port, store = free_port(), str(tmp_path / "job.db")
     more = ("--min-islands", "2", "--store", store)
     first = coordinator(start, port, *more)
@@ -169,9 +165,7 @@ def test_ops_continue_while_the_coordinator_is_killed_and_restarted(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signalled_coordinator_stops_its_islands(
-    start: Callable[..., Running], number: signal.Signals
-) -> None:
+def test_a_signalled_coordinator_stops_its_islands(start, number):
     port = free_port()
     running = coordinator(start, port, "--metrics-port", "0")
     (a,) = islands(start, port, "a")
@@ -179,7 +173,7 @@ def test_a_signalled_coordinator_stops_its_islands(
     assert a.until(lambda line: line.startswith("end")) == "end JobStopped"
 
 
-def test_a_port_in_use_gives_a_one_line_error(start: Callable[..., Running]) -> None:
+def test_a_port_in_use_gives_a_one_line_error(start):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         running = start("-m", "atoll.coordinator", "--listen", f"127.0.0.1:{port}")

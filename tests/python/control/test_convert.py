@@ -101,13 +101,13 @@ COORDINATOR_MESSAGES: st.SearchStrategy[m.CoordinatorMessage] = st.one_of(
 
 
 @given(PEER_MESSAGES)
-def test_peer_messages_round_trip(message: m.PeerMessage) -> None:
+def test_peer_messages_round_trip(message):
     data = convert.peer_message_to_pb(message).SerializeToString()
     assert convert.peer_message_from_pb(pb.PeerMessage.FromString(data)) == message
 
 
 @given(COORDINATOR_MESSAGES)
-def test_coordinator_messages_round_trip(message: m.CoordinatorMessage) -> None:
+def test_coordinator_messages_round_trip(message):
     data = convert.coordinator_message_to_pb(message).SerializeToString()
     assert convert.coordinator_message_from_pb(pb.CoordinatorMessage.FromString(data)) == message
 
@@ -123,7 +123,7 @@ def test_coordinator_messages_round_trip(message: m.CoordinatorMessage) -> None:
             "not printable",
         ),
         (pb.PeerMessage(leave=pb.Leave()), "unknown departure 0"),
-        (pb.PeerMessage(leave=pb.Leave(reason=99)), "unknown departure 99"),  # type: ignore[arg-type]
+        (pb.PeerMessage(leave=pb.Leave(reason=99)), "unknown departure 99"),
         (pb.PeerMessage(linked=pb.Linked(peer_ids=[bytes(16)] * 5000)), "more than 4096 peers"),
         (pb.PeerMessage(listening=pb.Listening(endpoints=[pb.Endpoint(host="h")])), "port 0"),
         (
@@ -136,17 +136,17 @@ def test_coordinator_messages_round_trip(message: m.CoordinatorMessage) -> None:
         (pb.PeerMessage(report=pb.Report(phase="x" * 300)), "300 characters"),
     ],
 )
-def test_a_malformed_message_is_refused_by_name(message: pb.PeerMessage, part: str) -> None:
+def test_a_malformed_message_is_refused_by_name(message, part):
     with pytest.raises(MalformedMessage, match=part):
         convert.peer_message_from_pb(message)
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_refused(data: bytes) -> None:
+def test_any_bytes_are_a_message_or_refused(data):
     with contextlib.suppress(DecodeError, MalformedMessage):
         convert.peer_message_from_pb(pb.PeerMessage.FromString(data))
 
 
-def test_reports_have_the_same_fields_on_both_sides() -> None:
+def test_reports_have_the_same_fields_on_both_sides():
     ours = {field.name for field in dataclasses.fields(m.Report)}
     assert ours == {field.name for field in pb.Report.DESCRIPTOR.fields}

@@ -50,7 +50,7 @@ def _holders(infos: list[PeerInfo], rng: random.Random) -> frozenset[PeerId]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_receiver_reconstructs_the_full_list(seed: int) -> None:
+def test_every_receiver_reconstructs_the_full_list(seed):
     rng = random.Random(seed)
     encoder = Encoder()
     pairs = [Pair(encoder) for _ in range(3)]
@@ -75,7 +75,7 @@ def test_every_receiver_reconstructs_the_full_list(seed: int) -> None:
                     assert pair.transmit(message) == message
 
 
-def test_islands_of_several_peers_are_ordered_by_the_youngest() -> None:
+def test_islands_of_several_peers_are_ordered_by_the_youngest():
     pair = Pair(Encoder())
     a, b, c = (
         [_info(2 * n, 10 + n, shards=2), _info(2 * n + 1, 20 - n, shards=2)] for n in range(3)
@@ -86,7 +86,7 @@ def test_islands_of_several_peers_are_ordered_by_the_youngest() -> None:
         assert pair.transmit(install) == install
 
 
-def test_one_arrival_among_a_thousand_takes_a_few_bytes() -> None:
+def test_one_arrival_among_a_thousand_takes_a_few_bytes():
     pair = Pair(Encoder())
     listed = tuple(_info(number, number) for number in range(1000))
     pair.transmit(Peers(peers=listed))
@@ -96,7 +96,7 @@ def test_one_arrival_among_a_thousand_takes_a_few_bytes() -> None:
     assert pair.sent_bytes < 100
 
 
-def test_a_broadcast_is_encoded_once() -> None:
+def test_a_broadcast_is_encoded_once():
     encoder = Encoder()
     fence = Fence(attempt=1, kind=ChangeKind.ABORT)
     assert Outgoing(encoder).encode(fence) is Outgoing(encoder).encode(fence)
@@ -109,6 +109,6 @@ def test_a_broadcast_is_encoded_once() -> None:
         pb.CoordinatorMessage(install_change=pb.InstallChange(epoch=1, kind=pb.CHANGE_DRAIN)),
     ],
 )
-def test_a_difference_without_a_base_is_malformed(message: pb.CoordinatorMessage) -> None:
+def test_a_difference_without_a_base_is_malformed(message):
     with pytest.raises(MalformedMessage, match="never sent"):
         Incoming().decode(message)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from atoll.control import engine_driver
 from atoll.control.engine_driver import EngineDriver
 from atoll.membership.messages import ChangeKind, View
@@ -20,9 +18,7 @@ class Engine:
         pass
 
 
-def test_the_pause_runs_from_the_first_fence_to_the_next_view(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_pause_runs_from_the_first_fence_to_the_next_view(monkeypatch):
     now_s = 10.0
     monkeypatch.setattr(engine_driver.time, "monotonic", lambda: now_s)
     seen: list[tuple[str, float]] = []
@@ -34,7 +30,7 @@ def test_the_pause_runs_from_the_first_fence_to_the_next_view(
         on_fence_over=lambda kind, seconds: seen.append((kind, seconds)),
     )
 
-    def install(kind: ChangeKind) -> None:
+    def install(kind):
         driver.do(InstallEngine(view=View(epoch=1), first_ops={}, kind=kind, topology=b""))
 
     install(ChangeKind.DRAIN)  # a joiner's first view follows no fence

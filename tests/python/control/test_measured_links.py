@@ -39,13 +39,13 @@ def spy(peer: bytes, secret: bytes) -> Spy:
     return Spy(harness.engine(peer, secret))
 
 
-def test_all_members_get_the_same_topology_while_ops_continue() -> None:
+def test_all_members_get_the_same_topology_while_ops_continue():
     with harness.Coordinator(**OPTIONS) as coordinator:
         clients = harness.join(coordinator.port, "abc", engine_factory=spy)
         installed = threading.Event()
         outcomes: list[str] = []
 
-        def work() -> None:
+        def work():
             while not installed.is_set():
                 outcomes.extend(harness.barrier(clients))
 
@@ -74,7 +74,7 @@ def test_all_members_get_the_same_topology_while_ops_continue() -> None:
         harness.close(clients)
 
 
-def test_a_job_without_probes_gets_no_topology_view() -> None:
+def test_a_job_without_probes_gets_no_topology_view():
     with harness.Coordinator(**OPTIONS) as coordinator:
         clients = harness.join(coordinator.port, "abc", engine_factory=spy, probes=False)
         measured = coordinator.ask(lambda server: server.machine)

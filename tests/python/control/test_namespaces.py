@@ -75,7 +75,7 @@ def measured(lines: Lines) -> _core.Topology:
     return _core.Topology(encode(ids, figures))
 
 
-def test_weights_follow_the_lines() -> None:
+def test_weights_follow_the_lines():
     topology = measured(Lines(mbit=(80, 80, 16, 80), sites=(0, 0, 0, 0)))
     # The slow island reduces no part, because its own contributions already saturate its line.
     assert topology.part_weights[2] < 2000
@@ -85,7 +85,7 @@ def test_weights_follow_the_lines() -> None:
     assert seconds["direct"] < seconds["ring"]
 
 
-def test_the_ring_crosses_a_slow_line_as_seldom_as_it_can() -> None:
+def test_the_ring_crosses_a_slow_line_as_seldom_as_it_can():
     lines = Lines(mbit=(80, 80, 80, 80), sites=(0, 1, 0, 1), between_mbit=16)
     ring = measured(lines).ring
     assert sorted(ring) == [0, 1, 2, 3]

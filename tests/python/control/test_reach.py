@@ -164,7 +164,7 @@ class Job:
             time.sleep(0.05)
 
 
-def test_an_island_behind_nat_trains_with_a_reachable_one(tmp_path: Path) -> None:
+def test_an_island_behind_nat_trains_with_a_reachable_one(tmp_path):
     with namespaces(2) as (hub, homes), contextlib.ExitStack() as at_end:
         job = Job(tmp_path, hub, at_end)
         job.coordinate(min_islands=1)
@@ -175,7 +175,7 @@ def test_an_island_behind_nat_trains_with_a_reachable_one(tmp_path: Path) -> Non
         assert job.status()["relayed"] == []
 
 
-def test_two_islands_behind_nat_train_through_a_relay(tmp_path: Path) -> None:
+def test_two_islands_behind_nat_train_through_a_relay(tmp_path):
     with namespaces(2) as (hub, homes), contextlib.ExitStack() as at_end:
         job = Job(tmp_path, hub, at_end)
         job.coordinate(min_islands=2)
@@ -201,10 +201,10 @@ def test_two_islands_behind_nat_train_through_a_relay(tmp_path: Path) -> None:
 @pytest.mark.skipif(
     "REACH_TESTS" not in os.environ, reason="make test-reach runs it: half a minute"
 )
-def test_two_members_whose_path_is_cut_rejoin_through_a_relay(tmp_path: Path) -> None:
+def test_two_members_whose_path_is_cut_rejoin_through_a_relay(tmp_path):
     """The expelled island gets a relay without waiting for any dial to time out."""
 
-    def forwarding(wanted: bool) -> None:
+    def forwarding(wanted):
         run("ip", "netns", "exec", hub, "sysctl", "-qw", f"net.ipv4.ip_forward={int(wanted)}")
 
     with namespaces(2) as (hub, homes), contextlib.ExitStack() as at_end:

@@ -52,20 +52,20 @@ async def stop_under_load() -> list[asyncio.Task[object]]:
     return left
 
 
-def test_the_loop_can_be_closed_right_after_stop() -> None:
+def test_the_loop_can_be_closed_right_after_stop():
     """A call hits the race in about one run of a hundred, hence the repetitions."""
     for _ in range(TIMES):
         assert asyncio.run(stop_under_load()) == []
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_the_wait_for_calls_is_bounded(monkeypatch: pytest.MonkeyPatch, ends: bool) -> None:
+def test_the_wait_for_calls_is_bounded(monkeypatch, ends):
     monkeypatch.setattr(channel, "CALLS_END_S", TIMEOUT_S if ends else 0.05)
 
-    async def _schedule_rpc_coro(finished: asyncio.Event) -> None:  # gRPC's name for the task
+    async def _schedule_rpc_coro(finished):  # gRPC's name for the task
         await finished.wait()
 
-    async def stopped() -> bool:
+    async def stopped():
         finished = asyncio.Event()
         task = asyncio.create_task(_schedule_rpc_coro(finished))
         if ends:

@@ -1,11 +1,8 @@
 """The memory and SQLite stores, the snapshot format, and the parsing of `--store`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3
-from pathlib import Path
 
 import pytest
 from harness import async_test
@@ -51,7 +48,7 @@ SNAPSHOT = Snapshot(
 )
 
 
-def test_an_old_snapshot_with_first_ops_per_shard_group_is_read() -> None:
+def test_an_old_snapshot_with_first_ops_per_shard_group_is_read():
     data = json.loads(to_json(SNAPSHOT))
     for entry in data["issued"]:
         del entry["starts"], entry["topologies"]
@@ -64,7 +61,7 @@ def test_an_old_snapshot_with_first_ops_per_shard_group_is_read() -> None:
 
 
 @async_test
-async def test_memory_keeps_the_last_snapshot() -> None:
+async def test_memory_keeps_the_last_snapshot():
     store = MemoryStore()
     assert await store.lead("here:1") is None
     await store.save(SNAPSHOT)
@@ -72,12 +69,12 @@ async def test_memory_keeps_the_last_snapshot() -> None:
     assert store.leader() == "here:1"
 
 
-def test_sqlite_keeps_the_last_snapshot_across_restarts(tmp_path: Path) -> None:
+def test_sqlite_keeps_the_last_snapshot_across_restarts(tmp_path):
     path = tmp_path / "job.db"
     store = SqliteStore(path)
     assert store.load() is None
 
-    async def save() -> None:
+    async def save():
         await store.save(from_json(to_json(SNAPSHOT).replace('"attempt": 9', '"attempt": 8')))
         await store.save(SNAPSHOT)
         await store.close()
@@ -91,7 +88,7 @@ def test_sqlite_keeps_the_last_snapshot_across_restarts(tmp_path: Path) -> None:
         assert connection.execute("SELECT count(*) FROM coordinator").fetchone() == (1,)
 
 
-def test_a_foreign_file_is_refused(tmp_path: Path) -> None:
+def test_a_foreign_file_is_refused(tmp_path):
     text, other = tmp_path / "notes.txt", tmp_path / "other.db"
     text.write_text("not a database, and long enough to be none: " * 10)
     with sqlite3.connect(other) as connection:
@@ -105,7 +102,7 @@ def test_a_foreign_file_is_refused(tmp_path: Path) -> None:
         SqliteStore(tmp_path / "nowhere" / "job.db")
 
 
-def test_a_corrupt_store_is_named(tmp_path: Path) -> None:
+def test_a_corrupt_store_is_named(tmp_path):
     path = tmp_path / "job.db"
     asyncio.run(SqliteStore(path).close())
     with sqlite3.connect(path) as connection:
@@ -115,7 +112,7 @@ def test_a_corrupt_store_is_named(tmp_path: Path) -> None:
         SqliteStore(path).load()
 
 
-def test_another_format_is_refused(tmp_path: Path) -> None:
+def test_another_format_is_refused(tmp_path):
     path = tmp_path / "job.db"
     asyncio.run(SqliteStore(path).close())
     with sqlite3.connect(path) as connection:
@@ -125,7 +122,7 @@ def test_another_format_is_refused(tmp_path: Path) -> None:
         SqliteStore(path)
 
 
-def test_a_file_in_use_by_another_coordinator_is_refused(tmp_path: Path) -> None:
+def test_a_file_in_use_by_another_coordinator_is_refused(tmp_path):
     path = tmp_path / "job.db"
     first = SqliteStore(path)
     with pytest.raises(ConfigError, match=r"job\.db: another coordinator has it open"):
@@ -135,7 +132,7 @@ def test_a_file_in_use_by_another_coordinator_is_refused(tmp_path: Path) -> None
 
 
 @async_test
-async def test_a_failed_write_raises_store_unavailable(tmp_path: Path) -> None:
+async def test_a_failed_write_raises_store_unavailable(tmp_path):
     store = SqliteStore(tmp_path / "job.db")
     await store.save(SNAPSHOT)
     store._connection.execute("PRAGMA query_only = 1")
@@ -157,7 +154,7 @@ async def test_a_failed_write_raises_store_unavailable(tmp_path: Path) -> None:
         ("etcd://h:1,[::1]:2/my/jobs/", "etcd://h:1,[::1]:2/my/jobs"),
     ],
 )
-def test_a_store_name_is_parsed(tmp_path: Path, text: str, where: str) -> None:
+def test_a_store_name_is_parsed(tmp_path, text, where):
     store = open_store(text.format(tmp_path), job="reef")
     assert store.where == where.format(tmp_path)
     assert store.shared == where.startswith("etcd")
@@ -185,6 +182,6 @@ def test_a_store_name_is_parsed(tmp_path: Path, text: str, where: str) -> None:
         ("etcds://h:1/x?ca=/dev/null", "ca /dev/null: no PEM file"),
     ],
 )
-def test_an_invalid_store_name_is_refused(text: str, problem: str) -> None:
+def test_an_invalid_store_name_is_refused(text, problem):
     with pytest.raises(ConfigError, match=problem):
         open_store(text, job="reef")

@@ -60,7 +60,7 @@ WRONG = Register(software_version="1", job="other", peer=b"q" * 16, island="fern
 
 
 @async_test
-async def test_actions_and_events_wait_for_the_write() -> None:
+async def test_actions_and_events_wait_for_the_write():
     leader = RunningTerm()
     await leader.store.waiting.wait()  # the first snapshot
     leader.term.post(Received(stream=1, message=REGISTER))
@@ -77,7 +77,7 @@ async def test_actions_and_events_wait_for_the_write() -> None:
 
 
 @async_test
-async def test_a_failed_write_ends_the_term_and_drops_the_later_actions() -> None:
+async def test_a_failed_write_ends_the_term_and_drops_the_later_actions():
     leader = RunningTerm()
     leader.store.open.set()
     await asyncio.sleep(0.1)
@@ -92,7 +92,7 @@ async def test_a_failed_write_ends_the_term_and_drops_the_later_actions() -> Non
 
 
 @async_test
-async def test_a_refusal_is_confirmed_although_nothing_is_written() -> None:
+async def test_a_refusal_is_confirmed_although_nothing_is_written():
     leader = RunningTerm()
     leader.store.open.set()
     await leader.term.handled(Received(stream=1, message=WRONG))
@@ -106,7 +106,7 @@ async def test_a_refusal_is_confirmed_although_nothing_is_written() -> None:
 
 
 @async_test
-async def test_a_heartbeat_costs_the_store_nothing() -> None:
+async def test_a_heartbeat_costs_the_store_nothing():
     leader = RunningTerm()
     leader.store.open.set()
     await leader.term.handled(Received(stream=1, message=REGISTER))
@@ -119,7 +119,7 @@ async def test_a_heartbeat_costs_the_store_nothing() -> None:
 
 @pytest.mark.parametrize("while_writing", [False, True])
 @async_test
-async def test_an_expired_lease_ends_the_term(while_writing: bool) -> None:
+async def test_an_expired_lease_ends_the_term(while_writing):
     leader = RunningTerm()
     if while_writing:
         await leader.store.waiting.wait()

@@ -75,7 +75,7 @@ class Method:
         [Method((), 2), Method(((0, 8), (9, 10), (12, 14)), 1)],
     ],
 )
-def test_all_processes_adopt_the_share_of_the_first(methods: list[Method]) -> None:
+def test_all_processes_adopt_the_share_of_the_first(methods):
     results = Island(2).run(
         lambda shard, gather: agree_on_share(methods[shard], gather, leaving=shard == 1)
     )
@@ -83,8 +83,8 @@ def test_all_processes_adopt_the_share_of_the_first(methods: list[Method]) -> No
     assert results == [expected, expected]
 
 
-def test_processes_that_gather_different_topics_all_raise() -> None:
-    def body(shard: int, gather: Gather) -> str:
+def test_processes_that_gather_different_topics_all_raise():
+    def body(shard, gather):
         with pytest.raises(
             errors.MisuseError, match="leave their loops at the same batch"
         ) as caught:
@@ -94,7 +94,7 @@ def test_processes_that_gather_different_topics_all_raise() -> None:
     assert len(set(Island(2).run(body))) == 1
 
 
-def test_arguments_that_differ_are_named() -> None:
+def test_arguments_that_differ_are_named():
     arguments = [{"batch_size": 8, "seed": seed, "rounds": None} for seed in (0, 0, 1)]
     alike = Island(2).run(lambda shard, gather: check_arguments(arguments[shard], gather))
     assert alike == [None, None]
@@ -102,18 +102,16 @@ def test_arguments_that_differ_are_named() -> None:
         Island(3).run(lambda shard, gather: check_arguments(arguments[shard], gather))
 
 
-def test_a_single_process_gathers_without_a_session() -> None:
-    assert gather_of(None, 1)(Topic.SHARE, 5) == (5,)  # type: ignore[arg-type]
+def test_a_single_process_gathers_without_a_session():
+    assert gather_of(None, 1)(Topic.SHARE, 5) == (5,)
 
 
 @pytest.mark.parametrize(
     "parts",
     [[(0, 2), (0, 2)], [(0, 1), (0, 2)], [(0, 2), (1, 2), (1, 2)], [(0, 3), (1, 3)]],
 )
-def test_incomplete_or_unbalanced_ranks_are_refused_in_all_processes(
-    parts: list[tuple[int, int]],
-) -> None:
-    def body(shard: int, gather: Gather) -> str:
+def test_incomplete_or_unbalanced_ranks_are_refused_in_all_processes(parts):
+    def body(shard, gather):
         index, count = parts[shard]
         with pytest.raises(errors.MisuseError, match="give the dimensions of the") as caught:
             check_data_ranks(DataRank(index=index, count=count), gather)
@@ -126,7 +124,7 @@ def test_incomplete_or_unbalanced_ranks_are_refused_in_all_processes(
 @pytest.mark.parametrize(
     "parts", [[(0, 2), (1, 2)], [(0, 1), (0, 1)], [(1, 2), (0, 2), (0, 2), (1, 2)]]
 )
-def test_balanced_ranks_are_accepted(parts: list[tuple[int, int]]) -> None:
+def test_balanced_ranks_are_accepted(parts):
     Island(len(parts)).run(
         lambda shard, gather: check_data_ranks(
             DataRank(index=parts[shard][0], count=parts[shard][1]), gather
@@ -134,10 +132,10 @@ def test_balanced_ranks_are_accepted(parts: list[tuple[int, int]]) -> None:
     )
 
 
-def test_token_counts_are_equal_in_all_processes() -> None:
+def test_token_counts_are_equal_in_all_processes():
     """Four processes form two parts, with 10 and 30 tokens per sample."""
 
-    def body(shard: int, gather: Gather) -> list[int]:
+    def body(shard, gather):
         tokens, results = TokenCounter(gather), []
         for _ in range(2):
             tokens.begin()

@@ -1,7 +1,5 @@
 """An island whose data differs from the job's gets an error that names the difference."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest
@@ -24,18 +22,18 @@ JOB_PLAN = Plan(samples=100, batch_size=4, steps=5, seed=1, fingerprint="abc")
         ({"fingerprint": "x"}, "fingerprint = x, the job's abc"),
     ],
 )
-def test_a_difference_is_named(change: dict[str, object], message: str) -> None:
+def test_a_difference_is_named(change, message):
     with pytest.raises(errors.MismatchError, match=message):
-        check_plan(replace(JOB_PLAN, **change), JOB_PLAN)  # type: ignore[arg-type]
+        check_plan(replace(JOB_PLAN, **change), JOB_PLAN)
 
 
-def test_an_equal_plan_is_accepted() -> None:
+def test_an_equal_plan_is_accepted():
     check_plan(replace(JOB_PLAN), JOB_PLAN)
 
 
-def test_a_data_set_can_explain_the_difference() -> None:
+def test_a_data_set_can_explain_the_difference():
     class Files(list[int]):
-        def difference(self, fingerprint: str) -> str:
+        def difference(self, fingerprint):
             return f"b.bin is not in {fingerprint}"
 
     method = Rounds(5)

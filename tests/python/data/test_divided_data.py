@@ -1,16 +1,12 @@
 """Two-process DDP islands use every sample exactly once per pass."""
 
-from __future__ import annotations
-
-from pathlib import Path
-
 import pytest
 from island_job import run
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 
-def test_every_process_gets_distinct_samples(tmp_path: Path) -> None:
+def test_every_process_gets_distinct_samples(tmp_path):
     """A step takes 32 samples in full batches, and leftovers carry over to the next pass."""
     outcome = run(
         tmp_path, ["--accumulate", "2", "--drop-last"], samples=1003, passes=2, left=2006 % 32
@@ -20,7 +16,7 @@ def test_every_process_gets_distinct_samples(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_random_kills_lose_and_repeat_no_sample(tmp_path: Path) -> None:
+def test_random_kills_lose_and_repeat_no_sample(tmp_path):
     slowly = ["--step-s", "0.08", "--hurry"]  # so that killed islands have time to rejoin
     outcome = run(tmp_path, slowly, samples=3001, passes=3, left=1, kills=2, seed=2)
     assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]

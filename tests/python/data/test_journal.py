@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 from atoll.data.journal import Entry, Restart, audit, line_of, parse, read
 from atoll.data.shards.items import ShardPiece
@@ -23,13 +22,13 @@ def entry(round_: int, begin: int, end: int, data_epoch: int = 0) -> Entry:
 GOOD = [entry(1, 0, 4), entry(2, 4, 10), entry(3, 0, 2, data_epoch=1)]
 
 
-def test_consistent_journals_pass() -> None:
+def test_consistent_journals_pass():
     result = audit({"a": GOOD, "b": GOOD[1:]}, samples=10, passes=1)
     assert result.problems == ()
     assert result.positions == {0: 10, 1: 2}
 
 
-def test_repeated_lost_and_out_of_range_positions_are_reported() -> None:
+def test_repeated_lost_and_out_of_range_positions_are_reported():
     twice = audit({"a": [entry(1, 0, 4), entry(2, 3, 10)]}, samples=10, passes=1)
     lost = audit({"a": [entry(1, 0, 4), entry(2, 5, 10)]}, samples=10, passes=1)
     outside = audit({"a": [entry(1, 0, 14)]}, samples=10, passes=1)
@@ -38,13 +37,13 @@ def test_repeated_lost_and_out_of_range_positions_are_reported() -> None:
     assert "outside" in outside.problems[0]
 
 
-def test_an_unfinished_pass_is_reported() -> None:
+def test_an_unfinished_pass_is_reported():
     assert audit({"a": GOOD}, samples=10, passes=2).problems == (
         "pass 1: 8 of 10 samples were lost",
     )
 
 
-def test_leftovers_count_for_the_pass_they_came_from() -> None:
+def test_leftovers_count_for_the_pass_they_came_from():
     """Positions 8 and 9 of pass 0 are -2 and -1 in pass 1."""
     rounds = [entry(1, 0, 8), entry(2, -2, 6, data_epoch=1), entry(3, 6, 9, data_epoch=1)]
     result = audit({"a": rounds}, samples=10, passes=2, left=1)
@@ -60,9 +59,9 @@ def test_leftovers_count_for_the_pass_they_came_from() -> None:
     assert "outside" in audit({"a": [entry(1, -2, 10)]}, samples=10, passes=1).problems[0]
 
 
-def test_processes_of_an_island_must_use_the_same_samples() -> None:
+def test_processes_of_an_island_must_use_the_same_samples():
     """Shard groups differ in peer ids and parameters, but must use the same samples."""
-    other = [replace(each, digest="x", used={"bb": each.spans[:]}, shard=1) for each in GOOD]  # type: ignore[arg-type]
+    other = [replace(each, digest="x", used={"bb": each.spans[:]}, shard=1) for each in GOOD]
     assert audit({"a": GOOD, "a.1": other}, samples=10, passes=1).problems == ()
     wrong = [replace(other[0], used={"bb": ((0, 3),)}), *other[1:]]
     assert audit({"a": GOOD, "a.1": wrong}, samples=10, passes=1).problems == (
@@ -70,7 +69,7 @@ def test_processes_of_an_island_must_use_the_same_samples() -> None:
     )
 
 
-def test_differing_digests_are_reported() -> None:
+def test_differing_digests_are_reported():
     other = [replace(GOOD[0], digest="x"), *GOOD[1:]]
     assert audit({"a": GOOD, "b": other}, samples=10, passes=1).problems == (
         "round 1: a and b differ",
@@ -81,7 +80,7 @@ def read_by(round_: int, *pieces: ShardPiece) -> Entry:
     return replace(entry(round_, 0, 0), used={}, read={"aa": (pieces,)})
 
 
-def test_streams_are_audited_by_shard() -> None:
+def test_streams_are_audited_by_shard():
     """The stream has shards of 5 and 0 samples, and two readers share the first."""
     good = [
         read_by(1, ShardPiece(place=0, count=2), ShardPiece(place=1, length=0)),
@@ -112,11 +111,11 @@ def test_streams_are_audited_by_shard() -> None:
     assert parse(line_of(good[1])) == good[1]
 
 
-def test_a_missing_round_is_reported() -> None:
+def test_a_missing_round_is_reported():
     assert audit({"a": GOOD[1:]}, samples=10, passes=0).problems == ("round 1: nobody has it",)
 
 
-def test_a_truncated_last_line_is_ignored(tmp_path: Path) -> None:
+def test_a_truncated_last_line_is_ignored(tmp_path):
     text = "\n".join(map(line_of, GOOD)) + "\n" + line_of(GOOD[0])[:20]
     (tmp_path / "ledger-island-0.jsonl").write_text(text)
     assert read(tmp_path) == {"island-0": GOOD}
@@ -124,7 +123,7 @@ def test_a_truncated_last_line_is_ignored(tmp_path: Path) -> None:
         assert parse(line_of(each)) == each
 
 
-def test_a_restart_voids_later_rounds(tmp_path: Path) -> None:
+def test_a_restart_voids_later_rounds(tmp_path):
     """Rounds 3 and 4 ran twice; the runs before the restart do not count."""
     first, second = tmp_path / "first", tmp_path / "second"
     before = [entry(1, 0, 2), entry(2, 2, 4), entry(3, 4, 6), entry(4, 6, 8)]

@@ -51,13 +51,13 @@ def positions(shares: tuple[Share, ...]) -> list[int]:
     return [at for share in shares for begin, end in share.spans for at in range(begin, end)]
 
 
-def test_a_round_takes_from_the_front() -> None:
+def test_a_round_takes_from_the_front():
     ledger = open_ledger(3, samples=100, batch_size=4, steps=2)
     assert [share.spans for share in ledger.shares] == [((0, 8),), ((8, 16),), ((16, 24),)]
     assert ledger.pool == ((24, 100),)
 
 
-def test_a_lost_members_share_is_given_away_next() -> None:
+def test_a_lost_members_share_is_given_away_next():
     ledger = open_ledger(3, samples=100, batch_size=4, steps=2)
     after, used = ledgers.settled(ledger, [8.0, 0.0, 8.0])
     assert positions(used) == [*range(8), *range(16, 24)]
@@ -65,12 +65,12 @@ def test_a_lost_members_share_is_given_away_next() -> None:
     assert again.shares[0].spans == ((8, 16),)
 
 
-def test_the_end_of_a_pass_is_spread_over_the_members() -> None:
+def test_the_end_of_a_pass_is_spread_over_the_members():
     ledger = open_ledger(3, samples=10, batch_size=4, steps=5)
     assert [ledgers.count(share.spans) for share in ledger.shares] == [4, 3, 3]
 
 
-def test_all_members_take_equally_many_steps_in_a_pass() -> None:
+def test_all_members_take_equally_many_steps_in_a_pass():
     ledger = open_ledger(2, samples=6000, batch_size=16, steps=10)
     taken = dict.fromkeys(PEERS[:2], 0)
     while ledger.epoch == 0:
@@ -83,7 +83,7 @@ def test_all_members_take_equally_many_steps_in_a_pass() -> None:
     assert list(taken.values()) == [188, 188]
 
 
-def test_a_pass_ends_only_when_all_is_used() -> None:
+def test_a_pass_ends_only_when_all_is_used():
     ledger = open_ledger(2, samples=8, batch_size=4, steps=5)
     after, _ = ledgers.settled(ledger, [4.0, 0.0])
     assert (after.epoch, after.pool) == (0, ((4, 8),))
@@ -100,13 +100,8 @@ def test_a_pass_ends_only_when_all_is_used() -> None:
     rounds=ROUNDS,
 )
 def test_every_position_is_used_exactly_once_a_pass(
-    plan: Plan,
-    members: int,
-    lead: bool,
-    carry_over: bool,
-    at_once: bool,
-    rounds: list[tuple[list[bool], list[bytes], list[int]]],
-) -> None:
+    plan, members, lead, carry_over, at_once, rounds
+):
     """Runs rounds with losses, joiners, partly trained shares and late islands, then calm ones.
 
     Over two passes no position is used twice, and only a final rest of less than a step is unused.
@@ -154,9 +149,7 @@ def test_every_position_is_used_exactly_once_a_pass(
     st.integers(0, 3),
     st.lists(st.sampled_from(PEERS), min_size=1, unique=True),
 )
-def test_reassigning_to_other_members_loses_nothing(
-    plan: Plan, rounds: int, members: list[bytes]
-) -> None:
+def test_reassigning_to_other_members_loses_nothing(plan, rounds, members):
     ledger = ledgers.opened(ledgers.assigned(Ledger(), PEERS), plan)
     for _ in range(rounds):
         ledger, _ = ledgers.settled(ledger, [1.0] * len(ledger.shares))
@@ -174,19 +167,19 @@ def sized(sizes, groups):
     return [peer_id(PEERS[n], processes=size, groups=groups) for n, size in enumerate(sizes)]
 
 
-def test_shares_follow_the_islands_processes() -> None:
+def test_shares_follow_the_islands_processes():
     plan = Plan(samples=1000, batch_size=8 * 3, steps=5, processes=8)
     ledger = ledgers.opened(ledgers.assigned(Ledger(), sized([4, 8, 3], 8)), plan)
     assert [ledgers.count(share.spans) for share in ledger.shares] == [60, 120, 45]
 
 
-def test_random_bytes_never_read_as_a_size() -> None:
+def test_random_bytes_never_read_as_a_size():
     (small,) = sized([1], 2)
     assert relative_size(peer_id(small, processes=2, groups=2)) == 1 != relative_size(small)
 
 
 @given(PLANS, st.lists(st.integers(1, 3), min_size=1, max_size=4), st.booleans())
-def test_unequal_islands_use_every_position_once(plan, sizes, lead) -> None:
+def test_unequal_islands_use_every_position_once(plan, sizes, lead):
     members = sized(sizes, plan.processes)
     ledger = ledgers.opened(ledgers.assigned(Ledger(lead=lead), members), plan)
     seen = []
@@ -204,7 +197,7 @@ def test_unequal_islands_use_every_position_once(plan, sizes, lead) -> None:
     assert plan.samples - len(seen) < (1 if is_flexible else plan.min_step_size)
 
 
-def test_members_can_be_reassigned_without_a_data_set() -> None:
+def test_members_can_be_reassigned_without_a_data_set():
     assert ledgers.reassigned(Ledger(), PEERS[:2]) == ledgers.assigned(Ledger(), PEERS[:2])
 
 
@@ -212,7 +205,7 @@ def test_members_can_be_reassigned_without_a_data_set() -> None:
     st.lists(st.tuples(st.integers(0, 50), st.integers(1, 9)), max_size=6),
     st.integers(0, 100),
 )
-def test_take_splits_and_union_joins(raw: list[tuple[int, int]], wanted: int) -> None:
+def test_take_splits_and_union_joins(raw, wanted):
     at, spans = 0, []
     for gap, length in raw:
         spans.append((at + gap + 1, at + gap + 1 + length))
@@ -223,11 +216,11 @@ def test_take_splits_and_union_joins(raw: list[tuple[int, int]], wanted: int) ->
     assert ledgers.union(rest, taken) == ledgers.union(whole)
 
 
-def test_the_same_positions_twice_are_refused() -> None:
+def test_the_same_positions_twice_are_refused():
     with pytest.raises(ValueError, match="twice"):
         ledgers.union([(0, 4)], [(3, 5)])
 
 
-def test_positions_of_a_share_cross_its_spans() -> None:
+def test_positions_of_a_share_cross_its_spans():
     share = ((0, 3), (7, 9))
     assert [ledgers.positions(share, at, at + 2) for at in (0, 2, 4)] == [[0, 1], [2, 7], [8]]

@@ -111,7 +111,7 @@ def run(method: Rounds, workers: int, dataset: Any = None, **options: Any) -> li
 
 
 @pytest.mark.parametrize("dataset", [Pairs(), BatchedPairs()])
-def test_workers_load_the_same_batches_in_the_same_order(dataset: Any) -> None:
+def test_workers_load_the_same_batches_in_the_same_order(dataset):
     plain = run(Rounds(3), 0, dataset)
     loaded = run(Rounds(3), 2, dataset, prefetch_factor=4)
     assert len(plain) == len(loaded) > 6
@@ -122,7 +122,7 @@ def test_workers_load_the_same_batches_in_the_same_order(dataset: Any) -> None:
     assert {int(batch["worker"][0]) for batch in loaded} == {0, 1}
 
 
-def test_prefetched_but_undelivered_samples_stay_unused() -> None:
+def test_prefetched_but_undelivered_samples_stay_unused():
     """The second round ends after one of its three batches; two more have been loaded."""
     method = Rounds(3, early={1: 1})
     got = run(method, 2, prefetch_factor=4)
@@ -135,7 +135,7 @@ def test_prefetched_but_undelivered_samples_stay_unused() -> None:
     assert seen == torch.cat([batch["x"][:, 0] for batch in plain]).tolist()
 
 
-def test_close_stops_the_workers() -> None:
+def test_close_stops_the_workers():
     loader = Loader(Pairs(), default_collate, workers=1, options={})
     assert len(list(loader.batches([np.array([0, 1]), np.array([2])], no_lookahead))) == 2
     assert loader._data_loader is not None
@@ -148,7 +148,7 @@ def test_close_stops_the_workers() -> None:
     assert worker.pid != os.getpid()
 
 
-def test_an_error_of_the_data_set_reaches_the_user() -> None:
+def test_an_error_of_the_data_set_reaches_the_user():
     loader = Loader(Pairs(), default_collate, workers=1, options={})
     with pytest.raises(TypeError, match="can't multiply"):
         list(loader.batches([np.array(["nonsense"])], no_lookahead))
@@ -165,12 +165,12 @@ def test_an_error_of_the_data_set_reaches_the_user() -> None:
         ({"prefetch_factor": -1, "num_workers": 0}, "prefetch_factor"),
     ],
 )
-def test_reserved_and_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
+def test_reserved_and_invalid_options_are_refused(options, message):
     with pytest.raises(errors.MisuseError, match=message):
         Loader(Pairs(), default_collate, workers=1, options=options)
 
 
-def test_iterators_and_data_loaders_are_refused() -> None:
+def test_iterators_and_data_loaders_are_refused():
     for wrong in (iter([1, 2]), DataLoader(Pairs())):
         with pytest.raises(errors.MisuseError, match="cannot be divided among islands"):
             Loader(cast(Any, wrong), None, workers=0, options={})

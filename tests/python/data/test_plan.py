@@ -31,15 +31,15 @@ def sizes(plan: Plan, samples: int) -> list[int]:
     ("samples", "steps"),
     [(16, [8, 8]), (17, [8, 5, 4]), (23, [8, 8, 7]), (9, [5, 4]), (5, [5]), (1, [1]), (0, [])],
 )
-def test_the_last_two_steps_split_the_remainder(samples: int, steps: list[int]) -> None:
+def test_the_last_two_steps_split_the_remainder(samples, steps):
     assert sizes(make_plan(8), samples) == steps
 
 
-def test_drop_last_leaves_the_remainder() -> None:
+def test_drop_last_leaves_the_remainder():
     assert sizes(make_plan(4, processes=2, drop_last=True), 23) == [8, 8]
 
 
-def test_every_step_has_a_sample_for_every_process() -> None:
+def test_every_step_has_a_sample_for_every_process():
     assert sizes(make_plan(4, processes=3), 2) == []
     assert sizes(make_plan(1, processes=3), 8) == [3, 3]
 
@@ -55,18 +55,14 @@ def test_every_step_has_a_sample_for_every_process() -> None:
         (0, 2, ()),
     ],
 )
-def test_the_end_of_a_pass_gives_all_islands_equally_many_steps(
-    samples: int, islands: int, shares: tuple[int, ...]
-) -> None:
+def test_the_end_of_a_pass_gives_all_islands_equally_many_steps(samples, islands, shares):
     plan = make_plan(8)
     assert plan.divide_evenly(samples, islands) == shares
     assert len({plan.steps_in(share) for share in shares}) <= 1
 
 
 @given(st.integers(0, 200), st.integers(1, 6), st.integers(1, 5), st.integers(1, 4), st.booleans())
-def test_no_batch_is_empty_or_too_large(
-    samples: int, batch: int, processes: int, accumulate: int, drop_last: bool
-) -> None:
+def test_no_batch_is_empty_or_too_large(samples, batch, processes, accumulate, drop_last):
     plan = make_plan(batch, processes=processes, accumulate=accumulate, drop_last=drop_last)
     steps = list(plan.cut(samples))
     batches = [part(*step, index, plan.parts) for step in steps for index in range(plan.parts)]

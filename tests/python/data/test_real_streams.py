@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +35,7 @@ def read_all(source: Shards, kept: list[int]) -> list[Any]:
 
 
 @pytest.fixture
-def parquet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def parquet(tmp_path, monkeypatch):
     """Returns a folder of Parquet files with 200 rows each."""
     datasets = pytest.importorskip("datasets", reason="pip install datasets")
     # By default `datasets` sleeps after every shuffled shard, to let its threads end.
@@ -69,12 +69,7 @@ ALL_ROWS = sorted(f"{number}-{row}" for number in range(SHARDS) for row in range
     ],
     ids=["plain", "mapped", "shuffled"],
 )
-def test_hugging_face_streams_yield_each_sample_once(
-    parquet: Path,
-    change: Callable[[Any], Any],
-    has_state: bool,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_hugging_face_streams_yield_each_sample_once(parquet, change, has_state, caplog):
     source = shards_of(change(loaded(parquet)))
     assert source is not None
     assert source.count == SHARDS
@@ -83,7 +78,7 @@ def test_hugging_face_streams_yield_each_sample_once(
     assert ("is no use here" in caplog.text) != has_state
 
 
-def test_hugging_face_streams_are_reshuffled_every_pass(parquet: Path) -> None:
+def test_hugging_face_streams_are_reshuffled_every_pass(parquet):
     source = shards_of(loaded(parquet).shuffle(seed=1, buffer_size=30))
     assert source is not None
     first, again, second = ([row["text"] for row in source.open(0, epoch)] for epoch in (0, 0, 1))
@@ -92,29 +87,27 @@ def test_hugging_face_streams_are_reshuffled_every_pass(parquet: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_stateful_data_loaders_resume_from_their_state(
-    workers: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_stateful_data_loaders_resume_from_their_state(workers, caplog):
     """The second reader resumes from the first one's state, without rereading the shard."""
     loaders = pytest.importorskip("torchdata.stateful_dataloader", reason="pip install torchdata")
     from torch.utils.data import IterableDataset
 
-    class Numbers(IterableDataset):  # type: ignore[type-arg]
-        def __init__(self, number: int) -> None:
+    class Numbers(IterableDataset):
+        def __init__(self, number):
             self.number, self.at = number, 0
 
-        def __iter__(self) -> Iterator[int]:
+        def __iter__(self):
             while self.at < ROWS:
                 self.at += 1
                 yield self.number * ROWS + self.at - 1
 
-        def state_dict(self) -> dict[str, int]:
+        def state_dict(self):
             return {"at": self.at}
 
-        def load_state_dict(self, state: dict[str, int]) -> None:
+        def load_state_dict(self, state):
             self.at = state["at"]
 
-    def open_shard(number: int) -> Iterable[int]:
+    def open_shard(number):
         loader: Iterable[int] = loaders.StatefulDataLoader(
             Numbers(number), batch_size=None, num_workers=workers
         )
@@ -134,7 +127,7 @@ def test_stateful_data_loaders_resume_from_their_state(
     assert item.mark.state
 
 
-def test_a_plain_iterator_is_refused_with_advice() -> None:
+def test_a_plain_iterator_is_refused_with_advice():
     from atoll import errors
 
     with pytest.raises(errors.MisuseError, match=r"atoll.Shards\(open_shard, count=...\)"):

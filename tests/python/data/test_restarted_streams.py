@@ -1,8 +1,5 @@
 """A job that is killed entirely resumes its stream, with a different number of islands."""
 
-from __future__ import annotations
-
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -19,13 +16,11 @@ class StreamRun(Run):
 
 
 @pytest.fixture
-def start() -> Iterator[Callable[..., StreamRun]]:
+def start():
     yield from starting(StreamRun)
 
 
-def test_two_restarts_lose_and_repeat_no_sample(
-    start: Callable[..., StreamRun], tmp_path: Path
-) -> None:
+def test_two_restarts_lose_and_repeat_no_sample(start, tmp_path):
     url, runs = str(tmp_path / "run"), []
     for number, islands in enumerate((3, 1, 2)):
         run = start(tmp_path / str(number), url, islands)

@@ -19,16 +19,14 @@ SPANS = st.lists(st.integers(-300, SAMPLES), min_size=2, max_size=12, unique=Tru
 
 
 @given(SPANS)
-def test_positions_are_those_of_the_ledger(spans: ledgers.Spans) -> None:
+def test_positions_are_those_of_the_ledger(spans):
     whole = ledgers.count(spans)
     actual = positions_of(spans, np.arange(whole))
     assert actual.tolist() == ledgers.positions(spans, 0, whole)
 
 
 @given(SPANS, st.integers(0, 3), st.integers(1, 3), st.data())
-def test_each_batch_has_the_samples_at_its_offsets(
-    spans: ledgers.Spans, seed: int, epoch: int, data: st.DataObject
-) -> None:
+def test_each_batch_has_the_samples_at_its_offsets(spans, seed, epoch, data):
     whole = ledgers.count(spans)
     cuts = sorted(data.draw(st.lists(st.integers(0, whole), min_size=2, max_size=9)))
     ranges = list(zip(cuts[::2], cuts[1::2], strict=False))
@@ -43,10 +41,10 @@ def test_each_batch_has_the_samples_at_its_offsets(
     ]
 
 
-def test_long_shares_are_computed_in_pieces() -> None:
+def test_long_shares_are_computed_in_pieces():
     asked: list[int] = []
 
-    def order(positions: np.ndarray, *, seed: int, epoch: int) -> np.ndarray:
+    def order(positions, *, seed, epoch):
         asked.append(len(positions))
         return positions
 
@@ -59,14 +57,14 @@ def test_long_shares_are_computed_in_pieces() -> None:
     assert max(asked) == 17_000
 
 
-def test_the_next_share_is_predicted() -> None:
+def test_the_next_share_is_predicted():
     """Three members with 10 positions each: the second one's next share begins at 40."""
     shares = [((at, at + 10),) for at in range(0, 60, 10)]
     assert next_positions(shares[1], 3, np.arange(0, 6, 2)).tolist() == [40, 42, 44]
     assert not len(next_positions((), 3, np.arange(4)))
 
 
-def test_out_of_range_positions_index_adjacent_passes() -> None:
+def test_out_of_range_positions_index_adjacent_passes():
     pass_ = Pass(samples=SAMPLES, seed=1, epoch=1, order=order_of((), SAMPLES))
     assert pass_.samples_at(np.array([-1, 2, SAMPLES + 3])).tolist() == [
         sample_at(at, samples=SAMPLES, seed=1, epoch=epoch)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -68,7 +67,7 @@ def drain(feed: ShardFeed, wanted: int) -> tuple[list[tuple[int, int]], list[Sha
     return samples, [chunk.piece for chunk in chunks]
 
 
-def test_all_samples_come_in_order_and_the_ends_are_known() -> None:
+def test_all_samples_come_in_order_and_the_ends_are_known():
     feed = feed_of(source())
     feed.set_items([Unopened(0, 4)])
     samples, pieces = drain(feed, 100)
@@ -81,9 +80,7 @@ def test_all_samples_come_in_order_and_the_ends_are_known() -> None:
     st.lists(st.tuples(st.integers(0, 9), st.booleans(), st.integers(1, 3)), max_size=12),
     st.integers(1, 9),
 )
-def test_changing_the_items_loses_and_repeats_no_sample(
-    rounds: list[tuple[int, bool, int]], ahead: int
-) -> None:
+def test_changing_the_items_loses_and_repeats_no_sample(rounds, ahead):
     """Some rounds are discarded, and between rounds a part of each item is reassigned."""
     feed = feed_of(source(), ahead=ahead)
     items: tuple[Item, ...] = (Unopened(0, 4),)
@@ -109,7 +106,7 @@ def test_changing_the_items_loses_and_repeats_no_sample(
     assert sorted(used) == samples_of([Unopened(0, 4)], BY_PLACE)
 
 
-def test_a_shard_is_read_once_while_nothing_changes() -> None:
+def test_a_shard_is_read_once_while_nothing_changes():
     opened: list[int] = []
     feed, items = feed_of(source(opened)), (Unopened(0, 4),)
     while items:
@@ -120,9 +117,7 @@ def test_a_shard_is_read_once_while_nothing_changes() -> None:
     assert sorted(opened) == [0, 1, 2, 3]
 
 
-def test_an_unreadable_shard_is_reported_and_left_to_others(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_an_unreadable_shard_is_reported_and_left_to_others(caplog):
     number = shard_at(2)
     assert LENGTHS[number] > 4
     feed = feed_of(source(broken={number: 4}))
@@ -142,7 +137,7 @@ def test_an_unreadable_shard_is_reported_and_left_to_others(
     ]
 
 
-def test_a_failure_of_the_first_shard_is_fatal() -> None:
+def test_a_failure_of_the_first_shard_is_fatal():
     """The script or the storage access is broken, so waiting for two more failures is pointless."""
     feed = feed_of(source(broken={shard_at(0): 0}))
     feed.set_items([Unopened(0, 4)])
@@ -151,7 +146,7 @@ def test_a_failure_of_the_first_shard_is_fatal() -> None:
     feed.close()
 
 
-def test_a_shard_that_others_refused_raises_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_shard_that_others_refused_raises_nothing(caplog):
     caplog.set_level(logging.ERROR)
     feed = feed_of(source(broken={shard_at(0): 0}))
     feed.set_items([Opened(place=0, refused=(b"other",))])
@@ -159,8 +154,8 @@ def test_a_shard_that_others_refused_raises_nothing(caplog: pytest.LogCaptureFix
     feed.close()
 
 
-def test_a_crash_of_the_thread_reaches_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
-    def broken(*_: object) -> None:
+def test_a_crash_of_the_thread_reaches_the_caller(monkeypatch):
+    def broken(*_):
         raise AssertionError("a mistake of ours")
 
     feed = feed_of(source())
@@ -190,9 +185,7 @@ class Stateful:
 
 
 @pytest.mark.parametrize("wrong", [0, 3])
-def test_another_reader_resumes_from_the_state_and_verifies_it(
-    wrong: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_another_reader_resumes_from_the_state_and_verifies_it(wrong, caplog):
     starts: list[int] = []
     first = feed_of(Shards(lambda n: Stateful(n, starts), count=1), ahead=100, chunk=10)
     first.set_items([Unopened(0, 1)])
@@ -212,7 +205,7 @@ def test_another_reader_resumes_from_the_state_and_verifies_it(
     assert ("is no use here" in caplog.text) == bool(wrong)
 
 
-def test_a_shard_with_changed_content_is_refused() -> None:
+def test_a_shard_with_changed_content_is_refused():
     feed = feed_of(source())
     feed.set_items([Unopened(0, 1)])
     drain(feed, 1)
@@ -224,13 +217,11 @@ def test_a_shard_with_changed_content_is_refused() -> None:
 
 
 @pytest.mark.parametrize("state", [{"at": object()}, {"at": list(range(3000))}])
-def test_a_large_or_non_json_state_is_not_sent(
-    state: object, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_large_or_non_json_state_is_not_sent(state, caplog):
     """Other readers then start from the shard's beginning, and the warning is logged once."""
 
     class Large(Stateful):
-        def state_dict(self) -> Any:
+        def state_dict(self):
             return state
 
     starts: list[int] = []

@@ -38,11 +38,11 @@ class Gathers:
             return SimpleNamespace(notes=[self._values[tag][s] for s in range(self._shards)])
 
 
-def test_steps_and_messages_keep_in_step() -> None:
+def test_steps_and_messages_keep_in_step():
     """Processes announce early or late at random, and some rounds end before their last step."""
-    gathers, received = Gathers(3), [[], [], []]  # type: ignore[var-annotated]
+    gathers, received = Gathers(3), [[], [], []]
 
-    def process(shard: int) -> None:
+    def process(shard):
         island, rng = IslandChannel(gathers.session(shard), 3), random.Random(shard)
         for round_ in range(20):
             for step in range(4):
@@ -62,7 +62,7 @@ def test_steps_and_messages_keep_in_step() -> None:
     assert received[0][-1] == [b"", b"\1" * 19, b"\2" * 38]
 
 
-def test_a_read_failure_reaches_the_other_processes() -> None:
+def test_a_read_failure_reaches_the_other_processes():
     gathers = Gathers(2)
     first, second = (IslandChannel(gathers.session(shard), 2) for shard in range(2))
     second.announce(FAILED)

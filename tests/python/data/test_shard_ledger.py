@@ -119,9 +119,7 @@ class Job:
     lead=st.booleans(),
     rounds=ROUNDS,
 )
-def test_every_sample_is_used_exactly_once_a_pass(
-    plan: ShardPlan, lengths: list[int], members: int, lead: bool, rounds: list[RoundEvents]
-) -> None:
+def test_every_sample_is_used_exactly_once_a_pass(plan, lengths, members, lead, rounds):
     """Runs rounds with losses, joiners, and late or excluded islands, then calm ones.
 
     The rest of a pass is less than one step of an island, and carries over to the next pass.
@@ -145,9 +143,7 @@ def test_every_sample_is_used_exactly_once_a_pass(
     lead=st.booleans(),
     rounds=ROUNDS,
 )
-def test_a_source_of_a_mixture_never_ends(
-    plan: ShardPlan, lengths: list[int], weight: float, lead: bool, rounds: list[RoundEvents]
-) -> None:
+def test_a_source_of_a_mixture_never_ends(plan, lengths, weight, lead, rounds):
     """The next pass starts before this one ends, so that no reader runs dry."""
     plan = replace(plan, shards=len(lengths), endless=True, weight=weight)
     job = Job(plan, [*lengths[:-1], lengths[-1] + 5], 2, lead=lead)
@@ -166,9 +162,7 @@ def test_a_source_of_a_mixture_never_ends(
     lead=st.booleans(),
     rounds=ROUNDS,
 )
-def test_a_restart_loses_nothing(
-    plan: ShardPlan, lengths: list[int], members: list[bytes], lead: bool, rounds: list[RoundEvents]
-) -> None:
+def test_a_restart_loses_nothing(plan, lengths, members, lead, rounds):
     """An equal number of islands inherits the items unchanged; any other number shares them."""
     job = Job(replace(plan, shards=len(lengths)), lengths, 2, lead=lead)
     for events in rounds:
@@ -183,7 +177,7 @@ def test_a_restart_loses_nothing(
         assert [r.items for r in job.ledger.readers] == [r.items for r in before.readers]
 
 
-def test_items_split_and_pieces_merge() -> None:
+def test_items_split_and_pieces_merge():
     item = Opened(place=3, start=2, step=3)
     assert split(item, 2) == (Opened(place=3, start=2, step=6), Opened(place=3, start=5, step=6))
     assert merge_pieces(
@@ -195,7 +189,7 @@ def test_items_split_and_pieces_merge() -> None:
     ]
 
 
-def test_a_late_reader_defers_its_handover_to_a_joiner() -> None:
+def test_a_late_reader_defers_its_handover_to_a_joiner():
     job = Job(ShardPlan(shards=1, batch_size=2, steps=2), [100], 1, lead=True)
     job.round(CALM)
     assert job.ledger.readers[0].outgoing

@@ -1,7 +1,5 @@
 """The wire format of the memo in which an island reports the pieces it has read."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest
@@ -34,16 +32,14 @@ PARTS = st.lists(
 
 
 @given(PARTS)
-def test_a_memo_round_trips(parts: tuple[tuple[tuple[ShardPiece, ...], ...], ...]) -> None:
+def test_a_memo_round_trips(parts):
     assert decode(encode(parts)) == parts
     for part in parts:
         assert decode_part(encode_part(part)) == part
 
 
 @given(PARTS, st.data())
-def test_truncated_and_extended_memos_are_refused(
-    parts: tuple[tuple[tuple[ShardPiece, ...], ...], ...], data: st.DataObject
-) -> None:
+def test_truncated_and_extended_memos_are_refused(parts, data):
     memo = encode(parts)
     with pytest.raises(ValueError, match=r"."):
         decode(memo[: data.draw(st.integers(1, len(memo)))] + b"\xff")
@@ -52,12 +48,12 @@ def test_truncated_and_extended_memos_are_refused(
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_refused_or_read(memo: bytes) -> None:
+def test_any_bytes_are_refused_or_read(memo):
     with contextlib.suppress(ValueError):
         decode(memo)
 
 
-def test_states_are_dropped_from_an_oversized_memo() -> None:
+def test_states_are_dropped_from_an_oversized_memo():
     piece = ShardPiece(place=1, count=2, mark=ResumeMark(at=1, digest=5, state="a" * 100))
     assert shrink_to_fit(((piece,),), 50)[0][0].mark == ResumeMark(at=1, digest=5)
     assert shrink_to_fit(((piece,),), 200) == ((piece,),)

@@ -62,13 +62,13 @@ class Job:
 
 
 @pytest.fixture
-def job(tmp_path: Path) -> Iterator[Job]:
+def job(tmp_path):
     made = Job(tmp_path)
     yield made
     made.session.close()
 
 
-def test_every_call_gives_a_pass(job: Job) -> None:
+def test_every_call_gives_a_pass(job):
     stream = stream_of(LENGTHS)
     passes = [job.train(stream) for _ in range(3)]
     for batches in passes:
@@ -78,7 +78,7 @@ def test_every_call_gives_a_pass(job: Job) -> None:
     assert (checked.problems, checked.positions) == ((), dict.fromkeys(range(3), sum(LENGTHS)))
 
 
-def test_drop_last_gives_only_full_steps(job: Job) -> None:
+def test_drop_last_gives_only_full_steps(job):
     """Samples that do not fill a step of 2 x 4 carry over to the next pass."""
     batches = job.train(stream_of(LENGTHS), accumulate=2, drop_last=True, epochs=3)
     assert {len(batch) for batch in batches} == {4}
@@ -90,7 +90,7 @@ def test_drop_last_gives_only_full_steps(job: Job) -> None:
     assert audit(read(job.folder), shards=8, passes=3, left=left).problems == ()
 
 
-def test_a_new_iterator_resumes_an_abandoned_one(job: Job) -> None:
+def test_a_new_iterator_resumes_an_abandoned_one(job):
     stream, seen = stream_of(LENGTHS), []
     for batch in job.session.batches(stream, batch_size=4, epochs=1):
         seen += batch.tolist()
@@ -104,7 +104,7 @@ def test_a_new_iterator_resumes_an_abandoned_one(job: Job) -> None:
     assert audit(read(job.folder), shards=8, passes=1).problems == ()
 
 
-def test_a_mixture_has_its_proportions(job: Job) -> None:
+def test_a_mixture_has_its_proportions(job):
     """The smallest of the three streams repeats many times."""
     lengths = [[40] * 8, [9, 4], [1]]
     sources = [stream_of(each, first=100_000 * n) for n, each in enumerate(lengths)]
@@ -124,7 +124,7 @@ def test_a_mixture_has_its_proportions(job: Job) -> None:
     assert checked.problems == ()
 
 
-def test_a_bad_shard_is_named_and_left_out(job: Job, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_bad_shard_is_named_and_left_out(job, caplog):
     """A single island cannot pass the shard to another one."""
     job.train(stream_of(LENGTHS), epochs=1)
     stream = stream_of(LENGTHS, broken=[4])
@@ -136,13 +136,13 @@ def test_a_bad_shard_is_named_and_left_out(job: Job, caplog: pytest.LogCaptureFi
     assert sorted(flat(job.train(stream_of(LENGTHS)))) == samples_of(LENGTHS)
 
 
-def test_a_stream_that_is_broken_raises(job: Job) -> None:
+def test_a_stream_that_is_broken_raises(job):
     job.train(stream_of(LENGTHS), epochs=1)
     with pytest.raises(atoll.errors.DataError, match="bad block"):
         job.train(stream_of(LENGTHS, broken=[2, 3, 4, 6, 7]))
 
 
-def test_invalid_arguments_are_refused(job: Job) -> None:
+def test_invalid_arguments_are_refused(job):
     for options, message in (
         ({"num_workers": 2}, "let open_shard return a DataLoader"),
         ({"batch_size": 0}, "batch_size must be at least 1"),
@@ -158,7 +158,7 @@ def test_invalid_arguments_are_refused(job: Job) -> None:
         job.train([1, 2, 3])
 
 
-def test_a_method_without_streams_names_an_alternative(tmp_path: Path) -> None:
+def test_a_method_without_streams_names_an_alternative(tmp_path):
     with atoll.join() as session:
         model = torch.nn.Linear(1, 1)
         atoll.NoLoCo(session, model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -166,7 +166,7 @@ def test_a_method_without_streams_names_an_alternative(tmp_path: Path) -> None:
             next(session.batches(stream_of(LENGTHS), batch_size=4))
 
 
-def test_journal_lines_stay_short(job: Job) -> None:
+def test_journal_lines_stay_short(job):
     """Each round takes one line of a few hundred bytes."""
     job.train(stream_of(LENGTHS))
     (path,) = job.folder.glob("ledger-*.jsonl")
@@ -175,7 +175,7 @@ def test_journal_lines_stay_short(job: Job) -> None:
     assert all("read" in json.loads(line) for line in lines)
 
 
-def test_an_iterable_dataset_of_torch_is_one_shard(tmp_path: Path) -> None:
+def test_an_iterable_dataset_of_torch_is_one_shard(tmp_path):
     class Counting(torch.utils.data.IterableDataset):
         def __iter__(self):
             return iter(range(30))

@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from device_calls import CALLS, LateMaker, Maker, run_call
-from thread_group import PATIENCE_S, Form, Members
+from thread_group import PATIENCE_S, Members
 
 from atoll.distributed import ProcessGroup
 from atoll.errors import AtollError, DeadlineExceeded, MismatchError, TensorError
@@ -34,8 +34,8 @@ def on_host(members: Members, name: str, dtype: torch.dtype) -> list[list[torch.
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("name", CALLS)
-def test_results_match_those_on_the_host(members: Members, name: str, dtype: torch.dtype) -> None:
-    def part(group: ProcessGroup, rank: int) -> list[torch.Tensor]:
+def test_results_match_those_on_the_host(members, name, dtype):
+    def part(group, rank):
         written = run_call(name, group, rank, Maker(rank, dtype, "cuda"))
         assert all(tensor.is_cuda for tensor in written)
         return [tensor.cpu() for tensor in written]
@@ -45,10 +45,10 @@ def test_results_match_those_on_the_host(members: Members, name: str, dtype: tor
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_is_ordered_behind_kernels_that_still_run(members: Members, name: str) -> None:
+def test_a_call_is_ordered_behind_kernels_that_still_run(members, name):
     """Inputs and outputs are written late; later kernels must still see the result."""
 
-    def part(group: ProcessGroup, rank: int) -> list[torch.Tensor]:
+    def part(group, rank):
         with torch.cuda.stream(torch.cuda.Stream()):
             make = LateMaker(rank, torch.float32, "cuda")
             written = run_call(name, group, rank, make)
@@ -60,8 +60,8 @@ def test_a_call_is_ordered_behind_kernels_that_still_run(members: Members, name:
         assert all(torch.equal(one, other) for one, other in zip(ours, wanted, strict=True))
 
 
-def test_a_call_returns_while_the_kernel_runs(members: Members) -> None:
-    def part(group: ProcessGroup, rank: int) -> float:
+def test_a_call_returns_while_the_kernel_runs(members):
+    def part(group, rank):
         group.allreduce([torch.ones(4, device="cuda")]).wait()  # warm up
         with torch.cuda.stream(torch.cuda.Stream()):
             tensor = torch.zeros(4, device="cuda")
@@ -81,11 +81,11 @@ def test_a_call_returns_while_the_kernel_runs(members: Members) -> None:
 
 
 @pytest.mark.parametrize("how", ["wait", "future"])
-def test_a_stream_waits_for_the_copy_of_another(members: Members, how: str) -> None:
+def test_a_stream_waits_for_the_copy_of_another(members, how):
     """With a future, the group's thread queues the copy back, here behind a long kernel."""
     all_sent = threading.Barrier(len(members))
 
-    def part(group: ProcessGroup, rank: int) -> float:
+    def part(group, rank):
         side = torch.cuda.Stream()
         with torch.cuda.stream(side):
             torch.zeros(1000, device="cuda") * 2  # a kernel's first launch waits for everything
@@ -115,10 +115,10 @@ def test_a_stream_waits_for_the_copy_of_another(members: Members, how: str) -> N
     assert members.each(part) == [12.0] * 3
 
 
-def test_a_future_is_chained_on_the_device(members: Members) -> None:
+def test_a_future_is_chained_on_the_device(members):
     """DDP's communication hooks do this."""
 
-    def part(group: ProcessGroup, rank: int) -> float:
+    def part(group, rank):
         with torch.cuda.stream(torch.cuda.Stream()):
             tensor = torch.zeros(1 << 20, device="cuda")
             torch.cuda._sleep(LONG // 4)
@@ -129,8 +129,8 @@ def test_a_future_is_chained_on_the_device(members: Members) -> None:
     assert members.each(part) == [3.0] * 3
 
 
-def test_host_and_device_calls_keep_their_order(members: Members) -> None:
-    def part(group: ProcessGroup, rank: int) -> list[float]:
+def test_host_and_device_calls_keep_their_order(members):
+    def part(group, rank):
         with torch.cuda.stream(torch.cuda.Stream()):
             far = torch.zeros(3, device="cuda")
             torch.cuda._sleep(LONG // 8 * rank)  # a different delay on each rank
@@ -163,8 +163,8 @@ def test_host_and_device_calls_keep_their_order(members: Members) -> None:
     ],
     ids=str,
 )
-def test_reductions(members: Members, op: OPS.RedOpType, dtype: torch.dtype) -> None:
-    def part(group: ProcessGroup, rank: int, device: str) -> torch.Tensor:
+def test_reductions(members, op, dtype):
+    def part(group, rank, device):
         tensor = Maker(rank, dtype, device).numbers(101)
         group.allreduce([tensor], op).wait()
         return tensor.cpu()
@@ -176,8 +176,8 @@ def test_reductions(members: Members, op: OPS.RedOpType, dtype: torch.dtype) -> 
     )
 
 
-def test_a_premul_factor_may_be_on_the_device(members: Members) -> None:
-    def part(group: ProcessGroup, rank: int) -> list[float]:
+def test_a_premul_factor_may_be_on_the_device(members):
+    def part(group, rank):
         tensor = torch.full((3,), 2.0, device="cuda")
         scaled = dist._make_nccl_premul_sum(torch.tensor(0.5, device="cuda"))
         group.allreduce([tensor], scaled).wait()
@@ -186,10 +186,10 @@ def test_a_premul_factor_may_be_on_the_device(members: Members) -> None:
     assert members.each(part) == [[3.0] * 3] * 3
 
 
-def test_lazy_conjugates_and_negatives(members: Members) -> None:
+def test_lazy_conjugates_and_negatives(members):
     """The tensors are large, so that their copies are still running when the call returns."""
 
-    def part(group: ProcessGroup, rank: int) -> tuple[complex, complex, float]:
+    def part(group, rank):
         with torch.cuda.stream(torch.cuda.Stream()):
             whole = torch.full((1 << 20,), 1 + 2j, device="cuda")
             torch.cuda._sleep(LONG // 8)
@@ -204,10 +204,10 @@ def test_lazy_conjugates_and_negatives(members: Members) -> None:
     assert members.each(part) == [(3 - 6j, 3 - 6j, -6.0)] * 3
 
 
-def test_a_mismatch_fails_on_all_members_and_the_group_survives(form: Form) -> None:
+def test_a_mismatch_fails_on_all_members_and_the_group_survives(form):
     two = form(2)
 
-    def part(group: ProcessGroup, rank: int) -> float:
+    def part(group, rank):
         with pytest.raises(MismatchError):
             group.allreduce([torch.ones(4 + rank, device="cuda")]).wait()
         future = group.allreduce([torch.ones(4 + rank, device="cuda")]).get_future()
@@ -222,11 +222,11 @@ def test_a_mismatch_fails_on_all_members_and_the_group_survives(form: Form) -> N
     assert two.each(part) == [2.0] * 2
 
 
-def test_a_departure_fails_a_call_that_waits_for_a_kernel(form: Form) -> None:
+def test_a_departure_fails_a_call_that_waits_for_a_kernel(form):
     two = form(2)
     called = threading.Event()
 
-    def part(group: ProcessGroup, rank: int) -> str:
+    def part(group, rank):
         if rank == 1:
             assert called.wait(PATIENCE_S)
             group.abort()
@@ -243,12 +243,12 @@ def test_a_departure_fails_a_call_that_waits_for_a_kernel(form: Form) -> None:
     assert two.each(part) == ["GroupBroken", ""]
 
 
-def test_a_finished_work_releases_its_host_memory(members: Members) -> None:
+def test_a_finished_work_releases_its_host_memory(members):
     """Keeping a finished work must not keep its pinned memory."""
 
     nbytes = 4 << 20
 
-    def part(group: ProcessGroup, rank: int, count: int) -> None:
+    def part(group, rank, count):
         kept = []
         for _ in range(count):
             kept.append(group.allreduce([torch.ones(nbytes // 4, device="cuda")]))

@@ -1,22 +1,17 @@
 """Internal buffers stay on the host when a program changes torch's default device."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from device_calls import CALLS, Maker, run_call
-from thread_group import Members
-
-from atoll.distributed import ProcessGroup
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.int16], ids=str)
 @pytest.mark.parametrize("name", CALLS)
-def test_calls_ignore_the_default_device(members: Members, name: str, dtype: torch.dtype) -> None:
-    def part(group: ProcessGroup, rank: int) -> list[torch.Tensor]:
+def test_calls_ignore_the_default_device(members, name, dtype):
+    def part(group, rank):
         return run_call(name, group, rank, Maker(rank, dtype, "cpu"))
 
-    def with_meta_default(group: ProcessGroup, rank: int) -> list[torch.Tensor]:
+    def with_meta_default(group, rank):
         with torch.device("meta"):
             return part(group, rank)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from thread_group import Form, Members
+from thread_group import Members
 
 from atoll.distributed import ProcessGroup
 
@@ -34,7 +34,7 @@ def run(members: Members, part: Callable[[ProcessGroup, int], dist.Work]) -> Non
 
 
 @pytest.mark.parametrize("count", SIZES)
-def test_all_reduce(members: Members, count: int) -> None:
+def test_all_reduce(members, count):
     tensors = [numbers(rank, count) for rank in range(3)]
     total = sum(tensors)
     run(members, lambda group, rank: group.allreduce([tensors[rank]], dist.AllreduceOptions()))
@@ -42,7 +42,7 @@ def test_all_reduce(members: Members, count: int) -> None:
         assert torch.equal(tensor, total)
 
 
-def test_all_reduce_of_random_floats_has_the_same_bits_everywhere(members: Members) -> None:
+def test_all_reduce_of_random_floats_has_the_same_bits_everywhere(members):
     tensors = [torch.randn(50_001, generator=torch.Generator().manual_seed(r)) for r in range(3)]
     exact = sum(tensor.double() for tensor in tensors)
     run(members, lambda group, rank: group.allreduce(tensors[rank]))
@@ -51,7 +51,7 @@ def test_all_reduce_of_random_floats_has_the_same_bits_everywhere(members: Membe
     assert torch.allclose(tensors[0].double(), exact, atol=1e-5)
 
 
-def test_all_reduce_of_a_transposed_tensor_leaves_its_layout(members: Members) -> None:
+def test_all_reduce_of_a_transposed_tensor_leaves_its_layout(members):
     tensors = [numbers(rank, 6, 5).t() for rank in range(3)]
     total = sum(tensor.clone() for tensor in tensors)
     run(members, lambda group, rank: group.allreduce([tensors[rank]]))
@@ -60,7 +60,7 @@ def test_all_reduce_of_a_transposed_tensor_leaves_its_layout(members: Members) -
         assert tensor.stride() == (1, 5)
 
 
-def test_all_reduce_coalesced(members: Members) -> None:
+def test_all_reduce_coalesced(members):
     lists = [[numbers(rank, 5), numbers(rank + 7, 3, 2)] for rank in range(3)]
     totals = [sum(each[index] for each in lists) for index in range(2)]
     coalesced = options(dist.AllreduceCoalescedOptions, reduceOp=dist.ReduceOp.SUM)
@@ -71,7 +71,7 @@ def test_all_reduce_coalesced(members: Members) -> None:
 
 
 @pytest.mark.parametrize("root", [0, 2])
-def test_reduce_leaves_the_others_as_they_were(members: Members, root: int) -> None:
+def test_reduce_leaves_the_others_as_they_were(members, root):
     before = [numbers(rank, 9) for rank in range(3)]
     tensors = [tensor.clone() for tensor in before]
     opts = options(dist.ReduceOptions, rootRank=root)
@@ -82,7 +82,7 @@ def test_reduce_leaves_the_others_as_they_were(members: Members, root: int) -> N
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bool, torch.complex64, torch.int16])
 @pytest.mark.parametrize("root", [0, 1])
-def test_broadcast(members: Members, root: int, dtype: torch.dtype) -> None:
+def test_broadcast(members, root, dtype):
     tensors = [numbers(rank, 4, 3, dtype=dtype).t() for rank in range(3)]
     wanted = tensors[root].clone()
     opts = options(dist.BroadcastOptions, rootRank=root)
@@ -92,7 +92,7 @@ def test_broadcast(members: Members, root: int, dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("uneven", [False, True])
-def test_all_gather(members: Members, uneven: bool) -> None:
+def test_all_gather(members, uneven):
     sources = [numbers(rank, 4 + rank * uneven, 2) for rank in range(3)]
     lists = [[torch.full_like(source, 9) for source in sources] for _ in range(3)]
     run(members, lambda group, rank: group.allgather([lists[rank]], [sources[rank]]))
@@ -101,7 +101,7 @@ def test_all_gather(members: Members, uneven: bool) -> None:
             assert torch.equal(output, source)
 
 
-def test_all_gather_coalesced(members: Members) -> None:
+def test_all_gather_coalesced(members):
     sources = [[numbers(rank, 4), numbers(rank + 5, 2, 2)] for rank in range(3)]
     lists = [[[torch.zeros_like(one) for _ in range(3)] for one in own] for own in sources]
     run(members, lambda group, rank: group.allgather_coalesced(lists[rank], sources[rank]))
@@ -111,7 +111,7 @@ def test_all_gather_coalesced(members: Members) -> None:
                 assert torch.equal(outputs[index][rank], sources[rank][index])
 
 
-def test_all_gather_into_one_tensor(members: Members) -> None:
+def test_all_gather_into_one_tensor(members):
     sources = [numbers(rank, 5, 2) for rank in range(3)]
     outputs = [torch.zeros(15, 2) for _ in range(3)]
     run(members, lambda group, rank: group.all_gather_single(outputs[rank], sources[rank]))
@@ -119,7 +119,7 @@ def test_all_gather_into_one_tensor(members: Members) -> None:
         assert torch.equal(output, torch.cat(sources))
 
 
-def test_all_gather_of_a_part_of_its_output(members: Members) -> None:
+def test_all_gather_of_a_part_of_its_output(members):
     """As in FSDP, the input is this rank's slice of the output."""
     outputs = [torch.full((12,), -1.0) for _ in range(3)]
     for rank, output in enumerate(outputs):
@@ -135,7 +135,7 @@ def test_all_gather_of_a_part_of_its_output(members: Members) -> None:
         assert torch.equal(output, wanted)
 
 
-def test_all_gather_into_tensors_coalesced(members: Members) -> None:
+def test_all_gather_into_tensors_coalesced(members):
     sources = [[numbers(rank, 5), numbers(rank + 3, 2)] for rank in range(3)]
     outputs = [[torch.zeros(15), torch.zeros(6)] for _ in range(3)]
     run(
@@ -148,7 +148,7 @@ def test_all_gather_into_tensors_coalesced(members: Members) -> None:
 
 
 @pytest.mark.parametrize("root", [0, 2])
-def test_gather_and_scatter(members: Members, root: int) -> None:
+def test_gather_and_scatter(members, root):
     sources = [numbers(rank, 3 + rank) for rank in range(3)]
     gathered = [torch.zeros_like(source) for source in sources]
     opts = options(dist.GatherOptions, rootRank=root)
@@ -172,7 +172,7 @@ def test_gather_and_scatter(members: Members, root: int) -> None:
 
 
 @pytest.mark.parametrize("uneven", [False, True])
-def test_reduce_scatter(members: Members, uneven: bool) -> None:
+def test_reduce_scatter(members, uneven):
     lists = [[numbers(9 * rank + to, 4 + to * uneven) for to in range(3)] for rank in range(3)]
     outputs = [torch.zeros(4 + to * uneven) for to in range(3)]
     run(members, lambda group, rank: group.reduce_scatter([outputs[rank]], [lists[rank]]))
@@ -181,7 +181,7 @@ def test_reduce_scatter(members: Members, uneven: bool) -> None:
 
 
 @pytest.mark.parametrize("inside", [False, True])
-def test_reduce_scatter_of_one_tensor(members: Members, inside: bool) -> None:
+def test_reduce_scatter_of_one_tensor(members, inside):
     """With `inside`, the output is this rank's slice of the input."""
     sources = [numbers(rank, 12) for rank in range(3)]
     total = sum(sources)
@@ -193,7 +193,7 @@ def test_reduce_scatter_of_one_tensor(members: Members, inside: bool) -> None:
         assert torch.equal(output, total[rank * 4 : rank * 4 + 4])
 
 
-def test_reduce_scatter_of_tensors_coalesced(members: Members) -> None:
+def test_reduce_scatter_of_tensors_coalesced(members):
     sources = [[numbers(rank, 6), numbers(rank + 3, 9)] for rank in range(3)]
     outputs = [[torch.zeros(2), torch.zeros(3)] for _ in range(3)]
     opts = options(dist.ReduceScatterOptions, reduceOp=dist.ReduceOp.MAX)
@@ -209,7 +209,7 @@ def test_reduce_scatter_of_tensors_coalesced(members: Members) -> None:
             assert torch.equal(outputs[rank][index], largest[rank * rows : (rank + 1) * rows])
 
 
-def test_all_to_all(members: Members) -> None:
+def test_all_to_all(members):
     inputs = [[numbers(9 * rank + to, rank + to) for to in range(3)] for rank in range(3)]
     outputs = [[torch.zeros(rank + to) for rank in range(3)] for to in range(3)]
     run(members, lambda group, rank: group.alltoall(outputs[rank], inputs[rank]))
@@ -218,7 +218,7 @@ def test_all_to_all(members: Members) -> None:
             assert torch.equal(outputs[to][rank], inputs[rank][to])
 
 
-def test_all_to_all_of_one_tensor(members: Members) -> None:
+def test_all_to_all_of_one_tensor(members):
     inputs = [numbers(rank, 6, 2) for rank in range(3)]
     outputs = [torch.zeros(6, 2) for _ in range(3)]
     run(members, lambda group, rank: group.all_to_all_single(outputs[rank], inputs[rank]))
@@ -227,7 +227,7 @@ def test_all_to_all_of_one_tensor(members: Members) -> None:
         assert torch.equal(outputs[to], wanted)
 
 
-def test_all_to_all_of_a_non_contiguous_tensor(members: Members) -> None:
+def test_all_to_all_of_a_non_contiguous_tensor(members):
     inputs = [numbers(rank, 2, 3).t() for rank in range(3)]
     outputs = [torch.zeros(2, 3).t() for _ in range(3)]
     run(members, lambda group, rank: group.all_to_all_single(outputs[rank], inputs[rank]))
@@ -235,7 +235,7 @@ def test_all_to_all_of_a_non_contiguous_tensor(members: Members) -> None:
         assert torch.equal(outputs[to], torch.stack([inputs[rank][to] for rank in range(3)]))
 
 
-def test_all_to_all_with_splits(members: Members) -> None:
+def test_all_to_all_with_splits(members):
     splits = [[1, 0, 2], [3, 1, 0], [0, 2, 2]]  # by sender
     inputs = [numbers(rank, sum(splits[rank]), 2) for rank in range(3)]
     taken = [[splits[rank][to] for rank in range(3)] for to in range(3)]
@@ -251,7 +251,7 @@ def test_all_to_all_with_splits(members: Members) -> None:
         assert torch.equal(outputs[to], torch.cat(parts))
 
 
-def test_a_barrier_waits_for_all(members: Members) -> None:
+def test_a_barrier_waits_for_all(members):
     works = [members.groups[rank].barrier(dist.BarrierOptions()) for rank in range(2)]
     assert not any(work.is_completed() for work in works)
     works.append(members.groups[2].barrier(timeout=timedelta(seconds=20)))
@@ -261,11 +261,11 @@ def test_a_barrier_waits_for_all(members: Members) -> None:
         assert work.exception() is None
 
 
-def test_many_calls_in_flight_end_in_any_order(members: Members) -> None:
+def test_many_calls_in_flight_end_in_any_order(members):
     tensors = [[numbers(9 * call + rank, 100 * call) for call in range(20)] for rank in range(3)]
     totals = [sum(tensors[rank][call] for rank in range(3)) for call in range(20)]
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         works = [group.allreduce([tensor]) for tensor in tensors[rank]]
         for work in reversed(works):
             work.wait()
@@ -276,11 +276,11 @@ def test_many_calls_in_flight_end_in_any_order(members: Members) -> None:
             assert torch.equal(tensor, total)
 
 
-def test_futures_give_the_tensors(members: Members) -> None:
+def test_futures_give_the_tensors(members):
     tensors = [numbers(rank, 10) for rank in range(3)]
     total = sum(tensors)
 
-    def part(group: ProcessGroup, rank: int) -> torch.Tensor:
+    def part(group, rank):
         doubled = group.allreduce([tensors[rank]]).get_future().then(lambda f: f.value()[0] * 2)
         return doubled.wait()
 
@@ -288,24 +288,24 @@ def test_futures_give_the_tensors(members: Members) -> None:
         assert torch.equal(doubled, total * 2)
 
 
-def test_a_future_is_set_only_after_the_results_are_in_place(members: Members) -> None:
+def test_a_future_is_set_only_after_the_results_are_in_place(members):
     """All-gather copies from an internal buffer; a future's callback must see the copies."""
     lists = [[torch.zeros(4) for _ in range(3)] for _ in range(3)]
 
-    def part(group: ProcessGroup, rank: int) -> float:
+    def part(group, rank):
         future = group.allgather([lists[rank]], [torch.full((4,), rank + 1.0)]).get_future()
         return float(future.then(lambda f: sum(each.sum() for each in f.value())).wait())
 
     assert members.each(part) == [24.0] * 3
 
 
-def test_members_of_a_large_group_may_leave_right_after_an_op(form: Form) -> None:
+def test_members_of_a_large_group_may_leave_right_after_an_op(form):
     """A group this large commits along a tree."""
     ten = form(10)
     tensors = [numbers(rank, 40_000) for rank in range(10)]
     total = sum(tensors)
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         group.barrier().wait()
         group.allreduce([tensors[rank]]).wait()
         if rank in (0, 4):

@@ -8,9 +8,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from thread_group import Members
 
-from atoll.distributed import ProcessGroup
 from atoll.distributed.reduction import reduction_of
 from atoll.errors import MisuseError, TensorError
 
@@ -40,9 +38,7 @@ def random_bits(rank: int, dtype: str, count: int = 33) -> np.ndarray:
         if dtype != "uint64" or op not in (dist.ReduceOp.MIN, dist.ReduceOp.MAX)
     ],
 )
-def test_integer_reductions_match_numpy(
-    members: Members, op: dist.ReduceOp.RedOpType, dtype: str
-) -> None:
+def test_integer_reductions_match_numpy(members, op, dtype):
     arrays = [random_bits(rank, dtype) for rank in range(3)]
     wanted = reduce(OPS[op], arrays)
     tensors = [torch.from_numpy(array.copy()) for array in arrays]
@@ -59,7 +55,7 @@ def test_integer_reductions_match_numpy(
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
-def test_float_reductions_are_exact(members: Members, dtype: torch.dtype) -> None:
+def test_float_reductions_are_exact(members, dtype):
     for op, wanted in [
         (dist.ReduceOp.SUM, 10.0),
         (dist.ReduceOp.AVG, 10.0 / 3),
@@ -75,7 +71,7 @@ def test_float_reductions_are_exact(members: Members, dtype: torch.dtype) -> Non
             assert tensor.item() == torch.tensor(wanted, dtype=dtype).item()
 
 
-def test_bool_reductions_give_valid_bools(members: Members) -> None:
+def test_bool_reductions_give_valid_bools(members):
     rows = [[True, True, False], [True, False, False], [True, True, False]]
     for op, wanted in [
         (dist.ReduceOp.SUM, [True, True, False]),
@@ -96,7 +92,7 @@ def test_bool_reductions_give_valid_bools(members: Members) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.complex64, torch.complex128])
-def test_complex_sums(members: Members, dtype: torch.dtype) -> None:
+def test_complex_sums(members, dtype):
     tensors = [torch.tensor([1 + 2j, -3j], dtype=dtype) * (rank + 1) for rank in range(3)]
     total = sum(tensors)
     members.each(lambda group, rank: group.allreduce(tensors[rank]).wait())
@@ -104,10 +100,10 @@ def test_complex_sums(members: Members, dtype: torch.dtype) -> None:
         assert torch.equal(tensor, total)
 
 
-def test_premul_sum_scales_each_input(members: Members) -> None:
+def test_premul_sum_scales_each_input(members):
     tensors = [torch.full((5,), rank + 1.0) for rank in range(3)]
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         group.allreduce([tensors[rank]], dist._make_nccl_premul_sum(0.5)).wait()
 
     members.each(part)
@@ -125,20 +121,18 @@ def test_premul_sum_scales_each_input(members: Members) -> None:
         (dist.ReduceOp.SUM, torch.float8_e4m3fn, "SUM of float8_e4m3fn: reductions take float32"),
     ],
 )
-def test_inexact_reductions_are_rejected(
-    op: dist.ReduceOp.RedOpType, dtype: torch.dtype, message: str
-) -> None:
+def test_inexact_reductions_are_rejected(op, dtype, message):
     with pytest.raises(TensorError, match=message):
         reduction_of(op, dtype)
 
 
-def test_a_scaled_sum_needs_its_factor() -> None:
+def test_a_scaled_sum_needs_its_factor():
     with pytest.raises(MisuseError, match="PREMUL_SUM has no factor"):
         reduction_of(dist.ReduceOp.PREMUL_SUM, torch.float32)
 
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.bool, torch.complex128])
-def test_any_dtype_can_be_gathered(members: Members, dtype: torch.dtype) -> None:
+def test_any_dtype_can_be_gathered(members, dtype):
     sources = [torch.tensor([rank, 1.0]).to(dtype) for rank in range(3)]
     outputs = [torch.zeros(6).to(dtype) for _ in range(3)]
     members.each(lambda group, rank: group.all_gather_single(outputs[rank], sources[rank]).wait())

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from thread_group import PATIENCE_S, Form, Members
+from thread_group import PATIENCE_S, Members
 
 from atoll.distributed import ProcessGroup
 from atoll.errors import (
@@ -33,7 +33,7 @@ def with_timeout(timeout: timedelta) -> Any:
     return opts
 
 
-def test_a_departure_fails_pending_and_later_ops(form: Form) -> None:
+def test_a_departure_fails_pending_and_later_ops(form):
     three = form(3)
     works = [group.allreduce([torch.ones(4)]) for group in three.groups[:2]]
     three.groups[2].shutdown()
@@ -48,7 +48,7 @@ def test_a_departure_fails_pending_and_later_ops(form: Form) -> None:
         assert group.errored() is not None
 
 
-def test_transfers_between_other_members_survive_a_departure(form: Form) -> None:
+def test_transfers_between_other_members_survive_a_departure(form):
     three = form(3)
     received = [torch.zeros(100_000), torch.zeros(3)]
     works = [
@@ -90,7 +90,7 @@ def test_a_departure_ends_collectives_that_consist_of_transfers(form, call):
         work.wait()
 
 
-def test_a_failed_future_carries_the_error_text(form: Form) -> None:
+def test_a_failed_future_carries_the_error_text(form):
     three = form(3)
     future = three.groups[0].allreduce([torch.ones(4)]).get_future()
     three.groups[2].shutdown()
@@ -98,12 +98,12 @@ def test_a_failed_future_carries_the_error_text(form: Form) -> None:
         future.wait()
 
 
-def test_a_member_may_leave_as_soon_as_it_has_the_result(form: Form) -> None:
+def test_a_member_may_leave_as_soon_as_it_has_the_result(form):
     """This is how a program ends after its last op."""
     three = form(3)
     for _ in range(5):
 
-        def part(group: ProcessGroup, rank: int) -> None:
+        def part(group, rank):
             group.allreduce([torch.ones(4)]).wait()
             group.shutdown()
 
@@ -111,7 +111,7 @@ def test_a_member_may_leave_as_soon_as_it_has_the_result(form: Form) -> None:
         three.form(range(3))
 
 
-def test_an_op_with_all_contributions_succeeds_despite_a_loss(form: Form) -> None:
+def test_an_op_with_all_contributions_succeeds_despite_a_loss(form):
     """Rank 2 has sent its contribution, but can no longer acknowledge the others'."""
     three = form(3)
     mute = three.groups[2].allreduce([torch.ones(4)])
@@ -133,7 +133,7 @@ def test_an_op_with_all_contributions_succeeds_despite_a_loss(form: Form) -> Non
         assert torch.equal(tensor, torch.full((4,), 3.0))
 
 
-def test_a_broken_link_also_ends_the_group_for_other_members(form: Form) -> None:
+def test_a_broken_link_also_ends_the_group_for_other_members(form):
     """Ranks 1 and 2 lose each other, while rank 0 still reaches both."""
     three = form(3)
     work = three.groups[0].barrier()
@@ -146,7 +146,7 @@ def test_a_broken_link_also_ends_the_group_for_other_members(form: Form) -> None
         three.groups[1].barrier()
 
 
-def test_a_deadline_fails_one_op_and_the_group_survives(form: Form) -> None:
+def test_a_deadline_fails_one_op_and_the_group_survives(form):
     three = form(3)
     works = [group.allreduce([torch.ones(4)], with_timeout(BRIEF)) for group in three.groups[:2]]
     for work in works:
@@ -159,7 +159,7 @@ def test_a_deadline_fails_one_op_and_the_group_survives(form: Form) -> None:
     assert all(torch.equal(tensor, torch.full((4,), 3.0)) for tensor in tensors)
 
 
-def test_a_wait_that_times_out_leaves_the_op_running(form: Form) -> None:
+def test_a_wait_that_times_out_leaves_the_op_running(form):
     two = form(2)
     work = two.groups[0].allreduce([torch.ones(4)])
     with pytest.raises(DeadlineExceeded):
@@ -169,7 +169,7 @@ def test_a_wait_that_times_out_leaves_the_op_running(form: Form) -> None:
     assert work.wait()
 
 
-def test_the_timeout_of_a_live_group_can_be_changed(form: Form) -> None:
+def test_the_timeout_of_a_live_group_can_be_changed(form):
     two = form(2)
     two.groups[0].set_timeout(BRIEF)
     with pytest.raises(DeadlineExceeded):
@@ -180,7 +180,7 @@ def test_the_timeout_of_a_live_group_can_be_changed(form: Form) -> None:
     two.each(lambda group, rank: group.barrier().wait())
 
 
-def test_an_abort_ends_the_group_for_all(form: Form) -> None:
+def test_an_abort_ends_the_group_for_all(form):
     three = form(3)
     works = [group.allreduce([torch.ones(4)]) for group in three.groups[:2]]
     three.groups[0].abort()
@@ -194,10 +194,10 @@ def test_an_abort_ends_the_group_for_all(form: Form) -> None:
         three.groups[2].barrier().wait()
 
 
-def test_a_group_can_be_reconfigured_with_other_members(form: Form) -> None:
+def test_a_group_can_be_reconfigured_with_other_members(form):
     four = form(4)
 
-    def total(count: int, ranks: list[int]) -> list[float]:
+    def total(count, ranks):
         tensors = [torch.tensor([rank + 1.0]) for rank in ranks]
         groups = [four.groups[rank] for rank in ranks]
         four.each(lambda group, index: group.allreduce([tensors[index]]).wait(), groups)
@@ -215,7 +215,7 @@ def test_a_group_can_be_reconfigured_with_other_members(form: Form) -> None:
     assert total(1, [2]) == [3.0]
 
 
-def test_a_group_can_be_formed_again_from_the_same_store() -> None:
+def test_a_group_can_be_formed_again_from_the_same_store():
     store = dist.HashStore()
     two = Members(2)
     for _ in range(3):
@@ -225,7 +225,7 @@ def test_a_group_can_be_formed_again_from_the_same_store() -> None:
         group.shutdown()
 
 
-def test_a_rendezvous_timeout_names_the_missing_ranks() -> None:
+def test_a_rendezvous_timeout_names_the_missing_ranks():
     store = dist.HashStore()
     early = ProcessGroup(timeout=timedelta(milliseconds=300))
     with pytest.raises(
@@ -237,19 +237,19 @@ def test_a_rendezvous_timeout_names_the_missing_ranks() -> None:
         late.configure(dist.HashStore(), 2, 3)
 
 
-def test_a_mismatch_fails_on_all_members_and_the_group_survives(form: Form) -> None:
+def test_a_mismatch_fails_on_all_members_and_the_group_survives(form):
     two = form(2)
     faults = two.fail(lambda group, rank: group.allreduce([torch.ones(4 + rank)]).wait())
     assert all(isinstance(fault, MismatchError) for fault in faults)
     two.each(lambda group, rank: group.barrier().wait())
 
 
-def test_an_unconfigured_group_asks_for_configure() -> None:
+def test_an_unconfigured_group_asks_for_configure():
     with pytest.raises(MisuseError, match=r"call configure\(store, rank, world_size\)"):
         ProcessGroup().barrier()
 
 
-def test_a_group_rejects_calls_after_shutdown(form: Form) -> None:
+def test_a_group_rejects_calls_after_shutdown(form):
     one = form(1)
     one.groups[0].shutdown()
     one.groups[0].shutdown()
@@ -257,7 +257,7 @@ def test_a_group_rejects_calls_after_shutdown(form: Form) -> None:
         one.groups[0].barrier()
 
 
-def test_a_garbage_collected_member_leaves(form: Form) -> None:
+def test_a_garbage_collected_member_leaves(form):
     two = form(2)
     work = two.groups[0].barrier()
     del two.groups[1]

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import math
 from datetime import timedelta
-from typing import Any
 
 import pytest
 import torch
-from thread_group import Form, Members
 
-from atoll.distributed import ProcessGroup
 from atoll.distributed.any_source import AnySourceMatcher, AnySourceReceive
 from atoll.errors import DeadlineExceeded, GroupBroken, MismatchError, MisuseError
 
@@ -18,10 +15,10 @@ LARGE = 100_000  # elements; too many to be buffered
 
 
 @pytest.mark.parametrize("count", [0, 5, LARGE])
-def test_messages_of_one_tag_keep_their_order(members: Members, count: int) -> None:
+def test_messages_of_one_tag_keep_their_order(members, count):
     received = [torch.zeros(count) for _ in range(4)]
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         if rank == 0:
             for number in (1.0, 3.0):
                 group.send([torch.full((count,), number)], 1, 0)
@@ -41,10 +38,10 @@ def test_messages_of_one_tag_keep_their_order(members: Members, count: int) -> N
         assert torch.equal(tensor, torch.full((count,), float(number)))
 
 
-def test_all_may_send_before_they_receive(members: Members) -> None:
+def test_all_may_send_before_they_receive(members):
     received = [torch.zeros(3, dtype=torch.int64) for _ in range(3)]
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         group.send([torch.full((3,), rank)], (rank + 1) % 3).wait()
         group.recv([received[rank]], (rank + 2) % 3).wait()
 
@@ -52,7 +49,7 @@ def test_all_may_send_before_they_receive(members: Members) -> None:
     assert [int(tensor[0]) for tensor in received] == [2, 0, 1]
 
 
-def test_a_small_send_buffers_its_tensor(members: Members) -> None:
+def test_a_small_send_buffers_its_tensor(members):
     received = torch.zeros(16_384)
     tensor = torch.zeros(16_384)
     for number in range(60):  # more than can be transmitted before a receive is posted
@@ -63,7 +60,7 @@ def test_a_small_send_buffers_its_tensor(members: Members) -> None:
         assert torch.equal(received, torch.full((16_384,), float(number)))
 
 
-def test_a_transposed_tensor_is_received_in_its_layout(members: Members) -> None:
+def test_a_transposed_tensor_is_received_in_its_layout(members):
     received = torch.zeros(2, 3).t()
     sent = torch.arange(6.0).view(3, 2)
     members.groups[0].send([sent], 1)
@@ -71,7 +68,7 @@ def test_a_transposed_tensor_is_received_in_its_layout(members: Members) -> None
     assert torch.equal(received, sent)
 
 
-def test_sizes_that_differ_are_a_mismatch(members: Members) -> None:
+def test_sizes_that_differ_are_a_mismatch(members):
     work = members.groups[0].send([torch.ones(LARGE)], 1)
     with pytest.raises(MismatchError):
         members.groups[1].recv([torch.ones(LARGE + 1)], 0).wait()
@@ -79,7 +76,7 @@ def test_sizes_that_differ_are_a_mismatch(members: Members) -> None:
         work.wait()
 
 
-def test_a_receive_that_times_out_fails_its_matching_send(form: Form) -> None:
+def test_a_receive_that_times_out_fails_its_matching_send(form):
     two = form(2)
     two.groups[1].set_timeout(timedelta(milliseconds=50))
     with pytest.raises(DeadlineExceeded):
@@ -94,11 +91,11 @@ def test_a_receive_that_times_out_fails_its_matching_send(form: Form) -> None:
     assert torch.equal(received, torch.full((LARGE,), 2.0))
 
 
-def test_a_small_message_outlives_the_departure_of_its_sender(form: Form) -> None:
+def test_a_small_message_outlives_the_departure_of_its_sender(form):
     two = form(2)
     received = torch.zeros(3)
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         if rank == 0:
             group.send([torch.ones(3)], 1).wait()
             group.shutdown()
@@ -109,7 +106,7 @@ def test_a_small_message_outlives_the_departure_of_its_sender(form: Form) -> Non
     assert torch.equal(received, torch.ones(3))
 
 
-def test_a_receive_from_a_departed_member_fails(form: Form) -> None:
+def test_a_receive_from_a_departed_member_fails(form):
     three = form(3)
     work = three.groups[0].recv([torch.zeros(3)], 2)
     three.groups[2].shutdown()
@@ -117,7 +114,7 @@ def test_a_receive_from_a_departed_member_fails(form: Form) -> None:
         work.wait()
 
 
-def test_an_any_source_receive_takes_the_first_send(members: Members) -> None:
+def test_an_any_source_receive_takes_the_first_send(members):
     received = [torch.zeros(3) for _ in range(3)]
     receiver = members.groups[0]
     first = receiver.recv_anysource([received[0]], 3)
@@ -136,12 +133,12 @@ def test_an_any_source_receive_takes_the_first_send(members: Members) -> None:
     assert [float(received[1][0]), float(received[2][0])] == [5.0, 6.0]
 
 
-def test_any_source_receives_keep_each_senders_order(members: Members) -> None:
+def test_any_source_receives_keep_each_senders_order(members):
     count = 40
     received = [torch.zeros(1) for _ in range(2 * count)]
     sources: list[int] = []
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         if rank:
             works = [group.send([torch.tensor([float(each)])], 0, 9) for each in range(count)]
         else:
@@ -159,8 +156,8 @@ def test_any_source_receives_keep_each_senders_order(members: Members) -> None:
         assert mine == [float(each) for each in range(count)]
 
 
-def test_the_matcher_takes_only_a_senders_next_message() -> None:
-    def begin(rank: int, number: int) -> Any:
+def test_the_matcher_takes_only_a_senders_next_message():
+    def begin(rank, number):
         raise AssertionError
 
     matcher, tag = AnySourceMatcher(), 3
@@ -181,7 +178,7 @@ def test_the_matcher_takes_only_a_senders_next_message() -> None:
     assert matcher.take_late(math.inf) == receives[1:]
 
 
-def test_an_any_source_receive_fails_on_timeout_or_without_senders(form: Form) -> None:
+def test_an_any_source_receive_fails_on_timeout_or_without_senders(form):
     three = form(3)
     three.groups[0].set_timeout(timedelta(milliseconds=50))
     work = three.groups[0].recv_anysource([torch.zeros(3)])
@@ -198,7 +195,7 @@ def test_an_any_source_receive_fails_on_timeout_or_without_senders(form: Form) -
         future.wait()
 
 
-def test_ranks_and_tags_are_checked(members: Members) -> None:
+def test_ranks_and_tags_are_checked(members):
     with pytest.raises(MisuseError, match="rank 0 is no other member"):
         members.groups[0].send([torch.ones(1)], 0)
     with pytest.raises(MisuseError, match="rank 3 is no other member"):

@@ -10,22 +10,21 @@ from typing import Any
 
 import pytest
 import torch
-from thread_group import PATIENCE_S, Form
+from thread_group import PATIENCE_S
 
-from atoll.distributed import ProcessGroup, calls
-from atoll.distributed.deferred import DeferredHandle
+from atoll.distributed import calls
 from atoll.distributed.pinned_pool import PinnedPool
 from atoll.distributed.staging import CallQueue, HostStaging
 from atoll.errors import DeadlineExceeded, MisuseError
 
 
-def test_calls_start_one_after_the_other_when_they_are_ready() -> None:
+def test_calls_start_one_after_the_other_when_they_are_ready():
     queue = CallQueue()
     assert queue.idle
     copied = [threading.Event(), threading.Event()]
     started: list[int] = []
 
-    def start(number: int) -> list[DeferredHandle]:
+    def start(number):
         started.append(number)
         return []
 
@@ -43,10 +42,10 @@ def test_calls_start_one_after_the_other_when_they_are_ready() -> None:
     queue.close()
 
 
-def test_an_error_at_the_start_reaches_the_waiter() -> None:
+def test_an_error_at_the_start_reaches_the_waiter():
     queue = CallQueue()
 
-    def start() -> list[DeferredHandle]:
+    def start():
         raise MisuseError("no such thing")
 
     (deferred,) = queue.submit(lambda: None, start)
@@ -59,11 +58,11 @@ def test_an_error_at_the_start_reaches_the_waiter() -> None:
     assert called == [deferred, deferred]
 
 
-def test_a_device_error_reaches_the_waiter() -> None:
+def test_a_device_error_reaches_the_waiter():
     """Later calls still run."""
     queue = CallQueue()
 
-    def ready() -> None:
+    def ready():
         raise RuntimeError("an illegal memory access was encountered")
 
     (deferred,) = queue.submit(ready, lambda: [])
@@ -74,13 +73,13 @@ def test_a_device_error_reaches_the_waiter() -> None:
     queue.close()
 
 
-def test_host_calls_queue_behind_pending_copies(form: Form) -> None:
+def test_host_calls_queue_behind_pending_copies(form):
     """All members must start the same ops in the same order, however slow their copies are."""
     two = form(2)
     copied = threading.Event()
     tensors = [torch.full((4,), rank + 1.0) for rank in range(2)]
 
-    def part(group: ProcessGroup, rank: int) -> torch.Tensor:
+    def part(group, rank):
         if rank == 0:  # an earlier call is still being copied
             group._queue.submit(lambda: copied.wait(PATIENCE_S), lambda: [])
             work = group.allreduce([tensors[0]])
@@ -98,7 +97,7 @@ def test_host_calls_queue_behind_pending_copies(form: Form) -> None:
         assert torch.equal(result, torch.full((4,), 3.0))
 
 
-def test_host_tensors_are_not_copied() -> None:
+def test_host_tensors_are_not_copied():
     stage = HostStaging()
     tensor = torch.ones(3)
     assert stage.read(tensor) is tensor
@@ -107,14 +106,12 @@ def test_host_tensors_are_not_copied() -> None:
     assert stage.device is None
 
 
-def test_staging_an_input_does_not_wait_for_its_copy(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_staging_an_input_does_not_wait_for_its_copy(monkeypatch):
     """The input is kept alive until its copy has finished."""
     copies: list[Callable[[], object]] = []
 
     class CopyStream:
-        def run(self, copy: Callable[[], object]) -> Any:
+        def run(self, copy):
             copies.append(copy)
             return SimpleNamespace(
                 query=lambda: True, synchronize=lambda: [each() for each in copies]
@@ -127,7 +124,7 @@ def test_staging_an_input_does_not_wait_for_its_copy(
         device=torch.device("cuda", 0),
         resolve_conj=lambda: SimpleNamespace(resolve_neg=lambda: torch.ones(3)),
     )
-    stage = HostStaging(lambda device: CopyStream())  # type: ignore[arg-type,return-value]
+    stage = HostStaging(lambda device: CopyStream())
     assert stage.read(on_device) is host
     ready = stage.copied()
     assert host.tolist() == [0.0] * 3
@@ -158,11 +155,11 @@ class FakeStaging(HostStaging):
             tensor.copy_(host)
 
 
-def test_every_call_goes_through_the_stage(form: Form, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_call_goes_through_the_stage(form, monkeypatch):
     monkeypatch.setattr(calls, "HostStaging", FakeStaging)
     three = form(3)
 
-    def part(group: ProcessGroup, rank: int) -> None:
+    def part(group, rank):
         mine = torch.full((6,), rank + 1.0)
         total = mine.clone()
         group.allreduce([total]).wait()

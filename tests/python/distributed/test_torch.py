@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -51,9 +50,7 @@ def start(folder: Path, device: str, *scenarios: str) -> list[subprocess.Popen[s
 
 
 @pytest.fixture(scope="module", params=DEVICES)
-def errors_by_rank(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> list[dict[str, Any]]:
+def errors_by_rank(request, tmp_path_factory):
     """Runs all scenarios, and returns each one's error or None, by rank."""
     ranks = start(tmp_path_factory.mktemp("torch"), request.param, *SCENARIOS)
     results = []
@@ -66,9 +63,7 @@ def errors_by_rank(
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_torch_feature_works_on_the_backend(
-    errors_by_rank: list[dict[str, Any]], name: str
-) -> None:
+def test_torch_feature_works_on_the_backend(errors_by_rank, name):
     for rank, errors in enumerate(errors_by_rank):
         assert errors[name] is None, f"rank {rank}: {errors[name]}"
 
@@ -99,12 +94,7 @@ def reduce_until_it_fails(store, rank, device, pipe):
 @pytest.mark.parametrize(
     ("signal_number", "message"), [(signal.SIGKILL, "process has died"), (signal.SIGSTOP, "heard")]
 )
-def test_a_rank_that_dies_or_stops_is_named(
-    tmp_path: Path,
-    signal_number: signal.Signals,
-    message: str,
-    device: str,
-) -> None:
+def test_a_rank_that_dies_or_stops_is_named(tmp_path, signal_number, message, device):
     context = forkserver()
     ours, theirs = zip(*(context.Pipe() for _ in range(SIZE)), strict=True)
     ranks = [

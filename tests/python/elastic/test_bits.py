@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 import torch
 from histories import MOMENTS, Kills, names, random_layout, reshaped
-from local_island import LocalIsland, Moment
+from local_island import LocalIsland
 from models import assert_equal, step_and_compare, task
 
 from atoll.elastic import flat
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.training
 
 
 @pytest.mark.parametrize(("seed", "schedule"), list(enumerate(["gpipe", "1f1b"] * 3)))
-def test_any_layout_has_the_reference_runs_bits(seed: int, schedule: str) -> None:
+def test_any_layout_has_the_reference_runs_bits(seed, schedule):
     rng = random.Random(seed)
     trained = task(micro_batches=rng.choice([1, 5, 6]), vshards=rng.choice([1, 6]))
     reference = ReferenceRun(trained)
@@ -31,7 +31,7 @@ def test_any_layout_has_the_reference_runs_bits(seed: int, schedule: str) -> Non
         assert_equal(island, reference)
 
 
-def test_the_reference_run_learns() -> None:
+def test_the_reference_run_learns():
     """Otherwise the comparisons could pass on two runs that do nothing."""
     one_batch = task()
     same = replace(one_batch, batch=lambda step, mb: one_batch.batch(0, mb))
@@ -40,12 +40,12 @@ def test_the_reference_run_learns() -> None:
     assert losses[-1] < 0.8 * losses[0]
 
 
-def test_sums_in_the_workers_order_would_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sums_in_the_workers_order_would_differ(monkeypatch):
     """A negative control: with ordinary data parallelism the bits depend on the layout."""
     trained = task(micro_batches=6, vshards=2)
     spec = trained.spec()
 
-    def parameters(workers: int) -> torch.Tensor:
+    def parameters(workers):
         layout = first_layout(spec, names(workers), pipeline=1)
         island = LocalIsland(trained, layout)
         for worker in island.workers.values():
@@ -53,18 +53,18 @@ def test_sums_in_the_workers_order_would_differ(monkeypatch: pytest.MonkeyPatch)
         island.train_step()
         return torch.cat([layer.parameters for layer in island.workers["w0"].layers.values()])
 
-    def naive(worker: object) -> None:
+    def naive(worker):
         """Makes each worker add its own gradients, and the owner add the workers' sums."""
 
-        def nodes(shard: tuple[int, int], layer: int) -> list[tuple[tuple[int, int], torch.Tensor]]:
+        def nodes(shard, layer):
             begin, end = spec.bounds(shard)
-            sums = worker._sums[shard[0]]  # type: ignore[attr-defined]
+            sums = worker._sums[shard[0]]
             own = sums.nodes()
             total = sum(sums.value(node)[begin:end] for node in own)
             rest = [(node, torch.zeros(end - begin)) for node in own[1:]]
-            return [(own[0], total), *rest]  # type: ignore[list-item]
+            return [(own[0], total), *rest]
 
-        worker.nodes = nodes  # type: ignore[attr-defined]
+        worker.nodes = nodes
 
     assert not torch.equal(parameters(2), parameters(3))
 
@@ -74,7 +74,7 @@ def test_sums_in_the_workers_order_would_differ(monkeypatch: pytest.MonkeyPatch)
     [(*at, ("w0", "w4")[n % 2], False) for n, at in enumerate(MOMENTS)]
     + [(*at, dead, True) for at in MOMENTS[4::6] for dead in ("w0", "w4")],
 )
-def test_a_loss_changes_no_bit(moment: Moment, nth: int, dead: str, tied: bool) -> None:
+def test_a_loss_changes_no_bit(moment, nth, dead, tied):
     trained = task(tied=tied)
     spec = trained.spec()
     kills = Kills(moment, nth, dead)
@@ -89,7 +89,7 @@ def test_a_loss_changes_no_bit(moment: Moment, nth: int, dead: str, tied: bool) 
 
 
 @pytest.mark.parametrize(("moment", "nth"), MOMENTS[1::3])
-def test_a_loss_changes_no_bit_with_interleaved_stages(moment: Moment, nth: int) -> None:
+def test_a_loss_changes_no_bit_with_interleaved_stages(moment, nth):
     trained = task()
     spec = trained.spec()
     kills = Kills(moment, nth, "w1")
@@ -106,7 +106,7 @@ def test_a_loss_changes_no_bit_with_interleaved_stages(moment: Moment, nth: int)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ELASTIC_SEEDS", "12")) // 3))
-def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
+def test_any_history_has_the_reference_runs_bits(seed):
     """Mixes losses, joins, leaves, and changes of pipeline depth and interleaving."""
     rng = random.Random(1000 + seed)
     trained = task(vshards=rng.choice([2, 6]))
@@ -115,7 +115,7 @@ def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
     last_id = 6
     pending: list[Kills] = []
 
-    def killer(moment: Moment) -> frozenset[str]:
+    def killer(moment):
         return frozenset[str]().union(*(kills(moment) for kills in pending))
 
     pipeline = rng.randint(1, 3)
@@ -146,7 +146,7 @@ def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
         assert_equal(island, reference)
 
 
-def test_one_loss_per_stage_is_survived_but_not_a_second_in_the_same_stage() -> None:
+def test_one_loss_per_stage_is_survived_but_not_a_second_in_the_same_stage():
     trained = task()
     spec = trained.spec()
     simultaneous, again = Kills("backward", 5, "w1", "w4"), Kills("backward", 9, "w0")
@@ -163,7 +163,7 @@ def test_one_loss_per_stage_is_survived_but_not_a_second_in_the_same_stage() -> 
     step_and_compare(island)
 
 
-def test_backups_are_updated_lazily_before_they_are_read() -> None:
+def test_backups_are_updated_lazily_before_they_are_read():
     trained = task()
     island = LocalIsland(trained, first_layout(trained.spec(), names(4), pipeline=2))
     island.train_step()
@@ -175,7 +175,7 @@ def test_backups_are_updated_lazily_before_they_are_read() -> None:
         assert not any(torch.equal(before[s], state.p) for s, state in held.items() if len(state.p))
 
 
-def test_only_lost_work_is_redone() -> None:
+def test_only_lost_work_is_redone():
     trained = task(micro_batches=8, vshards=2)
     spec = trained.spec()
     layout = first_layout(spec, names(4), pipeline=2)
@@ -190,7 +190,7 @@ def test_only_lost_work_is_redone() -> None:
     assert first.forward == frozenset()
 
 
-def test_bad_layouts_and_schedules_are_refused() -> None:
+def test_bad_layouts_and_schedules_are_refused():
     trained = task()
     layout = first_layout(trained.spec(), names(2), pipeline=2)
     with pytest.raises(MisuseError, match="schedule"):
@@ -205,13 +205,13 @@ def test_bad_layouts_and_schedules_are_refused() -> None:
         LocalIsland(trained, replace(interleaved, stages=(*interleaved.stages[:3], other)))
 
 
-def test_batch_statistics_are_refused() -> None:
+def test_batch_statistics_are_refused():
     trained = task()
     with pytest.raises(MisuseError, match="BatchNorm"):
         replace(trained, layers=[torch.nn.BatchNorm1d(3)])
 
 
-def test_the_trees_order_is_part_of_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_trees_order_is_part_of_the_result(monkeypatch):
     """A negative control: the comparisons above notice a slightly different addition."""
     trained = task()
     reference = ReferenceRun(trained)

@@ -21,7 +21,7 @@ STEPS = 5
 
 
 @pytest.fixture(scope="module")
-def trained() -> Task:
+def trained():
     return small_task()
 
 
@@ -50,10 +50,10 @@ def checkpointed_run(
     return simulation
 
 
-def test_new_workers_resume_after_both_copies_are_lost(trained: Task, tmp_path: Path) -> None:
+def test_new_workers_resume_after_both_copies_are_lost(trained, tmp_path):
     first = checkpointed_run(trained, "abcd", tmp_path, steps=STEPS)
 
-    def between(turn: int) -> None:
+    def between(turn):
         layout = first.processes["a"].member.layout if "a" in first.processes else None
         if layout is not None and len(first.losses.get(3, {})) == 4 and len(first.members) == 4:
             first.kill(layout.owner((0, 0)), str(layout.backup((0, 0))))
@@ -69,9 +69,7 @@ def test_new_workers_resume_after_both_copies_are_lost(trained: Task, tmp_path: 
     }
 
 
-def test_the_newest_intact_checkpoint_is_restored_and_old_ones_are_deleted(
-    trained: Task, tmp_path: Path
-) -> None:
+def test_the_newest_intact_checkpoint_is_restored_and_old_ones_are_deleted(trained, tmp_path):
     checkpointed_run(trained, "abc", tmp_path, steps=4).run()
     rounds = sorted(int(path.name.split("-")[1]) for path in (tmp_path / "shard-2-of-3").iterdir())
     # Step 2 stays, because no worker knows yet that step 4 is complete.
@@ -88,9 +86,7 @@ def test_the_newest_intact_checkpoint_is_restored_and_old_ones_are_deleted(
     after.check(resumed_at=2)
 
 
-def test_checkpoints_of_the_first_release_are_restored_and_later_deleted(
-    trained: Task, tmp_path: Path
-) -> None:
+def test_checkpoints_of_the_first_release_are_restored_and_later_deleted(trained, tmp_path):
     """Release 0.1 named folders by worker number and stored the layout in the manifest."""
     folder = tmp_path / "run"
     shutil.copytree(Path(__file__).with_name("released"), folder)
@@ -100,7 +96,7 @@ def test_checkpoints_of_the_first_release_are_restored_and_later_deleted(
     assert list(folder.glob("part-*/round-*")) == []
 
 
-def test_a_run_never_starts_from_scratch_by_mistake(trained: Task, tmp_path: Path) -> None:
+def test_a_run_never_starts_from_scratch_by_mistake(trained, tmp_path):
     checkpointed_run(trained, "ab", tmp_path / "here", steps=1).run()
     here = tmp_path / "here"
     split = checkpointed_run(trained, "ab", here, steps=2)
@@ -123,9 +119,7 @@ def test_a_run_never_starts_from_scratch_by_mistake(trained: Task, tmp_path: Pat
         checkpointed_run(trained, "ab", here, steps=2).run()
 
 
-def test_a_run_without_a_complete_checkpoint_starts_from_scratch(
-    trained: Task, tmp_path: Path
-) -> None:
+def test_a_run_without_a_complete_checkpoint_starts_from_scratch(trained, tmp_path):
     """The run dies between two workers' first writes. Later, a missing part is an error."""
     checkpointed_run(trained, "ab", tmp_path, steps=1).run()
     shutil.rmtree(tmp_path / "shard-1-of-2")
@@ -140,7 +134,7 @@ def test_a_run_without_a_complete_checkpoint_starts_from_scratch(
         checkpointed_run(trained, "ab", tmp_path, steps=STEPS).run()
 
 
-def test_damaged_manifests_are_an_error(trained: Task, tmp_path: Path) -> None:
+def test_damaged_manifests_are_an_error(trained, tmp_path):
     checkpointed_run(trained, "ab", tmp_path, steps=1).run()
     for path in tmp_path.rglob("manifest.json"):
         path.write_text("")
@@ -148,7 +142,7 @@ def test_damaged_manifests_are_an_error(trained: Task, tmp_path: Path) -> None:
         checkpointed_run(trained, "ab", tmp_path, steps=STEPS).run()
 
 
-def test_parts_of_earlier_worker_counts_are_deleted(tmp_path: Path) -> None:
+def test_parts_of_earlier_worker_counts_are_deleted(tmp_path):
     small = task(blocks=0, micro_batches=1, vshards=3)
     for attempt, names in enumerate(("abc", "d", "ef"), 1):
         run = checkpointed_run(small, names, tmp_path, steps=3 * attempt)

@@ -26,7 +26,7 @@ WORKERS = [f"w{i}" for i in range(4)]
 
 
 @pytest.fixture
-def island() -> LocalIsland:
+def island():
     """Returns an island after one step, so that no vector is all zeros."""
     trained = small_task()
     island = LocalIsland(trained, first_layout(trained.spec(), WORKERS, pipeline=2))
@@ -83,12 +83,7 @@ def corrupt(
 
 
 @pytest.mark.parametrize(("fault", "nth"), list(zip(FAULTS, [1, 4] * 3, strict=True)))
-def test_a_corrupted_transfer_is_caught_and_the_old_state_kept(
-    fault: str,
-    nth: int,
-    island: LocalIsland,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_corrupted_transfer_is_caught_and_the_old_state_kept(fault, nth, island, monkeypatch):
     after = improve(island.layout, island.spec, even_costs(island.spec), joined=["w9"])
     with monkeypatch.context() as patched:
         happened = corrupt(patched, nth, FAULTS[fault])
@@ -103,12 +98,12 @@ def test_a_corrupted_transfer_is_caught_and_the_old_state_kept(
     step_and_compare(island, small_task)
 
 
-def test_swapped_vshards_are_caught(island: LocalIsland, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_swapped_vshards_are_caught(island, monkeypatch):
     after = improve(island.layout, island.spec, even_costs(island.spec), joined=["w9"])
     original = local_island.sent
     first: list[Shard] = []
 
-    def swapped(state: Shard) -> Shard:
+    def swapped(state):
         first.append(state)
         return original(first[1] if len(first) == 3 else state)
 
@@ -150,7 +145,7 @@ CHANGES: list[tuple[Callable[[Evidence], Evidence], str]] = [
 ]
 
 
-def test_any_disagreement_between_workers_closes_the_gate(island: LocalIsland) -> None:
+def test_any_disagreement_between_workers_closes_the_gate(island):
     first, *others = evidence_of(island)
     assert faults([first, *others], island.layout, island.spec, step=1) == []
     for change, words in CHANGES:
@@ -158,23 +153,19 @@ def test_any_disagreement_between_workers_closes_the_gate(island: LocalIsland) -
         assert any(words in reason for reason in reasons), words
 
 
-def test_a_layout_that_leaves_out_a_micro_batch_is_caught(
-    island: LocalIsland,
-) -> None:
+def test_a_layout_that_leaves_out_a_micro_batch_is_caught(island):
     stage = replace(island.layout.stages[0], micro_batches=((0, 1), (2,)))
     layout = replace(island.layout, stages=(stage, island.layout.stages[1]))
     evidence = [replace(e, layout=layout.digest()) for e in evidence_of(island)]
     assert any("once" in fault for fault in faults(evidence, layout, island.spec, step=1))
 
 
-def test_the_fingerprint_shows_another_order_of_sums_and_other_arithmetic(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_fingerprint_shows_another_order_of_sums_and_other_arithmetic(monkeypatch):
     original = fingerprint()
     assert fingerprint() == original
     with monkeypatch.context() as patched:
         # Add values in order of arrival instead of in the tree's order.
-        def put(self: Merger[torch.Tensor], node: tuple[int, int], value: torch.Tensor) -> None:
+        def put(self, node, value):
             held = self._held.setdefault((4, 0), torch.zeros_like(value))
             held.add_(value)
 
@@ -185,9 +176,7 @@ def test_the_fingerprint_shows_another_order_of_sums_and_other_arithmetic(
         assert fingerprint() != original
 
 
-def test_the_backup_is_the_owners_state_at_every_step(
-    island: LocalIsland,
-) -> None:
+def test_the_backup_is_the_owners_state_at_every_step(island):
     for _ in range(2):
         owned = {s: x.copy() for w in island.workers.values() for s, x in w.owned.items()}
         backups = {s: x.copy() for w in island.workers.values() for s, x in w.backups.items()}

@@ -128,7 +128,7 @@ KILLS = [
 
 
 @pytest.mark.parametrize(("death", "chunks", "tied"), KILLS, ids=lambda x: getattr(x, "what", x))
-def test_a_kill_changes_no_bit(death: Death, chunks: int, tied: bool, tmp_path: Path) -> None:
+def test_a_kill_changes_no_bit(death, chunks, tied, tmp_path):
     scenario = Scenario(steps=STEPS, deaths=(death,), chunks=chunks, tied=tied)
     with Job(tmp_path, scenario, "abcd") as job:
         for result in job.checked_results(deaths=1):
@@ -143,7 +143,7 @@ def test_a_kill_changes_no_bit(death: Death, chunks: int, tied: bool, tmp_path: 
     "what",
     ["nodes", *(pytest.param(w, marks=full) for w in ("gradient", "prepared", "parameters"))],
 )
-def test_a_kill_changes_no_bit_on_a_device(what, tmp_path) -> None:
+def test_a_kill_changes_no_bit_on_a_device(what, tmp_path):
     on_device = replace(small_task(tied=True), device=prepare(DEVICE), dtype=torch.bfloat16)
     reference = Reference(on_device, STEPS)
     death = Death(what=what, nth=3, stage=1)
@@ -171,14 +171,14 @@ SEVERAL = {
 
 @full
 @pytest.mark.parametrize("deaths", SEVERAL.values(), ids=SEVERAL.keys())
-def test_several_deaths_change_no_bit(deaths: tuple[Death, ...], tmp_path: Path) -> None:
+def test_several_deaths_change_no_bit(deaths, tmp_path):
     with Job(tmp_path, Scenario(steps=STEPS, deaths=deaths), "abcde") as job:
         for result in job.checked_results(deaths=2):
             assert result["workers"] == 3
             assert result["critical"] == 0
 
 
-def test_a_joiner_replaces_a_dead_worker(tmp_path: Path) -> None:
+def test_a_joiner_replaces_a_dead_worker(tmp_path):
     scenario = Scenario(steps=STEPS, deaths=(Death(what="nodes", nth=2),), size_at=(4, 3))
     with Job(tmp_path, scenario, "abc") as job:
         job.wait_for_a_death()
@@ -200,7 +200,7 @@ def moved_bytes(layouts: dict[str, str], spec: RunSpec) -> tuple[int, int]:
     return totals[0], totals[1]
 
 
-def test_recovery_sends_the_minimum_of_state(tmp_path: Path) -> None:
+def test_recovery_sends_the_minimum_of_state(tmp_path):
     death = Death(what="nodes", nth=3, stage=0, position=1)
     scenario = Scenario(steps=STEPS, deaths=(death,), leave_together=True)
     with Job(tmp_path, scenario, "abcd") as job:
@@ -221,7 +221,7 @@ def test_recovery_sends_the_minimum_of_state(tmp_path: Path) -> None:
     assert sent["state"] == owners + backups
 
 
-def test_different_arithmetic_is_tolerated_on_request(tmp_path: Path) -> None:
+def test_different_arithmetic_is_tolerated_on_request(tmp_path):
     scenario = Scenario(
         steps=STEPS,
         deaths=(Death(what="nodes", nth=3),),
@@ -244,7 +244,7 @@ def test_different_arithmetic_is_tolerated_on_request(tmp_path: Path) -> None:
     assert list(losses.values()) != expected, "it has really computed otherwise"
 
 
-def test_a_finished_run_resumes_from_its_checkpoint_with_other_workers(tmp_path: Path) -> None:
+def test_a_finished_run_resumes_from_its_checkpoint_with_other_workers(tmp_path):
     url = str(tmp_path / "checkpoints")
     with Job(tmp_path, Scenario(steps=3, checkpoint_url=url), "abc") as job:
         for process in job.workers.values():
@@ -256,7 +256,7 @@ def test_a_finished_run_resumes_from_its_checkpoint_with_other_workers(tmp_path:
 
 
 @full
-def test_a_death_during_migration_to_a_joiner_changes_no_bit(tmp_path: Path) -> None:
+def test_a_death_during_migration_to_a_joiner_changes_no_bit(tmp_path):
     dies = Death(what="state", nth=1, epochs=(2,))
     scenario = Scenario(steps=STEPS, deaths=(dies,), size_at=(2, 5))
     with Job(tmp_path, scenario, "abcd") as job:

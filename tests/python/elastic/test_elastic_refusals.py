@@ -43,19 +43,19 @@ def one_line(error: pytest.ExceptionInfo[Exception]) -> str:
     return text
 
 
-def test_more_stages_than_layers_are_refused() -> None:
+def test_more_stages_than_layers_are_refused():
     with pytest.raises(MisuseError) as error:
         island(pipeline=6)
     assert one_line(error) == "6 stages for 5 layers: each stage needs a layer at least"
 
 
-def test_too_few_workers_for_the_stages_are_refused() -> None:
+def test_too_few_workers_for_the_stages_are_refused():
     with pytest.raises(MisuseError) as error:
         begin([Member("w0", task(), pipeline=2, arithmetic="same")])
     assert one_line(error) == "1 workers are too few for 2 stages"
 
 
-def test_too_few_workers_for_the_memory_are_refused() -> None:
+def test_too_few_workers_for_the_memory_are_refused():
     # Two stages of at most three layers: 3 * 10 replicated bytes and 3 * 60 sharded.
     costs = Costs(
         seconds=(1.0,) * 5,
@@ -87,7 +87,7 @@ def begin(members: list[Member]) -> Simulation:
     return simulation
 
 
-def test_workers_with_different_arithmetic_are_refused() -> None:
+def test_workers_with_different_arithmetic_are_refused():
     """A different instruction set is enough."""
     ours, others = fingerprint(), fingerprint_of("default")
     if ours == others:
@@ -132,7 +132,7 @@ def fingerprint_of(capability: str) -> str:
         ({"layers": [torch.nn.Linear(1, 1, device="meta")]}, "meta device"),
     ],
 )
-def test_a_wrong_argument_is_named(wrong, words) -> None:
+def test_a_wrong_argument_is_named(wrong, words):
     with pytest.raises(MisuseError) as error:
         island(**wrong)
     assert words in one_line(error)

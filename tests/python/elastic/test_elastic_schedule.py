@@ -29,7 +29,7 @@ def stretch(**given: set[int]) -> PendingPasses:
     return PendingPasses(**{name: given.get(name, empty) for name in names})
 
 
-def test_all_workers_of_the_smallest_stage_start_together() -> None:
+def test_all_workers_of_the_smallest_stage_start_together():
     three, two = [[0, 1], [2, 3], [4, 5]], [[0, 1, 2], [3, 4, 5]]
     assert sorted(range(6), key=ranks([three, two]).__getitem__) == [0, 3, 1, 4, 2, 5]
     # In numerical order, the middle worker would feed the first of the two while the other waits.
@@ -37,7 +37,7 @@ def test_all_workers_of_the_smallest_stage_start_together() -> None:
     assert next_pass("1f1b", [own], order([three, two], 0, 1)) == ("forward", 0, 3)
 
 
-def test_passes_in_flight_follow_the_remaining_pipeline_depth() -> None:
+def test_passes_in_flight_follow_the_remaining_pipeline_depth():
     assert [max_in_flight([3, 3, 3, 3], stage) for stage in range(4)] == [4, 3, 2, 1]
     assert max_in_flight([3, 4, 4, 4], 0) == 5, "three workers feed twelve"
     assert [max_in_flight([2, 3], stage) for stage in range(2)] == [3, 1]
@@ -48,9 +48,7 @@ def test_passes_in_flight_follow_the_remaining_pipeline_depth() -> None:
 @pytest.mark.parametrize(
     ("schedule", "expected"), [("gpipe", ("forward", 0, 2)), ("1f1b", ("backward", 0, 0))]
 )
-def test_gpipe_prefers_forward_and_1f1b_backward_passes(
-    schedule: Schedule, expected: object
-) -> None:
+def test_gpipe_prefers_forward_and_1f1b_backward_passes(schedule, expected):
     pass_order = Order(most=2, ranks={mb: mb for mb in range(4)}, turn=4)
     own = {"backwards": {0, 1, 2, 3}, "inputs": {2, 3}, "tapes": {0, 1}}
     both = stretch(**own, forwards={2, 3}, gradients={0})
@@ -59,7 +57,7 @@ def test_gpipe_prefers_forward_and_1f1b_backward_passes(
     assert waits == (None if schedule == "1f1b" else ("forward", 0, 2))
 
 
-def test_a_worker_alternates_between_its_stages() -> None:
+def test_a_worker_alternates_between_its_stages():
     """Two micro-batches through the first stage, the same two through the second, and so on."""
     pass_order = Order(most=9, ranks={mb: mb for mb in range(4)}, turn=2)
     first = {"forwards": {2, 3}, "backwards": {0, 1, 2, 3}, "inputs": {2, 3}, "tapes": {0, 1}}
@@ -71,7 +69,7 @@ def test_a_worker_alternates_between_its_stages() -> None:
     assert next_pass("1f1b", [over, over], pass_order) == ("backward", 1, 0)
 
 
-def test_the_in_flight_limit_blocks_only_the_first_stage() -> None:
+def test_the_in_flight_limit_blocks_only_the_first_stage():
     pass_order = Order(most=1, ranks={0: 0, 1: 1}, turn=2)
     first = stretch(forwards={1}, backwards={0, 1}, inputs={1}, tapes={0})
     second = stretch(forwards={0, 1}, backwards={0, 1}, inputs={0})
@@ -79,7 +77,7 @@ def test_the_in_flight_limit_blocks_only_the_first_stage() -> None:
     assert next_pass("1f1b", [first, stretch(backwards={0, 1})], pass_order) is None
 
 
-def test_an_unknown_schedule_is_refused() -> None:
+def test_an_unknown_schedule_is_refused():
     with pytest.raises(MisuseError, match="there are gpipe, 1f1b"):
         parse_schedule("2f2b")
 
@@ -189,9 +187,7 @@ class Pipeline:
 @pytest.mark.parametrize("chunks", [1, 2, 3])
 @pytest.mark.parametrize("groups", [2, 4])
 @pytest.mark.parametrize("each", [1, 2])
-def test_interleaved_pipelines_wait_as_little_as_the_papers(
-    groups: int, each: int, chunks: int
-) -> None:
+def test_interleaved_pipelines_wait_as_little_as_the_papers(groups, each, chunks):
     """Filling and draining take (groups - 1) round trips, each 1 / chunks as long."""
     micro_batches = 4 * groups * each
     pipeline = Pipeline(
@@ -213,7 +209,7 @@ def test_interleaved_pipelines_wait_as_little_as_the_papers(
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_any_pipeline_finishes(seed: int) -> None:
+def test_any_pipeline_finishes(seed):
     """Group sizes, pass durations and chunk counts are random."""
     rng = random.Random(seed)
     workers = [rng.randint(1, 4) for _ in range(rng.randint(2, 4))]
@@ -229,7 +225,7 @@ def test_any_pipeline_finishes(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_partly_computed_step_finishes(seed: int) -> None:
+def test_a_partly_computed_step_finishes(seed):
     """Each micro-batch starts at a random point of its way through the pipeline."""
     rng = random.Random(seed)
     workers = [rng.randint(1, 3) for _ in range(rng.randint(2, 3))]

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.elastic import layout as layouts
 from atoll.elastic.identity import ALIGNMENT, RunSpec, key, vshard_cuts
 from atoll.elastic.layout import Layout, Stage, decode, problems
 from atoll.errors import MisuseError
@@ -27,7 +26,7 @@ LAYOUT = Layout(
 
 
 @given(st.integers(0, 200), st.integers(1, 40))
-def test_vshards_are_cut_at_multiples_of_64_and_evenly(blocks: int, vshards: int) -> None:
+def test_vshards_are_cut_at_multiples_of_64_and_evenly(blocks, vshards):
     cuts = vshard_cuts(blocks * ALIGNMENT, vshards)
     assert (len(cuts), cuts[0], cuts[-1]) == (vshards + 1, 0, blocks * ALIGNMENT)
     assert all(cut % ALIGNMENT == 0 for cut in cuts)
@@ -40,7 +39,7 @@ def test_vshards_are_cut_at_multiples_of_64_and_evenly(blocks: int, vshards: int
     "change",
     [{"micro_batches": 0}, {"vshards": 0}, {"layer_sizes": ()}, {"layer_sizes": (100,)}],
 )
-def test_an_impossible_spec_is_refused(change: dict[str, object]) -> None:
+def test_an_impossible_spec_is_refused(change):
     with pytest.raises(MisuseError):
         replace(SPEC, **change)
 
@@ -48,12 +47,12 @@ def test_an_impossible_spec_is_refused(change: dict[str, object]) -> None:
 @pytest.mark.parametrize(
     "change", [{"seed": 2}, {"micro_batches": 4}, {"layer_sizes": (128, 320)}, {"vshards": 3}]
 )
-def test_the_specs_digest_tells_runs_apart(change: dict[str, object]) -> None:
+def test_the_specs_digest_tells_runs_apart(change):
     assert replace(SPEC).digest() == SPEC.digest()
     assert replace(SPEC, **change).digest() != SPEC.digest()
 
 
-def test_keys_depend_on_every_argument_and_are_stable() -> None:
+def test_keys_depend_on_every_argument_and_are_stable():
     work = (7, 3, 1, 2, 0)
     others = {key(*(n + (i == j) for j, n in enumerate(work))) for i in range(len(work))}
     assert len(others | {key(*work)}) == len(work) + 1
@@ -62,7 +61,7 @@ def test_keys_depend_on_every_argument_and_are_stable() -> None:
     assert key(*work).hex() == "e1cc77786ee3fa2a2722ed1f4db949a5"
 
 
-def test_a_layout_round_trips_and_answers_lookups() -> None:
+def test_a_layout_round_trips_and_answers_lookups():
     assert problems(LAYOUT, SPEC) == ()
     assert decode(LAYOUT.encode()) == LAYOUT
     assert replace(LAYOUT, epoch=5).digest() != LAYOUT.digest()
@@ -74,7 +73,7 @@ def test_a_layout_round_trips_and_answers_lookups() -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"{}", b"[1]", LAYOUT.encode() + b" "])
-def test_malformed_layouts_are_refused(text: bytes) -> None:
+def test_malformed_layouts_are_refused(text):
     with pytest.raises(MisuseError):
         decode(text)
 
@@ -99,7 +98,7 @@ def stage(index: int, **change: object) -> Layout:
         (replace(LAYOUT, backups=(("a", "a"), ("a", None))), "owner and backup"),
     ],
 )
-def test_each_defect_of_a_layout_is_reported(layout: layouts.Layout, word: str) -> None:
+def test_each_defect_of_a_layout_is_reported(layout, word):
     assert any(word in problem for problem in problems(layout, SPEC))
 
 
@@ -111,6 +110,6 @@ def test_each_defect_of_a_layout_is_reported(layout: layouts.Layout, word: str) 
         lambda: LAYOUT.stages[0].worker_of(3),
     ],
 )
-def test_a_failed_lookup_raises(call: object) -> None:
+def test_a_failed_lookup_raises(call):
     with pytest.raises(MisuseError):
-        call()  # type: ignore[operator]
+        call()

@@ -11,7 +11,7 @@ from atoll.elastic.keyed import Dropout, generator, keep_mask, work
 from atoll.errors import MisuseError
 
 
-def test_masks_have_their_probability_and_belong_to_their_key() -> None:
+def test_masks_have_their_probability_and_belong_to_their_key():
     mask = keep_mask(key(1, 2), (100, 1000), 0.3)
     assert float(mask.double().mean()) == pytest.approx(0.7, abs=0.005)
     assert torch.equal(mask, keep_mask(key(1, 2), (100, 1000), 0.3))
@@ -30,7 +30,7 @@ def masks(dropout: nn.Module, order: list[tuple[int, int]]) -> dict[tuple[int, i
 
 
 @pytest.mark.parametrize("dropout", [Dropout(0.5), nn.Dropout(0.5)])
-def test_masks_do_not_depend_on_order_or_global_seed(dropout: nn.Module) -> None:
+def test_masks_do_not_depend_on_order_or_global_seed(dropout):
     order = [(mb, layer) for mb in range(3) for layer in range(2)]
     torch.manual_seed(0)
     in_order = masks(dropout, order)
@@ -42,7 +42,7 @@ def test_masks_do_not_depend_on_order_or_global_seed(dropout: nn.Module) -> None
     assert len(set(halves)) == 2 * len(order)
 
 
-def test_the_global_generator_is_restored() -> None:
+def test_the_global_generator_is_restored():
     torch.manual_seed(3)
     expected = torch.rand(4)
     torch.manual_seed(3)
@@ -51,7 +51,7 @@ def test_the_global_generator_is_restored() -> None:
     assert torch.equal(torch.rand(4), expected)
 
 
-def test_dropout_scales_in_training_and_is_off_in_eval() -> None:
+def test_dropout_scales_in_training_and_is_off_in_eval():
     dropout = Dropout(0.75)
     with work(1, 0, 0, 0):
         assert set(dropout(torch.ones(64)).tolist()) == {0.0, 4.0}
@@ -62,6 +62,6 @@ def test_dropout_scales_in_training_and_is_off_in_eval() -> None:
         Dropout(1.0)
 
 
-def test_generators_follow_the_key() -> None:
+def test_generators_follow_the_key():
     first, second = (torch.rand(4, generator=generator(key(1, 2))) for _ in range(2))
     assert torch.equal(first, second)

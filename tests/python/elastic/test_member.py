@@ -10,11 +10,9 @@ import pytest
 import torch
 from models import reference_of, small_task
 from simulated import Simulation
-from torch import Tensor
 
 from atoll.elastic.member import Member
 from atoll.elastic.planner import Costs
-from atoll.elastic.requests import Key
 from atoll.elastic.task import Task
 from atoll.errors import GateClosed, MismatchError, MisuseError, StateUnavailable
 
@@ -25,7 +23,7 @@ SEEDS = int(os.environ.get("ELASTIC_SEEDS", "8"))
 
 
 @pytest.fixture(scope="module")
-def trained() -> Task:
+def trained():
     return small_task()
 
 
@@ -42,9 +40,7 @@ def members(
 
 @pytest.mark.parametrize("chunks", [1, 2])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
-def test_a_run_without_failures_matches_the_reference(
-    trained: Task, schedule: str, chunks: int
-) -> None:
+def test_a_run_without_failures_matches_the_reference(trained, schedule, chunks):
     simulation = Simulation(members(trained, 4, 2, schedule, chunks), seed=1, steps=STEPS)
     simulation.run()
     simulation.check()
@@ -54,7 +50,7 @@ def test_a_run_without_failures_matches_the_reference(
     ("seed", "tied"),
     [(seed, False) for seed in range(SEEDS)] + [(seed, True) for seed in range((SEEDS + 1) // 3)],
 )
-def test_losses_and_joins_at_any_moment(seed: int, tied: bool) -> None:
+def test_losses_and_joins_at_any_moment(seed, tied):
     trained = small_task(tied=tied)
     rng = random.Random(seed)
     count, pipeline = rng.randint(3, 6), rng.randint(1, 2)
@@ -64,7 +60,7 @@ def test_losses_and_joins_at_any_moment(seed: int, tied: bool) -> None:
     events = sorted(rng.sample(range(30, 1200), 3))
     last_id = count
 
-    def between(turn: int) -> None:
+    def between(turn):
         nonlocal last_id
         if not events or turn < events[0] or simulation.over or not simulation.protected:
             return
@@ -81,10 +77,10 @@ def test_losses_and_joins_at_any_moment(seed: int, tied: bool) -> None:
     simulation.check(tied=tied)
 
 
-def test_losing_both_copies_raises(trained: Task) -> None:
+def test_losing_both_copies_raises(trained):
     simulation = Simulation(members(trained, 4, 1), seed=3, steps=STEPS)
 
-    def between(turn: int) -> None:
+    def between(turn):
         layout = simulation.processes["w0"].member.layout if "w0" in simulation.processes else None
         if turn > 150 and layout is not None and len(simulation.members) == 4:
             simulation.kill(layout.owner((0, 0)), str(layout.backup((0, 0))))
@@ -93,7 +89,7 @@ def test_losing_both_copies_raises(trained: Task) -> None:
         simulation.run(between)
 
 
-def test_another_arithmetic_or_task_is_refused(trained: Task) -> None:
+def test_another_arithmetic_or_task_is_refused(trained):
     group = members(trained, 3, 1)
     group[2] = Member("w2", trained, pipeline=1, arithmetic="other")
     with pytest.raises(MismatchError, match="other numbers"):
@@ -104,16 +100,16 @@ def test_another_arithmetic_or_task_is_refused(trained: Task) -> None:
 
 
 @pytest.mark.parametrize("what", ["prepared", "state"])
-def test_a_message_corrupted_once_is_sent_again(trained: Task, what: str) -> None:
+def test_a_message_corrupted_once_is_sent_again(trained, what):
     simulation = Simulation(members(trained, 4, 1), seed=5, steps=STEPS)
     damaged = []
 
-    def corrupt(key: Key, tensor: Tensor) -> None:
+    def corrupt(key, tensor):
         if key[0] == what and not damaged:
             damaged.append(key)
             tensor.view(torch.int32)[7] ^= 1 << 12
 
-    def between(turn: int) -> None:
+    def between(turn):
         if turn == 300:
             simulation.kill("w3")  # the new backups need state
 
@@ -123,16 +119,16 @@ def test_a_message_corrupted_once_is_sent_again(trained: Task, what: str) -> Non
     simulation.check()
 
 
-def test_state_moves_while_a_step_runs(trained: Task) -> None:
+def test_state_moves_while_a_step_runs(trained):
     simulation = Simulation(members(trained, 4, 2), seed=4, steps=STEPS)
     stalls: list[dict[str, tuple[int, bool]]] = []
 
-    def between(turn: int) -> None:
+    def between(turn):
         if turn == 120:
             simulation.join(Member("w4", trained, pipeline=2, arithmetic="same"))
             simulation.late = "state"
 
-    def stalled() -> None:
+    def stalled():
         workers = [process.member.worker for process in simulation.processes.values()]
         stalls.append({w.name: (w.step, w.agreed is not None) for w in workers})
 
@@ -148,16 +144,16 @@ def test_state_moves_while_a_step_runs(trained: Task) -> None:
     simulation.check()
 
 
-def test_a_newcomer_whose_first_step_is_the_last_ends_with_the_others(trained: Task) -> None:
+def test_a_newcomer_whose_first_step_is_the_last_ends_with_the_others(trained):
     """Its state is still in flight when the others finish the step and one of them dies."""
     simulation = Simulation(members(trained, 4, 2), seed=4, steps=3)
 
-    def between(turn: int) -> None:
+    def between(turn):
         if turn == 120:
             simulation.join(Member("w4", trained, pipeline=2, arithmetic="same"))
             simulation.late = "state"
 
-    def stalled() -> None:
+    def stalled():
         steps = {
             process.member.name: process.member.step for process in simulation.processes.values()
         }
@@ -172,10 +168,10 @@ def test_a_newcomer_whose_first_step_is_the_last_ends_with_the_others(trained: T
     assert set(simulation.losses[3].values()) == {reference_of(small_task, 3).losses[2]}
 
 
-def test_a_joiner_after_the_end_of_the_run_is_alone(trained: Task) -> None:
+def test_a_joiner_after_the_end_of_the_run_is_alone(trained):
     simulation = Simulation(members(trained, 4, 2), seed=4, steps=1)
 
-    def between(turn: int) -> None:
+    def between(turn):
         if simulation.over and not simulation.ended and "w4" not in simulation.members:
             simulation.join(Member("w4", trained, pipeline=2, arithmetic="same"))
 
@@ -184,7 +180,7 @@ def test_a_joiner_after_the_end_of_the_run_is_alone(trained: Task) -> None:
     assert {member.name for member in simulation.ended} == {"w0", "w1", "w2", "w3"}
 
 
-def test_persistent_corruption_raises(trained: Task) -> None:
+def test_persistent_corruption_raises(trained):
     simulation = Simulation(members(trained, 4, 1), seed=5, steps=STEPS)
     simulation.corrupt = lambda key, tensor: tensor.add_(float(key[0] == "prepared"))
     with pytest.raises(MismatchError, match="damaged"):
@@ -203,14 +199,14 @@ def leaving(trained: Task, leave_at: dict[str, int], count: int) -> Simulation:
                 trained,
                 pipeline=2,
                 arithmetic="same",
-                leaving=lambda at=at, number=number: group[number].step >= at,  # type: ignore[misc]
+                leaving=lambda at=at, number=number: group[number].step >= at,
             )
         )
     return Simulation(group, seed=8, steps=STEPS)
 
 
 @pytest.mark.parametrize("leaver", ["w0", "w3"])
-def test_a_leaving_worker_hands_over_its_state(trained: Task, leaver: str) -> None:
+def test_a_leaving_worker_hands_over_its_state(trained, leaver):
     simulation = leaving(trained, {leaver: 0}, 4)
     simulation.run()
     assert simulation.ended[0].name == leaver
@@ -224,7 +220,7 @@ def test_a_leaving_worker_hands_over_its_state(trained: Task, leaver: str) -> No
         assert not any(answer.moves for answer in member.recoveries), "nothing was lost with it"
 
 
-def test_workers_that_all_leave_end_after_the_same_step(trained: Task) -> None:
+def test_workers_that_all_leave_end_after_the_same_step(trained):
     # w2 is asked one step later. It takes over the others' state, and then ends too.
     simulation = leaving(trained, {"w0": 1, "w1": 1, "w2": 2, "w3": 1}, 4)
     simulation.run()
@@ -236,11 +232,11 @@ def test_workers_that_all_leave_end_after_the_same_step(trained: Task) -> None:
     assert {member.step for member in together.ended} == {2}
 
 
-def test_a_gate_that_stays_closed_raises(trained: Task) -> None:
+def test_a_gate_that_stays_closed_raises(trained):
     simulation = Simulation(members(trained, 3, 1), seed=5, steps=8)
     simulation.corrupt = lambda key, tensor: tensor.add_(float(key[0] == "state"))
 
-    def between(turn: int) -> None:
+    def between(turn):
         if turn == 60:
             simulation.join(Member("w3", trained, pipeline=1, arithmetic="same"))
 
@@ -248,10 +244,10 @@ def test_a_gate_that_stays_closed_raises(trained: Task) -> None:
         simulation.run(between)
 
 
-def test_the_audit_detects_a_corrupted_backup(trained: Task) -> None:
+def test_the_audit_detects_a_corrupted_backup(trained):
     simulation = Simulation(members(trained, 2, 1), seed=1, steps=STEPS)
 
-    def rot(member: Member) -> None:
+    def rot(member):
         if member.step == 1 and (0, 2) in member.worker.backups:
             member.worker.backups[0, 2].m.view(torch.int32)[3] ^= 1 << 20
 
@@ -260,7 +256,7 @@ def test_the_audit_detects_a_corrupted_backup(trained: Task) -> None:
         simulation.run()
 
 
-def test_workers_with_different_measurements_agree_on_a_plan(trained: Task) -> None:
+def test_workers_with_different_measurements_agree_on_a_plan(trained):
     measured = [Costs(seconds=(9.0, 1, 1, 1)), Costs(seconds=(1.0, 1, 1, 9), memory_bytes=5)]
     group = [Member(f"w{i}", trained, pipeline=2, arithmetic="", costs=measured[i]) for i in (0, 1)]
     Simulation(group, seed=1, steps=1).run()

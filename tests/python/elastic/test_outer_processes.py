@@ -176,7 +176,7 @@ FULL: dict[str, Deaths] = {
         *(pytest.param(deaths, id=name, marks=full) for name, deaths in FULL.items()),
     ],
 )
-def test_deaths_inside_islands_change_no_bit_outside(deaths: Deaths, tmp_path: Path) -> None:
+def test_deaths_inside_islands_change_no_bit_outside(deaths, tmp_path):
     with Cluster(tmp_path, east=3, west=3) as cluster:
         for island in ISLANDS:
             cluster.start(island, deaths=deaths.get(island, ()))
@@ -185,7 +185,7 @@ def test_deaths_inside_islands_change_no_bit_outside(deaths: Deaths, tmp_path: P
 
 
 @full
-def test_an_island_that_is_drained_leaves_as_a_whole_after_a_round(tmp_path: Path) -> None:
+def test_an_island_that_is_drained_leaves_as_a_whole_after_a_round(tmp_path):
     with Cluster(tmp_path, east=2, west=2) as cluster:
         cluster.start("east")
         cluster.start("west", drain_at=2)
@@ -194,7 +194,7 @@ def test_an_island_that_is_drained_leaves_as_a_whole_after_a_round(tmp_path: Pat
             assert [(each["step"], each["rounds"]) for each in cluster.results(island)] == [end] * 2
 
 
-def test_a_late_island_continues_when_the_first_runs_out_of_memory(tmp_path: Path) -> None:
+def test_a_late_island_continues_when_the_first_runs_out_of_memory(tmp_path):
     both = {"founders": ("east",), "overlap": "delayed", "checkpoints": tmp_path, "steps": 10}
     in_step_8 = Death(what="input", nth=7 * 4 + 1)
     with Cluster(tmp_path, east=2, west=2) as cluster:
@@ -212,7 +212,7 @@ def test_a_late_island_continues_when_the_first_runs_out_of_memory(tmp_path: Pat
 
 
 @full
-def test_islands_killed_during_a_round_resume_from_the_same_round(tmp_path: Path) -> None:
+def test_islands_killed_during_a_round_resume_from_the_same_round(tmp_path):
     with Cluster(tmp_path, east=2, west=2) as first:
         first.start("east", checkpoints=tmp_path, deaths=(Death(what="sums agreed", nth=2),))
         first.start("west", checkpoints=tmp_path)

@@ -22,14 +22,13 @@ import torch
 from outer_worker import EVERY, ISLANDS, LR, MOMENTUM, STEPS, task_of
 from simulated import Simulation, World
 from test_outer_processes import diloco_reference
-from torch import Tensor
 
 from atoll.checkpoint.write import Origin
 from atoll.elastic.checkpoints import WorkerCheckpoints
 from atoll.elastic.layout import Layout
 from atoll.elastic.member import Member
 from atoll.elastic.outer import InterIslandDiLoCo
-from atoll.elastic.requests import Gather, Key, OuterRequest, Receive
+from atoll.elastic.requests import Gather, OuterRequest, Receive
 from atoll.elastic.stage_worker import StageWorker
 from atoll.elastic.task import Task
 from atoll.errors import DeadlineExceeded, MismatchError
@@ -134,14 +133,14 @@ def check(world: World) -> None:
                 )
 
 
-def test_rounds_without_failures_match_the_reference() -> None:
+def test_rounds_without_failures_match_the_reference():
     job = OuterJob(1, {"east": 3, "west": 2})
     job.world.run()
     check(job.world)
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_losses_and_joins_at_any_moment(seed: int) -> None:
+def test_losses_and_joins_at_any_moment(seed):
     """About half of the events fall into a round, and some hit both islands together."""
     rng = random.Random(seed)
     counts = {island: rng.randint(3, 4) for island in ISLANDS}
@@ -150,7 +149,7 @@ def test_losses_and_joins_at_any_moment(seed: int) -> None:
     events = sorted(rng.sample(range(20, 1000), 5))
     in_round = [rng.random() < 0.6 for _ in events]
 
-    def between(turn: int) -> None:
+    def between(turn):
         if not events or turn < events[0]:
             return
         if in_round[0] and not job.in_a_round():
@@ -192,7 +191,7 @@ def awaited_workers(island: Simulation) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_a_loss_while_some_have_their_sums_and_some_do_not(seed: int) -> None:
+def test_a_loss_while_some_have_their_sums_and_some_do_not(seed):
     """Workers then wait for each other in both views: inside for recovery, outside for the sums.
 
     One history in fifty has no such moment; the test then tries the next.
@@ -216,7 +215,7 @@ def kill_an_awaited_worker(job: OuterJob, dead: list[str], turn: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
-def test_islands_that_are_killed_entirely_resume_together(seed: int, tmp_path: Path) -> None:
+def test_islands_that_are_killed_entirely_resume_together(seed, tmp_path):
     """The islands die at random, one shortly after the other, and resume from a common round."""
     rng = random.Random(seed)
     first = OuterJob(seed, {island: rng.randint(2, 3) for island in ISLANDS}, folder=tmp_path)
@@ -227,7 +226,7 @@ def test_islands_that_are_killed_entirely_resume_together(seed: int, tmp_path: P
     class AllDead(Exception):
         pass
 
-    def between(turn: int) -> None:
+    def between(turn):
         for island, at in zip(order, turns, strict=True):
             if turn == at:
                 first.world.islands[island].kill(*first.world.islands[island].members)
@@ -252,7 +251,7 @@ def test_islands_that_are_killed_entirely_resume_together(seed: int, tmp_path: P
         check(second.world)
 
 
-def test_an_island_that_has_lost_its_checkpoints_copies_another(tmp_path: Path) -> None:
+def test_an_island_that_has_lost_its_checkpoints_copies_another(tmp_path):
     first = OuterJob(1, {"east": 2, "west": 2}, folder=tmp_path)
     for island in first.world.islands.values():
         island.steps = EVERY
@@ -270,7 +269,7 @@ def test_an_island_that_has_lost_its_checkpoints_copies_another(tmp_path: Path) 
         OuterJob(3, {"east": 2, "west": 2}, folder=tmp_path, tasks=other).world.run()
 
 
-def test_an_island_that_lacks_the_newest_round_takes_the_others_back(tmp_path) -> None:
+def test_an_island_that_lacks_the_newest_round_takes_the_others_back(tmp_path):
     """West writes nothing after step 3. East retains that round despite keep=1."""
     first = OuterJob(1, {"east": 2, "west": 2}, folder=tmp_path)
     for process in first.world.islands["west"].processes.values():
@@ -282,18 +281,18 @@ def test_an_island_that_lacks_the_newest_round_takes_the_others_back(tmp_path) -
     check(second.world)
 
 
-def test_a_late_island_without_a_running_one_times_out(monkeypatch) -> None:
+def test_a_late_island_without_a_running_one_times_out(monkeypatch):
     monkeypatch.setattr("atoll.elastic.outer_round.MAX_RENDEZVOUS_ATTEMPTS", 3)
     with pytest.raises(DeadlineExceeded, match="have east finished or not begun"):
         OuterJob(1, {"west": 2}, tasks={"west": outer_task("west", islands=("east",))}).world.run()
 
 
 @pytest.mark.parametrize("what", ["sums", "backup sums"])
-def test_a_message_corrupted_once_between_islands_is_sent_again(what: str) -> None:
+def test_a_message_corrupted_once_between_islands_is_sent_again(what):
     job = OuterJob(4, {"east": 3, "west": 3})
     damaged = []
 
-    def corrupt(key: Key, tensor: Tensor) -> None:
+    def corrupt(key, tensor):
         if key[0] == what and not damaged:
             damaged.append(key)
             tensor.view(torch.int32)[3] ^= 1 << 12

@@ -27,7 +27,7 @@ def spec_of(width: int, layers: int = 4, micro_batches: int = 8) -> RunSpec:
 
 
 @pytest.mark.parametrize("width", [2, 3, 4, 6])
-def test_backups_are_declustered(width: int) -> None:
+def test_backups_are_declustered(width):
     spec = spec_of(width)
     layout = first_layout(spec, names(2 * width), pipeline=2)
     assert problems(layout, spec) == ()
@@ -38,7 +38,7 @@ def test_backups_are_declustered(width: int) -> None:
 
 
 @pytest.mark.parametrize("width", [2, 3, 4, 6])
-def test_after_one_loss_no_state_moves_on_the_critical_path(width: int) -> None:
+def test_after_one_loss_no_state_moves_on_the_critical_path(width):
     spec = spec_of(width)
     layout = first_layout(spec, names(2 * width), pipeline=2)
     for dead in layout.workers:
@@ -57,7 +57,7 @@ def test_after_one_loss_no_state_moves_on_the_critical_path(width: int) -> None:
 
 
 @pytest.mark.parametrize("width", [3, 4, 6])
-def test_shrinking_moves_only_the_leavers_vshards(width: int) -> None:
+def test_shrinking_moves_only_the_leavers_vshards(width):
     """Going from D to D - 1 workers meets the lower bound, even without using the backups."""
     spec = spec_of(width, layers=2)
     layout = first_layout(spec, names(width), pipeline=1)
@@ -68,7 +68,7 @@ def test_shrinking_moves_only_the_leavers_vshards(width: int) -> None:
     assert {move.source for move in critical} == {"w1"}
 
 
-def test_a_layer_that_moves_moves_once_and_nothing_else_does() -> None:
+def test_a_layer_that_moves_moves_once_and_nothing_else_does():
     spec = spec_of(4)
     layout = first_layout(spec, names(8), pipeline=2)
     stages = [replace(layout.stages[0], last=1), replace(layout.stages[1], first=1)]
@@ -83,7 +83,7 @@ def test_a_layer_that_moves_moves_once_and_nothing_else_does() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_any_history_of_losses_and_joins_gives_usable_layouts(seed: int) -> None:
+def test_any_history_of_losses_and_joins_gives_usable_layouts(seed):
     rng = random.Random(seed)
     spec = spec_of(3, layers=rng.randint(3, 6), micro_batches=rng.randint(1, 9))
     layout = first_layout(spec, names(rng.randint(3, 9)), pipeline=rng.randint(1, 3))
@@ -115,7 +115,7 @@ def test_any_history_of_losses_and_joins_gives_usable_layouts(seed: int) -> None
         layout = after
 
 
-def test_an_emptied_stage_borrows_a_worker_with_its_backups() -> None:
+def test_an_emptied_stage_borrows_a_worker_with_its_backups():
     spec = spec_of(2)
     stages = [
         Stage(first=0, last=2, workers=("a",), micro_batches=(tuple(range(8)),)),
@@ -129,7 +129,7 @@ def test_an_emptied_stage_borrows_a_worker_with_its_backups() -> None:
     assert problems(after, spec) == ()
 
 
-def test_an_emptied_stage_is_dropped_if_no_worker_can_be_borrowed() -> None:
+def test_an_emptied_stage_is_dropped_if_no_worker_can_be_borrowed():
     spec = spec_of(2)
     layout = first_layout(spec, names(3), pipeline=3)
     after = repair(layout, {"w0", "w2"}, spec)
@@ -139,7 +139,7 @@ def test_an_emptied_stage_is_dropped_if_no_worker_can_be_borrowed() -> None:
         repair(layout, set(), spec)
 
 
-def test_owners_are_evened_out_by_changing_roles() -> None:
+def test_owners_are_evened_out_by_changing_roles():
     """After two losses an owner may be overloaded. Its backups then take over some vshards."""
     spec = spec_of(4, layers=1)
     layout = first_layout(spec, names(4), pipeline=1)

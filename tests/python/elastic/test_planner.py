@@ -57,17 +57,15 @@ def fits(costs: Costs, cuts: Cuts, workers: list[int]) -> bool:
 
 @settings(max_examples=150)
 @given(problems())
-def test_no_other_split_is_quicker_or_as_quick_with_fewer_moves(
-    problem: tuple[Costs, list[int], int, Cuts],
-) -> None:
+def test_no_other_split_is_quicker_or_as_quick_with_fewer_moves(problem):
     costs, workers, micro_batches, before = problem
 
-    def seconds(cuts: Cuts) -> float:
+    def seconds(cuts):
         return step_seconds(costs, cuts, workers=workers, micro_batches=micro_batches)
 
     possible = [c for c in all_cuts(len(costs.seconds), len(workers)) if fits(costs, c, workers)]
 
-    def planned() -> Cuts:
+    def planned():
         return split(costs, workers=workers, micro_batches=micro_batches, before=before)
 
     if not possible:
@@ -82,7 +80,7 @@ def test_no_other_split_is_quicker_or_as_quick_with_fewer_moves(
 
 
 @pytest.mark.parametrize(("lost", "cuts"), [(0, (0, 8, 16, 24, 32)), (8, (0, 8, 17, 23, 32))])
-def test_layers_move_after_a_loss_only_where_waiting_does_not_undo_the_gain(lost, cuts) -> None:
+def test_layers_move_after_a_loss_only_where_waiting_does_not_undo_the_gain(lost, cuts):
     """By the slowest stage alone, the first stage would give up two layers: 155 instead of 147."""
     spec = RunSpec(seed=0, micro_batches=48, layer_sizes=(64,) * 32, vshards=4)
     costs, names = even_costs(spec), [f"w{i:02}" for i in range(16)]
@@ -94,12 +92,12 @@ def test_layers_move_after_a_loss_only_where_waiting_does_not_undo_the_gain(lost
 
 
 @pytest.mark.parametrize(("layers", "workers"), [(1, [1, 1]), (3, [1, 0])])
-def test_an_impossible_split_is_refused(layers: int, workers: list[int]) -> None:
+def test_an_impossible_split_is_refused(layers, workers):
     with pytest.raises(MisuseError, match="every stage needs"):
         split(Costs(seconds=(1.0,) * layers), workers=workers, micro_batches=4)
 
 
-def test_workers_are_spread_evenly() -> None:
+def test_workers_are_spread_evenly():
     assert spread(7, 3) == (3, 2, 2)
     with pytest.raises(MisuseError, match="too few"):
         spread(2, 3)
@@ -108,7 +106,7 @@ def test_workers_are_spread_evenly() -> None:
 EIGHT = RunSpec(seed=0, micro_batches=4, layer_sizes=(64,) * 8, vshards=1)
 
 
-def test_the_forecast_counts_the_bubble_and_ties() -> None:
+def test_the_forecast_counts_the_bubble_and_ties():
     layout, costs = first_layout(EIGHT, "abcd", pipeline=4), even_costs(EIGHT)
     assert forecast.step_s(layout, EIGHT, costs) == pytest.approx((4 + 4 - 1) * 2)
     tied = replace(EIGHT, ties=(Tie(home=0, layer=7, begin=0, end=64, at=64),))
@@ -116,7 +114,7 @@ def test_the_forecast_counts_the_bubble_and_ties() -> None:
     assert forecast.step_s(layout, tied, slow) == pytest.approx(14 + 2 * 64)
 
 
-def test_activations_move_a_cut_or_refuse_the_layout() -> None:
+def test_activations_move_a_cut_or_refuse_the_layout():
     """The first of two stages keeps two micro-batches, the second one."""
     costs = replace(even_costs(EIGHT), activation_bytes=(10,) * 8, memory_bytes=60)
     assert cuts_of(first_layout(EIGHT, "ab", pipeline=2, costs=costs)) == (0, 3, 8)

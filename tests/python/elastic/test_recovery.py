@@ -73,23 +73,23 @@ def redone(*dead: str, idle: tuple[str, ...] = ()) -> list[tuple[set[int], set[i
 NONE: tuple[set[int], set[int], set[int]] = (set(), set(), set())
 
 
-def test_nothing_is_done_again_if_nothing_is_lost() -> None:
+def test_nothing_is_done_again_if_nothing_is_lost():
     assert redone() == [NONE, NONE, NONE]
 
 
-def test_a_stage_redoes_the_passes_of_its_dead_worker() -> None:
+def test_a_stage_redoes_the_passes_of_its_dead_worker():
     lost = set(LAYOUT.micro_batches_of("w2"))
     assert redone("w2") == [NONE, (lost, lost, lost), NONE]
 
 
-def test_results_lost_in_neighbouring_stages_are_recomputed() -> None:
+def test_results_lost_in_neighbouring_stages_are_recomputed():
     """Stage 1 has lost its results, and stages 0 and 2 the tensors that they had sent it."""
     lost = set(LAYOUT.micro_batches_of("w2"))
     assert {mb for w in ("w0", "w2", "w4") for mb in LAYOUT.micro_batches_of(w)} == lost
     assert redone("w0", "w2", "w4") == [(lost, lost, lost)] * 3
 
 
-def test_a_forward_pass_is_made_again_without_a_backward_pass() -> None:
+def test_a_forward_pass_is_made_again_without_a_backward_pass():
     """A gradient that a survivor holds enters the tree once; only the output is needed again."""
     lost = frozenset(LAYOUT.micro_batches_of("w2"))
     alive = [w for w in WORKERS if w != "w2"]
@@ -104,7 +104,7 @@ def test_a_forward_pass_is_made_again_without_a_backward_pass() -> None:
     assert (third.forward, third.backward, third.leaf) == (lost, lost, NOTHING)
 
 
-def test_a_step_that_is_prepared_everywhere_is_rolled_forward() -> None:
+def test_a_step_that_is_prepared_everywhere_is_rolled_forward():
     alive = [report(worker) for worker in WORKERS[1:]]
     assert not rolls_forward(alive, SPEC)
     everywhere = [prepared(each) for each in alive]
@@ -118,7 +118,7 @@ def test_a_step_that_is_prepared_everywhere_is_rolled_forward() -> None:
     assert recovery(LAYOUT, late, SPEC).step == 7
 
 
-def test_a_step_is_not_rolled_forward_past_a_copy() -> None:
+def test_a_step_is_not_rolled_forward_past_a_copy():
     """A join interrupts the step after owners have prepared and before backups have received. If
     only the owners advanced, the next loss could hit the only current copy."""
     reports = [prepared(report(worker)) for worker in WORKERS]
@@ -130,14 +130,14 @@ def test_a_step_is_not_rolled_forward_past_a_copy() -> None:
     assert rolls_forward([each for each in reports if each is not owner], SPEC)
 
 
-def test_a_gradient_that_was_damaged_on_its_way_is_not_rolled_forward() -> None:
+def test_a_gradient_that_was_damaged_on_its_way_is_not_rolled_forward():
     all_alive = [prepared(report(worker)) for worker in WORKERS]
     assert rolls_forward(all_alive, SPEC)
     assert not rolls_forward([prepared(all_alive[0], digest="x"), *all_alive[1:]], SPEC)
 
 
 @pytest.mark.parametrize("ahead", ["w3", "w5"])
-def test_one_worker_past_the_commit_rolls_all_forward(ahead: str) -> None:
+def test_one_worker_past_the_commit_rolls_all_forward(ahead):
     reports = {worker: prepared(report(worker)) for worker in WORKERS[1:]}
     committed = {**reports, ahead: replace(reports[ahead], committed=True)}
     assert next_step(list(committed.values()), SPEC) == 8
@@ -152,7 +152,7 @@ def test_one_worker_past_the_commit_rolls_all_forward(ahead: str) -> None:
     assert all(x.leaf == set(range(4)) for x in plan.redo)
 
 
-def test_a_vshard_without_a_copy_raises() -> None:
+def test_a_vshard_without_a_copy_raises():
     owner, backup = LAYOUT.owner((0, 0)), LAYOUT.backup((0, 0))
     alive = [report(worker) for worker in WORKERS if worker not in (owner, backup)]
     with pytest.raises(StateUnavailable, match="checkpoint"):

@@ -6,7 +6,6 @@ import copy
 import logging
 import shutil
 from collections.abc import Sequence
-from pathlib import Path
 
 import pytest
 import torch
@@ -51,7 +50,7 @@ def all_equal(actual: list[torch.Tensor], expected: list[torch.Tensor]) -> bool:
 
 
 @pytest.mark.parametrize("which", ["plain", "tied", "heavily tied"])
-def test_the_newest_checkpoint_holds_the_trained_parameters(which: str, tmp_path: Path) -> None:
+def test_the_newest_checkpoint_holds_the_trained_parameters(which, tmp_path):
     trained = heavily_tied() if which == "heavily tied" else task(vshards=6, tied=which == "tied")
     fresh = copy.deepcopy(list(trained.layers))
     checkpointed_run(trained, "abc", tmp_path, steps=STEPS).run()
@@ -61,9 +60,7 @@ def test_the_newest_checkpoint_holds_the_trained_parameters(which: str, tmp_path
     assert all_equal(flat_parameters(fresh), expected[-1])
 
 
-def test_damaged_and_incomplete_checkpoints_are_skipped(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_damaged_and_incomplete_checkpoints_are_skipped(tmp_path, caplog):
     trained = task(vshards=6)
     fresh = copy.deepcopy(list(trained.layers))
     checkpointed_run(trained, "abc", tmp_path, steps=STEPS).run()
@@ -81,7 +78,7 @@ def test_damaged_and_incomplete_checkpoints_are_skipped(
     assert all_equal(flat_parameters(fresh), expected[-3])
 
 
-def test_a_failed_load_leaves_the_layers_unchanged(tmp_path: Path) -> None:
+def test_a_failed_load_leaves_the_layers_unchanged(tmp_path):
     trained = task(vshards=6)
     checkpointed_run(trained, "ab", tmp_path / "run", steps=1).run()
     save(open_storage(str(tmp_path / "diloco")), 10)
@@ -99,12 +96,10 @@ def test_a_failed_load_leaves_the_layers_unchanged(tmp_path: Path) -> None:
         atoll.load_layers(str(tmp_path / "run"), trained.layers)
 
 
-def test_the_command_line_verifies_elastic_checkpoints(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_command_line_verifies_elastic_checkpoints(tmp_path, capsys):
     checkpointed_run(task(vshards=6), "abc", tmp_path, steps=STEPS).run()
 
-    def shown(what: str) -> tuple[int, list[list[str]], list[str]]:
+    def shown(what):
         code = command(["checkpoints", what, str(tmp_path)])
         lines = capsys.readouterr().out.splitlines()[2:]
         return code, [line.split()[:2] for line in lines], lines

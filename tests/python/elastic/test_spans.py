@@ -25,18 +25,18 @@ class Clock:
         self.now_s += seconds
 
 
-def test_a_layout_is_described_in_one_line() -> None:
+def test_a_layout_is_described_in_one_line():
     assert describe_layout(BEFORE) == (
         "2 stages: layers 0-2 on 2 (3+3 micro-batches), layers 3-4 on 2 (3+3 micro-batches)"
     )
     assert "layers 0-2 on 1 (6 micro-batches)" in describe_layout(AFTER)
 
 
-def test_recovery_phases_and_throughput_are_reported() -> None:
+def test_recovery_phases_and_throughput_are_reported():
     clock = Clock()
     timer = StepTimer(tokens=1200, clock=clock)
 
-    def steps(seconds: float, layout=BEFORE) -> list[Notice]:
+    def steps(seconds, layout=BEFORE):
         notices = []
         for _ in range(STEPS + 1):
             clock.wait(seconds)

@@ -76,7 +76,7 @@ def gradients(output: Tensor, model: nn.Module) -> list[Tensor]:
     return list(torch.autograd.grad(loss(output, batch(0, 0)[1]), list(model.parameters())))
 
 
-def test_a_whole_model_and_its_layers_have_the_same_bits() -> None:
+def test_a_whole_model_and_its_layers_have_the_same_bits():
     model = make_model()
     layers = atoll.split_layers(model, EXAMPLE)
     assert len(layers) == 4
@@ -92,28 +92,28 @@ def test_a_whole_model_and_its_layers_have_the_same_bits() -> None:
         assert torch.equal(ours, theirs)
 
 
-def test_a_split_model_trains_in_stages_as_in_one_process() -> None:
+def test_a_split_model_trains_in_stages_as_in_one_process():
     trained = task_of(atoll.split_layers(make_model(), EXAMPLE))
     reference = ReferenceRun(trained)
     island = LocalIsland(trained, first_layout(trained.spec(), ["a", "b", "c"], pipeline=2))
     assert [island.train_step() for _ in range(2)] == [reference.train_step() for _ in range(2)]
 
 
-def test_a_sequential_is_the_list_of_its_parts() -> None:
+def test_a_sequential_is_the_list_of_its_parts():
     torch.manual_seed(5)
     parts = [Embedding(), Block(), Block(), Head()]
     model = nn.Sequential(parts[0], nn.Sequential(*parts[1:3]), parts[3])
     assert atoll.split_layers(model, EXAMPLE) == parts
 
 
-def test_output_selects_the_tensor_to_compare() -> None:
+def test_output_selects_the_tensor_to_compare():
     with pytest.raises(MisuseError, match=r"returns tuple, not a tensor: say with output="):
         atoll.split_layers(make_model(Pair), EXAMPLE)
     layers = atoll.split_layers(make_model(Pair), EXAMPLE, output=lambda model, x: model(x)[0])
     assert len(layers) == 4
 
 
-def test_a_tied_head_stays_tied_unless_untied() -> None:
+def test_a_tied_head_stays_tied_unless_untied():
     model = make_model()
     model.head.weight = model.tokens.weight
     layers = atoll.split_layers(model, EXAMPLE)
@@ -128,7 +128,7 @@ def test_a_tied_head_stays_tied_unless_untied() -> None:
     assert task_of(layers).spec().ties == ()
 
 
-def test_a_block_that_is_used_twice_is_shared_parameters() -> None:
+def test_a_block_that_is_used_twice_is_shared_parameters():
     block = Block()
     model = nn.Sequential(Embedding(), block, block, Head())
     spec = task_of(atoll.split_layers(model, EXAMPLE)).spec()
@@ -165,7 +165,7 @@ def in_another_order(model: Any) -> None:
         (in_another_order, r"layer 3 of 4 does not take what the one before returns"),
     ],
 )
-def test_an_unsplittable_model_is_refused_with_the_reason(change: Any, line: str) -> None:
+def test_an_unsplittable_model_is_refused_with_the_reason(change, line):
     model = make_model()
     change(model)
     with pytest.raises(MisuseError, match=line) as error:
@@ -173,12 +173,12 @@ def test_an_unsplittable_model_is_refused_with_the_reason(change: Any, line: str
     assert "\n" not in str(error.value)
 
 
-def test_a_model_that_does_more_than_its_parts_is_refused() -> None:
+def test_a_model_that_does_more_than_its_parts_is_refused():
     with pytest.raises(MisuseError, match="computes something else than its 4 parts"):
         atoll.split_layers(make_model(Doubled), EXAMPLE)
 
 
-def test_an_unmodified_model_trains_as_in_a_plain_torch_loop() -> None:
+def test_an_unmodified_model_trains_as_in_a_plain_torch_loop():
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(4, 8), nn.ReLU(inplace=True), nn.Linear(8, 8), nn.Linear(8, 2))
     model[2].requires_grad_(False)

@@ -38,7 +38,7 @@ def summed(gradients: list[Tensor], assignment: list[list[int]]) -> Tensor:
 
 
 @pytest.mark.parametrize("micro_batches", [1, 2, 7, 12, 16])
-def test_the_sum_has_the_same_bits_for_every_assignment(micro_batches: int) -> None:
+def test_the_sum_has_the_same_bits_for_every_assignment(micro_batches):
     gradients = leaf_gradients(micro_batches, 640)
     alone = summed(gradients, [list(range(micro_batches))])
     rng = random.Random(9)
@@ -47,12 +47,12 @@ def test_the_sum_has_the_same_bits_for_every_assignment(micro_batches: int) -> N
         assert torch.equal(summed(gradients, assignment), alone)
 
 
-def test_naive_sums_depend_on_the_assignment() -> None:
+def test_naive_sums_depend_on_the_assignment():
     gradients = leaf_gradients(16, 640)
 
-    def naive(assignment: list[list[int]]) -> Tensor:
+    def naive(assignment):
         """Sums as ordinary data parallelism does: within each worker, then across workers."""
-        return sum(sum(gradients[mb] for mb in own) for own in assignment)  # type: ignore[return-value,misc]
+        return sum(sum(gradients[mb] for mb in own) for own in assignment)
 
     halves = naive([list(range(8)), list(range(8, 16))])
     thirds = naive([list(range(6)), list(range(6, 11)), list(range(11, 16))])
@@ -60,7 +60,7 @@ def test_naive_sums_depend_on_the_assignment() -> None:
     assert torch.allclose(halves, thirds, rtol=1e-4, atol=1e-2)
 
 
-def test_the_norm_has_no_order_and_meets_its_definition() -> None:
+def test_the_norm_has_no_order_and_meets_its_definition():
     spec = RunSpec(seed=0, micro_batches=1, layer_sizes=(64 * 300, 64 * 7), vshards=3)
     gradients = [leaf_gradients(1, size)[0] for size in spec.layer_sizes]
     blocks = [
@@ -77,22 +77,22 @@ def test_the_norm_has_no_order_and_meets_its_definition() -> None:
     ("blocks", "norm"),
     [([1.0, math.inf], math.inf), ([1.0, math.nan], math.nan), ([math.inf, math.nan], math.nan)],
 )
-def test_the_norm_propagates_inf_and_nan(blocks: list[float], norm: float) -> None:
+def test_the_norm_propagates_inf_and_nan(blocks, norm):
     assert str(flat.gradient_norm(blocks)) == str(norm)
 
 
-def test_gradients_are_clipped_only_when_too_long() -> None:
+def test_gradients_are_clipped_only_when_too_long():
     assert flat.clip_factor(2.0, None) == flat.clip_factor(2.0, 2.0) == 1.0
     assert flat.clip_factor(4.0, 1.0) == 0.25
 
 
-def test_the_loss_has_no_order() -> None:
+def test_the_loss_has_no_order():
     losses = [0.1 * (1 + i) ** 3 for i in range(9)]
     assert flat.total_loss(losses) == flat.total_loss(losses[::-1])
     assert sum(losses) != sum(losses[::-1])
 
 
-def test_an_update_of_a_slice_is_the_slice_of_the_update() -> None:
+def test_an_update_of_a_slice_is_the_slice_of_the_update():
     size = 64 * 37
     p, m, v, g = (torch.randn(size, generator=torch.Generator().manual_seed(s)) for s in range(4))
     v = v.square()
@@ -108,7 +108,7 @@ def test_an_update_of_a_slice_is_the_slice_of_the_update() -> None:
             assert torch.equal(got, expected[begin:end])
 
 
-def test_updates_match_torch_adamw() -> None:
+def test_updates_match_torch_adamw():
     parameter = nn.Parameter(torch.randn(192, generator=torch.Generator().manual_seed(0)))
     p, m, v = parameter.detach().clone(), torch.zeros(192), torch.zeros(192)
     theirs = torch.optim.AdamW([parameter], lr=1e-2, weight_decay=0.1, foreach=False)
@@ -121,7 +121,7 @@ def test_updates_match_torch_adamw() -> None:
         torch.testing.assert_close(p, parameter.detach(), rtol=1e-5, atol=1e-7)
 
 
-def test_a_layer_computes_with_its_flat_vector() -> None:
+def test_a_layer_computes_with_its_flat_vector():
     layer = nn.Sequential(nn.Linear(5, 3), nn.Linear(3, 2, bias=False))
     x = torch.randn(4, 5)
     before = layer(x)
@@ -134,13 +134,13 @@ def test_a_layer_computes_with_its_flat_vector() -> None:
     assert not layer(x).any()
 
 
-def test_other_dtypes_than_float32_are_refused() -> None:
+def test_other_dtypes_than_float32_are_refused():
     with pytest.raises(TensorError, match="float64"):
         flat.extents(nn.Linear(2, 2).double())
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-160, 1e70])
-def test_a_few_numbers_have_the_exact_sum_of_many(scale: float) -> None:
+def test_a_few_numbers_have_the_exact_sum_of_many(scale):
     generator = torch.Generator().manual_seed(7)
     many = (torch.randn(5000, generator=generator, dtype=torch.float64).exp() * scale).tolist()
     few = flat.compact_sum(many)
@@ -151,7 +151,7 @@ def test_a_few_numbers_have_the_exact_sum_of_many(scale: float) -> None:
 
 
 @pytest.mark.parametrize("size", [64, 4096, 4160, 87424])
-def test_squares_are_those_of_blocks_summed_up_one_by_one(size: int) -> None:
+def test_squares_are_those_of_blocks_summed_up_one_by_one(size):
     shard = torch.randn(size, generator=torch.Generator().manual_seed(size))
     blocks = torch.split(shard.double(), flat.NORM_BLOCK)
     assert flat.squares(shard) == [float(block.square().sum()) for block in blocks]

@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from atoll.elastic import routes
 from atoll.elastic.identity import RunSpec, Tie
 from atoll.elastic.keyed import Dropout
-from atoll.elastic.layout import Layout
 from atoll.elastic.recovery import StageProgress, WorkerReport
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.task import Task
@@ -65,7 +64,7 @@ class TorchLoop:
         for micro_batch in range(self._task.micro_batches):
             inputs, targets = batch(step, micro_batch)
             part: Tensor = loss(self.model(inputs), targets) / self._task.tokens
-            part.backward()  # type: ignore[no-untyped-call]
+            part.backward()
             total += float(part.detach())
         assert self._task.max_norm is not None
         nn.utils.clip_grad_norm_(self.model.parameters(), self._task.max_norm)
@@ -76,7 +75,7 @@ class TorchLoop:
 
 
 @pytest.mark.parametrize("kind", ["tied", "heavily tied"])
-def test_training_matches_torch_on_the_tied_model(kind: str) -> None:
+def test_training_matches_torch_on_the_tied_model(kind):
     whole = task(tied=True) if kind == "tied" else heavily_tied()
     layers = without_dropout(whole)
     trained = replace(whole, layers=layers)
@@ -110,7 +109,7 @@ def parameters(island: LocalIsland, trained: Task) -> list[Tensor]:
     return unique
 
 
-def test_a_tied_parameter_is_stored_once() -> None:
+def test_a_tied_parameter_is_stored_once():
     plain, tied = task().spec(), task(tied=True).spec()
     (tie,) = tied.ties
     weight = VOCABULARY * WIDTH
@@ -120,7 +119,7 @@ def test_a_tied_parameter_is_stored_once() -> None:
     assert (sizes[1] > 0, sizes[3]) == (True, 0)
 
 
-def test_the_digest_of_a_spec_without_ties_is_stable() -> None:
+def test_the_digest_of_a_spec_without_ties_is_stable():
     """Otherwise existing checkpoints would be refused."""
     plain = RunSpec(seed=1, micro_batches=2, layer_sizes=(64, 128), vshards=3)
     assert plain.digest() == ("97a360ab8b800c98dff8884b01d813ccdedd4274531c1073ecdfdab8aac2646a")
@@ -129,7 +128,7 @@ def test_the_digest_of_a_spec_without_ties_is_stable() -> None:
 
 
 @pytest.mark.parametrize("kind", ["tied", "heavily tied"])
-def test_tied_layers_on_one_worker_share_memory(kind: str) -> None:
+def test_tied_layers_on_one_worker_share_memory(kind):
     trained = task(tied=True) if kind == "tied" else heavily_tied()
     island = LocalIsland(trained, first_layout(trained.spec(), names(1), pipeline=1))
     layers = island.workers["w0"].layers
@@ -141,7 +140,7 @@ def test_tied_layers_on_one_worker_share_memory(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["tied", "heavily tied"])
 @pytest.mark.parametrize("seed", range(2))
-def test_any_layout_has_the_reference_runs_bits(seed: int, kind: str) -> None:
+def test_any_layout_has_the_reference_runs_bits(seed, kind):
     rng = random.Random(seed)
     trained = task(tied=True) if kind == "tied" else heavily_tied()
     trained = replace(trained, vshards=rng.choice([1, 5, 6]))
@@ -153,7 +152,7 @@ def test_any_layout_has_the_reference_runs_bits(seed: int, kind: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
+def test_any_history_has_the_reference_runs_bits(seed):
     """The tied layers move into one stage and apart again."""
     rng = random.Random(2000 + seed)
     trained = replace(heavily_tied(), vshards=rng.choice([2, 6]))
@@ -179,7 +178,7 @@ def test_any_history_has_the_reference_runs_bits(seed: int) -> None:
         assert_equal(island, reference)
 
 
-def test_a_tied_parameter_is_sent_to_each_worker_once() -> None:
+def test_a_tied_parameter_is_sent_to_each_worker_once():
     spec = task(tied=True).spec()
     whole = first_layout(spec, names(2), pipeline=1)
     two_stages = first_layout(spec, names(2), pipeline=2)
@@ -194,14 +193,14 @@ def test_a_tied_parameter_is_sent_to_each_worker_once() -> None:
         assert sum(layer == 0 for layer, _ in to_last) == of_embedding
 
 
-def test_a_tied_parameter_stays_valid_only_in_layers_that_a_worker_keeps() -> None:
+def test_a_tied_parameter_stays_valid_only_in_layers_that_a_worker_keeps():
     """The owners send the rest, so all workers must derive the same answer."""
     spec = task(tied=True).spec()
     head = spec.used(4)[-1]
     two_stages = first_layout(spec, names(2), pipeline=2)
     whole = first_layout(spec, names(2), pipeline=1)
 
-    def kept(first: int, layout: Layout) -> set[int]:
+    def kept(first, layout):
         """Returns the layers that `w1` keeps, if it has held those from `first` on."""
         layers = range(first, spec.layers)
         report = WorkerReport(
@@ -223,9 +222,7 @@ def test_a_tied_parameter_stays_valid_only_in_layers_that_a_worker_keeps() -> No
     assert kept(0, whole) == {0, 1, 2, 3, 4}
 
 
-def test_the_order_in_which_layers_gradients_are_added_is_part_of_the_result(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_order_in_which_layers_gradients_are_added_is_part_of_the_result(monkeypatch):
     """A block used three times has three sums. Another order of adding them changes bits."""
     plain = task()
     embedding, block, *_, head = plain.layers
@@ -242,7 +239,7 @@ def test_the_order_in_which_layers_gradients_are_added_is_part_of_the_result(
         assert_equal(island, reference)
 
 
-def test_a_checkpoint_has_the_tied_parameter_once() -> None:
+def test_a_checkpoint_has_the_tied_parameter_once():
     trained = task(tied=True)
     island = LocalIsland(trained, first_layout(trained.spec(), names(2), pipeline=2))
     island.train_step()

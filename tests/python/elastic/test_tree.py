@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 from histories import random_assignment
 from hypothesis import given, settings
@@ -40,23 +38,21 @@ def merge_all(assignment: list[list[int]], total: int) -> str:
 
 
 @given(st.integers(1, 40), st.integers(1, 7), st.randoms(use_true_random=False))
-def test_every_assignment_makes_the_same_additions(
-    total: int, workers: int, rng: random.Random
-) -> None:
+def test_every_assignment_makes_the_same_additions(total, workers, rng):
     assert merge_all(random_assignment(rng, total, workers), total) == by_definition(
         root(total), total
     )
 
 
 @given(st.integers(1, 40), st.data())
-def test_a_cover_is_exact_and_has_no_siblings(total: int, data: st.DataObject) -> None:
+def test_a_cover_is_exact_and_has_no_siblings(total, data):
     chosen = data.draw(st.sets(st.integers(0, total - 1)))
     nodes = cover(chosen, total)
     assert sorted(mb for node in nodes for mb in leaves(node, total)) == sorted(chosen)
     assert all((k, i ^ 1) not in nodes for k, i in nodes)
 
 
-def test_a_micro_batch_that_comes_twice_is_refused() -> None:
+def test_a_micro_batch_that_comes_twice_is_refused():
     merger = Merger(6, symbolic_add)
     for micro_batch in (0, 1, 2):
         merger.put((0, micro_batch), str(micro_batch))
@@ -70,13 +66,13 @@ def test_a_micro_batch_that_comes_twice_is_refused() -> None:
 
 @settings(max_examples=60)
 @given(st.integers(1, 24), st.integers(1, 6))
-def test_shares_are_balanced_and_of_few_nodes(total: int, workers: int) -> None:
+def test_shares_are_balanced_and_of_few_nodes(total, workers):
     assigned = shares(total, workers)
     assert [mb for own in assigned for mb in own] == list(range(total))
     assert max(map(len, assigned)) == -(-total // workers)
 
 
-def test_shares_prefer_aligned_blocks() -> None:
+def test_shares_prefer_aligned_blocks():
     # Even thirds of 16 cost 7 nodes, 2.33 per worker; aligned shares cost 5.
     even = [range(6), range(6, 11), range(11, 16)]
     assert sum(len(cover(own, 16)) for own in even) == 7

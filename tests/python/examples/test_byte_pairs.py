@@ -47,24 +47,24 @@ def naive_merges(text: bytes, vocabulary: int) -> dict[tokens.Pair, int]:
 
 
 @given(st.lists(st.sampled_from([b"ab", b"aab", b" ba", b"b", b"\n  ", b"aaaa", b"7"])))
-def test_merges_match_the_naive_algorithm(parts: list[bytes]) -> None:
+def test_merges_match_the_naive_algorithm(parts):
     text = b"".join(parts)
     assert tokens.learn_merges(text, 270) == naive_merges(text, 270)
 
 
 @given(st.binary())
-def test_any_bytes_round_trip(text: bytes) -> None:
+def test_any_bytes_round_trip(text):
     merges = tokens.learn_merges(TEXT, 300)
     assert decoded(tokens.encode(text, merges), merges) == text
 
 
-def test_frequent_words_are_single_tokens() -> None:
+def test_frequent_words_are_single_tokens():
     merges = tokens.learn_merges(TEXT, 300)
     assert len(tokens.encode(b" the the the", merges)) == 3
     assert len(tokens.encode(TEXT, merges)) < len(TEXT) / 2
 
 
-def test_many_processes_make_one_vocabulary(tmp_path: Path) -> None:
+def test_many_processes_make_one_vocabulary(tmp_path):
     text = tmp_path / "text"
     text.write_bytes(TEXT * 20)
     code = "import tokens, pathlib as p; train, rest = tokens.load("
@@ -91,7 +91,7 @@ def load(data: Path, vocabulary: int, length: int = 8) -> tuple[atoll.TokenFiles
     return tokens.load(str(data), length=length, vocabulary=vocabulary, cache_dir=folder)
 
 
-def test_tokens_of_another_tokenizer_are_taken_as_they_are(tmp_path: Path) -> None:
+def test_tokens_of_another_tokenizer_are_taken_as_they_are(tmp_path):
     np.save(tmp_path / "mine.npy", np.arange(1601, dtype=np.uint32) + 70_000)
     train, held_out = load(tmp_path / "mine.npy", 72_000)
     assert (len(train), len(held_out)) == (190, 10)
@@ -100,14 +100,14 @@ def test_tokens_of_another_tokenizer_are_taken_as_they_are(tmp_path: Path) -> No
         load(tmp_path / "mine.npy", 71_600)[1][9]
 
 
-def test_evaluation_is_on_sequences_that_are_spread_evenly(tmp_path: Path) -> None:
+def test_evaluation_is_on_sequences_that_are_spread_evenly(tmp_path):
     np.save(tmp_path / "mine.npy", np.arange(81, dtype=np.uint16))
     x, y = tokens.sample_evenly(load(tmp_path / "mine.npy", 90)[0], 3)
     assert x[:, 0].tolist() == [0, 24, 48]
     assert torch.equal(y, x + 1)
 
 
-def test_another_text_has_another_fingerprint(tmp_path: Path) -> None:
+def test_another_text_has_another_fingerprint(tmp_path):
     fingerprints = set()
     for name in ("cat", "dog"):
         (tmp_path / name).write_bytes(TEXT.replace(b"dog", name.encode()) * 20)
@@ -115,7 +115,7 @@ def test_another_text_has_another_fingerprint(tmp_path: Path) -> None:
     assert len(fingerprints) == 2
 
 
-def test_a_text_that_is_too_short_is_refused(tmp_path: Path) -> None:
+def test_a_text_that_is_too_short_is_refused(tmp_path):
     (tmp_path / "text").write_bytes(TEXT)
     with pytest.raises(SystemExit, match="the text is too short for one sequence"):
         tokens.sample_evenly(load(tmp_path / "text", 300, 1000)[1], 3)

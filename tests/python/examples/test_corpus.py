@@ -1,7 +1,5 @@
 """The corpus is the same for the same interpreter, and its two parts are disjoint."""
 
-from pathlib import Path
-
 import corpus
 import numpy as np
 import pytest
@@ -9,7 +7,7 @@ import torch
 
 
 @pytest.fixture(scope="module")
-def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def library(tmp_path_factory):
     """Builds a small standard library: 200 distinct files, and some that must be skipped."""
     root = tmp_path_factory.mktemp("library")
     for number in range(200):
@@ -28,14 +26,14 @@ def numbers(text: corpus.Bytes) -> set[bytes]:
     return {part.strip(b"<>") for part in text.tobytes().split(b"><")}
 
 
-def test_the_real_library_is_a_corpus() -> None:
+def test_the_real_library_is_a_corpus():
     text = corpus.load()
     assert len(text.train) > 3_000_000
     assert 0.01 < len(text.validation) / len(text.train) < 0.1
     assert corpus.load().fingerprint == text.fingerprint
 
 
-def test_no_file_is_in_both_parts_and_none_is_lost(library: Path) -> None:
+def test_no_file_is_in_both_parts_and_none_is_lost(library):
     text = corpus.load(library)
     train, held_out = numbers(text.train), numbers(text.validation)
     assert not train & held_out
@@ -43,12 +41,12 @@ def test_no_file_is_in_both_parts_and_none_is_lost(library: Path) -> None:
     assert 2 <= len(held_out) <= 25
 
 
-def test_machine_specific_files_are_skipped(library: Path) -> None:
+def test_machine_specific_files_are_skipped(library):
     text = corpus.load(library)
     assert b"not wanted" not in text.train.tobytes() + text.validation.tobytes()
 
 
-def test_max_bytes_takes_the_beginning(library: Path) -> None:
+def test_max_bytes_takes_the_beginning(library):
     whole, part = corpus.load(library), corpus.load(library, max_bytes=2_000)
     assert len(part.train) == 2_000
     assert len(part.validation) == 100
@@ -56,7 +54,7 @@ def test_max_bytes_takes_the_beginning(library: Path) -> None:
     assert part.fingerprint != whole.fingerprint
 
 
-def test_another_library_has_another_fingerprint(library: Path, tmp_path: Path) -> None:
+def test_another_library_has_another_fingerprint(library, tmp_path):
     for path in library.rglob("*.py"):
         copy = tmp_path / path.relative_to(library)
         copy.parent.mkdir(exist_ok=True)
@@ -66,12 +64,12 @@ def test_another_library_has_another_fingerprint(library: Path, tmp_path: Path) 
     assert corpus.load(tmp_path).fingerprint != corpus.load(library).fingerprint
 
 
-def test_a_folder_without_python_is_refused(tmp_path: Path) -> None:
+def test_a_folder_without_python_is_refused(tmp_path):
     with pytest.raises(ValueError, match="too few Python files"):
         corpus.load(tmp_path)
 
 
-def test_blocks_do_not_overlap_and_targets_follow() -> None:
+def test_blocks_do_not_overlap_and_targets_follow():
     text = np.arange(100, dtype=np.uint8)
     blocks = corpus.Blocks(text, 8)
     assert len(blocks) == 11
@@ -82,6 +80,6 @@ def test_blocks_do_not_overlap_and_targets_follow() -> None:
         assert torch.equal(y, x + 1)
 
 
-def test_a_text_shorter_than_a_block_is_refused() -> None:
+def test_a_text_shorter_than_a_block_is_refused():
     with pytest.raises(ValueError, match="no block of 9"):
         corpus.Blocks(np.zeros(8, dtype=np.uint8), 8)

@@ -14,12 +14,10 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.fixture
-def play(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], tmp_path: Path
-) -> object:
+def play(monkeypatch, capfd, tmp_path):
     """Run the demo against the fake with arguments; return exit status, output and errors."""
 
-    def run(*words: str, fault: str = "") -> tuple[int, str, str]:
+    def run(*words, fault=""):
         monkeypatch.setattr(demo, "ATOLL", [sys.executable, str(FAKE)])
         monkeypatch.setenv("FAKE_ATOLL", fault)
         fixed = ["--rounds", "30", "--seed", "1", "--out", str(tmp_path)]
@@ -53,7 +51,7 @@ def is_running(pid: int) -> bool:
     return state != "Z"
 
 
-def test_one_island_is_killed_and_one_joins(play, monkeypatch, tmp_path: Path) -> None:
+def test_one_island_is_killed_and_one_joins(play, monkeypatch, tmp_path):
     monkeypatch.setenv("ATOLL_COORDINATOR", "elsewhere:1")  # the demo must ignore and keep it
     # A busy machine starts the joiner late: there must still be rounds to come.
     status, output, errors = play("--rounds", "100")
@@ -67,15 +65,15 @@ def test_one_island_is_killed_and_one_joins(play, monkeypatch, tmp_path: Path) -
     assert islands_alive(tmp_path) == []
 
 
-def test_the_seed_determines_the_victim(play) -> None:
-    def victim(seed: str) -> str:
+def test_the_seed_determines_the_victim(play):
+    def victim(seed):
         return play("--seed", seed)[1].partition("SIGKILL to ")[2].split()[0]
 
     first = victim("5")
     assert first == victim("5")
 
 
-def test_a_hanging_job_fails_and_leaves_no_process(play, monkeypatch, tmp_path: Path) -> None:
+def test_a_hanging_job_fails_and_leaves_no_process(play, monkeypatch, tmp_path):
     monkeypatch.setattr(demo, "STALL_S", 5.0)  # longer than a process takes to start
     status, _, errors = play(fault="hang")
     assert status == 1
@@ -83,21 +81,21 @@ def test_a_hanging_job_fails_and_leaves_no_process(play, monkeypatch, tmp_path: 
     assert islands_alive(tmp_path) == []
 
 
-def test_the_deadline_ends_the_demo(play, tmp_path: Path) -> None:
+def test_the_deadline_ends_the_demo(play, tmp_path):
     status, _, errors = play("--rounds", "10000", "--deadline-s", "1")
     assert status == 1
     assert "FAILED: it takes too long" in errors
     assert islands_alive(tmp_path) == []
 
 
-def test_a_launcher_that_fails_is_shown(play) -> None:
+def test_a_launcher_that_fails_is_shown(play):
     status, _, errors = play(fault="fail")
     assert status == 1
     assert "exit status 1" in errors
     assert "atoll: something is wrong" in errors
 
 
-def test_a_job_too_short_to_join_is_refused(play, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_job_too_short_to_join_is_refused(play, capfd):
     with pytest.raises(SystemExit):
         play("--rounds", "8")
     assert "--rounds must be at least 9, not 8" in capfd.readouterr().err

@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import demo_plot
@@ -90,7 +89,7 @@ def with_entry(island: str, changed: Entry) -> Run:
     return replace(RUN, journals={**JOURNALS, island: entries})
 
 
-def test_a_good_run_has_the_expected_figures() -> None:
+def test_a_good_run_has_the_expected_figures():
     summary = summarize(RUN)
     assert summary.failures == []
     assert summary.losses == (5.0, 2.5, 2.4, 2.0)
@@ -104,13 +103,13 @@ def test_a_good_run_has_the_expected_figures() -> None:
     assert summary.digest == "d5"
 
 
-def test_traffic_is_measured_between_rounds_of_one_view() -> None:
+def test_traffic_is_measured_between_rounds_of_one_view():
     three, two = demo_summary.traffic(EVENTS, PARAMETERS)
     assert (three.islands, three.sent, three.expected) == (3, 5_400, pytest.approx(5333.3, abs=0.1))
     assert (two.islands, two.sent, two.expected) == (2, 4_100, 4_000)
 
 
-def test_losses_are_read_from_logs() -> None:
+def test_losses_are_read_from_logs():
     log = "=== start\n357,024 parameters\nround 0: validation loss 5.211\nround 1: what?\n"
     assert demo_summary.validation(log + "round 12: validation loss 2.403\n") == {
         0: 5.211,
@@ -118,7 +117,7 @@ def test_losses_are_read_from_logs() -> None:
     }
 
 
-def test_throughput_counts_committed_samples() -> None:
+def test_throughput_counts_committed_samples():
     rates = demo_summary.throughput(demo_summary.commits(JOURNALS), 64)
     assert rates[0] == (12.0, pytest.approx(30 * 64))
     assert rates[1] == (13.1, pytest.approx(20 * 64 / 1.1))
@@ -174,7 +173,7 @@ def test_throughput_counts_committed_samples() -> None:
         ),
     ],
 )
-def test_a_bad_run_fails(run: Run, failure: str) -> None:
+def test_a_bad_run_fails(run, failure):
     assert failure in summarize(run).failures
     table(run, summarize(run))
 
@@ -188,30 +187,30 @@ def everywhere(changed: Entry) -> Run:
 
 
 @pytest.mark.parametrize("first", [70, 90], ids=["doubled", "lost"])
-def test_samples_used_twice_or_never_fail(first: int) -> None:
+def test_samples_used_twice_or_never_fail(first):
     run = everywhere(entry(4, "02" if first == 70 else "0", end_s=14.0, first=first))
     assert any(failure.startswith("pass 0: ") for failure in summarize(run).failures)
     assert "WRONGLY" in table(run, summarize(run))
 
 
-def test_the_table_fits_a_terminal() -> None:
+def test_the_table_fits_a_terminal():
     lines = table(RUN, summarize(RUN)).splitlines()
     assert max(len(line) for line in lines) <= 100
     assert any("5.000 -> 2.500 | kill | 2.400 -> 2.000" in line for line in lines)
     assert any("none twice, none lost" in line for line in lines)
 
 
-def test_an_empty_run_has_no_figures() -> None:
+def test_an_empty_run_has_no_figures():
     empty = summarize(replace(RUN, events=[], journals={}))
     assert math.isnan(empty.kill_to_round_s)
     assert empty.failures
 
 
-def test_events_are_parsed() -> None:
+def test_events_are_parsed():
     line = '{"time": 1.5, "kind": "exited", "island": "island-1", "pid": 7, "loss": null}'
     assert parse_event(line) == event("exited", 1.5, "island-1", pid=7, loss=None)
 
 
-def test_a_plot_is_written(tmp_path: Path) -> None:
+def test_a_plot_is_written(tmp_path):
     demo_plot.plot(RUN, 64, tmp_path / "demo.png")
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")

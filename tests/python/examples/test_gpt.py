@@ -10,7 +10,7 @@ SMALL = gpt.Config(vocabulary=16, block=12, layers=2, heads=2, width=16)
 
 
 @pytest.fixture
-def model() -> gpt.GPT:
+def model():
     torch.manual_seed(0)
     model = gpt.GPT(SMALL)
     with torch.no_grad():  # the outputs of the blocks start at zero, which would hide everything
@@ -19,7 +19,7 @@ def model() -> gpt.GPT:
     return model
 
 
-def test_initial_predictions_are_uniform() -> None:
+def test_initial_predictions_are_uniform():
     torch.manual_seed(0)
     model = gpt.GPT(gpt.Config())
     x = torch.randint(0, 256, (4, 64))
@@ -29,7 +29,7 @@ def test_initial_predictions_are_uniform() -> None:
     assert 100_000 < sum(parameter.numel() for parameter in model.parameters()) < 1_000_000
 
 
-def test_attention_is_causal(model: gpt.GPT) -> None:
+def test_attention_is_causal(model):
     x = torch.randint(0, 16, (3, 12))
     changed = x.clone()
     changed[:, 7] = (changed[:, 7] + 1) % 16
@@ -38,11 +38,11 @@ def test_attention_is_causal(model: gpt.GPT) -> None:
     assert not torch.allclose(before[:, 7:], after[:, 7:])
 
 
-def test_scores_depend_on_distances_alone() -> None:
+def test_scores_depend_on_distances_alone():
     cos, sin = gpt.rotations(10, 8)
     query, key = torch.randn(8), torch.randn(8)
 
-    def score(at: int, of: int) -> float:
+    def score(at, of):
         turned = [
             gpt.rotate(vector.view(1, 1, 1, 8), cos[i : i + 1], sin[i : i + 1]).flatten()
             for vector, i in ((query, at), (key, of))
@@ -53,13 +53,13 @@ def test_scores_depend_on_distances_alone() -> None:
     assert score(3, 1) != pytest.approx(score(9, 5), abs=1e-4)
 
 
-def test_shorter_sequences_are_prefixes(model: gpt.GPT) -> None:
+def test_shorter_sequences_are_prefixes(model):
     x = torch.randint(0, 16, (2, 12))
     torch.testing.assert_close(model(x[:, :5]), model(x)[:, :5])
 
 
 @pytest.mark.training
-def test_it_learns_to_count(model: gpt.GPT) -> None:
+def test_it_learns_to_count(model):
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     losses = []
     for _ in range(60):
@@ -72,6 +72,6 @@ def test_it_learns_to_count(model: gpt.GPT) -> None:
     assert losses[-1] < 0.2 < 2.0 < losses[0]
 
 
-def test_heads_must_divide_the_width() -> None:
+def test_heads_must_divide_the_width():
     with pytest.raises(ValueError, match="no multiple of 2 x 3 heads"):
         gpt.Config(width=16, heads=3)

@@ -13,7 +13,7 @@ SMALL = llama.Config(width=16, layers=2, heads=4, key_heads=2, hidden=24, vocabu
 
 
 @pytest.fixture
-def model() -> llama.Llama:
+def model():
     torch.manual_seed(0)
     model = llama.Llama(SMALL)
     with torch.no_grad():  # the outputs of the layers start at zero, which would hide everything
@@ -22,14 +22,14 @@ def model() -> llama.Llama:
     return model
 
 
-def test_initial_predictions_are_uniform() -> None:
+def test_initial_predictions_are_uniform():
     torch.manual_seed(0)
     model = llama.Llama(llama.SIZES["tiny"])
     x, y = torch.randint(0, 4096, (2, 4, 64))
     assert model(x, y).item() == pytest.approx(math.log(4096), abs=0.2)
 
 
-def test_attention_is_causal(model: llama.Llama) -> None:
+def test_attention_is_causal(model):
     x = torch.randint(0, 16, (3, 12))
     changed = x.clone()
     changed[:, 7] = (changed[:, 7] + 1) % 16
@@ -38,7 +38,7 @@ def test_attention_is_causal(model: llama.Llama) -> None:
     assert not torch.allclose(before[:, 7:], after[:, 7:])
 
 
-def test_scores_depend_on_distances_alone() -> None:
+def test_scores_depend_on_distances_alone():
     attention = llama.Attention(SMALL)
     query, key = torch.randn(2, 1, 1, 1, 4).expand(-1, -1, -1, 12, -1)
     scores = (attention.rotate(query) @ attention.rotate(key).transpose(-1, -2))[0, 0]
@@ -46,7 +46,7 @@ def test_scores_depend_on_distances_alone() -> None:
     assert scores[3, 1] != pytest.approx(scores[9, 5].item(), abs=1e-3)
 
 
-def test_each_key_head_serves_neighbouring_queries(model: llama.Llama) -> None:
+def test_each_key_head_serves_neighbouring_queries(model):
     attention = model.model.layers[0].self_attn
     x = torch.randn(2, 5, 16)
     q, k, v = (
@@ -63,18 +63,18 @@ def test_each_key_head_serves_neighbouring_queries(model: llama.Llama) -> None:
 
 
 @pytest.mark.parametrize(("tied", "more"), [(True, 0), (False, 4096 * 128)])
-def test_the_head_may_be_the_embedding(tied: bool, more: int) -> None:
+def test_the_head_may_be_the_embedding(tied, more):
     model = llama.Llama(replace(llama.SIZES["tiny"], tied=tied))
     assert sum(parameter.numel() for parameter in model.parameters()) == 1_311_872 + more
 
 
-def test_each_layer_is_called_back_before_the_next_is_built() -> None:
+def test_each_layer_is_called_back_before_the_next_is_built():
     seen: list[int] = []
     torch.manual_seed(0)
     llama.Llama(SMALL, lambda layer: seen.append(torch.get_rng_state().sum().item()))
     assert len(set(seen)) == 2
 
 
-def test_a_shape_that_does_not_fit_is_refused() -> None:
+def test_a_shape_that_does_not_fit_is_refused():
     with pytest.raises(ValueError, match="3 heads of a width of 16 with 1 key heads"):
         llama.Config(width=16, layers=1, heads=3, key_heads=1, hidden=8)

@@ -7,7 +7,6 @@ import math
 import os
 import re
 import signal
-from collections.abc import Iterator
 from itertools import accumulate
 from pathlib import Path
 
@@ -29,7 +28,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.training]
 
 
 @pytest.fixture
-def options(tmp_path: Path) -> list[str]:
+def options(tmp_path):
     """Returns options for a small model and a text that lasts only a few rounds."""
     text = tmp_path / "text"
     text.write_bytes(Path(argparse.__file__).read_bytes()[:20000])
@@ -39,7 +38,7 @@ def options(tmp_path: Path) -> list[str]:
 
 
 @pytest.fixture
-def launcher(tmp_path: Path, options: list[str]) -> Iterator[Launcher]:
+def launcher(tmp_path, options):
     islands = ["--islands=2", "--nproc-per-node=2", "--threads=1", "--max-restarts=5"]
     script = [str(SCRIPT), *options, "--steps", str(STEPS), "--warm-up", str(WARM_UP)]
     running = Launcher(tmp_path, ["run", "--standalone", "--plain", *islands, *script])
@@ -52,7 +51,7 @@ def reports(text: str) -> dict[int, tuple[float, float]]:
     return {int(match[1]): (float(match[2]), float(match[3])) for match in REPORT.finditer(text)}
 
 
-def test_standalone_training_learns_and_is_reproducible(options: list[str]) -> None:
+def test_standalone_training_learns_and_is_reproducible(options):
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
     words = [SCRIPT, *options, "--steps=30", "--warm-up=5", "--accumulate=2"]
     runs = [
@@ -66,9 +65,7 @@ def test_standalone_training_learns_and_is_reproducible(options: list[str]) -> N
 
 
 @pytest.mark.slow
-def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(
-    launcher: Launcher, tmp_path: Path
-) -> None:
+def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(launcher, tmp_path):
     first = launcher.wait_for("round", islands=2)
     (island,) = (
         e for e in launcher.events if (e["kind"], e.get("island")) == ("started", "island-1")

@@ -22,7 +22,7 @@ def train(log_dir: Path, *words: str, **options) -> subprocess.CompletedProcess[
     return forked.run([SCRIPT, *SMALL.split(), *words], env=env, timeout=100, **options)
 
 
-def test_standalone_training_learns_and_is_reproducible(tmp_path: Path) -> None:
+def test_standalone_training_learns_and_is_reproducible(tmp_path):
     runs = [train(tmp_path), train(tmp_path, imported=None)]
     assert [(run.returncode, run.stderr) for run in runs] == [(0, ""), (0, "")]
     losses = [float(text) for text in re.findall(r"validation loss ([\d.]+)", runs[0].stdout)]
@@ -31,14 +31,14 @@ def test_standalone_training_learns_and_is_reproducible(tmp_path: Path) -> None:
     assert runs[0].stdout == runs[1].stdout
 
 
-def test_an_unknown_option_is_an_error(tmp_path: Path) -> None:
+def test_an_unknown_option_is_an_error(tmp_path):
     run = train(tmp_path, "--widht", "8")
     assert run.returncode == 2
     assert "unrecognized arguments: --widht" in run.stderr
 
 
 @pytest.mark.parametrize("method", ["streaming", "sparseloco"])
-def test_other_methods_train_too(tmp_path: Path, method: str) -> None:
+def test_other_methods_train_too(tmp_path, method):
     run = train(tmp_path, "--method", method)
     assert (run.returncode, run.stderr) == (0, "")
     losses = [float(text) for text in re.findall(r"validation loss ([\d.]+)", run.stdout)]

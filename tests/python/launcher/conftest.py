@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
 
 import pytest
 
 from atoll.pb import control_pb2 as pb
 from atoll_launcher.main import main
 from fake_coordinator import FakeCoordinator
-from launched import Launch, Launcher
+from launched import Launcher
 
 
 @pytest.fixture
-def launch(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Launch]:
+def launch(tmp_path, request):
     """Starts `atoll` with arguments; the first is the command."""
     launchers: list[Launcher] = []
 
-    def start(*arguments: str, **options: Any) -> Launcher:
+    def start(*arguments, **options):
         folder = options.pop("folder", tmp_path)
         if request.node.get_closest_marker("fresh"):
             options["imported"] = None
@@ -58,7 +55,7 @@ def join(launch, coordinator):
 
 
 @pytest.fixture
-def coordinator() -> Iterator[FakeCoordinator]:
+def coordinator():
     """A fake coordinator of job `lagoon`. It lists island-1 to island-9 as finished, so that
     scripts need not call atoll.join()."""
     fake = FakeCoordinator()
@@ -71,10 +68,10 @@ def coordinator() -> Iterator[FakeCoordinator]:
 
 
 @pytest.fixture
-def script(tmp_path: Path) -> Callable[[str], str]:
+def script(tmp_path):
     """Writes a script and returns its path."""
 
-    def write(text: str) -> str:
+    def write(text):
         path = tmp_path / "script.py"
         path.write_text(text)
         return str(path)

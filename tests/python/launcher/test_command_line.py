@@ -22,12 +22,11 @@ from atoll_launcher.islands.preflight import job_name, make_log_dir
 from atoll_launcher.islands.run import check_exposure, joining_names
 from atoll_launcher.main import cli, main
 from atoll_launcher.settings import load_settings
-from fake_coordinator import FakeCoordinator
 from ports import free_port
 
 
 @pytest.fixture
-def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+def script(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "script.py").write_text("")
     return "script.py"
@@ -72,9 +71,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
         ),
     ],
 )
-def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str], message: str, script: str, tmp_path: Path, usage_error
-) -> None:
+def test_wrong_usage_is_one_line_and_exit_code_2(arguments, message, script, tmp_path, usage_error):
     (tmp_path / "folder").mkdir()
     (tmp_path / "bad.toml").write_text("[run]\nisles = 3\n")
     (tmp_path / "own.toml").write_text("[session]\njob = 'x'\n")
@@ -82,14 +79,14 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
     assert not (tmp_path / ".atoll").exists()
 
 
-def test_an_unknown_command_is_answered_with_the_nearest(run_cli) -> None:
+def test_an_unknown_command_is_answered_with_the_nearest(run_cli):
     code, _, err = run_cli("statsu")
     assert (code, err.count("\n")) == (2, 1)
     assert "status" in err
 
 
 @pytest.mark.parametrize("option", ["--listen", "--metrics-port"])
-def test_a_port_in_use_is_known_before_the_start(option: str, script: str, run_cli) -> None:
+def test_a_port_in_use_is_known_before_the_start(option, script, run_cli):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         value = f"127.0.0.1:{port}" if option == "--listen" else str(port)
@@ -99,9 +96,7 @@ def test_a_port_in_use_is_known_before_the_start(option: str, script: str, run_c
     assert option in err
 
 
-def test_fork_support_of_grpc_is_refused(
-    script: str, monkeypatch: pytest.MonkeyPatch, run_cli
-) -> None:
+def test_fork_support_of_grpc_is_refused(script, monkeypatch, run_cli):
     monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "1")
     code, _, err = run_cli("run", "--standalone", script)
     assert code == 2
@@ -109,7 +104,7 @@ def test_fork_support_of_grpc_is_refused(
 
 
 @pytest.mark.parametrize("command", [["status"], ["run", "--join"]])
-def test_a_missing_coordinator_gives_exit_code_3(command: list[str], script: str, run_cli) -> None:
+def test_a_missing_coordinator_gives_exit_code_3(command, script, run_cli):
     address = f"127.0.0.1:{free_port()}"
     rest = [script] if "run" in command else []
     code, _, err = run_cli(*command, address, *rest)
@@ -121,7 +116,7 @@ def test_a_missing_coordinator_gives_exit_code_3(command: list[str], script: str
         assert f"fail  port                  {address}: Connection refused" in findings
 
 
-def test_a_silent_server_gives_exit_code_3(monkeypatch, run_cli) -> None:
+def test_a_silent_server_gives_exit_code_3(monkeypatch, run_cli):
     monkeypatch.setattr("atoll_launcher.watch.observer.CALL_TIMEOUT_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         code, _, err = run_cli("status", f"127.0.0.1:{silent.getsockname()[1]}")
@@ -129,13 +124,13 @@ def test_a_silent_server_gives_exit_code_3(monkeypatch, run_cli) -> None:
     assert err.count("\n") == 1
 
 
-def test_another_job_is_not_joined(script: str, coordinator: FakeCoordinator, run_cli) -> None:
+def test_another_job_is_not_joined(script, coordinator, run_cli):
     code, _, err = run_cli("run", "--join", coordinator.address, "--job", "reef", script)
     assert code == 3
     assert "runs job 'lagoon', not 'reef'" in err
 
 
-def test_status_as_table_and_as_json(coordinator: FakeCoordinator, run_cli) -> None:
+def test_status_as_table_and_as_json(coordinator, run_cli):
     peer = pb.PeerStatus(
         info=pb.PeerInfo(id=b"\1" * 16, island="island-0", order=1),
         state="member",
@@ -156,9 +151,7 @@ def test_status_as_table_and_as_json(coordinator: FakeCoordinator, run_cli) -> N
     assert status["peers"][0]["report"]["round"] == 7
 
 
-def test_status_of_a_stalled_job_shows_the_verdict_and_exits_with_7(
-    coordinator: FakeCoordinator, run_cli
-) -> None:
+def test_status_of_a_stalled_job_shows_the_verdict_and_exits_with_7(coordinator, run_cli):
     finding = pb.Finding(kind="still", level="alarm", text="No round for 70 s", advice="x")
     coordinator.status.verdict.CopyFrom(
         pb.Verdict(
@@ -185,10 +178,8 @@ def test_status_of_a_stalled_job_shows_the_verdict_and_exits_with_7(
     assert (code, json.loads(out)["verdict"]["findings"][0]["kind"]) == (7, "still")
 
 
-def test_status_shows_an_island_of_several_shards_once(
-    coordinator: FakeCoordinator, run_cli
-) -> None:
-    def shard(number: int, island: int, state: str) -> pb.PeerStatus:
+def test_status_shows_an_island_of_several_shards_once(coordinator, run_cli):
+    def shard(number, island, state):
         ident = bytes([number]) * 16
         info = pb.PeerInfo(id=ident, island=f"island-{island}", order=number, shard=number % 2)
         report = pb.Report(round=7, tokens_per_s=500, phase="training", metrics_port=9000 + number)
@@ -211,9 +202,7 @@ def test_status_shows_an_island_of_several_shards_once(
     ]
 
 
-def test_config_show_prints_origins(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_cli
-) -> None:
+def test_config_show_prints_origins(tmp_path, monkeypatch, run_cli):
     file = tmp_path / "a.toml"
     file.write_text("[run]\nislands = 3\n[session]\nsilence_s = 2.5\n")
     monkeypatch.setenv("ATOLL_MAX_RESTARTS", "7")
@@ -228,9 +217,7 @@ def test_config_show_prints_origins(
     assert "ATOLL_MAX_RESTART is not known, did you mean 'ATOLL_MAX_RESTARTS'?" in err
 
 
-def test_session_settings_of_the_file_reach_the_islands_unless_the_environment_has_them(
-    tmp_path: Path,
-) -> None:
+def test_session_settings_of_the_file_reach_the_islands_unless_the_environment_has_them(tmp_path):
     file = tmp_path / "a.toml"
     file.write_text("[session]\nsilence_s = 2.5\nconnections = 3\n")
     settings = load_settings(file, {"ATOLL_CONNECTIONS": "4"}, {})
@@ -238,13 +225,13 @@ def test_session_settings_of_the_file_reach_the_islands_unless_the_environment_h
     assert settings.session.value.connections == 4
 
 
-def test_version(run_cli) -> None:
+def test_version(run_cli):
     code, out, _ = run_cli("version")
     assert code == 0
     assert out.startswith("atoll ")
 
 
-def test_the_command_line_imports_nothing_heavy() -> None:
+def test_the_command_line_imports_nothing_heavy():
     code = "import sys, atoll_launcher.main; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     heavy = {"torch", "grpc", "rich", "google.protobuf", "numpy", "asyncio"}
@@ -256,7 +243,7 @@ def status_of(*islands: str, epoch: int = 1, min_islands: int = 3) -> pb.StatusR
     return pb.StatusReply(epoch=epoch, min_islands=min_islands, peers=peers)
 
 
-def test_joining_islands_take_free_names() -> None:
+def test_joining_islands_take_free_names():
     assert joining_names(status_of("island-0", "island-1"), [], 2) == ["island-3", "island-4"]
     assert joining_names(status_of("island-7", "x", "island-a"), [], 1) == ["island-8"]
     seen = ["island-4"]
@@ -266,7 +253,7 @@ def test_joining_islands_take_free_names() -> None:
     assert not first.removeprefix("island-").isdecimal() or len(first) > len("island-999")
 
 
-def test_machines_of_one_island_need_a_certificate_between_them() -> None:
+def test_machines_of_one_island_need_a_certificate_between_them():
     reached = {"ATOLL_ADVERTISE_HOST": "10.0.0.1", "ATOLL_BIND_HOST": "0.0.0.0"}
     settings = load_settings(None, reached, {"nnodes": 2, "master_addr": "10.0.0.1"})
     check_exposure(settings, trusted=True)
@@ -274,15 +261,13 @@ def test_machines_of_one_island_need_a_certificate_between_them() -> None:
         check_exposure(settings, trusted=False)
 
 
-def test_job_names_come_from_scripts() -> None:
+def test_job_names_come_from_scripts():
     assert job_name("examples/train_gpt.py") == "train_gpt"
     assert job_name("my model (2).py") == "my-model-2"
     assert job_name("💧.py") == "job"
 
 
-def test_log_folders_of_the_same_second_differ(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_log_folders_of_the_same_second_differ(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     folders = {make_log_dir(None, "gpt") for _ in range(3)}
     assert len(folders) == 3
@@ -291,7 +276,7 @@ def test_log_folders_of_the_same_second_differ(
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_an_unreadable_script_is_a_usage_error(script: str, run_cli) -> None:
+def test_an_unreadable_script_is_a_usage_error(script, run_cli):
     Path(script).chmod(0)
     code, _, err = run_cli("run", "--standalone", script)
     assert code == 2

@@ -41,7 +41,7 @@ def table(**values: object) -> TomlTable:
     return TomlTable(name="a.toml [run]", values=values)
 
 
-def test_later_sources_win_and_are_remembered() -> None:
+def test_later_sources_win_and_are_remembered():
     loaded = load(
         Sample,
         toml=table(count=2, rate=1, flag=True),
@@ -60,7 +60,7 @@ def test_later_sources_win_and_are_remembered() -> None:
     }
 
 
-def test_a_variable_set_to_nothing_counts_as_not_set() -> None:
+def test_a_variable_set_to_nothing_counts_as_not_set():
     assert load(Sample, env={"ATOLL_COUNT": ""}).value.count == 1
 
 
@@ -82,9 +82,7 @@ def test_a_variable_set_to_nothing_counts_as_not_set() -> None:
         ({}, {"ATOLL_PEER": "a"}, {}, "peer = 'a' (from ATOLL_PEER): expected HOST:PORT"),
     ],
 )
-def test_bad_values_name_key_value_and_origin(
-    toml: dict[str, object], env: dict[str, str], overrides: dict[str, object], message: str
-) -> None:
+def test_bad_values_name_key_value_and_origin(toml, env, overrides, message):
     with pytest.raises(ConfigError) as caught:
         load(Sample, toml=table(**toml), env=env, overrides=overrides)
     assert str(caught.value).startswith(message)
@@ -99,7 +97,7 @@ def test_bad_values_name_key_value_and_origin(
         ("run = ", "not valid TOML"),
     ],
 )
-def test_bad_files_are_named(text: str, message: str, tmp_path: Path) -> None:
+def test_bad_files_are_named(text, message, tmp_path):
     path = tmp_path / "a.toml"
     path.write_text(text)
     with pytest.raises(ConfigError, match=r"a\.toml") as caught:
@@ -107,12 +105,12 @@ def test_bad_files_are_named(text: str, message: str, tmp_path: Path) -> None:
     assert message in str(caught.value)
 
 
-def test_a_missing_file_is_one_clear_line(tmp_path: Path) -> None:
+def test_a_missing_file_is_one_clear_line(tmp_path):
     with pytest.raises(ConfigError, match="No such file"):
         read_toml(tmp_path / "none.toml", ["run"])
 
 
-def test_tables_come_back_with_the_name_that_messages_use(tmp_path: Path) -> None:
+def test_tables_come_back_with_the_name_that_messages_use(tmp_path):
     path = tmp_path / "a.toml"
     path.write_text("[run]\nislands = 3\n")
     tables = read_toml(path, ["run", "session"])
@@ -124,22 +122,22 @@ def test_tables_come_back_with_the_name_that_messages_use(tmp_path: Path) -> Non
     ("text", "address"),
     [("127.0.0.1:70", ("127.0.0.1", 70)), ("[::1]:0", ("::1", 0)), ("host:65535", ("host", 65535))],
 )
-def test_addresses(text: str, address: tuple[str, int]) -> None:
+def test_addresses(text, address):
     assert parse_address(text) == address
 
 
 @pytest.mark.parametrize("text", ["", "host", ":80", "host:", "host:x", "host:65536", "::1:80"])
-def test_bad_addresses(text: str) -> None:
+def test_bad_addresses(text):
     with pytest.raises(ValueError, match="expected"):
         parse_address(text)
 
 
-def test_addresses_of_one_island() -> None:
+def test_addresses_of_one_island():
     assert parse_hosts("10.0.0.7") == ("10.0.0.7",)
     assert parse_hosts("10.0.0.7, [::1],a.b") == ("10.0.0.7", "::1", "a.b")
 
 
-def test_unknown_variables_name_the_nearest() -> None:
+def test_unknown_variables_name_the_nearest():
     env = {"ATOLL_COORDINATER": "a:1", "ATOLL_JOB": "x", "PATH": "/bin", "ATOLL_ZZZ": "1"}
     assert unknown_variables(env, ["ATOLL_COORDINATOR", "ATOLL_JOB"]) == [
         "environment variable ATOLL_COORDINATER is not known, did you mean 'ATOLL_COORDINATOR'?",
@@ -147,7 +145,7 @@ def test_unknown_variables_name_the_nearest() -> None:
     ]
 
 
-def test_session_settings(caplog: pytest.LogCaptureFixture) -> None:
+def test_session_settings(caplog):
     env = {"ATOLL_COORDINATOR": "127.0.0.1:7000", "ATOLL_SILENCE_S": "2", "ATOLL_SILENSE_S": "9"}
     with caplog.at_level(logging.WARNING):
         found = session_settings({"job": "lagoon", "metrics_port": -1}, env)
@@ -192,14 +190,14 @@ def test_session_settings(caplog: pytest.LogCaptureFixture) -> None:
         ({"CONNECTIONS": "0"}, "connections = '0' (from ATOLL_CONNECTIONS): must be at least 1"),
     ],
 )
-def test_invalid_session_settings_give_one_line(env: dict[str, str], message: str) -> None:
+def test_invalid_session_settings_give_one_line(env, message):
     with pytest.raises(ConfigError) as caught:
         session_settings({}, {f"ATOLL_{name}": value for name, value in env.items()})
     assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_link_settings_reach_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_link_settings_reach_the_engine(monkeypatch):
     engines: list[dict[str, object]] = []
     monkeypatch.setattr("atoll._core.Engine", lambda **options: engines.append(options))
     env = {
@@ -223,7 +221,7 @@ def test_link_settings_reach_the_engine(monkeypatch: pytest.MonkeyPatch) -> None
             on_op_ended=lambda op: None,
             on_fence_over=lambda kind, seconds: None,
         )
-        factory(b"p" * 16, b"s" * 32)  # type: ignore[operator]
+        factory(b"p" * 16, b"s" * 32)
     names = [name.removeprefix("ATOLL_").lower() for name in env]
     assert [engines[0][name] for name in names] == [3, 0.25, 2.0, 0.75, 7.0, 6.0, 0.0, "cubic"]
     assert [engines[1][name] for name in names] == [0, 0.5, 5.0, 1.0, 10.0, 5.0, 15.0, ""]
@@ -235,12 +233,12 @@ def test_link_settings_reach_the_engine(monkeypatch: pytest.MonkeyPatch) -> None
     [(1, "1", 1), (2, "1", 1), (16, "1", 8), (96, "1", 8), (96, "8", 6), (16, "8", 1), (8, "x", 4)],
 )
 def test_links_have_half_of_the_processors_among_an_islands_processes(
-    processors: int, processes: str, threads: int
-) -> None:
+    processors, processes, threads
+):
     assert default_link_threads({"LOCAL_WORLD_SIZE": processes}, processors) == threads
 
 
-def test_advertise_sets_the_advertised_and_bind_hosts() -> None:
+def test_advertise_sets_the_advertised_and_bind_hosts():
     assert advertise_variables("a.example,10.0.0.7", "127.0.0.1") == {
         "ATOLL_ADVERTISE_HOST": "a.example,10.0.0.7",
         "ATOLL_BIND_HOST": "0.0.0.0",
@@ -253,9 +251,7 @@ def test_advertise_sets_the_advertised_and_bind_hosts() -> None:
         advertise_variables("a b", "127.0.0.1")
 
 
-def test_a_token_comes_in_a_file_or_by_standard_input(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_token_comes_in_a_file_or_by_standard_input(tmp_path, monkeypatch):
     file = tmp_path / "token"
     file.write_text("atoll2.a.b\nnot this\n")
     assert token_of(None, None) is None
@@ -278,11 +274,6 @@ def test_a_token_comes_in_a_file_or_by_standard_input(
         ({"islands": 2, "launchers": 2}, {}, 2),
     ],
 )
-def test_threads_are_the_shell_s_or_a_share_of_the_cores(
-    options: dict[str, int],
-    env: dict[str, str],
-    threads: int | None,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_threads_are_the_shell_s_or_a_share_of_the_cores(options, env, threads, monkeypatch):
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(8)))
     assert threads_of(RunSettings(**options), env) == threads

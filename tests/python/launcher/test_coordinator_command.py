@@ -1,11 +1,8 @@
 """`atoll coordinator`: running a separate coordinator, and its usage errors."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -19,7 +16,7 @@ ATOLL = [sys.executable, "-m", "atoll_launcher.main"]
 
 
 @pytest.mark.processes
-def test_a_coordinator_serves_status_until_sigterm(tmp_path: Path) -> None:
+def test_a_coordinator_serves_status_until_sigterm(tmp_path):
     address = f"127.0.0.1:{free_port()}"
     arguments = ["--listen", address, "--job", "reef", "--store", f"sqlite:{tmp_path}/a.db"]
     with subprocess.Popen([*ATOLL, "coordinator", *arguments], stderr=subprocess.PIPE) as process:
@@ -53,16 +50,14 @@ def test_a_coordinator_serves_status_until_sigterm(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_invalid_options_give_one_line(
-    arguments: list[str], problem: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_options_give_one_line(arguments, problem, capsys):
     assert main(["coordinator", *arguments]) == exit_codes.USAGE
     lines = capsys.readouterr().err.strip().splitlines()
     assert lines[-1].startswith("atoll: ")
     assert problem in lines[-1]
 
 
-def test_status_fails_if_no_address_answers(capsys, monkeypatch) -> None:
+def test_status_fails_if_no_address_answers(capsys, monkeypatch):
     for limit in ("CALL_TIMEOUT_S", "ELECTION_S"):
         monkeypatch.setattr(f"atoll_launcher.watch.observer.{limit}", 0.3)
     addresses = f"127.0.0.1:{free_port()},127.0.0.1:{free_port()}"
@@ -70,7 +65,7 @@ def test_status_fails_if_no_address_answers(capsys, monkeypatch) -> None:
     assert f"no coordinator at {addresses}" in capsys.readouterr().err
 
 
-def test_the_help_names_every_store() -> None:
+def test_the_help_names_every_store():
     shown = CliRunner().invoke(cli, ["coordinator", "--help"]).output
     for word in ("memory", "sqlite:PATH", "etcd://HOST:PORT"):
         assert word in shown

@@ -1,7 +1,5 @@
 """The coordinator's state machine, one rule per test."""
 
-from __future__ import annotations
-
 from bench import Bench, peer_id
 
 from atoll.membership.events import StopRequested
@@ -27,7 +25,7 @@ from atoll.membership.messages import (
 # --- the first view -------------------------------------------------------------------------------
 
 
-def test_the_first_view_waits_for_enough_islands() -> None:
+def test_the_first_view_waits_for_enough_islands():
     bench = Bench(min_islands=3)
     bench.join("a", "")
     bench.join("b", "a")
@@ -41,7 +39,7 @@ def test_the_first_view_waits_for_enough_islands() -> None:
     assert "state_lost" not in bench.kinds()
 
 
-def test_the_first_view_waits_briefly_for_peers_that_are_not_ready() -> None:
+def test_the_first_view_waits_briefly_for_peers_that_are_not_ready():
     bench = Bench()
     bench.join("a", "")
     bench.register("b")
@@ -51,7 +49,7 @@ def test_the_first_view_waits_briefly_for_peers_that_are_not_ready() -> None:
     assert bench.members() == "a"
 
 
-def test_unlinked_islands_do_not_form_a_view() -> None:
+def test_unlinked_islands_do_not_form_a_view():
     bench = Bench(min_islands=2)
     bench.join("a", "")
     bench.join("b", "")
@@ -62,7 +60,7 @@ def test_unlinked_islands_do_not_form_a_view() -> None:
 # --- drains ---------------------------------------------------------------------------------------
 
 
-def test_a_joiner_is_added_by_a_drain() -> None:
+def test_a_joiner_is_added_by_a_drain():
     bench = Bench().form("ab")
     bench.join("c", "ab")
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.DRAIN)
@@ -73,7 +71,7 @@ def test_a_joiner_is_added_by_a_drain() -> None:
     assert bench.members() == "abc"
 
 
-def test_a_joiners_install_is_withheld_until_earlier_ops_are_done() -> None:
+def test_a_joiners_install_is_withheld_until_earlier_ops_are_done():
     bench = Bench().form("ab")
     bench.join("c", "ab")
     bench.fenced("a", 1, c0=(5, 4, 4))
@@ -84,7 +82,7 @@ def test_a_joiners_install_is_withheld_until_earlier_ops_are_done() -> None:
     assert bench.install("c").first_ops == {0: 5}
 
 
-def test_a_joiner_that_lacks_a_link_is_expelled_after_the_join_timeout() -> None:
+def test_a_joiner_that_lacks_a_link_is_expelled_after_the_join_timeout():
     bench = Bench().form("ab")
     bench.join("c", "")
     bench.send("c", Linked(peers=frozenset({peer_id("a")})))
@@ -95,7 +93,7 @@ def test_a_joiner_that_lacks_a_link_is_expelled_after_the_join_timeout() -> None
     assert bench.expelled("c").reason is Departure.UNREACHABLE
 
 
-def test_a_drain_waits_until_all_have_installed_the_view_before_it() -> None:
+def test_a_drain_waits_until_all_have_installed_the_view_before_it():
     bench = Bench().form("ab")
     bench.join("c", "ab")
     bench.all_fenced("ab", 1)
@@ -107,7 +105,7 @@ def test_a_drain_waits_until_all_have_installed_the_view_before_it() -> None:
     assert len(bench.received("a", Fence)) == 2
 
 
-def test_the_last_holder_leaves_by_an_abort_if_the_others_cannot_start_its_op() -> None:
+def test_the_last_holder_leaves_by_an_abort_if_the_others_cannot_start_its_op():
     bench = Bench().form("ab")
     bench.send("a", Leave(reason=Departure.FINISHED))
     bench.fenced("a", 1, c0=(1, 1, 0))
@@ -119,7 +117,7 @@ def test_the_last_holder_leaves_by_an_abort_if_the_others_cannot_start_its_op() 
     assert (install.first_ops.get(0, 0), install.holders) == (0, {peer_id("b")})
 
 
-def test_a_leaver_departs_when_it_has_installed_the_next_view() -> None:
+def test_a_leaver_departs_when_it_has_installed_the_next_view():
     bench = Bench().form("ab")
     bench.send("b", Leave(reason=Departure.DRAINED))
     bench.all_fenced("ab", 1, c0=(3, 2, 2))
@@ -131,7 +129,7 @@ def test_a_leaver_departs_when_it_has_installed_the_next_view() -> None:
     assert bench.streams["b"] not in bench.closed
 
 
-def test_a_drain_becomes_an_abort_if_the_leaver_has_not_started_a_pending_op() -> None:
+def test_a_drain_becomes_an_abort_if_the_leaver_has_not_started_a_pending_op():
     bench = Bench().form("ab")
     bench.send("b", Leave(reason=Departure.DRAINED))
     bench.fenced("a", 1, c0=(3, 2, 2))
@@ -147,7 +145,7 @@ def test_a_drain_becomes_an_abort_if_the_leaver_has_not_started_a_pending_op() -
     )
 
 
-def test_a_leaver_whose_stream_ends_is_not_waited_for() -> None:
+def test_a_leaver_whose_stream_ends_is_not_waited_for():
     bench = Bench().form("ab")
     bench.send("b", Leave(reason=Departure.FINISHED))
     bench.disconnect("b")
@@ -156,7 +154,7 @@ def test_a_leaver_whose_stream_ends_is_not_waited_for() -> None:
     assert bench.events[-1].kind == "view"
 
 
-def test_epochs_continue_after_all_members_have_left() -> None:
+def test_epochs_continue_after_all_members_have_left():
     bench = Bench().form("ab")
     bench.send("a", Leave(reason=Departure.FINISHED))
     bench.send("b", Leave(reason=Departure.FINISHED))
@@ -175,7 +173,7 @@ def test_epochs_continue_after_all_members_have_left() -> None:
 # --- losses ---------------------------------------------------------------------------------------
 
 
-def test_a_broken_stream_and_a_suspicion_cause_an_immediate_abort() -> None:
+def test_a_broken_stream_and_a_suspicion_cause_an_immediate_abort():
     bench = Bench().form("abc")
     bench.disconnect("c")
     bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, message="reset"))
@@ -187,7 +185,7 @@ def test_a_broken_stream_and_a_suspicion_cause_an_immediate_abort() -> None:
     assert bench.members() == "ab"
 
 
-def test_a_death_confirmed_by_the_kernel_causes_an_immediate_abort() -> None:
+def test_a_death_confirmed_by_the_kernel_causes_an_immediate_abort():
     bench = Bench().form("abc")
     bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.ABORT)
@@ -196,7 +194,7 @@ def test_a_death_confirmed_by_the_kernel_causes_an_immediate_abort() -> None:
     assert bench.members() == "ab"
 
 
-def test_a_broken_stream_alone_is_given_time() -> None:
+def test_a_broken_stream_alone_is_given_time():
     bench = Bench().form("ab")
     bench.disconnect("b")
     bench.wait(1.9, beating="a")
@@ -205,7 +203,7 @@ def test_a_broken_stream_alone_is_given_time() -> None:
     assert bench.received("a", Fence)
 
 
-def test_a_suspicion_alone_waits_for_more_and_the_larger_side_stays() -> None:
+def test_a_suspicion_alone_waits_for_more_and_the_larger_side_stays():
     bench = Bench().form("abc")
     bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
     bench.wait(0.2, beating="abc")
@@ -215,14 +213,14 @@ def test_a_suspicion_alone_waits_for_more_and_the_larger_side_stays() -> None:
     assert bench.fence("b") == Fence(attempt=1, kind=ChangeKind.ABORT)
 
 
-def test_of_two_disconnected_members_the_older_stays() -> None:
+def test_of_two_disconnected_members_the_older_stays():
     bench = Bench().form("ab")
     bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
     bench.wait(0.3, beating="ab")
     assert bench.expelled("b").reason is Departure.UNREACHABLE
 
 
-def test_of_two_disconnected_members_the_one_with_heartbeats_stays() -> None:
+def test_of_two_disconnected_members_the_one_with_heartbeats_stays():
     bench = Bench().form("ab")
     bench.wait(4.0, beating="b")
     bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.SILENT))
@@ -230,7 +228,7 @@ def test_of_two_disconnected_members_the_one_with_heartbeats_stays() -> None:
     assert bench.fence("b") == Fence(attempt=1, kind=ChangeKind.ABORT)
 
 
-def test_a_restored_link_causes_an_abort_with_the_same_members() -> None:
+def test_a_restored_link_causes_an_abort_with_the_same_members():
     bench = Bench().form("ab")
     bench.send("a", Suspect(peer=peer_id("b"), reason=Departure.CRASHED))
     bench.wait(0.1, beating="ab")
@@ -240,14 +238,14 @@ def test_a_restored_link_causes_an_abort_with_the_same_members() -> None:
     assert bench.install("a").first_ops == {0: 2}
 
 
-def test_a_member_without_heartbeats_is_silent() -> None:
+def test_a_member_without_heartbeats_is_silent():
     bench = Bench().form("ab")
     bench.wait(10.5, beating="a")
     assert bench.events[-1].departure is Departure.SILENT
     assert bench.received("a", Fence)
 
 
-def test_a_member_that_ignores_a_fence_is_expelled_and_the_fence_restarts() -> None:
+def test_a_member_that_ignores_a_fence_is_expelled_and_the_fence_restarts():
     bench = Bench().form("abc")
     bench.disconnect("c")
     bench.send("a", Suspect(peer=peer_id("c"), reason=Departure.CRASHED))
@@ -259,7 +257,7 @@ def test_a_member_that_ignores_a_fence_is_expelled_and_the_fence_restarts() -> N
     assert bench.members() == "a"
 
 
-def test_an_abort_supersedes_a_drain_and_late_answers_do_not_count() -> None:
+def test_an_abort_supersedes_a_drain_and_late_answers_do_not_count():
     bench = Bench().form("abc")
     bench.join("d", "abc")
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.DRAIN)
@@ -275,7 +273,7 @@ def test_an_abort_supersedes_a_drain_and_late_answers_do_not_count() -> None:
     assert (bench.members(), bench.install("a").first_ops) == ("ab", {0: 4})
 
 
-def test_a_stall_of_the_coordinator_expels_no_member() -> None:
+def test_a_stall_of_the_coordinator_expels_no_member():
     bench = Bench().form("ab")
     bench.now_s += 60.0
     bench.wait(0.1, beating="ab")
@@ -287,7 +285,7 @@ def test_a_stall_of_the_coordinator_expels_no_member() -> None:
 # --- state, restart, reports ----------------------------------------------------------------------
 
 
-def test_holders_are_announced_and_losing_the_last_one_is_reported() -> None:
+def test_holders_are_announced_and_losing_the_last_one_is_reported():
     bench = Bench().form("abc")
     bench.send("b", Holding())
     peers = bench.received("c", Peers)[-1]
@@ -301,7 +299,7 @@ def test_holders_are_announced_and_losing_the_last_one_is_reported() -> None:
     assert bench.install("c").holders == {peer_id("c")}
 
 
-def test_a_state_fetched_before_the_state_was_lost_does_not_count() -> None:
+def test_a_state_fetched_before_the_state_was_lost_does_not_count():
     bench = Bench().form("abc")
     bench.disconnect("a")
     bench.send("b", Suspect(peer=peer_id("a"), reason=Departure.CRASHED))
@@ -314,7 +312,7 @@ def test_a_state_fetched_before_the_state_was_lost_does_not_count() -> None:
     assert bench.machine.holders == {peer_id("b"), peer_id("c")}
 
 
-def test_a_restarted_coordinator_continues_with_the_peers_that_reconnect() -> None:
+def test_a_restarted_coordinator_continues_with_the_peers_that_reconnect():
     first = Bench().form("abc")
     second = Bench(snapshot=first.saved)
     second.wait(0.1)
@@ -328,7 +326,7 @@ def test_a_restarted_coordinator_continues_with_the_peers_that_reconnect() -> No
     assert second.install("a").holders == {peer_id("a")}
 
 
-def test_a_restarted_coordinator_repeats_an_unfinished_view_change() -> None:
+def test_a_restarted_coordinator_repeats_an_unfinished_view_change():
     first = Bench().form("ab")
     first.send("b", Suspect(peer=peer_id("a"), reason=Departure.CRASHED))
     first.link("ab")
@@ -339,7 +337,7 @@ def test_a_restarted_coordinator_repeats_an_unfinished_view_change() -> None:
     assert second.fence("a") == Fence(attempt=2, kind=ChangeKind.ABORT)
 
 
-def test_a_peer_that_reconnects_too_late_gets_the_reason_for_its_expulsion() -> None:
+def test_a_peer_that_reconnects_too_late_gets_the_reason_for_its_expulsion():
     bench = Bench().form("ab")
     bench.disconnect("b")
     bench.wait(2.1, beating="a")
@@ -347,12 +345,12 @@ def test_a_peer_that_reconnects_too_late_gets_the_reason_for_its_expulsion() -> 
     assert bench.expelled("b").reason is Departure.CRASHED
 
 
-def test_events_can_be_queried_by_number() -> None:
+def test_events_can_be_queried_by_number():
     bench = Bench().form("ab")
     assert [event.number for event in bench.machine.events(1)] == [2, 3]
 
 
-def test_a_stop_asks_all_peers_to_leave_and_refuses_newcomers() -> None:
+def test_a_stop_asks_all_peers_to_leave_and_refuses_newcomers():
     bench = Bench().form("ab")
     bench.drive(StopRequested(message="enough"))
     assert bench.last("a") == StopNotice(message="enough")

@@ -43,7 +43,7 @@ def _case(name: str) -> Case:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.name)
-def test_every_interleaving_keeps_the_invariants_and_terminates(case: Case) -> None:
+def test_every_interleaving_keeps_the_invariants_and_terminates(case):
     stats = explore(case)
     assert stats.states >= MIN_STATES[case.name]
     assert stats.paths > stats.ends > 0
@@ -53,9 +53,7 @@ def test_every_interleaving_keeps_the_invariants_and_terminates(case: Case) -> N
 @pytest.mark.parametrize(
     ("name", "mutation"), CAUGHT, ids=lambda value: value if isinstance(value, str) else ""
 )
-def test_the_explorer_catches_a_mutation(
-    name: str, mutation: Mutation, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_explorer_catches_a_mutation(name, mutation, monkeypatch):
     mutation(monkeypatch)
     with pytest.raises(Violation):
         explore(_case(name))

@@ -1,7 +1,5 @@
 """Islands of several peers, one rule of docs/membership.md per test."""
 
-from __future__ import annotations
-
 from bench import peer_id
 from shard_bench import ShardBench
 
@@ -29,7 +27,7 @@ from atoll.membership.op_numbers import first_ops_after_abort
 # --- joining --------------------------------------------------------------------------------------
 
 
-def test_an_island_joins_when_all_its_shards_are_ready() -> None:
+def test_an_island_joins_when_all_its_shards_are_ready():
     bench = ShardBench().form_islands("a")
     bench.join_shard("b0", others="a")
     bench.beat(1.0, ["a0", "a1", "b0"])
@@ -40,7 +38,7 @@ def test_an_island_joins_when_all_its_shards_are_ready() -> None:
     assert bench.fence("a0") == bench.fence("a1") == Fence(attempt=1, kind=ChangeKind.DRAIN)
 
 
-def test_an_incomplete_island_is_expelled_with_the_missing_shards_named() -> None:
+def test_an_incomplete_island_is_expelled_with_the_missing_shards_named():
     bench = ShardBench(shards_timeout_s=3.0).form_islands("a")
     bench.join_shard("b1", others="a")
     bench.beat(2.9, ["a0", "a1", "b1"])
@@ -51,7 +49,7 @@ def test_an_incomplete_island_is_expelled_with_the_missing_shards_named() -> Non
     assert "shards 0 of the 2 of island 'b' have not come within 3 s" in expulsion.message
 
 
-def test_all_islands_must_have_the_same_number_of_shards() -> None:
+def test_all_islands_must_have_the_same_number_of_shards():
     bench = ShardBench()
     bench.join_shard("a0")
     bench.register("b0", island="b", shard=0, shards=3)
@@ -63,7 +61,7 @@ def test_all_islands_must_have_the_same_number_of_shards() -> None:
     assert "no shard 2 of 2" in bench.refusal("c2")
 
 
-def test_the_shard_count_resets_if_all_peers_leave_before_the_first_view() -> None:
+def test_the_shard_count_resets_if_all_peers_leave_before_the_first_view():
     bench = ShardBench()
     bench.join_shard("a0")
     bench.send("a0", Leave(reason=Departure.FINISHED))
@@ -71,14 +69,14 @@ def test_the_shard_count_resets_if_all_peers_leave_before_the_first_view() -> No
     assert not bench.received("b0", Refused)
 
 
-def test_a_shard_is_not_taken_twice() -> None:
+def test_a_shard_is_not_taken_twice():
     bench = ShardBench()
     bench.join_shard("a0")
     bench.register("x0", island="a", shard=0, shards=2)
     assert "shard 0 of island 'a' is already running" in bench.refusal("x0")
 
 
-def test_a_restarted_island_does_not_mix_with_its_old_shards() -> None:
+def test_a_restarted_island_does_not_mix_with_its_old_shards():
     bench = ShardBench()
     bench.join_shard("a0")
     bench.disconnect("a0")
@@ -88,7 +86,7 @@ def test_a_restarted_island_does_not_mix_with_its_old_shards() -> None:
     assert bench.machine._state.islands["a"].complete
 
 
-def test_peer_lists_contain_only_the_own_shard_group() -> None:
+def test_peer_lists_contain_only_the_own_shard_group():
     bench = ShardBench().form_islands("ab")
     for shard in "01":
         listed = bench.received(f"a{shard}", Peers)[-1]
@@ -96,7 +94,7 @@ def test_peer_lists_contain_only_the_own_shard_group() -> None:
         assert listed.holders == {peer_id(f"a{shard}")}
 
 
-def test_one_missing_link_keeps_an_island_outside() -> None:
+def test_one_missing_link_keeps_an_island_outside():
     bench = ShardBench().form_islands("a")
     bench.join_shard("b0", others="a")
     bench.join_shard("b1")
@@ -104,7 +102,7 @@ def test_one_missing_link_keeps_an_island_outside() -> None:
     assert not bench.received("a0", Fence)
 
 
-def test_min_islands_counts_islands_and_not_peers() -> None:
+def test_min_islands_counts_islands_and_not_peers():
     bench = ShardBench(min_islands=2)
     bench.join_island("a")
     bench.beat(3.0, ["a0", "a1"])
@@ -118,7 +116,7 @@ def test_min_islands_counts_islands_and_not_peers() -> None:
 # --- holding --------------------------------------------------------------------------------------
 
 
-def test_an_island_holds_the_state_when_all_its_shards_do() -> None:
+def test_an_island_holds_the_state_when_all_its_shards_do():
     bench = ShardBench().form_islands("ab")
     bench.send("b0", Holding())
     assert bench.machine.holders == {peer_id("a0"), peer_id("a1")}
@@ -129,7 +127,7 @@ def test_an_island_holds_the_state_when_all_its_shards_do() -> None:
 # --- losses ---------------------------------------------------------------------------------------
 
 
-def test_a_lost_shard_takes_its_island_with_it() -> None:
+def test_a_lost_shard_takes_its_island_with_it():
     bench = ShardBench().form_islands("abc")
     bench.lose("b1", "a1")
     expulsion = bench.expelled("b0")
@@ -145,7 +143,7 @@ def test_a_lost_shard_takes_its_island_with_it() -> None:
     assert bench.status().departures == {"crashed": 1}
 
 
-def test_an_abort_starts_at_the_same_op_in_all_shard_groups() -> None:
+def test_an_abort_starts_at_the_same_op_in_all_shard_groups():
     bench = ShardBench().form_islands("abc")
     bench.lose("c0", "a0")
     # b1 lacks the result of op 4, so no process can have committed it.
@@ -156,7 +154,7 @@ def test_an_abort_starts_at_the_same_op_in_all_shard_groups() -> None:
     assert [bench.install(name).first_ops for name in bench.peers("ab")] == [{0: 4}] * 4
 
 
-def test_a_second_loss_during_an_abort_restarts_the_fence() -> None:
+def test_a_second_loss_during_an_abort_restarts_the_fence():
     bench = ShardBench().form_islands("abcd")
     bench.lose("d0", "a0")
     first = bench.fence("a0")
@@ -177,7 +175,7 @@ def test_a_second_loss_during_an_abort_restarts_the_fence() -> None:
     assert [bench.install(name).first_ops for name in bench.peers("ab")] == [{0: 4}] * 4
 
 
-def test_an_island_is_expelled_when_its_processes_lose_their_link() -> None:
+def test_an_island_is_expelled_when_its_processes_lose_their_link():
     bench = ShardBench().form_islands("ab")
     lost = Suspect(peer=peer_id("b1"), reason=Departure.SILENT, message="nothing heard for 5 s")
     bench.send("b0", lost)
@@ -188,7 +186,7 @@ def test_an_island_is_expelled_when_its_processes_lose_their_link() -> None:
     assert bench.fence("a0") == bench.fence("a1") == Fence(attempt=1, kind=ChangeKind.ABORT)
 
 
-def test_an_island_cannot_join_while_its_processes_are_not_linked() -> None:
+def test_an_island_cannot_join_while_its_processes_are_not_linked():
     bench = ShardBench(join_timeout_s=3.0).form_islands("a")
     bench.join_island("b", others="a")
     for name in ("b0", "b1"):
@@ -199,7 +197,7 @@ def test_an_island_cannot_join_while_its_processes_are_not_linked() -> None:
     assert "no link with all processes of its own island after 3 s" in bench.expelled("b0").message
 
 
-def test_a_missing_link_in_one_shard_group_expels_the_younger_island() -> None:
+def test_a_missing_link_in_one_shard_group_expels_the_younger_island():
     bench = ShardBench(suspicion_settle_s=0.1).form_islands("abc")
     for one, other in (("b1", "c1"), ("c1", "b1")):
         bench.send(one, Suspect(peer=peer_id(other), reason=Departure.SILENT))
@@ -209,7 +207,7 @@ def test_a_missing_link_in_one_shard_group_expels_the_younger_island() -> None:
     assert bench.expelled("c0").reason is Departure.SHARD_LOST
 
 
-def test_a_shard_of_a_lost_island_cannot_register_as_a_new_peer() -> None:
+def test_a_shard_of_a_lost_island_cannot_register_as_a_new_peer():
     bench = ShardBench().form_islands("ab")
     bench.disconnect("b0")
     bench.lose("b1", "a1")
@@ -220,7 +218,7 @@ def test_a_shard_of_a_lost_island_cannot_register_as_a_new_peer() -> None:
 # --- drains ---------------------------------------------------------------------------------------
 
 
-def test_a_drain_starts_after_the_last_op_that_any_shard_group_started() -> None:
+def test_a_drain_starts_after_the_last_op_that_any_shard_group_started():
     bench = ShardBench().form_islands("ab")
     bench.join_island("c", others="ab")
     bench.fenced("a0", 1, c0=(7, 6, 6))
@@ -234,7 +232,7 @@ def test_a_drain_starts_after_the_last_op_that_any_shard_group_started() -> None
     assert bench.install("c0").first_ops == bench.install("c1").first_ops == {0: 7, 1: 2}
 
 
-def test_a_joiner_stays_in_the_abort_that_follows_its_drain() -> None:
+def test_a_joiner_stays_in_the_abort_that_follows_its_drain():
     bench = ShardBench().form_islands("ab")
     for name in ("b0", "b1"):
         bench.send(name, Holding())
@@ -250,7 +248,7 @@ def test_a_joiner_stays_in_the_abort_that_follows_its_drain() -> None:
     assert all(bench.install(name).first_ops == {0: 7} for name in bench.peers("bc"))
 
 
-def test_joiners_count_with_the_first_ops_of_their_view() -> None:
+def test_joiners_count_with_the_first_ops_of_their_view():
     bench = ShardBench().form_islands("a")
     bench.join_island("b", others="a")
     bench.all_fenced(("a0", "a1"), 1, c0=(3, 3, 3))
@@ -265,7 +263,7 @@ def test_joiners_count_with_the_first_ops_of_their_view() -> None:
 # --- measurements and reports ---------------------------------------------------------------------
 
 
-def test_links_are_measured_shard_group_by_shard_group() -> None:
+def test_links_are_measured_shard_group_by_shard_group():
     bench = ShardBench(measure_settle_s=0.1).form_islands("ab")
     bench.beat(0.2, bench.peers("ab"))
     assert all(bench.received(name, Measure) for name in bench.peers("ab"))
@@ -280,7 +278,7 @@ def test_links_are_measured_shard_group_by_shard_group() -> None:
     assert first != second
 
 
-def test_parity_is_checked_per_shard_group() -> None:
+def test_parity_is_checked_per_shard_group():
     bench = ShardBench().form_islands("ab")
     for name in bench.peers("ab"):
         bench.send(name, Report(round=1, digest=f"of shard {name[1]}", contributed=True))
@@ -291,7 +289,7 @@ def test_parity_is_checked_per_shard_group() -> None:
     assert bench.status().parity_failures == 1
 
 
-def test_a_job_is_complete_when_all_shards_of_the_last_island_have_finished() -> None:
+def test_a_job_is_complete_when_all_shards_of_the_last_island_have_finished():
     bench = ShardBench().form_islands("a")
     for name in ("a0", "a1"):
         bench.send(name, Report(round=1))

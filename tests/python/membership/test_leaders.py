@@ -36,13 +36,13 @@ REFUSED = Refused(message="")
 THREE = ("one:1", "two:2", "three:3")
 
 
-def test_a_route_cycles_through_the_coordinators() -> None:
+def test_a_route_cycles_through_the_coordinators():
     route = CoordinatorRoute(THREE)
     assert route.several
     assert [route.current, *(route.failed() for _ in range(3))] == [*THREE, "one:1"]
 
 
-def test_a_route_follows_a_redirect_once() -> None:
+def test_a_route_follows_a_redirect_once():
     route = CoordinatorRoute(THREE)
     assert route.failed("three:3") == "three:3"
     assert route.current == "three:3"
@@ -51,7 +51,7 @@ def test_a_route_follows_a_redirect_once() -> None:
     assert route.failed("elsewhere:9") == "three:3"  # a redirect to itself is ignored
 
 
-def test_a_route_of_one_address_returns_to_it() -> None:
+def test_a_route_of_one_address_returns_to_it():
     route = CoordinatorRoute(["one:1"])
     assert not route.several
     assert route.failed() == "one:1"
@@ -74,7 +74,7 @@ def peer(*coordinators: str) -> PeerMachine:
 WELCOME = Welcome(order=1, secret=bytes(32), heartbeat_s=1.0, min_islands=1)
 
 
-def test_a_peer_follows_a_standbys_redirect() -> None:
+def test_a_peer_follows_a_standbys_redirect():
     machine = peer()
     actions = machine.handle(MessageReceived(message=NotLeader(leader="three:3", message="")), 0.0)
     assert actions == [Reconnect(at_s=0.05, coordinator="three:3")]
@@ -82,7 +82,7 @@ def test_a_peer_follows_a_standbys_redirect() -> None:
     assert machine.handle(StreamLost(), 1.0) == [Reconnect(at_s=1.1, coordinator="two:2")]
 
 
-def test_the_backoff_is_bounded_while_no_coordinator_leads() -> None:
+def test_the_backoff_is_bounded_while_no_coordinator_leads():
     machine = peer()
     delays = []
     for _ in range(8):
@@ -94,7 +94,7 @@ def test_the_backoff_is_bounded_while_no_coordinator_leads() -> None:
 
 
 @pytest.mark.parametrize("welcomed", [False, True])
-def test_a_peer_soon_gives_up_on_a_coordinator_that_does_not_welcome_it(welcomed: bool) -> None:
+def test_a_peer_soon_gives_up_on_a_coordinator_that_does_not_welcome_it(welcomed):
     """A frozen coordinator accepts connections but never answers."""
     machine = peer()
     if welcomed:
@@ -106,7 +106,7 @@ def test_a_peer_soon_gives_up_on_a_coordinator_that_does_not_welcome_it(welcomed
     assert [a.coordinator for a in late if isinstance(a, Reconnect)] == ["two:2"]
 
 
-def test_a_single_coordinator_gets_the_full_timeout() -> None:
+def test_a_single_coordinator_gets_the_full_timeout():
     machine = peer("one:1")
     assert machine.handle(Tick(), WELCOME_HEARTBEATS + 0.1) == []
 
@@ -125,7 +125,7 @@ def restored(names: str, *, pending: bool = False) -> Bench:
     return second
 
 
-def test_restored_members_are_kept_for_the_grace_period() -> None:
+def test_restored_members_are_kept_for_the_grace_period():
     bench = restored("ab")
     bench.wait(bench.options.restored_grace_s - 0.2)
     assert bench.members() == "ab"
@@ -135,14 +135,14 @@ def test_restored_members_are_kept_for_the_grace_period() -> None:
     assert bench.kinds().count("left") == 2
 
 
-def test_the_grace_period_exceeds_a_peers_worst_case_failover_time() -> None:
+def test_the_grace_period_exceeds_a_peers_worst_case_failover_time():
     options = Bench().options
     notices_s = SILENT_HEARTBEATS * options.heartbeat_s
     asks_two_in_vain_s = 2 * WELCOME_HEARTBEATS * options.heartbeat_s
     assert options.restored_grace_s > notices_s + asks_two_in_vain_s + 2 * 0.5
 
 
-def test_a_fence_waits_for_restored_peers() -> None:
+def test_a_fence_waits_for_restored_peers():
     bench = restored("ab", pending=True)
     bench.register("a", installed_epoch=1)
     bench.wait(bench.options.fence_timeout_s - 0.5, beating="a")
@@ -156,7 +156,7 @@ def test_a_fence_waits_for_restored_peers() -> None:
     assert bench.expelled("b").reason is Departure.SILENT
 
 
-def test_a_restored_peer_is_lost_early_if_members_report_no_link_with_it() -> None:
+def test_a_restored_peer_is_lost_early_if_members_report_no_link_with_it():
     bench = restored("abc")
     for name in "ab":
         bench.register(name, installed_epoch=1)
@@ -166,7 +166,7 @@ def test_a_restored_peer_is_lost_early_if_members_report_no_link_with_it() -> No
     assert bench.members() == "ab"
 
 
-def test_restored_peers_are_listed_before_they_reconnect() -> None:
+def test_restored_peers_are_listed_before_they_reconnect():
     bench = restored("abc")
     bench.register("a", installed_epoch=1)
     bench.send("a", Listening(endpoints=(Endpoint(host="h", port=1),)))
@@ -174,7 +174,7 @@ def test_restored_peers_are_listed_before_they_reconnect() -> None:
     assert [info.island for info in listed.peers] == ["a", "b", "c"]
 
 
-def test_a_successor_knows_that_the_job_has_trained() -> None:
+def test_a_successor_knows_that_the_job_has_trained():
     """Otherwise a late joiner would restart the job after its members have finished."""
     first = Bench().form("a")
     first.send("a", Report(round=1))
@@ -189,7 +189,7 @@ def test_a_successor_knows_that_the_job_has_trained() -> None:
     assert "the job is complete" in second.refusal("b")
 
 
-def test_a_successor_knows_the_names_of_departed_islands() -> None:
+def test_a_successor_knows_the_names_of_departed_islands():
     first = Bench().form("ab")
     first.disconnect("b")
     first.wait(3.0, beating="a")
@@ -202,7 +202,7 @@ def test_a_successor_knows_the_names_of_departed_islands() -> None:
     assert "b" not in second.machine.status(1.0).islands
 
 
-def test_a_successor_reuses_no_event_number() -> None:
+def test_a_successor_reuses_no_event_number():
     first = Bench().form("ab")
     seen = [event.number for event in first.events]
     second = Bench(snapshot=first.saved)
@@ -211,7 +211,7 @@ def test_a_successor_reuses_no_event_number() -> None:
     assert min(event.number for event in second.events) > max(seen)
 
 
-def test_a_drain_does_not_begin_while_an_abort_waits_for_a_dispute() -> None:
+def test_a_drain_does_not_begin_while_an_abort_waits_for_a_dispute():
     """The drain would cancel the abort and then wait for an op that has lost data."""
     bench = Bench().form("abc")
     bench.register("d")
@@ -228,7 +228,7 @@ def test_a_drain_does_not_begin_while_an_abort_waits_for_a_dispute() -> None:
     assert fence.kind is ChangeKind.ABORT
 
 
-def test_only_irreversible_actions_need_confirmed_leadership() -> None:
+def test_only_irreversible_actions_need_confirmed_leadership():
     for message in (
         WELCOME,
         Fence(attempt=1, kind=ChangeKind.ABORT),
@@ -242,7 +242,7 @@ def test_only_irreversible_actions_need_confirmed_leadership() -> None:
 
 
 @pytest.mark.parametrize("message", [REFUSED, Heartbeat()])
-def test_a_deposed_leader_stands_by_before_it_answers(message: Any) -> None:
+def test_a_deposed_leader_stands_by_before_it_answers(message):
     deposed_leader_answers(message)
 
 
@@ -253,6 +253,6 @@ def deposed_leader_answers(message: Any = REFUSED) -> None:
     register = SimulatedStore(lambda snapshot: None)
     leader = Leader(job, register)
     register.lead()  # another coordinator takes over
-    leader.machine = SimpleNamespace(handle=lambda *_: [Send(stream=1, message=message)])  # type: ignore[assignment]
+    leader.machine = SimpleNamespace(handle=lambda *_: [Send(stream=1, message=message)])
     leader.drive(Tick())
     assert leader.over is is_binding(Send(stream=1, message=message))

@@ -1,7 +1,5 @@
 """How islands of several peers leave, including those that have partly departed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from bench import peer_id
@@ -20,7 +18,7 @@ from atoll.membership.messages import (
 from atoll.store.encode import from_json, to_json
 
 
-def test_an_island_leaves_when_all_its_shards_have_asked_to() -> None:
+def test_an_island_leaves_when_all_its_shards_have_asked_to():
     bench = ShardBench().form_islands("ab")
     bench.send("b0", Leave(reason=Departure.FINISHED))
     assert not bench.received("a0", Fence)
@@ -34,7 +32,7 @@ def test_an_island_leaves_when_all_its_shards_have_asked_to() -> None:
     assert not bench.received("b1", Expelled)
 
 
-def test_a_shard_that_does_not_follow_a_leaver_is_expelled() -> None:
+def test_a_shard_that_does_not_follow_a_leaver_is_expelled():
     bench = ShardBench(leave_patience_s=1.0).form_islands("ab")
     bench.send("b0", Leave(reason=Departure.DRAINED))
     bench.beat(0.9, bench.peers("ab"))
@@ -50,13 +48,13 @@ def test_a_shard_that_does_not_follow_a_leaver_is_expelled() -> None:
     )
 
 
-def test_a_crashed_shard_drains_its_island_immediately() -> None:
+def test_a_crashed_shard_drains_its_island_immediately():
     bench = ShardBench().form_islands("ab")
     bench.send("b0", Leave(reason=Departure.CRASHED))
     assert bench.received("a0", Fence)
 
 
-def test_a_restarted_coordinator_knows_that_an_island_has_partly_departed() -> None:
+def test_a_restarted_coordinator_knows_that_an_island_has_partly_departed():
     bench = ShardBench().form_islands("ab")
     bench.send("b0", Leave(reason=Departure.FINISHED))
     bench.disconnect("b0")
@@ -71,7 +69,7 @@ def test_a_restarted_coordinator_knows_that_an_island_has_partly_departed() -> N
     assert again.machine.view.islands == ("a",)
 
 
-def test_op_numbers_restart_if_the_last_island_has_partly_departed() -> None:
+def test_op_numbers_restart_if_the_last_island_has_partly_departed():
     bench = ShardBench().form_islands("b")
     bench.send("b0", Leave(reason=Departure.FINISHED))
     bench.send("b1", Leave(reason=Departure.FINISHED))
@@ -88,7 +86,7 @@ def test_op_numbers_restart_if_the_last_island_has_partly_departed() -> None:
     assert bench.machine._state.newest.base == 0
 
 
-def test_joiners_start_from_the_counters_of_a_partly_departed_island() -> None:
+def test_joiners_start_from_the_counters_of_a_partly_departed_island():
     bench = ShardBench().form_islands("b")
     bench.join_island("a", others="b")
     bench.join_island("c", others="ab")  # while b's answers to the fence are outstanding

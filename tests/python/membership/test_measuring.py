@@ -82,7 +82,7 @@ def measured(names: str = "ab", **options: object) -> Bench:
     return bench
 
 
-def test_members_measure_once_the_first_view_has_settled() -> None:
+def test_members_measure_once_the_first_view_has_settled():
     bench = Bench().form("abc")
     assert not measures(bench, "a")
     bench.wait(1.1, beating="abc")
@@ -93,7 +93,7 @@ def test_members_measure_once_the_first_view_has_settled() -> None:
     assert measures(bench, "b") == measures(bench, "c") == [message]
 
 
-def test_total_probe_time_is_bounded_in_a_large_view() -> None:
+def test_total_probe_time_is_bounded_in_a_large_view():
     bench = Bench()
     names = "abcdefghijklmnopqrst"
     bench.form(names)
@@ -103,7 +103,7 @@ def test_total_probe_time_is_bounded_in_a_large_view() -> None:
     assert 0.25 <= message.slot_s < 0.5
 
 
-def test_figures_are_distributed_by_a_drain_with_the_same_members() -> None:
+def test_figures_are_distributed_by_a_drain_with_the_same_members():
     bench = Bench().form("ab")
     assert bench.install("a").topology == b""
     bench.wait(1.1, beating="ab")
@@ -123,7 +123,7 @@ def test_figures_are_distributed_by_a_drain_with_the_same_members() -> None:
     assert len(measures(bench, "a")) == 1
 
 
-def test_a_measurement_ends_without_a_member_that_never_reports() -> None:
+def test_a_measurement_ends_without_a_member_that_never_reports():
     bench = Bench().form("ab")
     bench.wait(1.1, beating="ab")
     bench.send("a", Links(number=1, figures={B: link(3e7)}))
@@ -134,7 +134,7 @@ def test_a_measurement_ends_without_a_member_that_never_reports() -> None:
     assert len(measures(bench, "a")) == 1  # not retried
 
 
-def test_empty_results_cause_no_view() -> None:
+def test_empty_results_cause_no_view():
     bench = Bench().form("ab")
     bench.wait(1.1, beating="ab")
     for name in "ab":
@@ -144,7 +144,7 @@ def test_empty_results_cause_no_view() -> None:
     assert len(measures(bench, "a")) == 1
 
 
-def test_a_join_keeps_known_figures_and_measures_only_the_new_links() -> None:
+def test_a_join_keeps_known_figures_and_measures_only_the_new_links():
     bench = measured("ab")
     bench.join("c", "ab")
     install = install_all(bench, "ab")
@@ -163,7 +163,7 @@ def test_a_join_keeps_known_figures_and_measures_only_the_new_links() -> None:
     assert _core.Topology(install_all(bench, "abc").topology).link(2, 0)[0] == 1e6
 
 
-def test_figures_survive_a_departure() -> None:
+def test_figures_survive_a_departure():
     bench = measured("abc")
     bench.send("c", Leave(reason=Departure.FINISHED))
     install = install_all(bench, "abc")
@@ -171,7 +171,7 @@ def test_figures_survive_a_departure() -> None:
     assert _core.Topology(install.topology).link(0, 1)[0] == 1e7
 
 
-def test_only_large_changes_cause_a_view_and_requests_are_rate_limited() -> None:
+def test_only_large_changes_cause_a_view_and_requests_are_rate_limited():
     bench = measured("ab")
     bench.send("a", MeasureRequest())
     bench.wait(1.0, beating="ab")
@@ -187,7 +187,7 @@ def test_only_large_changes_cause_a_view_and_requests_are_rate_limited() -> None
     assert _core.Topology(install_all(bench, "ab").topology).link(0, 1)[0] == 2e7
 
 
-def test_a_view_change_restarts_the_measurement() -> None:
+def test_a_view_change_restarts_the_measurement():
     bench = Bench().form("ab")
     bench.wait(1.1, beating="ab")
     bench.join("c", "ab")
@@ -199,7 +199,7 @@ def test_a_view_change_restarts_the_measurement() -> None:
     assert (message.number, message.epoch, message.fresh) == (2, 2, {B, C})
 
 
-def test_a_views_topology_survives_a_coordinator_restart() -> None:
+def test_a_views_topology_survives_a_coordinator_restart():
     bench = Bench().form("ab")
     bench.wait(1.1, beating="ab")
     answer(bench, "ab")
@@ -265,7 +265,7 @@ class Member(PeerBench):
         return [message for message in self.sent if isinstance(message, Links)]
 
 
-def test_both_ends_of_a_link_probe_in_the_same_window() -> None:
+def test_both_ends_of_a_link_probe_in_the_same_window():
     when: dict[frozenset[bytes], list[int]] = {}
     for name in "abc":
         member = Member(name)
@@ -277,14 +277,14 @@ def test_both_ends_of_a_link_probe_in_the_same_window() -> None:
     assert sorted(when.values()) == [[0, 0], [1, 1], [2, 2]]
 
 
-def test_only_links_with_a_fresh_end_are_probed() -> None:
+def test_only_links_with_a_fresh_end_are_probed():
     member = Member("a")
     member.measure(fresh=frozenset((C,)))
     assert [peer for _, peer in member.run(1.5)] == [C]
     assert member.reports[0].figures == {C: link(1e6 * C[0])}
 
 
-def test_a_peer_with_probes_disabled_reports_immediately() -> None:
+def test_a_peer_with_probes_disabled_reports_immediately():
     member = Member("a", probes=False)
     member.measure()
     assert member.run(1.5) == []
@@ -292,7 +292,7 @@ def test_a_peer_with_probes_disabled_reports_immediately() -> None:
     assert SendMessage(message=Links(number=3, figures={})) in member.actions
 
 
-def test_a_new_view_cancels_the_remaining_probes() -> None:
+def test_a_new_view_cancels_the_remaining_probes():
     member = Member("a")
     member.measure(epoch=3)  # belongs to an earlier view
     assert member.run(1.5) == []
@@ -301,7 +301,7 @@ def test_a_new_view_cancels_the_remaining_probes() -> None:
     assert len(member.run(1.5)) <= 1
 
 
-def test_results_are_sent_again_on_a_new_stream() -> None:
+def test_results_are_sent_again_on_a_new_stream():
     member = Member("a")
     member.measure()
     member.run(1.5)
@@ -310,18 +310,18 @@ def test_results_are_sent_again_on_a_new_stream() -> None:
     assert SendMessage(message=report) in member.feed(StreamUp())
 
 
-def test_the_engine_gets_the_topology_unchanged() -> None:
+def test_the_engine_gets_the_topology_unchanged():
     member = Member("a")
     (install,) = [a for a in member.install(5, b"bytes") if isinstance(a, InstallEngine)]
     assert install.topology == b"bytes"
 
 
-def test_the_program_can_request_a_measurement() -> None:
+def test_the_program_can_request_a_measurement():
     member = Member("a")
     assert member.feed(AppMeasure()) == [SendMessage(message=MeasureRequest())]
 
 
-def test_corrections_within_one_view_do_not_compound() -> None:
+def test_corrections_within_one_view_do_not_compound():
     member = Member("a")
     assert member.feed(AppObservedRates(times={B: 0.5})) == []  # nothing was measured yet
     member.measure()
@@ -339,7 +339,7 @@ def test_corrections_within_one_view_do_not_compound() -> None:
     assert sent.message.figures[B].rate_bytes_per_s == 0.5 * rate
 
 
-def test_a_link_that_is_down_is_skipped_and_not_probed_when_it_comes_up() -> None:
+def test_a_link_that_is_down_is_skipped_and_not_probed_when_it_comes_up():
     member = Member("a")
     member.feed(LinkDown(peer=B, reason="reset"))
     member.measure()

@@ -30,7 +30,7 @@ LINKS = st.one_of(st.none(), st.integers(0, 2**12 - 1), st.just(2**12 - 1))
 
 
 @given(st.lists(st.lists(LINKS, min_size=2, max_size=2), max_size=6), st.integers(1, 4))
-def test_clique_is_the_largest_fully_linked_set(links: list[list[int | None]], least: int) -> None:
+def test_clique_is_the_largest_fully_linked_set(links, least):
     islands = [island(number, linked) for number, linked in enumerate(links)]
     count = len(islands)
     severed = [

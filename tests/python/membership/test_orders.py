@@ -28,7 +28,7 @@ from atoll.membership.peer_events import (
 )
 
 
-def test_a_drain_order_notifies_the_island_without_changing_the_view() -> None:
+def test_a_drain_order_notifies_the_island_without_changing_the_view():
     bench = Bench().form("abc")
     bench.drive(DrainRequested(island="b", message="its disk is full"))
     assert bench.last("b") == DrainNotice(message="its disk is full")
@@ -41,7 +41,7 @@ def test_a_drain_order_notifies_the_island_without_changing_the_view() -> None:
     assert bench.kinds().count("draining") == 1
 
 
-def test_a_drain_notice_is_sent_again_on_a_new_stream() -> None:
+def test_a_drain_notice_is_sent_again_on_a_new_stream():
     bench = Bench().form("ab")
     bench.disconnect("b")
     bench.drive(DrainRequested(island="b", message="now"))
@@ -49,7 +49,7 @@ def test_a_drain_notice_is_sent_again_on_a_new_stream() -> None:
     assert bench.received("b", DrainNotice) == [DrainNotice(message="now")]
 
 
-def test_a_kill_expels_immediately_and_the_status_shows_the_reason() -> None:
+def test_a_kill_expels_immediately_and_the_status_shows_the_reason():
     bench = Bench().form("abc")
     bench.drive(KillRequested(island="b", message="an operator has put it out"))
     assert bench.expelled("b") == Expelled(
@@ -62,7 +62,7 @@ def test_a_kill_expels_immediately_and_the_status_shows_the_reason() -> None:
     assert (end.reason, end.message) == (Departure.KILLED, "an operator has put it out")
 
 
-def test_the_status_keeps_the_reason_for_a_drain() -> None:
+def test_the_status_keeps_the_reason_for_a_drain():
     bench = Bench().form("abc")
     bench.drive(DrainRequested(island="b", message="its disk is full"))
     bench.send("b", Leave(reason=Departure.DRAINED))
@@ -77,14 +77,14 @@ def test_the_status_keeps_the_reason_for_a_drain() -> None:
     )
 
 
-def test_a_stop_is_recorded_as_the_reason_for_departure() -> None:
+def test_a_stop_is_recorded_as_the_reason_for_departure():
     bench = Bench().form("ab")
     bench.drive(StopRequested(message="stopped by the user"))
     bench.send("a", Leave(reason=Departure.STOPPED))
     assert bench.status().departed["a"].message == "stopped by the user"
 
 
-def test_orders_for_an_unknown_island_are_ignored() -> None:
+def test_orders_for_an_unknown_island_are_ignored():
     bench = Bench().form("ab")
     published = list(bench.events)
     bench.drive(DrainRequested(island="x", message=""))
@@ -122,7 +122,7 @@ def leaves(actions: list[PeerAction]) -> bool:
     return SendMessage(message=Leave(reason=Departure.DRAINED)) in actions
 
 
-def test_a_drained_island_continues_until_its_program_leaves() -> None:
+def test_a_drained_island_continues_until_its_program_leaves():
     island = Island()
     island.install(1, OTHER, ME)
     assert not leaves(island.receive(DrainNotice(message="its disk is full")))
@@ -135,7 +135,7 @@ def test_a_drained_island_continues_until_its_program_leaves() -> None:
     assert island.machine.left
 
 
-def test_a_drained_island_leaves_after_three_quarters_of_its_time() -> None:
+def test_a_drained_island_leaves_after_three_quarters_of_its_time():
     island = Island()
     island.install(1, OTHER, ME)
     island.feed(AppDrain(message="SIGTERM"))
@@ -146,7 +146,7 @@ def test_a_drained_island_leaves_after_three_quarters_of_its_time() -> None:
     assert "SIGTERM" in str(ended.error)
 
 
-def test_a_drained_island_without_a_view_leaves_immediately() -> None:
+def test_a_drained_island_without_a_view_leaves_immediately():
     island = Island()
     actions = island.feed(AppDrain(message="SIGTERM"))
     assert leaves(actions)

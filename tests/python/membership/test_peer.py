@@ -93,7 +93,7 @@ class PeerB(PeerBench):
         return actions + self.feed(EngineInstalled(epoch=epoch, member=B in ids))
 
 
-def test_registration_step_by_step() -> None:
+def test_registration_step_by_step():
     bench = PeerB()
     register = Register(software_version="1", job="reef", peer=B, island="b")
     assert bench.feed(StreamUp()) == [SendMessage(message=register)]
@@ -106,7 +106,7 @@ def test_registration_step_by_step() -> None:
     ]
 
 
-def test_a_confirmed_death_is_reported_together_with_the_counters() -> None:
+def test_a_confirmed_death_is_reported_together_with_the_counters():
     bench = PeerB().member()
     freeze = FenceEngine(attempt=UNASKED, kind=ChangeKind.ABORT)
     assert bench.feed(LinkDown(peer=A, reason="died", message="gone"))[0] == freeze
@@ -123,14 +123,14 @@ DEATH = [
 DEATH_AND_FENCED = [*DEATH, Fenced(attempt=UNASKED, epoch=1, progress={})]
 
 
-def test_a_death_is_reported_even_if_the_engine_does_not_answer() -> None:
+def test_a_death_is_reported_even_if_the_engine_does_not_answer():
     bench = PeerB().member()
     assert bench.messages_for(LinkDown(peer=A, reason="died", message="gone")) == []
     bench.now_s += 0.1
     assert bench.messages_for(Tick()) == DEATH
 
 
-def test_a_held_back_death_is_reported_on_a_new_stream() -> None:
+def test_a_held_back_death_is_reported_on_a_new_stream():
     bench = PeerB().member()
     bench.feed(LinkDown(peer=A, reason="died", message="gone"))
     bench.feed(StreamLost(message="gone"))
@@ -140,7 +140,7 @@ def test_a_held_back_death_is_reported_on_a_new_stream() -> None:
     assert len(sent) == len({repr(each) for each in sent}), "nothing is said twice"
 
 
-def test_a_self_fenced_peer_answers_an_abort_without_asking_the_engine() -> None:
+def test_a_self_fenced_peer_answers_an_abort_without_asking_the_engine():
     bench = PeerB().member()
     bench.feed(LinkDown(peer=A, reason="died", message="gone"))
     progress = {0: Counters(started=3, done=2, committed=2)}
@@ -156,7 +156,7 @@ def test_a_self_fenced_peer_answers_an_abort_without_asking_the_engine() -> None
     assert bench.receive(Fence(attempt=4, kind=ChangeKind.ABORT)) == [asked], "it goes on there"
 
 
-def test_a_peer_does_not_fence_itself_during_a_view_change() -> None:
+def test_a_peer_does_not_fence_itself_during_a_view_change():
     """The engine may already be in the next view, which may not include the dead peer."""
     freeze = FenceEngine(attempt=UNASKED, kind=ChangeKind.ABORT)
     asked = PeerB().member()
@@ -170,14 +170,14 @@ def test_a_peer_does_not_fence_itself_during_a_view_change() -> None:
     assert freeze in installing.feed(LinkDown(peer=C, reason="died", message="gone"))
 
 
-def test_a_peer_does_not_fence_itself_without_a_coordinator() -> None:
+def test_a_peer_does_not_fence_itself_without_a_coordinator():
     bench = PeerB().member()
     bench.feed(StreamLost(message="gone"))
     actions = bench.feed(LinkDown(peer=A, reason="died", message="gone"))
     assert not any(isinstance(action, FenceEngine) for action in actions)
 
 
-def test_a_lost_link_is_reported_and_redialled_a_bounded_number_of_times() -> None:
+def test_a_lost_link_is_reported_and_redialled_a_bounded_number_of_times():
     bench = PeerB().member()
     assert bench.messages_for(LinkDown(peer=A, reason="reset", message="gone")) == [
         Suspect(peer=A, reason=Departure.CRASHED, message="gone"),
@@ -194,7 +194,7 @@ def test_a_lost_link_is_reported_and_redialled_a_bounded_number_of_times() -> No
     assert dials == REDIALS
 
 
-def test_fences_and_installs_go_to_the_engine_and_its_answers_back() -> None:
+def test_fences_and_installs_go_to_the_engine_and_its_answers_back():
     bench = PeerB().member()
     assert bench.receive(Fence(attempt=3, kind=ChangeKind.DRAIN)) == [
         FenceEngine(attempt=3, kind=ChangeKind.DRAIN)
@@ -209,7 +209,7 @@ def test_fences_and_installs_go_to_the_engine_and_its_answers_back() -> None:
     assert bench.machine.view.ids == (A, B)
 
 
-def test_a_repeated_install_is_answered_immediately() -> None:
+def test_a_repeated_install_is_answered_immediately():
     bench = PeerB().member()
     view = bench.machine.view
     assert bench.receive(Install(view=view, kind=ChangeKind.ABORT)) == [
@@ -217,7 +217,7 @@ def test_a_repeated_install_is_answered_immediately() -> None:
     ]
 
 
-def test_a_member_that_it_never_linked_with_is_suspected() -> None:
+def test_a_member_that_it_never_linked_with_is_suspected():
     bench = PeerB().begin()
     bench.feed(LinkUp(peer=A))
     sent = [a.message for a in bench.install(1, ChangeKind.ABORT) if isinstance(a, SendMessage)]
@@ -226,14 +226,14 @@ def test_a_member_that_it_never_linked_with_is_suspected() -> None:
     assert sent[1].peer == C
 
 
-def test_an_unlisted_member_is_dropped_only_with_the_next_view() -> None:
+def test_an_unlisted_member_is_dropped_only_with_the_next_view():
     bench = PeerB().member()
     assert bench.receive(Peers(peers=(info(B, 2), info(C, 3)))) == []
     actions = bench.install(2, ChangeKind.ABORT, B, C)
     assert Drop(peer=A) in actions
 
 
-def test_the_whole_state_is_sent_again_on_a_new_stream() -> None:
+def test_the_whole_state_is_sent_again_on_a_new_stream():
     bench = PeerB().member()
     bench.feed(AppReady(), AppHolding(epoch=1))
     bench.feed(LinkDown(peer=A, reason="silent"), LinkUp(peer=A))
@@ -250,7 +250,7 @@ def test_the_whole_state_is_sent_again_on_a_new_stream() -> None:
     ]
 
 
-def test_a_loss_settled_by_a_view_is_not_reported_again() -> None:
+def test_a_loss_settled_by_a_view_is_not_reported_again():
     bench = PeerB().member()
     bench.feed(LinkDown(peer=A, reason="silent"), LinkUp(peer=A))
     bench.feed(EngineFenced(attempt=1, epoch=1, progress={}))
@@ -259,7 +259,7 @@ def test_a_loss_settled_by_a_view_is_not_reported_again() -> None:
     assert not [m for m in bench.messages_for(StreamUp()) if isinstance(m, Suspect)]
 
 
-def test_reconnects_back_off_up_to_a_limit() -> None:
+def test_reconnects_back_off_up_to_a_limit():
     bench = PeerB().member()
     delays = []
     for _ in range(6):
@@ -270,7 +270,7 @@ def test_reconnects_back_off_up_to_a_limit() -> None:
     assert delays == [0.05, 0.1, 0.2, 0.4, 0.5, 0.5]
 
 
-def test_a_silent_coordinator_causes_a_reconnect() -> None:
+def test_a_silent_coordinator_causes_a_reconnect():
     bench = PeerB().member()
     for _ in range(SILENT_HEARTBEATS):
         bench.now_s += 1.0
@@ -279,13 +279,13 @@ def test_a_silent_coordinator_causes_a_reconnect() -> None:
     assert isinstance(bench.feed(Tick())[0], Reconnect)
 
 
-def test_holding_counts_only_for_the_installed_view() -> None:
+def test_holding_counts_only_for_the_installed_view():
     bench = PeerB().member()
     assert bench.messages_for(AppHolding(epoch=0)) == []
     assert bench.messages_for(AppHolding(epoch=1)) == [Holding()]
 
 
-def test_a_leaver_has_left_when_its_engine_installs_the_view() -> None:
+def test_a_leaver_has_left_when_its_engine_installs_the_view():
     bench = PeerB().member()
     assert bench.messages_for(AppLeave(reason=Departure.FINISHED)) == [
         Leave(reason=Departure.FINISHED)
@@ -296,7 +296,7 @@ def test_a_leaver_has_left_when_its_engine_installs_the_view() -> None:
     assert bench.feed(StreamLost()) == []
 
 
-def test_a_peer_without_a_view_leaves_immediately() -> None:
+def test_a_peer_without_a_view_leaves_immediately():
     bench = PeerB().begin()
     bench.feed(AppLeave(reason=Departure.DRAINED))
     assert bench.machine.left
@@ -310,14 +310,14 @@ def test_a_peer_without_a_view_leaves_immediately() -> None:
         (Welcome(order=2, secret=b"t" * 32, heartbeat_s=1.0, min_islands=1), errors.CannotJoin),
     ],
 )
-def test_a_fatal_message_ends_the_peer_with_the_matching_error(message: object, kind: type) -> None:
+def test_a_fatal_message_ends_the_peer_with_the_matching_error(message, kind):
     bench = PeerB().member()
     ended = [action for action in bench.receive(message) if isinstance(action, PeerEnded)]
     assert [type(action.error) for action in ended] == [kind]
     assert bench.feed(Tick(), LinkUp(peer=A)) == []
 
 
-def test_a_refusal_ends_a_new_peer_but_not_a_reconnecting_one() -> None:
+def test_a_refusal_ends_a_new_peer_but_not_a_reconnecting_one():
     bench = PeerB()
     bench.feed(StreamUp())
     assert isinstance(bench.receive(Refused(message="no"))[0], PeerEnded)
@@ -326,7 +326,7 @@ def test_a_refusal_ends_a_new_peer_but_not_a_reconnecting_one() -> None:
     assert bench.receive(Refused(message="a peer with this id is connected")) == []
 
 
-def test_a_new_order_reverses_the_direction_of_dialling() -> None:
+def test_a_new_order_reverses_the_direction_of_dialling():
     bench = PeerB().begin()
     bench.feed(StreamLost(), StreamUp())
     bench.receive(Welcome(order=7, secret=b"s" * 32, heartbeat_s=1.0, min_islands=1))
@@ -335,7 +335,7 @@ def test_a_new_order_reverses_the_direction_of_dialling() -> None:
     ]
 
 
-def test_expect_is_repeated_when_endpoints_change_or_the_link_breaks() -> None:
+def test_expect_is_repeated_when_endpoints_change_or_the_link_breaks():
     bench = PeerB().member()
     known = (info(A, 1), info(B, 2), info(C, 3))
     assert bench.receive(Peers(peers=known)) == []

@@ -12,7 +12,7 @@ def _peer(number: int) -> PeerId:
     return number.to_bytes(16, "big")
 
 
-def test_bits_match_the_admitted_peers() -> None:
+def test_bits_match_the_admitted_peers():
     peer_bitset = PeerBitset()
     bits = {number: peer_bitset.admit(_peer(number)) for number in range(300)}
     assert len(set(bits.values())) == 300
@@ -24,7 +24,7 @@ def test_bits_match_the_admitted_peers() -> None:
     assert peer_bitset.bits([_peer(999)]) == 0
 
 
-def test_a_bit_is_reused_only_when_no_bitset_refers_to_it() -> None:
+def test_a_bit_is_reused_only_when_no_bitset_refers_to_it():
     peer_bitset = PeerBitset()
     a, b, c = (peer_bitset.admit(_peer(number)) for number in range(3))
     peer_bitset.forget({_peer(0)}, [a | b])
@@ -33,7 +33,7 @@ def test_a_bit_is_reused_only_when_no_bitset_refers_to_it() -> None:
     assert len(peer_bitset) == 3
 
 
-def test_many_peers_keep_their_high_bits_when_older_ones_are_forgotten() -> None:
+def test_many_peers_keep_their_high_bits_when_older_ones_are_forgotten():
     bitset, peers = PeerBitset(), [number.to_bytes(16) for number in range(300)]
     bitset.admit_all(peers)
     before = bitset.bits(peers[200:])

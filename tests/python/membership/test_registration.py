@@ -25,22 +25,20 @@ from atoll.membership.messages import (
         ({"installed_epoch": 7}, "without its store"),
     ],
 )
-def test_an_incompatible_peer_is_refused_with_the_reason(
-    changes: dict[str, object], part: str
-) -> None:
+def test_an_incompatible_peer_is_refused_with_the_reason(changes, part):
     bench = Bench()
     bench.register("a", **changes)
     assert part in bench.refusal("a")
     assert bench.streams["a"] in bench.closed
 
 
-def test_the_first_message_must_be_register() -> None:
+def test_the_first_message_must_be_register():
     bench = Bench()
     bench.send("a", Ready())
     assert isinstance(bench.last("a"), Refused)
 
 
-def test_only_a_dead_islands_name_can_be_taken_over() -> None:
+def test_only_a_dead_islands_name_can_be_taken_over():
     bench = Bench().form("ab")
     bench.register("c", island="b")
     assert "already running" in bench.refusal("c")
@@ -50,14 +48,14 @@ def test_only_a_dead_islands_name_can_be_taken_over() -> None:
     assert bench.events[-1].departure is Departure.CRASHED
 
 
-def test_a_copied_process_is_refused() -> None:
+def test_a_copied_process_is_refused():
     bench = Bench()
     bench.register("a")
     bench.register("b", peer=peer_id("a"), island="a")
     assert "draw its own" in bench.refusal("b")
 
 
-def test_a_reconnect_replaces_a_stream_that_still_looks_alive() -> None:
+def test_a_reconnect_replaces_a_stream_that_still_looks_alive():
     bench = Bench().form("ab")
     old = bench.streams.pop("b")
     bench.register("b", installed_epoch=1)
@@ -68,7 +66,7 @@ def test_a_reconnect_replaces_a_stream_that_still_looks_alive() -> None:
     assert bench.members() == "ab"
 
 
-def test_a_newcomer_that_was_lost_may_come_back_while_an_abort_is_under_way() -> None:
+def test_a_newcomer_that_was_lost_may_come_back_while_an_abort_is_under_way():
     bench = Bench().form("ac")
     bench.join("b", "ac")
     bench.fenced("a", 1, c0=(5, 4, 4))
@@ -81,7 +79,7 @@ def test_a_newcomer_that_was_lost_may_come_back_while_an_abort_is_under_way() ->
     assert (bench.members(), bench.install("b").first_ops) == ("acb", {0: 4})
 
 
-def test_registering_twice_is_a_breach_of_protocol() -> None:
+def test_registering_twice_is_a_breach_of_protocol():
     bench = Bench()
     bench.register("a")
     bench.register("a")
@@ -95,7 +93,7 @@ def finish_all(bench: Bench, names: str) -> None:
     bench.all_installed(names, 2)
 
 
-def test_a_complete_job_refuses_newcomers() -> None:
+def test_a_complete_job_refuses_newcomers():
     bench = Bench().form("ab")
     bench.send("a", Report(round=3))
     bench.register("late")
@@ -108,7 +106,7 @@ def test_a_complete_job_refuses_newcomers() -> None:
         assert "the job is complete" in job.refusal("new")
 
 
-def test_a_job_that_has_not_trained_is_not_complete() -> None:
+def test_a_job_that_has_not_trained_is_not_complete():
     bench = Bench().form("ab")
     finish_all(bench, "ab")
     bench.register("new")

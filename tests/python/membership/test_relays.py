@@ -72,7 +72,7 @@ def link(bench: Bench, *names: str) -> None:
         bench.send(name, LinkedMore(added=frozenset({peer_id(other)})))
 
 
-def test_a_joiner_joins_through_a_relay() -> None:
+def test_a_joiner_joins_through_a_relay():
     bench = with_relay()
     assert relayed(bench, "b") == relayed(bench, "d") == relayed(bench, "a")
     assert bench.events[-1].message == "d reaches b through a"
@@ -81,7 +81,7 @@ def test_a_joiner_joins_through_a_relay() -> None:
     assert bench.fence("a") == Fence(attempt=1, kind=ChangeKind.DRAIN)
 
 
-def test_a_relay_needs_failed_dials_from_both_sides() -> None:
+def test_a_relay_needs_failed_dials_from_both_sides():
     bench = Bench().form("ab")
     bench.join("c", "")
     bench.send("c", Linked(peers=frozenset({A})), Unreached(peer=B))
@@ -91,14 +91,14 @@ def test_a_relay_needs_failed_dials_from_both_sides() -> None:
     assert relayed(bench, "c") == (Relayed(one=B, other=C, relay=A),)
 
 
-def test_a_relay_must_be_linked_with_both_peers() -> None:
+def test_a_relay_must_be_linked_with_both_peers():
     bench = Bench().form("abc")
     bench.join("d", "")
     cut_off(bench, "b", "d", "c")
     assert relayed(bench, "d") == (Relayed(one=B, other=D, relay=C),)
 
 
-def test_a_failed_relay_is_replaced() -> None:
+def test_a_failed_relay_is_replaced():
     bench = with_relay()
     bench.send("d", Unreached(peer=B, relay=A))
     assert relayed(bench, "d") == (Relayed(one=B, other=D, relay=C),)
@@ -128,7 +128,7 @@ def after_relay_died() -> Bench:
     return bench
 
 
-def test_members_whose_relay_dies_have_time_to_link_through_another_one() -> None:
+def test_members_whose_relay_dies_have_time_to_link_through_another_one():
     bench = after_relay_died()
     assert relayed(bench, "d") == (Relayed(one=B, other=D, relay=C),)
     bench.all_fenced("bcd", 2)
@@ -138,7 +138,7 @@ def test_members_whose_relay_dies_have_time_to_link_through_another_one() -> Non
     assert bench.members() == "bcd"
 
 
-def test_a_member_is_expelled_if_it_does_not_link_through_a_new_relay_in_time() -> None:
+def test_a_member_is_expelled_if_it_does_not_link_through_a_new_relay_in_time():
     bench = after_relay_died()
     bench.all_fenced("bcd", 2)
     bench.wait(4.0, beating="bcd")
@@ -148,7 +148,7 @@ def test_a_member_is_expelled_if_it_does_not_link_through_a_new_relay_in_time() 
     assert relayed(bench, "b") == ()
 
 
-def test_a_leaving_relay_is_replaced_before_it_departs() -> None:
+def test_a_leaving_relay_is_replaced_before_it_departs():
     bench = members_with_relay()
     bench.send("a", Leave(reason=Departure.FINISHED))
     assert relayed(bench, "d") == (Relayed(one=B, other=D, relay=C),)
@@ -170,21 +170,21 @@ def after_broken_path() -> Bench:
     return bench
 
 
-def test_an_island_expelled_for_a_broken_path_returns_through_a_relay() -> None:
+def test_an_island_expelled_for_a_broken_path_returns_through_a_relay():
     bench = after_broken_path()
     bench.wait(DIRECT_S + 0.1, beating="ab")
     assert relayed(bench, "c2") == (Relayed(one=B, other=peer_id("c2"), relay=A),)
     assert relayed(bench, "b") == relayed(bench, "c2")
 
 
-def test_a_path_that_has_healed_needs_no_relay() -> None:
+def test_a_path_that_has_healed_needs_no_relay():
     bench = after_broken_path()
     link(bench, "b", "c2")
     bench.wait(DIRECT_S + 0.1, beating="ab")
     assert relayed(bench, "c2") == ()
 
 
-def test_a_lost_path_is_forgotten_after_a_while() -> None:
+def test_a_lost_path_is_forgotten_after_a_while():
     bench = after_broken_path()
     bench.send("c2", Leave(reason=Departure.FINISHED))
     bench.wait(BROKEN_PATH_TTL_S, beating="ab")
@@ -195,7 +195,7 @@ def test_a_lost_path_is_forgotten_after_a_while() -> None:
     assert relayed(bench, "c3") == ()
 
 
-def test_a_restarted_coordinator_knows_the_relays() -> None:
+def test_a_restarted_coordinator_knows_the_relays():
     bench = members_with_relay()
     again = CoordinatorMachine(bench.options, secret=bytes(32), snapshot=bench.saved)
     assert again.status(0.0).relayed == (Relayed(one=B, other=D, relay=A),)
@@ -220,7 +220,7 @@ class PeerB(PeerBench):
         return [action for action in self.feed(Tick()) if isinstance(action, Dial)]
 
 
-def test_the_older_one_dials_when_the_younger_one_cannot() -> None:
+def test_the_older_one_dials_when_the_younger_one_cannot():
     peer = PeerB().connect()
     assert peer.announce() == [
         Dial(peer=A, island="a", endpoints=HERE),
@@ -239,7 +239,7 @@ def test_the_older_one_dials_when_the_younger_one_cannot() -> None:
     assert peer.wait(100.0) == []
 
 
-def test_the_younger_one_asks_the_relay() -> None:
+def test_the_younger_one_asks_the_relay():
     peer = PeerB().connect()
     peer.announce()
     peer.feed(LinkUp(peer=C), LinkDown(peer=A, reason="unreachable"))
@@ -253,7 +253,7 @@ def test_the_younger_one_asks_the_relay() -> None:
     assert peer.announce() == [Dial(peer=A, island="a", endpoints=HERE)]  # the relay was withdrawn
 
 
-def test_the_older_one_waits_for_the_relays_call() -> None:
+def test_the_older_one_waits_for_the_relays_call():
     peer = PeerB().connect()
     peer.announce()
     peer.feed(LinkUp(peer=A), LinkDown(peer=C, reason="unreachable"))
@@ -263,7 +263,7 @@ def test_the_older_one_waits_for_the_relays_call() -> None:
     assert peer.wait(100.0) == [Dial(peer=C, island="c", endpoints=HERE)]
 
 
-def test_a_relay_starts_and_stops_carrying_a_pair() -> None:
+def test_a_relay_starts_and_stops_carrying_a_pair():
     peer = PeerB().connect()
     peer.announce()
     pair = Relayed(one=A, other=C, relay=B)
@@ -273,7 +273,7 @@ def test_a_relay_starts_and_stops_carrying_a_pair() -> None:
     assert Carry(one=A, other=C, ticket=b"") in peer.announce(pair, gone=C)
 
 
-def test_tickets_differ_by_pair_relay_and_job() -> None:
+def test_tickets_differ_by_pair_relay_and_job():
     pairs = [
         (SECRET, Relayed(one=A, other=B, relay=C)),
         (SECRET, Relayed(one=A, other=B, relay=D)),

@@ -1,9 +1,6 @@
 """Peers' reports of rounds, digests and notices, and the events that they cause."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from bench import Bench
@@ -11,7 +8,7 @@ from bench import Bench
 from atoll.membership.messages import Installed, Report
 
 
-def test_members_that_differ_after_a_round_are_named() -> None:
+def test_members_that_differ_after_a_round_are_named():
     bench = Bench().form("abc")
     bench.send("a", Report(round=1, loss=2.0, digest="aa"))
     bench.send("b", Report(round=1, loss=4.0, digest="aa"))
@@ -23,7 +20,7 @@ def test_members_that_differ_after_a_round_are_named() -> None:
     assert "aa: a, b / bb: c" in parity.message
 
 
-def test_a_notice_is_published_once() -> None:
+def test_a_notice_is_published_once():
     bench = Bench().form("ab")
     failed = Report(round=3, notice_number=1, notice_kind="checkpoint_failed", notice="disk full")
     bench.send("a", failed, failed, replace(failed, round=4))
@@ -37,7 +34,7 @@ def test_a_notice_is_published_once() -> None:
     assert all("not a peer's" not in event.message for event in bench.events)
 
 
-def test_the_round_that_a_job_resumes_from_is_not_published_again() -> None:
+def test_the_round_that_a_job_resumes_from_is_not_published_again():
     bench = Bench().form("ab")
     for name in "ab":
         bench.send(name, Report(round=7, phase="training"))
@@ -47,7 +44,7 @@ def test_the_round_that_a_job_resumes_from_is_not_published_again() -> None:
     assert [event.round for event in bench.events if event.kind == "round"] == [8]
 
 
-def test_rounds_repeated_after_a_state_loss_count_again() -> None:
+def test_rounds_repeated_after_a_state_loss_count_again():
     """Their digests may differ from the first time."""
     bench = Bench().form("a")
     bench.send("a", *(Report(round=number, digest=f"a{number}") for number in range(1, 6)))
@@ -64,7 +61,7 @@ def test_rounds_repeated_after_a_state_loss_count_again() -> None:
 
 
 @pytest.mark.parametrize("fields", [{"loss": 2.0}, {"contributed": True}, {"digest": "aa"}])
-def test_any_of_loss_contribution_and_digest_publishes_a_round(fields: dict[str, Any]) -> None:
+def test_any_of_loss_contribution_and_digest_publishes_a_round(fields):
     """A program without a method has no digest to report."""
     bench = Bench().form("ab")
     for name in "ab":

@@ -6,7 +6,7 @@ import pytest
 import test_coordinator
 import test_leaders
 import test_unasked
-from mutations import ALL, RARE, SHARDS, Mutation
+from mutations import ALL, RARE, SHARDS
 
 from atoll.sim.checks import Violation
 from atoll.sim.run import simulate
@@ -54,19 +54,19 @@ FIRST_SEEDS = {
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
-def test_every_seed_keeps_the_invariants(first: int) -> None:
+def test_every_seed_keeps_the_invariants(first):
     for seed in range(first, first + BLOCK):
         simulate(seed)
 
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
-def test_a_seed_that_once_found_a_bug_finds_none(seed: int) -> None:
+def test_a_seed_that_once_found_a_bug_finds_none(seed):
     simulate(seed)
 
 
 @pytest.mark.simulation
-def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk() -> None:
+def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk():
     trace: list[str] = []
     summary = simulate(STORE_LOST, trace=trace.append)
     assert summary.lost_stores == 1
@@ -76,7 +76,7 @@ def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk() -> None:
 
 
 @pytest.mark.simulation
-def test_a_seed_replays_exactly() -> None:
+def test_a_seed_replays_exactly():
     traces: list[list[str]] = [[], []]
     for trace in traces:
         simulate(12, trace=trace.append)
@@ -86,9 +86,7 @@ def test_a_seed_replays_exactly() -> None:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("mutation", ALL + SHARDS, ids=lambda mutation: mutation.__name__)
-def test_the_simulation_catches_a_mutation(
-    mutation: Mutation, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_simulation_catches_a_mutation(mutation, monkeypatch):
     mutation(monkeypatch)
     first = FIRST_SEEDS.get(mutation.__name__, 0)
     for seed in range(first, first + MUTANT_SEEDS):
@@ -117,9 +115,7 @@ RULES = {
 
 
 @pytest.mark.parametrize("mutation", RARE, ids=lambda mutation: mutation.__name__)
-def test_a_unit_test_catches_a_rare_mutation(
-    mutation: Mutation, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_unit_test_catches_a_rare_mutation(mutation, monkeypatch):
     mutation(monkeypatch)
     with pytest.raises(AssertionError):
         RULES[mutation.__name__]()

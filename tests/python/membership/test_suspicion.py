@@ -32,17 +32,13 @@ def graphs(max_count: int) -> st.SearchStrategy[tuple[int, set[tuple[int, int]]]
 
 
 @given(graphs(8))
-def test_the_largest_set_wins_and_the_older_on_a_tie(
-    graph: tuple[int, set[tuple[int, int]]],
-) -> None:
+def test_the_largest_set_wins_and_the_older_on_a_tie(graph):
     count, severed = graph
     assert largest_clique(count, severed) == brute_force(count, severed)
 
 
 @given(graphs(40))
-def test_the_result_is_maximal_for_any_size(
-    graph: tuple[int, set[tuple[int, int]]],
-) -> None:
+def test_the_result_is_maximal_for_any_size(graph):
     count, severed = graph
     kept = largest_clique(count, severed)
     unlinked = {frozenset(pair) for pair in severed}
@@ -51,11 +47,11 @@ def test_the_result_is_maximal_for_any_size(
         assert any(frozenset((rank, other)) in unlinked for other in kept)
 
 
-def test_direction_and_repetition_do_not_matter() -> None:
+def test_direction_and_repetition_do_not_matter():
     assert largest_clique(3, [(2, 0), (0, 2), (1, 1)]) == (0, 1)
 
 
-def test_a_star_of_more_than_the_exact_limit_loses_its_centre() -> None:
+def test_a_star_of_more_than_the_exact_limit_loses_its_centre():
     count = EXACT_LIMIT + 5
     severed = [(0, other) for other in range(1, count)]
     assert largest_clique(count, severed) == tuple(range(1, count))

@@ -40,7 +40,7 @@ def all_links(members: list[PeerId], seed: int) -> Figures:
 
 
 @pytest.mark.parametrize("members", range(2, 20))
-def test_every_pair_meets_once_and_no_member_twice_in_a_window(members: int) -> None:
+def test_every_pair_meets_once_and_no_member_twice_in_a_window(members):
     met: list[frozenset[int]] = []
     for window in range(window_count(members)):
         for rank in range(members):
@@ -54,12 +54,12 @@ def test_every_pair_meets_once_and_no_member_twice_in_a_window(members: int) -> 
     assert len(met) == len(set(met)) == members * (members - 1) // 2
 
 
-def test_a_job_of_one_needs_no_window() -> None:
+def test_a_job_of_one_needs_no_window():
     assert window_count(1) == 0
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
-def test_the_core_decodes_the_topology(count: int) -> None:
+def test_the_core_decodes_the_topology(count):
     members = ids(count)
     figures = all_links(members, seed=count)
     topology = _core.Topology(encode(members, figures))
@@ -72,7 +72,7 @@ def test_the_core_decodes_the_topology(count: int) -> None:
         assert rtt_s == pytest.approx(figures[one, other].rtt_s, abs=6e-7)
 
 
-def test_a_members_rates_are_those_of_its_fastest_links() -> None:
+def test_a_members_rates_are_those_of_its_fastest_links():
     a, _, c = members = ids(3)
     figures = all_links(members, seed=1)
     figures[a, c] = link(5e9, 0.01)
@@ -84,7 +84,7 @@ def test_a_members_rates_are_those_of_its_fastest_links() -> None:
     assert words[1] < 1_000_001
 
 
-def test_an_unmeasured_link_gets_the_reverse_figures_or_the_medians() -> None:
+def test_an_unmeasured_link_gets_the_reverse_figures_or_the_medians():
     a, b, c = members = ids(3)
     figures = {(a, b): link(1e6, 0.01), (b, a): link(2e6, 0.02), (a, c): link(9e6, 0.09)}
     topology = _core.Topology(encode(members, figures))
@@ -92,7 +92,7 @@ def test_an_unmeasured_link_gets_the_reverse_figures_or_the_medians() -> None:
     assert topology.link(1, 2) == pytest.approx((2e6, 0.02))  # the medians
 
 
-def test_similar_rates_are_merged() -> None:
+def test_similar_rates_are_merged():
     a, b, c = members = ids(3)
     rates = {(a, b): 200e6, (b, a): 130e6, (b, c): 150e6, (c, b): 190e6, (a, c): 40e6, (c, a): 30e6}
     figures = {pair: link(rate, 0.08) for pair, rate in rates.items()}
@@ -102,7 +102,7 @@ def test_similar_rates_are_merged() -> None:
     assert topology.part_weights == [21846, 21845, 21845]
 
 
-def test_the_topology_is_empty_without_figures_or_with_too_many_members() -> None:
+def test_the_topology_is_empty_without_figures_or_with_too_many_members():
     members = ids(3)
     assert encode(members, {}) == b""
     stranger = b"s" * 16
@@ -112,7 +112,7 @@ def test_the_topology_is_empty_without_figures_or_with_too_many_members() -> Non
     assert encode(crowd, {(crowd[0], crowd[1]): link(1e6, 0.1)}) == b""
 
 
-def test_figures_out_of_range_are_clamped() -> None:
+def test_figures_out_of_range_are_clamped():
     members = ids(2)
     figures = {(members[0], members[1]): link(1e30, 1e-12)}
     assert _core.Topology(encode(members, figures)).link(0, 1) == pytest.approx(
@@ -120,14 +120,14 @@ def test_figures_out_of_range_are_clamped() -> None:
     )
 
 
-def test_only_large_differences_are_significant() -> None:
+def test_only_large_differences_are_significant():
     members = ids(3)
     figures = all_links(members, seed=2)
     old = encode(members, figures)
     pair = (members[0], members[1])
     original = figures[pair]
 
-    def news(rate: float, rtt_s: float) -> bool:
+    def news(rate, rtt_s):
         changed = figures | {pair: link(rate, rtt_s)}
         return differs_significantly(old, encode(members, changed))
 

@@ -1,7 +1,5 @@
 """How the coordinator treats members that fence themselves after a confirmed death."""
 
-from __future__ import annotations
-
 from bench import Bench, peer_id
 
 from atoll.membership.messages import (
@@ -16,7 +14,7 @@ from atoll.membership.messages import (
 )
 
 
-def test_an_unasked_answer_counts_for_the_abort() -> None:
+def test_an_unasked_answer_counts_for_the_abort():
     bench = Bench().form("abc")
     for name in "ab":
         bench.send(name, Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True))
@@ -28,7 +26,7 @@ def test_an_unasked_answer_counts_for_the_abort() -> None:
     assert bench.machine.view.epoch == 2
 
 
-def test_a_witness_that_sends_its_counters_gets_no_fence() -> None:
+def test_a_witness_that_sends_its_counters_gets_no_fence():
     bench = Bench().form("abc")
     death = Suspect(peer=peer_id("c"), reason=Departure.CRASHED, certain=True)
     progress = {0: Counters(started=3, done=2, committed=2)}
@@ -41,7 +39,7 @@ def test_a_witness_that_sends_its_counters_gets_no_fence() -> None:
     assert bench.install("a").first_ops == {0: 2}
 
 
-def test_an_unasked_answer_from_an_earlier_view_does_not_count() -> None:
+def test_an_unasked_answer_from_an_earlier_view_does_not_count():
     bench = Bench().form("abcd")
     frozen = Fenced(attempt=UNASKED, epoch=1, progress={})
     for name in "abc":
@@ -52,7 +50,7 @@ def test_an_unasked_answer_from_an_earlier_view_does_not_count() -> None:
     assert bench.fence("a") == bench.fence("b") == Fence(attempt=2, kind=ChangeKind.ABORT)
 
 
-def test_an_unasked_answer_does_not_count_while_a_view_is_in_flight() -> None:
+def test_an_unasked_answer_does_not_count_while_a_view_is_in_flight():
     bench = Bench().form("abc")
     bench.send("b", Leave(reason=Departure.FINISHED))
     bench.all_fenced("abc", 1, c0=(3, 3, 3))

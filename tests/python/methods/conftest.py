@@ -1,16 +1,13 @@
 """Islands for tests of methods."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
-from island_group import Form, form_islands
+from island_group import form_islands
 
 
 @pytest.fixture
-def form() -> Iterator[Form]:
+def form():
     """Makes islands that a test may lose."""
     with ExitStack() as stack:
         yield lambda count: form_islands(stack, count)

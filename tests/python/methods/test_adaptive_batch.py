@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -31,9 +29,7 @@ def size_of(island: Island) -> int:
     [{}, {"codec": "int8", "allocation": 3}, {"codec": "int8", "error_feedback": "ef21"}],
     ids=str,
 )
-def test_all_members_use_the_same_size_through_churn(
-    options: dict[str, Any], tmp_path: Path
-) -> None:
+def test_all_members_use_the_same_size_through_churn(options, tmp_path):
     """One island dies and one joins. Every sample is still used once per pass."""
     on_step = churn_at(death=(3, 2), joins=[(6, 2)])
     job = run_job(
@@ -54,12 +50,12 @@ def test_all_members_use_the_same_size_through_churn(
 
 
 @pytest.mark.processes
-def test_the_size_matches_the_formula(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_size_matches_the_formula(monkeypatch):
     """Compares one round of two islands with the variance of their Deltas, computed directly."""
     deltas: list[torch.Tensor] = []
     real = AllReduce.run
 
-    def record_delta(self: Any, staged: Any, vote: int) -> Any:
+    def record_delta(self, staged, vote):
         deltas.append(staged.delta.clone())
         return real(self, staged, vote)
 
@@ -75,7 +71,7 @@ def test_the_size_matches_the_formula(monkeypatch: pytest.MonkeyPatch) -> None:
     assert size_of(job.islands[0]) == pytest.approx(expected, rel=1e-3, abs=1)
 
 
-def test_the_norm_is_summed_in_order() -> None:
+def test_the_norm_is_summed_in_order():
     x = torch.randn(40_000, generator=torch.Generator().manual_seed(7))
     assert squared_norm(x) == pytest.approx(float(x.double().square().sum()), rel=1e-12)
     columns = [0.0] * (1 << 14)
@@ -92,6 +88,6 @@ def test_the_norm_is_summed_in_order() -> None:
         ({"cap": 8, "every": 0}, "every must be at least 1 round, not 0"),
     ],
 )
-def test_invalid_settings_are_refused(options: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_refused(options, message):
     with pytest.raises(atoll.errors.MisuseError, match=message):
         AdaptiveBatchSize(**options)

@@ -42,7 +42,7 @@ def brute_force_size(table: Table, total: float, buckets: int) -> int | None:
 
 
 @given(tables(), st.sampled_from([7, 50, 10_000]))
-def test_nothing_smaller_fits_the_budget(table: Table, buckets: int) -> None:
+def test_nothing_smaller_fits_the_budget(table, buckets):
     errors, sizes = table
     reference = [0] * len(errors)
     total = budget([row[0] for row in errors])
@@ -57,7 +57,7 @@ def test_nothing_smaller_fits_the_budget(table: Table, buckets: int) -> None:
     assert again == choice
 
 
-def test_a_small_table_by_hand() -> None:
+def test_a_small_table_by_hand():
     """Layer 0 is large and smooth, layer 1 small and rough: fewer bits for the first."""
     errors = [[4.0, 2.0, 1.0], [8.0, 4.0, 2.0]]
     sizes = [[200, 400, 800], [2, 4, 8]]
@@ -65,7 +65,7 @@ def test_a_small_table_by_hand() -> None:
     assert choice == (0, 2)
 
 
-def test_errors_are_rounded_up_and_take_a_bucket_at_least() -> None:
+def test_errors_are_rounded_up_and_take_a_bucket_at_least():
     assert bucketed(0.0, 1.0) == 1
     assert bucketed(0.00015, 1.0) == 2
     assert bucketed(1.0, 1.0) == 10_000
@@ -74,12 +74,12 @@ def test_errors_are_rounded_up_and_take_a_bucket_at_least() -> None:
     assert bucketed(1e300, 1e-300) == 10_001
 
 
-def test_the_error_is_the_norm_and_not_its_square() -> None:
+def test_the_error_is_the_norm_and_not_its_square():
     assert compression_error(torch.tensor([3.0, 4.0, 9.0]), lambda x: x * (x > 5)) == 5.0
     assert budget([1.0, 2.0], alpha=0.5) == 1.5
 
 
-def test_inconsistent_tables_are_refused() -> None:
+def test_inconsistent_tables_are_refused():
     with pytest.raises(MisuseError, match="one row a layer"):
         allocate([[1.0]], [[1], [2]], total_error=1.0, reference=[0])
     with pytest.raises(MisuseError, match="finite numbers"):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job, Model, method, run_job
+from churn import Job, Model, method, run_job
 
 import atoll
 from atoll.errors import MisuseError, NotFinite
@@ -58,7 +58,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
 ]
 
 
-def test_invalid_settings_are_refused() -> None:
+def test_invalid_settings_are_refused():
     with atoll.join({"metrics_port": -1}) as session:
         for kind, options, message in REFUSED:
             model = Model()
@@ -77,12 +77,12 @@ METHODS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_a_nan_is_contained_and_repaired(name: str) -> None:
+def test_a_nan_is_contained_and_repaired(name):
     """After one NaN in mid-training, all islands are finite and the affected one contributes
     again."""
     make = method(name.split()[0], sync_every=6, **METHODS[name])
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if island is job.islands[1] and len(island.sums) == 15:
             with torch.no_grad():
                 for parameter in island.model.parameters():
@@ -92,18 +92,18 @@ def test_a_nan_is_contained_and_repaired(name: str) -> None:
     for island in job.islands:
         assert all(bool(torch.isfinite(p).all()) for p in island.model.parameters())
         assert bool(torch.isfinite(island.method.outer_parameters()).all())
-    if job.islands[0].method.consistency == "identical":  # type: ignore[union-attr]
+    if job.islands[0].method.consistency == "identical":
         assert job.unequal() == []
     assert job.islands[1].contributed[-1][1]
 
 
-def test_a_diverged_island_leaves_and_the_others_continue() -> None:
+def test_a_diverged_island_leaves_and_the_others_continue():
     make = method("DiLoCo", sync_every=2)
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if island is job.islands[1] and round_ >= 2:
             with torch.no_grad():
-                island.model.embedding.weight[0] = float("inf")  # type: ignore[union-attr,index]
+                island.model.embedding.weight[0] = float("inf")
 
     with Job(make, rounds=8, founders=2, on_step=on_step) as job:
         with pytest.raises(NotFinite, match="not finite in 3 exchanges in a row"):
@@ -113,7 +113,7 @@ def test_a_diverged_island_leaves_and_the_others_continue() -> None:
         assert sorted(first.rounds) == list(range(1, 9))
 
 
-def test_a_non_finite_inner_optimizer_is_reset() -> None:
+def test_a_non_finite_inner_optimizer_is_reset():
     with atoll.join({"metrics_port": -1}) as session:
         model = torch.nn.Linear(3, 1)
         inner = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -128,9 +128,7 @@ def test_a_non_finite_inner_optimizer_is_reset() -> None:
         assert outer.round == 3
 
 
-def test_sparseloco_warns_once_about_too_many_members(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sparseloco_warns_once_about_too_many_members(caplog, monkeypatch):
     from atoll.methods import sparse
 
     assert 73 < sparse.break_even_members(64) < 74

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 import torch
-from churn import PATIENCE_S, STEPS, Island, Job, Model, method, run_job
+from churn import PATIENCE_S, STEPS, Job, Model, method, run_job
 
 pytestmark = pytest.mark.processes
 
@@ -37,10 +37,10 @@ DIVERGENT = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_an_island_joins_at_every_step(name: str) -> None:
+def test_an_island_joins_at_every_step(name):
     """One island joins per round, each time one step later."""
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if island is job.islands[0] and round_ >= 2 and step == (round_ - 2) + 1:
             job.join_now(island)
 
@@ -55,10 +55,10 @@ def test_an_island_joins_at_every_step(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_an_island_dies_at_every_step(name: str) -> None:
+def test_an_island_dies_at_every_step(name):
     """Of seven founders, one dies per round, each time one step later."""
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         number = job.islands.index(island)
         if number and round_ == number + 1 and step == number:
             island.die()
@@ -76,12 +76,12 @@ def check_equal(job: Job) -> None:
 
 
 @pytest.mark.parametrize("name", DIVERGENT)
-def test_divergent_methods_survive_churn(name: str) -> None:
+def test_divergent_methods_survive_churn(name):
     """Islands join and die in turn. The first island waits for all deaths in its last round."""
     deaths: list[int] = []
     all_dead = threading.Event()
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         number = job.islands.index(island)
         if number == 0 and round_ >= 2 and step == round_ - 1:
             job.join_now(island)
@@ -100,8 +100,8 @@ def test_divergent_methods_survive_churn(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["diloco econtrol", "streaming", "sparse", "noloco"])
-def test_the_default_device_does_not_affect_results(name: str) -> None:
-    def model_with_meta_default() -> torch.nn.Module:
+def test_the_default_device_does_not_affect_results(name):
+    def model_with_meta_default():
         made = Model()
         torch.set_default_device("meta")  # affects only the island's thread
         return made

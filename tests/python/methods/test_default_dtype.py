@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -23,7 +22,7 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 @pytest.fixture
-def default_dtype() -> Iterator[None]:
+def default_dtype():
     before = torch.get_default_dtype()
     yield
     torch.set_default_dtype(before)
@@ -50,7 +49,7 @@ def outer_after_rounds(method: str, dtype: torch.dtype) -> torch.Tensor:
 
 @pytest.mark.usefixtures("default_dtype")
 @pytest.mark.parametrize("method", METHODS)
-def test_the_default_dtype_does_not_affect_results(method: str) -> None:
+def test_the_default_dtype_does_not_affect_results(method):
     expected = outer_after_rounds(method, torch.float32)
     for dtype in (torch.float64, torch.bfloat16):
         assert torch.equal(outer_after_rounds(method, dtype), expected)

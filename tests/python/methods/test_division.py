@@ -1,7 +1,5 @@
 """How the processes of an island divide a model."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -20,9 +18,7 @@ from atoll.session.siblings import Sibling
     ("shard", "shards", "warnings"),
     [(0, 1, []), (0, 2, ["torch.distributed has not joined the 2 processes"]), (1, 2, [])],
 )
-def test_the_first_process_warns_without_a_process_group(
-    shard: int, shards: int, warnings: list[str], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_first_process_warns_without_a_process_group(shard, shards, warnings, caplog):
     session = SimpleNamespace(
         shard=shard,
         shards=shards,
@@ -34,7 +30,7 @@ def test_the_first_process_warns_without_a_process_group(
 
 
 @given(st.integers(0, 70), st.integers(1, 8), st.integers(1, 8))
-def test_overlaps_name_the_chunks_that_torch_puts_each_row_in(rows, processes, groups) -> None:
+def test_overlaps_name_the_chunks_that_torch_puts_each_row_in(rows, processes, groups):
     def owners(count):
         chunks = [one.tolist() for one in torch.arange(rows).chunk(count)]
         assert chunks == [list(chunk(rows, index, count)) for index in range(len(chunks))]

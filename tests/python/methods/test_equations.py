@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from churn import SCALE, Island, Job, Model, OnStep, method, run_job
+from churn import SCALE, Island, Model, OnStep, method, run_job
 
 from atoll import _core
 from atoll.methods import gossip, schedule
@@ -67,7 +67,7 @@ class Nesterov:
         return theta - self.eta * (delta + self.mu * self.b)
 
 
-def test_diloco() -> None:
+def test_diloco():
     islands = train("DiLoCo", outer_lr=0.6, outer_momentum=0.8)
     theta, outer = flat(initial_parameters()), Nesterov(0.6, 0.8)
     for round_ in range(ROUNDS):
@@ -78,7 +78,7 @@ def test_diloco() -> None:
         assert_close(local_of(one), theta)
 
 
-def test_local_sgd() -> None:
+def test_local_sgd():
     islands = train("LocalSGD")
     theta = flat(initial_parameters())
     for round_ in range(ROUNDS):
@@ -87,7 +87,7 @@ def test_local_sgd() -> None:
         assert_close(outer_of(one), theta)
 
 
-def test_delayed() -> None:
+def test_delayed():
     islands = train("DiLoCo", overlap="delayed", outer_lr=0.6, outer_momentum=0.8)
     theta, outer = flat(initial_parameters()), Nesterov(0.6, 0.8)
     before: Vector | None = None
@@ -102,7 +102,7 @@ def test_delayed() -> None:
         assert_close(local_of(one), theta)
 
 
-def test_eager() -> None:
+def test_eager():
     """Each island steps along the mean of its current Delta and the others' previous ones."""
     islands = train("DiLoCo", overlap="eager", outer_lr=0.6, outer_momentum=0.8)
     thetas = [flat(initial_parameters()) for _ in islands]
@@ -124,7 +124,7 @@ def test_eager() -> None:
 
 
 @pytest.mark.parametrize(("delay_steps", "mixing"), [(0, 0.0), (1, 0.5), (3, 0.25)])
-def test_streaming(delay_steps: int, mixing: float) -> None:
+def test_streaming(delay_steps, mixing):
     """Algorithm 2, step by step."""
     islands = train(
         "StreamingDiLoCo",
@@ -143,12 +143,12 @@ def test_streaming(delay_steps: int, mixing: float) -> None:
     outers = {name: Nesterov(0.4, 0.9) for name in names}
     under_way: dict[int, Named] = {}
 
-    def start(p: int) -> None:
+    def start(p):
         under_way[p] = {
             name: np.mean([theta[name] - one[name] for one in local], axis=0) for name in groups[p]
         }
 
-    def apply(p: int) -> None:
+    def apply(p):
         for name, mean in under_way.pop(p).items():
             theta[name] = outers[name].step(theta[name], mean)
             for one in local:
@@ -174,11 +174,11 @@ def test_streaming(delay_steps: int, mixing: float) -> None:
         assert_close(local_of(island), flat(one))
 
 
-def test_sparseloco_without_decay_loses_no_update() -> None:
+def test_sparseloco_without_decay_loses_no_update():
     """The shared parameters and all residuals add up, so updates are delayed but never lost."""
     history = []  # theta at the start of each round
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if (island.name, step) == ("a", 1):
             history.append(outer_of(island))
 
@@ -188,7 +188,7 @@ def test_sparseloco_without_decay_loses_no_update() -> None:
     sizes = {name: value.size for name, value in initial_parameters().items()}
     total = np.zeros_like(theta)
     for one in islands:
-        residual: Vector = one.method.residual.numpy()  # type: ignore[union-attr]
+        residual: Vector = one.method.residual.numpy()
         ends = np.cumsum([sizes[name] for name in names])[:-1]
         total += flat(dict(zip(names, np.split(residual, ends), strict=True)))
     # theta_0 - theta_T = mean of what was sent = mean of (all Delta - residual).
@@ -204,7 +204,7 @@ def test_sparseloco_without_decay_loses_no_update() -> None:
         assert np.array_equal(outer_of(one), shared)
 
 
-def test_noloco() -> None:
+def test_noloco():
     islands = train("NoLoCo", alpha=0.5, beta=0.7, gamma=0.6, seed=3)
     phis = [flat(initial_parameters()) for _ in islands]
     deltas = [np.zeros_like(phis[0]) for _ in islands]
@@ -222,10 +222,10 @@ def test_noloco() -> None:
                 phis[rank] = before[rank] + deltas[rank]
     for one, phi in zip(islands, phis, strict=True):
         assert_close(outer_of(one), phi)
-        assert one.method.unpaired == 0  # type: ignore[union-attr]
+        assert one.method.unpaired == 0
 
 
-def test_error_feedback_keeps_what_the_codec_loses() -> None:
+def test_error_feedback_keeps_what_the_codec_loses():
     islands = train("DiLoCo", codec="int8", error_feedback=True)
     shared = outer_of(islands[0])
     for one in islands:
@@ -235,7 +235,7 @@ def test_error_feedback_keeps_what_the_codec_loses() -> None:
 
 
 @pytest.mark.parametrize(("codec", "lost"), [("fp4", 0.0), ("int8", 1e-5), ("two_bit", 0.1)])
-def test_messages_and_residual_add_up_to_the_deltas(codec: str, lost: float) -> None:
+def test_messages_and_residual_add_up_to_the_deltas(codec, lost):
     """`lost` bounds the collective's second rounding, relative to the largest element."""
     generator = torch.Generator().manual_seed(2)
     residual = Residual(1000, codec)
@@ -264,7 +264,7 @@ def round_trip(codec: str, x: torch.Tensor, weight: float) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("codec", ["fp4", "int8", "two_bit"])
-def test_a_residual_does_not_depend_on_tiling(codec: str) -> None:
+def test_a_residual_does_not_depend_on_tiling(codec):
     residual = Residual(200_001, codec)
     delta = torch.randn(200_001, generator=torch.Generator().manual_seed(3))
     message, left = ef_step(residual.e, delta, lambda x: round_trip(codec, x, 3.0))

@@ -31,7 +31,7 @@ def gradients(seed: int, count: int = 6) -> list[torch.Tensor]:
     return [torch.randn(30, generator=generator, dtype=torch.double) for _ in range(count)]
 
 
-def test_all_three_against_numpy() -> None:
+def test_all_three_against_numpy():
     zero = torch.zeros(30, dtype=torch.double)
     e = h21 = e_control = h_control = zero
     n_e = n_h21 = n_ec = n_hc = np.zeros(30)
@@ -56,7 +56,7 @@ def test_all_three_against_numpy() -> None:
 
 
 @given(st.integers(0, 1000), st.floats(0, 1))
-def test_the_residual_grows_by_the_error_of_h(seed: int, eta: float) -> None:
+def test_the_residual_grows_by_the_error_of_h(seed, eta):
     e = h = torch.zeros(30, dtype=torch.double)
     for g in gradients(seed):
         _, e_next, h_next = econtrol_step(e, h, g, top_third, eta=eta)
@@ -65,7 +65,7 @@ def test_the_residual_grows_by_the_error_of_h(seed: int, eta: float) -> None:
 
 
 @given(st.integers(0, 1000))
-def test_econtrol_with_eta_zero_is_ef21_to_the_bit(seed: int) -> None:
+def test_econtrol_with_eta_zero_is_ef21_to_the_bit(seed):
     e = h = h21 = torch.zeros(30, dtype=torch.double)
     for g in gradients(seed):
         c, e, h = econtrol_step(e, h, g, top_third, eta=0.0)
@@ -74,7 +74,7 @@ def test_econtrol_with_eta_zero_is_ef21_to_the_bit(seed: int) -> None:
         assert torch.equal(h, h21)
 
 
-def test_without_loss_all_three_are_plain_sgd() -> None:
+def test_without_loss_all_three_are_plain_sgd():
     e = h = h21 = e_control = torch.zeros(30, dtype=torch.double)
     for g in gradients(4):
         m, e = ef_step(e, g, torch.clone)
@@ -86,7 +86,7 @@ def test_without_loss_all_three_are_plain_sgd() -> None:
         assert float(e_control.abs().max()) < 1e-15
 
 
-def test_everything_is_sent_in_the_end() -> None:
+def test_everything_is_sent_in_the_end():
     """Constant gradients: the messages' mean becomes the gradient, with every method."""
     g = gradients(5)[0]
     e = h21 = e_control = h = torch.zeros(30, dtype=torch.double)

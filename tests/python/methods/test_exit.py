@@ -1,7 +1,5 @@
 """A script can exit at any time, and a closed session leaks no state."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys
@@ -26,14 +24,14 @@ with atoll.join({"metrics_port": -1}) as session:
 
 
 @pytest.mark.processes
-def test_a_script_may_exit_during_a_pass() -> None:
+def test_a_script_may_exit_during_a_pass():
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=100, check=False
     )
     assert (done.returncode, "terminate" in done.stderr) == (3, False), done.stderr
 
 
-def test_a_closed_session_releases_its_state() -> None:
+def test_a_closed_session_releases_its_state():
     states = []
     for _ in range(3):
         model = torch.nn.Linear(10, 10)

@@ -1,11 +1,9 @@
 """An exchange that fails on all islands changes nothing, and the next one succeeds."""
 
-from __future__ import annotations
-
 import time
 
 import pytest
-from churn import PATIENCE_S, STEPS, Island, Job, run_job
+from churn import PATIENCE_S, STEPS, run_job
 from test_churn import METHODS
 
 from atoll.errors import DeadlineExceeded
@@ -14,10 +12,10 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.parametrize("name", ["diloco", "diloco delayed", "sparse", "streaming"])
-def test_all_islands_discard_an_exchange_that_times_out(name: str) -> None:
+def test_all_islands_discard_an_exchange_that_times_out(name):
     """One island stalls until the others' exchange has timed out."""
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         late = job.islands[1]
         if island is late and (round_, step) == (2, STEPS - 1) and not late.survived:
             deadline = time.monotonic() + PATIENCE_S

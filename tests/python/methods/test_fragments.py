@@ -32,47 +32,45 @@ def blocks_in(part: tuple[str, ...]) -> list[int]:
     return sorted({block[1] for block in blocks if block is not None})
 
 
-def test_strided_fragments_take_every_pth_block() -> None:
+def test_strided_fragments_take_every_pth_block():
     parts = fragments(NAMES, 4)
     assert [blocks_in(part) for part in parts] == [[0, 4], [1, 5], [2], [3], []]
     assert parts[-1] == ("embedding.weight", "norm.weight")
     assert sorted(name for part in parts for name in part) == sorted(NAMES)
 
 
-def test_sequential_fragments_take_neighbouring_blocks() -> None:
+def test_sequential_fragments_take_neighbouring_blocks():
     parts = fragments(NAMES, 4, order="sequential")
     assert [blocks_in(part) for part in parts] == [[0, 1], [2, 3], [4], [5], []]
 
 
-def test_a_model_of_blocks_alone_has_no_further_fragment() -> None:
+def test_a_model_of_blocks_alone_has_no_further_fragment():
     assert fragments(["0.weight", "2.weight"], 2) == (("0.weight",), ("2.weight",))
 
 
-def test_lists_of_blocks_are_told_apart() -> None:
+def test_lists_of_blocks_are_told_apart():
     names = ["encoder.0.w", "decoder.0.w", "decoder.1.w"]
     assert fragments(names, 3) == (("encoder.0.w",), ("decoder.0.w",), ("decoder.1.w",))
 
 
 @given(st.integers(1, 40), st.data())
-def test_every_parameter_is_in_one_fragment_and_sizes_differ_by_one_block(
-    blocks: int, data: st.DataObject
-) -> None:
+def test_every_parameter_is_in_one_fragment_and_sizes_differ_by_one_block(blocks, data):
     count = data.draw(st.integers(1, blocks))
     names = [f"h.{index}.w" for index in range(blocks)]
     for order in ("strided", "sequential"):
-        parts = fragments(names, count, order=order)  # type: ignore[arg-type]
+        parts = fragments(names, count, order=order)
         assert sorted(name for part in parts for name in part) == sorted(names)
         assert len(parts) == count
         assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
 
-def test_invalid_settings_are_refused_with_the_bound() -> None:
+def test_invalid_settings_are_refused_with_the_bound():
     with pytest.raises(MisuseError, match=r"7 fragments .* need 7 blocks, the model has 6; .* 6"):
         fragments(NAMES, 7)
     with pytest.raises(MisuseError, match="at least 1, not 0"):
         fragments(NAMES, 0)
     with pytest.raises(MisuseError, match='"strided" or "sequential", not "random"'):
-        fragments(NAMES, 2, order="random")  # type: ignore[arg-type]
+        fragments(NAMES, 2, order="random")
     with pytest.raises(MisuseError, match=r"delay_steps must be in \[0, 30\), the period, not 30"):
         check_schedule(4, period=30, delay_steps=30)
     with pytest.raises(MisuseError, match="sync_every must be at least 4"):
@@ -80,7 +78,7 @@ def test_invalid_settings_are_refused_with_the_bound() -> None:
     check_schedule(4, period=4, delay_steps=3)
 
 
-def test_the_table_of_a_small_schedule() -> None:
+def test_the_table_of_a_small_schedule():
     """Lists the fragments started and applied at each step, for H 6, three fragments and tau 1."""
     assert offsets(3, 6) == (0, 2, 4)
     table = {
@@ -107,7 +105,7 @@ def test_the_table_of_a_small_schedule() -> None:
 
 
 @given(st.integers(1, 50), st.integers(1, 12), st.data())
-def test_exchanges_follow_one_another(period: int, count: int, data: st.DataObject) -> None:
+def test_exchanges_follow_one_another(period, count, data):
     count = min(count, period)
     delay_steps = data.draw(st.integers(0, period - 1))
     under_way: dict[int, int] = {}
@@ -127,14 +125,14 @@ def test_exchanges_follow_one_another(period: int, count: int, data: st.DataObje
         assert times == sum((t - at[fragment]) % period == 0 for t in range(period, 5 * period))
 
 
-def test_without_delay_an_exchange_is_applied_immediately() -> None:
+def test_without_delay_an_exchange_is_applied_immediately():
     assert starts(30, offset=0, period=30)
     assert applies(30, offset=0, period=30, delay_steps=0)
     assert not starts(10, offset=10, period=30)
     assert not applies(0, offset=0, period=30, delay_steps=0)
 
 
-def test_mixing_against_numpy() -> None:
+def test_mixing_against_numpy():
     generator = torch.Generator().manual_seed(1)
     local, new = (torch.randn(257, generator=generator) for _ in range(2))
     expected = 0.25 * local.double().numpy() + 0.75 * new.double().numpy()

@@ -22,7 +22,7 @@ def with_base(seed: int) -> torch.nn.Module:
     return model
 
 
-def test_a_digest_tells_bits_dtypes_and_shapes_apart() -> None:
+def test_a_digest_tells_bits_dtypes_and_shapes_apart():
     one = torch.nn.Module()
     tensor = torch.arange(12.0)
     variants = [tensor, tensor + 0, tensor.view(3, 4), tensor.half(), tensor.add(1), -tensor]
@@ -35,7 +35,7 @@ def test_a_digest_tells_bits_dtypes_and_shapes_apart() -> None:
     assert len(set(digests.values())) == len(variants) - 1
 
 
-def test_a_digest_covers_all_parts_of_a_tensor_subclass() -> None:
+def test_a_digest_covers_all_parts_of_a_tensor_subclass():
     from torch.testing._internal.two_tensor import TwoTensor
 
     module = torch.nn.Module()
@@ -46,7 +46,7 @@ def test_a_digest_covers_all_parts_of_a_tensor_subclass() -> None:
     assert digests["a"] == digests["b"] != digests["c"]
 
 
-def test_the_first_that_differs_is_named() -> None:
+def test_the_first_that_differs_is_named():
     frozen.check({"a": "1", "new": "5"}, {"a": "1", "b": "2"})
     frozen.check({"a": "1"}, None)  # an older checkpoint without digests
     with pytest.raises(atoll.errors.MismatchError, match=r"frozen parameter b \(and 1 more\)"):
@@ -55,7 +55,7 @@ def test_the_first_that_differs_is_named() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("differ", [True, False])
-def test_an_island_with_other_frozen_weights_is_refused(differ: bool) -> None:
+def test_an_island_with_other_frozen_weights_is_refused(differ):
     seeds = itertools.count() if differ else itertools.repeat(0)
     with Job(
         method("DiLoCo", sync_every=2),

@@ -34,7 +34,7 @@ def mean_h(islands: list[Island]) -> torch.Tensor:
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["ef21", "econtrol"])
 @pytest.mark.parametrize("codec", ["int8", "two_bit"])
-def test_all_know_the_mean_of_h(kind: str, codec: str) -> None:
+def test_all_know_the_mean_of_h(kind, codec):
     """H is identical on all islands, and equals the mean of their h up to fp32 rounding."""
     islands = train(codec=codec, error_feedback=kind)
     shared = islands[0].method.rounds.shared.state.current[0].tensors["mean"]
@@ -46,7 +46,7 @@ def test_all_know_the_mean_of_h(kind: str, codec: str) -> None:
 
 
 @pytest.mark.processes
-def test_econtrol_with_eta_zero_is_ef21_to_the_bit() -> None:
+def test_econtrol_with_eta_zero_is_ef21_to_the_bit():
     first = train(codec="two_bit", error_feedback="ef21")
     second = train(codec="two_bit", error_feedback="econtrol", feedback_eta=0.0)
     assert torch.equal(outer(first[0]), outer(second[0]))
@@ -55,7 +55,7 @@ def test_econtrol_with_eta_zero_is_ef21_to_the_bit() -> None:
 
 
 @pytest.mark.processes
-def test_without_loss_it_is_diloco() -> None:
+def test_without_loss_it_is_diloco():
     plain = outer(train()[0])
     for kind in ("ef21", "econtrol"):
         torch.testing.assert_close(outer(train(codec="fp32", error_feedback=kind)[0]), plain)
@@ -63,7 +63,7 @@ def test_without_loss_it_is_diloco() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", [False, "ef", "econtrol"])
-def test_each_layer_gets_its_own_codec(kind: Any) -> None:
+def test_each_layer_gets_its_own_codec(kind):
     """All islands choose the same codecs, which send fewer bytes than the uniform one."""
     islands = train(codec="int8", allocation=2, error_feedback=kind)
     chosen = islands[0].method.layer_codecs
@@ -84,7 +84,7 @@ class Uneven(Model):
 
 
 @pytest.mark.processes
-def test_the_layer_with_large_values_gets_more_bits() -> None:
+def test_the_layer_with_large_values_gets_more_bits():
     job = run_job(make(codec="int4", allocation=1), rounds=3, founders=2, model=Uneven)
     chosen = job.islands[0].method.layer_codecs
     bits = {name: CANDIDATES.index(codec) for name, codec in chosen.items()}
@@ -93,7 +93,7 @@ def test_the_layer_with_large_values_gets_more_bits() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["ef21", "econtrol"])
-def test_a_change_of_members_resets_h(kind: str) -> None:
+def test_a_change_of_members_resets_h(kind):
     """After a death and two joins, H is still the mean of the contributors' h."""
     on_step = churn_at(death=(4, 3), joins=[(2, 2), (5, 2)])
     job = run_job(
@@ -113,7 +113,7 @@ def test_a_change_of_members_resets_h(kind: str) -> None:
     assert living[0].method.rounds.shared.op_number > living[0].method.round
 
 
-def test_layers_travel_each_in_its_codec() -> None:
+def test_layers_travel_each_in_its_codec():
     generator = torch.Generator().manual_seed(3)
     x = torch.randn(700, generator=generator)
     encoding = Layered([300, 0, 400], ["two_bit", "int8", "bf16"])
@@ -125,7 +125,7 @@ def test_layers_travel_each_in_its_codec() -> None:
     assert float(losses[1].abs().max()) == 0.0
 
 
-def test_feedback_changes_only_on_delivery() -> None:
+def test_feedback_changes_only_on_delivery():
     generator = torch.Generator().manual_seed(4)
     delta = torch.randn(512, generator=generator)
     encoding = Layered([512], ["two_bit"])

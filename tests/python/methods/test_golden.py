@@ -113,7 +113,7 @@ def digest_of(island: Island) -> str:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_results_match_the_golden_digests(name: str) -> None:
+def test_results_match_the_golden_digests(name):
     assert run(name) == json.loads(TABLE.read_text())[name]
 
 

@@ -19,9 +19,7 @@ from atoll.methods.pairs import BufferPool, PairSwap
 
 
 @given(st.integers(1, 65), st.integers(0, 2**63), st.integers(0, 9), st.integers(0, 10_000))
-def test_members_form_pairs_and_at_most_one_triple(
-    members: int, seed: int, epoch: int, round_: int
-) -> None:
+def test_members_form_pairs_and_at_most_one_triple(members, seed, epoch, round_):
     actual = groups(members, seed=seed, epoch=epoch, round_=round_)
     assert sorted(rank for group in actual for rank in group) == list(range(members))
     sizes = Counter(map(len, actual))
@@ -36,7 +34,7 @@ def test_members_form_pairs_and_at_most_one_triple(
             assert sorted((rank, *others)) == list(group)
 
 
-def test_pairs_are_uniform_and_depend_on_seed_epoch_and_round() -> None:
+def test_pairs_are_uniform_and_depend_on_seed_epoch_and_round():
     met = Counter(partners(0, 8, seed=3, epoch=1, round_=round_)[0] for round_ in range(2_100))
     assert set(met) == set(range(1, 8))
     # Binomial(2100, 1/7): mean 300, deviation 16.
@@ -47,12 +45,12 @@ def test_pairs_are_uniform_and_depend_on_seed_epoch_and_round() -> None:
     assert len(set(base)) == 4
 
 
-def test_the_pairs_of_a_seed_never_change() -> None:
+def test_the_pairs_of_a_seed_never_change():
     """Members of different versions must agree on the pairs, so these are part of the protocol."""
     assert groups(7, seed=42, epoch=3, round_=5) == ((3, 4), (2, 5), (0, 1, 6))
 
 
-def test_the_step_against_numpy() -> None:
+def test_the_step_against_numpy():
     generator = torch.Generator().manual_seed(2)
     phi, delta, dbar, pbar = (torch.randn(101, generator=generator) for _ in range(4))
     actual = noloco_step(phi, delta, dbar, pbar, alpha=0.5, beta=0.7, gamma=0.3)
@@ -62,7 +60,7 @@ def test_the_step_against_numpy() -> None:
     np.testing.assert_allclose(actual[0].numpy(), p + expected, rtol=1e-5, atol=1e-6)
 
 
-def test_alone_without_momentum_it_follows_its_own_fast_weights() -> None:
+def test_alone_without_momentum_it_follows_its_own_fast_weights():
     phi, fast = torch.zeros(3), torch.tensor([1.0, -2.0, 4.0])
     actual, _ = noloco_step(phi, phi, fast - phi, phi, alpha=0.0, beta=1.0, gamma=0.7)
     torch.testing.assert_close(actual, fast)
@@ -82,7 +80,7 @@ def radius(alpha: float, gamma: float, group: int) -> float:
 
 
 @given(st.floats(0.0, 0.95), st.integers(2, 3))
-def test_the_bound_is_exact(alpha: float, group: int) -> None:
+def test_the_bound_is_exact(alpha, group):
     bound = gamma_bound(alpha, group=group)
     for part in (0.02, 0.3, 0.9, 0.995):
         assert radius(alpha, part * bound, group) < 1
@@ -104,13 +102,13 @@ def spread_after(alpha: float, gamma: float, rounds: int) -> float:
 
 
 @pytest.mark.parametrize(("alpha", "rounds"), [(0.0, 60), (0.5, 60), (0.9, 250)])
-def test_members_converge_only_inside_the_bound(alpha: float, rounds: int) -> None:
+def test_members_converge_only_inside_the_bound(alpha, rounds):
     bound = gamma_bound(alpha)
     assert spread_after(alpha, 0.9 * bound, rounds) < 0.2
     assert spread_after(alpha, 1.1 * bound, rounds) > 5
 
 
-def test_settings_outside_are_refused_with_the_bound() -> None:
+def test_settings_outside_are_refused_with_the_bound():
     assert math.isclose(gamma_bound(0.5), 1.5)
     assert math.isclose(gamma_bound(0.9), 0.38)
     check_stable(0.5, 0.7)
@@ -122,7 +120,7 @@ def test_settings_outside_are_refused_with_the_bound() -> None:
         check_stable(1.0, 0.1)
 
 
-def test_a_transfer_that_completes_just_after_a_poll_counts() -> None:
+def test_a_transfer_that_completes_just_after_a_poll_counts():
     session, vector = Mock(), torch.ones(3)
     session.view.epoch = 1
     handle = session.exchange.return_value

@@ -61,11 +61,11 @@ def fedavg(rounds: int, every: int) -> torch.Tensor:
     return theta
 
 
-def test_eta_one_without_momentum_is_federated_averaging() -> None:
+def test_eta_one_without_momentum_is_federated_averaging():
     torch.testing.assert_close(diloco(5, every=7, eta=1.0, mu=0.0), fedavg(5, 7))
 
 
-def test_a_round_of_one_sgd_step_is_data_parallelism() -> None:
+def test_a_round_of_one_sgd_step_is_data_parallelism():
     theta = torch.zeros(NUMEL)
     for step in range(20):
         mean = torch.stack([gradient(theta, m, step) for m in range(MEMBERS)]).mean(dim=0)
@@ -73,7 +73,7 @@ def test_a_round_of_one_sgd_step_is_data_parallelism() -> None:
     torch.testing.assert_close(diloco(20, every=1, eta=1.0, mu=0.0), theta)
 
 
-def test_streaming_one_fragment_without_overlap_is_diloco() -> None:
+def test_streaming_one_fragment_without_overlap_is_diloco():
     """With alpha 0, the local parameters become the outer ones."""
     names = ["blocks.0.weight"]
     assert fragments(names, 1) == (("blocks.0.weight",),)
@@ -89,7 +89,7 @@ def test_streaming_one_fragment_without_overlap_is_diloco() -> None:
     torch.testing.assert_close(theta, diloco(5, every=6, eta=0.4, mu=0.9))
 
 
-def test_noloco_in_one_group_without_memory_is_federated_averaging() -> None:
+def test_noloco_in_one_group_without_memory_is_federated_averaging():
     phi = torch.zeros(MEMBERS, NUMEL)
     delta = torch.zeros_like(phi)
     for round_ in range(5):
@@ -105,7 +105,7 @@ def test_noloco_in_one_group_without_memory_is_federated_averaging() -> None:
         torch.testing.assert_close(phi[m], fedavg(5, 7))
 
 
-def test_uncompressed_sparseloco_is_federated_averaging() -> None:
+def test_uncompressed_sparseloco_is_federated_averaging():
     """Every entry is sent unquantized, so the residual stays zero."""
     theta = torch.zeros(NUMEL)
     everything = torch.arange(NUMEL)

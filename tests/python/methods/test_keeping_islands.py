@@ -25,7 +25,7 @@ def read(folder: Path, island: str, pids: list[str]) -> list[list[StepRecord]]:
     ]
 
 
-def test_a_restarted_island_has_the_job_s_schedule_and_scale(tmp_path: Path) -> None:
+def test_a_restarted_island_has_the_job_s_schedule_and_scale(tmp_path):
     seen = tmp_path / "seen"
     seen.mkdir()
     islands = ["--islands=2", "--nproc-per-node=2", "--min-islands=2", "--threads=1"]

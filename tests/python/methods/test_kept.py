@@ -59,7 +59,7 @@ def steps(inner: torch.optim.Optimizer, schedule: Any, count: int) -> list[float
     return values
 
 
-def test_a_state_comes_back_as_it_was() -> None:
+def test_a_state_comes_back_as_it_was():
     value = {
         "plain": [1, 2.5, True, None, "text", -(2**90)],
         "floats": (float("inf"), -float("inf")),
@@ -77,7 +77,7 @@ def test_a_state_comes_back_as_it_was() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64, torch.bool])
-def test_tensors_come_back_bit_for_bit(dtype: torch.dtype) -> None:
+def test_tensors_come_back_bit_for_bit(dtype):
     tensor = torch.arange(30).reshape(5, 6).to(dtype)
     actual = round_trip([tensor, tensor.t(), tensor[0, 1], torch.empty(0, 3)])
     assert [t.dtype for t in actual[:3]] == [dtype] * 3
@@ -90,14 +90,14 @@ def test_tensors_come_back_bit_for_bit(dtype: torch.dtype) -> None:
     assert np.array_equal(round_trip({"a": array})["a"], array)
 
 
-def test_an_unserializable_value_is_named() -> None:
+def test_an_unserializable_value_is_named():
     with pytest.raises(Unsendable, match=r"^a\[1\]\.b is a builtins\.function$"):
         Packed({"a": [1, {"b": lambda: None}]})
     with pytest.raises(Unsendable, match="not made of plain numbers"):
         Packed(torch.eye(3).to_sparse())
 
 
-def test_malformed_input_is_refused() -> None:
+def test_malformed_input_is_refused():
     flat = torch.empty(16, dtype=torch.uint8)
     tensor = {"$": "tensor", "dtype": "float32", "shape": [4], "at": 0}
     assert unpacked(tensor, flat).shape == (4,)
@@ -109,7 +109,7 @@ def test_malformed_input_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_every_schedule_resumes_exactly(name: str) -> None:
+def test_every_schedule_resumes_exactly(name):
     """This includes schedules that compute the rate from the optimizer's previous one."""
     inner, other = optimizer(), optimizer()
     schedule, fresh = SCHEDULES[name](inner), SCHEDULES[name](other)
@@ -122,7 +122,7 @@ def test_every_schedule_resumes_exactly(name: str) -> None:
         assert steps(inner, schedule, 9) == steps(other, fresh, 9)
 
 
-def test_a_scaler_is_copied_but_machine_specific_switches_are_not() -> None:
+def test_a_scaler_is_copied_but_machine_specific_switches_are_not():
     scaler, other = (torch.amp.GradScaler("cpu", init_scale=scale) for scale in (8.0, 2.0))
     inner = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(3))], lr=0.1, foreach=True)
     mine = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(3))], lr=0.2, foreach=False)
@@ -154,7 +154,7 @@ GENERATORS: dict[str, Callable[[], tuple[Any, Callable[[], Any]]]] = {
 
 
 @pytest.mark.parametrize("name", GENERATORS)
-def test_other_islands_reseed_their_generators(name: str) -> None:
+def test_other_islands_reseed_their_generators(name):
     """The snapshot's own island continues its stream. Others get distinct, reproducible ones."""
     inner = optimizer()
     generator, draw = GENERATORS[name]()
@@ -171,7 +171,7 @@ def test_other_islands_reseed_their_generators(name: str) -> None:
     assert len({str(each) for each in drawn.values()}) == 3
 
 
-def test_large_objects_are_captured_only_on_demand() -> None:
+def test_large_objects_are_captured_only_on_demand():
     model = torch.nn.Linear(LARGE_BYTES // 4, 1)
     inner = torch.optim.AdamW([torch.nn.Parameter(torch.ones(3))])
     keep = KeptObjects(
@@ -195,13 +195,13 @@ def test_large_objects_are_captured_only_on_demand() -> None:
     assert all(torch.equal(state[key], wanted[key]) for key in wanted)
 
 
-def test_the_size_limit_allows_for_future_optimizer_moments() -> None:
+def test_the_size_limit_allows_for_future_optimizer_moments():
     parameter = torch.nn.Parameter(torch.empty(1 << 25))
     inner = torch.optim.AdamW([parameter])
     assert KeptObjects({"optimizer": inner}, inner).most_bytes > 2 * parameter.nbytes
 
 
-def test_bad_objects_are_refused_by_name() -> None:
+def test_bad_objects_are_refused_by_name():
     inner = optimizer()
     with pytest.raises(atoll.errors.MisuseError, match="keep: data is a list, which has no state"):
         KeptObjects({"data": [1]}, inner)
@@ -211,16 +211,16 @@ def test_bad_objects_are_refused_by_name() -> None:
         KeptObjects(cast(Any, [inner]), inner)
 
     class Odd:
-        def state_dict(self) -> dict[str, Any]:
+        def state_dict(self):
             return {"file": open}
 
-        def load_state_dict(self, state: dict[str, Any]) -> None: ...
+        def load_state_dict(self, state): ...
 
     with pytest.raises(atoll.errors.MisuseError, match=r"keep: odd cannot be sent.*: file is a"):
         KeptObjects({"odd": Odd()}, inner)
 
 
-def test_a_state_that_does_not_fit_is_refused_by_name(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_state_that_does_not_fit_is_refused_by_name(caplog):
     inner = optimizer()
     two = [torch.nn.Linear(3, 2), torch.nn.Linear(4, 2)]
     kept = KeptObjects({"average": two[0]}, inner).capture(1, "a", large=False)

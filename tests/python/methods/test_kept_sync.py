@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -60,10 +59,10 @@ ALL = {**METHODS, **DIVERGENT}
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_a_joiner_begins_where_the_others_are(name: str) -> None:
+def test_a_joiner_begins_where_the_others_are(name):
     recorder = Recorder()
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         recorder.on_step(job, island, round_, step)
         if island is job.islands[0] and (round_, step) == (2, 3):
             job.join_now(island)
@@ -80,7 +79,7 @@ def test_a_joiner_begins_where_the_others_are(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["diloco", "diloco delayed", "streaming", "noloco"])
-def test_kept_objects_resume_from_a_checkpoint(name: str, tmp_path: Path) -> None:
+def test_kept_objects_resume_from_a_checkpoint(name, tmp_path):
     settings = {"checkpoint_url": str(tmp_path / "saved"), "checkpoint_every": 2}
     before, after = Recorder(), Recorder()
     for recorder, rounds in ((before, 3), (after, 6)):
@@ -103,7 +102,7 @@ def test_kept_objects_resume_from_a_checkpoint(name: str, tmp_path: Path) -> Non
     assert len(set(drawn)) == len(drawn)
 
 
-def test_keep_may_change_between_runs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_keep_may_change_between_runs(tmp_path, caplog):
     """Objects missing from a checkpoint start fresh, and those no longer kept are ignored."""
     settings = {"checkpoint_url": str(tmp_path / "saved"), "checkpoint_every": 1}
     recorder = Recorder()
@@ -124,7 +123,7 @@ def test_keep_may_change_between_runs(tmp_path: Path, caplog: pytest.LogCaptureF
     assert "the checkpoint has nothing of what is kept" in caplog.text
 
 
-def test_all_processes_copy_from_the_same_island() -> None:
+def test_all_processes_copy_from_the_same_island():
     """The first process has copied from an island that died before the second could."""
     dead, alive = (
         KeptSnapshot(round=5, island=name, objects={}, numbers=[], left_out=(), data=torch.empty(0))
@@ -133,8 +132,8 @@ def test_all_processes_copy_from_the_same_island() -> None:
     votes: list[dict[int, int]] = [{} for _ in range(3)]
     both = threading.Barrier(2, timeout=20)
 
-    def process(shard: int, finds: list[KeptSnapshot]) -> KeptSnapshot | None:
-        def gather(value: int, *, tag: int, **_: object) -> tuple[int, ...]:
+    def process(shard, finds):
+        def gather(value, *, tag, **_):
             votes[tag][shard] = value
             both.wait()
             return tuple(votes[tag].values())
@@ -145,7 +144,7 @@ def test_all_processes_copy_from_the_same_island() -> None:
         nothing: Any = SimpleNamespace(names=())
         sync = KeptSync(cast("Any", session), nothing, nothing, after=1)
         snapshots = iter(finds)
-        sync._wait_for = lambda round_: next(snapshots)  # type: ignore[method-assign]
+        sync._wait_for = lambda round_: next(snapshots)
         return sync._fetch_agreed(5)
 
     with ThreadPoolExecutor(2) as pool:

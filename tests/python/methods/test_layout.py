@@ -25,7 +25,7 @@ def flat_of(net: torch.nn.Module) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_gather_scatter_and_mix(device: str) -> None:
+def test_gather_scatter_and_mix(device):
     net = model(device)
     (part,) = Layout(net).fragments
     before = flat_of(net)
@@ -42,7 +42,7 @@ def test_gather_scatter_and_mix(device: str) -> None:
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_delta_is_captured_when_it_is_staged(device: str) -> None:
+def test_delta_is_captured_when_it_is_staged(device):
     """Later changes to the parameters have no effect, and waiting twice is harmless."""
     net = model(device)
     (part,) = Layout(net).fragments
@@ -63,7 +63,7 @@ def test_delta_is_captured_when_it_is_staged(device: str) -> None:
 
 
 @pytest.mark.skipif("cuda" not in DEVICES, reason="needs an accelerator")
-def test_staging_does_not_wait_for_the_accelerator() -> None:
+def test_staging_does_not_wait_for_the_accelerator():
     """Staging returns while its copy is still queued behind a long kernel."""
     net = model("cuda")
     (part,) = Layout(net).fragments
@@ -79,7 +79,7 @@ def test_staging_does_not_wait_for_the_accelerator() -> None:
     assert done.query()
 
 
-def test_unsupported_models_are_refused() -> None:
+def test_unsupported_models_are_refused():
     with pytest.raises(errors.TensorError, match=r"weight is float64.*model\.float\(\)"):
         Layout(torch.nn.Linear(2, 2).double())
     with pytest.raises(errors.MisuseError, match="no trainable parameter"):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -90,7 +89,7 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_changes_below_the_resolution_add_up(name: str, form: Form) -> None:
+def test_changes_below_the_resolution_add_up(name, form):
     """The inner steps are exact in both dtypes, and the outer steps are hundredths of an ULP. The
     shared parameters must still move by several ULP, within 2 % of an ULP of the fp32 run."""
     full = trained(form, name, torch.float32)
@@ -100,10 +99,10 @@ def test_changes_below_the_resolution_add_up(name: str, form: Form) -> None:
         torch.testing.assert_close(trained(form, name, dtype), full, rtol=0, atol=0.02 * ULP)
 
 
-def test_checkpoints_and_exports_keep_full_precision(tmp_path: Path) -> None:
+def test_checkpoints_and_exports_keep_full_precision(tmp_path):
     """Checkpoints hold the fp32 values, and the model holds their bf16 roundings."""
 
-    def train(url: Path, rounds: int) -> tuple[Blocks, dict[str, torch.Tensor]]:
+    def train(url, rounds):
         model = Blocks(torch.bfloat16)
         inner = torch.optim.SGD(model.parameters(), lr=1.0)
         settings = {"checkpoint_url": str(url), "metrics_port": -1, "job": "reef"}

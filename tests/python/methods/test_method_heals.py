@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 import pytest
 import torch
@@ -11,7 +10,6 @@ from churn import PATIENCE_S, Island, Job, run_job
 from test_churn import METHODS
 
 from atoll.methods.outer_state import OuterState
-from atoll.state.parity import Vote
 
 pytestmark = pytest.mark.processes
 
@@ -27,7 +25,7 @@ def corrupt_b(job: Job, island: Island, round_: int, step: int) -> None:
 
 
 def check_healed(job: Job, rounds: int) -> None:
-    states = [one.method.outer_parameters() for one in job.islands]  # type: ignore[union-attr]
+    states = [one.method.outer_parameters() for one in job.islands]
     assert all(torch.equal(state, states[0]) for state in states)
     assert bool(torch.isfinite(states[0]).all())
     assert float(states[0].abs().max()) < 10
@@ -37,27 +35,27 @@ def check_healed(job: Job, rounds: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["diloco", "sparse", "streaming", "streaming fp4, 4 steps later"])
-def test_corrupt_state_is_healed(name: str) -> None:
+def test_corrupt_state_is_healed(name):
     job = run_job(METHODS[name], rounds=7, founders=3, on_step=corrupt_b)
     check_healed(job, 7)
     (report,) = job.islands[1].healed
     assert "1 of" in report or "2 of" in report
 
 
-def test_state_corrupted_as_an_exchange_begins_is_healed() -> None:
+def test_state_corrupted_as_an_exchange_begins_is_healed():
     """With overlap="delayed", the exchange thread detects the corruption."""
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if island is job.islands[1] and (round_, step) == (2, 3):
             parity = island.method.rounds.guard.parity
             examine = parity.examine
 
-            def late(state: OuterState, fragment: int, round_: int, **known: Any) -> Vote | None:
+            def late(state, fragment, round_, **known):
                 if round_ == 3:
                     flip(state)
                 return examine(state, fragment, round_, **known)
 
-            parity.examine = late  # type: ignore[method-assign]
+            parity.examine = late
 
     job = run_job(METHODS["diloco delayed"], rounds=7, founders=3, on_step=on_step)
     check_healed(job, 7)
@@ -65,12 +63,10 @@ def test_state_corrupted_as_an_exchange_begins_is_healed() -> None:
     assert "1 of" in report or "2 of" in report
 
 
-def test_a_delta_from_a_corrupt_anchor_is_left_out(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_a_delta_from_a_corrupt_anchor_is_left_out(caplog):
     """With overlap="delayed", Delta's anchor is replaced before its exchange begins."""
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if island is job.islands[1] and (round_, step) == (2, 3):
             (op,) = island.method.rounds.in_flight
             deadline = time.monotonic() + PATIENCE_S

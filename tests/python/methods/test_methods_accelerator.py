@@ -30,7 +30,7 @@ def alone(name: str, *, on_host: bool) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_a_model_ends_where_it_does_on_the_host(name: str) -> None:
+def test_a_model_ends_where_it_does_on_the_host(name):
     """The inner steps are a multiplication and a subtraction, which both devices round equally."""
     ours, others = alone(name, on_host=False), alone(name, on_host=True)
     for key, value in others.items():
@@ -38,7 +38,7 @@ def test_a_model_ends_where_it_does_on_the_host(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_state_stays_equal_through_a_death_and_a_join(name: str) -> None:
+def test_state_stays_equal_through_a_death_and_a_join(name):
     on_step = churn_at(death=(3, 4), joins=[(5, 3)])
     job = run_job(METHODS[name], rounds=ROUNDS, founders=3, on_step=on_step, model=on_accelerator)
     check_equal(job)
@@ -49,7 +49,7 @@ def test_state_stays_equal_through_a_death_and_a_join(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DIVERGENT)
-def test_divergent_methods_survive_a_death(name: str) -> None:
+def test_divergent_methods_survive_a_death(name):
     on_step = churn_at(death=(3, 4))
     job = run_job(DIVERGENT[name], rounds=ROUNDS, founders=3, on_step=on_step, model=on_accelerator)
     assert sorted(job.islands[0].rounds) == list(range(1, ROUNDS + 1))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 import torch
@@ -25,13 +23,13 @@ def numpy_diloco(
 
 
 @pytest.fixture
-def vectors() -> dict[str, torch.Tensor]:
+def vectors():
     generator = torch.Generator().manual_seed(7)
     names = ("theta", "momentum", "local")
     return {name: torch.randn(1003, generator=generator) for name in names}
 
 
-def test_against_numpy(vectors: dict[str, torch.Tensor]) -> None:
+def test_against_numpy(vectors):
     theta, momentum, local = vectors["theta"], vectors["momentum"], vectors["local"]
     actual = nesterov_step(theta, momentum, outer_gradient(theta, local), lr=0.7, mu=0.9)
     deltas = [(theta - local).double().numpy()]
@@ -40,7 +38,7 @@ def test_against_numpy(vectors: dict[str, torch.Tensor]) -> None:
         np.testing.assert_allclose(ours.numpy(), theirs, rtol=1e-5, atol=1e-6)
 
 
-def test_against_torch_sgd(vectors: dict[str, torch.Tensor]) -> None:
+def test_against_torch_sgd(vectors):
     parameter = torch.nn.Parameter(vectors["theta"].clone())
     sgd = torch.optim.SGD([parameter], lr=0.7, momentum=0.9, nesterov=True)
     theta, momentum = vectors["theta"], torch.zeros(1003)
@@ -51,7 +49,7 @@ def test_against_torch_sgd(vectors: dict[str, torch.Tensor]) -> None:
     torch.testing.assert_close(parameter.detach(), theta)
 
 
-def test_the_kernel_matches_the_function(vectors: dict[str, torch.Tensor]) -> None:
+def test_the_kernel_matches_the_function(vectors):
     theta, momentum, total = vectors["theta"], vectors["momentum"], vectors["local"]
     theta_out, momentum_out = torch.empty(1003), torch.empty(1003)
     _core.nesterov_step(
@@ -81,7 +79,7 @@ class Points:
         return x, 3.0 * x[:1] + 1.0
 
 
-def test_a_session_of_one_is_the_paper_with_one_worker(tmp_path: Path) -> None:
+def test_a_session_of_one_is_the_paper_with_one_worker(tmp_path):
     torch.manual_seed(0)
     model = torch.nn.Linear(2, 1, bias=False)
     theta = model.weight.detach().double().numpy().copy()
@@ -111,7 +109,7 @@ def test_a_session_of_one_is_the_paper_with_one_worker(tmp_path: Path) -> None:
     assert found_audit.rounds == 8
 
 
-def test_misuse_of_diloco_is_refused() -> None:
+def test_misuse_of_diloco_is_refused():
     with atoll.join(ALONE) as session:
         half = torch.nn.Linear(2, 1).double()
         sgd = torch.optim.SGD(half.parameters(), lr=0.1)
@@ -125,14 +123,14 @@ def test_misuse_of_diloco_is_refused() -> None:
             session.report(rounds=3)
 
 
-def test_misuse_of_collectives_is_refused() -> None:
+def test_misuse_of_collectives_is_refused():
     with atoll.join(ALONE) as session:
         with pytest.raises(atoll.errors.TensorError, match=r"bool; reductions take float32"):
             session.all_reduce(torch.ones(4, dtype=torch.bool))
         with pytest.raises(atoll.errors.TensorError, match=r"not contiguous; pass source\.contig"):
             session.all_reduce(torch.zeros(4, 4).t())
         with pytest.raises(atoll.errors.TensorError, match="a list, not a torch tensor"):
-            session.all_reduce([1.0])  # type: ignore[arg-type]
+            session.all_reduce([1.0])
         with pytest.raises(atoll.errors.MisuseError, match=r"channel -1 is not in \[0, 4096\)"):
             session.all_reduce(torch.zeros(4), channel=-1)
         with pytest.raises(atoll.errors.TensorError, match="4 elements, target 5"):
@@ -141,7 +139,7 @@ def test_misuse_of_collectives_is_refused() -> None:
         session.all_reduce(torch.zeros(4))
 
 
-def test_collectives_alone() -> None:
+def test_collectives_alone():
     with atoll.join(ALONE) as session:
         assert (session.rank, session.size) == (0, 1)
         handle = session.all_reduce(torch.arange(5.0))

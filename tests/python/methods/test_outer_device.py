@@ -38,11 +38,11 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 @pytest.fixture(autouse=True)
-def fake_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
+def fake_accelerator(monkeypatch):
     if CUDA:
         return
 
-    def device_for(wanted: object, layout: object, **_: object) -> torch.device | None:
+    def device_for(wanted, layout, **_):
         return None if wanted is None else torch.device("cpu")
 
     monkeypatch.setattr("atoll.methods.shared.device_for", device_for)
@@ -78,7 +78,7 @@ def model() -> torch.nn.Module:
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_state_stays_equal_through_a_death_and_a_join(name: str) -> None:
+def test_state_stays_equal_through_a_death_and_a_join(name):
     on_step = churn_at(death=(3, 4), joins=[(4, 3)])
     make = maker(name, "ad")
     job = run_job(make, rounds=ROUNDS, founders=3, on_step=on_step, model=model)
@@ -87,7 +87,7 @@ def test_state_stays_equal_through_a_death_and_a_join(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["diloco int8", "streaming fp4"])
-def test_a_single_island_rounds_nothing(name: str) -> None:
+def test_a_single_island_rounds_nothing(name):
     finals = []
     for on_device in ("", "a"):
         job = run_job(maker(name, on_device), rounds=3, founders=1, model=model)
@@ -126,7 +126,7 @@ def test_a_checkpoint_resumes_identically_on_either_device(name, tmp_path):
     assert all(torch.equal(one, finals[0]) for one in finals)
 
 
-def test_corrupt_state_is_healed() -> None:
+def test_corrupt_state_is_healed():
     """The other islands copy their state to the host on demand."""
     make = maker("diloco int8", "abc")
     job = run_job(make, rounds=7, founders=3, on_step=corrupt_b, model=model)

@@ -16,7 +16,7 @@ def deltas(members: int, seed: int) -> list[torch.Tensor]:
 
 
 @given(st.integers(1, 9), st.integers(0, 1000))
-def test_the_two_forms_of_eager_agree(members: int, seed: int) -> None:
+def test_the_two_forms_of_eager_agree(members, seed):
     before, now = deltas(members, seed), deltas(members, seed + 1)
     mean = torch.stack(before).mean(dim=0)
     for member in range(members):
@@ -28,7 +28,7 @@ def test_the_two_forms_of_eager_agree(members: int, seed: int) -> None:
         torch.testing.assert_close(ours, paper, rtol=1e-4, atol=1e-5)
 
 
-def test_eager_with_weights_replaces_the_own_term_of_the_weighted_mean() -> None:
+def test_eager_with_weights_replaces_the_own_term_of_the_weighted_mean():
     before, now = deltas(3, 5), deltas(3, 6)
     weights = [1.0, 2.0, 5.0]
     mean = sum(w * d for w, d in zip(weights, before, strict=True)) / 8.0
@@ -37,12 +37,12 @@ def test_eager_with_weights_replaces_the_own_term_of_the_weighted_mean() -> None
     torch.testing.assert_close(actual, expected)
 
 
-def test_eager_alone_is_the_fresh_gradient() -> None:
+def test_eager_alone_is_the_fresh_gradient():
     before, now = deltas(1, 1), deltas(1, 2)
     torch.testing.assert_close(eager_update(before[0], now[0], before[0], share=1.0), now[0])
 
 
-def test_delayed_takes_each_mean_once_one_round_late() -> None:
+def test_delayed_takes_each_mean_once_one_round_late():
     theta, momentum = deltas(2, 3)
     means = deltas(4, 9)
     expected = theta, momentum

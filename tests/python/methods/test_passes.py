@@ -18,7 +18,7 @@ def vector(numel: int, seed: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("numel", SIZES)
-def test_digests_match_xxhash(numel: int) -> None:
+def test_digests_match_xxhash(numel):
     x = vector(numel, 1)
     data = x.numpy().tobytes()
     expected = [
@@ -29,7 +29,7 @@ def test_digests_match_xxhash(numel: int) -> None:
 
 
 @pytest.mark.parametrize("numel", SIZES)
-def test_a_step_returns_the_digests_of_its_input_and_output(numel: int) -> None:
+def test_a_step_returns_the_digests_of_its_input_and_output(numel):
     theta, momentum, mean = (vector(numel, seed) for seed in range(3))
     before = passes.digests_of(momentum)
     stepped = passes.take_outer_step(
@@ -40,7 +40,7 @@ def test_a_step_returns_the_digests_of_its_input_and_output(numel: int) -> None:
     assert stepped.digests["theta"] == passes.digests_of(mean)
 
 
-def test_rounds_have_the_same_bits_with_any_number_of_threads() -> None:
+def test_rounds_have_the_same_bits_with_any_number_of_threads():
     results = []
     threads = torch.get_num_threads()
     for count in (1, 2, 16):

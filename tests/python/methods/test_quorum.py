@@ -53,7 +53,7 @@ STORIES = {
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_stories(name: str) -> None:
+def test_stories(name):
     """Each line is an event, and the resulting state of an island whose steps take a second."""
     first, *lines = [line.strip() for line in STORIES[name].strip().splitlines()]
     words = first.split()
@@ -80,17 +80,17 @@ def test_stories(name: str) -> None:
     assert transcript == lines
 
 
-def test_the_grace_period_is_a_fraction_of_the_slack() -> None:
+def test_the_grace_period_is_a_fraction_of_the_slack():
     assert grace_s(0.5, delay_steps=2, step_s=3, to_quorum_s=1, exchange_s=2) == 1.5
     assert grace_s(0.5, delay_steps=2, step_s=3, to_quorum_s=1, exchange_s=9) == 0
 
 
-def test_progress_weight_is_tokens_squared_over_steps() -> None:
+def test_progress_weight_is_tokens_squared_over_steps():
     assert progress_weight(1200, 3) == 480_000
     assert progress_weight(0, 0) == 0
 
 
-def test_the_step_time_is_estimated_from_past_exchanges() -> None:
+def test_the_step_time_is_estimated_from_past_exchanges():
     island = Attendance(Quorum(gamma=1), delay_steps=2, steps_between=5, op=0)
     for op, now_s in enumerate((1.0, 11.0, 40.0, 50.0)):
         island.record_begun(op, b"a", 1.0, epoch=1, members=2, now_s=now_s)
@@ -102,13 +102,13 @@ def test_the_step_time_is_estimated_from_past_exchanges() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"least": 0}, {"gamma": 1.1}, {"gamma": math.nan}])
-def test_bad_rules_are_refused(wrong: dict[str, float]) -> None:
+def test_bad_rules_are_refused(wrong):
     with pytest.raises(MisuseError):
-        Quorum(**wrong)  # type: ignore[arg-type]
+        Quorum(**wrong)
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_slow_frozen_dying_and_joining_islands(seed: int) -> None:
+def test_slow_frozen_dying_and_joining_islands(seed):
     """No exchange waits longer than the grace period, and every step counts exactly once."""
     world = World(seed)
     for _ in range(6):

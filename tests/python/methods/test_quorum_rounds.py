@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -44,7 +43,7 @@ def pace(*speeds: float) -> Callable[[Job, Island, int, int], None]:
 
 
 @every_method
-def test_a_slow_island_blocks_no_other_and_its_work_counts(kind: str, tmp_path: Path) -> None:
+def test_a_slow_island_blocks_no_other_and_its_work_counts(kind, tmp_path):
     settings = {"log_dir": tmp_path}
     job = run_job(make(kind), rounds=10, founders=3, on_step=pace(1, 1, 0.2), settings=settings)
     assert job.unequal() == []
@@ -56,10 +55,10 @@ def test_a_slow_island_blocks_no_other_and_its_work_counts(kind: str, tmp_path: 
 
 
 @every_method
-def test_islands_join_and_die_while_others_train(kind: str, tmp_path: Path) -> None:
+def test_islands_join_and_die_while_others_train(kind, tmp_path):
     """An island joins after every 17 steps of the first, and dies after 40 steps."""
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         number, steps = job.islands.index(island), len(island.sums)
         if number == 0 and steps % 17 == 0 and len(job.islands) < 8:
             job.join_now(island)
@@ -76,10 +75,10 @@ def test_islands_join_and_die_while_others_train(kind: str, tmp_path: Path) -> N
 
 
 @every_method
-def test_a_run_is_replayed_to_the_bit(kind: str, tmp_path: Path) -> None:
+def test_a_run_is_replayed_to_the_bit(kind, tmp_path):
     """Even at different speeds, the same islands contribute to the same exchanges."""
 
-    def run(speeds: tuple[float, ...], mode: str) -> list[torch.Tensor]:
+    def run(speeds, mode):
         method = make(kind, atoll.Quorum(**{mode: str(tmp_path / "{island}.jsonl")}))
         job = run_job(method, rounds=6, founders=3, on_step=pace(*speeds))
         tensors = []
@@ -94,7 +93,7 @@ def test_a_run_is_replayed_to_the_bit(kind: str, tmp_path: Path) -> None:
 
 
 @every_method
-def test_islands_without_samples_are_no_quorum(kind: str) -> None:
+def test_islands_without_samples_are_no_quorum(kind):
     """The pass has one step, which is slow. The other island must not run through empty rounds."""
     slow = pace(0.03)
     job = run_job(make(kind), rounds=None, epochs=1, samples=1, founders=2, on_step=slow)

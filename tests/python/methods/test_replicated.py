@@ -44,7 +44,7 @@ def digests(records: dict[str, dict[int, Round]], round_: int) -> list[str]:
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_an_island_sends_only_one_copy(name: str, tmp_path: Path) -> None:
+def test_an_island_sends_only_one_copy(name, tmp_path):
     method, options = METHODS[name]
     records = run(tmp_path, method, json.dumps(options))
     for round_ in range(1, ROUNDS + 1):
@@ -60,7 +60,7 @@ def test_an_island_sends_only_one_copy(name: str, tmp_path: Path) -> None:
     assert sum(sent) / 4 < parameters * BYTES[name] * 1.1
 
 
-def test_a_replica_that_differs_is_healed(tmp_path: Path) -> None:
+def test_a_replica_that_differs_is_healed(tmp_path):
     records = run(tmp_path, "DiLoCo", "{}", "damaged")
     for round_ in range(1, ROUNDS + 1):
         assert len(set(digests(records, round_))) == 1
@@ -69,7 +69,7 @@ def test_a_replica_that_differs_is_healed(tmp_path: Path) -> None:
     assert "island-0" in text
 
 
-def test_processes_on_several_machines_send_one_copy_too(tmp_path: Path) -> None:
+def test_processes_on_several_machines_send_one_copy_too(tmp_path):
     records = run(tmp_path, "DiLoCo", "{}", "apart")
     for round_ in range(1, ROUNDS + 1):
         assert len(set(digests(records, round_))) == 1
@@ -78,7 +78,7 @@ def test_processes_on_several_machines_send_one_copy_too(tmp_path: Path) -> None
     assert sent / 2 < 4 * parameters * 1.1
 
 
-def test_a_late_process_makes_its_whole_island_late(tmp_path: Path) -> None:
+def test_a_late_process_makes_its_whole_island_late(tmp_path):
     records = run(tmp_path, "DiLoCo", '{"straggler_s": 1.0}', "late")
     last = {rounds[max(rounds)][0] for rounds in records.values()}
     assert len(last) == 1

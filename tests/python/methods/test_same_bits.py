@@ -15,8 +15,6 @@ import atoll
 from atoll.state.manifest import bytes_of, digest
 
 if TYPE_CHECKING:
-    from island_group import Form
-
     from atoll.session import Session
 
 ROUNDS = 5
@@ -38,12 +36,12 @@ def train(session: Session) -> str:
     return digest(bytes_of(outer.outer_parameters()))
 
 
-def test_alone() -> None:
+def test_alone():
     with atoll.join({"metrics_port": -1}) as session:
         assert train(session) == "61bf76a79bdfc75fc16f360228c94c5c"
 
 
-def test_two_islands(form: Form) -> None:
+def test_two_islands(form):
     """A sum of two does not depend on the islands' order."""
     actual = form(2).each(lambda session, rank: train(session))
     assert actual == ["5187544c1f958c61ec59802e82a7b018"] * 2

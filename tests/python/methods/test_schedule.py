@@ -24,7 +24,7 @@ def run(period: int, count: int, delay_steps: int) -> list[tuple[int, Do, int]]:
     ]
 
 
-def test_rounds_are_the_papers_schedule() -> None:
+def test_rounds_are_the_papers_schedule():
     for period, count, delay_steps in SETTINGS:
         check_schedule(period, count, delay_steps)
 
@@ -40,7 +40,7 @@ def check_schedule(period: int, count: int, delay_steps: int) -> None:
         assert sorted(absorbed) == sorted(applies)
 
 
-def test_ops_are_launched_and_absorbed_in_order() -> None:
+def test_ops_are_launched_and_absorbed_in_order():
     """An island waits for an op only after launching it and absorbing all earlier ones."""
     for period, count, delay_steps in SETTINGS:
         check_sequence(period, count, delay_steps)
@@ -67,8 +67,8 @@ def check_sequence(period: int, count: int, delay_steps: int) -> None:
         assert len(before) == schedule.launched_before(round_, count)
 
 
-def test_a_round_late() -> None:
-    def kinds(round_: int, first_blocks: bool) -> list[tuple[Do, int]]:
+def test_a_round_late():
+    def kinds(round_, first_blocks):
         events = schedule.a_round_late(round_, period=5, first_blocks=first_blocks)
         assert all(event.at == 5 for event in events)
         return [(event.do, event.index) for event in events]
@@ -80,7 +80,7 @@ def test_a_round_late() -> None:
     assert kinds(2, True) == [(Do.STAGE, 2), (Do.ABSORB, 1), (Do.LAUNCH, 2)]
 
 
-def test_blocking() -> None:
+def test_blocking():
     assert schedule.blocking(3, period=5) == (
         Event(5, Do.STAGE, 3),
         Event(5, Do.LAUNCH, 3),

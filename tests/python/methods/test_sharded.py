@@ -44,9 +44,7 @@ def reference() -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("how", ["fsdp", "ddp"])
-def test_each_process_exchanges_within_its_shard_group(
-    how: str, device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_process_exchanges_within_its_shard_group(how, device, tmp_path, monkeypatch):
     monkeypatch.setenv("WORKER_DEVICE", device)
     run_islands(tmp_path, SCRIPT, how, str(tmp_path))
     first, second = (torch.load(tmp_path / f"{island}.pt") for island in ISLANDS)
@@ -57,7 +55,7 @@ def test_each_process_exchanges_within_its_shard_group(
     assert not torch.equal(expected["0.weight"], model()[0].weight)
 
 
-def test_shards_leave_after_the_same_round(tmp_path: Path) -> None:
+def test_shards_leave_after_the_same_round(tmp_path):
     leaver = SCRIPT.with_name("sharded_leaver.py")
     printed = run_islands(tmp_path, leaver, str(tmp_path), "island-1", at_least=1)
     rounds = {path.name: int(path.read_text()) for path in tmp_path.glob("island-*.?")}

@@ -75,7 +75,7 @@ def naive_encode(e: np.ndarray, shapes: list[tuple[int, ...]], k: int) -> tuple[
     return payload, hat
 
 
-def test_a_payload_matches_the_reference() -> None:
+def test_a_payload_matches_the_reference():
     layout = sparse.SparseLayout(SHAPES)
     e = vector(layout.numel)
     actual = sparse.encode(e, layout)
@@ -98,7 +98,7 @@ def test_a_payload_matches_the_reference() -> None:
     st.integers(1, 600),
     st.integers(0, 2**31),
 )
-def test_any_shapes_and_many_ties(shapes: list[tuple[int, ...]], k: int, seed: int) -> None:
+def test_any_shapes_and_many_ties(shapes, k, seed):
     layout = sparse.SparseLayout(shapes, k=k)
     # With few distinct magnitudes, the tie-breaking decides most positions.
     e = torch.randint(-2, 3, (layout.numel,), generator=torch.Generator().manual_seed(seed)).float()
@@ -115,7 +115,7 @@ def picked(x: torch.Tensor, shape: tuple[int, ...], k: int) -> list[int]:
     return sparse.decode(sparse.encode(x, layout), layout).positions.tolist()
 
 
-def test_of_equal_magnitudes_the_lowest_place_is_taken() -> None:
+def test_of_equal_magnitudes_the_lowest_place_is_taken():
     x = torch.zeros(4096)
     assert picked(x, (4096,), 3) == [0, 1, 2]
     x[100], x[200], x[300] = -1.0, 1.0, 1.0
@@ -123,7 +123,7 @@ def test_of_equal_magnitudes_the_lowest_place_is_taken() -> None:
     assert picked(x, (4096,), 5) == [0, 1, 100, 200, 300]
 
 
-def test_positions_beyond_an_edge_are_never_selected() -> None:
+def test_positions_beyond_an_edge_are_never_selected():
     grid = sparse.grids([(66, 65)])[0]  # 64 x 64, 64 x 1, 2 x 64, 2 x 1
     assert sparse.kept(grid, 64) == (64, 1, 2, 1)
     first, right = [*range(65, 65 + 64), *range(130, 130 + 64)], [64, 129, 194]
@@ -131,7 +131,7 @@ def test_positions_beyond_an_edge_are_never_selected() -> None:
     assert actual == [*range(64), *first, *right, *range(64 * 65, 64 * 65 + 6), 64 * 65 + 64]
 
 
-def test_a_matrix_narrower_than_a_tile_is_a_vector() -> None:
+def test_a_matrix_narrower_than_a_tile_is_a_vector():
     narrow = sparse.grids([(5, 1000)])[0]
     assert (narrow.rows, narrow.columns, narrow.chunks) == (1, 5000, 2)
     assert picked(torch.zeros(5000), (5, 1000), 8) == [*range(8), 4096, 4097]
@@ -140,7 +140,7 @@ def test_a_matrix_narrower_than_a_tile_is_a_vector() -> None:
 # ---- packing -------------------------------------------------------------------------------------
 
 
-def test_two_places_in_three_bytes_and_four_codes_in_one() -> None:
+def test_two_places_in_three_bytes_and_four_codes_in_one():
     x = torch.zeros(4096)
     x[0x123], x[0xABC] = -3.0, 5.0
     layout = sparse.SparseLayout([(4096,)], k=2)
@@ -152,7 +152,7 @@ def test_two_places_in_three_bytes_and_four_codes_in_one() -> None:
     assert sparse.encode(x, one)[sparse.TABLE_BYTES :].tolist() == [0xBC, 0x0A, 2]
 
 
-def test_equal_values_have_one_code_and_lose_nothing() -> None:
+def test_equal_values_have_one_code_and_lose_nothing():
     for x in (torch.full((7,), 0.3), torch.tensor([-5.0])):
         layout = sparse.SparseLayout([tuple(x.shape)], k=600)
         assert set(sparse.decode(sparse.encode(x, layout), layout).values.tolist()) == {float(x[0])}
@@ -161,7 +161,7 @@ def test_equal_values_have_one_code_and_lose_nothing() -> None:
 # ---- the papers' numbers -------------------------------------------------------------------------
 
 
-def test_the_payload_is_146_times_smaller() -> None:
+def test_the_payload_is_146_times_smaller():
     layout = sparse.SparseLayout([(1024, 2048)])
     bits = 8 * (layout.payload_bytes - 16) / layout.numel
     assert bits == 0.21875
@@ -170,11 +170,11 @@ def test_the_payload_is_146_times_smaller() -> None:
     assert layout.entries / layout.numel == 0.015625
 
 
-def test_the_entropy_of_a_position_matches_the_paper() -> None:
+def test_the_entropy_of_a_position_matches_the_paper():
     assert round(sparse.place_entropy_bits(), 2) == 7.36
 
 
-def test_an_int8_ring_is_cheaper_from_74_members_on() -> None:
+def test_an_int8_ring_is_cheaper_from_74_members_on():
     edge = sparse.break_even_members()
     assert math.floor(edge) == 73
     for members, cheaper in ((73, True), (74, False)):
@@ -185,7 +185,7 @@ def test_an_int8_ring_is_cheaper_from_74_members_on() -> None:
 # ---- the step ------------------------------------------------------------------------------------
 
 
-def test_the_unsent_part_stays_in_the_residual() -> None:
+def test_the_unsent_part_stays_in_the_residual():
     layout = sparse.SparseLayout(SHAPES)
     e, delta = vector(layout.numel, 1), vector(layout.numel, 2)
     now = sparse.accumulated(e, delta, beta=0.95)
@@ -204,7 +204,7 @@ def members_of(count: int, layout: sparse.SparseLayout) -> list[sparse.Decoded]:
     ]
 
 
-def test_sum_and_step_are_numpys_fp32_to_the_bit() -> None:
+def test_sum_and_step_are_numpys_fp32_to_the_bit():
     layout = sparse.SparseLayout(SHAPES, k=500)
     decoded = members_of(5, layout)
     theta = vector(layout.numel, 99)
@@ -222,7 +222,7 @@ def test_sum_and_step_are_numpys_fp32_to_the_bit() -> None:
         np.testing.assert_array_equal(actual.numpy(), theta.numpy() - step)
 
 
-def test_large_norms_are_scaled_down_to_the_median() -> None:
+def test_large_norms_are_scaled_down_to_the_median():
     assert sparse.median_norm_factors([1.0, 2.0, 8.0]) == (1.0, 1.0, 0.25)
     assert sparse.median_norm_factors([0.0, 0.0, 3.0]) == (1.0, 1.0, 0.0)
     layout = sparse.SparseLayout(SHAPES)
@@ -232,7 +232,7 @@ def test_large_norms_are_scaled_down_to_the_median() -> None:
     assert math.isclose(factors[2] * decoded[2].norm, decoded[1].norm)
 
 
-def test_alpha_one_is_local_sgd_on_the_selected_entries() -> None:
+def test_alpha_one_is_local_sgd_on_the_selected_entries():
     """With two distinct values, the selected entries lose nothing in quantization."""
     layout = sparse.SparseLayout([(16,)], k=600)
     theta = torch.zeros(16)
@@ -247,7 +247,7 @@ def test_alpha_one_is_local_sgd_on_the_selected_entries() -> None:
 # ---- invalid input -------------------------------------------------------------------------------
 
 
-def test_an_invalid_k_is_refused_with_the_bound() -> None:
+def test_an_invalid_k_is_refused_with_the_bound():
     with pytest.raises(MisuseError, match=r"k must be in \[1, 4096\].*not 4097"):
         sparse.SparseLayout([(8,)], k=4097)
     with pytest.raises(MisuseError, match=r"k must be in \[1, 4096\].*not 0"):
@@ -257,7 +257,7 @@ def test_an_invalid_k_is_refused_with_the_bound() -> None:
     sparse.SparseLayout([(8,)], k=621)
 
 
-def test_payloads_that_are_wrong_are_refused() -> None:
+def test_payloads_that_are_wrong_are_refused():
     layout = sparse.SparseLayout([(70, 70), (100,)])
     good = sparse.encode(vector(layout.numel), layout)
     sparse.decode(good, layout)
@@ -280,7 +280,7 @@ def test_payloads_that_are_wrong_are_refused() -> None:
 
 @settings(max_examples=50, deadline=None)
 @given(st.data())
-def test_any_bytes_are_refused_or_decode_inside(data: st.DataObject) -> None:
+def test_any_bytes_are_refused_or_decode_inside(data):
     layout = sparse.SparseLayout([(9, 5), (30,)], k=600)
     raw = data.draw(st.binary(min_size=layout.payload_bytes, max_size=layout.payload_bytes))
     try:
@@ -291,7 +291,7 @@ def test_any_bytes_are_refused_or_decode_inside(data: st.DataObject) -> None:
     assert bool(torch.isfinite(decoded.values).all())
 
 
-def test_the_kernel_adds_nothing_outside() -> None:
+def test_the_kernel_adds_nothing_outside():
     acc = torch.zeros(4)
     at, values = torch.tensor([1, 4]), torch.ones(2)
     with pytest.raises(_core.CoreError, match=r"not in \[0, 4\); nothing was added"):

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import threading
-from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
-from churn import Island, Job, method, run_job
+from churn import method, run_job
 
 import atoll
 from atoll.data.journal import audit, read
@@ -16,14 +14,14 @@ from atoll.data.journal import audit, read
 pytestmark = pytest.mark.processes
 
 
-def test_rounds_proceed_without_a_straggler_and_count_its_work_later(tmp_path: Path) -> None:
+def test_rounds_proceed_without_a_straggler_and_count_its_work_later(tmp_path):
     """One island stalls in its second round until the other has finished three more."""
     resume = threading.Event()
     late: list[str] = []
 
     make = method("DiLoCo", sync_every=3, straggler_s=0.5)
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if island is job.islands[1] and len(island.sums) == 5:
             late.append(island.name)
             assert resume.wait(30)
@@ -35,7 +33,7 @@ def test_rounds_proceed_without_a_straggler_and_count_its_work_later(tmp_path: P
     assert late
     assert job.unequal() == []
     first, second = job.islands
-    assert second.method.stood_in >= 2  # type: ignore[attr-defined]
+    assert second.method.stood_in >= 2
     without = [round_ for round_, did in second.contributed if not did]
     assert {2, 3} <= set(without)
     # It came back with the work of the round in which it was late.
@@ -45,13 +43,13 @@ def test_rounds_proceed_without_a_straggler_and_count_its_work_later(tmp_path: P
     assert found.problems == ()
 
 
-def test_a_timed_round_returns_unused_samples(tmp_path: Path) -> None:
+def test_a_timed_round_returns_unused_samples(tmp_path):
     """Only the samples that a slow island has trained on count as used."""
     slow = threading.Event()
 
     make = method("DiLoCo", sync_every=50, every="0.3s")
 
-    def on_step(job: Job, island: Island, round_: int, step: int) -> None:
+    def on_step(job, island, round_, step):
         if island is job.islands[1]:
             slow.wait(0.1)  # a slow island: a tenth of a second a step
 
@@ -81,7 +79,7 @@ class Rows:
         return torch.ones(self._tokens, dtype=torch.int64)
 
 
-def test_weights_by_tokens_samples_or_none() -> None:
+def test_weights_by_tokens_samples_or_none():
     found = {}
     for weights in ("samples", "tokens", "steps", "equal"):
         with atoll.join({"metrics_port": -1}) as session:
@@ -91,11 +89,11 @@ def test_weights_by_tokens_samples_or_none() -> None:
             seen: list[float] = []
             real = outer.rounds.combine
 
-            def exchange(staged: Any, real: Any = real, seen: list[float] = seen) -> Any:
+            def exchange(staged, real=real, seen=seen):
                 seen.append(staged.weight)
                 return real(staged)
 
-            outer.rounds.combine = exchange  # type: ignore[method-assign]
+            outer.rounds.combine = exchange
             for _ in session.batches(Rows(7), batch_size=4, rounds=1):
                 outer.step()
             found[weights] = seen

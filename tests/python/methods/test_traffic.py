@@ -1,7 +1,5 @@
 """The traffic formulas against counted messages and the papers' ratios."""
 
-from __future__ import annotations
-
 import math
 
 import pytest
@@ -12,7 +10,7 @@ from atoll.methods.sparse import SparseLayout
 
 
 @pytest.mark.parametrize("members", [2, 3, 4, 7])
-def test_all_reduce_is_what_a_ring_sends(members: int) -> None:
+def test_all_reduce_is_what_a_ring_sends(members):
     segment = 840
     sent = 0
     for _ in range(2):  # reduce-scatter, then all-gather
@@ -23,12 +21,12 @@ def test_all_reduce_is_what_a_ring_sends(members: int) -> None:
     assert traffic.all_gather_bytes(segment, members) == segment * (members - 1)
 
 
-def test_diloco_sends_h_times_less_than_data_parallelism() -> None:
+def test_diloco_sends_h_times_less_than_data_parallelism():
     every_step = traffic.data_parallel_bytes(1000, 4, steps=30)
     assert every_step / traffic.diloco_bytes(4000, 4) == 30
 
 
-def test_streaming_fp4_sends_four_times_less_than_diloco_with_four_members() -> None:
+def test_streaming_fp4_sends_four_times_less_than_diloco_with_four_members():
     numel = 1 << 20
     fragment = _core.encoded_bytes("fp4", numel // 4)
     # A round sends every fragment once.
@@ -36,7 +34,7 @@ def test_streaming_fp4_sends_four_times_less_than_diloco_with_four_members() -> 
     assert math.isclose(ratio, 32 / 4.125 / 2)  # 3.88: a block's scale costs an eighth of a bit
 
 
-def test_sparseloco_sends_a_hundred_times_less() -> None:
+def test_sparseloco_sends_a_hundred_times_less():
     layout = SparseLayout([(1024, 1024)] * 4)
     for members, least in ((2, 140), (4, 70)):
         ratio = traffic.diloco_bytes(4 * layout.numel, members) / traffic.sparseloco_bytes(
@@ -45,6 +43,6 @@ def test_sparseloco_sends_a_hundred_times_less() -> None:
         assert ratio > least
 
 
-def test_noloco_sends_two_vectors_whatever_the_number_of_members() -> None:
+def test_noloco_sends_two_vectors_whatever_the_number_of_members():
     assert traffic.noloco_bytes(1000) == 8000
     assert traffic.noloco_bytes(1000, partners=2) == 16000

@@ -30,7 +30,7 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_sent_bytes_match_the_formulas(name: str) -> None:
+def test_sent_bytes_match_the_formulas(name):
     """Headers and heartbeats may add 2 %, so SparseLoCo, which sends little, gets a larger
     model."""
     kind, options = METHODS[name]

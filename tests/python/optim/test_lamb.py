@@ -43,15 +43,15 @@ def lamb(parameters: list[torch.nn.Parameter], **options: object) -> LAMB:
         betas=(0.8, 0.9),
         eps=1e-3,
         weight_decay=0.05,
-        **options,  # type: ignore[arg-type]
+        **options,
     )
 
 
-def test_lamb_is_exported() -> None:
+def test_lamb_is_exported():
     assert atoll.LAMB is LAMB
 
 
-def test_against_numpy() -> None:
+def test_against_numpy():
     parameters = [torch.nn.Parameter(w) for w in tensors(0)]
     expected = numpy_lamb(
         [w.numpy() for w in tensors(0)], [[g.numpy() for g in tensors(s)] for s in (1, 2, 3)]
@@ -66,7 +66,7 @@ def test_against_numpy() -> None:
         np.testing.assert_allclose(parameter.detach().numpy(), one, rtol=1e-5)
 
 
-def test_shards_step_as_the_whole_layer_does() -> None:
+def test_shards_step_as_the_whole_layer_does():
     whole = [torch.nn.Parameter(w) for w in tensors(0)]
     optimizer = lamb(whole)
     shards = 2
@@ -77,8 +77,8 @@ def test_shards_step_as_the_whole_layer_does() -> None:
             parameter.grad = gradient
         optimizer.step()
 
-    def shard(rank: int) -> list[torch.Tensor]:
-        def reduce(own: torch.Tensor) -> torch.Tensor:
+    def shard(rank):
+        def reduce(own):
             squares[rank] = own
             barrier.wait()
             total = squares[0] + squares[1]
@@ -100,7 +100,7 @@ def test_shards_step_as_the_whole_layer_does() -> None:
         torch.testing.assert_close(joined, parameter.detach(), rtol=1e-6, atol=1e-8)
 
 
-def test_the_step_scales_with_the_weight_norm() -> None:
+def test_the_step_scales_with_the_weight_norm():
     for size in (1.0, 100.0):
         parameter = torch.nn.Parameter(torch.full((4,), size))
         parameter.grad = torch.tensor([1.0, -2.0, 3.0, 1.0])
@@ -110,18 +110,18 @@ def test_the_step_scales_with_the_weight_norm() -> None:
         assert abs(moved - 0.01) < 1e-5
 
 
-def test_a_layer_of_zeros_moves_with_ratio_one() -> None:
+def test_a_layer_of_zeros_moves_with_ratio_one():
     parameter = torch.nn.Parameter(torch.zeros(3))
     parameter.grad = torch.tensor([1.0, 2.0, -4.0])
     LAMB([parameter], lr=0.5, eps=0.0).step()
     torch.testing.assert_close(parameter.detach(), torch.tensor([-0.5, -0.5, 0.5]))
 
 
-def test_it_takes_groups_closures_and_missing_gradients() -> None:
+def test_it_takes_groups_closures_and_missing_gradients():
     a, b, idle = (torch.nn.Parameter(torch.ones(2)) for _ in range(3))
     optimizer = LAMB([{"params": [a, idle]}, {"params": [b], "lr": 0.0}], lr=0.1)
 
-    def closure() -> float:
+    def closure():
         optimizer.zero_grad()
         loss = (a * b).sum()
         loss.backward()
@@ -136,7 +136,7 @@ def test_it_takes_groups_closures_and_missing_gradients() -> None:
     assert restored.state[a]["step"] == 1
 
 
-def test_invalid_settings_are_refused() -> None:
+def test_invalid_settings_are_refused():
     parameter = torch.nn.Parameter(torch.ones(1))
     for options, message in (
         ({"lr": -1.0}, "lr must be at least 0, not -1"),
@@ -145,4 +145,4 @@ def test_invalid_settings_are_refused() -> None:
         ({"weight_decay": -0.1}, "weight_decay must be at least 0"),
     ):
         with pytest.raises(MisuseError, match=message):
-            LAMB([parameter], **options)  # type: ignore[arg-type]
+            LAMB([parameter], **options)

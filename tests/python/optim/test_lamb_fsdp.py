@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -42,7 +40,7 @@ def shard(rank: int, store: str, out: str) -> None:
 
 
 @pytest.mark.processes
-def test_dtensors_step_as_the_whole_layer_does_without_a_reduce(tmp_path: Path) -> None:
+def test_dtensors_step_as_the_whole_layer_does_without_a_reduce(tmp_path):
     out = tmp_path / "pairs.pt"
     method = forkserver().get_start_method()
     mp.start_processes(shard, (str(tmp_path / "store"), str(out)), nprocs=2, start_method=method)

@@ -34,15 +34,7 @@ def predicted(
     wait=st.floats(0, 0.5),
     every=st.integers(1, 50),
 )
-def test_the_formula_matches_a_simulation(
-    rounds: str,
-    steps: list[float],
-    mtbf_rounds: float,
-    away: float,
-    pause: float,
-    wait: float,
-    every: int,
-) -> None:
+def test_the_formula_matches_a_simulation(rounds, steps, mtbf_rounds, away, pause, wait, every):
     round_s = every * max(steps)
     mtbf_s = mtbf_rounds * round_s
     faults = FailureModel(
@@ -55,7 +47,7 @@ def test_the_formula_matches_a_simulation(
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)
-def test_the_shares_add_up_to_all_of_the_time(rounds: str) -> None:
+def test_the_shares_add_up_to_all_of_the_time(rounds):
     faults = FailureModel(mtbf_s=3600, restart_s=600, pause_s=5)
     prediction = predicted(rounds, [1, 2, 2, 5], faults, 100, 30)
     shares = (
@@ -71,28 +63,28 @@ def test_the_shares_add_up_to_all_of_the_time(rounds: str) -> None:
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)
-def test_equal_islands_without_failures_waste_nothing(rounds: str) -> None:
+def test_equal_islands_without_failures_waste_nothing(rounds):
     faults = FailureModel(mtbf_s=math.inf, restart_s=600, pause_s=5)
     assert predicted(rounds, [2.0] * 4, faults, 100, 0) == Goodput(
         goodput=1, away=0, paused=0, waiting=0, lost=0
     )
 
 
-def test_only_quorum_rounds_do_not_wait_for_a_slow_island() -> None:
+def test_only_quorum_rounds_do_not_wait_for_a_slow_island():
     faults = FailureModel(mtbf_s=math.inf, restart_s=0, pause_s=0)
     prediction = [predicted(rounds, [1, 1, 2, 1], faults, 10, 0).goodput for rounds in ROUNDS]
     assert prediction == pytest.approx([5 / 8, 5 / 8, 5 / 8, 1])
 
 
-def test_the_formula_scales_to_ten_thousand_speeds() -> None:
+def test_the_formula_scales_to_ten_thousand_speeds():
     steps = np.linspace(1, 2, 10_000)
     faults = FailureModel(mtbf_s=21_600, restart_s=180, pause_s=0.3)
     prediction = {rounds: goodput(rounds, steps, faults, every=100, wait_s=1) for rounds in ROUNDS}
     assert prediction["quorum"].goodput > 0.98 > 0.75 > prediction["blocking"].goodput
 
 
-def test_the_best_rounds_are_the_first_good_enough_or_else_the_highest() -> None:
-    def with_goodput(*shares: float) -> dict[str, Goodput]:
+def test_the_best_rounds_are_the_first_good_enough_or_else_the_highest():
+    def with_goodput(*shares):
         return {
             rounds: Goodput(goodput=share, away=0, paused=0, waiting=1 - share, lost=0)
             for rounds, share in zip(ROUNDS, shares, strict=True)
@@ -103,7 +95,7 @@ def test_the_best_rounds_are_the_first_good_enough_or_else_the_highest() -> None
     assert best(with_goodput(0.5, 0.9, 0.8, 0.7), 0.95)[0] == "blocking"
 
 
-def test_the_prediction_matches_the_published_curves() -> None:
+def test_the_prediction_matches_the_published_curves():
     """Two numbers are fitted: an island's restart, and the pause of elastic data parallelism."""
     published = json.loads(PUBLISHED.read_text())
     curves = zip(

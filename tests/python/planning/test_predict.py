@@ -23,7 +23,7 @@ def predicted(choice: MethodChoice, network: Network, job: Job = JOB) -> Predict
     return predict(job, choice, Wires(network))
 
 
-def test_a_blocking_exchange_adds_its_full_time() -> None:
+def test_a_blocking_exchange_adds_its_full_time():
     network = uniform(4, LINK_RATE, 0.08, 0.5)
     choice = MethodChoice(method="diloco", every=40)
     prediction = predicted(choice, network)
@@ -39,7 +39,7 @@ def test_a_blocking_exchange_adds_its_full_time() -> None:
     assert prediction.peak_bytes_per_s == pytest.approx(LINK_RATE, rel=0.01)
 
 
-def test_streaming_hides_exchanges_within_its_overlap() -> None:
+def test_streaming_hides_exchanges_within_its_overlap():
     network = uniform(4, LINK_RATE, 0.08, 0.5)
     choice = MethodChoice(method="streaming", every=40, overlap=5, codec="fp4")
     prediction = predicted(choice, network)
@@ -52,7 +52,7 @@ def test_streaming_hides_exchanges_within_its_overlap() -> None:
     )
 
 
-def test_the_least_overlap_that_is_enough_is_found() -> None:
+def test_the_least_overlap_that_is_enough_is_found():
     wires = Wires(uniform(4, LINK_RATE, 0.08, 0.5))
     choice = MethodChoice(method="streaming", every=40, overlap=1, codec="fp4")
     least = enough_overlap(JOB, choice, wires, 0.95)
@@ -66,7 +66,7 @@ def test_the_least_overlap_that_is_enough_is_found() -> None:
     assert enough_overlap(JOB, choice, slow, 0.95) is None
 
 
-def test_a_single_island_never_waits() -> None:
+def test_a_single_island_never_waits():
     for method in METHODS:
         prediction = predicted(
             MethodChoice(method=method, every=5), uniform(1, LINK_RATE, 0.1, 0.5)
@@ -77,7 +77,7 @@ def test_a_single_island_never_waits() -> None:
         )
 
 
-def test_noloco_sends_slow_weights_during_the_inner_steps() -> None:
+def test_noloco_sends_slow_weights_during_the_inner_steps():
     network = uniform(4, LINK_RATE, 0.08, 0.5)
     prediction = predicted(MethodChoice(method="noloco", every=50), network)
     one_way_s = 4 * JOB.params / LINK_RATE
@@ -85,7 +85,7 @@ def test_noloco_sends_slow_weights_during_the_inner_steps() -> None:
     assert prediction.round_s == pytest.approx(25 + one_way_s + 0.04, rel=1e-3)
 
 
-def test_a_slow_island_limits_the_job_even_with_pairs() -> None:
+def test_a_slow_island_limits_the_job_even_with_pairs():
     network = uniform(16, 1e9, 0.0, 0.5)
     steps = network.step_s.copy()
     steps[0] = 1.0
@@ -96,7 +96,7 @@ def test_a_slow_island_limits_the_job_even_with_pairs() -> None:
     assert in_pairs.compute_utilization == pytest.approx(together.compute_utilization, rel=0.05)
 
 
-def test_ten_thousand_islands_take_seconds() -> None:
+def test_ten_thousand_islands_take_seconds():
     """The limit is generous; an algorithm that is quadratic in the islands would take hours."""
     rng = np.random.default_rng(1)
     sites = 200
@@ -115,7 +115,7 @@ def test_ten_thousand_islands_take_seconds() -> None:
     assert time.process_time() - began < 60
 
 
-def test_fragments_are_strided_and_spread_over_the_period() -> None:
+def test_fragments_are_strided_and_spread_over_the_period():
     job = Job(params=1_000, layers=5, outside_params=100)
     parts = fragments(job, MethodChoice(method="streaming", every=30, fragment_layers=2))
     assert [part.layers for part in parts] == [(0, 3), (1, 4), (2,), ()]
@@ -133,7 +133,7 @@ def with_busy(**busy: float) -> dict[str, Prediction]:
     }
 
 
-def test_the_least_invasive_sufficient_method_is_recommended() -> None:
+def test_the_least_invasive_sufficient_method_is_recommended():
     best, reason = recommended(
         with_busy(data_parallel=0.2, diloco=0.7, streaming=0.96, noloco=0.99)
     )
@@ -171,15 +171,13 @@ def test_the_least_invasive_sufficient_method_is_recommended() -> None:
         (MethodChoice(method="diloco", every=30), 5_000, "at most 4096"),
     ],
 )
-def test_questionable_settings_give_a_warning(
-    choice: MethodChoice, islands: int, message: str
-) -> None:
+def test_questionable_settings_give_a_warning(choice, islands, message):
     messages = warnings(JOB, choice, uniform(islands, LINK_RATE, 0.1, 0.5))
     assert len(messages) == 1
     assert message in messages[0]
 
 
-def test_sound_settings_give_no_warning() -> None:
+def test_sound_settings_give_no_warning():
     for choice in (
         MethodChoice(method="streaming", every=30, overlap=5, fragment_layers=12),
         MethodChoice(method="sparseloco", every=30),
@@ -191,7 +189,7 @@ def test_sound_settings_give_no_warning() -> None:
 
 
 @pytest.mark.parametrize(("layers", "each", "every"), [(12, 3, 100), (7, 2, 30), (5, 9, 8)])
-def test_fragments_are_those_of_the_method(layers: int, each: int, every: int) -> None:
+def test_fragments_are_those_of_the_method(layers, each, every):
     job = Job(params=layers * 10 + 5, layers=layers, outside_params=5)
     parts = fragments(job, MethodChoice(method="streaming", every=every, fragment_layers=each))
     names = ["embedding", *(f"blocks.{layer}.weight" for layer in range(layers))]

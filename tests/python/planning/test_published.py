@@ -32,13 +32,13 @@ def differences(
     return errors
 
 
-def test_published_rates_are_points_of_the_grid() -> None:
+def test_published_rates_are_points_of_the_grid():
     for published in PUBLISHED.values():
         for gbit in published:
             assert abs(float(GRID_GBIT[point(gbit)]) - gbit) < 0.1
 
 
-def test_every_cell_of_the_published_table_is_within_one_grid_point() -> None:
+def test_every_cell_of_the_published_table_is_within_one_grid_point():
     errors = differences(FITTED_BITS)
     assert len(errors) == 50
     wrong = {cell: off for cell, off in errors.items() if abs(off) > 1}
@@ -48,6 +48,6 @@ def test_every_cell_of_the_published_table_is_within_one_grid_point() -> None:
 
 
 @pytest.mark.parametrize("bits", [11.0, 18.0])
-def test_other_bit_widths_do_not_fit_the_table(bits: float) -> None:
+def test_other_bit_widths_do_not_fit_the_table(bits):
     errors = differences(bits, rows=[("10B", "streaming"), ("10B", "streaming, overlapped")])
     assert max(abs(off) for off in errors.values()) > 1

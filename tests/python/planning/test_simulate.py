@@ -56,7 +56,7 @@ def jobs(draw: st.DrawFn) -> tuple[Schedule, np.ndarray]:
 
 @settings(max_examples=300)
 @given(jobs())
-def test_the_simulator_matches_the_reference(job: tuple[Schedule, np.ndarray]) -> None:
+def test_the_simulator_matches_the_reference(job):
     schedule, step_s = job
     expected = Twin(schedule, step_s, PERIODS).run()
     np.testing.assert_allclose(clocks(schedule, step_s, PERIODS), expected, rtol=1e-12)
@@ -70,7 +70,7 @@ def one_exchange(every: int, busy_s: float, latency_s: float = 0.0, overlap: int
     return Schedule(every=every, units=2, exchanges=(exchange,))
 
 
-def test_time_beyond_the_overlap_lengthens_the_period() -> None:
+def test_time_beyond_the_overlap_lengthens_the_period():
     timing = simulate(one_exchange(4, 3.0, 0.5), np.array([1.0]))
     assert timing.period_s == pytest.approx([4 + 3.5])
     assert timing.sync_s == pytest.approx(3.5)
@@ -79,17 +79,17 @@ def test_time_beyond_the_overlap_lengthens_the_period() -> None:
     assert simulate(one_exchange(4, 3.0, overlap=2), np.array([1.0])).period_s == pytest.approx([5])
 
 
-def test_a_saturated_link_sets_the_pace() -> None:
+def test_a_saturated_link_sets_the_pace():
     timing = simulate(one_exchange(2, 5.0, overlap=3), np.array([1.0, 0.5]))
     assert timing.period_s == pytest.approx([5.0, 5.0])
 
 
-def test_the_slowest_island_holds_up_all_that_exchange_with_it() -> None:
+def test_the_slowest_island_holds_up_all_that_exchange_with_it():
     timing = simulate(one_exchange(4, 1.0), np.array([1.0, 2.0, 1.0]))
     assert timing.period_s == pytest.approx([9.0] * 3)
 
 
-def test_pairs_wait_only_for_their_partner() -> None:
+def test_pairs_wait_only_for_their_partner():
     cost = Cost(busy_s=0.0, latency_s=0.0, group=np.array([0, 0, 1, 1]))
     exchange = Exchange(
         step=0, ready=1, needed_in=1, needed=0, fragment=0, cost=lambda period: cost

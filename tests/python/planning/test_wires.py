@@ -25,7 +25,7 @@ def all_reduced(
 @pytest.mark.parametrize(
     ("codec", "bits"), [("fp32", 32), ("int8", 8.125), ("fp4", 4.125), ("two_bit", 2.125)]
 )
-def test_an_all_reduce_sends_twice_all_but_the_own_part(codec: str, bits: float) -> None:
+def test_an_all_reduce_sends_twice_all_but_the_own_part(codec, bits):
     exchange = all_reduced(uniform(4, LINK_RATE, 0.08, 1.0), codec, "direct")
     payload = 2 * 3 / 4 * ELEMENTS * bits / 8
     assert exchange.plan == "direct"
@@ -36,7 +36,7 @@ def test_an_all_reduce_sends_twice_all_but_the_own_part(codec: str, bits: float)
     assert exchange.latency_s >= 0.08
 
 
-def test_seconds_follow_the_cost_model() -> None:
+def test_seconds_follow_the_cost_model():
     network = uniform(5, LINK_RATE, 0.05, 1.0)
     topology = network.topology()
     assert topology is not None
@@ -48,8 +48,8 @@ def test_seconds_follow_the_cost_model() -> None:
     assert exchange.seconds == pytest.approx(modelled + 0.025, rel=4e-3)
 
 
-def test_a_fast_link_idles_until_start_arrives() -> None:
-    def chunk_bytes(network: Network) -> int:
+def test_a_fast_link_idles_until_start_arrives():
+    def chunk_bytes(network):
         return _core.plan_all_reduce(ELEMENTS, 4, "fp32", network.topology())[1]
 
     quick, slow = uniform(4, 1e9, 0.08, 1.0), uniform(4, 1e6, 0.08, 1.0)
@@ -62,7 +62,7 @@ def test_a_fast_link_idles_until_start_arrives() -> None:
 
 
 @pytest.mark.parametrize("islands", [2, 3, 8, 40])
-def test_equal_links_cost_the_same_without_a_topology(islands: int) -> None:
+def test_equal_links_cost_the_same_without_a_topology(islands):
     network = uniform(islands, LINK_RATE, 0.08, 1.0)
     wires = Wires(network)
     with_figures = wires.traffic(MethodChoice(method="diloco", every=1), ELEMENTS)
@@ -76,7 +76,7 @@ def test_equal_links_cost_the_same_without_a_topology(islands: int) -> None:
     assert with_figures.plan in known
 
 
-def test_a_slow_island_owns_less() -> None:
+def test_a_slow_island_owns_less():
     site = np.arange(4)
     rate = np.full((4, 4), LINK_RATE)
     rate[3, :] = rate[:, 3] = LINK_RATE / 4
@@ -90,7 +90,7 @@ def test_a_slow_island_owns_less() -> None:
     assert exchange.most_sent_bytes > 1.1 * exchange.sent_bytes
 
 
-def test_sites_with_a_shared_uplink_are_grouped() -> None:
+def test_sites_with_a_shared_uplink_are_grouped():
     near, far = 4e8, 1e7
     rate, rtt = np.array([[near, far], [far, near]]), np.array([[0.001, 0.1], [0.1, 0.001]])
     network = Network(
@@ -104,7 +104,7 @@ def test_sites_with_a_shared_uplink_are_grouped() -> None:
     assert exchange.busy_s == pytest.approx(vector / far, rel=0.01)
 
 
-def test_sparse_payloads_go_to_all_other_islands() -> None:
+def test_sparse_payloads_go_to_all_other_islands():
     network = uniform(10, LINK_RATE, 0.08, 1.0)
     choice = MethodChoice(method="sparseloco", every=30)
     assert choice.sparse_bits == 0.21875
@@ -116,14 +116,14 @@ def test_sparse_payloads_go_to_all_other_islands() -> None:
 
 
 @pytest.mark.parametrize("islands", [2, 3, 6, 7, 10_000])
-def test_every_island_has_one_partner_and_one_of_an_odd_number_has_two(islands: int) -> None:
+def test_every_island_has_one_partner_and_one_of_an_odd_number_has_two(islands):
     sizes = np.bincount(np.bincount(pairs_of(islands, 5)), minlength=4)
     odd = islands % 2
     assert sizes.tolist() == [0, 0, islands // 2 - odd, odd]
     assert not np.array_equal(pairs_of(10, 1), pairs_of(10, 2))
 
 
-def test_a_pair_is_limited_by_its_slower_direction() -> None:
+def test_a_pair_is_limited_by_its_slower_direction():
     rate = np.array([[9.0, 2.0, 8.0], [4.0, 9.0, 5.0], [1.0, 3.0, 9.0]])
     rtt = np.array([[0.0, 0.2, 0.4], [0.2, 0.0, 0.6], [0.4, 0.6, 0.0]])
     network = Network(site=np.array([0, 1]), rate_bytes_per_s=rate, rtt_s=rtt, step_s=np.ones(2))
@@ -136,6 +136,6 @@ def test_a_pair_is_limited_by_its_slower_direction() -> None:
     np.testing.assert_allclose(group.latency_s, [0.2, 0.3, 0.3])
 
 
-def test_packets_have_headers() -> None:
+def test_packets_have_headers():
     assert payload_share(1500) == pytest.approx(1448 / 1500)
     assert payload_share(0) == 1

@@ -17,12 +17,12 @@ def check(outcome: Outcome, folder: Path) -> None:
     assert sum(outcome.kills.values()) == 5
 
 
-def test_a_job_survives_restarts_of_a_coordinator_with_sqlite(tmp_path: Path) -> None:
+def test_a_job_survives_restarts_of_a_coordinator_with_sqlite(tmp_path):
     outcome = run(Options(kills=5, seed=3), tmp_path)
     check(outcome, tmp_path)
     assert outcome.idle_rounds > 0
 
 
 @needs_etcd
-def test_a_job_survives_failovers_between_coordinators_with_etcd(tmp_path: Path) -> None:
+def test_a_job_survives_failovers_between_coordinators_with_etcd(tmp_path):
     check(run(Options(kills=5, seed=4, store="etcd"), tmp_path), tmp_path)

@@ -9,10 +9,9 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -56,17 +55,17 @@ def attempt(number: int) -> Snapshot:
 
 
 @pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
+def etcd(tmp_path_factory):
     running = Etcd(tmp_path_factory.mktemp("etcd"))
     yield running
     running.kill()
 
 
 @pytest.fixture
-def start_etcd(tmp_path: Path, request: pytest.FixtureRequest) -> Callable[..., Etcd]:
+def start_etcd(tmp_path, request):
     """Starts an etcd for one test alone."""
 
-    def start(**options: Any) -> Etcd:
+    def start(**options):
         running = Etcd(tmp_path, **options)
         request.addfinalizer(running.kill)
         return running
@@ -108,7 +107,7 @@ def disable_lease_clock(store: EtcdStore) -> None:
 
 
 @async_test
-async def test_a_standby_takes_over_when_the_leader_resigns(etcd: Etcd) -> None:
+async def test_a_standby_takes_over_when_the_leader_resigns(etcd):
     async with stores(etcd, "follows") as new_store:
         one, other = new_store(), new_store()
         assert await one.lead("one:1") is None
@@ -129,7 +128,7 @@ async def test_a_standby_takes_over_when_the_leader_resigns(etcd: Etcd) -> None:
 
 
 @async_test
-async def test_a_frozen_leaders_lease_expires(etcd: Etcd) -> None:
+async def test_a_frozen_leaders_lease_expires(etcd):
     async with stores(etcd, "runs-out") as new_store:
         one, other = new_store(), new_store()
         await one.lead("one:1")
@@ -144,7 +143,7 @@ async def test_a_frozen_leaders_lease_expires(etcd: Etcd) -> None:
 
 
 @async_test
-async def test_etcd_rejects_the_write_of_a_deposed_leader(etcd: Etcd) -> None:
+async def test_etcd_rejects_the_write_of_a_deposed_leader(etcd):
     async with stores(etcd, "deposed") as new_store:
         one, other = new_store(), new_store()
         await one.lead("one:1")
@@ -165,7 +164,7 @@ async def test_etcd_rejects_the_write_of_a_deposed_leader(etcd: Etcd) -> None:
 
 
 @async_test
-async def test_confirm_fails_for_a_deposed_leader(etcd: Etcd) -> None:
+async def test_confirm_fails_for_a_deposed_leader(etcd):
     async with stores(etcd, "asks") as new_store:
         one, other = new_store(), new_store()
         await one.lead("one:1")
@@ -179,7 +178,7 @@ async def test_confirm_fails_for_a_deposed_leader(etcd: Etcd) -> None:
 
 
 @async_test
-async def test_a_delayed_write_cannot_undo_a_later_one(etcd: Etcd) -> None:
+async def test_a_delayed_write_cannot_undo_a_later_one(etcd):
     """The write arrives late, while the same leadership key is still valid."""
     async with stores(etcd, "late") as new_store:
         one = new_store()
@@ -194,27 +193,27 @@ async def test_a_delayed_write_cannot_undo_a_later_one(etcd: Etcd) -> None:
 
 
 @async_test
-async def test_a_write_that_was_applied_but_not_confirmed_counts(etcd: Etcd) -> None:
+async def test_a_write_that_was_applied_but_not_confirmed_counts(etcd):
     """An etcd member applies the write and dies before replying, so the client retries."""
     async with stores(etcd, "twice") as new_store:
         one = new_store()
         await one.lead("one:1")
         original = one._client.txn
 
-        async def twice(request: pb.TxnRequest, *, timeout_s: float) -> pb.TxnResponse:
+        async def twice(request, *, timeout_s):
             await original(request, timeout_s=timeout_s)
             return await original(request, timeout_s=timeout_s)
 
-        one._client.txn = twice  # type: ignore[method-assign]
+        one._client.txn = twice
         await one.save(attempt(1))
         await one.save(attempt(2))
-        one._client.txn = original  # type: ignore[method-assign]
+        one._client.txn = original
         await one.save(attempt(3))
         assert not one.lost()
 
 
 @async_test
-async def test_an_externally_changed_state_is_not_overwritten(etcd: Etcd) -> None:
+async def test_an_externally_changed_state_is_not_overwritten(etcd):
     async with stores(etcd, "changed") as new_store:
         one = new_store()
         await one.lead("one:1")
@@ -230,7 +229,7 @@ async def test_an_externally_changed_state_is_not_overwritten(etcd: Etcd) -> Non
 
 
 @async_test
-async def test_the_store_recovers_from_an_etcd_outage(start_etcd) -> None:
+async def test_the_store_recovers_from_an_etcd_outage(start_etcd):
     etcd = start_etcd()
 
     async with stores(etcd, "away") as new_store:
@@ -253,7 +252,7 @@ async def test_the_store_recovers_from_an_etcd_outage(start_etcd) -> None:
 
 
 @async_test
-async def test_another_member_is_asked_when_one_does_not_answer(etcd: Etcd) -> None:
+async def test_another_member_is_asked_when_one_does_not_answer(etcd):
     with closed_port() as dead:
         client = EtcdClient([dead, etcd.addresses])
         assert await client.range(b"nothing", timeout_s=5.0) is None
@@ -363,7 +362,7 @@ def openssl(*arguments: str | Path) -> None:
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="the openssl command is not installed")
 @async_test
-async def test_over_tls_with_certificates_from_both_sides(start_etcd, tmp_path) -> None:
+async def test_over_tls_with_certificates_from_both_sides(start_etcd, tmp_path):
     key = ("req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
     ca, own, private = (tmp_path / name for name in ("ca.pem", "own.pem", "own.key"))
     request, extra = tmp_path / "own.csr", tmp_path / "extra"

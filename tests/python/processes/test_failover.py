@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -116,13 +116,13 @@ class FailoverJob:
 
 
 @pytest.fixture
-def job(tmp_path: Path) -> Iterator[FailoverJob]:
+def job(tmp_path):
     job = FailoverJob(tmp_path)
     yield job
     job.close()
 
 
-def test_a_standby_leads_when_the_leader_is_killed_and_islands_follow(job: FailoverJob) -> None:
+def test_a_standby_leads_when_the_leader_is_killed_and_islands_follow(job):
     """`FAILOVER_KILLS=10 pytest -s` prints the median and the worst failover time."""
     cluster = job.cluster
     took_s = []
@@ -143,7 +143,7 @@ def test_a_standby_leads_when_the_leader_is_killed_and_islands_follow(job: Failo
     job.until(lambda: joiner.last[0] > 0, "a joiner under the new leader")
 
 
-def test_a_leader_that_was_stopped_past_its_lease_is_fenced(job: FailoverJob) -> None:
+def test_a_leader_that_was_stopped_past_its_lease_is_fenced(job):
     cluster = job.cluster
     old = cluster.wait_leader()
     cluster.send_signal(old, signal.SIGSTOP)
@@ -169,7 +169,7 @@ def test_a_leader_that_was_stopped_past_its_lease_is_fenced(job: FailoverJob) ->
     assert not job.lost(), "islands were given up while they were on the stopped leader"
 
 
-def test_training_continues_without_etcd_and_joiners_wait(job: FailoverJob) -> None:
+def test_training_continues_without_etcd_and_joiners_wait(job):
     cluster = job.cluster
     cluster.wait_leader()
     job.etcd.kill()
@@ -198,7 +198,7 @@ def test_training_continues_without_etcd_and_joiners_wait(job: FailoverJob) -> N
 
 
 @pytest.mark.parametrize("how", ["killed", "stopped"])
-def test_losing_one_of_three_etcd_members_loses_no_island(tmp_path: Path, how: str) -> None:
+def test_losing_one_of_three_etcd_members_loses_no_island(tmp_path, how):
     job = FailoverJob(tmp_path, etcds=3)
     try:
         cluster = job.cluster
@@ -224,7 +224,7 @@ def test_losing_one_of_three_etcd_members_loses_no_island(tmp_path: Path, how: s
         job.close()
 
 
-def test_a_terminated_leader_hands_over(job: FailoverJob) -> None:
+def test_a_terminated_leader_hands_over(job):
     cluster = job.cluster
     leader = cluster.wait_leader()
     process = cluster.processes[leader]
@@ -239,7 +239,7 @@ def test_a_terminated_leader_hands_over(job: FailoverJob) -> None:
     assert new != leader
 
 
-def test_status_and_metrics_show_the_leader(job: FailoverJob) -> None:
+def test_status_and_metrics_show_the_leader(job):
     cluster = job.cluster
     leader = cluster.wait_leader()
     shown = atoll("status", cluster.addresses)
@@ -254,7 +254,7 @@ def test_status_and_metrics_show_the_leader(job: FailoverJob) -> None:
     cluster.kill(leader)
     new = cluster.wait_leader(other_than=leader)
 
-    def counted() -> bool:
+    def counted():
         with urllib.request.urlopen(cluster.metrics(new), timeout=5) as page:
             text = page.read().decode()
         return (

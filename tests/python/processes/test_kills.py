@@ -24,7 +24,7 @@ def check_kills(folder: Path, **settings: object) -> None:
     ("plan", "method", "seed"),
     [("direct", "diloco", 11), ("ring", "diloco", 11), ("auto", "streaming", 5)],
 )
-def test_islands_are_killed_at_random(tmp_path: Path, plan: str, method: str, seed: int) -> None:
+def test_islands_are_killed_at_random(tmp_path, plan, method, seed):
     check_kills(tmp_path, kills=3, seed=seed, plan=plan, method=method)
 
 
@@ -32,16 +32,14 @@ def test_islands_are_killed_at_random(tmp_path: Path, plan: str, method: str, se
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an accelerator")
 @pytest.mark.parametrize("method", ["diloco", "delayed", "streaming", "sparse"])
-def test_islands_whose_models_are_on_an_accelerator_are_killed_at_random(
-    tmp_path: Path, method: str
-) -> None:
+def test_islands_whose_models_are_on_an_accelerator_are_killed_at_random(tmp_path, method):
     check_kills(tmp_path, kills=2, seed=7, method=method, device="cuda")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(280)
 @pytest.mark.parametrize("how", ["ddp", "fsdp", "noloco"])
-def test_single_processes_of_islands_are_killed_near_an_exchange(tmp_path: Path, how: str) -> None:
+def test_single_processes_of_islands_are_killed_near_an_exchange(tmp_path, how):
     """All processes reach the same verdict on the interrupted op."""
     options = kill_processes.Options(how=how, islands=2, kills=2, seed=3)
     outcome = kill_processes.run(options, tmp_path)

@@ -1,7 +1,5 @@
 """Runs bench/python/scale_grpc.py with forty peers, each on its own stream to a coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path
@@ -15,7 +13,7 @@ from scale_grpc import measure
 pytestmark = pytest.mark.processes
 
 
-def test_forty_peers_form_a_job_that_others_join_and_leave() -> None:
+def test_forty_peers_form_a_job_that_others_join_and_leave():
     result = asyncio.run(measure(40, repeats=2, idle_s=1.0, calm_s=0.2))
     assert result.formed_s > 0
     assert len(result.join_s) == len(result.loss_s) == 2

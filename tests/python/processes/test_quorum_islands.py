@@ -3,8 +3,6 @@
 QUORUM_METHODS="DiLoCo LocalSGD MuLoCo SparseLoCo" runs it with other methods.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal
@@ -26,7 +24,7 @@ SILENCE_S = 3.0
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("method", os.getenv("QUORUM_METHODS", "StreamingDiLoCo").split())
-def test_no_island_waits_for_a_slow_a_frozen_or_a_dying_one(method: str, tmp_path: Path) -> None:
+def test_no_island_waits_for_a_slow_a_frozen_or_a_dying_one(method, tmp_path):
     words = ("--standalone", "--islands=4", "--max-restarts=10", HERE / "quorum_worker.py")
     environment = {**os.environ, "ATOLL_SILENCE_S": str(SILENCE_S)}
     with Job(tmp_path, *words, method, 4, 400, env=environment) as job:

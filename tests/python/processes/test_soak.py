@@ -1,9 +1,6 @@
 """A short soak: the starts and kills of one minute, at double speed."""
 
-from __future__ import annotations
-
 import asyncio
-from pathlib import Path
 
 import pytest
 from soak import run
@@ -11,7 +8,7 @@ from soak import run
 
 @pytest.mark.processes
 @pytest.mark.timeout(240)
-def test_ops_stay_correct_under_churn(tmp_path: Path) -> None:
+def test_ops_stay_correct_under_churn(tmp_path):
     result = asyncio.run(run(0.5, 5, tmp_path, quiet=True, speed=2.0))
     assert result.problems == []
     assert result.killed >= 3

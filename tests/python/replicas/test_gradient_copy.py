@@ -61,19 +61,17 @@ def train(steps: int) -> str:
 
 
 @pytest.fixture
-def copy_stream(monkeypatch: pytest.MonkeyPatch) -> LazyStream:
+def copy_stream(monkeypatch):
     copy_stream = LazyStream()
 
-    def lazy_copy(bucket: Any, flat: torch.Tensor, total: torch.Tensor) -> AcceleratorCopy:
+    def lazy_copy(bucket, flat, total):
         return AcceleratorCopy(bucket, flat, copy_stream, torch.device("cpu"))
 
     monkeypatch.setattr(reducer, "copy_of", lazy_copy)
     return copy_stream
 
 
-def test_a_bucket_is_sent_once_its_copy_has_finished(
-    copy_stream: LazyStream, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_bucket_is_sent_once_its_copy_has_finished(copy_stream, monkeypatch):
     in_flight: list[int] = []
     finish = reducer.Reducer._finish
 
@@ -87,7 +85,7 @@ def test_a_bucket_is_sent_once_its_copy_has_finished(
 
     run = LazyStream.run
 
-    def run_promptly(self: LazyStream, copy: Callable[[], None]) -> LazyEvent:
+    def run_promptly(self, copy):
         for event in self.pending[:]:
             event.synchronize()  # finish each copy when the next one starts
         return run(self, copy)
@@ -102,7 +100,7 @@ def test_a_bucket_is_sent_once_its_copy_has_finished(
     assert len(set(states)) == 1
 
 
-def test_host_gradients_are_views_of_the_totals() -> None:
+def test_host_gradients_are_views_of_the_totals():
     with atoll.join({"metrics_port": -1}) as session:
         _, ddp, optimizer = replica(session, "constant")
         vectors = {each.total.untyped_storage().data_ptr() for each in ddp.reducer._combiners}

@@ -17,7 +17,7 @@ from replica_worker import compute, replica, state_digest
 from atoll.replicas import state_fetch, state_server
 from atoll.replicas.position import ALL_TENSORS, decode_progress, encode_progress
 from atoll.replicas.state_server import StateServer
-from atoll.state.manifest import Manifest, TensorEntry, bytes_of, decode, describe
+from atoll.state.manifest import Manifest, bytes_of, decode, describe
 
 ONE, TWO = b"1" * 16, b"2" * 16
 
@@ -41,14 +41,12 @@ class Steps:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("batch", ["constant", "fixed"])
-def test_training_continues_while_a_joiner_fetches(
-    batch: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_training_continues_while_a_joiner_fetches(batch, monkeypatch):
     """The joiner's fetch is delayed until the others have completed three more steps."""
     steps = Steps()
     result, first, sessions = state_fetch.StateFetch.result, list[int](), dict[str, Any]()
 
-    def delayed_result(self: Any) -> Any:
+    def delayed_result(self):
         fetched = result(self)
         if fetched is None or "c" not in sessions or self._ops is not sessions["c"].collectives:
             return fetched
@@ -85,7 +83,7 @@ def test_training_continues_while_a_joiner_fetches(
 
 
 @pytest.mark.processes
-def test_founders_share_the_state_before_the_first_step() -> None:
+def test_founders_share_the_state_before_the_first_step():
     """A script may wait for all replicas before it starts training."""
     all_ready = threading.Barrier(3, timeout=PATIENCE_S)
 
@@ -123,7 +121,7 @@ class Engine:
         self.op_number = self.manifest = self._kept = None
 
 
-def test_tensors_that_a_joiner_lacks_are_copied_before_the_next_step() -> None:
+def test_tensors_that_a_joiner_lacks_are_copied_before_the_next_step():
     engine: Any = Engine()
     server = StateServer(lambda: engine)
     tensors = {"a": torch.arange(4.0), "b": torch.ones(3)}
@@ -148,13 +146,13 @@ def test_tensors_that_a_joiner_lacks_are_copied_before_the_next_step() -> None:
     assert engine.op_number is None
 
 
-def test_swapped_weights_are_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_swapped_weights_are_not_served(monkeypatch):
     """A script swaps averaged weights into the model for evaluation, and swaps back."""
     engine: Any = Engine()
     server = StateServer(lambda: engine)
     weights = {"a": torch.arange(4.0), "b": torch.ones(3)}
 
-    def swapped(name: str, data: memoryview) -> TensorEntry:
+    def swapped(name, data):
         weights["b"].data.fill_(2.0)
         return describe(name, data)
 
@@ -171,7 +169,7 @@ def test_swapped_weights_are_not_served(monkeypatch: pytest.MonkeyPatch) -> None
     assert engine.manifest.tensors[1] == describe("b", bytes_of(torch.ones(3)))
 
 
-def test_a_progress_note_round_trips() -> None:
+def test_a_progress_note_round_trips():
     assert decode_progress(encode_progress(70_000, 12), 70_000) == 12
     assert decode_progress(encode_progress(70_000, 12), 69_999) == 0
     assert (

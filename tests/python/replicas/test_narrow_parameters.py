@@ -56,7 +56,7 @@ def train(session: Any, batch: str) -> dict[int, str]:
 
 
 @pytest.mark.parametrize("batch", ["constant", "scaled", "fixed"])
-def test_replicas_hold_the_same_bits(batch: str) -> None:
+def test_replicas_hold_the_same_bits(batch):
     a, b = run_replicas(lambda session: train(session, batch))
     assert sorted(a) == list(range(1, STEPS + 1))
     assert a == b
@@ -67,7 +67,7 @@ def test_replicas_hold_the_same_bits(batch: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_a_mean_is_rounded_once(dtype: torch.dtype) -> None:
+def test_a_mean_is_rounded_once(dtype):
     """The sum of the two gradients is not representable in the 16-bit dtype."""
     step = float(torch.finfo(dtype).eps)
     given = [torch.tensor([1.0, 2.0, 3.0]), torch.tensor([1.0 + 3 * step, 2.0, 3.0])]
@@ -87,7 +87,7 @@ def test_a_mean_is_rounded_once(dtype: torch.dtype) -> None:
     assert all(grad.dtype == dtype and torch.equal(grad, mean.to(dtype)) for grad in grads)
 
 
-def test_a_step_whose_total_overflows_is_skipped() -> None:
+def test_a_step_whose_total_overflows_is_skipped():
     """The total is finite in fp32 but not in fp16."""
 
     def work(session):

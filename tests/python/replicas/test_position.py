@@ -21,9 +21,7 @@ ops = st.lists(st.tuples(st.booleans(), st.integers(0, 5).map(bool)), min_size=1
 
 
 @given(st.integers(1, 4), ops, st.data())
-def test_a_joiner_in_mid_step_derives_the_same_positions(
-    buckets: int, story: list[tuple[bool, bool]], data: st.DataObject
-) -> None:
+def test_a_joiner_in_mid_step_derives_the_same_positions(buckets, story, data):
     """A member may join at any view change, knowing only the published position."""
     members = [start_of_step(buckets, PEERS)]
     epoch = 1
@@ -44,7 +42,7 @@ def test_a_joiner_in_mid_step_derives_the_same_positions(
 
 
 @given(st.integers(1, 4), st.integers(0, 4))
-def test_a_view_change_repeats_only_the_earlier_buckets(buckets: int, before: int) -> None:
+def test_a_view_change_repeats_only_the_earlier_buckets(buckets, before):
     position = start_of_step(buckets, PEERS)
     for bucket in range(buckets):
         position = after_op(position, epoch=1 if bucket < before else 2, ok=True)
@@ -53,20 +51,20 @@ def test_a_view_change_repeats_only_the_earlier_buckets(buckets: int, before: in
 
 
 @pytest.mark.parametrize("todo", [[3], [-1]])
-def test_a_bucket_out_of_range_is_rejected(todo: list[int]) -> None:
+def test_a_bucket_out_of_range_is_rejected(todo):
     value = {**to_json(start_of_step(3, PEERS)), "todo": todo}
     with pytest.raises(ValueError, match="of 3"):
         from_json(value)
 
 
-def test_buckets_come_in_the_order_of_backward() -> None:
+def test_buckets_come_in_the_order_of_backward():
     assert plan_buckets([4, 4, 4, 4], first=4, others=8) == [[3], [2, 1], [0]]
     assert plan_buckets([4, 100, 4], first=8, others=8) == [[2], [1], [0]]
     assert plan_buckets([1, 2], first=100, others=100) == [[1, 0]]
 
 
 @given(st.integers(1, 40), st.integers(1, 12), st.data())
-def test_the_sum_plan_follows_the_tree(total: int, slots: int, data: st.DataObject) -> None:
+def test_the_sum_plan_follows_the_tree(total, slots, data):
     """Following the plan gives the same bits as a single merger."""
     given_ = data.draw(st.lists(st.floats(-1e6, 1e6, width=32), min_size=total, max_size=total))
     numbers = torch.tensor(given_)

@@ -40,7 +40,7 @@ def steps_at(url: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("batch", ["constant", "scaled", "fixed"])
-def test_a_restarted_job_continues_to_the_bit(tmp_path: Path, batch: str) -> None:
+def test_a_restarted_job_continues_to_the_bit(tmp_path, batch):
     url = tmp_path / "run"
     wanted = train_standalone(STANDALONE, batch, 9)
     first = train_standalone(checkpoint_settings(url), batch, 6)
@@ -73,9 +73,7 @@ def normed_replica(session: Any, **options: Any) -> tuple[Normed, Any, Any]:
     return model, ddp, atoll.FaultTolerantOptimizer(ddp, inner)
 
 
-def test_a_checkpoint_can_be_verified_exported_and_restored(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_checkpoint_can_be_verified_exported_and_restored(tmp_path, capsys):
     url = tmp_path / "run"
     with atoll.join(checkpoint_settings(url)) as session:
         model, ddp, optimizer = normed_replica(session)
@@ -106,7 +104,7 @@ def test_a_checkpoint_can_be_verified_exported_and_restored(
         assert model.inner.made.equal(torch.ones(8))
 
 
-def test_an_incompatible_checkpoint_is_rejected(tmp_path: Path) -> None:
+def test_an_incompatible_checkpoint_is_rejected(tmp_path):
     url = tmp_path / "run"
     train_standalone(checkpoint_settings(url), "constant", 2)
     with (
@@ -129,13 +127,11 @@ def test_an_incompatible_checkpoint_is_rejected(tmp_path: Path) -> None:
     assert steps_at(url) == [2]
 
 
-def test_a_snapshot_is_not_changed_by_later_steps(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_snapshot_is_not_changed_by_later_steps(tmp_path, monkeypatch, caplog):
     """The write is delayed until training ends. Skipped checkpoints are logged once."""
     go, write = threading.Event(), writing.write
 
-    def slow(*args: Any, **kwargs: Any) -> Any:
+    def slow(*args, **kwargs):
         assert go.wait(30)
         return write(*args, **kwargs)
 
@@ -164,7 +160,7 @@ def test_a_snapshot_is_not_changed_by_later_steps(
 
 
 @pytest.mark.processes
-def test_the_next_oldest_writes_when_the_writer_leaves(tmp_path: Path) -> None:
+def test_the_next_oldest_writes_when_the_writer_leaves(tmp_path):
     url, oldest_is_done = tmp_path / "run", threading.Event()
 
     def work(session):
@@ -186,9 +182,7 @@ def test_the_next_oldest_writes_when_the_writer_leaves(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.timeout(150)
-def test_the_job_resumes_after_all_replicas_are_killed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_job_resumes_after_all_replicas_are_killed(tmp_path, monkeypatch):
     """The restarted job has one more replica."""
     url = tmp_path / "run"
     monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(url))

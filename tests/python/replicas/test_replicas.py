@@ -19,7 +19,7 @@ from replica_threads import (
 from replica_worker import MICRO_BATCHES, Model, loss_of, replica, state_digest
 
 import atoll
-from atoll.errors import AtollError, DeadlineExceeded, MisuseError, TensorError, ViewChanged
+from atoll.errors import DeadlineExceeded, MisuseError, TensorError, ViewChanged
 from atoll.replicas.exchange import StepExchange
 
 pytestmark = pytest.mark.processes
@@ -30,9 +30,7 @@ PARAMETERS = 6
 
 @pytest.mark.parametrize("batch", ["constant", "fixed"])
 @pytest.mark.parametrize("parameter_index", [0, 3, PARAMETERS - 1])
-def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(
-    batch: str, parameter_index: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_index, monkeypatch):
     """It joins while a member is paused in a gradient hook of its third step."""
     entered, joiner_ids, is_ready = [], [], threading.Event()
     seek = StepExchange.seek
@@ -79,15 +77,15 @@ def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(
 
 
 @pytest.mark.parametrize("error", [ViewChanged("it", 3, 2), DeadlineExceeded("its own")])
-def test_an_op_that_fails_between_polls_raises_its_own_error(error: AtollError) -> None:
+def test_an_op_that_fails_between_polls_raises_its_own_error(error):
     """The op fails just after a poll has timed out."""
     served: list[bool] = []
 
     class Late:
-        def wait(self, timeout_s: float | None = None) -> Any:
+        def wait(self, timeout_s=None):
             raise error if served else DeadlineExceeded("not over after 0.02 s")
 
-        def done(self) -> bool:
+        def done(self):
             served.append(True)
             return True
 
@@ -120,7 +118,7 @@ def test_accumulated_gradients_are_weighted_or_scaled(options, expected):
     assert run_replicas(work) == [[[expected] * 3]] * 2
 
 
-def test_a_non_finite_gradient_is_skipped() -> None:
+def test_a_non_finite_gradient_is_skipped():
     with atoll.join(STANDALONE) as session:
         model, ddp, optimizer = replica(session, "constant")
         before = state_digest(model, optimizer.inner)
@@ -130,14 +128,14 @@ def test_a_non_finite_gradient_is_skipped() -> None:
         assert state_digest(model, optimizer.inner) == before
 
 
-def test_a_step_without_gradients_does_not_count() -> None:
+def test_a_step_without_gradients_does_not_count():
     with atoll.join(STANDALONE) as session:
         _, ddp, optimizer = replica(session, "constant")
         assert not optimizer.step()
         assert ddp.step == 0
 
 
-def test_misuse_raises_a_helpful_error() -> None:
+def test_misuse_raises_a_helpful_error():
     with atoll.join(STANDALONE) as session:
         for options, message in (
             ({"batch": "fixd"}, "did you mean 'fixed'"),

@@ -49,8 +49,8 @@ def reference_run(folder: Path, count: int) -> dict[int, str]:
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("batch", ["constant", "scaled", "fixed"])
 def test_a_replica_killed_in_mid_step_is_replaced_during_training(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batch: str, device: str
-) -> None:
+    tmp_path, monkeypatch, batch, device
+):
     monkeypatch.setenv("WORKER_DEVICE", device)
     with Coordinator(min_islands=3) as coordinator:
         names = ["a", "b", "c"]

@@ -6,7 +6,6 @@ import json
 import threading
 from collections import Counter
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -65,7 +64,7 @@ def run(
 
 
 @pytest.mark.parametrize("name", SCHEDULERS)
-def test_a_restarted_job_continues_its_schedule(tmp_path: Path, name: str) -> None:
+def test_a_restarted_job_continues_its_schedule(tmp_path, name):
     make = SCHEDULERS[name]
     with atoll.join(STANDALONE) as session:
         wanted = run(session, make, STEPS)
@@ -78,7 +77,7 @@ def test_a_restarted_job_continues_its_schedule(tmp_path: Path, name: str) -> No
 
 
 @pytest.mark.processes
-def test_a_joiner_gets_the_schedule() -> None:
+def test_a_joiner_gets_the_schedule():
     """A third replica joins after step 4, and all train until it has taken three steps."""
     stop = threading.Event()
 
@@ -99,7 +98,7 @@ def test_a_joiner_gets_the_schedule() -> None:
     assert all(a[step] == b[step] == c[step] for step in steps)
 
 
-def test_the_total_is_clipped_after_the_exchange() -> None:
+def test_the_total_is_clipped_after_the_exchange():
     """The gradients 3 and 5 have the mean 4, which is clipped to 1."""
 
     def work(session):
@@ -115,7 +114,7 @@ def test_the_total_is_clipped_after_the_exchange() -> None:
     assert run_replicas(work) == pytest.approx([1.0, 1.0], abs=1e-5)
 
 
-def test_unsupported_options_are_rejected_in_one_line(tmp_path: Path) -> None:
+def test_unsupported_options_are_rejected_in_one_line(tmp_path):
     model = Model()
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     other = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -144,7 +143,7 @@ def test_unsupported_options_are_rejected_in_one_line(tmp_path: Path) -> None:
         run(session, None, 2)
 
 
-def test_a_scheduler_state_round_trips() -> None:
+def test_a_scheduler_state_round_trips():
     value = {
         "milestones": Counter({30: 2, 80: 1}),
         "best": float("inf"),

@@ -32,9 +32,7 @@ def reference() -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_sharded_replicas_train_like_one_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, device: str
-) -> None:
+def test_sharded_replicas_train_like_one_process(tmp_path, monkeypatch, device):
     monkeypatch.setenv("WORKER_DEVICE", device)
     run_islands(tmp_path, SCRIPT, str(tmp_path))
     first, second = (torch.load(tmp_path / f"island-{number}.pt") for number in range(2))

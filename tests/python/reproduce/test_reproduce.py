@@ -53,7 +53,7 @@ def vectors(count: int) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("count", [1, 255, 4099])
-def test_numpy_kernels_match_the_core(count: int) -> None:
+def test_numpy_kernels_match_the_core(count):
     a, b, c = vectors(count)
     result: list[list[np.ndarray]] = []
     for module in (_core, kernels.numpy_core()):
@@ -80,7 +80,7 @@ def test_numpy_kernels_match_the_core(count: int) -> None:
         np.testing.assert_array_equal(core, numpy)
 
 
-def test_numpy_fp4_matches_the_core() -> None:
+def test_numpy_fp4_matches_the_core():
     random = np.random.default_rng(5)
     x = random.standard_normal(1000).astype(np.float32)
     x[256:512] *= np.exp2(random.integers(-140, 120, 256)).astype(np.float32)
@@ -91,7 +91,7 @@ def test_numpy_fp4_matches_the_core() -> None:
     np.testing.assert_array_equal(round_trip.view(np.uint32), kernels.numpy_fp4(x).view(np.uint32))
 
 
-def test_the_direct_plan_averages_with_the_partition_of_the_core() -> None:
+def test_the_direct_plan_averages_with_the_partition_of_the_core():
     deltas = [torch.randn(3000, generator=torch.Generator().manual_seed(m)) for m in range(4)]
     mean = torch.stack(deltas).mean(dim=0)
     torch.testing.assert_close(kernels.direct_all_reduce("fp32", deltas), mean)
@@ -106,13 +106,13 @@ def test_the_direct_plan_averages_with_the_partition_of_the_core() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 16, 17, 31, 33, 256, 1000])
-def test_encoded_sizes_match_the_core(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encoded_sizes_match_the_core(count, monkeypatch):
     expected = [_core.encoded_bytes(codec, count) for codec in ("fp32", "fp4")]
     monkeypatch.setattr(kernels, "CORE", "numpy")
     assert [kernels.encoded_bytes(codec, count) for codec in ("fp32", "fp4")] == expected
 
 
-def test_batched_islands_train_like_separate_models() -> None:
+def test_batched_islands_train_like_separate_models():
     """Compares one of the batched islands with a plain model that is fed the same samples."""
     islands, data = Islands(TINY, 1, 1e-2, CPU), Data(TINY, 1, CPU)
     plain = Islands(TINY, 1, 1e-2, CPU)._model
@@ -138,7 +138,7 @@ def test_batched_islands_train_like_separate_models() -> None:
     assert not torch.equal(islands.gather()[1], islands.gather()[2])
 
 
-def test_experiments_and_runs_refer_to_each_other() -> None:
+def test_experiments_and_runs_refer_to_each_other():
     for experiment in EXPERIMENTS.values():
         assert set(experiment.runs) <= set(RUNS)
         for goal in experiment.goals:
@@ -148,7 +148,7 @@ def test_experiments_and_runs_refer_to_each_other() -> None:
 
 @pytest.mark.training
 @pytest.mark.parametrize("name", LEARNING)
-def test_every_method_learns_reproducibly(name: str) -> None:
+def test_every_method_learns_reproducibly(name):
     result = train.train(name, 3, TINY, CPU)
     assert result["validation_loss"] < 5.4 < float(np.log(256))  # a uniform guess
     assert len(result["curve"]) == 3
@@ -159,7 +159,7 @@ def test_every_method_learns_reproducibly(name: str) -> None:
 
 
 @pytest.mark.training
-def test_the_page_has_every_experiment(tmp_path: Path) -> None:
+def test_the_page_has_every_experiment(tmp_path):
     size = replace(TINY, steps=30)
     names = ("dp", "diloco", "noloco", "sparseloco")
     for name in names:

@@ -33,7 +33,7 @@ def deliver(fetch: ChunkFetch, request: ChunkRequest, now: float = 1.0) -> bool:
     return fetch.arrived(request, request.chunk.digest, now)
 
 
-def test_the_load_is_spread_over_the_holders() -> None:
+def test_the_load_is_spread_over_the_holders():
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS)
     requests = fetch.take(0)
     assert len(requests) == 3 * FIRST_WINDOW // CHUNK_BYTES
@@ -41,7 +41,7 @@ def test_the_load_is_spread_over_the_holders() -> None:
     assert fetch.take(0) == []
 
 
-def test_a_holder_that_serves_a_corrupt_chunk_is_dropped() -> None:
+def test_a_holder_that_serves_a_corrupt_chunk_is_dropped():
     fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), HOLDERS[:2])
     first = fetch.take(0)
     bad = next(request for request in first if request.holder == HOLDERS[0])
@@ -59,7 +59,7 @@ def test_a_holder_that_serves_a_corrupt_chunk_is_dropped() -> None:
     assert fetch.tally.corrupt == 1
 
 
-def test_a_fetch_starves_when_its_last_holder_fails() -> None:
+def test_a_fetch_starves_when_its_last_holder_fails():
     fetch = ChunkFetch(manifest(CHUNK_BYTES), HOLDERS[:1])
     (request,) = fetch.take(0)
     fetch.failed(request)
@@ -68,12 +68,12 @@ def test_a_fetch_starves_when_its_last_holder_fails() -> None:
     assert not fetch.complete
 
 
-def test_an_empty_state_is_complete_immediately() -> None:
+def test_an_empty_state_is_complete_immediately():
     assert ChunkFetch(manifest(0), HOLDERS).complete
 
 
-def test_local_chunks_are_not_requested() -> None:
-    def have(chunk: Chunk) -> bool:
+def test_local_chunks_are_not_requested():
+    def have(chunk):
         return chunk.offset != 3 * CHUNK_BYTES
 
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS, have)
@@ -85,7 +85,7 @@ def test_local_chunks_are_not_requested() -> None:
     assert fetch.tally.fetched == [request.chunk]
 
 
-def test_a_fetch_of_local_chunks_needs_no_holder() -> None:
+def test_a_fetch_of_local_chunks_needs_no_holder():
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), [], lambda chunk: True)
     assert fetch.take(0) == []
     assert fetch.complete
@@ -120,7 +120,7 @@ def simulate(rates: list[float], size: int) -> tuple[float, ChunkFetch]:
     return now, fetch
 
 
-def test_three_holders_are_three_times_as_fast_as_one() -> None:
+def test_three_holders_are_three_times_as_fast_as_one():
     size = 256 * CHUNK_BYTES
     one, _ = simulate([1e8], size)
     three, fetch = simulate([1e8] * 3, size)
@@ -129,13 +129,13 @@ def test_three_holders_are_three_times_as_fast_as_one() -> None:
 
 
 @pytest.mark.parametrize("slow", [1e7, 1e6, 1e5])
-def test_a_slow_holder_does_not_delay_the_fetch(slow: float) -> None:
+def test_a_slow_holder_does_not_delay_the_fetch(slow):
     size = 256 * CHUNK_BYTES
     took, _ = simulate([1e8, 1e8, slow], size)
     assert took < 1.1 * size / (2e8 + slow) + 0.3
 
 
-def test_a_stalled_request_moves_to_an_idle_holder() -> None:
+def test_a_stalled_request_moves_to_an_idle_holder():
     fetch = ChunkFetch(manifest(4 * CHUNK_BYTES), HOLDERS[:2])
     first = fetch.take(0)
     stalled = [request for request in first if request.holder == HOLDERS[0]]
@@ -153,13 +153,11 @@ def test_a_stalled_request_moves_to_an_idle_holder() -> None:
 
 
 @given(st.lists(st.integers(0, 5 * CHUNK_BYTES), max_size=3), st.data())
-def test_every_chunk_arrives_once_while_a_holder_lives(
-    sizes: list[int], data: st.DataObject
-) -> None:
+def test_every_chunk_arrives_once_while_a_holder_lives(sizes, data):
     wanted = manifest(*sizes)
     kept: list[Chunk] = []
 
-    def have(chunk: Chunk) -> bool:
+    def have(chunk):
         if data.draw(st.integers(0, 3)):
             return False
         kept.append(chunk)
@@ -201,7 +199,7 @@ def test_every_chunk_arrives_once_while_a_holder_lives(
     assert sorted(received + [(chunk.tensor, chunk.offset) for chunk in kept]) == expected
 
 
-def test_a_late_holder_gets_requests() -> None:
+def test_a_late_holder_gets_requests():
     fetch = ChunkFetch(manifest(10 * CHUNK_BYTES), HOLDERS[:1])
     in_flight = fetch.take(0)
     fetch.add_holder(HOLDERS[1])

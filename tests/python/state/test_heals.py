@@ -61,9 +61,7 @@ class FinishedJob:
         ),
     ],
 )
-def test_corrupt_memory_is_healed_in_the_same_round(
-    tmp_path: Path, islands: int, what: str, contributors: int, differs: str
-) -> None:
+def test_corrupt_memory_is_healed_in_the_same_round(tmp_path, islands, what, contributors, differs):
     """The island detects this itself, so it works even for the older of two islands."""
     outcome = FinishedJob(tmp_path, islands, "--flip", f"island-0:4:{what}")
     assert outcome.unequal_rounds() == [], outcome.log
@@ -75,7 +73,7 @@ def test_corrupt_memory_is_healed_in_the_same_round(
     assert outcome.contributors(5) == islands
 
 
-def test_several_chunks_and_islands_are_healed(tmp_path: Path) -> None:
+def test_several_chunks_and_islands_are_healed(tmp_path):
     outcome = FinishedJob(
         tmp_path, 3, *("--flip", "island-1:3:twice", "--flip", "island-2:6:theta")
     )
@@ -85,7 +83,7 @@ def test_several_chunks_and_islands_are_healed(tmp_path: Path) -> None:
     assert "2 of 6 chunks differed" in outcome.events("healed")[0]["message"]
 
 
-def test_the_majority_heals_an_island_with_a_wrong_outer_step(tmp_path: Path) -> None:
+def test_the_majority_heals_an_island_with_a_wrong_outer_step(tmp_path):
     """The island's digest matches its wrong result, so only the vote can reveal it."""
     outcome = FinishedJob(tmp_path, 3, "--flip", "island-1:4:step")
     assert outcome.unequal_rounds() == [4], outcome.log
@@ -95,7 +93,7 @@ def test_the_majority_heals_an_island_with_a_wrong_outer_step(tmp_path: Path) ->
     assert parity["round"] == 4
 
 
-def test_the_older_of_two_islands_wins(tmp_path: Path) -> None:
+def test_the_older_of_two_islands_wins(tmp_path):
     outcome = FinishedJob(tmp_path, 2, "--flip", "island-0:4:step")
     assert outcome.unequal_rounds() == [4], outcome.log
     (healed,) = outcome.events("healed")
@@ -104,7 +102,7 @@ def test_the_older_of_two_islands_wins(tmp_path: Path) -> None:
     assert healed["island"] != oldest
 
 
-def test_parity_every_sets_the_check_interval(tmp_path: Path) -> None:
+def test_parity_every_sets_the_check_interval(tmp_path):
     """Checks run before rounds 1, 4 and 7."""
     options = ("--flip", "island-1:3:step", "--parity-every", "3")
     outcome = FinishedJob(tmp_path, 3, *options)

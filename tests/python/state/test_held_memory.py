@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import pytest
 import torch
 
 from atoll.methods.outer_state import OuterState
@@ -20,7 +19,7 @@ def open_memory(path: Path, of: str = "a") -> HeldMemory:
     return memory
 
 
-def test_the_next_process_finds_the_current_regions(tmp_path: Path) -> None:
+def test_the_next_process_finds_the_current_regions(tmp_path):
     path = tmp_path / "held"
     first = open_memory(path)
     assert first.current == []
@@ -40,7 +39,7 @@ def test_the_next_process_finds_the_current_regions(tmp_path: Path) -> None:
     assert second.add(1) == 3
 
 
-def test_the_file_of_another_model_is_emptied(tmp_path: Path) -> None:
+def test_the_file_of_another_model_is_emptied(tmp_path):
     first = open_memory(tmp_path / "held")
     first.describe(
         [
@@ -53,7 +52,7 @@ def test_the_file_of_another_model_is_emptied(tmp_path: Path) -> None:
     assert (other.current, other.regions) == ([], [])
 
 
-def test_a_torn_header_falls_back_to_the_older_one(tmp_path: Path) -> None:
+def test_a_torn_header_falls_back_to_the_older_one(tmp_path):
     """The process is killed while it writes the newer header."""
     first = open_memory(tmp_path / "held")
     regions = [first.add(0), first.add(1), first.add(0)]
@@ -68,9 +67,7 @@ def test_a_torn_header_falls_back_to_the_older_one(tmp_path: Path) -> None:
     assert open_memory(tmp_path / "held").current[0].digest == "old"
 
 
-def test_an_unusable_path_is_logged_and_ignored(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_unusable_path_is_logged_and_ignored(tmp_path, caplog):
     assert open_held(tmp_path / "no" / "folder", "a", SIZES, pinned=False) is None
     assert "will not outlive it" in caplog.text
 
@@ -80,7 +77,7 @@ def state(path: Path) -> OuterState:
     return OuterState([10, 3], kinds, names, {"method": "m"}, held=path)
 
 
-def test_an_outer_state_survives_a_restart(tmp_path: Path) -> None:
+def test_an_outer_state_survives_a_restart(tmp_path):
     first = state(tmp_path / "held")
     for number in range(1, 4):
         for fragment in range(2):
@@ -106,15 +103,13 @@ def test_an_outer_state_survives_a_restart(tmp_path: Path) -> None:
     assert torch.isfinite(second.current[0].theta).all()
 
 
-def test_a_failure_to_pin_falls_back_to_ordinary_memory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_failure_to_pin_falls_back_to_ordinary_memory(tmp_path, monkeypatch, caplog):
     first = state(tmp_path / "held")
     first.manifest(1, {})
     assert first._memory is not None
     first._memory.release()
 
-    def refuse(self: HeldMemory, region: int) -> torch.Tensor:
+    def refuse(self, region):
         raise RuntimeError("cudaErrorInvalidValue")
 
     monkeypatch.setattr(HeldMemory, "tensor", refuse)

@@ -41,7 +41,7 @@ class FakeCollectives:
         return self.handles[-1]
 
 
-def test_only_holders_of_the_same_manifest_are_added() -> None:
+def test_only_holders_of_the_same_manifest_are_added():
     collectives: Any = FakeCollectives()
     reached = {FIRST}
     late = LateHolders(

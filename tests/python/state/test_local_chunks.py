@@ -14,7 +14,7 @@ def chunk_of(tensor: torch.Tensor, offset: int, length: int) -> Chunk:
     return Chunk(tensor=0, offset=offset, length=length, digest=digest(data))
 
 
-def test_matching_and_zero_chunks_are_filled_locally() -> None:
+def test_matching_and_zero_chunks_are_filled_locally():
     theirs = torch.arange(256, dtype=torch.uint8).repeat(8)
     theirs[1024:1536] = 0
     mine = theirs.clone()
@@ -30,7 +30,7 @@ def test_matching_and_zero_chunks_are_filled_locally() -> None:
     assert torch.equal(target[1024:], theirs[1024:])
 
 
-def test_zero_chunks_need_no_local_state() -> None:
+def test_zero_chunks_need_no_local_state():
     zeros = torch.zeros(300, dtype=torch.uint8)
     target = torch.full_like(zeros, 5)
     assert fill_locally([], [target], chunk_of(zeros, 0, 300))

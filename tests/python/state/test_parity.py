@@ -1,12 +1,10 @@
 """Voting on states: the majority wins, and the oldest member wins a tie."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.state.parity import NO_VOTE, Vote, count_votes, vote_of
+from atoll.state.parity import NO_VOTE, count_votes, vote_of
 
 A, B, C = (vote_of(text * 32) for text in "abc")
 
@@ -26,20 +24,18 @@ A, B, C = (vote_of(text * 32) for text in "abc")
         ([], (), ()),
     ],
 )
-def test_the_verdict_follows_majority_and_age(
-    votes: list[Vote], right: tuple[int, ...], wrong: tuple[int, ...]
-) -> None:
+def test_the_verdict_follows_majority_and_age(votes, right, wrong):
     verdict = count_votes(votes)
     assert (verdict.right, verdict.wrong) == (right, wrong)
 
 
 @given(st.text("0123456789abcdef", min_size=32, max_size=32))
-def test_a_vote_has_32_bits_and_is_never_an_abstention(digest: str) -> None:
+def test_a_vote_has_32_bits_and_is_never_an_abstention(digest):
     assert vote_of(digest) != NO_VOTE
     assert 0 < vote_of(digest) < 1 << 32
 
 
-def test_different_digests_give_different_votes() -> None:
+def test_different_digests_give_different_votes():
     zero = "0" * 32
     assert vote_of(zero) != NO_VOTE
     for at in range(8):

@@ -28,7 +28,7 @@ def run_job(folder: Path, rounds: int, *options: str) -> int:
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path: Path) -> None:
+def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path):
     """It recovers its earlier state from memory, and fetches only the int8 means since then."""
     run_job(tmp_path, 8)
     log = logs_of_islands(tmp_path)
@@ -39,7 +39,7 @@ def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path: Path) -> Non
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_a_fetch_that_outlasts_a_round_is_followed_by_a_replay(tmp_path: Path) -> None:
+def test_a_fetch_that_outlasts_a_round_is_followed_by_a_replay(tmp_path):
     """The whole state changes in every round, so the joiner must finish an outdated version."""
     assert run_job(tmp_path, 23, "slow") < 21
     assert re.search(r"took \d+ steps again that were missed", logs_of_islands(tmp_path))
@@ -49,7 +49,7 @@ def link(fragment: int, before: str, after: str, nbytes: int = 10) -> PastStep:
     return PastStep(fragment=fragment, before=before, after=after, nbytes=nbytes, codec=None)
 
 
-def test_steps_are_chained_only_if_complete_and_smaller_than_the_state() -> None:
+def test_steps_are_chained_only_if_complete_and_smaller_than_the_state():
     served = {
         2: link(0, "c", "d"),
         3: link(0, "a", "b"),
@@ -69,7 +69,7 @@ def test_steps_are_chained_only_if_complete_and_smaller_than_the_state() -> None
 
 @pytest.mark.parametrize("codec", [None, "int8", "int4", "fp4", "two_bit", "fp8", "bf16", "fp16"])
 @pytest.mark.parametrize("numel", [0, 5, 256, 1000, 20_000])
-def test_decoded_values_pack_losslessly_into_their_codec(codec: str | None, numel: int) -> None:
+def test_decoded_values_pack_losslessly_into_their_codec(codec, numel):
     values = torch.randn(numel, generator=torch.Generator().manual_seed(numel))
     if codec is not None and numel:
         values = lossless._decoded(lossless._encoded(values, codec), numel, codec)
@@ -81,7 +81,7 @@ def test_decoded_values_pack_losslessly_into_their_codec(codec: str | None, nume
         lossless.unpacked(data[:-1], codec)
 
 
-def test_arbitrary_values_pack_losslessly() -> None:
+def test_arbitrary_values_pack_losslessly():
     values = torch.randn(1000, generator=torch.Generator().manual_seed(0))
     values[3] = torch.nan
     data = lossless.packed(values, "int8")

@@ -1,10 +1,5 @@
 """`SharedTensors`: advancing, receiving and validating a user-defined state."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
 import torch
 
@@ -14,12 +9,12 @@ from atoll.state.manifest import Manifest
 
 
 @pytest.fixture
-def session() -> Iterator[atoll.Session]:
+def session():
     with atoll.join({"island": "alone", "metrics_port": -1}) as session:
         yield session
 
 
-def test_advance_counts_ops_and_updates_the_digest(session: atoll.Session) -> None:
+def test_advance_counts_ops_and_updates_the_digest(session):
     weights, counts = torch.zeros(3, 2), torch.zeros(2, dtype=torch.int64)
     state = atoll.SharedTensors(session, {"w": weights, "n": counts}, {"step": 0})
     seen = {state.digest}
@@ -37,7 +32,7 @@ def test_advance_counts_ops_and_updates_the_digest(session: atoll.Session) -> No
     assert (state.digest, state.values) == (same, {"step": 2})
 
 
-def test_received_bytes_are_loaded_on_adopt(session: atoll.Session) -> None:
+def test_received_bytes_are_loaded_on_adopt(session):
     """Makes the calls that `atoll.state.sync` makes for a joiner."""
     weights = torch.nn.Parameter(torch.zeros(3, 2))
     state = atoll.SharedTensors(session, {"w": weights}, {"step": 0})
@@ -52,7 +47,7 @@ def test_received_bytes_are_loaded_on_adopt(session: atoll.Session) -> None:
     assert (state.op_number, state.values) == (7, {"step": 5})
 
 
-def test_other_tensors_are_refused(session: atoll.Session) -> None:
+def test_other_tensors_are_refused(session):
     state = atoll.SharedTensors(session, {"w": torch.zeros(3, 2)})
     other = Manifest(op_number=0, values={"tensors": "others", "values": {}}, tensors=())
     with pytest.raises(errors.MismatchError, match="has other tensors"):
@@ -60,6 +55,6 @@ def test_other_tensors_are_refused(session: atoll.Session) -> None:
 
 
 @pytest.mark.parametrize("values", [{"x": object()}, {"x": float("nan")}])
-def test_values_are_json(session: atoll.Session, values: dict[str, Any]) -> None:
+def test_values_are_json(session, values):
     with pytest.raises(errors.MisuseError, match="values must be JSON"):
         atoll.SharedTensors(session, {"w": torch.zeros(1)}, values)

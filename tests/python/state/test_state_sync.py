@@ -54,12 +54,10 @@ def state_sync(shared: Any) -> StateSync:
 
 @pytest.mark.parametrize("has_checkpoint", [True, False])
 @pytest.mark.parametrize("held", [None, HeldState(op_number=57, manifest=b"m")])
-def test_the_state_source_tries_a_checkpoint_before_it_seeds(
-    held: HeldState | None, has_checkpoint: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_state_source_tries_a_checkpoint_before_it_seeds(held, has_checkpoint, caplog):
     shared: Any = FakeState()
 
-    def restore() -> bool:
+    def restore():
         shared.calls.append("restore")
         return has_checkpoint
 
@@ -69,7 +67,7 @@ def test_the_state_source_tries_a_checkpoint_before_it_seeds(
     assert ("no holder of the state is left" in caplog.text) == (not has_checkpoint)
 
 
-def test_a_holder_of_the_current_state_restores_nothing() -> None:
+def test_a_holder_of_the_current_state_restores_nothing():
     shared: Any = FakeState()
     held = HeldState(op_number=3, manifest=b"m")
     no_restore: Any = None
@@ -77,10 +75,10 @@ def test_a_holder_of_the_current_state_restores_nothing() -> None:
     assert shared.calls == []
 
 
-def test_other_members_fetch_from_the_holders(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_members_fetch_from_the_holders(monkeypatch):
     requests = []
 
-    def fetch(collectives: Any, receiver: Any, holders: Any, *, op_number: int, **_: Any) -> None:
+    def fetch(collectives, receiver, holders, *, op_number, **_):
         requests.append((holders, op_number))
 
     monkeypatch.setattr(sync, "fetch", fetch)

@@ -1,21 +1,19 @@
 """Fetching from holders with slow uplinks. `make bench-uplinks` measures the speedup."""
 
-from __future__ import annotations
-
 import pytest
 from uplinks import fetch
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-def test_three_holders_give_about_a_third_each() -> None:
+def test_three_holders_give_about_a_third_each():
     shares = fetch(holders=3, mib=6).percent
     assert len(shares) == 3
     assert min(shares) >= 20
     assert max(shares) <= 47
 
 
-def test_the_state_is_compressed_on_a_slow_link() -> None:
+def test_the_state_is_compressed_on_a_slow_link():
     mib = 6
     uncompressed = fetch(holders=1, mib=mib, dtype="bfloat16", compress="never")
     assert uncompressed.received_bytes > mib << 20

@@ -57,7 +57,7 @@ def test_the_order_is_a_permutation_and_equals_the_naive_one(geometry, seed, epo
     assert actual == naive_order(samples, block, runs, window, seed, epoch)
 
 
-def test_a_window_has_few_blocks_and_a_batch_many() -> None:
+def test_a_window_has_few_blocks_and_a_batch_many():
     order = BlockOrder(samples=100_007, block=100)
     blocks = np.array(pass_order(order, 100_007)) // 100
     assert {len(np.unique(blocks[at : at + 1600])) for at in range(0, 100_000, 1600)} == {16, 9}
@@ -66,13 +66,13 @@ def test_a_window_has_few_blocks_and_a_batch_many() -> None:
     assert np.abs(np.diff(firsts)).mean() > 200  # Consecutive windows are far apart.
 
 
-def test_seeds_and_passes_differ() -> None:
+def test_seeds_and_passes_differ():
     order = BlockOrder(samples=500, block=7)
     orders = {tuple(pass_order(order, 500, seed=s, epoch=e)) for s in range(3) for e in range(3)}
     assert len(orders) == 9
 
 
-def test_known_values() -> None:
+def test_known_values():
     """These must never change, or a resumed run would repeat samples."""
     assert pass_order(BlockOrder(samples=20, block=3, window=2), 20, seed=1) == BY_BLOCKS
     runs = BlockOrder(samples=20, block=3, window=2, runs=np.array([0, 1, 4]))

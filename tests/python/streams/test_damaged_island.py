@@ -1,7 +1,5 @@
 """An island whose file is damaged during training names it, and the other gets its samples."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +16,7 @@ SAMPLES = 12_000
 
 @pytest.mark.processes
 @pytest.mark.timeout(240)
-def test_the_others_get_its_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_others_get_its_samples(tmp_path, monkeypatch):
     tokens = make_tokens(SAMPLES)
     for island in ("island-0", "island-1"):
         (tmp_path / island).mkdir()

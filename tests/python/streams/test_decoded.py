@@ -16,9 +16,7 @@ from atoll.streams.parquet_segments import cut, pieces_of
     st.integers(1, 4),
     st.booleans(),
 )
-def test_each_block_gets_its_tokens(
-    parts: list[int], length: int, size: int, targets: bool
-) -> None:
+def test_each_block_gets_its_tokens(parts, length, size, targets):
     blocks = Blocks(tokens=sum(parts), length=length, targets=targets, size=size)
     got: dict[int, list[int]] = {block: [] for block in range(blocks.count)}
     first = 0
@@ -39,9 +37,7 @@ def test_each_block_gets_its_tokens(
 
 
 @given(st.lists(st.integers(0, 9), min_size=1), st.integers(1, 9), st.booleans())
-def test_pieces_are_cut_across_array_boundaries(
-    lengths: list[int], size: int, overlap: bool
-) -> None:
+def test_pieces_are_cut_across_array_boundaries(lengths, size, overlap):
     whole = np.arange(sum(lengths))
     arrays = np.split(whole, np.cumsum(lengths)[:-1])
     ends = [(at, min(at + size + overlap, len(whole))) for at in range(0, len(whole), size)]

@@ -29,7 +29,7 @@ def files(folder: Path) -> list[Path]:
     return [path for path in folder.iterdir() if not path.name.startswith(".")]
 
 
-def test_written_pieces_are_read_back(tmp_path: Path) -> None:
+def test_written_pieces_are_read_back(tmp_path):
     cache = DiskCache(tmp_path / "a/b", MIB)
     assert lookup(cache, "x") is None
     cache.write("x", memoryview(piece(1)))
@@ -38,7 +38,7 @@ def test_written_pieces_are_read_back(tmp_path: Path) -> None:
     assert lookup(DiskCache(tmp_path / "a/b", MIB), "x") == piece(1)
 
 
-def test_a_damaged_piece_is_a_miss_and_is_removed(tmp_path: Path) -> None:
+def test_a_damaged_piece_is_a_miss_and_is_removed(tmp_path):
     cache = DiskCache(tmp_path, MIB)
     for damage in (b"", piece(1)[:500], piece(1) + bytes(8)):
         cache.write("x", memoryview(piece(1)))
@@ -48,7 +48,7 @@ def test_a_damaged_piece_is_a_miss_and_is_removed(tmp_path: Path) -> None:
         assert files(tmp_path) == []
 
 
-def test_eviction_respects_the_limit_and_keeps_recently_used_pieces(tmp_path: Path) -> None:
+def test_eviction_respects_the_limit_and_keeps_recently_used_pieces(tmp_path):
     cache = DiskCache(tmp_path, 100_000)
     cache.write("used", memoryview(piece(0)))
     for number in range(500):
@@ -63,7 +63,7 @@ def test_eviction_respects_the_limit_and_keeps_recently_used_pieces(tmp_path: Pa
     assert lookup(cache, "0") is None
 
 
-def test_an_unusable_folder_only_disables_caching(tmp_path: Path) -> None:
+def test_an_unusable_folder_only_disables_caching(tmp_path):
     (tmp_path / "file").write_text("")
     cache = DiskCache(tmp_path / "file/folder", MIB)
     with cache.lock("x", 1.0):
@@ -87,7 +87,7 @@ with cache.lock("x", 10.0):
 """
 
 
-def test_a_writer_that_is_killed_leaves_nothing(tmp_path: Path) -> None:
+def test_a_writer_that_is_killed_leaves_nothing(tmp_path):
     writer = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
@@ -106,10 +106,10 @@ def test_a_writer_that_is_killed_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.glob(".new-*")) == []
 
 
-def test_one_fetches_and_the_others_wait(tmp_path: Path) -> None:
+def test_one_fetches_and_the_others_wait(tmp_path):
     fetched, inside = [], threading.Barrier(4)
 
-    def work(_: int) -> None:
+    def work(_):
         cache = DiskCache(tmp_path, MIB)
         inside.wait()
         with cache.lock("x", 60.0):
@@ -123,7 +123,7 @@ def test_one_fetches_and_the_others_wait(tmp_path: Path) -> None:
     assert fetched == [1]
 
 
-def test_waiting_for_a_lock_times_out(tmp_path: Path) -> None:
+def test_waiting_for_a_lock_times_out(tmp_path):
     cache = DiskCache(tmp_path, MIB)
     with cache.lock("x", 60.0), cache.lock("x", 0.0):
         pass

@@ -17,7 +17,7 @@ def files(sizes: dict[str, int]) -> list[DataFile]:
 
 
 @given(SIZES, st.data())
-def test_one_file_that_differs_is_named(sizes: dict[str, int], data: st.DataObject) -> None:
+def test_one_file_that_differs_is_named(sizes, data):
     name = data.draw(st.sampled_from(sorted(sizes)))
     fewer = {other: size for other, size in sizes.items() if other != name}
     other = data.draw(st.integers(0, 10**9).filter(lambda size: size != sizes[name]))
@@ -34,6 +34,6 @@ def test_one_file_that_differs_is_named(sizes: dict[str, int], data: st.DataObje
 
 
 @pytest.mark.parametrize("theirs", ["", "of another data set", "2 files of 30 bytes, aa-bb"])
-def test_other_differences_name_no_file(theirs: str) -> None:
+def test_other_differences_name_no_file(theirs):
     assert difference(files({"a": 10, "b": 20}), theirs) == ""
     assert difference(files({"a": 1, "b": 2}), fingerprint_of(files({"a": 2, "b": 3}), b"")) == ""

@@ -24,9 +24,7 @@ LENGTH = 8
     st.lists(st.tuples(st.integers(1, 60), st.integers(1, 9)), min_size=1, max_size=4),
     st.integers(0, 5),
 )
-def test_each_source_repeats_only_after_a_full_pass(
-    sources: list[tuple[int, int]], seed: int
-) -> None:
+def test_each_source_repeats_only_after_a_full_pass(sources, seed):
     data = atoll.Mixture([range(size) for size, _ in sources], [weight for _, weight in sources])
     assert len(data) == sum(size for size, _ in sources)
     positions = np.arange(len(data))
@@ -42,7 +40,7 @@ def test_each_source_repeats_only_after_a_full_pass(
         first += size
 
 
-def test_sources_of_equal_size_have_different_orders() -> None:
+def test_sources_of_equal_size_have_different_orders():
     data = atoll.Mixture([range(50), range(50)], [1, 1])
     order = data.sample_order(np.arange(100), seed=1, epoch=0)
     assert order[order < 50].tolist() != (order[order >= 50] - 50).tolist()
@@ -55,7 +53,7 @@ def files(folder: Path, name: str, count: int, *, targets: bool = False) -> atol
 
 
 @pytest.mark.parametrize("targets", [False, True])
-def test_prefetched_batches_equal_collated_samples(tmp_path: Path, targets: bool) -> None:
+def test_prefetched_batches_equal_collated_samples(tmp_path, targets):
     sizes = {"web": 9000, "code": 4000, "small": 50}
     sources = [files(tmp_path, name, size, targets=targets) for name, size in sizes.items()]
     data = atoll.Mixture(sources, weights=[0.7, 0.28, 0.02])
@@ -69,7 +67,7 @@ def test_prefetched_batches_equal_collated_samples(tmp_path: Path, targets: bool
             assert torch.equal(mine, theirs)
 
 
-def test_other_data_sets_are_read_one_by_one() -> None:
+def test_other_data_sets_are_read_one_by_one():
     data = atoll.Mixture([range(10), range(100, 120)], [1, 1])
     assert data.read_batches is None
     assert [data[at] for at in (0, 9, 10, 29)] == [0, 9, 100, 119]
@@ -77,7 +75,7 @@ def test_other_data_sets_are_read_one_by_one() -> None:
         data[30]
 
 
-def test_invalid_sources_and_weights_are_refused(tmp_path: Path) -> None:
+def test_invalid_sources_and_weights_are_refused(tmp_path):
     for sources, weights, reason in [
         ([range(3)], [1, 2], "cannot have 2 weights"),
         ([range(3), range(4)], [1, 0], "must be above 0"),
@@ -85,10 +83,10 @@ def test_invalid_sources_and_weights_are_refused(tmp_path: Path) -> None:
         ([files(tmp_path, "a", 50), range(9)], [1, 1], "must have the same length"),
     ]:
         with pytest.raises(errors.MisuseError, match=reason):
-            atoll.Mixture(sources, weights)  # type: ignore[arg-type]
+            atoll.Mixture(sources, weights)
 
 
-def test_the_fingerprint_covers_weights_and_sources(tmp_path: Path) -> None:
+def test_the_fingerprint_covers_weights_and_sources(tmp_path):
     one, two = files(tmp_path, "a", 50), files(tmp_path, "b", 60)
     prints = {
         atoll.Mixture([one, two], [1, 1]).fingerprint,

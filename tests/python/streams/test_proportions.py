@@ -1,7 +1,5 @@
 """The sources of a mixture keep their proportions in every prefix."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given
@@ -11,7 +9,7 @@ from atoll.streams.proportions import Proportions, quotas_of
 
 
 @given(st.lists(st.integers(1, 30), min_size=1, max_size=7))
-def test_every_prefix_has_the_right_proportions(quotas: list[int]) -> None:
+def test_every_prefix_has_the_right_proportions(quotas):
     sources, places = Proportions(quotas)(np.arange(3 * sum(quotas)))
     for source, quota in enumerate(quotas):
         counts = np.cumsum(sources == source)
@@ -31,5 +29,5 @@ def test_every_prefix_has_the_right_proportions(quotas: list[int]) -> None:
         ([5], [1]),
     ],
 )
-def test_weights_reduce_to_the_smallest_quotas(weights: list[float], quotas: list[int]) -> None:
+def test_weights_reduce_to_the_smallest_quotas(weights, quotas):
     assert quotas_of(weights) == quotas

@@ -41,17 +41,17 @@ class Numbers:
 
 def reader_of(*calls: Callable[[int], None]) -> ReadAhead:
     blocks = Blocks(tokens=100 * SIZE * LENGTH, length=LENGTH, targets=False, size=SIZE)
-    return ReadAhead(Numbers(*calls), blocks)  # type: ignore[arg-type]
+    return ReadAhead(Numbers(*calls), blocks)
 
 
 def batches_of(blocks: range) -> list[np.ndarray]:
     return [np.arange(block * SIZE, (block + 1) * SIZE) for block in blocks]
 
 
-def test_the_next_blocks_are_read_while_a_batch_is_used() -> None:
+def test_the_next_blocks_are_read_while_a_batch_is_used():
     read, enough = set[int](), threading.Event()
 
-    def before(block: int) -> None:
+    def before(block):
         read.add(block)
         if len(read) == CELLS:
             enough.set()
@@ -62,10 +62,10 @@ def test_the_next_blocks_are_read_while_a_batch_is_used() -> None:
     assert read == {*range(CELLS)}
 
 
-def test_the_next_round_is_read_while_the_last_batch_is_used() -> None:
+def test_the_next_round_is_read_while_the_last_batch_is_used():
     read, enough = set[int](), threading.Event()
 
-    def before(block: int) -> None:
+    def before(block):
         read.add(block)
         if read >= {50, 51}:
             enough.set()
@@ -76,17 +76,17 @@ def test_the_next_round_is_read_while_the_last_batch_is_used() -> None:
     assert enough.wait(TIMEOUT_S)
 
 
-def test_a_read_waits_for_an_earlier_read_into_its_cell() -> None:
+def test_a_read_waits_for_an_earlier_read_into_its_cell():
     """The slow prefetch of block 99 is evicted, and must not overwrite its cell's next block."""
     started, others, late = threading.Event(), threading.Event(), threading.Event()
     read = set[int]()
 
-    def before(block: int) -> None:
+    def before(block):
         if block == 99:
             started.set()
             others.wait(0.5)  # Times out, because one of the others waits for this read.
 
-    def after(block: int) -> None:
+    def after(block):
         read.add(block)
         if block == 99:
             late.set()
@@ -103,10 +103,10 @@ def test_a_read_waits_for_an_earlier_read_into_its_cell() -> None:
     assert tokens.reshape(-1).tolist() == [*range(CELLS * SIZE * LENGTH)]
 
 
-def test_a_read_error_is_raised_on_use_and_the_block_is_retried() -> None:
+def test_a_read_error_is_raised_on_use_and_the_block_is_retried():
     fails = [OSError("gone")]
 
-    def before(block: int) -> None:
+    def before(block):
         if block == 1 and fails:
             raise fails.pop()
 
@@ -117,9 +117,7 @@ def test_a_read_error_is_raised_on_use_and_the_block_is_retried() -> None:
     assert len(list(reader.batches(batches_of(range(2)), no_lookahead))) == 2
 
 
-def test_a_slow_read_is_logged_once(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_slow_read_is_logged_once(monkeypatch, caplog):
     monkeypatch.setattr(block_memory, "_SLOW_WAIT_S", 0.0)
     reader = reader_of(lambda block: None)
     with caplog.at_level(logging.WARNING):

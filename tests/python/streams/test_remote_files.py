@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +41,7 @@ class Store(MemoryFileSystem):
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[Store]:
+def store(tmp_path):
     fsspec.register_implementation("store", Store, clobber=True)
     Store.store.clear()
     Store.requests.clear()
@@ -60,7 +59,7 @@ def put(store: Store, folder: Path, suffix: str) -> np.ndarray:
 
 
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
-def test_remote_files_read_like_local_ones(store: Store, tmp_path: Path, suffix: str) -> None:
+def test_remote_files_read_like_local_ones(store, tmp_path, suffix):
     tokens = put(store, tmp_path / "files", suffix)
     here = atoll.TokenFiles(tmp_path / "files", LENGTH, cache=tmp_path / "other")
     data = atoll.TokenFiles(f"store://corpus/*{suffix}", LENGTH, cache=tmp_path / "cache")
@@ -68,7 +67,7 @@ def test_remote_files_read_like_local_ones(store: Store, tmp_path: Path, suffix:
     assert_one_pass(data, tokens)
 
 
-def test_a_machine_fetches_everything_once(store: Store, tmp_path: Path) -> None:
+def test_a_machine_fetches_everything_once(store, tmp_path):
     put(store, tmp_path / "files", ".bin")
     cache = tmp_path / "cache"
     data = atoll.TokenFiles("store://corpus", LENGTH, cache=cache)
@@ -81,7 +80,7 @@ def test_a_machine_fetches_everything_once(store: Store, tmp_path: Path) -> None
     assert store.requests == []
 
 
-def test_failed_requests_are_retried_with_backoff(store: Store, tmp_path: Path) -> None:
+def test_failed_requests_are_retried_with_backoff(store, tmp_path):
     put(store, tmp_path / "files", ".bin")
     paused: list[float] = []
     files = RemoteFiles(
@@ -94,11 +93,11 @@ def test_failed_requests_are_retried_with_backoff(store: Store, tmp_path: Path) 
     assert paused == [0.1, 0.3, 1.0, 3.0, 10.0, 10.0, 10.0, 10.0, 10.0]
 
 
-def test_retrying_times_out_and_names_the_file(store: Store, tmp_path: Path) -> None:
+def test_retrying_times_out_and_names_the_file(store, tmp_path):
     put(store, tmp_path / "files", ".bin")
     clock = [0.0]
 
-    def pause(seconds: float) -> None:
+    def pause(seconds):
         clock[0] += seconds
 
     files = RemoteFiles(
@@ -114,9 +113,7 @@ def test_retrying_times_out_and_names_the_file(store: Store, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("change", ["gone", "longer", "shorter"])
-def test_a_file_that_changes_while_the_job_runs_is_named(
-    store: Store, tmp_path: Path, change: str
-) -> None:
+def test_a_file_that_changes_while_the_job_runs_is_named(store, tmp_path, change):
     put(store, tmp_path / "files", ".bin")
     data = atoll.TokenFiles("store://corpus", LENGTH, cache=tmp_path / "cache")
     if change == "gone":
@@ -127,7 +124,7 @@ def test_a_file_that_changes_while_the_job_runs_is_named(
         in_order(data)
 
 
-def test_missing_files_and_unusable_urls_are_refused(store: Store, tmp_path: Path) -> None:
+def test_missing_files_and_unusable_urls_are_refused(store, tmp_path):
     for url in ("store://nothing", "store://nothing/*.bin"):
         with pytest.raises(errors.MisuseError, match=r"store://nothing.*: no such file"):
             atoll.TokenFiles(url, LENGTH)
@@ -137,9 +134,7 @@ def test_missing_files_and_unusable_urls_are_refused(store: Store, tmp_path: Pat
         atoll.TokenFiles(["store://a", str(tmp_path)], LENGTH)
 
 
-def test_a_server_that_serves_no_ranges_is_named(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_server_that_serves_no_ranges_is_named(store, tmp_path, monkeypatch):
     put(store, tmp_path / "files", ".bin")
     monkeypatch.setattr(remote_files, "_range", lambda fs, path, begin, end: fs.cat_file(path))
     files = RemoteFiles(["store://corpus"], cache=DiskCache(tmp_path, 1 << 20), options={})

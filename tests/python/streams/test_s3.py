@@ -1,10 +1,5 @@
 """Token files in S3, with moto as the server and s3fs as the driver."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 from test_token_files import assert_one_pass, in_order, make
 
@@ -20,7 +15,7 @@ LENGTH = 8
 
 
 @pytest.fixture(scope="module")
-def bucket() -> Iterator[str]:
+def bucket():
     import s3fs
 
     with object_store() as environment, pytest.MonkeyPatch.context() as patched:
@@ -32,7 +27,7 @@ def bucket() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
-def test_s3_files_read_like_local_ones(bucket: str, tmp_path: Path, suffix: str) -> None:
+def test_s3_files_read_like_local_ones(bucket, tmp_path, suffix):
     import s3fs
 
     files = tmp_path / "files"
@@ -46,7 +41,7 @@ def test_s3_files_read_like_local_ones(bucket: str, tmp_path: Path, suffix: str)
     assert_one_pass(data, tokens)
 
 
-def test_an_overwritten_file_is_named(bucket: str, tmp_path: Path) -> None:
+def test_an_overwritten_file_is_named(bucket, tmp_path):
     """The new file has the same size but different content."""
     import s3fs
 
@@ -57,7 +52,7 @@ def test_an_overwritten_file_is_named(bucket: str, tmp_path: Path) -> None:
         in_order(data)
 
 
-def test_a_mistyped_bucket_is_named(bucket: str) -> None:
+def test_a_mistyped_bucket_is_named(bucket):
     for url in ("s3://corpsu/new", "s3://corpsu/new/*.bin"):
         with pytest.raises(errors.MisuseError, match=r"s3://corpsu/new.*: no such file"):
             atoll.TokenFiles(url, LENGTH)

@@ -1,9 +1,5 @@
 """Islands that read an object store use every sequence once, also when they are killed."""
 
-from __future__ import annotations
-
-from pathlib import Path
-
 import pytest
 from stream_job import stream
 
@@ -14,11 +10,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 @pytest.fixture(autouse=True)
-def small_blocks() -> None:
+def small_blocks():
     """Disables conftest's fixture, because the islands use the default block size."""
 
 
-def test_kills_lose_and_repeat_no_sequence(tmp_path: Path) -> None:
+def test_kills_lose_and_repeat_no_sequence(tmp_path):
     slowly = ["--step-s", "0.05", "--hurry"]  # so that killed islands have time to rejoin
     outcome = stream(tmp_path, megabytes=60, kills=2, seed=1, worker=slowly)
     assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]

@@ -70,7 +70,7 @@ def assert_one_pass(data: atoll.TokenFiles, tokens: np.ndarray) -> None:
 
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
 @pytest.mark.parametrize("dtype", [np.uint16, np.uint32])
-def test_a_pass_has_every_sequence_once(tmp_path: Path, suffix: str, dtype: Any) -> None:
+def test_a_pass_has_every_sequence_once(tmp_path, suffix, dtype):
     tokens = make(tmp_path, suffix, dtype)
     data = atoll.TokenFiles(tmp_path, LENGTH, cache=tmp_path / "cache")
     assert len(data) == len(tokens) // LENGTH
@@ -81,7 +81,7 @@ def test_a_pass_has_every_sequence_once(tmp_path: Path, suffix: str, dtype: Any)
 
 
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
-def test_targets_are_the_next_tokens(tmp_path: Path, suffix: str) -> None:
+def test_targets_are_the_next_tokens(tmp_path, suffix):
     tokens = make(tmp_path, suffix, sizes=(40 * LENGTH, 3, 10 * LENGTH, 1000))
     data = atoll.TokenFiles(tmp_path, LENGTH, targets=True, cache=tmp_path / "cache")
     assert len(data) == (len(tokens) - 1) // LENGTH
@@ -95,11 +95,11 @@ def test_targets_are_the_next_tokens(tmp_path: Path, suffix: str) -> None:
             assert targets.tolist() == tokens[at + 1 : at + LENGTH + 1].tolist()
 
 
-def test_a_torch_loader_with_workers_reads_them_too(tmp_path: Path) -> None:
+def test_a_torch_loader_with_workers_reads_them_too(tmp_path):
     tokens = make(tmp_path, ".bin")
     data = atoll.TokenFiles(tmp_path, LENGTH, targets=True)
     assert data[0][0].tolist() == tokens[:LENGTH].tolist()  # Starts threads before the fork.
-    loader = DataLoader(data, batch_size=50, shuffle=True, num_workers=2)  # type: ignore[arg-type]
+    loader = DataLoader(data, batch_size=50, shuffle=True, num_workers=2)
     rows = [tuple(row) for x, _ in loader for row in x.tolist()]
     assert sorted(rows) == sorted(map(tuple, tokens[: len(rows) * LENGTH].reshape(-1, LENGTH)))
     assert len(rows) == len(data)
@@ -108,7 +108,7 @@ def test_a_torch_loader_with_workers_reads_them_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "dtype", [">u2", ">i4", np.int16, np.int32, np.int64, np.uint8], ids=lambda t: np.dtype(t).str
 )
-def test_npy_files_may_have_any_integer_dtype(tmp_path: Path, dtype: Any) -> None:
+def test_npy_files_may_have_any_integer_dtype(tmp_path, dtype):
     tokens = np.arange(120, dtype=dtype).reshape(10, 12)
     np.save(tmp_path / "a.npy", tokens)
     np.save(tmp_path / "b.npy", np.arange(120, dtype=np.uint32))
@@ -116,7 +116,7 @@ def test_npy_files_may_have_any_integer_dtype(tmp_path: Path, dtype: Any) -> Non
     assert data[0].tolist() == data[1].tolist() == [*range(120)]
 
 
-def test_an_llmc_header_is_skipped(tmp_path: Path) -> None:
+def test_an_llmc_header_is_skipped(tmp_path):
     for number, dtype in enumerate((np.uint16, np.uint16)):
         header = np.zeros(256, dtype=np.int32)
         header[:3] = 20240520, 1, 100 + number
@@ -127,7 +127,7 @@ def test_an_llmc_header_is_skipped(tmp_path: Path) -> None:
     assert data[0].tolist() == [*range(100)]
 
 
-def test_same_files_elsewhere_have_the_same_fingerprint(tmp_path: Path) -> None:
+def test_same_files_elsewhere_have_the_same_fingerprint(tmp_path):
     for name in ("here", "there/deeper"):
         folder = tmp_path / name / "sub"
         folder.mkdir(parents=True)
@@ -142,7 +142,7 @@ def test_same_files_elsewhere_have_the_same_fingerprint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", [".bin", ".parquet"])
-def test_the_end_can_be_held_out(tmp_path: Path, suffix: str) -> None:
+def test_the_end_can_be_held_out(tmp_path, suffix):
     tokens = make(tmp_path, suffix)
     whole = atoll.TokenFiles(tmp_path, LENGTH, cache=tmp_path / "cache")
     train, held_out = whole.split(0.1)
@@ -156,7 +156,7 @@ def test_the_end_can_be_held_out(tmp_path: Path, suffix: str) -> None:
         whole.split(1)
 
 
-def test_a_rewritten_parquet_file_is_decoded_again(tmp_path: Path) -> None:
+def test_a_rewritten_parquet_file_is_decoded_again(tmp_path):
     """The new file has different tokens but the same size."""
     path, seen = tmp_path / "a.parquet", []
     for token in (7, 8):
@@ -166,7 +166,7 @@ def test_a_rewritten_parquet_file_is_decoded_again(tmp_path: Path) -> None:
     assert seen == [(seen[0][0], 7), (seen[0][0], 8)]
 
 
-def test_unpickling_reopens_and_verifies_the_files(tmp_path: Path) -> None:
+def test_unpickling_reopens_and_verifies_the_files(tmp_path):
     make(tmp_path, ".bin")
     data, _ = atoll.TokenFiles(tmp_path, LENGTH).split(0.1)
     again = pickle.loads(pickle.dumps(data))
@@ -177,7 +177,7 @@ def test_unpickling_reopens_and_verifies_the_files(tmp_path: Path) -> None:
         pickle.loads(pickle.dumps(data))
 
 
-def test_interleaved_iterators_do_not_interfere(tmp_path: Path) -> None:
+def test_interleaved_iterators_do_not_interfere(tmp_path):
     tokens = make(tmp_path, ".bin", sizes=(24_000,))
     data = atoll.TokenFiles(tmp_path, LENGTH)
     rows = tokens.reshape(-1, LENGTH)
@@ -200,7 +200,7 @@ def refused(folder: Path, **arguments: Any) -> str:
     return str(caught.value)
 
 
-def test_a_file_that_is_cut_off_is_named(tmp_path: Path) -> None:
+def test_a_file_that_is_cut_off_is_named(tmp_path):
     make(tmp_path, ".bin")
     whole = (tmp_path / "part-3.bin").read_bytes()
     (tmp_path / "part-3.bin").write_bytes(whole[:-1])
@@ -209,9 +209,7 @@ def test_a_file_that_is_cut_off_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("left", [0, 5, 100, 1000])
 @pytest.mark.parametrize("suffix", [".npy", ".parquet"])
-def test_a_file_with_a_header_that_is_cut_off_is_named(
-    tmp_path: Path, suffix: str, left: int
-) -> None:
+def test_a_file_with_a_header_that_is_cut_off_is_named(tmp_path, suffix, left):
     make(tmp_path, suffix, sizes=(1000, 2000))
     path = tmp_path / f"part-1{suffix}"
     path.write_bytes(path.read_bytes()[:left])
@@ -226,14 +224,14 @@ def test_a_file_with_a_header_that_is_cut_off_is_named(
         (np.array([1, "a"], dtype=object), "holds object"),
     ],
 )
-def test_unsuitable_arrays_are_refused(tmp_path: Path, array: Any, reason: str) -> None:
+def test_unsuitable_arrays_are_refused(tmp_path, array, reason):
     np.save(tmp_path / "bad.npy", array)
     message = refused(tmp_path)
     assert str(tmp_path / "bad.npy") in message
     assert reason in message
 
 
-def test_missing_unknown_and_mixed_files_are_refused(tmp_path: Path) -> None:
+def test_missing_unknown_and_mixed_files_are_refused(tmp_path):
     assert "no such file" in refused(tmp_path / "missing")
     assert "no such file" in refused(tmp_path)
     (tmp_path / "a.txt").write_text("a")
@@ -245,7 +243,7 @@ def test_missing_unknown_and_mixed_files_are_refused(tmp_path: Path) -> None:
     assert len(atoll.TokenFiles(tmp_path, LENGTH)) == 0
 
 
-def test_row_groups_too_large_for_the_cache_are_refused(tmp_path: Path) -> None:
+def test_row_groups_too_large_for_the_cache_are_refused(tmp_path):
     make(tmp_path, ".parquet")
     message = refused(tmp_path, cache=tmp_path / "cache", cache_bytes=2000)
     assert "has a row group of" in message
@@ -253,7 +251,7 @@ def test_row_groups_too_large_for_the_cache_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", ["gone", "longer", "shorter"])
-def test_a_file_that_changes_while_the_job_runs_is_named(tmp_path: Path, change: str) -> None:
+def test_a_file_that_changes_while_the_job_runs_is_named(tmp_path, change):
     make(tmp_path, ".bin", sizes=(1000, 2000))
     data = atoll.TokenFiles(tmp_path, LENGTH)
     path = tmp_path / "part-1.bin"
@@ -265,7 +263,7 @@ def test_a_file_that_changes_while_the_job_runs_is_named(tmp_path: Path, change:
         in_order(data)
 
 
-def test_a_file_that_shrinks_while_it_is_open_is_named(tmp_path: Path) -> None:
+def test_a_file_that_shrinks_while_it_is_open_is_named(tmp_path):
     make(tmp_path, ".bin", sizes=(2000,))
     data = atoll.TokenFiles(tmp_path, LENGTH)
     assert len(data[0]) == LENGTH
@@ -275,7 +273,7 @@ def test_a_file_that_shrinks_while_it_is_open_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
-def test_tokens_beyond_the_vocabulary_are_named(tmp_path: Path, suffix: str) -> None:
+def test_tokens_beyond_the_vocabulary_are_named(tmp_path, suffix):
     save(tmp_path / f"a{suffix}", np.arange(100, dtype=np.uint16))
     save(tmp_path / f"b{suffix}", np.full(100, 7, dtype=np.uint16))
     cache = tmp_path / "cache"
@@ -284,7 +282,7 @@ def test_tokens_beyond_the_vocabulary_are_named(tmp_path: Path, suffix: str) -> 
         in_order(atoll.TokenFiles(tmp_path, LENGTH, vocabulary=99, cache=cache))
 
 
-def test_uint32_is_detected(tmp_path: Path) -> None:
+def test_uint32_is_detected(tmp_path):
     tokens = np.random.default_rng(0).integers(0, 128_000, 1000).astype(np.uint32)
     tokens.tofile(tmp_path / "a.bin")
     assert len(atoll.TokenFiles(tmp_path, 1000)) == 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -30,7 +29,7 @@ def drawn(data: Any, **arguments: Any) -> list[list[int]]:
 
 
 @pytest.fixture
-def data(tmp_path: Path) -> atoll.TokenFiles:
+def data(tmp_path):
     tokens = np.arange(SAMPLES * LENGTH, dtype=np.uint16)
     for number, part in enumerate(np.array_split(tokens, 3)):
         part.tofile(tmp_path / f"{number}.bin")
@@ -40,21 +39,19 @@ def data(tmp_path: Path) -> atoll.TokenFiles:
 @pytest.mark.parametrize(
     "arguments", [{}, {"loader": {"pin_memory": True}}, {"num_workers": 2, "drop_last": True}]
 )
-def test_a_pass_has_every_sequence_once(data: atoll.TokenFiles, arguments: dict[str, Any]) -> None:
+def test_a_pass_has_every_sequence_once(data, arguments):
     firsts = drawn(data, epochs=2, **arguments)
     times = Counter(first for batch in firsts for first in batch)
     assert times == {number * LENGTH: 2 for number in range(SAMPLES)}
     assert max(map(len, firsts)) == 16
 
 
-def test_a_custom_collate_gets_single_sequences(data: atoll.TokenFiles) -> None:
+def test_a_custom_collate_gets_single_sequences(data):
     firsts = drawn(data, collate=lambda rows: torch.stack(rows).flip(0), rounds=3)
     assert firsts == [batch[::-1] for batch in drawn(data, rounds=3)]
 
 
-def test_every_batch_of_a_mixture_has_its_proportions(
-    data: atoll.TokenFiles, tmp_path: Path
-) -> None:
+def test_every_batch_of_a_mixture_has_its_proportions(data, tmp_path):
     np.full(400, 60_000, dtype=np.uint16).tofile(tmp_path / "other.bin")
     other = atoll.TokenFiles(tmp_path / "other.bin", LENGTH)
     firsts = drawn(atoll.Mixture([data, other], [3, 1]), rounds=5)

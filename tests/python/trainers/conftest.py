@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
-
 import pytest
 from trainer_job import Job
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Callable[..., Job]]:
+def start(tmp_path):
     jobs: list[Job] = []
 
-    def begin(*args: Any, **kwargs: Any) -> Job:
+    def begin(*args, **kwargs):
         jobs.append(Job(tmp_path, *args, **kwargs))
         return jobs[-1]
 

@@ -1,20 +1,16 @@
 """The example with transformers' own Trainer, as a user runs it: two islands, and one that dies."""
 
-from __future__ import annotations
-
 import re
-from collections.abc import Callable
-from pathlib import Path
 
 import pytest
-from trainer_job import EXAMPLES, Job, load, needs
+from trainer_job import EXAMPLES, load, needs
 
 SCRIPT = EXAMPLES / "train_hf.py"
 
 pytestmark = needs("transformers", "accelerate")
 
 
-def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> None:
+def test_two_islands_end_with_equal_parameters(start):
     """43 steps are 10 rounds of 4, and the trainer stops at the end of the last one."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "2")
     losses = job.check_equal_ends(rounds=10)
@@ -27,14 +23,12 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
     assert len(grads[0]) == len(grads[1]) == 10
 
 
-def test_one_island_is_killed_and_the_other_trains_to_the_end(start: Callable[..., Job]) -> None:
+def test_one_island_is_killed_and_the_other_trains_to_the_end(start):
     job = start(SCRIPT, "--steps", "120", "--sync-every", "4", options="--max-restarts 0")
     job.check_survives_a_kill(rounds=30)
 
 
-def test_a_checkpoint_is_exported_and_loaded(
-    start: Callable[..., Job], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_checkpoint_is_exported_and_loaded(start, tmp_path, capsys):
     """transformers loads the output of `atoll export` with the job's exact parameters."""
     from atoll_launcher.main import main
 
@@ -50,7 +44,7 @@ def test_a_checkpoint_is_exported_and_loaded(
     assert example.digest_of(loaded) != example.digest_of(fresh)
 
 
-def test_a_schedule_resumes_at_the_jobs_step(tmp_path: Path) -> None:
+def test_a_schedule_resumes_at_the_jobs_step(tmp_path):
     """The second run resumes from a checkpoint after 2 of 4 rounds."""
     from transformers import Trainer, TrainingArguments
 
@@ -76,7 +70,7 @@ def test_a_schedule_resumes_at_the_jobs_step(tmp_path: Path) -> None:
     assert rates[1] == pytest.approx([(16 - step) / 16 for step in range(8, 16)])
 
 
-def test_the_best_model_stays(tmp_path: Path) -> None:
+def test_the_best_model_stays(tmp_path):
     """The largest loss counts as best here, so the best model is an early one."""
     from transformers import Trainer, TrainingArguments
 

@@ -1,18 +1,14 @@
 """The example with Lightning's own Trainer, as a user runs it: two islands, and one that dies."""
 
-from __future__ import annotations
-
-from collections.abc import Callable
-
 import torch
-from trainer_job import EXAMPLES, Job, load, needs
+from trainer_job import EXAMPLES, load, needs
 
 SCRIPT = EXAMPLES / "train_lightning.py"
 
 pytestmark = needs("lightning")
 
 
-def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> None:
+def test_two_islands_end_with_equal_parameters(start):
     """43 steps are 10 rounds of 4, and the trainer stops at the end of the last one."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "4")
     losses = job.check_equal_ends(rounds=10)
@@ -21,13 +17,13 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
     assert losses[-1] < losses[0]
 
 
-def test_one_island_is_killed_and_the_other_trains_to_the_end(start: Callable[..., Job]) -> None:
+def test_one_island_is_killed_and_the_other_trains_to_the_end(start):
     """The 2,000 steps are several passes over the data, too."""
     job = start(SCRIPT, "--steps", "2000", "--sync-every", "20", options="--max-restarts 0")
     job.check_survives_a_kill(rounds=100)
 
 
-def test_islands_shuffle_with_different_seeds() -> None:
+def test_islands_shuffle_with_different_seeds():
     from lightning.pytorch import Trainer, seed_everything
     from torch.utils.data import DataLoader, TensorDataset
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from local_island import LocalIsland
 from torch import Tensor
 from trainer_job import needs
 
@@ -15,7 +16,6 @@ from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.task import Task
 from atoll.elastic.transition import first_layout
 from atoll.errors import MisuseError
-from local_island import LocalIsland
 
 pytestmark = needs("transformers")
 
@@ -51,7 +51,7 @@ def model_of(kind: str, **settings: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["GPT2", "Llama", "Mistral", "Qwen2", "Qwen3"])
-def test_layers_have_the_models_bits_and_gradients(kind: str) -> None:
+def test_layers_have_the_models_bits_and_gradients(kind):
     model = model_of(kind)
     layers = atoll.split_layers(model, EXAMPLE)
     assert len(layers) == 4
@@ -68,7 +68,7 @@ def test_layers_have_the_models_bits_and_gradients(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["GPT2", "Llama"])
-def test_a_head_that_is_tied_to_the_embedding_is_one_parameter(kind: str) -> None:
+def test_a_head_that_is_tied_to_the_embedding_is_one_parameter(kind):
     model = model_of(kind, tie_word_embeddings=True)
     layers = atoll.split_layers(model, EXAMPLE)
     assert layers[-1].get_parameter("1.weight") is model.get_input_embeddings().weight
@@ -81,7 +81,7 @@ def test_a_head_that_is_tied_to_the_embedding_is_one_parameter(kind: str) -> Non
 
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("kind", ["GPT2", "Llama"])
-def test_stages_train_it_as_one_process_does(kind: str, tied: bool) -> None:
+def test_stages_train_it_as_one_process_does(kind, tied):
     """GPT-2 keeps its dropout, which is then seeded per layer."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -102,13 +102,13 @@ def test_stages_train_it_as_one_process_does(kind: str, tied: bool) -> None:
     torch.set_num_threads(before)
 
 
-def test_a_tied_head_can_be_untied() -> None:
+def test_a_tied_head_can_be_untied():
     model = model_of("GPT2", tie_word_embeddings=True)
     layers = atoll.split_layers(model, EXAMPLE, untie=True)
     assert not {*map(id, layers[0].parameters())} & {*map(id, layers[-1].parameters())}
 
 
-def test_models_that_are_not_a_plain_stack_are_refused() -> None:
+def test_models_that_are_not_a_plain_stack_are_refused():
     with pytest.raises(MisuseError, match='attn_implementation="sdpa"'):
         atoll.split_layers(model_of("Llama", attn_implementation="eager"), EXAMPLE)
     windows = {"sliding_window": 4, "attn_implementation": "sdpa"}
@@ -123,7 +123,7 @@ def test_models_that_are_not_a_plain_stack_are_refused() -> None:
 
 
 @pytest.mark.parametrize("kind", ["GPT2", "Llama"])
-def test_an_island_takes_a_model_in_bf16_as_it_is(kind: str) -> None:
+def test_an_island_takes_a_model_in_bf16_as_it_is(kind):
     model = model_of(kind, tie_word_embeddings=True).bfloat16().eval()
     inputs, targets = batch(0, 0)
     with atoll.join({"metrics_port": -1}) as session:

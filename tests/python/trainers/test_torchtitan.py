@@ -3,13 +3,9 @@
 Its trainer needs an accelerator, which both islands share.
 """
 
-from __future__ import annotations
-
-from collections.abc import Callable
-
 import pytest
 import torch
-from trainer_job import EXAMPLES, Job, needs
+from trainer_job import EXAMPLES, needs
 
 SCRIPT = EXAMPLES / "train_torchtitan.py"
 
@@ -22,7 +18,7 @@ pytestmark = [
 ]
 
 
-def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> None:
+def test_two_islands_end_with_equal_parameters(start):
     """43 steps are 10 rounds of 4, and the trainer stops at the end of the last one."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "2")
     losses = job.check_equal_ends(rounds=10)
@@ -30,13 +26,13 @@ def test_two_islands_end_with_equal_parameters(start: Callable[..., Job]) -> Non
     assert losses[-1] < losses[0]
 
 
-def test_one_island_is_killed_and_the_other_trains_to_the_end(start: Callable[..., Job]) -> None:
+def test_one_island_is_killed_and_the_other_trains_to_the_end(start):
     job = start(SCRIPT, "--steps", "800", "--sync-every", "4", options="--max-restarts 0")
     job.check_survives_a_kill(rounds=200)
 
 
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two accelerators")
-def test_islands_of_two_processes_which_fsdp_joins(start: Callable[..., Job]) -> None:
+def test_islands_of_two_processes_which_fsdp_joins(start):
     job = start(
         SCRIPT, "--steps", "43", "--sync-every", "4", options="--nproc-per-node 2 --min-islands 2"
     )

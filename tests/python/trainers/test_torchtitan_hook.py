@@ -56,7 +56,7 @@ def config_of(steps: int) -> Any:
     return SimpleNamespace(training=SimpleNamespace(steps=steps))
 
 
-def test_it_steps_an_outer_method_and_ends_with_the_last_round() -> None:
+def test_it_steps_an_outer_method_and_ends_with_the_last_round():
     made = on_island(Trainer, sync_every=4, outer_lr=0.5, outer_momentum=0.0)
     assert issubclass(made, Trainer)
     assert made.__name__ == "Trainer"
@@ -76,7 +76,7 @@ def test_it_steps_an_outer_method_and_ends_with_the_last_round() -> None:
         _ = trainer.rounds.session
 
 
-def test_a_schedule_resumes_at_the_jobs_step(tmp_path: Any) -> None:
+def test_a_schedule_resumes_at_the_jobs_step(tmp_path):
     """The second run resumes from a checkpoint after 2 of 4 rounds."""
     settings = {"checkpoint_url": str(tmp_path / "run"), "checkpoint_every": 1}
     rates = []
@@ -88,9 +88,9 @@ def test_a_schedule_resumes_at_the_jobs_step(tmp_path: Any) -> None:
     assert rates == pytest.approx([0.5 / (1 + step) for step in range(16)])
 
 
-def test_a_failing_trainer_leaves_the_job() -> None:
+def test_a_failing_trainer_leaves_the_job():
     class Broken(Trainer):
-        def train_step(self, data_iterator: Any) -> None:
+        def train_step(self, data_iterator):
             raise ValueError("no data")
 
     trainer = on_island(Broken, atoll.LocalSGD, sync_every=4)(config_of(8))
@@ -100,7 +100,7 @@ def test_a_failing_trainer_leaves_the_job() -> None:
         _ = trainer.rounds.session
 
 
-def test_unsupported_settings_are_refused() -> None:
+def test_unsupported_settings_are_refused():
     with pytest.raises(MisuseError, match="at least 1"):
         on_island(Trainer, rounds=0, sync_every=4)
     trainer = on_island(Trainer, sync_every=4)(config_of(8))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import subprocess
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 from cryptography import x509
@@ -28,7 +27,7 @@ PALM = Holder(job="reef / night", role=Role.ISLAND, name="palm")
 
 
 @pytest.fixture(scope="module")
-def authority() -> Authority:
+def authority():
     return Authority.create(job=PALM.job, days=90, now=NOW)
 
 
@@ -45,7 +44,7 @@ def token_for(authority: Authority, island: str = "") -> str:
     return encode(token, proof_key(authority.key))
 
 
-def test_a_certificate_names_its_holder_and_matches_its_key(authority: Authority) -> None:
+def test_a_certificate_names_its_holder_and_matches_its_key(authority):
     key, request = new_request("palm")
     pem = authority.issue(request, PALM, days=30, now=NOW)
     certificate = x509.load_pem_x509_certificate(pem)
@@ -55,7 +54,7 @@ def test_a_certificate_names_its_holder_and_matches_its_key(authority: Authority
     assert certificate.not_valid_after_utc == NOW + timedelta(days=30)
 
 
-def test_openssl_agrees(authority: Authority, tmp_path: Path) -> None:
+def test_openssl_agrees(authority, tmp_path):
     _, request = new_request("palm")
     for name, data in (
         ("ca", authority.pem),
@@ -68,9 +67,7 @@ def test_openssl_agrees(authority: Authority, tmp_path: Path) -> None:
         subprocess.run(command, cwd=tmp_path, check=True, capture_output=True)
 
 
-def test_a_folder_is_written_once_and_read_by_its_owner_alone(
-    authority: Authority, tmp_path: Path
-) -> None:
+def test_a_folder_is_written_once_and_read_by_its_owner_alone(authority, tmp_path):
     folder = tmp_path / "certs"
     authority.save(folder)
     assert (folder / "ca.key").stat().st_mode & 0o777 == 0o600
@@ -86,7 +83,7 @@ def test_a_folder_is_written_once_and_read_by_its_owner_alone(
         Authority.load(tmp_path / "nowhere")
 
 
-def test_no_certificate_outlives_its_authority(authority: Authority) -> None:
+def test_no_certificate_outlives_its_authority(authority):
     _, request = new_request("palm")
     late = NOW + timedelta(days=80)
     pem = authority.issue(request, PALM, days=30, now=late)
@@ -96,7 +93,7 @@ def test_no_certificate_outlives_its_authority(authority: Authority) -> None:
         authority.issue(request, PALM, days=30, now=NOW + timedelta(days=91))
 
 
-def test_invalid_signing_requests_are_refused(authority: Authority) -> None:
+def test_invalid_signing_requests_are_refused(authority):
     big = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     other = ec.generate_private_key(ec.SECP384R1())
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
@@ -112,7 +109,7 @@ def test_invalid_signing_requests_are_refused(authority: Authority) -> None:
             authority.issue(request, PALM, days=1, now=NOW)
 
 
-def test_an_unusable_identity_is_refused_with_the_reason(authority: Authority) -> None:
+def test_an_unusable_identity_is_refused_with_the_reason(authority):
     key, request = new_request("palm")
     pem = authority.issue(request, PALM, days=30, now=NOW)
     foreign = Authority.create(job=PALM.job, days=90, now=NOW)
@@ -129,7 +126,7 @@ def test_an_unusable_identity_is_refused_with_the_reason(authority: Authority) -
             identity.checked(now)
 
 
-def test_a_joiner_gets_a_certificate_in_the_name_of_its_token(authority: Authority) -> None:
+def test_a_joiner_gets_a_certificate_in_the_name_of_its_token(authority):
     _, request = new_request("anything")
     for token_island, asked, got in (
         ("palm", "", "palm"),
@@ -144,7 +141,7 @@ def test_a_joiner_gets_a_certificate_in_the_name_of_its_token(authority: Authori
         assert holder_of(x509.load_pem_x509_certificate(pem)).name == got
 
 
-def test_a_joiner_is_refused_for_a_reason(authority: Authority) -> None:
+def test_a_joiner_is_refused_for_a_reason(authority):
     _, request = new_request("palm")
     other = Authority.create(job=PALM.job, days=90, now=NOW)
     late = NOW + timedelta(minutes=2)
@@ -161,7 +158,7 @@ def test_a_joiner_is_refused_for_a_reason(authority: Authority) -> None:
         assert refused.value.reason == reason
 
 
-def test_a_certificate_covers_its_name_and_numbered_islands() -> None:
+def test_a_certificate_covers_its_name_and_numbered_islands():
     assert speaks_for(PALM, "palm")
     assert speaks_for(PALM, "palm-0")
     assert speaks_for(PALM, "palm-12")
@@ -172,7 +169,7 @@ def test_a_certificate_covers_its_name_and_numbered_islands() -> None:
 
 
 @given(st.text(min_size=1, max_size=3), st.sampled_from(["", "-", "-0", "-12", "-x", "-0-1"]))
-def test_links_accept_the_names_that_registration_does(name: str, more: str) -> None:
+def test_links_accept_the_names_that_registration_does(name, more):
     """The core's literal comparison of URIs agrees with the coordinator's rule."""
     island = name + more
     try:
@@ -188,7 +185,7 @@ def test_links_accept_the_names_that_registration_does(name: str, more: str) -> 
 
 @settings(max_examples=100)
 @given(st.text(min_size=1), st.sampled_from(Role), st.text(min_size=1))
-def test_names_round_trip_through_uris(job: str, role: Role, name: str) -> None:
+def test_names_round_trip_through_uris(job, role, name):
     try:
         holder = Holder(job=job, role=role, name=name)
         uri = holder.uri

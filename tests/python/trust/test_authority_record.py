@@ -1,10 +1,7 @@
 """The authority's durable record of revocations and used tokens."""
 
-from __future__ import annotations
-
 import logging
 import os
-from pathlib import Path
 
 import pytest
 
@@ -14,7 +11,7 @@ from atoll.trust.authority_record import FILE, KEPT_AFTER_S, AuthorityRecord
 NOW_S = 1_000_000.0
 
 
-def test_the_record_survives_a_restart(tmp_path: Path) -> None:
+def test_the_record_survives_a_restart(tmp_path):
     first = AuthorityRecord(tmp_path)
     assert (first.revoked, first.used_by("ab")) == ({}, None)
     first.revoke("palm", NOW_S)
@@ -26,7 +23,7 @@ def test_the_record_survives_a_restart(tmp_path: Path) -> None:
     assert os.stat(tmp_path / FILE).st_mode & 0o777 == 0o600
 
 
-def test_long_expired_tokens_are_forgotten(tmp_path: Path) -> None:
+def test_long_expired_tokens_are_forgotten(tmp_path):
     record = AuthorityRecord(tmp_path)
     record.use("old", "key", expires_s=NOW_S, now_s=NOW_S)
     record.use("new", "key", expires_s=NOW_S + 9e9, now_s=NOW_S + KEPT_AFTER_S + 1)
@@ -34,15 +31,13 @@ def test_long_expired_tokens_are_forgotten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"revoked": {"palm": "x"}, "used": {}}'])
-def test_a_damaged_file_is_a_config_error(tmp_path: Path, text: str) -> None:
+def test_a_damaged_file_is_a_config_error(tmp_path, text):
     (tmp_path / FILE).write_text(text)
     with pytest.raises(ConfigError, match="whose certificates are void"):
         AuthorityRecord(tmp_path)
 
 
-def test_an_unwritable_record_lasts_in_memory(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_unwritable_record_lasts_in_memory(tmp_path, caplog):
     for record in (AuthorityRecord(None), AuthorityRecord(tmp_path / "gone")):
         with caplog.at_level(logging.WARNING):
             record.revoke("palm", NOW_S)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from harness import closed_port
 
@@ -29,7 +27,7 @@ from atoll_launcher.main import main
         ("palm", False),
     ],
 )
-def test_is_loopback(host: str, expected: bool) -> None:
+def test_is_loopback(host, expected):
     assert is_loopback(host) is expected
 
 
@@ -38,7 +36,7 @@ def coordinator_at(listen: str, advertise: str = "", **flags: bool) -> None:
     check_coordinator(listen=listen, advertise=advertise, **given)
 
 
-def test_an_exposed_coordinator_needs_certificates_or_insecure() -> None:
+def test_an_exposed_coordinator_needs_certificates_or_insecure():
     coordinator_at("127.0.0.1:0")
     coordinator_at("[::1]:7000", "localhost:7000")
     coordinator_at("0.0.0.0:7000", trusted=True)
@@ -48,25 +46,25 @@ def test_an_exposed_coordinator_needs_certificates_or_insecure() -> None:
             coordinator_at(listen, advertise)
 
 
-def test_an_exposed_island_needs_a_certificate_or_insecure() -> None:
+def test_an_exposed_island_needs_a_certificate_or_insecure():
     here = {"bind_host": "127.0.0.1", "advertise_hosts": ["127.0.0.1"]}
     for hosts in ({"bind_host": "0.0.0.0"}, {"advertise_hosts": ["127.0.0.1", "palm.example"]}):
         with pytest.raises(ConfigError, match=r"--token.*ATOLL_TLS_DIR.*ATOLL_INSECURE=1"):
-            check_island(**{**here, **hosts}, trusted=False, insecure=False)  # type: ignore[arg-type]
-        check_island(**{**here, **hosts}, trusted=True, insecure=False)  # type: ignore[arg-type]
-        check_island(**{**here, **hosts}, trusted=False, insecure=True)  # type: ignore[arg-type]
-    check_island(**here, trusted=False, insecure=False)  # type: ignore[arg-type]
+            check_island(**{**here, **hosts}, trusted=False, insecure=False)
+        check_island(**{**here, **hosts}, trusted=True, insecure=False)
+        check_island(**{**here, **hosts}, trusted=False, insecure=True)
+    check_island(**here, trusted=False, insecure=False)
 
 
 # --- entry points ---------------------------------------------------------------------------------
 
 
 @pytest.fixture(autouse=True)
-def without_insecure_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def without_insecure_variable(monkeypatch):
     monkeypatch.delenv("ATOLL_INSECURE", raising=False)
 
 
-def test_the_coordinator_command_checks_exposure(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_coordinator_command_checks_exposure(capsys):
     assert coordinator.main(["--listen", "0.0.0.0:0"]) == 2
     assert "without certificates" in capsys.readouterr().err
     assert main(["coordinator", "--listen", "0.0.0.0:0"]) == 2
@@ -75,9 +73,7 @@ def test_the_coordinator_command_checks_exposure(capsys: pytest.CaptureFixture[s
     assert err.count("\n") == 1
 
 
-def test_the_run_command_checks_exposure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_run_command_checks_exposure(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "x.py").write_text(
         "import atoll\nwith atoll.join() as session:\n    session.barrier()"
@@ -87,6 +83,6 @@ def test_the_run_command_checks_exposure(
     assert main(["run", "--standalone", "--insecure", "--listen", "0.0.0.0:0", "x.py"]) == 0
 
 
-def test_a_session_checks_exposure() -> None:
+def test_a_session_checks_exposure():
     with closed_port() as address, pytest.raises(ConfigError, match=r"ATOLL_BIND_HOST=0\.0\.0\.0"):
         atoll.join({"coordinator": address, "bind_host": "0.0.0.0"})

@@ -1,9 +1,6 @@
 """Certificate files are written completely or not at all, even on a full disk."""
 
-from __future__ import annotations
-
 import os
-from pathlib import Path
 
 import pytest
 
@@ -12,10 +9,10 @@ from atoll.trust.authority import write_new
 from atoll_launcher.trust.certs import make_authority
 
 
-def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_leaves_nothing_behind(tmp_path, monkeypatch):
     real, calls = os.fsync, []
 
-    def full(descriptor: int) -> None:
+    def full(descriptor):
         calls.append(descriptor)
         if len(calls) == 4:  # within the second identity
             raise OSError(28, "No space left on device")
@@ -29,7 +26,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
     assert make_authority("reef", tmp_path / "certs", days=1)
 
 
-def test_an_existing_file_is_not_replaced(tmp_path: Path) -> None:
+def test_an_existing_file_is_not_replaced(tmp_path):
     (tmp_path / "b").write_text("mine")
     with pytest.raises(FileExistsError):
         write_new({tmp_path / "a": b"1"}, {tmp_path / "b": b"2"})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -104,7 +104,7 @@ async def gated_server(*, strangers: bool = False) -> AsyncIterator[GatedServer]
 
 
 @async_test
-async def test_members_are_known_by_their_certificates() -> None:
+async def test_members_are_known_by_their_certificates():
     async with gated_server() as gated:
         asked = [
             gated.ask(channel_credentials(identity(name, role)))
@@ -131,9 +131,7 @@ LONG_AGO = NOW - timedelta(days=5)
     ],
 )
 @async_test
-async def test_invalid_certificates_are_refused_and_counted(
-    make: Callable[[], grpc.ChannelCredentials], reason: str
-) -> None:
+async def test_invalid_certificates_are_refused_and_counted(make, reason):
     async with gated_server() as gated:
         gated.revoked.add("gone")
         with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -144,7 +142,7 @@ async def test_invalid_certificates_are_refused_and_counted(
 
 
 @async_test
-async def test_plaintext_and_old_tls_are_refused() -> None:
+async def test_plaintext_and_old_tls_are_refused():
     async with gated_server() as gated:
         reader, writer = await asyncio.open_connection("127.0.0.1", gated.port)
         writer.write(b"GET / HTTP/1.1\r\n\r\n")
@@ -161,7 +159,7 @@ async def test_plaintext_and_old_tls_are_refused() -> None:
 
 
 @async_test
-async def test_handshake_failures_are_counted_by_reason() -> None:
+async def test_handshake_failures_are_counted_by_reason():
     async with gated_server() as gated:
         async with grpc.aio.insecure_channel(gated.address) as channel:  # no certificate at all
             with pytest.raises(grpc.aio.AioRpcError):
@@ -191,7 +189,7 @@ async def test_handshake_failures_are_counted_by_reason() -> None:
     ],
 )
 @async_test
-async def test_a_refused_caller_can_ask_for_the_reason(make: Callable[[], Any], text: str) -> None:
+async def test_a_refused_caller_can_ask_for_the_reason(make, text):
     async with gated_server() as gated:
         gated.revoked.add("gone")
         diagnosis = await asyncio.to_thread(explain_refusal, gated.address, make(), now=NOW)
@@ -199,7 +197,7 @@ async def test_a_refused_caller_can_ask_for_the_reason(make: Callable[[], Any], 
 
 
 @async_test
-async def test_an_accepted_caller_gets_no_objection() -> None:
+async def test_an_accepted_caller_gets_no_objection():
     async with gated_server() as gated:
         gated.revoked.add("gone")
         assert (
@@ -209,7 +207,7 @@ async def test_an_accepted_caller_gets_no_objection() -> None:
 
 
 @async_test
-async def test_a_plain_server_or_a_closed_port_is_diagnosed() -> None:
+async def test_a_plain_server_or_a_closed_port_is_diagnosed():
     server = await asyncio.start_server(
         lambda _, w: w.write(b"hello there") or w.close(), "127.0.0.1", 0
     )
@@ -222,7 +220,7 @@ async def test_a_plain_server_or_a_closed_port_is_diagnosed() -> None:
 
 
 @async_test
-async def test_callers_without_a_certificate_are_admitted_for_enrollment() -> None:
+async def test_callers_without_a_certificate_are_admitted_for_enrollment():
     async with gated_server(strangers=True) as gated:
         assert await gated.ask(stranger_credentials(AUTHORITY.pem)) == "None"
         with pytest.raises(grpc.aio.AioRpcError):
@@ -231,7 +229,7 @@ async def test_callers_without_a_certificate_are_admitted_for_enrollment() -> No
 
 
 @async_test
-async def test_a_revoked_caller_is_disconnected_immediately() -> None:
+async def test_a_revoked_caller_is_disconnected_immediately():
     async with gated_server() as gated:
         credentials = channel_credentials(identity("palm"))
         async with grpc.aio.secure_channel(
@@ -247,7 +245,7 @@ async def test_a_revoked_caller_is_disconnected_immediately() -> None:
 
 
 @async_test
-async def test_a_silent_caller_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_caller_times_out(monkeypatch):
     monkeypatch.setattr("atoll.control.gate.HANDSHAKE_S", 0.2)
     async with gated_server() as gated:
         _, writer = await asyncio.open_connection("127.0.0.1", gated.port)
@@ -256,8 +254,8 @@ async def test_a_silent_caller_times_out(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @async_test
-async def test_the_authority_is_trusted_only_if_it_matches_the_token() -> None:
-    async def fetch(authority: Authority, *addresses: str) -> tuple[str, bytes]:
+async def test_the_authority_is_trusted_only_if_it_matches_the_token():
+    async def fetch(authority, *addresses):
         token = Token(
             id="ab" * 16,
             job=JOB,

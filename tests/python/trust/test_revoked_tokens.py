@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from datetime import UTC, datetime
 
 import pytest
@@ -45,9 +44,7 @@ def admission(token_island: str, asked: str = "palm") -> Admission:
         ("palm", {"palm-0": NOW_S + 30}),
     ],
 )
-def test_a_later_token_or_one_for_another_island_stays_valid(
-    token_island: str, revoked: Mapping[str, float]
-) -> None:
+def test_a_later_token_or_one_for_another_island_stays_valid(token_island, revoked):
     refuse_void(admission(token_island), revoked)
 
 
@@ -61,9 +58,7 @@ def test_a_later_token_or_one_for_another_island_stays_valid(
         ("", "fern", {"reed": 1.0, "palm": NOW_S}, "'palm' was revoked and names no island; ask"),
     ],
 )
-def test_an_earlier_token_is_refused(
-    token_island: str, asked: str, revoked: Mapping[str, float], words: str
-) -> None:
+def test_an_earlier_token_is_refused(token_island, asked, revoked, words):
     with pytest.raises(EnrollmentRefused, match=words) as refused:
         refuse_void(admission(token_island, asked), revoked)
     assert refused.value.reason == "revoked"

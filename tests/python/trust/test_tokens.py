@@ -1,7 +1,5 @@
 """A token is valid only if the job's authority issued it for this job and it has not expired."""
 
-from __future__ import annotations
-
 import base64
 import json
 from dataclasses import replace
@@ -26,7 +24,7 @@ TOKEN = tokens.Token(
 )
 
 
-def test_a_token_round_trips() -> None:
+def test_a_token_round_trips():
     text = tokens.encode(TOKEN, KEY)
     assert tokens.verify(text, KEY, job="reef", now_s=NOW_S) == TOKEN
     assert tokens.read(f"  {text}\n") == TOKEN
@@ -43,20 +41,18 @@ def test_a_token_round_trips() -> None:
         (replace(TOKEN, purpose="drain"), KEY, "reef", NOW_S, "another purpose"),
     ],
 )
-def test_an_invalid_token_is_refused_with_the_reason(
-    token: tokens.Token, key: bytes, job: str, now_s: float, words: str
-) -> None:
+def test_an_invalid_token_is_refused_with_the_reason(token, key, job, now_s, words):
     with pytest.raises(tokens.TokenRefused, match=words):
         tokens.verify(tokens.encode(token, key), KEY, job=job, now_s=now_s)
 
 
-def test_a_token_of_another_version_is_recognized() -> None:
+def test_a_token_of_another_version_is_recognized():
     _, _, rest = tokens.encode(TOKEN, KEY).partition(".")
     with pytest.raises(tokens.TokenRefused, match=r"begins with 'atoll1\.' and not"):
         tokens.read(f"atoll1.{rest}")
 
 
-def test_a_changed_expiry_invalidates_the_proof() -> None:
+def test_a_changed_expiry_invalidates_the_proof():
     prefix, payload, proof = tokens.encode(TOKEN, KEY).split(".")
     values = json.loads(base64.urlsafe_b64decode(payload + "=="))
     values["expires_s"] += 1000
@@ -66,19 +62,19 @@ def test_a_changed_expiry_invalidates_the_proof() -> None:
 
 
 @given(st.text() | st.binary().map(lambda data: f"atoll2.{base64.b64encode(data).decode()}.AAAA"))
-def test_arbitrary_text_is_refused(text: str) -> None:
+def test_arbitrary_text_is_refused(text):
     with pytest.raises(tokens.TokenRefused):
         tokens.verify(text, KEY, job="reef", now_s=NOW_S)
 
 
 @given(st.dictionaries(st.sampled_from(tokens.Token.__slots__), st.text(max_size=20) | st.floats()))
-def test_a_payload_with_wrong_fields_is_refused(values: dict[str, object]) -> None:
+def test_a_payload_with_wrong_fields_is_refused(values):
     payload = base64.urlsafe_b64encode(json.dumps(values).encode()).rstrip(b"=").decode()
     with pytest.raises(tokens.TokenRefused, match="damaged"):
         tokens.read(f"atoll2.{payload}.AAAA")
 
 
-def test_the_lifetime_is_bounded() -> None:
+def test_the_lifetime_is_bounded():
     assert tokens.check_life(600) == 600
     for seconds in (0.0, -1.0, 8 * 86400.0, float("nan")):
         with pytest.raises(ConfigError):

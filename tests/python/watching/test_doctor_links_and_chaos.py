@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +25,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="module")
-def coordinator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningJob]:
+def coordinator(tmp_path_factory):
     running = RunningJob(tmp_path_factory.mktemp("alone"))
     yield running
     running.close()
@@ -46,9 +45,7 @@ def doctor(
     return code, {finding["about"]: finding for finding in json.loads(capsys.readouterr().out)}
 
 
-def test_the_doctor_finds_a_healthy_job(
-    coordinator: RunningJob, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_doctor_finds_a_healthy_job(coordinator, capsys):
     code, findings = doctor(capsys, coordinator.address)
     assert code == 0
     assert {finding["level"] for finding in findings.values()} <= {"ok", "warn"}
@@ -61,9 +58,7 @@ def test_the_doctor_finds_a_healthy_job(
     assert {"congestion", "buffers", "islands", "open files", "certificate"} <= set(findings)
 
 
-def test_the_doctor_reports_a_closed_port_and_an_unknown_name(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+def test_the_doctor_reports_a_closed_port_and_an_unknown_name(capsys):
     code, findings = doctor(capsys, f"127.0.0.1:{free_port()}")
     assert code == 3
     assert "nothing listens there" in findings["port"]["advice"]
@@ -72,9 +67,7 @@ def test_the_doctor_reports_a_closed_port_and_an_unknown_name(
     assert findings["name"]["level"] == "fail"
 
 
-def test_the_doctor_knows_a_job_that_asks_for_certificates(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_doctor_knows_a_job_that_asks_for_certificates(tmp_path, capsys):
     make_authority("reef", tmp_path / "certs", days=1)
     issue_island(tmp_path / "certs", "a", tmp_path / "a", days=3)
     make_authority("reef", tmp_path / "other", days=1)
@@ -98,7 +91,7 @@ def test_the_doctor_knows_a_job_that_asks_for_certificates(
 
 
 @pytest.fixture(scope="module")
-def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningJob]:
+def job(tmp_path_factory):
     running = RunningJob(tmp_path_factory.mktemp("job"), min_islands=3)
     for name in "abcd":
         running.join(name, light=True)
@@ -117,9 +110,7 @@ def bench_links(capsys: pytest.CaptureFixture[str], job: RunningJob) -> Any:
     return json.loads(capsys.readouterr().out)
 
 
-def test_rates_and_round_trips_of_all_links(
-    job: RunningJob, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_rates_and_round_trips_of_all_links(job, capsys):
     until(lambda: members(job) == set("abcd"), "four members")
     until(lambda: len(bench_links(capsys, job)["links"]) == 12, "all links to be measured")
     for link in bench_links(capsys, job)["links"]:
@@ -135,13 +126,13 @@ def test_rates_and_round_trips_of_all_links(
     bool(unsupported_reason()),
     reason=f"NOT TESTED: islands cannot be cut off: {unsupported_reason()}",
 )
-def test_an_island_that_is_cut_off_is_silent_and_not_reset(job: RunningJob) -> None:
+def test_an_island_that_is_cut_off_is_silent_and_not_reset(job):
     """The others wait out `silence_s`, since no connection closes. The younger of two islands that
     cannot reach each other is expelled first, so another island may be lost too."""
     until(lambda: members(job) == set("abcd"), "four members")
     cut = Cut(job.islands["d"].pid)
 
-    def gone() -> bool:
+    def gone():
         for _ in range(10):
             cut.refresh()
             time.sleep(POLL_S)
@@ -181,7 +172,7 @@ def is_stopped(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
-def test_chaos_undoes_a_freeze_when_terminated(job: RunningJob) -> None:
+def test_chaos_undoes_a_freeze_when_terminated(job):
     """The seed gives a long first freeze, during which chaos is terminated."""
     seed = next(
         seed
@@ -196,7 +187,7 @@ def test_chaos_undoes_a_freeze_when_terminated(job: RunningJob) -> None:
     assert not is_stopped(frozen.pid)
 
 
-def test_chaos_kills_until_one_is_left(job: RunningJob) -> None:
+def test_chaos_kills_until_one_is_left(job):
     until(lambda: len(members(job)) >= 2, "members")
     initial = members(job)
     chaos = Chaos(job, "--seed", "3", "--faults", "kill", "--mtbf", "2s")
@@ -210,18 +201,14 @@ def test_chaos_kills_until_one_is_left(job: RunningJob) -> None:
         assert job.islands[name].wait(30) == -9
 
 
-def test_chaos_refuses_another_users_job(
-    job: RunningJob, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_chaos_refuses_another_users_job(job, capsys, monkeypatch):
     until(lambda: members(job), "members")
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     assert main(["chaos", job.address, "--faults", "kill", "--mtbf", "1s"]) == 2
     assert "not of your processes" in capsys.readouterr().err
 
 
-def test_chaos_here_targets_only_local_islands(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_chaos_here_targets_only_local_islands(tmp_path, capsys):
     """Island `far` advertises an address of another machine."""
     job = RunningJob(tmp_path)
     try:
@@ -245,9 +232,7 @@ def test_chaos_here_targets_only_local_islands(
         job.close()
 
 
-def test_the_doctor_warns_if_this_machine_cannot_be_dialled(
-    coordinator: RunningJob, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_doctor_warns_if_this_machine_cannot_be_dialled(coordinator, capsys, monkeypatch):
     """The doctor listens on one loopback address, but its calls come from another."""
     monkeypatch.setenv("ATOLL_BIND_HOST", "127.0.0.2")
     code, findings = doctor(capsys, coordinator.address)

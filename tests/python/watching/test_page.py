@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import chromium
@@ -37,7 +37,7 @@ LIVE = "document.querySelector('#link')?.className === 'live'"
 
 
 @pytest.fixture(scope="module")
-def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[chromium.Chromium]:
+def browser(tmp_path_factory):
     PICTURES.mkdir(exist_ok=True)
     running = chromium.Chromium(tmp_path_factory.mktemp("chromium"))
     yield running
@@ -67,14 +67,14 @@ class ServedJob:
 
 
 @pytest.fixture
-def few() -> Iterator[ServedJob]:
+def few():
     served = ServedJob(9, 140)
     yield served
     served.close()
 
 
 @pytest.fixture
-def many() -> Iterator[ServedJob]:
+def many():
     served = ServedJob(100, 140)
     yield served
     served.close()
@@ -112,7 +112,7 @@ def islands(number: int) -> str:
     return f"{LIVE} && document.querySelectorAll('#ring .node').length === {number}"
 
 
-def test_a_job_on_a_desktop(browser: chromium.Chromium, few: ServedJob) -> None:
+def test_a_job_on_a_desktop(browser, few):
     browser.show(few.url, **DESKTOP)
     browser.until(islands(9))
     assert browser.evaluate("document.title").startswith("reef-125m: round 140, loss")
@@ -129,7 +129,7 @@ def test_a_job_on_a_desktop(browser: chromium.Chromium, few: ServedJob) -> None:
     browser.dark(False)
 
 
-def test_an_island_shows_its_links(browser: chromium.Chromium, few: ServedJob) -> None:
+def test_an_island_shows_its_links(browser, few):
     browser.show(few.url, **DESKTOP)
     browser.until(islands(9))
     browser.evaluate(
@@ -141,7 +141,7 @@ def test_an_island_shows_its_links(browser: chromium.Chromium, few: ServedJob) -
     )
 
 
-def test_a_job_on_a_phone(browser: chromium.Chromium, few: ServedJob) -> None:
+def test_a_job_on_a_phone(browser, few):
     browser.show(few.url, width=390, height=844, phone=True)
     browser.until(islands(9))
     check_picture(browser.screenshot(PICTURES / "phone.png"), 780)
@@ -178,7 +178,7 @@ FAULTS: dict[str, tuple[Callable[[ServedJob], None], str]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_page_begins_with_the_verdict(browser: chromium.Chromium, fault: str) -> None:
+def test_the_page_begins_with_the_verdict(browser, fault):
     happens, headline = FAULTS[fault]
     served = ServedJob(4, 60, churn=False)
     try:
@@ -196,7 +196,7 @@ def test_the_page_begins_with_the_verdict(browser: chromium.Chromium, fault: str
         served.close()
 
 
-def test_curves_have_values_under_the_pointer(browser: chromium.Chromium, few: ServedJob) -> None:
+def test_curves_have_values_under_the_pointer(browser, few):
     browser.show(few.url, **DESKTOP)
     browser.until(islands(9))
     point = "{clientX: document.querySelector('#loss').getBoundingClientRect().left + 300}"
@@ -205,7 +205,7 @@ def test_curves_have_values_under_the_pointer(browser: chromium.Chromium, few: S
     assert re.match(r"round \d+, \d\d:\d\d:\d\d: \d\.\d+, validation \d\.\d+$", text)
 
 
-def test_a_hundred_islands(browser: chromium.Chromium, many: ServedJob) -> None:
+def test_a_hundred_islands(browser, many):
     browser.show(many.url, **DESKTOP)
     browser.until(f"{LIVE} && document.querySelectorAll('#islands tr').length === 100")
     assert browser.evaluate("document.querySelectorAll('#ring .node').length") == 100
@@ -217,9 +217,7 @@ def test_a_hundred_islands(browser: chromium.Chromium, many: ServedJob) -> None:
     print(f"a hundred islands are drawn in {drawn_ms:.1f} ms")
 
 
-def test_a_stream_that_is_cut_is_seen_and_comes_back(
-    browser: chromium.Chromium, few: ServedJob
-) -> None:
+def test_a_stream_that_is_cut_is_seen_and_comes_back(browser, few):
     browser.show(few.url, **DESKTOP)
     browser.until(LIVE)
     few.close()
@@ -233,9 +231,7 @@ def test_a_stream_that_is_cut_is_seen_and_comes_back(
     browser.errors.clear()  # The failed reconnects were logged as errors.
 
 
-def test_the_page_follows_a_real_job_through_a_kill(
-    browser: chromium.Chromium, tmp_path: Path
-) -> None:
+def test_the_page_follows_a_real_job_through_a_kill(browser, tmp_path):
     job = RunningJob(tmp_path)
     try:
         for name in "abc":

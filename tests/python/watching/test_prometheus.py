@@ -9,7 +9,6 @@ import subprocess
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -86,14 +85,14 @@ class Prometheus:
 
 
 @pytest.fixture
-def job(tmp_path: Path) -> Iterator[RunningJob]:
+def job(tmp_path):
     running = RunningJob(tmp_path)
     yield running
     running.close()
 
 
 @pytest.fixture
-def prometheus(job: RunningJob, tmp_path: Path) -> Iterator[Prometheus]:
+def prometheus(job, tmp_path):
     """A Prometheus that has scraped a job in which one island was killed and another joined."""
     folder = tmp_path / "prometheus"
     folder.mkdir()
@@ -179,7 +178,7 @@ def labels_are_bounded_by_the_islands(prometheus: Prometheus) -> None:
     assert len(peers) >= 3
 
 
-def test_a_real_prometheus_follows_a_job(prometheus: Prometheus) -> None:
+def test_a_real_prometheus_follows_a_job(prometheus):
     """The checks share one job, which is slow to set up."""
     every_query_of_the_dashboard_returns_data(prometheus)
     every_alert_has_what_it_compares(prometheus)
@@ -187,7 +186,7 @@ def test_a_real_prometheus_follows_a_job(prometheus: Prometheus) -> None:
     labels_are_bounded_by_the_islands(prometheus)
 
 
-def test_rules_and_configurations_pass_promtool(tmp_path: Path) -> None:
+def test_rules_and_configurations_pass_promtool(tmp_path):
     """The TLS configuration expects the certificates where `atoll certs init` puts them."""
     certs = tmp_path / "certs"
     make_authority("reef", certs, days=1)
@@ -201,6 +200,6 @@ def test_rules_and_configurations_pass_promtool(tmp_path: Path) -> None:
         subprocess.run(["promtool", "check", kind, str(path)], check=True)
 
 
-def test_the_name_in_the_configuration_is_that_of_islands_certificates() -> None:
+def test_the_name_in_the_configuration_is_that_of_islands_certificates():
     names = re.findall(r"server_name: (\S+)", (OPS / "prometheus-tls.yml").read_text())
     assert names == [Role.ISLAND.dns_name]

@@ -6,7 +6,6 @@ import http.client
 import json
 import re
 import ssl
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -45,7 +44,7 @@ def peer(number: int, *, shard: int = 0, host: str = "127.0.0.1", **report: Any)
 
 
 @pytest.fixture
-def board(monkeypatch) -> Iterator[Board]:
+def board(monkeypatch):
     monkeypatch.setattr("atoll.watching.board.PACE_S", 0.01)
     made = Board("reef")
     yield made
@@ -53,7 +52,7 @@ def board(monkeypatch) -> Iterator[Board]:
 
 
 @pytest.fixture
-def site(board: Board) -> Iterator[WebServer]:
+def site(board):
     server = coordinator_site(board, CollectorRegistry(), None)
     server.listen("127.0.0.1", 0)
     yield server
@@ -87,10 +86,10 @@ def frames(server: WebServer, count: int) -> list[tuple[str, Any]]:
 # --- discovery ------------------------------------------------------------------------------------
 
 
-def test_targets_are_the_islands_that_serve_metrics() -> None:
+def test_targets_are_the_islands_that_serve_metrics():
     silent = peer(3, metrics_port=0)
     found = targets(job_status(peer(2, host="10.0.0.7"), peer(1), silent, shards=1), secure=True)
-    assert [(t["targets"], t["labels"]["__scheme__"]) for t in found] == [  # type: ignore[index]
+    assert [(t["targets"], t["labels"]["__scheme__"]) for t in found] == [
         (["127.0.0.1:9001"], "http"),
         (["10.0.0.7:9002"], "https"),
     ]
@@ -104,10 +103,10 @@ def test_targets_are_the_islands_that_serve_metrics() -> None:
     assert targets(None, secure=False) == []
 
 
-def test_outbound_islands_are_labelled_and_raise_no_alert() -> None:
-    def reach(*peers: PeerStatus, **rest: Any) -> list[object]:
+def test_outbound_islands_are_labelled_and_raise_no_alert():
+    def reach(*peers, **rest):
         found = targets(job_status(*peers, **rest), secure=True)
-        return [t["labels"].get("reach") for t in found]  # type: ignore[attr-defined]
+        return [t["labels"].get("reach") for t in found]
 
     here, there = peer(1), peer(2, host="10.0.0.7")
     assert reach(here, peer(3)) == [None, None]  # all on one machine
@@ -120,7 +119,7 @@ def test_outbound_islands_are_labelled_and_raise_no_alert() -> None:
     assert rule == 'up{island!="",reach=""} == 0'
 
 
-def test_an_ipv6_target_has_brackets() -> None:
+def test_an_ipv6_target_has_brackets():
     (found,) = targets(job_status(peer(1, host="2001:db8::7")), secure=False)
     assert found["targets"] == ["[2001:db8::7]:9001"]
 
@@ -132,7 +131,7 @@ def observe(history: History, round: int, tokens: int, unix_s: float) -> None:
     history.observe(job_status(peer(1, tokens=tokens), round=round, loss=2.0), unix_s)
 
 
-def test_tokens_a_second_are_those_between_rounds() -> None:
+def test_tokens_a_second_are_those_between_rounds():
     history = History()
     observe(history, 0, 1000, 10.0)  # Tokens from before the first status do not count.
     observe(history, 1, 1400, 12.0)
@@ -141,14 +140,14 @@ def test_tokens_a_second_are_those_between_rounds() -> None:
     assert [(p.round, p.tokens_per_s) for p in history.points] == [(1, 200.0), (2, 200.0)]
 
 
-def test_a_rollback_drops_the_later_points() -> None:
+def test_a_rollback_drops_the_later_points():
     history = History()
     for round in (1, 2, 3, 2):
         observe(history, round, 0, float(round))
     assert [point.round for point in history.points] == [1, 2]
 
 
-def test_the_history_is_bounded_and_keeps_its_ends() -> None:
+def test_the_history_is_bounded_and_keeps_its_ends():
     history = History()
     for round in range(1, 5 * MAX_POINTS):
         observe(history, round, round, float(round))
@@ -161,7 +160,7 @@ def test_the_history_is_bounded_and_keeps_its_ends() -> None:
 # --- the server -----------------------------------------------------------------------------------
 
 
-def test_only_names_of_loopback_are_answered(site: WebServer) -> None:
+def test_only_names_of_loopback_are_answered(site):
     """This prevents DNS rebinding."""
     assert get(site, "/metrics")[0] == 200
     assert get(site, "/metrics", Host="localhost:9400")[0] == 200
@@ -171,7 +170,7 @@ def test_only_names_of_loopback_are_answered(site: WebServer) -> None:
     assert get(site, "/other")[0] == 404
 
 
-def test_the_page_allows_only_its_own_resources(site: WebServer) -> None:
+def test_the_page_allows_only_its_own_resources(site):
     status, policy, body = get(site, "/")
     assert status == 200
     assert "default-src 'none'" in policy
@@ -181,7 +180,7 @@ def test_the_page_allows_only_its_own_resources(site: WebServer) -> None:
     assert b"https://" not in body
 
 
-def test_a_new_watcher_receives_the_complete_state(site: WebServer, board: Board) -> None:
+def test_a_new_watcher_receives_the_complete_state(site, board):
     status = job_status(
         peer(1, round=7, sync_s=0.5, round_s=2.0, tokens=8), peer(2), round=7, loss=1.5
     )
@@ -207,7 +206,7 @@ def test_a_new_watcher_receives_the_complete_state(site: WebServer, board: Board
     assert received["links"]["rtt_s"][0][1] == 0.08
 
 
-def test_later_frames_contain_only_changes(board: Board) -> None:
+def test_later_frames_contain_only_changes(board):
     stream = board.stream()
     board.observe(job_status(peer(1), round=1), leader="", uptime_s=0, unix_s=1.0)
     assert next(stream).count(b"event: ") == 4
@@ -219,7 +218,7 @@ def test_later_frames_contain_only_changes(board: Board) -> None:
     assert b"event: standby" in next(stream)
 
 
-def test_frames_for_a_hundred_islands_stay_small(board: Board) -> None:
+def test_frames_for_a_hundred_islands_stay_small(board):
     peers = [peer(number, round=number, loss=2.123456789) for number in range(1, 101)]
     ids = [one.info.id for one in peers]
     figures = LinkFigures(rate_bytes_per_s=123456.789, rtt_s=0.123456)
@@ -235,15 +234,13 @@ def test_frames_for_a_hundred_islands_stay_small(board: Board) -> None:
 # --- beyond loopback ------------------------------------------------------------------------------
 
 
-def test_nothing_is_shown_beyond_loopback_without_certificates(site: WebServer) -> None:
+def test_nothing_is_shown_beyond_loopback_without_certificates(site):
     server = WebServer({})
     with pytest.raises(ConfigError, match="ssh -L"):
         server.listen("0.0.0.0", 0)
 
 
-def test_beyond_loopback_callers_need_a_certificate_of_the_job(
-    board: Board, tmp_path: Path
-) -> None:
+def test_beyond_loopback_callers_need_a_certificate_of_the_job(board, tmp_path):
     from atoll.trust.identity import Identity
     from atoll_launcher.trust.certs import issue_island, make_authority
 
@@ -257,7 +254,7 @@ def test_beyond_loopback_callers_need_a_certificate_of_the_job(
         "0.0.0.0", 0, identity, admits=lambda der: ssl.DER_cert_to_PEM_cert(der) not in revoked
     )
 
-    def status(folder: Path | None) -> int:
+    def status(folder):
         context = ssl.create_default_context(cafile=tmp_path / "ours" / "coordinator" / "ca.pem")
         context.check_hostname = False
         if folder is not None:
@@ -280,7 +277,7 @@ def test_beyond_loopback_callers_need_a_certificate_of_the_job(
         server.close()
 
 
-def test_the_history_survives_a_coordinator_restart() -> None:
+def test_the_history_survives_a_coordinator_restart():
     before, after = (
         Overview("reef", expiries=dict, on_verdict=lambda verdict: None) for _ in range(2)
     )

@@ -147,7 +147,7 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_is_named_with_its_time_and_what_to_type(fault: str) -> None:
+def test_a_fault_is_named_with_its_time_and_what_to_type(fault):
     facts, headline, advice = FAULTS[fault]
     result = verdict(replace(WELL, **facts))
     assert (read(result.headline), read(result.advice)) == (headline, advice)
@@ -155,7 +155,7 @@ def test_a_fault_is_named_with_its_time_and_what_to_type(fault: str) -> None:
     assert {one.kind for one in result.findings} <= set(KINDS)
 
 
-def test_a_healthy_job_shows_its_progress_and_estimated_end() -> None:
+def test_a_healthy_job_shows_its_progress_and_estimated_end():
     result = verdict(WELL)
     assert result.level is Level.WELL
     assert read(result.headline) == "Healthy: round 59 of 1000, 3 of 3 islands, done about 03:29"
@@ -163,7 +163,7 @@ def test_a_healthy_job_shows_its_progress_and_estimated_end() -> None:
     assert read(done.headline) == "Finished at 02:14: round 1000 of 1000"
 
 
-def test_only_a_job_that_trains_nothing_stands_still() -> None:
+def test_only_a_job_that_trains_nothing_stands_still():
     still = {name for name in FAULTS if verdict(replace(WELL, **FAULTS[name][0])).stands_still}
     assert still == {
         "a hanging script",
@@ -173,7 +173,7 @@ def test_only_a_job_that_trains_nothing_stands_still() -> None:
     }
 
 
-def test_a_script_that_has_paused_like_this_before_does_not_hang() -> None:
+def test_a_script_that_has_paused_like_this_before_does_not_hang():
     slow = island(1, still_s=72.0, pause_s=60.0)
     facts = replace(WELL, islands=(waiting(0), slow, waiting(2)), moved_s=NOW_S - 70)
     assert read(verdict(facts).headline) == (
@@ -181,7 +181,7 @@ def test_a_script_that_has_paused_like_this_before_does_not_hang() -> None:
     )
 
 
-def test_one_slow_round_is_not_reported() -> None:
+def test_one_slow_round_is_not_reported():
     facts = replace(WELL, **FAULTS["a slow island"][0])
     lasting, seen = judge.debounce(judge.run_rules(facts), {}, NOW_S)
     assert lasting == []
@@ -210,7 +210,7 @@ def event(kind: str, island: str = "", **rest: Any) -> JobEvent:
     return JobEvent(number=1, at_s=0, kind=kind, island=island, **{"message": "", **rest})
 
 
-def test_lost_rounds_are_still_reported_after_a_restart() -> None:
+def test_lost_rounds_are_still_reported_after_a_restart():
     health = Health()
     health.observe(status("a", "b", round=59), NOW_S)
     health.record_event(event("state_lost"), NOW_S + 1)
@@ -226,7 +226,7 @@ def test_lost_rounds_are_still_reported_after_a_restart() -> None:
     assert read(after.verdict.headline).startswith(text)
 
 
-def test_an_island_that_was_asked_to_leave_is_not_missed() -> None:
+def test_an_island_that_was_asked_to_leave_is_not_missed():
     health = Health()
     health.observe(status("a", "b"), NOW_S)
     health.record_event(event("left", "b", departure=Departure.DRAINED), NOW_S + 1)
@@ -240,7 +240,7 @@ def test_an_island_that_was_asked_to_leave_is_not_missed() -> None:
     assert health.verdict.wanted == 1
 
 
-def test_phrases() -> None:
+def test_phrases():
     assert [span(s) for s in (0.4, 70, 130, 5900, 7200, 11_100, 200_000)] == [
         *("0 s", "70 s", "2 min", "98 min", "2 h", "3 h 5 min", "2 days")
     ]

@@ -13,7 +13,6 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -49,7 +48,7 @@ def wire(router: str, name: str, side: str, network: int) -> None:
 
 
 @pytest.fixture
-def namespaces() -> Iterator[tuple[str, str]]:
+def namespaces():
     """The namespaces of `near` and `far`."""
     near, router, far = names = [f"hole{os.getpid()}-{place}" for place in ("near", "mid", "far")]
     hosts = Path("/etc/netns", near)
@@ -69,7 +68,7 @@ def namespaces() -> Iterator[tuple[str, str]]:
 
 
 @pytest.fixture
-def coordinator(namespaces: tuple[str, str], tmp_path: Path) -> Iterator[str]:
+def coordinator(namespaces, tmp_path):
     """The coordinator's HOST:PORT, as seen from `near`."""
     certs = tmp_path / "certs"
     subprocess.run([*ATOLL, "certs", "init", "--job", "reef", "--dir", str(certs)], check=True)
@@ -99,10 +98,8 @@ def coordinator(namespaces: tuple[str, str], tmp_path: Path) -> Iterator[str]:
     process.communicate()
 
 
-def test_a_black_hole_is_found_and_the_advice_is_right(
-    namespaces: tuple[str, str], coordinator: str, tmp_path: Path
-) -> None:
-    def run_near(command: str) -> subprocess.CompletedProcess[str]:
+def test_a_black_hole_is_found_and_the_advice_is_right(namespaces, coordinator, tmp_path):
+    def run_near(command):
         operator = str(tmp_path / "certs" / "operator")
         inside = ("ip", "netns", "exec", namespaces[0], *ATOLL, command, "--tls", operator)
         return subprocess.run([*inside, coordinator], capture_output=True, text=True)

@@ -1,11 +1,9 @@
 """The rules of `atoll doctor`, each on both sides of its threshold."""
 
-from __future__ import annotations
-
 import pytest
 
 from atoll_launcher.diagnosis import rules
-from atoll_launcher.diagnosis.rules import CheckLevel, CheckResult
+from atoll_launcher.diagnosis.rules import CheckLevel
 
 MB = 1e6
 
@@ -65,15 +63,13 @@ MB = 1e6
         (rules.open_files(65536), CheckLevel.OK, ""),
     ],
 )
-def test_each_rule_gives_the_expected_level_and_advice(
-    finding: CheckResult, level: CheckLevel, advice: str
-) -> None:
+def test_each_rule_gives_the_expected_level_and_advice(finding, level, advice):
     assert finding.level is level
     assert advice in finding.advice
     assert bool(finding.advice) == (level is not CheckLevel.OK)
 
 
-def test_rates_say_when_several_connections_pay() -> None:
+def test_rates_say_when_several_connections_pay():
     alike = rules.rates((10 * MB, 10 * MB), (11 * MB, 11 * MB), 250 * MB)
     pays = rules.rates((10 * MB, 10 * MB), (40 * MB, 11 * MB), 250 * MB)
     most = rules.rates((200 * MB, 10 * MB), (240 * MB, 11 * MB), 250 * MB)

@@ -25,18 +25,18 @@ def first(count: int, seed: int, **options: Any) -> list[Step]:
     return list(itertools.islice(steps(seed, **settings), count))
 
 
-def test_a_seed_replays_everything() -> None:
+def test_a_seed_replays_everything():
     assert first(50, 7) == first(50, 7)
     assert first(50, 7) != first(50, 8)
 
 
-def test_the_mean_time_between_faults_is_what_was_asked_for() -> None:
+def test_the_mean_time_between_faults_is_what_was_asked_for():
     """The mean of 4,000 intervals has a standard deviation of 1.6 %. The seed is fixed."""
     schedule = first(4000, 1, mtbf_s=10.0)
     assert schedule[-1].at_s / len(schedule) == pytest.approx(10.0, rel=0.05)
 
 
-def test_all_kinds_occur_and_only_kills_are_permanent() -> None:
+def test_all_kinds_occur_and_only_kills_are_permanent():
     schedule = first(300, 2)
     for fault in ALL:
         assert 60 < sum(step.fault is fault for step in schedule) < 140
@@ -47,20 +47,20 @@ def test_all_kinds_occur_and_only_kills_are_permanent() -> None:
             assert MIN_HOLD_S <= step.hold_s <= MAX_HOLD_S
 
 
-def test_fault_times_do_not_depend_on_the_kinds() -> None:
+def test_fault_times_do_not_depend_on_the_kinds():
     """This lets users compare a run without cuts to one with them."""
     some = first(20, 3, faults=(Fault.KILL,))
     assert [step.at_s for step in some] == [step.at_s for step in first(20, 3)]
 
 
-def test_every_island_can_be_a_victim() -> None:
+def test_every_island_can_be_a_victim():
     names = ["a", "b", "c"]
     struck = [victim(step, names) for step in first(60, 4)]
     assert set(struck) == set(names)
     assert victim(first(1, 4)[0], []) is None
 
 
-def test_a_dry_run_lists_the_faults_of_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_dry_run_lists_the_faults_of_a_seed(capsys):
     assert main(["chaos", "--seed", "5", "--dry-run", "--duration", "10m"]) == 0
     text = capsys.readouterr().out
     assert text.startswith("seed 5\n")
@@ -71,14 +71,12 @@ def test_a_dry_run_lists_the_faults_of_a_seed(capsys: pytest.CaptureFixture[str]
     "arguments",
     [["--mtbf", "soon"], ["--mtbf", "0s"], ["--faults", "burn"], ["--spare", "-1"]],
 )
-def test_invalid_options_are_usage_errors(
-    arguments: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_options_are_usage_errors(arguments, capsys):
     assert main(["chaos", "127.0.0.1:1", *arguments]) == 2
     assert "atoll chaos --help" in capsys.readouterr().err
 
 
-def test_remote_islands_are_foreign_and_dead_ones_are_ignored() -> None:
+def test_remote_islands_are_foreign_and_dead_ones_are_ignored():
     """`far` has a foreign address, and `gone` a local port without a listener."""
     far = pb.PeerStatus(info=pb.PeerInfo(island="far"))
     far.info.endpoints.add(host="192.0.2.1", port=22)

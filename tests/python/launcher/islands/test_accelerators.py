@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 import torch.cuda
@@ -58,7 +57,7 @@ GPUS = [Accelerator(id=str(number), name=f"GPU-{number}{number}-ab") for number 
 
 
 @pytest.fixture(scope="session")
-def nvml(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def nvml(tmp_path_factory):
     folder = tmp_path_factory.mktemp("nvml")
     source = folder / "nvml.cpp"
     source.write_text(STUB)
@@ -71,10 +70,10 @@ Machine = Callable[..., dict[str, str]]
 
 
 @pytest.fixture
-def machine(nvml: Path) -> Machine:
+def machine(nvml):
     """Returns a function that builds the environment of a machine with `gpus` accelerators."""
 
-    def environment(gpus: int, **more: str) -> dict[str, str]:
+    def environment(gpus, **more):
         mine = {
             "LD_LIBRARY_PATH": str(nvml),
             "FAKE_GPUS": str(gpus),
@@ -97,9 +96,7 @@ def visible_devices(launcher: Launcher) -> dict[str, str]:
     return by_process
 
 
-def test_islands_keep_their_accelerators_across_restarts(
-    script: Script, machine: Machine, join
-) -> None:
+def test_islands_keep_their_accelerators_across_restarts(script, machine, join):
     arguments = ["--islands=2", "--nproc-per-node=2", script(PRINT), "0"]
     launcher = join(*arguments, env=machine(8))
     launcher.end()
@@ -131,13 +128,8 @@ def test_islands_keep_their_accelerators_across_restarts(
     ],
 )
 def test_accelerators_are_divided_between_two_islands(
-    options: list[str],
-    environment: dict[str, object],
-    expected: list[str],
-    script: Script,
-    machine: Machine,
-    join,
-) -> None:
+    options, environment, expected, script, machine, join
+):
     arguments = ["--islands=2", *options, script(PRINT)]
     launcher = join(*arguments, env=machine(**environment))
     launcher.end()
@@ -145,9 +137,7 @@ def test_accelerators_are_divided_between_two_islands(
     assert list(dict(sorted(visible_devices(launcher).items())).values()) == expected
 
 
-def test_a_launcher_takes_free_accelerators_and_warns_when_sharing(
-    script: Script, machine: Machine, tmp_path: Path, join
-) -> None:
+def test_a_launcher_takes_free_accelerators_and_warns_when_sharing(script, machine, tmp_path, join):
     path, launchers = script(PRINT), []
     for number in range(3):
         folder = tmp_path / str(number)
@@ -185,7 +175,7 @@ entries = st.lists(
 @example(["0", "2", "-1", "1"])
 @example(["1", "1"])
 @example(["GPU-1", "GPU-2", "0"])
-def test_visible_devices_are_parsed_as_torch_does(words: list[str]) -> None:
+def test_visible_devices_are_parsed_as_torch_does(words):
     text = ",".join(words)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CUDA_VISIBLE_DEVICES", text)

@@ -1,7 +1,5 @@
 """Remedies for errors whose own messages offer none."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest
@@ -19,9 +17,9 @@ from atoll_launcher.islands.supervisor import NEVER_JOINED
         ("RuntimeError: No CUDA GPUs are available", "lower --nproc-per-node"),
     ],
 )
-def test_known_errors_have_advice(error: str, advice: str) -> None:
+def test_known_errors_have_advice(error, advice):
     assert advice in advice_for(error)
 
 
-def test_other_errors_have_no_advice() -> None:
+def test_other_errors_have_no_advice():
     assert advice_for("ValueError: bad learning rate") == ""

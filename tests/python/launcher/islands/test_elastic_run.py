@@ -1,7 +1,5 @@
 """`atoll run --elastic` with workers that die, return and leave."""
 
-from __future__ import annotations
-
 import ast
 import os
 import signal
@@ -9,8 +7,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-
-from launched import Launch
 
 pytestmark = pytest.mark.processes
 
@@ -57,7 +53,7 @@ with atoll.join() as session:
 """
 
 
-def test_a_killed_worker_rejoins(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_a_killed_worker_rejoins(launch, script, tmp_path):
     path = Path(script(TRAINS))
     os.mkfifo(path.with_name("may-return"))
     launcher = launch("run", "--elastic", "--workers", "3", str(path))
@@ -103,9 +99,7 @@ with atoll.join() as session:
 """
 
 
-def test_workers_leave_gracefully_alone_or_together(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_workers_leave_gracefully_alone_or_together(launch, script, tmp_path):
     launcher = launch("run", "--elastic", "--workers", "3", script(LEAVES))
     assert launcher.wait_for("left", island="island-0")["reason"] == "drained"
     # The launcher forwards it to the remaining workers.
@@ -134,5 +128,5 @@ KINDS = ("layout", "recovery", "throughput")
         (["--elastic", "--workers", "3", "--islands", "3"], "--islands is not for --elastic"),
     ],
 )
-def test_wrong_usage_is_one_line(arguments: list[str], text: str, usage_error) -> None:
+def test_wrong_usage_is_one_line(arguments, text, usage_error):
     assert text in usage_error("run", *arguments, "script.py")

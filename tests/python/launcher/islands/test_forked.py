@@ -1,14 +1,11 @@
 """Processes that a script forks, as data loaders do."""
 
-from __future__ import annotations
-
 import os
 import signal
-from collections.abc import Callable
 
 import pytest
 
-from launched import Launch, wait_for_death
+from launched import wait_for_death
 
 pytestmark = [pytest.mark.processes, pytest.mark.fresh]
 
@@ -30,9 +27,7 @@ with atoll.join() as session:
 
 
 @pytest.mark.slow
-def test_a_worker_that_outlives_its_island_does_not_hide_its_death(
-    launch: Launch, script: Callable[[str], str]
-) -> None:
+def test_a_worker_that_outlives_its_island_does_not_hide_its_death(launch, script):
     # Use TCP: shared memory detects a death by other means.
     environment = {**os.environ, "ATOLL_SHARED_MEMORY": "0"}
     launcher = launch("run", "--standalone", "--islands=2", script(FORKS), env=environment)
@@ -64,9 +59,7 @@ with atoll.join() as session:
 """
 
 
-def test_data_loader_workers_run_during_a_session(
-    launch: Launch, script: Callable[[str], str]
-) -> None:
+def test_data_loader_workers_run_during_a_session(launch, script):
     environment = {**os.environ, "GRPC_ENABLE_FORK_SUPPORT": ""}  # gRPC's default is to support it
     options = ("--islands=2", "--max-restarts=0")
     launcher = launch("run", "--standalone", *options, script(LOADS), env=environment)

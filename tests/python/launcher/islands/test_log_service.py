@@ -9,11 +9,11 @@ from atoll.pb import control_pb2 as pb
 from atoll_launcher.islands.log_service import LogService
 
 
-def test_cancellation_is_not_lost_when_the_stream_ends(monkeypatch) -> None:
+def test_cancellation_is_not_lost_when_the_stream_ends(monkeypatch):
     monkeypatch.setattr("atoll_launcher.islands.log_service.RETRY_S", 0.01)
 
-    async def main() -> None:
-        async def read() -> object:
+    async def main():
+        async def read():
             asyncio.get_running_loop().call_soon(task.cancel)
             return grpc.aio.EOF
 

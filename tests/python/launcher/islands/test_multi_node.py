@@ -131,15 +131,13 @@ def restart_after_a_kill(job: Job, stop: Path, master: str) -> None:
         assert seen == [f"env {rank} 2 0 1 {rank} {master}"] * 2
 
 
-def test_a_killed_process_restarts_the_island_on_both_nodes(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_a_killed_process_restarts_the_island_on_both_nodes(launch, script, tmp_path):
     stop = tmp_path / "stop"
     restart_after_a_kill(Job(launch, tmp_path, script(WAITS), str(stop)), stop, "127.0.0.1")
 
 
 @pytest.mark.slow
-def test_two_machines_are_one_island(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_two_machines_are_one_island(launch, script, tmp_path):
     stop = tmp_path / "stop"
     with spaces(Lines(mbit=(500,) * 3, sites=(0,) * 3)) as (*machines, _):
         job = MachinesJob(launch, tmp_path, machines, script(TRAIN), str(stop))
@@ -147,9 +145,7 @@ def test_two_machines_are_one_island(launch: Launch, script: Script, tmp_path: P
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_a_lost_launcher_is_waited_for(
-    launch: Launch, script: Script, tmp_path: Path, lost: int
-) -> None:
+def test_a_lost_launcher_is_waited_for(launch, script, tmp_path, lost):
     stop = tmp_path / "stop"
     job = Job(launch, tmp_path, script(WAITS), str(stop))
     nodes = [job.node(rank) for rank in (0, 1)]
@@ -175,7 +171,7 @@ signal.pause()
 """
 
 
-def test_all_launchers_name_the_cause(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_all_launchers_name_the_cause(launch, script, tmp_path):
     job = Job(launch, tmp_path, script(FAILS))
     nodes = [job.node(rank) for rank in (0, 1)]
     for node in nodes:
@@ -186,7 +182,7 @@ def test_all_launchers_name_the_cause(launch: Launch, script: Script, tmp_path: 
     job.first.end()
 
 
-def test_mismatched_options_are_reported(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_mismatched_options_are_reported(launch, script, tmp_path):
     job = Job(launch, tmp_path, script("import signal\nsignal.pause()"))
     first = job.node(0)
     code, _, err = job.node(1, "--nproc-per-node=2").end()
@@ -205,9 +201,7 @@ signal.pause()
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_stopping_one_launcher_stops_the_other(
-    launch: Launch, script: Script, tmp_path: Path, first: int
-) -> None:
+def test_stopping_one_launcher_stops_the_other(launch, script, tmp_path, first):
     job = Job(launch, tmp_path, script(IDLES))
     nodes = [job.node(rank) for rank in (0, 1)]
     for node in nodes:
@@ -221,9 +215,7 @@ def test_stopping_one_launcher_stops_the_other(
     job.first.end()
 
 
-def test_sigterm_to_one_launcher_makes_all_leave(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_sigterm_to_one_launcher_makes_all_leave(launch, script, tmp_path):
     job = Job(launch, tmp_path, script(IDLES))
     nodes = [job.node(rank) for rank in (0, 1)]
     for node in nodes:

@@ -31,14 +31,14 @@ def started(count: int) -> Nodes:
     return nodes
 
 
-def test_all_nodes_finish_together() -> None:
+def test_all_nodes_finish_together():
     nodes = started(2)
     assert nodes.handle(1, ended("a.1")) == []
     first = ended("a.0")
     assert [out for _, out in nodes.handle(0, first)] == [Over(exit=ended("a.1").exit)] * 2
 
 
-def test_a_failure_stops_the_others_and_is_reported_to_all() -> None:
+def test_a_failure_stops_the_others_and_is_reported_to_all():
     nodes = started(3)
     cause = ended("a.1", code=1, error="ValueError: 17")
     assert nodes.handle(1, cause) == [(0, Stop()), (2, Stop())]
@@ -49,14 +49,14 @@ def test_a_failure_stops_the_others_and_is_reported_to_all() -> None:
     assert nodes.missing == [0, 1]
 
 
-def test_the_cause_may_come_after_its_consequence() -> None:
+def test_the_cause_may_come_after_its_consequence():
     nodes = started(2)
     nodes.handle(0, ended("a.0", code=1, error="ConnectionResetError: by peer"))
     cause = ended("a.1", code=1, error="ValueError: 17")
     assert nodes.handle(1, cause)[0] == (0, Over(exit=cause.exit))
 
 
-def test_a_lost_launcher_is_waited_for() -> None:
+def test_a_lost_launcher_is_waited_for():
     nodes = started(2)
     assert nodes.lost(1, "its launcher is gone") == [(0, Stop())]
     over = nodes.handle(0, ended("a.0", signal=9))[0][1]
@@ -66,7 +66,7 @@ def test_a_lost_launcher_is_waited_for() -> None:
     assert len(nodes.handle(1, Ready())) == 2
 
 
-def test_a_node_that_comes_back_before_the_others_have_ended_waits_for_them() -> None:
+def test_a_node_that_comes_back_before_the_others_have_ended_waits_for_them():
     nodes = started(2)
     nodes.lost(1, "its launcher is gone")
     assert nodes.handle(1, Ready()) == []
@@ -75,7 +75,7 @@ def test_a_node_that_comes_back_before_the_others_have_ended_waits_for_them() ->
     assert [type(out) for _, out in nodes.handle(0, Ready())] == [Begin, Begin]
 
 
-def test_the_island_cannot_restart_after_a_node_quits() -> None:
+def test_the_island_cannot_restart_after_a_node_quits():
     nodes = started(2)
     assert nodes.handle(1, Gone(why="stopped by the user")) == [(0, Stop())]
     nodes.handle(0, ended("a.0", signal=9))
@@ -83,5 +83,5 @@ def test_the_island_cannot_restart_after_a_node_quits() -> None:
     assert nodes.handle(0, Ready()) == [(0, Gone(why=why))]
 
 
-def test_a_leave_request_is_forwarded_to_the_other_nodes() -> None:
+def test_a_leave_request_is_forwarded_to_the_other_nodes():
     assert started(3).handle(1, Leave()) == [(0, Leave()), (2, Leave())]

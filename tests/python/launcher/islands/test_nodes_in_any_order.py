@@ -75,9 +75,7 @@ class Island:
 
 
 @given(st.lists(STEPS, max_size=40))
-def test_the_island_starts_and_ends_as_one_and_always_comes_back(
-    steps: list[tuple[int, str]],
-) -> None:
+def test_the_island_starts_and_ends_as_one_and_always_comes_back(steps):
     island = Island()
     for node in range(COUNT):
         island.step(node, "go on")

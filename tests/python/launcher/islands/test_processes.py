@@ -15,7 +15,6 @@ from collections.abc import Callable
 import pytest
 
 from atoll_launcher.islands.supervisor import KILL_AFTER_S
-from fake_coordinator import FakeCoordinator
 from launched import DEADLINE_S, processes_with, wait_for_death
 
 pytestmark = [pytest.mark.processes, pytest.mark.fresh]
@@ -37,7 +36,7 @@ PATIENT = "import signal\nprint('ready', flush=True)\nsignal.pause()\n"
 def read_until(launch_stdout: object, text: str, times: int = 1) -> str:
     """Reads a launcher's output until `times` lines have contained `text`."""
     seen = ""
-    for line in launch_stdout:  # type: ignore[attr-defined]
+    for line in launch_stdout:
         seen += line
         times -= text in line
         if times == 0:
@@ -45,9 +44,7 @@ def read_until(launch_stdout: object, text: str, times: int = 1) -> str:
     raise AssertionError(f"{text!r} never came: {seen}")
 
 
-def test_islands_get_their_environment_and_arguments(
-    coordinator: FakeCoordinator, script: Script, join
-) -> None:
+def test_islands_get_their_environment_and_arguments(coordinator, script, join):
     path = script(
         "import json, os, sys\n"
         "keep = ('ATOLL_', 'OMP_', 'PYTHONUNB', 'GRPC_ENABLE')\n"
@@ -86,7 +83,7 @@ def test_islands_get_their_environment_and_arguments(
         }
 
 
-def test_a_killed_island_restarts_and_appends_to_its_log(script: Script, join) -> None:
+def test_a_killed_island_restarts_and_appends_to_its_log(script, join):
     path = script(
         "import os, signal\n"
         "print('start', os.environ['ATOLL_RESTART'], flush=True)\n"
@@ -108,7 +105,7 @@ def test_a_killed_island_restarts_and_appends_to_its_log(script: Script, join) -
     assert launcher.events[-1]["kind"] == "finished"
 
 
-def test_a_script_that_cannot_start_is_explained_once(script: Script, join) -> None:
+def test_a_script_that_cannot_start_is_explained_once(script, join):
     path = script("import nonexistent_module\n")
     launcher = join("--islands", "3", path)
     code, out, err = launcher.end()
@@ -121,7 +118,7 @@ def test_a_script_that_cannot_start_is_explained_once(script: Script, join) -> N
 
 
 @pytest.mark.parametrize("text", ["import nonexistent_module\n", "def broken(:\n"])
-def test_quiet_still_shows_why_a_script_failed(text: str, script: Script, join) -> None:
+def test_quiet_still_shows_why_a_script_failed(text, script, join):
     path = script("print('hello', flush=True)\n" + text)
     launcher = join("--quiet", "--islands=2", path)
     code, out, err = launcher.end()
@@ -132,7 +129,7 @@ def test_quiet_still_shows_why_a_script_failed(text: str, script: Script, join) 
     assert err.count("\n") == 1
 
 
-def test_a_failing_script_is_given_up_and_makes_exit_code_5(script: Script, join) -> None:
+def test_a_failing_script_is_given_up_and_makes_exit_code_5(script, join):
     path = script("import os, sys\nsys.exit(7 if os.environ['ATOLL_ISLAND'].endswith('1') else 0)")
     launcher = join("--max-restarts=0", "--islands=2", path)
     code, _, err = launcher.end()
@@ -143,9 +140,7 @@ def test_a_failing_script_is_given_up_and_makes_exit_code_5(script: Script, join
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 0), (signal.SIGHUP, 129)]
 )
-def test_stop_signals_end_everything(
-    number: signal.Signals, code: int, script: Script, join
-) -> None:
+def test_stop_signals_end_everything(number, code, script, join):
     launcher = join("--islands=2", script(PATIENT))
     read_until(launcher.process.stdout, "ready", times=2)
     launcher.process.send_signal(number)
@@ -154,7 +149,7 @@ def test_stop_signals_end_everything(
     assert ended == [signal.SIGTERM] * 2, "islands that obey need not be killed"
 
 
-def test_an_island_that_ignores_sigterm_is_killed_with_its_children(script: Script, join) -> None:
+def test_an_island_that_ignores_sigterm_is_killed_with_its_children(script, join):
     launcher = join("--islands=2", script(STUBBORN))
     read_until(launcher.process.stdout, "ready", times=2)
     # Each has a child, whose environment cannot be read in the moment of its exec.
@@ -168,7 +163,7 @@ def test_an_island_that_ignores_sigterm_is_killed_with_its_children(script: Scri
     assert launcher.end()[0] == 130
 
 
-def test_a_second_ctrl_c_kills_immediately(script: Script, join) -> None:
+def test_a_second_ctrl_c_kills_immediately(script, join):
     launcher = join(script(STUBBORN))
     read_until(launcher.process.stdout, "ready")
     launcher.process.send_signal(signal.SIGINT)
@@ -178,7 +173,7 @@ def test_a_second_ctrl_c_kills_immediately(script: Script, join) -> None:
     assert launcher.end()[0] == 130
 
 
-def test_no_island_survives_a_killed_launcher(script: Script, join) -> None:
+def test_no_island_survives_a_killed_launcher(script, join):
     launcher = join("--islands=2", script(PATIENT))
     read_until(launcher.process.stdout, "ready", times=2)
     pids = processes_with("ATOLL_LOG_DIR", str(launcher.log_dir))
@@ -188,7 +183,7 @@ def test_no_island_survives_a_killed_launcher(script: Script, join) -> None:
         wait_for_death(pid)
 
 
-def test_ctrl_c_on_a_terminal_gives_the_terminal_back(script: Script, join) -> None:
+def test_ctrl_c_on_a_terminal_gives_the_terminal_back(script, join):
     terminal, launchers_end = pty.openpty()
     before = termios.tcgetattr(terminal)
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": "100", "LINES": "30"}
@@ -200,7 +195,7 @@ def test_ctrl_c_on_a_terminal_gives_the_terminal_back(script: Script, join) -> N
     os.close(launchers_end)
     drawn = b""
 
-    def read(until: bytes) -> None:
+    def read(until):
         nonlocal drawn
         while until not in drawn:
             ready, _, _ = select.select([terminal], [], [], DEADLINE_S)
@@ -218,7 +213,7 @@ def test_ctrl_c_on_a_terminal_gives_the_terminal_back(script: Script, join) -> N
     os.close(terminal)
 
 
-def test_an_unread_stdout_does_not_block_the_job(script: Script, join) -> None:
+def test_an_unread_stdout_does_not_block_the_job(script, join):
     path = script("for number in range(100_000):\n    print('line', number)\n")
     launcher = join(path)
     launcher.wait_for("exited", code=0)
@@ -228,7 +223,7 @@ def test_an_unread_stdout_does_not_block_the_job(script: Script, join) -> None:
     assert log.endswith("line 99999\n")
 
 
-def test_a_closed_stdout_does_not_end_the_job(script: Script, join) -> None:
+def test_a_closed_stdout_does_not_end_the_job(script, join):
     launcher = join(script("print('x\\n' * 100_000)"))
     assert launcher.process.stdout is not None
     launcher.process.stdout.close()

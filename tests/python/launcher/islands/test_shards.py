@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from launched import Launch
-
 pytestmark = pytest.mark.processes
 
 Script = Callable[[str], str]
@@ -48,9 +46,7 @@ def seen(log: Path) -> list[str]:
     return [line for line in log.read_text().splitlines() if line.startswith(("islands", "rounds"))]
 
 
-def test_a_killed_shard_takes_its_island_out_and_the_island_comes_back(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_a_killed_shard_takes_its_island_out_and_the_island_comes_back(launch, script, tmp_path):
     stop = tmp_path / "stop"
     options = ["--islands=2", "--nproc-per-node=2", "--min-islands=2", "--threads=1"]
     launcher = launch("run", "--standalone", *options, script(TRAIN), str(stop))
@@ -96,9 +92,7 @@ raise RuntimeError("the consequence")
 """
 
 
-def test_the_last_line_names_the_process_that_failed_first(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_the_last_line_names_the_process_that_failed_first(launch, script, tmp_path):
     path = script(CAUSE)
     options = ["--nproc-per-node=3", "--max-restarts=0"]
     launcher = launch("run", "--standalone", *options, path, str(tmp_path))
@@ -109,7 +103,7 @@ def test_the_last_line_names_the_process_that_failed_first(
     assert f"; island-0.1: ValueError: the cause ({path}:{line}); log in " in err.splitlines()[-1]
 
 
-def test_a_shard_that_fails_ends_its_island(launch: Launch, script: Script) -> None:
+def test_a_shard_that_fails_ends_its_island(launch, script):
     path = script(
         "import os, signal\n"
         "print(os.environ['MASTER_ADDR'], os.environ['WORLD_SIZE'], flush=True)\n"

@@ -1,7 +1,5 @@
 """A whole job on this machine: embedded coordinator, islands, other launchers, operators."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -9,11 +7,10 @@ import socket
 import sqlite3
 import urllib.request
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
-from launched import Launch, atoll
+from launched import atoll
 from ports import free_port
 
 pytestmark = pytest.mark.processes
@@ -22,7 +19,7 @@ Script = Callable[[str], str]
 PATIENT = "import signal\nprint('ready', flush=True)\nsignal.pause()\n"
 
 
-def test_a_job_from_start_to_end(launch: Launch, script: Script) -> None:
+def test_a_job_from_start_to_end(launch, script):
     path = script(
         "import os, atoll\n"
         "print(os.environ['ATOLL_COORDINATOR'], os.environ['ATOLL_JOB'])\n"
@@ -38,7 +35,7 @@ def test_a_job_from_start_to_end(launch: Launch, script: Script) -> None:
     assert "finished: 3 of 3 islands finished" in out
 
 
-def test_a_script_that_never_joins_has_not_finished(launch: Launch, script: Script) -> None:
+def test_a_script_that_never_joins_has_not_finished(launch, script):
     launcher = launch("run", "--standalone", "--islands=2", script("print('trained alone')"))
     code, _, err = launcher.end()
     assert code == 5
@@ -61,9 +58,7 @@ with atoll.join() as session:
 
 
 @pytest.mark.parametrize("ends_after_s", ["0", "2"])  # before the other island, and after it
-def test_an_island_that_failed_and_was_missing_at_the_end_is_named(
-    launch: Launch, script: Script, ends_after_s: str
-) -> None:
+def test_an_island_that_failed_and_was_missing_at_the_end_is_named(launch, script, ends_after_s):
     job = ("run", "--standalone", "--islands=2", script(FAILS_BESIDE), ends_after_s)
     code, out, err = launch(*job).end()
     assert code == 0, out
@@ -84,9 +79,7 @@ with atoll.join() as session:
 """
 
 
-def test_the_same_error_twice_is_not_tried_a_third_time(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_the_same_error_twice_is_not_tried_a_third_time(launch, script, tmp_path):
     path, stop = script(FAILS_IN_ROUND_1), tmp_path / "stop"
     launcher = launch(
         "run", "--standalone", "--min-islands=1", "--islands=2", path, str(stop)
@@ -101,9 +94,7 @@ def test_the_same_error_twice_is_not_tried_a_third_time(
     assert f"is odd ({path}:{line}); log in " in err.splitlines()[-1]
 
 
-def test_another_shell_sees_and_joins_the_job(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_another_shell_sees_and_joins_the_job(launch, script, tmp_path):
     path = script(PATIENT)
     host = launch("run", "--standalone", "--job", "lagoon", path)
     address = host.wait_for("listening")["address"]
@@ -126,9 +117,7 @@ def test_another_shell_sees_and_joins_the_job(
     assert host.end()[0] == 0
 
 
-def test_listen_and_store_options_are_applied(
-    launch: Launch, script: Script, tmp_path: Path
-) -> None:
+def test_listen_and_store_options_are_applied(launch, script, tmp_path):
     port = free_port()
     store = tmp_path / "job.sqlite"
     launcher = launch(
@@ -141,7 +130,7 @@ def test_listen_and_store_options_are_applied(
         assert connection.execute("select count(*) from sqlite_master").fetchone()[0] > 0
 
 
-def test_the_coordinator_serves_metrics(launch: Launch, script: Script) -> None:
+def test_the_coordinator_serves_metrics(launch, script):
     launcher = launch("run", "--standalone", script(PATIENT))
     port = launcher.wait_for("listening")["metrics_port"]
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as page:
@@ -150,7 +139,7 @@ def test_the_coordinator_serves_metrics(launch: Launch, script: Script) -> None:
     assert launcher.end()[0] == 130
 
 
-def test_below_the_minimum_the_rest_is_stopped(launch: Launch, script: Script) -> None:
+def test_below_the_minimum_the_rest_is_stopped(launch, script):
     path = script(
         "import os, signal\n"
         "if os.environ['ATOLL_ISLAND'] == 'island-1':\n"
@@ -165,7 +154,7 @@ def test_below_the_minimum_the_rest_is_stopped(launch: Launch, script: Script) -
     assert err.startswith("atoll: 2 islands are left, and the job needs 3")
 
 
-def test_http_proxy_is_ignored(launch: Launch, script: Script) -> None:
+def test_http_proxy_is_ignored(launch, script):
     path = script("import atoll\nwith atoll.join():\n    pass")
     with socket.create_server(("127.0.0.1", 0)) as proxy:
         proxy.setblocking(False)
@@ -201,7 +190,7 @@ with atoll.join() as session:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_an_island_is_killed_and_comes_back(launch: Launch, script: Script, tmp_path: Path) -> None:
+def test_an_island_is_killed_and_comes_back(launch, script, tmp_path):
     os.mkfifo(tmp_path / "again")
     launcher = launch("run", "--standalone", "--islands=2", script(TRAINS))
     victim = launcher.wait_for("started", island="island-1")["pid"]

@@ -14,7 +14,6 @@ from atoll_launcher.islands.supervisor_events import (
     AnnounceStop,
     Begin,
     ChildExited,
-    Event,
     Finish,
     GaveUp,
     JobStopped,
@@ -50,7 +49,7 @@ def killed(island: str) -> ChildExited:
     return ChildExited(island=island, code=0, signal=signal.SIGKILL)
 
 
-def test_all_finished_is_success() -> None:
+def test_all_finished_is_success():
     machine = started()
     assert machine.handle(ChildExited(island="a", code=0), 10.0) == []
     assert machine.handle(ChildExited(island="b", code=0), 10.0) == []
@@ -60,7 +59,7 @@ def test_all_finished_is_success() -> None:
     assert machine.handle(Tick(), 12.0) == []
 
 
-def test_a_killed_island_starts_again_after_the_back_off() -> None:
+def test_a_killed_island_starts_again_after_the_back_off():
     machine = started()
     assert machine.handle(killed("b"), 10.0) == [Restarting(island="b", attempt=1, wait_s=1.0)]
     assert machine.deadline_s() == 11.0
@@ -68,7 +67,7 @@ def test_a_killed_island_starts_again_after_the_back_off() -> None:
     assert machine.handle(Tick(), 11.0) == [Start(island="b", attempt=1)]
 
 
-def test_back_off_doubles_up_to_its_maximum_and_health_resets_it() -> None:
+def test_back_off_doubles_up_to_its_maximum_and_health_resets_it():
     machine = started(max_restarts=100)
     now, waits = 10.0, []
     for _ in range(7):
@@ -94,7 +93,7 @@ def crash_until_given_up(machine: Supervisor, island: str, now: float) -> tuple[
         machine.handle(Tick(), now)
 
 
-def test_restarts_are_bounded_within_the_window_and_the_others_go_on() -> None:
+def test_restarts_are_bounded_within_the_window_and_the_others_go_on():
     machine = started(max_restarts=3)
     assert crash_until_given_up(machine, "b", 10.0)[0] == 3
     machine.handle(ChildExited(island="a", code=0), 60.0)
@@ -103,7 +102,7 @@ def test_restarts_are_bounded_within_the_window_and_the_others_go_on() -> None:
     ]
 
 
-def test_old_restarts_are_forgotten() -> None:
+def test_old_restarts_are_forgotten():
     machine = started(max_restarts=1)
     now = 10.0
     for attempt in range(1, 5):
@@ -114,7 +113,7 @@ def test_old_restarts_are_forgotten() -> None:
         now += sv.RESTART_WINDOW_S
 
 
-def test_without_restarts_a_failure_is_final_and_remembered_in_the_exit_code() -> None:
+def test_without_restarts_a_failure_is_final_and_remembered_in_the_exit_code():
     machine = started(max_restarts=0)
     assert machine.handle(ChildExited(island="b", code=7), 10.0) == [
         GaveUp(island="b", reason="restarts are off")
@@ -125,7 +124,7 @@ def test_without_restarts_a_failure_is_final_and_remembered_in_the_exit_code() -
     ]
 
 
-def test_below_the_minimum_everything_is_stopped() -> None:
+def test_below_the_minimum_everything_is_stopped():
     machine = started(max_restarts=0, floor=3)
     assert machine.handle(killed("b"), 10.0) == [
         GaveUp(island="b", reason="restarts are off"),
@@ -139,7 +138,7 @@ def test_below_the_minimum_everything_is_stopped() -> None:
     ]
 
 
-def test_islands_of_other_launchers_count_for_the_minimum() -> None:
+def test_islands_of_other_launchers_count_for_the_minimum():
     machine = started(max_restarts=0, floor=3)
     machine.handle(OthersPresent(count=1), 5.0)
     assert machine.handle(killed("b"), 10.0) == [GaveUp(island="b", reason="restarts are off")]
@@ -148,7 +147,7 @@ def test_islands_of_other_launchers_count_for_the_minimum() -> None:
     )
 
 
-def test_a_script_that_cannot_start_is_not_tried_again() -> None:
+def test_a_script_that_cannot_start_is_not_tried_again():
     machine = started(joined=False)
     failure = "ModuleNotFoundError: No module named 'x'"
     for island in "ab":
@@ -166,7 +165,7 @@ def test_a_script_that_cannot_start_is_not_tried_again() -> None:
     ]
 
 
-def test_a_late_traceback_is_a_startup_failure_but_a_late_exit_code_is_not() -> None:
+def test_a_late_traceback_is_a_startup_failure_but_a_late_exit_code_is_not():
     machine = started(joined=False)
     for island in "ab":
         machine.handle(ChildExited(island=island, code=1, error="E: x"), 20.0)
@@ -181,14 +180,14 @@ def test_a_late_traceback_is_a_startup_failure_but_a_late_exit_code_is_not() -> 
         assert isinstance(action, Restarting)
 
 
-def test_different_failures_are_tried_again() -> None:
+def test_different_failures_are_tried_again():
     machine = started(joined=False)
     for island in NAMES:
         (action,) = machine.handle(ChildExited(island=island, code=1, error=island), 0.5)
         assert isinstance(action, Restarting)
 
 
-def test_failing_alike_after_having_joined_is_tried_again() -> None:
+def test_failing_alike_after_having_joined_is_tried_again():
     machine = started()
     for island in NAMES:
         (action,) = machine.handle(ChildExited(island=island, code=1, error="E: x"), 1.5)
@@ -199,7 +198,7 @@ def failed(island: str, site: str) -> ChildExited:
     return ChildExited(island=island, code=1, error="ValueError: 17", site=site)
 
 
-def test_the_same_error_twice_at_the_same_place_is_not_tried_a_third_time() -> None:
+def test_the_same_error_twice_at_the_same_place_is_not_tried_a_third_time():
     machine = started()
     (action,) = machine.handle(failed("b", "ValueError train.py:7"), 10.0)
     assert isinstance(action, Restarting)
@@ -217,7 +216,7 @@ def test_the_same_error_twice_at_the_same_place_is_not_tried_a_third_time() -> N
     ]
 
 
-def test_the_same_error_long_afterwards_is_tried_again() -> None:
+def test_the_same_error_long_afterwards_is_tried_again():
     machine = started()
     for now in (10.0, 10.0 + sv.RESTART_WINDOW_S):
         (action,) = machine.handle(failed("b", "ValueError train.py:7"), now)
@@ -225,7 +224,7 @@ def test_the_same_error_long_afterwards_is_tried_again() -> None:
         machine.handle(Tick(), now + 2.0)
 
 
-def test_errors_that_others_cause_are_tried_as_often_as_allowed() -> None:
+def test_errors_that_others_cause_are_tried_as_often_as_allowed():
     machine = started(max_restarts=3)
     now = 10.0
     for _ in range(3):
@@ -235,7 +234,7 @@ def test_errors_that_others_cause_are_tried_as_often_as_allowed() -> None:
         machine.handle(Tick(), now)
 
 
-def test_a_script_that_never_joins_has_not_finished() -> None:
+def test_a_script_that_never_joins_has_not_finished():
     machine = started(joined=False)
     machine.handle(Joined(island="a"), 1.0)
     reason = "its script has ended without joining the job: it never called atoll.join()"
@@ -248,7 +247,7 @@ def test_a_script_that_never_joins_has_not_finished() -> None:
     ]
 
 
-def test_when_no_script_joins_the_script_has_failed() -> None:
+def test_when_no_script_joins_the_script_has_failed():
     machine = started(joined=False, floor=3)
     machine.handle(ChildExited(island="b", code=0, never_joined=True), 3.0)
     machine.handle(ChildExited(island="a", code=0, signal=15), 3.1)
@@ -257,7 +256,7 @@ def test_when_no_script_joins_the_script_has_failed() -> None:
     ]
 
 
-def test_the_island_that_failed_first_is_the_cause() -> None:
+def test_the_island_that_failed_first_is_the_cause():
     machine = started(max_restarts=0)
     machine.handle(killed("a"), 10.0)
     machine.handle(failed("c", "ValueError train.py:7"), 11.0)
@@ -266,7 +265,7 @@ def test_the_island_that_failed_first_is_the_cause() -> None:
     )
 
 
-def test_stop_terminates_then_kills() -> None:
+def test_stop_terminates_then_kills():
     machine = started()
     machine.handle(killed("b"), 9.9)
     assert machine.handle(StopRequested(exit_code=130), 10.0) == [
@@ -280,7 +279,7 @@ def test_stop_terminates_then_kills() -> None:
     assert machine.handle(killed("c"), 12.1) == [Finish(code=130, message="stopped by the user")]
 
 
-def test_a_second_stop_kills_immediately() -> None:
+def test_a_second_stop_kills_immediately():
     machine = started()
     machine.handle(StopRequested(exit_code=130), 10.0)
     assert machine.handle(StopRequested(exit_code=130), 10.1) == [
@@ -288,7 +287,7 @@ def test_a_second_stop_kills_immediately() -> None:
     ]
 
 
-def test_no_island_restarts_after_the_job_is_complete() -> None:
+def test_no_island_restarts_after_the_job_is_complete():
     machine = started()
     machine.handle(killed("b"), 10.0)
     assert machine.handle(ChildExited(island="a", code=0), 10.5) == [
@@ -300,7 +299,7 @@ def test_no_island_restarts_after_the_job_is_complete() -> None:
     ]
 
 
-def test_an_island_that_failed_before_the_job_was_complete_may_end_after_it() -> None:
+def test_an_island_that_failed_before_the_job_was_complete_may_end_after_it():
     machine = started()
     machine.handle(Missing(island="b"), 10.0)
     machine.handle(ChildExited(island="a", code=0), 10.1)
@@ -311,7 +310,7 @@ def test_an_island_that_failed_before_the_job_was_complete_may_end_after_it() ->
     ]
 
 
-def test_an_island_that_fails_after_its_training_has_failed() -> None:
+def test_an_island_that_fails_after_its_training_has_failed():
     machine = started()
     machine.handle(Missing(island="b"), 10.0)
     machine.handle(Joined(island="b"), 12.0)
@@ -322,7 +321,7 @@ def test_an_island_that_fails_after_its_training_has_failed() -> None:
     assert end.code == 5
 
 
-def test_an_island_that_comes_too_late_to_join_is_ended() -> None:
+def test_an_island_that_comes_too_late_to_join_is_ended():
     machine = started()
     machine.handle(killed("b"), 10.0)
     machine.handle(Tick(), 11.0)
@@ -336,7 +335,7 @@ def test_an_island_that_comes_too_late_to_join_is_ended() -> None:
     assert machine.handle(killed("b"), 15.1) == [Finish(code=0, message="2 of 3 islands finished")]
 
 
-def test_an_island_may_come_late_while_other_launchers_islands_train() -> None:
+def test_an_island_may_come_late_while_other_launchers_islands_train():
     machine = started()
     machine.handle(OthersPresent(count=1), 5.0)
     machine.handle(killed("b"), 10.0)
@@ -352,7 +351,7 @@ def test_an_island_may_come_late_while_other_launchers_islands_train() -> None:
     ]
 
 
-def test_a_job_stopped_elsewhere_ends_without_restarts() -> None:
+def test_a_job_stopped_elsewhere_ends_without_restarts():
     machine = started()
     assert machine.handle(JobStopped(), 10.0) == []
     machine.handle(ChildExited(island="a", code=0), 10.5)
@@ -363,7 +362,7 @@ def test_a_job_stopped_elsewhere_ends_without_restarts() -> None:
     ]
 
 
-def test_the_host_waits_for_the_islands_of_others_a_while() -> None:
+def test_the_host_waits_for_the_islands_of_others_a_while():
     machine = started()
     machine.handle(OthersPresent(count=1), 5.0)
     for name in "ab":
@@ -376,7 +375,7 @@ def test_the_host_waits_for_the_islands_of_others_a_while() -> None:
     assert machine.handle(OthersPresent(count=0), 13.0) == [finish]
 
 
-def test_the_host_waits_for_a_job_that_only_others_still_train() -> None:
+def test_the_host_waits_for_a_job_that_only_others_still_train():
     machine = started(max_restarts=0)
     machine.handle(OthersPresent(count=1), 5.0)
     for name in NAMES:
@@ -388,7 +387,7 @@ def test_the_host_waits_for_a_job_that_only_others_still_train() -> None:
     )
 
 
-def test_a_launcher_that_only_joined_does_not_wait_for_others() -> None:
+def test_a_launcher_that_only_joined_does_not_wait_for_others():
     machine = Supervisor(["a"], max_restarts=0, floor=0, hosts=False)
     machine.handle(Begin(), 0.0)
     machine.handle(OthersPresent(count=3), 5.0)
@@ -409,14 +408,12 @@ steps = st.one_of(
 
 
 @given(st.lists(steps, max_size=40), st.integers(0, 3), st.integers(1, 3))
-def test_whatever_happens_it_ends_with_no_process_left(
-    events: list[Event], max_restarts: int, floor: int
-) -> None:
+def test_whatever_happens_it_ends_with_no_process_left(events, max_restarts, floor):
     """Only running islands are signalled, and Finish comes once, after the last exit."""
     machine = Supervisor(NAMES, max_restarts=max_restarts, floor=floor)
     now, running, finishes = 0.0, set[str](), 0
 
-    def feed(event: Event) -> None:
+    def feed(event):
         nonlocal finishes
         if isinstance(event, ChildExited):
             running.discard(event.island)
@@ -448,7 +445,7 @@ def test_whatever_happens_it_ends_with_no_process_left(
 # --- leaving --------------------------------------------------------------------------------------
 
 
-def test_an_island_that_was_drained_is_not_missed() -> None:
+def test_an_island_that_was_drained_is_not_missed():
     machine = started()
     assert machine.handle(ChildExited(island="a", code=0, left="it was drained"), 10.0) == [
         GaveUp(island="a", reason="it was drained")
@@ -463,7 +460,7 @@ def test_an_island_that_was_drained_is_not_missed() -> None:
     ]
 
 
-def test_a_removed_island_is_killed_and_not_restarted() -> None:
+def test_a_removed_island_is_killed_and_not_restarted():
     machine = started()
     assert machine.handle(Removed(island="a", why="it was killed"), 10.0) == [Kill(island="a")]
     gone = GaveUp(island="a", reason="it was killed")
@@ -476,13 +473,13 @@ def test_a_removed_island_is_killed_and_not_restarted() -> None:
     assert machine.deadline_s() is None
 
 
-def test_drained_islands_lower_the_minimum() -> None:
+def test_drained_islands_lower_the_minimum():
     machine = started(floor=3)
     machine.handle(ChildExited(island="a", code=0, left="it was drained"), 10.0)
     assert machine.handle(killed("b"), 11.0) == [Restarting(island="b", attempt=1, wait_s=1.0)]
 
 
-def test_a_stopped_process_is_ended_and_started_again_unless_it_comes_back() -> None:
+def test_a_stopped_process_is_ended_and_started_again_unless_it_comes_back():
     machine = started()
     machine.handle(Joined(island="a"), 5.0)
     machine.handle(Silent(island="a"), 10.0)
@@ -494,7 +491,7 @@ def test_a_stopped_process_is_ended_and_started_again_unless_it_comes_back() -> 
     assert machine.handle(Tick(), 200.0) == [Start(island="a", attempt=1)]
 
 
-def test_a_requested_restart_overrides_limits_and_drains() -> None:
+def test_a_requested_restart_overrides_limits_and_drains():
     machine = started(max_restarts=0)
     assert machine.handle(RestartRequested(island="a"), 10.0) == [Kill(island="a")]
     assert machine.handle(killed("a"), 10.0) == [Restarting(island="a", attempt=1, wait_s=1.0)]
@@ -502,7 +499,7 @@ def test_a_requested_restart_overrides_limits_and_drains() -> None:
     assert Start(island="b", attempt=1) in machine.handle(RestartRequested(island="b"), 10.5)
 
 
-def test_a_graceful_leave_succeeds_regardless_of_exit_codes() -> None:
+def test_a_graceful_leave_succeeds_regardless_of_exit_codes():
     machine = started()
     actions = machine.handle(LeaveRequested(within_s=30.0), 10.0)
     assert [a.island for a in actions if isinstance(a, Terminate)] == NAMES
@@ -515,7 +512,7 @@ def test_a_graceful_leave_succeeds_regardless_of_exit_codes() -> None:
     ]
 
 
-def test_a_graceful_leave_ends_at_its_deadline_or_a_stop_request() -> None:
+def test_a_graceful_leave_ends_at_its_deadline_or_a_stop_request():
     machine = started()
     machine.handle(LeaveRequested(within_s=30.0), 10.0)
     assert machine.handle(Tick(), 40.0) == [Kill(island=name) for name in NAMES]
@@ -538,7 +535,7 @@ REVOKED = Removed(island="b", why="it was revoked", is_refused=True)
 
 # The other islands may end the job first.
 @pytest.mark.parametrize("events", [(), (JobStopped(),)])
-def test_a_refused_island_is_not_restarted(events: tuple[JobStopped, ...]) -> None:
+def test_a_refused_island_is_not_restarted(events):
     machine = started(floor=0)
     assert [machine.handle(event, 10.0) for event in events] == [[] for _ in events]
     refusal = ChildExited(island="b", code=3, error="revoked", refused="revoked: ask for a token")
@@ -549,7 +546,7 @@ def test_a_refused_island_is_not_restarted(events: tuple[JobStopped, ...]) -> No
     ]
 
 
-def test_a_refused_island_gets_time_to_exit_by_itself() -> None:
+def test_a_refused_island_gets_time_to_exit_by_itself():
     machine = started(floor=0)
     assert machine.handle(REVOKED, 10.0) == []
     assert machine.deadline_s() == 10.0 + sv.KILL_AFTER_S
@@ -559,14 +556,14 @@ def test_a_refused_island_gets_time_to_exit_by_itself() -> None:
     assert machine.handle(killed("b"), 13.0) == [GaveUp(island="b", reason="it was revoked")]
 
 
-def test_a_refusal_cancels_a_pending_restart() -> None:
+def test_a_refusal_cancels_a_pending_restart():
     machine = started(floor=0)
     assert isinstance(machine.handle(ChildExited(island="b", code=1), 10.0)[0], Restarting)
     assert machine.handle(REVOKED, 10.5) == [GaveUp(island="b", reason="it was revoked")]
     assert machine.deadline_s() is None
 
 
-def test_a_refused_island_counts_among_those_that_are_missing() -> None:
+def test_a_refused_island_counts_among_those_that_are_missing():
     machine = started(floor=3)
     machine.handle(REVOKED, 10.0)
     actions = machine.handle(ChildExited(island="b", code=3, refused="revoked"), 11.0)

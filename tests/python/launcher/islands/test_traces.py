@@ -24,7 +24,7 @@ TRACE = [
 SYNTAX = ['  File "a.py", line 1', "    def (:", "        ^", "SyntaxError: invalid syntax"]
 
 
-def test_the_error_line_and_traceback_are_extracted() -> None:
+def test_the_error_line_and_traceback_are_extracted():
     assert error_line(["before", *TRACE, "after"]) == TRACE[-1]
     assert error_line(SYNTAX) == SYNTAX[-1]
     assert error_line(["all", "is", "well"]) == ""
@@ -33,7 +33,7 @@ def test_the_error_line_and_traceback_are_extracted() -> None:
     assert traceback_lines([str(number) for number in range(9)]) == ["4", "5", "6", "7", "8"]
 
 
-def test_equal_tracebacks_are_folded_and_lines_between_pass() -> None:
+def test_equal_tracebacks_are_folded_and_lines_between_pass():
     folder = TracebackFolder()
     shown = []
     for line_a, line_b in zip(TRACE, TRACE, strict=True):
@@ -43,7 +43,7 @@ def test_equal_tracebacks_are_folded_and_lines_between_pass() -> None:
     assert shown == ["hello"] * 3 + [*TRACE, "hello", f"{TRACE[-1]} (same traceback as a)"]
 
 
-def test_a_traceback_that_was_cut_off_is_shown_at_the_end() -> None:
+def test_a_traceback_that_was_cut_off_is_shown_at_the_end():
     folder = TracebackFolder()
     assert [folder.feed("a", line) for line in TRACE[:2]] == [[], []]
     assert folder.flush("a") == TRACE[:2]
@@ -88,9 +88,7 @@ def printed_by(path: Path, text: str) -> list[str]:
     ],
     ids=["library", "chained", "ignored", "data loader", "torch.distributed"],
 )
-def test_the_cause_is_located_in_the_users_program(
-    text: str, error: str, line: int, tmp_path: Path
-) -> None:
+def test_the_cause_is_located_in_the_users_program(text, error, line, tmp_path):
     path = tmp_path / "train.py"
     parsed = parse_failure(printed_by(path, text))
     assert parsed is not None
@@ -98,8 +96,8 @@ def test_the_cause_is_located_in_the_users_program(
     assert parsed.place == f"{path}:{line}"
 
 
-def test_an_errors_site_ignores_its_message() -> None:
-    def site(message: str, line: int) -> str:
+def test_an_errors_site_ignores_its_message():
+    def site(message, line):
         parsed = parse_failure(
             [TRACE[0], f'  File "a.py", line {line}, in f', f"ValueError: {message}"]
         )
@@ -109,8 +107,8 @@ def test_an_errors_site_ignores_its_message() -> None:
     assert site("17 is odd", 3) == site("19 is odd", 3) != site("17 is odd", 4)
 
 
-def test_network_errors_count_as_secondary() -> None:
-    def is_secondary(error: str) -> bool:
+def test_network_errors_count_as_secondary():
+    def is_secondary(error):
         parsed = parse_failure([*TRACE[:3], error])
         assert parsed is not None
         return parsed.is_secondary

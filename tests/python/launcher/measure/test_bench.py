@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,7 +31,6 @@ from atoll_launcher.measure.bench_request import (
     parse_request,
     parse_size,
 )
-from launched import Launch
 
 
 @pytest.mark.parametrize(
@@ -46,12 +44,12 @@ from launched import Launch
         ("12b", 12),
     ],
 )
-def test_sizes(text: str, nbytes: int) -> None:
+def test_sizes(text, nbytes):
     assert parse_size(text) == nbytes
 
 
 @pytest.mark.parametrize("text", ["", "KiB", "-1", "1.5MiB", "1XiB", "0", "1 K", "100TiB", "٣"])
-def test_invalid_sizes_are_refused(text: str) -> None:
+def test_invalid_sizes_are_refused(text):
     with pytest.raises(MisuseError, match="--size"):
         parse_size(text)
 
@@ -73,17 +71,13 @@ def test_invalid_sizes_are_refused(text: str) -> None:
         ([], "not inside a job (ATOLL_COORDINATOR is not set); give --standalone"),
     ],
 )
-def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch, usage_error
-) -> None:
+def test_wrong_usage_is_one_line_and_exit_code_2(arguments, message, monkeypatch, usage_error):
     monkeypatch.delenv("ATOLL_COORDINATOR", raising=False)
     assert message in usage_error("bench", "allreduce", *arguments)
 
 
 @pytest.mark.parametrize("plan", PLANS)
-def test_every_plan_can_be_measured_and_is_in_the_help(
-    plan: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_every_plan_can_be_measured_and_is_in_the_help(plan, capsys):
     request = parse_request(
         sizes=["1KiB"], codec=None, plan=plan, dtype="float32", transport="auto", iterations=None
     )
@@ -92,7 +86,7 @@ def test_every_plan_can_be_measured_and_is_in_the_help(
     assert f" {plan}" in capsys.readouterr().out.split("--plan PLAN")[1].split("--dtype")[0]
 
 
-def test_a_request_survives_the_command_line() -> None:
+def test_a_request_survives_the_command_line():
     request = parse_request(
         sizes=["1KiB", "1MiB"],
         codec="int8",
@@ -107,7 +101,7 @@ def test_a_request_survives_the_command_line() -> None:
     check_memory(request, 2)
 
 
-def test_small_ops_are_timed_often_and_large_ones_seven_times() -> None:
+def test_small_ops_are_timed_often_and_large_ones_seven_times():
     assert [iterations_for(1 << power) for power in (10, 24, 28, 34)] == [100, 16, 7, 7]
     assert [warm_up_for(iterations) for iterations in (7, 16, 100)] == [2, 3, 10]
 
@@ -131,7 +125,7 @@ def measurement(**changes: Any) -> Measurement:
     return Measurement(**{**fields, **changes})
 
 
-def test_the_numbers_of_a_measurement() -> None:
+def test_the_numbers_of_a_measurement():
     one = measurement()
     assert (one.median_s, one.min_s, one.max_s) == (3.5, 1.0, 6.0)
     assert one.bandwidth == pytest.approx(1000 / 3.5)
@@ -140,7 +134,7 @@ def test_the_numbers_of_a_measurement() -> None:
     assert measurement(members=1, times_s=((1.0,),)).cpu_s_per_byte == 0.0
 
 
-def test_foreign_load_excludes_our_own_cpu_time() -> None:
+def test_foreign_load_excludes_our_own_cpu_time():
     before = LoadSample(clock_s=10.0, load=0.0, busy_s=100.0, own_s=1.0)
     after = LoadSample(clock_s=14.0, load=0.0, busy_s=109.0, own_s=4.0)
     assert others_busy(before, after) == pytest.approx(1.5)
@@ -149,7 +143,7 @@ def test_foreign_load_excludes_our_own_cpu_time() -> None:
     assert now.busy_s >= now.own_s > 0
 
 
-def test_results_survive_the_file(tmp_path: Path) -> None:
+def test_results_survive_the_file(tmp_path):
     path = tmp_path / "result.json"
     bench_island.write_results(path, [measurement()])
     assert bench_island.read_results(path) == [measurement()]
@@ -192,37 +186,37 @@ class FakeSession:
 
 
 def measured(session: FakeSession, **what: Any) -> Measurement:
-    return measure_all_reduce(session, AllReduceSpec(nbytes=64, **what))  # type: ignore[arg-type]
+    return measure_all_reduce(session, AllReduceSpec(nbytes=64, **what))
 
 
-def test_a_job_of_one_measures() -> None:
+def test_a_job_of_one_measures():
     one = measured(FakeSession(), iterations=7)
     assert (one.iterations, len(one.times_s[0]), one.error, one.plan) == (7, 7, 0.0, "auto")
 
 
 @pytest.mark.parametrize("dtype", sorted(set(measure.DTYPES.values())))
-def test_every_dtype_has_numbers(dtype: str) -> None:
+def test_every_dtype_has_numbers(dtype):
     assert measured(FakeSession(), dtype=dtype).error == 0.0
 
 
 @pytest.mark.parametrize("offset", [0.01, math.nan])
-def test_a_wrong_sum_is_an_error(offset: float) -> None:
+def test_a_wrong_sum_is_an_error(offset):
     with pytest.raises(RuntimeFault, match="wrong sum"):
         measured(FakeSession(offset=offset))
 
 
-def test_a_membership_change_is_an_error() -> None:
+def test_a_membership_change_is_an_error():
     with pytest.raises(RuntimeFault, match="came or went"):
         measured(FakeSession(change=5, after=(b"one", b"two")))
 
 
-def test_a_new_view_with_the_same_members_is_no_error() -> None:
+def test_a_new_view_with_the_same_members_is_no_error():
     assert measured(FakeSession(change=5, after=(b"one",)), iterations=7).error == 0.0
 
 
-def test_the_size_must_be_a_multiple_of_the_dtype() -> None:
+def test_the_size_must_be_a_multiple_of_the_dtype():
     with pytest.raises(MisuseError, match="no whole number of float32"):
-        measure_all_reduce(FakeSession(), AllReduceSpec(nbytes=6))  # type: ignore[arg-type]
+        measure_all_reduce(FakeSession(), AllReduceSpec(nbytes=6))
 
 
 # --- real islands ---------------------------------------------------------------------------------
@@ -231,7 +225,7 @@ STANDALONE = ("-m", "atoll_launcher", "bench", "allreduce", "--standalone")
 
 
 @pytest.mark.processes
-def test_two_islands_measure_and_print_one_document() -> None:
+def test_two_islands_measure_and_print_one_document():
     options = ["--islands", "2", "--size", "4KiB", "--size", "1MiB", "--plan", "direct"]
     done = forked.run([*STANDALONE, *options, "--iterations", "7", "--json"], timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
@@ -254,7 +248,7 @@ def test_two_islands_measure_and_print_one_document() -> None:
 
 
 @pytest.mark.processes
-def test_a_codec_sends_fewer_bytes_with_a_larger_error() -> None:
+def test_a_codec_sends_fewer_bytes_with_a_larger_error():
     options = ["--islands", "2", "--size", "256KiB", "--codec", "int8", "--iterations", "7"]
     done = forked.run([*STANDALONE, *options, "--json"], timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
@@ -266,7 +260,7 @@ def test_a_codec_sends_fewer_bytes_with_a_larger_error() -> None:
 
 
 @pytest.mark.processes
-def test_islands_of_a_running_job_measure_themselves(launch: Launch, tmp_path: Path) -> None:
+def test_islands_of_a_running_job_measure_themselves(launch, tmp_path):
     script = tmp_path / "measure.py"
     script.write_text("import sys\nfrom atoll_launcher.main import main\nsys.exit(main())\n")
     arguments = ["bench", "allreduce", "--size", "1KiB", "--iterations", "7", "--json"]
@@ -280,7 +274,7 @@ def test_islands_of_a_running_job_measure_themselves(launch: Launch, tmp_path: P
 
 
 @pytest.mark.processes
-def test_an_islands_error_is_reported_in_one_line() -> None:
+def test_an_islands_error_is_reported_in_one_line():
     done = forked.run(
         [*STANDALONE, "--size", "1KiB", "--codec", "int8", "--dtype", "int64", "--islands=1"],
         timeout=60,
@@ -289,7 +283,7 @@ def test_an_islands_error_is_reported_in_one_line() -> None:
     assert "all_reduce: a codec takes float32 only" in done.stderr
 
 
-def test_vectors_beyond_the_memory_are_refused() -> None:
+def test_vectors_beyond_the_memory_are_refused():
     request = BenchRequest(series=(AllReduceSpec(nbytes=1 << 40),), transport="auto")
     with pytest.raises(LauncherError, match=r"need 6144\.0 GiB"):
         check_memory(request, 2)

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -38,7 +37,7 @@ def pid_of(job: Launcher, island: str) -> int:
     )
 
 
-def test_an_operator_reads_logs_drains_and_kills(launch: Launch, tmp_path: Path) -> None:
+def test_an_operator_reads_logs_drains_and_kills(launch, tmp_path):
     job, address = training(launch)
     follower = forked.Popen(
         [sys.executable, "-m", "atoll_launcher", "logs", address, "-f", "-n1"],
@@ -83,7 +82,7 @@ def test_an_operator_reads_logs_drains_and_kills(launch: Launch, tmp_path: Path)
     follower.communicate(timeout=DEADLINE_S)
 
 
-def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch: Launch) -> None:
+def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch):
     job = launch(
         "run", "--standalone", "--islands=2", str(WORKER.parents[1] / "watching/light_island.py")
     )
@@ -108,7 +107,7 @@ def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch
     job.end()
 
 
-def test_a_drained_island_that_was_brought_back_restarts_after_a_crash(launch: Launch) -> None:
+def test_a_drained_island_that_was_brought_back_restarts_after_a_crash(launch):
     job, address = training(launch)
     assert atoll("drain", address, "island-1").returncode == 0
     job.wait_for("gave_up", island="island-1")
@@ -120,7 +119,7 @@ def test_a_drained_island_that_was_brought_back_restarts_after_a_crash(launch: L
     assert "island-1 starts again in 1 s" in job.end()[1]
 
 
-def test_sigterm_drains_an_island_or_the_whole_launcher(launch: Launch) -> None:
+def test_sigterm_drains_an_island_or_the_whole_launcher(launch):
     job, _ = training(launch)
     os.kill(pid_of(job, "island-1"), signal.SIGTERM)
     assert job.wait_for("left", island="island-1")["reason"] == "drained"
@@ -137,7 +136,7 @@ def test_sigterm_drains_an_island_or_the_whole_launcher(launch: Launch) -> None:
     assert "finished: left politely" in out
 
 
-def test_an_island_that_does_not_leave_in_time_is_killed(script: Any, join) -> None:
+def test_an_island_that_does_not_leave_in_time_is_killed(script, join):
     stubborn = script(
         "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
         "print('ready', flush=True)\nwhile True:\n    signal.pause()\n"
@@ -161,9 +160,7 @@ with atoll.join() as session:
 """
 
 
-def test_draining_a_custom_loop_prints_one_line_and_no_traceback(
-    launch: Launch, script: Any, tmp_path: Path
-) -> None:
+def test_draining_a_custom_loop_prints_one_line_and_no_traceback(launch, script, tmp_path):
     path = script(OWN_LOOP)
     job = launch(
         "run", "--standalone", "--islands=3", path, env={**os.environ, "ATOLL_LEAVE_S": "2"}

@@ -1,7 +1,5 @@
 """`atoll plan --mtbf` and `--speeds`: tables, JSON and usage errors."""
 
-from __future__ import annotations
-
 import json
 
 import pytest
@@ -10,7 +8,7 @@ MODEL = ["--params", "2.5B", "--layers", "24", "--step-s", "0.8"]
 LINES = ["--islands", "4", "--link", "1gbit,80ms"]
 
 
-def test_one_rate_of_losses_shows_where_the_time_goes(run_cli) -> None:
+def test_one_rate_of_losses_shows_where_the_time_goes(run_cli):
     code, out, err = run_cli("plan", "--mtbf", "6h", "--restart", "3min", "--speeds", "1,1,0.6,1")
     assert (code, err) == (0, "")
     assert out == (
@@ -26,7 +24,7 @@ def test_one_rate_of_losses_shows_where_the_time_goes(run_cli) -> None:
     )
 
 
-def test_several_rates_are_a_row_each(run_cli) -> None:
+def test_several_rates_are_a_row_each(run_cli):
     code, out, err = run_cli("plan", "--islands", "10000", "--mtbf", "1000y,1y,1.5d,2h,20s,10ms")
     assert (code, err) == (0, "")
     lines = out.splitlines()
@@ -43,14 +41,14 @@ def test_several_rates_are_a_row_each(run_cli) -> None:
     assert lines[3].endswith("data-parallel")
 
 
-def test_speeds_repeat_over_more_islands(run_cli) -> None:
+def test_speeds_repeat_over_more_islands(run_cli):
     few = run_cli("plan", "--speeds", "1,0.5")[1]
     many = run_cli("plan", "--speeds", "1,0.5", "--islands", "10000")[1]
     assert few.splitlines()[1:] == many.splitlines()[1:]
     assert many.startswith("10000 islands, steps take 1 to 2 s")
 
 
-def test_a_slow_network_counts_when_it_is_described(run_cli) -> None:
+def test_a_slow_network_counts_when_it_is_described(run_cli):
     _, out, _ = run_cli("plan", *MODEL, *LINES, "--mtbf", "6h", "--json")
     value = json.loads(out)
     (row,) = value["goodput"]
@@ -92,7 +90,5 @@ def test_a_slow_network_counts_when_it_is_described(run_cli) -> None:
         (["--params", "1B"], "Missing option '--layers'"),
     ],
 )
-def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str], message: str, usage_error
-) -> None:
+def test_wrong_usage_is_one_line_and_exit_code_2(arguments, message, usage_error):
     assert message in usage_error("plan", *arguments)

@@ -38,7 +38,7 @@ def planned(run_cli, *arguments: str) -> dict[str, Any]:
     return value
 
 
-def test_rates_round_trips_and_counts_have_units() -> None:
+def test_rates_round_trips_and_counts_have_units():
     assert parse_rate("", "200mbit") == 25e6
     assert parse_rate("", "1.5Gbit/s") == 187.5e6
     assert parse_time("", "80ms") == pytest.approx(0.08)
@@ -90,9 +90,7 @@ def test_rates_round_trips_and_counts_have_units() -> None:
         (["--links", "none.toml"], "--links none.toml: cannot be read: No such file"),
     ],
 )
-def test_wrong_usage_is_one_line_and_exit_code_2(
-    arguments: list[str], message: str, usage_error
-) -> None:
+def test_wrong_usage_is_one_line_and_exit_code_2(arguments, message, usage_error):
     assert message in usage_error(*MODEL, *arguments)
 
 
@@ -123,8 +121,8 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
     ],
 )
 def test_a_wrong_file_is_one_line_and_exit_code_2(
-    text: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usage_error
-) -> None:
+    text, message, tmp_path, monkeypatch, usage_error
+):
     monkeypatch.chdir(tmp_path)
     Path("net.toml").write_text(text)
     err = usage_error(*MODEL, "--links", "net.toml")
@@ -132,13 +130,13 @@ def test_a_wrong_file_is_one_line_and_exit_code_2(
     assert message in err
 
 
-def test_binary_and_deeply_nested_files_are_refused(tmp_path: Path, usage_error) -> None:
+def test_binary_and_deeply_nested_files_are_refused(tmp_path, usage_error):
     for name, content in (("a.toml", b"\xff\xfe"), ("b.json", b"[" * 100_000)):
         (tmp_path / name).write_bytes(content)
         usage_error(*MODEL, "--links", tmp_path / name)
 
 
-def test_json_covers_the_chosen_method_and_all_others(run_cli) -> None:
+def test_json_covers_the_chosen_method_and_all_others(run_cli):
     value = planned(run_cli, *LINES, "--method", "streaming", "--codec", "fp4", "--overlap", "5")
     assert value["method"] == "streaming"
     assert value["codec"] == "fp4"
@@ -154,7 +152,7 @@ def test_json_covers_the_chosen_method_and_all_others(run_cli) -> None:
     assert value["methods"]["diloco"]["codec"] == "fp32"
 
 
-def test_a_fitted_width_gives_the_published_model(run_cli) -> None:
+def test_a_fitted_width_gives_the_published_model(run_cli):
     """Reproduces the rate at which docs/planning.md reaches 90 % utilization."""
     model = ["--params", "1e9", "--step-s", "0.1", "--method", "streaming", "--overlap", "0"]
     for rate, reached in (("9.2gbit", True), ("7.5gbit", False)):
@@ -165,7 +163,7 @@ def test_a_fitted_width_gives_the_published_model(run_cli) -> None:
         assert value["start"] == "layer"
 
 
-def test_sites_and_a_matrix_of_the_same_network_are_the_same(tmp_path: Path, run_cli) -> None:
+def test_sites_and_a_matrix_of_the_same_network_are_the_same(tmp_path, run_cli):
     (tmp_path / "net.toml").write_text(SITES)
     matrix = {
         "rates": [
@@ -183,7 +181,7 @@ def test_sites_and_a_matrix_of_the_same_network_are_the_same(tmp_path: Path, run
     assert one["islands"] == 3
 
 
-def test_text_output_has_tables_a_recommendation_and_warnings(run_cli) -> None:
+def test_text_output_has_tables_a_recommendation_and_warnings(run_cli):
     code, out, err = run_cli(*MODEL, *LINES, "--method", "streaming", "--overlap", "100", "--rates")
     assert code == 0
     lines = out.splitlines()
@@ -194,7 +192,7 @@ def test_text_output_has_tables_a_recommendation_and_warnings(run_cli) -> None:
     assert err.count("\n") == 1
 
 
-def test_the_largest_of_everything_is_planned(run_cli) -> None:
+def test_the_largest_of_everything_is_planned(run_cli):
     largest = ["--params", "1e12", "--layers", "1000", "--islands", "10000", "--start", "layer"]
     value = planned(run_cli, *largest, "--link", "10tbit,0ms")
     for prediction in value["methods"].values():

@@ -1,9 +1,6 @@
 """Files as people save them: encodings, commas, typographic quotes, names with spaces."""
 
-from __future__ import annotations
-
 import codecs
-from pathlib import Path
 
 import pytest
 
@@ -27,7 +24,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_file_is_read_in_every_form_in_which_editors_save_it(form: str, tmp_path: Path) -> None:
+def test_a_file_is_read_in_every_form_in_which_editors_save_it(form, tmp_path):
     path = tmp_path / "job.toml"
     path.write_bytes(FORMS[form])
     assert read(path).job.name == "nächtlich"
@@ -35,19 +32,19 @@ def test_a_file_is_read_in_every_form_in_which_editors_save_it(form: str, tmp_pa
 
 
 @pytest.mark.parametrize("form", ["Notepad", "Notepad, Unicode", "Windows-1252"])
-def test_a_token_is_read_from_every_such_file(form: str, tmp_path: Path) -> None:
+def test_a_token_is_read_from_every_such_file(form, tmp_path):
     path = tmp_path / "token.txt"
     path.write_bytes(FORMS[form])
     assert token_of(None, str(path)) == "[job]"
 
 
-def test_shard_groups_follow_the_largest_host(tmp_path: Path) -> None:
+def test_shard_groups_follow_the_largest_host(tmp_path):
     path = tmp_path / "job.toml"
     path.write_text(f'{JOB}nproc_per_node = 4\n[hosts.reef]\nssh = "reef"\nnproc_per_node = 8\n')
     assert "\n".join(dry_run(read(path))).count("ATOLL_SHARD_GROUPS=8") == 2
 
 
-def test_a_word_processors_quotes_are_named(tmp_path: Path) -> None:
+def test_a_word_processors_quotes_are_named(tmp_path):
     path = tmp_path / "job.toml"
     path.write_text("[job]\nscript = “train.py”\n")
     with pytest.raises(ConfigError, match='line 2 has “: type " there'):
@@ -57,7 +54,7 @@ def test_a_word_processors_quotes_are_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "env", ['"A=1, B=2"', '"A=1; B=2"', '"A=1 B=2"', '{ A = "1", B = 2 }'], ids=str
 )
-def test_variables_may_be_written_as_people_write_lists(env: str, tmp_path: Path) -> None:
+def test_variables_may_be_written_as_people_write_lists(env, tmp_path):
     path = tmp_path / "job.toml"
     path.write_text(f'{JOB}env = {env}\n[hosts.reef]\nssh = "reef"\nenv = "C=1,2"\n')
     assert "# with ATOLL_TOKEN" in dry_run(read(path))[-1]
@@ -66,7 +63,7 @@ def test_variables_may_be_written_as_people_write_lists(env: str, tmp_path: Path
     assert "C=1,2" in commands
 
 
-def test_a_dry_run_warns_of_local_hosts_and_quotes_names(tmp_path: Path) -> None:
+def test_a_dry_run_warns_of_local_hosts_and_quotes_names(tmp_path):
     path = tmp_path / "job.toml"
     path.write_text('[job]\nname = "night run"\nscript = "train.py"\n[hosts.palm]\n')
     first, *commands = dry_run(read(path))

@@ -54,7 +54,7 @@ def commands(text: str) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("path", [SLURM, SKYPILOT, JOBSET], ids=lambda path: path.name)
-def test_every_command_in_a_template_is_understood(path: Path) -> None:
+def test_every_command_in_a_template_is_understood(path):
     found = commands(path.read_text())
     assert found
     for words in found:
@@ -62,14 +62,14 @@ def test_every_command_in_a_template_is_understood(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", [SLURM, SKYPILOT, JOBSET], ids=lambda path: path.name)
-def test_every_setting_in_a_template_is_known(path: Path) -> None:
+def test_every_setting_in_a_template_is_known(path):
     known = {*variables(RunSettings), *variables(SessionSettings), TOKEN_VARIABLE}
     named = set(re.findall(r"\bATOLL_[A-Z_]+\b", path.read_text()))
     assert named
     assert named <= known
 
 
-def test_slurm(tmp_path: Path) -> None:
+def test_slurm(tmp_path):
     text = SLURM.read_text()
     subprocess.run(["bash", "-n", str(SLURM)], check=True)
     directives = dict(
@@ -128,7 +128,7 @@ def containers(jobset: Mapping[str, Any]) -> dict[str, tuple[Mapping[str, Any], 
     return found
 
 
-def test_jobset() -> None:
+def test_jobset():
     jobset = yaml.safe_load(JOBSET.read_text())
     assert (jobset["apiVersion"], jobset["kind"]) == ("jobset.x-k8s.io/v1alpha2", "JobSet")
     found = containers(jobset)
@@ -157,7 +157,7 @@ def test_jobset() -> None:
             assert secrets == [f"{job}-{name}"], "nobody else's key"
 
 
-def test_skypilot() -> None:
+def test_skypilot():
     task = yaml.safe_load(SKYPILOT.read_text())
     assert set(task) <= {"name", "resources", "workdir", "envs", "secrets", "setup", "run"}
     assert task["resources"]["use_spot"] is True

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,7 +21,7 @@ from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import read
 from atoll_launcher.remote.up import removal_reason
 from atoll_launcher.trust.certs import issue_island, make_authority
-from launched import Launch, Launcher, atoll, processes_with
+from launched import Launcher, atoll, processes_with
 from ports import free_port
 from ssh_hosts import SSHD, Sshd
 
@@ -54,7 +53,7 @@ def write_job(folder: Path, text: str) -> Path:
     return path
 
 
-def test_a_host_has_left_once_all_its_islands_were_removed() -> None:
+def test_a_host_has_left_once_all_its_islands_were_removed():
     islands = ("palm-0", "palm-1")
     assert removal_reason({"palm-0": "it was killed"}, islands) == ""
     left = {"palm-0": "it was killed", "palm-1": "it was killed", "reef": "it was drained"}
@@ -66,7 +65,7 @@ def test_a_host_has_left_once_all_its_islands_were_removed() -> None:
 # --- the file and the commands --------------------------------------------------------------------
 
 
-def test_commands_are_functions_of_the_file(tmp_path: Path) -> None:
+def test_commands_are_functions_of_the_file(tmp_path):
     request = read(write_job(tmp_path, FILE))
     assert (request.islands, request.coordinator.advertises) == (3, "coord.example:7000")
     palm = up_commands.launcher(request, "palm", "SECRET", "abcdef0123456789")
@@ -112,15 +111,13 @@ def test_commands_are_functions_of_the_file(tmp_path: Path) -> None:
         ("[job\n", "not valid TOML"),
     ],
 )
-def test_a_wrong_file_is_an_error_that_names_the_place(
-    tmp_path: Path, text: str, complaint: str
-) -> None:
+def test_a_wrong_file_is_an_error_that_names_the_place(tmp_path, text, complaint):
     with pytest.raises(ConfigError, match=r"job\.toml") as error:
         read(write_job(tmp_path, text))
     assert complaint in str(error.value)
 
 
-def test_local_machines_default_to_the_current_interpreter(tmp_path: Path) -> None:
+def test_local_machines_default_to_the_current_interpreter(tmp_path):
     text = "[job]\nscript = 'x'\n[coordinator]\nmetrics_port = -1\n[hosts.a]\npython = 'py'\n"
     request = read(write_job(tmp_path, text))
     command = up_commands.coordinator(request, "state", "certs").words[-1]
@@ -140,9 +137,7 @@ def test_ssh_takes_the_users_options_over_the_defaults(tmp_path):
     assert {"connecttimeout 77", "batchmode yes"} <= set(settings)
 
 
-def test_a_dry_run_prints_the_commands_and_does_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_dry_run_prints_the_commands_and_does_nothing(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert main(["up", "--dry-run", str(write_job(tmp_path, FILE))]) == 0
     out = capsys.readouterr().out
@@ -159,7 +154,7 @@ def test_a_dry_run_prints_the_commands_and_does_nothing(
 
 
 @pytest.fixture
-def sshd(tmp_path: Path) -> Iterator[Sshd]:
+def sshd(tmp_path):
     if SSHD is None:
         pytest.skip("needs sshd (Debian: openssh-server)")
     running = Sshd(tmp_path / "ssh")
@@ -195,7 +190,7 @@ def connections(dir: Path) -> list[int]:
 
 
 @pytest.mark.processes
-def test_a_whole_job_over_ssh(launch: Launch, sshd: Sshd, tmp_path: Path) -> None:
+def test_a_whole_job_over_ssh(launch, sshd, tmp_path):
     job = launch("up", str(job_file(tmp_path, sshd, "")))
     address = job.wait_for("listening")["address"]
     page = job.wait_for("note")["message"]
@@ -233,7 +228,7 @@ def test_a_whole_job_over_ssh(launch: Launch, sshd: Sshd, tmp_path: Path) -> Non
 
 
 @pytest.mark.processes
-def test_a_job_over_ssh_ends_by_itself(launch: Launch, sshd: Sshd, tmp_path: Path) -> None:
+def test_a_job_over_ssh_ends_by_itself(launch, sshd, tmp_path):
     fragile = tmp_path / "train.py"
     fragile.write_text(
         "import os, signal\n"
@@ -275,9 +270,7 @@ def await_all(job: Launcher) -> None:
 
 
 @pytest.mark.processes
-def test_sigterm_makes_all_hosts_leave_gracefully(
-    launch: Launch, sshd: Sshd, tmp_path: Path
-) -> None:
+def test_sigterm_makes_all_hosts_leave_gracefully(launch, sshd, tmp_path):
     polite = tmp_path / "train.py"
     polite.write_text(
         "import signal, sys\n"
@@ -300,9 +293,7 @@ def test_sigterm_makes_all_hosts_leave_gracefully(
 
 
 @pytest.mark.processes
-def test_a_host_that_does_not_leave_in_time_is_named(
-    launch: Launch, sshd: Sshd, tmp_path: Path
-) -> None:
+def test_a_host_that_does_not_leave_in_time_is_named(launch, sshd, tmp_path):
     deaf = tmp_path / "train.py"
     deaf.write_text(
         "import os, signal\n"
@@ -324,7 +315,7 @@ def test_a_host_that_does_not_leave_in_time_is_named(
 
 
 @pytest.mark.processes
-def test_a_job_that_can_never_begin_ends(launch: Launch, sshd: Sshd, tmp_path: Path) -> None:
+def test_a_job_that_can_never_begin_ends(launch, sshd, tmp_path):
     broken = tmp_path / "train.py"
     broken.write_text(
         "import os, signal\n"
@@ -339,7 +330,7 @@ def test_a_job_that_can_never_begin_ends(launch: Launch, sshd: Sshd, tmp_path: P
 
 
 @pytest.mark.processes
-def test_hosts_that_are_not_ready_are_all_named(launch: Launch, sshd: Sshd, tmp_path: Path) -> None:
+def test_hosts_that_are_not_ready_are_all_named(launch, sshd, tmp_path):
     path = job_file(tmp_path, sshd, "", script=Path("train.py"))
     (tmp_path / "reef" / "train.py").write_text("")
     port = free_port()
@@ -354,7 +345,7 @@ def test_hosts_that_are_not_ready_are_all_named(launch: Launch, sshd: Sshd, tmp_
 
 
 @pytest.mark.processes
-def test_a_host_revoked_in_an_earlier_run_stays_out(launch: Launch, tmp_path: Path) -> None:
+def test_a_host_revoked_in_an_earlier_run_stays_out(launch, tmp_path):
     script = tmp_path / "train.py"
     script.write_text("import signal\nsignal.pause()\n")
     certs = tmp_path / ".atoll" / "up-lagoon" / "certs"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import secrets
-from pathlib import Path
 
 import pytest
 
@@ -15,11 +14,11 @@ from states import ORIGIN, save, snapshot
 
 
 @pytest.fixture(params=["folder", "memory"])
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+def url(request, tmp_path):
     return {"folder": str(tmp_path), "memory": f"memory://{secrets.token_hex(8)}"}[request.param]
 
 
-def test_the_table_lists_checkpoints_newest_first(url: str, run_cli) -> None:
+def test_the_table_lists_checkpoints_newest_first(url, run_cli):
     assert run_cli("checkpoints", "list", url)[:2] == (0, f"no complete checkpoint at {url}\n")
     newest = [save(open_storage(url), round_) for round_ in (10, 20)][1]
     code, out, _ = run_cli("checkpoints", "list", url)
@@ -35,7 +34,7 @@ def test_the_table_lists_checkpoints_newest_first(url: str, run_cli) -> None:
     assert [line.split()[1] for line in out.splitlines()[2:]] == ["whole", "whole"]
 
 
-def test_damage_is_reported_with_exit_code_6(tmp_path: Path, run_cli) -> None:
+def test_damage_is_reported_with_exit_code_6(tmp_path, run_cli):
     names = [save(open_storage(str(tmp_path)), round_).name for round_ in (10, 20, 30)]
     file = tmp_path / names[1] / "momentum-00000.safetensors"
     file.write_bytes(file.read_bytes()[:-1] + b"x")
@@ -63,7 +62,7 @@ def test_damage_is_reported_with_exit_code_6(tmp_path: Path, run_cli) -> None:
     ]
 
 
-def test_an_invalid_url_is_a_usage_error(tmp_path: Path, usage_error) -> None:
+def test_an_invalid_url_is_a_usage_error(tmp_path, usage_error):
     (tmp_path / "file").write_text("")
     for url, text in ((str(tmp_path / "file"), "cannot be listed"), ("nosuch://x", "nosuch")):
         assert text in usage_error("checkpoints", "list", url)
@@ -75,7 +74,7 @@ def save_part(url: str, shard: int, round_: int) -> str:
     return write(storage, snapshot(round_), ORIGIN, epoch=1, part=part).name
 
 
-def test_parts_of_shards_are_put_together(url: str, run_cli) -> None:
+def test_parts_of_shards_are_put_together(url, run_cli):
     for round_ in (10, 20):
         names = [save_part(url, shard, round_) for shard in range(2)]
     save_part(url, 0, 30)
@@ -98,7 +97,7 @@ def test_parts_of_shards_are_put_together(url: str, run_cli) -> None:
     assert [(part["shard"], part["name"]) for part in report[1]["parts"]] == [*enumerate(names)]
 
 
-def test_a_damaged_part_marks_the_whole_checkpoint(tmp_path: Path, run_cli) -> None:
+def test_a_damaged_part_marks_the_whole_checkpoint(tmp_path, run_cli):
     names = [save_part(str(tmp_path), shard, 10) for shard in range(2)]
     file = tmp_path / "shard-1-of-2" / names[1] / "momentum-00000.safetensors"
     file.write_bytes(file.read_bytes()[:-1] + b"x")

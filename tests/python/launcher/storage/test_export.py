@@ -30,7 +30,7 @@ def model_folder(path: Path, tensors: dict[str, torch.Tensor]) -> Path:
     return path
 
 
-def test_the_named_or_newest_intact_checkpoint_is_exported(tmp_path: Path, run_cli) -> None:
+def test_the_named_or_newest_intact_checkpoint_is_exported(tmp_path, run_cli):
     run = tmp_path / "run"
     names = [save(open_storage(str(run)), round_).name for round_ in (10, 20, 30)]
     assert run_cli("export", run, "--to", tmp_path / "a")[0] == 0
@@ -48,7 +48,7 @@ def test_the_named_or_newest_intact_checkpoint_is_exported(tmp_path: Path, run_c
     assert [path.name for path in tmp_path.iterdir() if path.name.startswith(".")] == []
 
 
-def test_untrained_tensors_come_from_the_model(tmp_path: Path, run_cli) -> None:
+def test_untrained_tensors_come_from_the_model(tmp_path, run_cli):
     """A tensor tied to a trained one is omitted, since its old value would break the tie."""
     save(open_storage(str(tmp_path / "run")), 10)
     old, trained = groups(0)["parameters"], groups(10)["parameters"]
@@ -68,7 +68,7 @@ def test_untrained_tensors_come_from_the_model(tmp_path: Path, run_cli) -> None:
     ]
 
 
-def test_bad_targets_and_mismatched_models_are_refused(tmp_path: Path, run_cli) -> None:
+def test_bad_targets_and_mismatched_models_are_refused(tmp_path, run_cli):
     run, full = tmp_path / "run", tmp_path / "full"
     save(open_storage(str(run)), 10)
     other = model_folder(tmp_path / "other", {"z": torch.zeros(1)})
@@ -116,7 +116,7 @@ def save_split(run: Path, round_: int) -> list[Path]:
     return parts
 
 
-def test_parts_of_shards_are_put_together(tmp_path: Path, run_cli) -> None:
+def test_parts_of_shards_are_put_together(tmp_path, run_cli):
     """The newest checkpoint whose parts are all present and intact is used."""
     run = tmp_path / "run"
     _, middle, newest = save_split(run, 10), save_split(run, 20), save_split(run, 30)
@@ -132,7 +132,7 @@ def test_parts_of_shards_are_put_together(tmp_path: Path, run_cli) -> None:
     assert same(tmp_path / "b", groups(10)["parameters"])
 
 
-def test_incomplete_parts_are_refused(tmp_path: Path, run_cli) -> None:
+def test_incomplete_parts_are_refused(tmp_path, run_cli):
     run = tmp_path / "run"
     parts = save_split(run, 10)
     for url in (parts[0], parts[0].parent):
@@ -144,7 +144,7 @@ def test_incomplete_parts_are_refused(tmp_path: Path, run_cli) -> None:
     assert not (tmp_path / "x").exists()
 
 
-def test_old_parts_without_offsets_are_refused(tmp_path: Path, run_cli) -> None:
+def test_old_parts_without_offsets_are_refused(tmp_path, run_cli):
     for shard in range(2):
         storage = open_storage(str(tmp_path / "run" / f"shard-{shard}-of-2"))
         part = Part(shard=shard, shards=2, line="l", whole=0)

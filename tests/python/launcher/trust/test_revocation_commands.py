@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
@@ -29,7 +29,7 @@ ATOLL = (sys.executable, "-m", "atoll_launcher")
 
 
 @pytest.fixture
-def certs(tmp_path: Path) -> Path:
+def certs(tmp_path):
     make_authority("reef", tmp_path / "certs", days=1)
     return tmp_path / "certs"
 
@@ -55,13 +55,11 @@ def coordinator(certs: Path, port: int, *more: str) -> Iterator[str]:
 
 
 @pytest.fixture
-def atoll(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> Callable[..., tuple[int, str]]:
+def atoll(tmp_path, monkeypatch, capsys):
     """Runs a command in the test's directory, and returns its exit code and output."""
     monkeypatch.chdir(tmp_path)
 
-    def run(*words: str) -> tuple[int, str]:
+    def run(*words):
         code = main(list(words))
         out, err = capsys.readouterr()
         return code, out + err
@@ -69,16 +67,11 @@ def atoll(
     return run
 
 
-def test_revocations_and_used_tokens_outlast_the_coordinator(
-    certs: Path,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    atoll: Callable[..., tuple[int, str]],
-) -> None:
-    def token(address: str) -> str:
+def test_revocations_and_used_tokens_outlast_the_coordinator(certs, tmp_path, monkeypatch, atoll):
+    def token(address):
         return make_token(certs, address, "palm", "15m")
 
-    def status(tls: Path) -> tuple[int, str]:
+    def status(tls):
         return atoll("status", "--tls", str(tls), address)
 
     port = free_port()
@@ -129,19 +122,17 @@ def ask(certs: Path, address: str, token: str, request: bytes) -> str:
     return ""
 
 
-def test_a_revocation_invalidates_earlier_tokens(
-    certs: Path, tmp_path: Path, atoll: Callable[..., tuple[int, str]]
-) -> None:
-    def enroll(token: str, island: str) -> tuple[int, str]:
+def test_a_revocation_invalidates_earlier_tokens(certs, tmp_path, atoll):
+    def enroll(token, island):
         return atoll("certs", "enroll", token, "--island", island, "--out", f"out-{island}")
 
-    def refused_for_revocation() -> float:
+    def refused_for_revocation():
         with urllib.request.urlopen(f"http://127.0.0.1:{pages}/metrics", timeout=10) as reply:
             lines = reply.read().decode().splitlines()
         name = 'atoll_coordinator_refused_callers_total{job="reef",reason="revoked"} '
         return next(float(one.removeprefix(name)) for one in lines if one.startswith(name))
 
-    def all_are_void() -> None:
+    def all_are_void():
         for token, island, which in (
             (palm, "palm", "'palm' was revoked; "),
             (unnamed, "fern", "'palm' was revoked and names no island; "),

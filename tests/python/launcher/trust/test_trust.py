@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import os
 import urllib.request
-from pathlib import Path
 
 import pytest
 
 import forked
-from launched import Launch, atoll
+from launched import atoll
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -26,7 +25,7 @@ with atoll.join() as session:
 
 
 @pytest.fixture
-def certs(tmp_path: Path) -> Path:
+def certs(tmp_path):
     folder = tmp_path / "certs"
     assert atoll("certs", "init", "--job", "reef", "--dir", folder).returncode == 0
     return folder
@@ -42,9 +41,7 @@ def refusals(port: int) -> dict[str, float]:
     return {reason: count for reason, count in counts.items() if count}
 
 
-def test_a_job_that_asks_for_certificates(
-    launch: Launch, certs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_job_that_asks_for_certificates(launch, certs, tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_SHARED_MEMORY", "0")
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

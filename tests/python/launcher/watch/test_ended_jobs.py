@@ -1,9 +1,5 @@
 """`atoll status` and `atoll logs` after the job has ended."""
 
-from __future__ import annotations
-
-from pathlib import Path
-
 import pytest
 
 from atoll_launcher.main import main
@@ -11,7 +7,7 @@ from atoll_launcher.watch.ended_jobs import EndedJob, save
 
 
 @pytest.fixture
-def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def ended(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("ATOLL_COORDINATOR", raising=False)
     (tmp_path / "island-1.0.log").write_text("=== start\nValueError: bad shard\n")
@@ -28,7 +24,7 @@ def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("ended")
-def test_status_shows_how_the_job_ended(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_how_the_job_ended(capsys):
     assert main(["status"]) == 0
     out = capsys.readouterr().out
     assert out.startswith("Job reef ended at ")
@@ -36,7 +32,7 @@ def test_status_shows_how_the_job_ended(capsys: pytest.CaptureFixture[str]) -> N
 
 
 @pytest.mark.usefixtures("ended")
-def test_logs_are_read_from_its_folder(capsys: pytest.CaptureFixture[str]) -> None:
+def test_logs_are_read_from_its_folder(capsys):
     assert main(["logs", "island-1", "-n", "1"]) == 0
     assert capsys.readouterr().out == "island-1.0 | ValueError: bad shard\n"
     assert main(["logs", "island-7"]) == 2

@@ -27,7 +27,7 @@ def numbers(text: str) -> list[int]:
 
 
 @pytest.fixture
-def pipe(tmp_path: Path) -> Path:
+def pipe(tmp_path):
     path = tmp_path / "pipe"
     os.mkfifo(path)
     return path
@@ -41,7 +41,7 @@ def open_pipe(pipe: Path) -> tuple[EventsFile, int]:
     return file, reader
 
 
-def test_each_line_is_written_immediately(pipe: Path) -> None:
+def test_each_line_is_written_immediately(pipe):
     file, reader = open_pipe(pipe)
     with os.fdopen(reader) as stream:
         for number in range(3):
@@ -51,7 +51,7 @@ def test_each_line_is_written_immediately(pipe: Path) -> None:
         assert stream.read() == ""
 
 
-def test_all_is_written_in_order_also_in_a_new_folder(tmp_path: Path) -> None:
+def test_all_is_written_in_order_also_in_a_new_folder(tmp_path):
     file = EventsFile(tmp_path / "new" / "events")
     for number in range(MANY):
         file.write(event(number))
@@ -59,13 +59,13 @@ def test_all_is_written_in_order_also_in_a_new_folder(tmp_path: Path) -> None:
     assert numbers((tmp_path / "new" / "events").read_text()) == list(range(MANY))
 
 
-def test_an_unread_pipe_neither_blocks_nor_loses_events(pipe: Path) -> None:
+def test_an_unread_pipe_neither_blocks_nor_loses_events(pipe):
     file, reader = open_pipe(pipe)
     for number in range(MANY):
         file.write(event(number))  # would never return, if it waited for the reader
     received: list[str] = []
 
-    def read() -> None:
+    def read():
         with os.fdopen(reader) as stream:
             received.append(stream.read())
 
@@ -76,9 +76,7 @@ def test_an_unread_pipe_neither_blocks_nor_loses_events(pipe: Path) -> None:
     assert numbers(received[0]) == list(range(MANY))
 
 
-def test_dropped_events_are_logged(
-    pipe: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_dropped_events_are_logged(pipe, monkeypatch, caplog):
     monkeypatch.setattr(events, "MAX_QUEUED_EVENTS", 10)
     monkeypatch.setattr(events, "CLOSE_S", 0.1)
     file, reader = open_pipe(pipe)
@@ -91,7 +89,7 @@ def test_dropped_events_are_logged(
     os.close(reader)
 
 
-def test_a_broken_pipe_is_logged_once(pipe: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_broken_pipe_is_logged_once(pipe, caplog):
     file, reader = open_pipe(pipe)
     os.close(reader)
     for number in range(5):
@@ -101,6 +99,6 @@ def test_a_broken_pipe_is_logged_once(pipe: Path, caplog: pytest.LogCaptureFixtu
     assert message == f"cannot write {pipe} any more: Broken pipe"
 
 
-def test_an_unwritable_path_is_an_error(tmp_path: Path) -> None:
+def test_an_unwritable_path_is_an_error(tmp_path):
     with pytest.raises(LauncherError, match="choose another file with --events"):
         EventsFile(tmp_path)

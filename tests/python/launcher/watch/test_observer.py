@@ -6,8 +6,6 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -26,7 +24,7 @@ def peer(number: int, **report: Any) -> pb.PeerStatus:
     return pb.PeerStatus(info=info, state="member", report=pb.Report(**report))
 
 
-def test_a_round_is_completed_by_the_members_reports() -> None:
+def test_a_round_is_completed_by_the_members_reports():
     peers = [
         peer(0, round=5, tokens_per_s=100, sync_s=0.1, sent_bytes=10, contributed=True),
         peer(1, round=5, tokens_per_s=50, sync_s=0.3, sent_bytes=30, contributed=False),
@@ -47,7 +45,7 @@ def test_a_round_is_completed_by_the_members_reports() -> None:
     }
 
 
-def test_current_reports_are_not_applied_to_old_rounds() -> None:
+def test_current_reports_are_not_applied_to_old_rounds():
     status = pb.StatusReply(epoch=4, round=9, peers=[peer(0, round=9, tokens_per_s=100)])
     status.members.append(status.peers[0].info.id)
     past = job_event(pb.JobEvent(kind="round", round=6, loss=2.0, epoch=3), status)
@@ -59,7 +57,7 @@ def test_current_reports_are_not_applied_to_old_rounds() -> None:
     assert recent.fields["tokens_per_s"] == 100.0
 
 
-def test_a_round_is_shown_after_all_members_have_left() -> None:
+def test_a_round_is_shown_after_all_members_have_left():
     event = job_event(
         pb.JobEvent(kind="round", round=5, loss=2.0, epoch=4), pb.StatusReply(round=5)
     )
@@ -67,7 +65,7 @@ def test_a_round_is_shown_after_all_members_have_left() -> None:
     assert plain_line(event) == "round 5  loss 2.000"
 
 
-def test_the_metrics_url_matches_how_they_are_served() -> None:
+def test_the_metrics_url_matches_how_they_are_served():
     one = peer(1, metrics_port=9000)
     one.info.endpoints.add(host="10.0.0.7", port=5000)
     assert metrics_url(one, secure=True) == "https://10.0.0.7:9000/metrics"
@@ -77,20 +75,18 @@ def test_the_metrics_url_matches_how_they_are_served() -> None:
     assert metrics_url(one, secure=True) == "http://127.0.0.1:9000/metrics"
 
 
-def test_departures_have_the_names_of_the_closed_list() -> None:
+def test_departures_have_the_names_of_the_closed_list():
     assert departure_name(pb.DEPARTURE_CRASHED) == "crashed"
     assert departure_name(pb.DEPARTURE_UNSPECIFIED) == ""
     assert departure_name(99) == "reason 99"
 
 
-def test_unknown_event_kinds_are_ignored() -> None:
+def test_unknown_event_kinds_are_ignored():
     assert job_event(pb.JobEvent(kind="eclipse"), None) is None
 
 
 @pytest.mark.processes
-def test_job_events_are_displayed_and_written(
-    coordinator: FakeCoordinator, script: Callable[[str], str], join
-) -> None:
+def test_job_events_are_displayed_and_written(coordinator, script, join):
     launcher = join(script(IDLES))
     pid = launcher.wait_for("started", island="island-1")["pid"]
 
@@ -122,9 +118,7 @@ def test_job_events_are_displayed_and_written(
 
 
 @pytest.mark.processes
-def test_a_coordinator_that_goes_away_is_no_reason_to_stop(
-    coordinator: FakeCoordinator, script: Callable[[str], str], join
-) -> None:
+def test_a_coordinator_that_goes_away_is_no_reason_to_stop(coordinator, script, join):
     launcher = join(script(IDLES))
     launcher.wait_for("started")
     coordinator.say(kind="view", epoch=1)
@@ -136,9 +130,7 @@ def test_a_coordinator_that_goes_away_is_no_reason_to_stop(
 
 
 @pytest.mark.processes
-def test_a_coordinator_that_stops_its_job_is_not_missed(
-    coordinator: FakeCoordinator, script: Callable[[str], str], join
-) -> None:
+def test_a_coordinator_that_stops_its_job_is_not_missed(coordinator, script, join):
     launcher = join(script(IDLES))
     pid = launcher.wait_for("started")["pid"]
     coordinator.say(kind="stopping", message="the operator says so")
@@ -151,8 +143,8 @@ def test_a_coordinator_that_stops_its_job_is_not_missed(
 
 @pytest.mark.processes
 def test_a_join_is_inferred_from_the_status_if_its_event_is_lost(
-    coordinator: FakeCoordinator, script: Callable[[str], str], tmp_path: Path, join
-) -> None:
+    coordinator, script, tmp_path, join
+):
     """Otherwise the restarted island would be terminated when the job completes."""
     path = script(
         "import os, signal, time\n"
@@ -183,9 +175,7 @@ def test_a_join_is_inferred_from_the_status_if_its_event_is_lost(
 
 
 @pytest.mark.processes
-def test_a_joining_launcher_does_not_replay_past_events(
-    coordinator: FakeCoordinator, script: Callable[[str], str], join
-) -> None:
+def test_a_joining_launcher_does_not_replay_past_events(coordinator, script, join):
     coordinator.status.MergeFrom(pb.StatusReply(epoch=7, peers=[peer(0)], members=[b"\0" * 16]))
     for island in ("island-0", "island-4"):
         coordinator.say(kind="joined", island=island, epoch=1)
@@ -201,11 +191,11 @@ def test_a_joining_launcher_does_not_replay_past_events(
     assert not [e for e in launcher.events if e["kind"] == "joined"]
 
 
-def test_fetching_the_history_ends_even_if_events_never_pause() -> None:
+def test_fetching_the_history_ends_even_if_events_never_pause():
     coordinator = FakeCoordinator()
     is_over = threading.Event()
 
-    def train() -> None:
+    def train():
         number = 0
         while not is_over.wait(0.02):
             number += 1

@@ -16,7 +16,7 @@ ADDRESS = "palm.example:7000"
 
 
 @pytest.fixture(autouse=True)
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
@@ -26,7 +26,7 @@ def register_other(address: str, tls: Path | None, *, operates: bool, name: str)
     (running_jobs.REGISTRY_DIR / name).write_text(json.dumps(record))
 
 
-def test_a_job_is_known_while_it_runs() -> None:
+def test_a_job_is_known_while_it_runs():
     with register(ADDRESS, Path("certs"), operates=True):
         expected = RunningJob(address=ADDRESS, tls=Path("certs").resolve(), operates=True)
         assert find(None, {}) == find(ADDRESS, {}) == expected
@@ -36,7 +36,7 @@ def test_a_job_is_known_while_it_runs() -> None:
 
 
 @pytest.mark.parametrize("name", ["0.json", "~.json"])
-def test_the_operators_certificate_goes_before_an_islands(name: str) -> None:
+def test_the_operators_certificate_goes_before_an_islands(name):
     """The operator's machine may also host an island, in the same directory."""
     with register(ADDRESS, Path("operator"), operates=True):
         register_other(ADDRESS, Path("island"), operates=False, name=name)
@@ -44,13 +44,13 @@ def test_the_operators_certificate_goes_before_an_islands(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["0.json", "~.json"])
-def test_any_certificate_goes_before_none(name: str) -> None:
+def test_any_certificate_goes_before_none(name):
     with register(ADDRESS, Path("island"), operates=False):
         register_other(ADDRESS, None, operates=False, name=name)
         assert find(None, {}).tls == Path("island").resolve()
 
 
-def test_several_jobs_require_an_address() -> None:
+def test_several_jobs_require_an_address():
     with register(ADDRESS, None, operates=True):
         register_other("reef.example:7000", None, operates=True, name="0.json")
         with pytest.raises(LauncherError, match="several jobs run here"):

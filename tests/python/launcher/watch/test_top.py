@@ -19,7 +19,6 @@ from atoll_launcher.watch.dashboard import Dashboard
 from atoll_launcher.watch.links import MeasuredLink
 from atoll_launcher.watch.plain import strip_timestamp
 from atoll_launcher.watch.top_view import TopState, render_top
-from fake_coordinator import FakeCoordinator
 from launched import DEADLINE_S
 
 
@@ -59,10 +58,10 @@ def top_state(islands: int, **more: object) -> TopState:
         losses=(3.0, 2.7, 2.341),
         lines=("palm-9 left: drained", "2 islands train together: palm-0, palm-1"),
     )
-    return TopState(dashboard=dashboard, status=a_status(islands), **more)  # type: ignore[arg-type]
+    return TopState(dashboard=dashboard, status=a_status(islands), **more)
 
 
-def test_the_picture_has_islands_links_rates_loss_and_events() -> None:
+def test_the_picture_has_islands_links_rates_loss_and_events():
     rates = {bytes([0]) * 16: 2.0e6, bytes([1]) * 16: 1.0e6}
     links = [
         MeasuredLink(source="palm-0", target="palm-1", rate_bytes_per_s=5.0e6, rtt_s=0.081),
@@ -84,7 +83,7 @@ def test_the_picture_has_islands_links_rates_loss_and_events() -> None:
     assert "DOES NOT ANSWER" in drawn(top_state(3, away=True))
 
 
-def test_a_hundred_islands_fit_on_any_terminal() -> None:
+def test_a_hundred_islands_fit_on_any_terminal():
     text = drawn(top_state(100), height=24)
     assert len(text.splitlines()) <= 24
     assert "islands more" in text
@@ -92,7 +91,7 @@ def test_a_hundred_islands_fit_on_any_terminal() -> None:
 
 
 @pytest.mark.processes
-def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator: FakeCoordinator) -> None:
+def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator):
     coordinator.status.CopyFrom(a_status(3))
     terminal, its_end = pty.openpty()
     before = termios.tcgetattr(terminal)
@@ -118,7 +117,7 @@ def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator: FakeCo
 
 
 @pytest.mark.processes
-def test_without_a_terminal_it_prints_lines_until_ctrl_c(coordinator: FakeCoordinator) -> None:
+def test_without_a_terminal_it_prints_lines_until_ctrl_c(coordinator):
     coordinator.status.CopyFrom(a_status(3))
     coordinator.say(kind="left", island="palm-9", reason=pb.DEPARTURE_DRAINED, epoch=7)
     process = subprocess.Popen(

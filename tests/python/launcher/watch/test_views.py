@@ -91,11 +91,11 @@ AT island-7 left: finished
 @pytest.mark.parametrize(
     ("job_event", "line"), STORY, ids=lambda value: getattr(value, "kind", None)
 )
-def test_plain_lines(job_event: Event, line: str | None) -> None:
+def test_plain_lines(job_event, line):
     assert plain_line(job_event) == line
 
 
-def test_every_kind_has_a_line_or_is_for_programs_only() -> None:
+def test_every_kind_has_a_line_or_is_for_programs_only():
     silent = [kind for kind in Kind if plain_line(event(kind, "island-0")) is None]
     assert silent == [Kind.VIEW, Kind.REPORT], "a view is told with its members"
 
@@ -107,7 +107,7 @@ def drawn(state: Dashboard, width: int) -> str:
     return "".join(line.rstrip() + "\n" for line in console.file.getvalue().splitlines())
 
 
-def test_a_job_with_certificates_is_joined_with_a_token() -> None:
+def test_a_job_with_certificates_is_joined_with_a_token():
     named = {"address": "a.example:7000", "job": "gpt", "log_dir": "/logs", "secure": True}
     assert plain_line(event(Kind.LISTENING, **named, authority="certs")) == (
         "job gpt, join it with a token: atoll token --dir certs --enroll a.example:7000; then on "
@@ -120,7 +120,7 @@ def test_a_job_with_certificates_is_joined_with_a_token() -> None:
     )
 
 
-def test_the_live_view_of_a_story() -> None:
+def test_the_live_view_of_a_story():
     state = Dashboard(job="gpt", started_at_s=1000.0)
     for job_event, _ in STORY:
         state = advance(state, job_event)
@@ -130,7 +130,7 @@ def test_the_live_view_of_a_story() -> None:
 
 
 @pytest.mark.parametrize("width", [20, 40, 79, 300])
-def test_the_live_view_fits_any_terminal(width: int) -> None:
+def test_the_live_view_fits_any_terminal(width):
     row = Row(name="island-0", is_ours=True, pid=4_000_000, sent_per_round=1e12, loss=1e6)
     state = Dashboard(
         job="x" * 50, started_at_s=0.0, rows=(row,), losses=tuple(map(float, range(400)))
@@ -139,7 +139,7 @@ def test_the_live_view_fits_any_terminal(width: int) -> None:
     assert max(len(line) for line in drawn(state, width).splitlines()) <= width
 
 
-def test_sent_bytes_are_shown_per_round_and_survive_a_restart() -> None:
+def test_sent_bytes_are_shown_per_round_and_survive_a_restart():
     state = Dashboard(job="x", started_at_s=0.0)
     for round_, sent in [(1, 100), (1, 150), (3, 500)]:
         state = advance(state, event(Kind.REPORT, "a", round=round_, sent_bytes=sent))
@@ -148,14 +148,14 @@ def test_sent_bytes_are_shown_per_round_and_survive_a_restart() -> None:
     assert math.isnan(state.rows[0].sent_per_round)
 
 
-def test_only_the_last_lines_are_kept() -> None:
+def test_only_the_last_lines_are_kept():
     state = Dashboard(job="x", started_at_s=0.0)
     for number in range(20):
         state = with_line(state, str(number))
     assert state.lines == tuple(str(number) for number in range(20 - LINES_KEPT, 20))
 
 
-def test_sparkline() -> None:
+def test_sparkline():
     assert sparkline([], 10) == ""
     assert sparkline([1.0], 10) == "▁"
     assert sparkline([8, 7, 6, 5, 4, 3, 2, 1], 8) == "█▇▆▅▄▃▂▁"
@@ -163,7 +163,7 @@ def test_sparkline() -> None:
     assert len(sparkline([float(i) for i in range(1000)], 60)) == 60
 
 
-def test_numbers() -> None:
+def test_numbers():
     assert [scaled(value) for value in (0, 7, 999.4, 18_210, 999_600, 2.5e9, math.nan)] == [
         "0", "7", "999", "18.2k", "1M", "2.5G", "-",
     ]  # fmt: skip
@@ -171,7 +171,7 @@ def test_numbers() -> None:
     assert [clock(seconds) for seconds in (5, 65, 3723)] == ["00:05", "01:05", "1:02:03"]
 
 
-def test_control_sequences_are_removed_from_output() -> None:
+def test_control_sequences_are_removed_from_output():
     assert printable("\x1b[31mred\x1b[0m\x1b]0;title\x07\ttab\x08\r") == "red\ttab"
     assert printable("10%\r50%\r100%") == "100%"
 
@@ -179,7 +179,7 @@ def test_control_sequences_are_removed_from_output() -> None:
 # --- the events file ------------------------------------------------------------------------------
 
 
-def test_json_has_time_kind_island_and_null_for_unknown() -> None:
+def test_json_has_time_kind_island_and_null_for_unknown():
     job_event = event(Kind.REPORT, "island-0", round=3, loss=math.nan, contributed=True)
     assert json.loads(to_json(job_event)) == {
         "time": 1000.0,
@@ -192,7 +192,7 @@ def test_json_has_time_kind_island_and_null_for_unknown() -> None:
     assert "island" not in json.loads(to_json(event(Kind.FINISHED, code=0, message="")))
 
 
-def test_lines_about_checkpoints() -> None:
+def test_lines_about_checkpoints():
     message = {"message": "round 3: no checkpoint"}
     assert plain_line(event(Kind.CHECKPOINT_FAILED, "island-0", **message)) == (
         "island-0: CHECKPOINT: round 3: no checkpoint"
@@ -202,7 +202,7 @@ def test_lines_about_checkpoints() -> None:
     )
 
 
-def test_an_elastic_island_is_shown_as_it_is_now() -> None:
+def test_an_elastic_island_is_shown_as_it_is_now():
     state = Dashboard(job="gpt", started_at_s=1000.0)
     for kind, message in (
         (Kind.LAYOUT, "2 stages: layers 0-2 on 2 (2+2 micro-batches)"),
