@@ -25,7 +25,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check -qq
 CMAKE := $(BIN)/cmake
 CTEST := $(abspath $(BIN))/ctest --output-on-failure --no-tests=error -j $(JOBS)
 
-# Names and contents of the files; 16 digits are plenty.
+# Hashes the names and contents of the files.
 hash = $(shell { printf '%s\n' $(1) '$(TORCH)'; cat $(1); } 2>/dev/null | sha256sum | cut -c1-16)
 core_sources := $(sort $(shell find csrc -type f 2>/dev/null))
 packages := $(wildcard runtime/*/__init__.py launcher/*/__init__.py)
@@ -78,59 +78,31 @@ $(package_stamp): $(deps_stamp) | openssl
 	@$(PIP) install --no-deps --no-build-isolation --editable .
 	@rm -f $(STAMPS)/package-* && touch $@
 
+# $(call apt_install,packages) fails without root or apt-get. RUNLEVEL=1 keeps servers from starting.
+apt_install = { [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && echo "==> installing $(1)" && \
+    apt-get update -qq && DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 \
+    apt-get install -y -qq --no-install-recommends $(1) >/dev/null; }
+# $(call need,header,package) stops the build if the header is missing and cannot be installed.
+need = $(CXX) -include $(1) -E -x c++ /dev/null >/dev/null 2>&1 || $(call apt_install,$(2)) || \
+    { echo "error: the build needs <$(1)>; on Debian: apt-get install $(2)" >&2; exit 1; }
+# $(call want,program,packages,topic) only warns, because tests that lack the program are skipped.
+want = PATH="$$PATH:/usr/sbin" command -v $(1) >/dev/null || $(call apt_install,$(2)) || \
+    echo "warning: tests of $(3) need $(1); on Debian: apt-get install $(2)" >&2
+
 openssl:
-	@if ! echo '#include <openssl/ssl.h>' | $(CXX) -E -x c++ - >/dev/null 2>&1; then \
-	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	        echo "==> installing OpenSSL's headers (libssl-dev)"; \
-	        export DEBIAN_FRONTEND=noninteractive; \
-	        apt-get update -qq && apt-get install -y -qq libssl-dev >/dev/null; \
-	    else \
-	        echo "error: the core needs OpenSSL's headers; on Debian: apt-get install libssl-dev" >&2; \
-	        exit 1; fi; fi
+	@$(call need,openssl/ssl.h,libssl-dev)
 
 gtest:
-	@if ! echo '#include <gtest/gtest.h>' | $(CXX) -E -x c++ - >/dev/null 2>&1; then \
-	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	        echo "==> installing GoogleTest (libgtest-dev)"; \
-	        export DEBIAN_FRONTEND=noninteractive; \
-	        apt-get update -qq && apt-get install -y -qq libgtest-dev >/dev/null; \
-	    else \
-	        echo "error: the native tests need GoogleTest; on Debian: apt-get install libgtest-dev" >&2; \
-	        exit 1; fi; fi
+	@$(call need,gtest/gtest.h,libgtest-dev)
 
-# Only some tests need it, and they say so when they are left out.
 etcd:
-	@if ! command -v etcd >/dev/null; then \
-	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	        echo "==> installing etcd (etcd-server)"; \
-	        export DEBIAN_FRONTEND=noninteractive; \
-	        { apt-get update -qq && apt-get install -y -qq etcd-server etcd-client >/dev/null; } || \
-	            echo "warning: etcd cannot be installed; tests of high availability are left out" >&2; \
-	    else \
-	        echo "warning: tests of high availability need etcd; on Debian: apt-get install etcd-server" >&2; \
-	    fi; fi
+	@$(call want,etcd,etcd-server etcd-client,high availability)
 
 prometheus:
-	@if ! command -v prometheus >/dev/null; then \
-	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	        echo "==> installing Prometheus (prometheus)"; \
-	        export DEBIAN_FRONTEND=noninteractive; \
-	        { apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus >/dev/null; } || \
-	            echo "warning: Prometheus cannot be installed; tests of dashboards and alerts are left out" >&2; \
-	    else \
-	        echo "warning: tests of dashboards and alerts need Prometheus; on Debian: apt-get install prometheus" >&2; \
-	    fi; fi
+	@$(call want,prometheus,prometheus,dashboards and alerts)
 
 sshd:
-	@if ! PATH="$$PATH:/usr/sbin" command -v sshd >/dev/null; then \
-	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	        echo "==> installing an SSH server, which is not started (openssh-server)"; \
-	        export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1; \
-	        { apt-get update -qq && apt-get install -y -qq --no-install-recommends openssh-server >/dev/null; } || \
-	            echo "warning: an SSH server cannot be installed; tests of atoll up are left out" >&2; \
-	    else \
-	        echo "warning: tests of atoll up need an SSH server; on Debian: apt-get install openssh-server" >&2; \
-	    fi; fi
+	@$(call want,sshd,openssh-server,atoll up)
 
 # ---- use -----------------------------------------------------------------------------------------
 
@@ -156,13 +128,13 @@ bench-backend: install  ## the backend of torch.distributed beside gloo (BACKEND
 bench-tokens: install  ## how fast islands read token files, and what it costs (TOKENS_ARGS="--files 1 100")
 	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/token_stream.py $(TOKENS_ARGS)
 
-bench-uplinks: install  ## how much faster several narrow donors are than one; needs root (UPLINKS_ARGS="--mib 48")
+bench-uplinks: install  ## how much faster several slow state holders are than one; needs root (UPLINKS_ARGS="--mib 48")
 	@OMP_NUM_THREADS=1 $(BIN)/python tests/python/state/uplinks.py $(UPLINKS_ARGS)
 
 bench-shards: install  ## what a stream costs a round, by the number of its shards (SHARDS_ARGS="--shards 1000 10000")
 	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/stream_rounds.py $(SHARDS_ARGS)
 
-bench-join: install  ## how long a replica takes to join, and what it costs the others (JOIN_ARGS="--donors 2")
+bench-join: install  ## how long a replica takes to join, and what it costs the others (JOIN_ARGS="--holders 2")
 	@$(BIN)/python bench/python/replica_join.py $(JOIN_ARGS)
 
 bench-elastic-step: install  ## a step of an elastic island beside one plain process (STEP_ARGS="--parameters 50")
@@ -174,7 +146,7 @@ bench-ddp: install  ## what a step of fault-tolerant data parallelism costs besi
 PEERS := .venv-peers
 peers_stamp := $(PEERS)/.torchft-0.2.0-hivemind-1.1.12-opentelemetry-1.39.1
 
-# An environment of their own: their releases of protobuf and grpcio are not ours. The same torch.
+# The rivals need other releases of protobuf and grpcio, so they get a separate environment.
 # torchft imports opentelemetry's LoggingHandler, which newer releases no longer have.
 $(peers_stamp): | $(package_stamp)
 	@echo "==> installing torchft 0.2.0 and hivemind 1.1.12 into $(PEERS)"
@@ -279,7 +251,7 @@ test-python: $(package_stamp) build-wan/wan_emulator etcd prometheus sshd  ## Py
 	@echo "==> Python tests"
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n $(TEST_JOBS) --dist worksteal $(PYTEST_ARGS)
 
-# All have passed, or they have not run: that is an error here.
+# It fails if no test is left, or if there was no earlier run.
 test-rest: $(package_stamp)  ## Python tests that the last run has not seen pass, one after another
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest --rest $(PYTEST_ARGS)
 
@@ -301,10 +273,7 @@ test-faults: $(package_stamp)  ## twelve faults in real jobs, and what atoll sta
 	@FAULT_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/launcher/watch/test_twelve_faults.py $(PYTEST_ARGS)
 
 test-page: $(package_stamp)  ## the coordinator's page in a real Chromium; pictures in build-page/
-	@if ! command -v chromium >/dev/null && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	    echo "==> installing Chromium (chromium, 113 MB)"; \
-	    export DEBIAN_FRONTEND=noninteractive; \
-	    apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium fonts-dejavu-core >/dev/null; fi
+	@$(call want,chromium,chromium fonts-dejavu-core,the page)
 	@PAGE_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/watching/test_page.py -s $(PYTEST_ARGS)
 
 .PHONY: streams
@@ -314,7 +283,7 @@ streams: $(package_stamp)
 test-streams: streams  ## token files, also Parquet and in an object store; installs what these need (PYTEST_ARGS)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/streams $(PYTEST_ARGS)
 
-# torch stays what it is: the libraries take any.
+# A constraint keeps pip from replacing the installed torch.
 test-trainers: $(package_stamp)  ## callbacks for other libraries' trainers; installs them first (PYTEST_ARGS)
 	@echo "==> installing the libraries of atoll[trainers]"
 	@$(BIN)/python -c 'import torch; print("torch==" + torch.__version__.split("+")[0])' > $(STAMPS)/torch.txt
@@ -340,7 +309,7 @@ sanitized = cd $(1) && rm -rf reports && mkdir reports && reports=$$PWD/reports/
         cat reports/*; echo "error: a sanitizer has reported what stands above" >&2; exit 1; fi; \
     exit $$failed
 
-# Simulations of fewer seeds: each takes several times as long there.
+# Simulations run fewer seeds here, because each takes several times as long.
 # ThreadSanitizer of GCC 12 dies where the kernel randomises addresses widely, so its tests run
 # without that where the machine allows it.
 test-sanitize: $(deps_stamp) gtest openssl  ## C++ tests under ASan with UBSan, then under TSan
@@ -364,7 +333,7 @@ fuzz: install  ## fuzz all parsers, the native ones under ASan and UBSan; needs 
 	@FUZZ_ROUNDS=200000 $(BIN)/python -m pytest tests/python/test_fuzz.py
 
 comma := ,
-# Little optimization, and lines only of what is debugged: half the time of a build.
+# -O1 and minimal debug information halve the build time.
 sanitize_flags := -DCMAKE_BUILD_TYPE=RelWithDebInfo -DCMAKE_CXX_FLAGS_RELWITHDEBINFO="-O1 -g1 -DNDEBUG"
 
 clean:  ## remove what was built; .venv stays

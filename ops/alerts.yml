@@ -1,5 +1,4 @@
-# What should wake somebody, and what should be looked at in the morning. docs/troubleshooting.md
-# says what to do.
+# Prometheus alert rules for an atoll job. docs/troubleshooting.md says what to do about them.
 groups:
   - name: atoll
     rules:

@@ -4,8 +4,15 @@
 
 Needs perf, and root for tracepoints. Starts `atoll bench allreduce --standalone` and attaches to
 one island. Prints its cost per op by thread, then the functions of all islands with and without
-their callees. Arguments after `--` go to `atoll bench`. To get the core's symbols, build it as
-described in docs/measurements.md.
+their callees. Arguments after `--` go to `atoll bench`. To get the core's symbols, build it with
+this one command; `rm -rf build-python .venv/.stamps/package-*` and `make install` undo that.
+
+    .venv/bin/pip install --no-deps --no-build-isolation --editable .
+        -C install.strip=false -C cmake.define.CMAKE_CXX_FLAGS="-g1 -fno-omit-frame-pointer"
+
+Without perf (Debian: linux-perf), use `strace -c -f -p PID` or `py-spy record --native -p PID`.
+An op of 1 KiB is mostly the wake-ups of three threads. From 16 MiB on, three quarters of the time
+go to the kernel's sendmsg and recvmsg, and a tenth to sums.
 """
 
 from __future__ import annotations

@@ -165,7 +165,7 @@ std::pair<py::bytes, py::bytes> py_take_pull_step(Buffer phi, Buffer momentum,
                                                   Buffer momentum_out, std::uint64_t count,
                                                   float alpha, float beta, float gamma,
                                                   unsigned threads) {
-  if (deltas.empty() || phis.empty()) throw invalid("a meeting has members");
+  if (deltas.empty() || phis.empty()) throw invalid("a pull step needs at least one member");
   std::vector<std::span<const float>> delta_spans, phi_spans;
   for (const Buffer& buffer : deltas) delta_spans.emplace_back(span_of<const float>(buffer, count));
   for (const Buffer& buffer : phis) phi_spans.emplace_back(span_of<const float>(buffer, count));

@@ -580,6 +580,7 @@ MEMBERS = {
         "Relays": {
             "in_making": "is_relinking",
             "part": "remember_broken_path",
+            "parted": "broken_paths",
             "said": "failed_dialers",
         }
     },
@@ -621,6 +622,7 @@ MEMBERS = {
             "watched": "shortlists.watched",
         }
     },
+    "atoll.methods.exchange": {"Exchanged": {"slot": "next_state"}},
     "atoll.methods.outer_state": {"OuterState": {"next": "acquire", "now": "current"}},
     "atoll.methods.vectors.device_copy": {"DeviceCopy": {"down": "to_host", "up": "to_device"}},
     "atoll.replicas.buckets": {"Bucket": {"came": "mark_ready"}},
@@ -724,7 +726,14 @@ ARGUMENTS = {
         "is_behind": {"starts": "first_ops"},
     },
     "atoll.membership.peer_events": {"InstallEngine.__init__": {"starts": "first_ops"}},
-    "atoll.methods.outer_state": {"OuterState.manifest": {"revision": "op_number"}},
+    "atoll.membership.topology": {"partner": {"slot": "window"}},
+    "atoll.methods.exchange": {"Exchanged.__init__": {"slot": "next_state"}},
+    "atoll.methods.outer_state": {
+        "OuterState.advance": {"slot": "buffer"},
+        "OuterState.bytes_of": {"slots": "buffers"},
+        "OuterState.described": {"slot": "buffer"},
+        "OuterState.manifest": {"revision": "op_number"},
+    },
     "atoll.methods.schedule": {
         "applies": {"overlap": "delay_steps"},
         "check_schedule": {"overlap": "delay_steps"},

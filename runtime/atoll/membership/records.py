@@ -155,7 +155,7 @@ class Relays:
         self.named_s: dict[tuple[PeerId, PeerId], float] = {}  # when the relay was assigned
         self.orphans: set[tuple[PeerId, PeerId]] = set()  # pairs that need a new relay
         # Pairs of island names that a broken path split, with the time at which to forget them.
-        self.parted: dict[frozenset[str], float] = {}
+        self.broken_paths: dict[frozenset[str], float] = {}
 
     @property
     def all(self) -> tuple[Relayed, ...]:
@@ -187,7 +187,7 @@ class Relays:
 
     def remember_broken_path(self, one: str, other: str, now_s: float) -> None:
         """Records that one of two member islands was expelled because their path broke."""
-        self.parted[frozenset((one, other))] = now_s + BROKEN_PATH_TTL_S
+        self.broken_paths[frozenset((one, other))] = now_s + BROKEN_PATH_TTL_S
 
     def forget(self, pair: tuple[PeerId, PeerId]) -> None:
         self.failed_dialers.pop(pair, None)

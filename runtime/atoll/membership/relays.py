@@ -38,7 +38,7 @@ def on_unreached(state: State, peer: Peer, message: Unreached) -> None:
 def advance_relays(state: State) -> None:
     """Assigns a relay to every pair that needs one, if a suitable peer exists."""
     relays = state.relays
-    if relays.parted:
+    if relays.broken_paths:
         _relay_returning_islands(state)
     for pair in [pair for pair in relays.failed_dialers if not set(pair) <= state.peers.keys()]:
         relays.forget(pair)
@@ -61,8 +61,8 @@ def advance_relays(state: State) -> None:
 def _relay_returning_islands(state: State) -> None:
     """Arranges a relay for an island that returns after it was expelled for a broken path."""
     relays = state.relays
-    relays.parted = {
-        pair: expiry_s for pair, expiry_s in relays.parted.items() if state.now_s < expiry_s
+    relays.broken_paths = {
+        pair: expiry_s for pair, expiry_s in relays.broken_paths.items() if state.now_s < expiry_s
     }
     joiners = [
         peer
@@ -74,7 +74,7 @@ def _relay_returning_islands(state: State) -> None:
     for peer in joiners:
         for other in state.shard_group(peer.info.shard):
             names = frozenset((peer.info.island, other.info.island))
-            if names in relays.parted and not are_linked(peer, other):
+            if names in relays.broken_paths and not are_linked(peer, other):
                 relays.failed_dialers.setdefault(_pair(peer, other), set()).update(
                     (peer.id, other.id)
                 )

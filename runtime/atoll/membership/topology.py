@@ -30,8 +30,8 @@ accurate than that, and plans would otherwise follow the noise."""
 Figures = Mapping[tuple[PeerId, PeerId], LinkFigures]
 
 
-def partner(members: int, slot: int, rank: int) -> int | None:
-    """Returns the rank that `rank` probes in window number `slot` of a round-robin tournament.
+def partner(members: int, window: int, rank: int) -> int | None:
+    """Returns the rank that `rank` probes in window number `window` of a round-robin tournament.
 
     This is the circle method: in `window_count(members)` windows every pair meets once, and a
     member meets at most one other per window. Returns None for the member that sits out when the
@@ -40,9 +40,9 @@ def partner(members: int, slot: int, rank: int) -> int | None:
     even = members + members % 2
     circle = even - 1  # all but the last sit in a circle
     if rank == circle:
-        other = slot * (even // 2) % circle  # this rank would otherwise meet itself
+        other = window * (even // 2) % circle  # this rank would otherwise meet itself
     else:
-        other = (slot - rank) % circle
+        other = (window - rank) % circle
         if other == rank:
             other = circle
     return None if other >= members else other

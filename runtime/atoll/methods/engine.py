@@ -174,7 +174,7 @@ class Rounds:
         current, out = state.current[staged.fragment], staged.spare
         if self.outer_step.take(current, result, out):
             state.set_digests(staged.fragment, out, out.digests)
-            exchanged.slot = out
+            exchanged.next_state = out
             exchanged.sound &= self.guard.is_momentum_intact(staged, current)
         self.exchange.after_outer_step(staged, exchanged)
         exchanged.seconds = time.monotonic() - began_s

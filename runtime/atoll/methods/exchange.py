@@ -97,7 +97,7 @@ class Exchanged:
     """The outcome of an op. Its sequences are indexed by rank in view `epoch`.
 
     Attributes:
-        slot: The fragment's next state, or None if no outer step was taken.
+        next_state: The fragment's next state, or None if no outer step was taken.
         refused: The reason why this island's contribution was left out, or "".
         sound: This process's state still matches the digests that it published.
         seconds: The duration of the exchange and the outer step.
@@ -108,7 +108,7 @@ class Exchanged:
     notes: list[OpMetadata]
     weights: Sequence[float]
     memos: Sequence[bytes] = ()
-    slot: StateBuffer | None = None
+    next_state: StateBuffer | None = None
     refused: str = ""
     sound: bool = True
     seconds: float = 0.0

@@ -128,7 +128,7 @@ class Gather(Exchange[Mean]):
 
     def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
         super().after_outer_step(staged, exchanged)
-        if exchanged.slot is None and self._contributors is not None:
+        if exchanged.next_state is None and self._contributors is not None:
             self._contributors = ()  # h was updated but H was not, so force a reset
 
     def _payload(self, staged: Staged) -> torch.Tensor:

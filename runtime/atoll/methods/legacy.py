@@ -141,7 +141,7 @@ class _HookedRounds(Rounds):
 
     def combine(self, staged: Staged) -> Exchanged:
         exchanged = self.method._exchange(staged)
-        if exchanged.slot not in (None, staged.buffer):
+        if exchanged.next_state not in (None, staged.buffer):
             self.shared.state.give_back(staged.fragment, staged.buffer)
         return exchanged
 

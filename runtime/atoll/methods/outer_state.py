@@ -205,13 +205,13 @@ class OuterState:
         """The number of tensors in a manifest."""
         return len(self._numels) * len(self._kinds)
 
-    def advance(self, fragment: int, slot: StateBuffer) -> None:
+    def advance(self, fragment: int, buffer: StateBuffer) -> None:
         """Makes a buffer the fragment's current state, and frees the old one unless it is
         leased."""
         with self._lock:
-            before, self.current[fragment] = self.current[fragment], slot
+            before, self.current[fragment] = self.current[fragment], buffer
             self._hashes.pop(fragment, None)
-            if before is not slot and not self._leases.get(id(before)):
+            if before is not buffer and not self._leases.get(id(before)):
                 self._free[fragment].append(before)
 
     def give_back(self, fragment: int, buffer: StateBuffer | None) -> None:
@@ -246,16 +246,18 @@ class OuterState:
         count = len(self._kinds)
         return [tuple(entries[at : at + count]) for at in range(0, len(entries), count)]
 
-    def bytes_of(self, slots: Sequence[StateBuffer]) -> list[torch.Tensor]:
+    def bytes_of(self, buffers: Sequence[StateBuffer]) -> list[torch.Tensor]:
         """Returns the buffers' tensors as uint8, in manifest order."""
         import torch
 
-        return [buffer.tensors[kind].view(torch.uint8) for buffer in slots for kind in self._kinds]
+        return [
+            buffer.tensors[kind].view(torch.uint8) for buffer in buffers for kind in self._kinds
+        ]
 
     def described(
         self,
         fragment: int,
-        slot: StateBuffer,
+        buffer: StateBuffer,
         known: Mapping[str, Digests] = MappingProxyType({}),
     ) -> tuple[TensorEntry, ...]:
         """Hashes a buffer and returns its manifest entries. Kinds in `known` are not read again."""
@@ -265,7 +267,7 @@ class OuterState:
                 nbytes=tensor.nbytes,
                 digests=known.get(kind) or passes.digests_of(tensor),
             )
-            for kind, tensor in slot.tensors.items()
+            for kind, tensor in buffer.tensors.items()
         )
 
     def set_digests(

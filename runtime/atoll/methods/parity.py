@@ -96,7 +96,7 @@ class Guard:
     def judge(self, exchanged: Exchanged) -> tuple[bool, bool]:
         """Returns whether any process of the island has a corrupt state, and whether all of them
         took an outer step."""
-        own = self._is_corrupt(exchanged) << 1 | (exchanged.slot is not None)
+        own = self._is_corrupt(exchanged) << 1 | (exchanged.next_state is not None)
         flags = self._shared.island.gather(Topic.STATE, own)
         return any(bits >> 1 for bits in flags), all(bits & 1 for bits in flags)
 

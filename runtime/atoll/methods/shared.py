@@ -175,14 +175,14 @@ class SharedOuter:
     ) -> None:
         """Absorbs an op. Its buffer becomes current if a step was taken, and is freed otherwise."""
         state, fragment = self.state, staged.fragment
-        if has_stepped and exchanged.slot is not None:
+        if has_stepped and exchanged.next_state is not None:
             before = state.hash_of(fragment)
-            state.advance(fragment, exchanged.slot)
+            state.advance(fragment, exchanged.next_state)
             if self._past is not None and exchanged.result is not None:
                 after, alone = state.hash_of(fragment), len(exchanged.members) == 1
                 self._past.record(fragment, before, after, exchanged.result, alone=alone)
         else:
-            state.give_back(fragment, exchanged.slot or staged.buffer)
+            state.give_back(fragment, exchanged.next_state or staged.buffer)
         self.op_number += self._exchange.is_collective
         self.index += 1
         self._is_model_stale = mid_step

@@ -2,5 +2,5 @@
 
 Start at `predict`. It takes a `job` and a `network`, gets the cost of each exchange from `traffic`,
 and runs the schedule in `simulate`. `goodput` adds island failures, and `fleet` prices.
-docs/planning.md has the formulas and the fitted constants.
+docs/planning.md compares the predictions with measured and published figures.
 """

@@ -1,9 +1,17 @@
 """Predicts goodput, the fraction of accelerator time that ends up in the model, when islands fail
-and differ in speed. docs/planning.md has the closed forms.
+and differ in speed.
 
 An island works for an exponentially distributed time (mean `mtbf_s`), is away for `restart_s`, and
 returns. Islands fail independently, so the probability that a given set is present is a product. If
 islands wait for each other, only the slowest of that set matters.
+
+With F = `mtbf_s` and R = `restart_s`, an island is present with probability F / (F + R). A round
+takes T = every * s + w, where w is the time that exchanges add.
+
+- If islands wait, s is the step time of the slowest one present. An island's work counts only in
+  rounds that it survives, a fraction exp(-T / F).
+- With a quorum, s is that of the fastest. Its work counts up to the last exchange before its loss,
+  a fraction (1 - exp(-T / F)) F / T.
 """
 
 from __future__ import annotations

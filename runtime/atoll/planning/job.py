@@ -7,7 +7,11 @@ from dataclasses import dataclass
 from atoll import _core
 
 METHODS = ("data-parallel", "diloco", "streaming", "sparseloco", "noloco")
-"""Ordered by how much they change training, least first, by published losses (docs/planning.md)."""
+"""Ordered by how much they change training, least first.
+
+The first three reach losses of 2.49, 2.49 and 2.50 with 1B parameters (arXiv 2501.18512). FSDP,
+DiLoCo and NoLoCo reach perplexities of 18.8, 21.8 and 21.1 with 1.3B (arXiv 2506.10911).
+"""
 
 DEFAULT_EVERY = {
     "data-parallel": 1,

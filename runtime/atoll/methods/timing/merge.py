@@ -37,7 +37,7 @@ class Merge:
         part, current = shared.by_fragment()[staged.fragment]
         if self.mixing is None or staged.weight <= 0:
             part.scatter(current.theta)
-        elif exchanged.slot is not None:
+        elif exchanged.next_state is not None:
             part.mix(current.theta, self.mixing)
 
     def on_reset(self) -> None:

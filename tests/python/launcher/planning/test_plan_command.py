@@ -153,7 +153,7 @@ def test_json_covers_the_chosen_method_and_all_others(run_cli):
 
 
 def test_a_fitted_width_gives_the_published_model(run_cli):
-    """Reproduces the rate at which docs/planning.md reaches 90 % utilization."""
+    """Reproduces the rate at which the published table reaches 90 % utilization."""
     model = ["--params", "1e9", "--step-s", "0.1", "--method", "streaming", "--overlap", "0"]
     for rate, reached in (("9.2gbit", True), ("7.5gbit", False)):
         value = planned(
