@@ -64,6 +64,7 @@ class PyEngine {
     if (forked()) throw invalid("a forked process cannot use its parent's session or group");
     return *engine_;
   }
+  // Drops the `keep_alive` objects of replaced states that no transfer reads any more.
   void drop_unread() { decrefs_->clear(); }
 
   std::optional<Outcome> wait(OpId op, Nanos timeout);

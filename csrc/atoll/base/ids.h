@@ -19,6 +19,8 @@ struct PeerId {
   [[nodiscard]] std::string shorthand() const;  // first 8 hex digits, for messages
 };
 
+// An epoch numbers a view (collective/view.h), and a rank is a position in its list of members. A
+// channel is an ordered stream of ops, and a sequence is the number of an op on its channel.
 using Epoch = std::uint64_t;
 using Channel = std::uint32_t;
 using Sequence = std::uint64_t;

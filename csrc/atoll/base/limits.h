@@ -1,4 +1,4 @@
-// All limits of the data plane. docs/wire.md lists those that affect users.
+// The limits that the parts of the data plane share. docs/wire.md lists those that affect users.
 #pragma once
 
 #include <cstddef>

@@ -40,7 +40,7 @@ std::uint32_t amax_bits(const float* x, std::size_t n) {
 
 struct BlockNoise {
   Noise noise;
-  std::uint32_t first_lane = 0;  // index of the block's first element
+  std::uint32_t first_lane = 0;  // index of the block's first element, modulo kCodecBlock
 };
 
 // Computes noise_bits() for sixteen consecutive elements of a block.

@@ -10,7 +10,7 @@ namespace {
 // The random state that stochastic rounding needs for one block.
 struct BlockNoise {
   Noise noise;
-  std::uint32_t first_lane = 0;  // index of the block's first element
+  std::uint32_t first_lane = 0;  // index of the block's first element, modulo kCodecBlock
   [[nodiscard]] std::uint32_t at(std::size_t i) const {
     return noise_bits(noise, first_lane + static_cast<std::uint32_t>(i));
   }

@@ -2,6 +2,12 @@
 // plans, applies the commit rule and changes views (virtual synchrony). Start reading here, then
 // continue with state.h, run.h and plans/plan.h.
 //
+// An op is one collective call. All members submit the same ops to a channel in the same order;
+// different channels run concurrently. A plan is the algorithm of an op, such as the ring. To
+// change the view, the coordinator fences the members, which stop starting ops and report their
+// progress. It then installs the next view together with the number of each channel's first op in
+// it.
+//
 // Thread: one thread owns and calls it (the reactor, or a test).
 //
 // I/O: none, and time is an argument. Frames come in through place() and deliver(). Control frames
@@ -10,10 +16,11 @@
 //
 // Ownership: the core borrows an op's buffers from submit() until its Complete action has been
 // taken. Payload spans point into those buffers unless `owned` or `keep` holds the bytes. Because a
-// link may have to resend a frame, a payload stays valid until the op's Release, and changes only
-// as a consequence of the receiver having it. The core emits Release before every Complete, when an
-// op fails, and before an op reruns in a new view. The reactor must then drop the op's queued
-// frames, finish a half-sent frame from a copy, and redirect a half-received one to its own memory.
+// link may have to resend a frame, a payload stays valid until the op's Release, and is overwritten
+// only by data that could not exist unless the payload had arrived. The core emits Release before
+// every Complete, when an op fails, and before an op reruns in a new view. The reactor must then
+// drop the op's queued frames, finish a half-sent frame from a copy, and discard the rest of a
+// half-received one.
 //
 // Failure: deliver() returns an error if a peer violates the protocol. A violation found in a
 // buffered frame becomes a Blame action. Either way the reactor closes the link. An op's own
@@ -50,7 +57,7 @@ struct Send {
   OpId op = 0;                         // the payload's op; 0 for control frames
 };
 
-// Announces that pull() has data for this peer.
+// Announces that pull() has data for `peer`.
 struct DataReady {
   PeerId peer;
 };
@@ -200,7 +207,7 @@ class Core {
   // Pops the next action. Returns false if there is none.
   bool next(Action& action);
 
-  // Takes the next data frame for this peer, from the most urgent op. Returns false if there is
+  // Takes the next data frame for peer `to`, from the most urgent op. Returns false if there is
   // none; a DataReady then announces the next.
   bool pull(const PeerId& to, Send& frame);
 

@@ -22,6 +22,7 @@ Status EarlyFrames::add(const PeerId& from, const FrameHeader& header,
                         std::span<const std::byte> payload) {
   PeerBuffer& buffer = buffers_[from];
   const Key key{header.epoch, header.channel, header.sequence};
+  // Once a pair op has failed, only the frame that reports the failure is kept.
   if ((header.channel & kExchangeBit) != 0) {
     const auto known = buffer.ops.find(key);
     if (known != buffer.ops.end()) {

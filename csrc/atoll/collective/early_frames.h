@@ -46,7 +46,7 @@ class EarlyFrames {
   // Removes and returns one peer's frames of one op, in order of arrival.
   [[nodiscard]] std::vector<Frame> take(const PeerId& from, const Key& key);
 
-  // Returns the keys of the ops that this peer has started.
+  // Returns the keys of the ops that peer `from` has started.
   [[nodiscard]] std::vector<Key> started(const PeerId& from, Epoch epoch, Channel channel) const;
 
   // Returns the first frame of an op listed by started().

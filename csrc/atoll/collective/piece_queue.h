@@ -30,6 +30,7 @@ struct Contribution {
   std::shared_ptr<const void> keep;  // owns `bytes`, unless they are in the inbox
 };
 
+// A range of this member's part, with everything that is needed to sum it.
 struct Piece {
   std::uint64_t number = 0;  // unique within the op; assigned by request()
   std::uint64_t begin = 0;   // elements of the op's vector

@@ -32,7 +32,8 @@ struct Choice {
 
 // Returns whether input and output may be the same memory, which requires that the plan writes an
 // output element only after its last use of the input element. Mesh does not, because it adds in
-// rank order; doubling keeps operands for its partners; and grouped sums in two stages.
+// rank order; doubling keeps operands for its partners; and grouped sums in two stages. No plan
+// does with a codec.
 [[nodiscard]] bool works_in_place(const OpDescription& description);
 
 }  // namespace atoll_core

@@ -44,13 +44,14 @@ struct OpRequest {
   PeerId partner;                     // exchange, send, recv
   Sequence tag = 0;                   // pair ops: must equal the partner's tag
   std::span<const std::byte> in;
-  std::span<std::byte> out;       // must not overlap in
+  std::span<std::byte> out;       // equal to `in` (see Engine::submit()) or disjoint from it
   std::uint32_t chunk_bytes = 0;  // 0 selects the default
   Nanos deadline = kNever;        // absolute
   // An average is sum(weight * in) / sum(weight). Other reductions accept only 1 and 0. A member of
   // weight 0 contributes nothing but still receives the result.
   double weight = 1;
-  // START carries the note to the other members, and the outcome lists all notes. They may differ.
+  // An arbitrary value from the caller, which may differ between members. START carries it to the
+  // others, and the outcome lists every member's note.
   std::uint64_t note = 0;
   // A longer note, of at most limits::kMaxMemoBytes. Pair ops have none.
   std::vector<std::byte> memo;

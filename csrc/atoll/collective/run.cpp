@@ -254,7 +254,7 @@ void Run::send(Rank to, std::uint16_t phase, std::uint64_t offset, std::uint32_t
   if (may_send(to, receiver)) context_.schedule(to, *this);
 }
 
-// Returns whether the next chunk for this member may be sent. Until its START arrives, a member
+// Returns whether the next chunk for member `to` may be sent. Until its START arrives, a member
 // receives only the eager allowance.
 bool Run::may_send(Rank to, MemberState& receiver) {
   if (receiver.chunks.empty()) return false;

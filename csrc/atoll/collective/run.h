@@ -54,7 +54,8 @@ inline constexpr std::uint16_t kEveryoneDone = 0x8001;
 [[nodiscard]] Reason more_severe(Reason a, Reason b);
 
 // The data sent to one member before its STARTs arrived, over all ops. The limit is a quarter of
-// the member's buffer, because it may still hold as much from the previous view.
+// the member's buffer, because that buffer (early_frames.h) may still hold as much from the
+// previous view.
 struct EagerLoad {
   static constexpr std::size_t kMaxBytes = limits::kMaxEarlyBytesPerPeer / 4;
   static constexpr std::size_t kMaxFrames = limits::kMaxEarlyFramesPerPeer / 4;
@@ -130,7 +131,7 @@ class Run final : private Outbox {
   // Destroys the plan. The run no longer touches the op's buffers.
   void drop_plan();
 
-  // Builds the next data frame for this member. Returns false if none may be sent now.
+  // Builds the next data frame for member `to`. Returns false if none may be sent now.
   bool pull(Rank to, Send& frame);
 
   // Resets the run so that begin() can be called again.

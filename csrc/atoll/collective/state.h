@@ -19,6 +19,7 @@
 
 namespace atoll_core {
 
+// A submitted op. It may take several runs (run.h), one per view.
 struct Op {
   OpRequest request;
   Sequence ordinal = 0;  // position among all ops submitted on the channel
@@ -88,9 +89,9 @@ struct Core::State {
   CoreOptions options;
   Workers* workers;
   RunContext context;
-  std::unordered_map<PeerId, Rank> ranks;  // ranks in site.view
+  std::unordered_map<PeerId, Rank> ranks;  // ranks in context.view
   Epoch members_since = 0;                 // the first epoch that had the current members
-  bool member = false;                     // this peer is in site.view
+  bool member = false;                     // this peer is in context.view
   bool closed = false;
   bool fenced = false;  // no new op may start
   bool frozen = false;  // running ops make no progress either

@@ -84,9 +84,10 @@ void Core::State::switch_to(const View& view, const FirstOps& first_ops) {
 }
 
 // Commits the running op or schedules its rerun, given that the next view starts at `first_op`. The
-// coordinator skips an op only if all members of the next view hold its result or know that it
-// failed. A departing peer may know neither, and its op keeps waiting. If a remaining member knows
-// neither, the coordinator is wrong; the op is aborted so that the process can continue.
+// coordinator starts the next view past an op only if all members of the next view hold its result
+// or know that it failed. A departing peer may know neither, and its op keeps waiting. If a
+// remaining member knows neither, the coordinator is wrong; the op is aborted so that the process
+// can continue.
 void Core::State::commit_or_rerun(ChannelState& channel, Sequence first_op, bool stays) {
   const bool known = channel.run.has_result() || channel.run.failed();
   if (first_op <= channel.committed || (!known && !stays)) {

@@ -1,5 +1,11 @@
 // Engine is the public interface of a peer's data plane: links, collectives and state transfer.
-// Start reading here; reactor.h implements it.
+// Start reading here; reactor.h implements it. The neighbouring folders hold its parts:
+// - collective/: the order, algorithms and commit rule of ops, without I/O.
+// - net/: links between peers over TCP, TLS and shared memory.
+// - wire/: the byte formats of frames.
+// - codec/ and packing/: lossy and lossless compression.
+// - kernels/: the arithmetic of reductions and outer optimizers.
+// - topology/: measured links, and the cost model that chooses an algorithm.
 //
 // Threading: all methods are thread-safe. The engine owns one reactor thread, which runs the
 // sockets and the Core. Events and completions are delivered through queues, never through
@@ -8,8 +14,8 @@
 // Ownership: the buffers of an op or fetch belong to the engine from the call until its completion,
 // which happens exactly once. Published state is kept alive as long as a transfer reads it.
 //
-// Errors: create() returns an error (port in use, bad address). Later failures are reported as
-// events and outcome codes.
+// Errors: create() returns an error (port in use, bad address). Methods that return a Result reject
+// bad arguments and a closed engine. Other failures are reported as events and outcome codes.
 #pragma once
 
 #include <array>
@@ -141,9 +147,9 @@ struct EngineStats {
   std::uint64_t rejected_tls = 0;
   std::uint64_t rejected_name = 0;    // the certificate was another peer's
   std::uint64_t protocol_errors = 0;  // links ended because the peer violated the wire format
-  std::uint64_t donated_bytes = 0;
-  std::uint64_t withheld = 0;  // requests for state published with empty buffers
-  RelayStats relay;            // traffic relayed for other peers
+  std::uint64_t donated_bytes = 0;    // shared state served to other peers
+  std::uint64_t withheld = 0;         // requests for state published with empty buffers
+  RelayStats relay;                   // traffic relayed for other peers
   // Counts peers that answered on this host but had to be linked over the network.
   std::uint64_t shared_memory_failures = 0;
 };
@@ -188,7 +194,7 @@ class Engine {
   // in place: the input is copied and restored on failure, unless OpRequest::overwrite is set.
   Result<OpId> submit(OpRequest request);  // request.id is assigned here
 
-  // Makes the OpEnded event of a quiet op signal event_fd().
+  // Undoes OpRequest::quiet, so that the op's OpEnded event makes event_fd() readable.
   void watch(OpId op);
   void abort(OpId op);
 

@@ -1,4 +1,4 @@
-// An all-gather of one 64-bit value among the processes of an island. It lets them take the same
+// An all-gather of one 64-bit value among the processes of an island. They use it to make the same
 // decision when each would otherwise rely on its own clock or memory.
 //
 // IslandGather is a pure state machine on the reactor thread; next() yields its actions. Gathers

@@ -483,8 +483,8 @@ void Reactor::handle(DiedCommand& command) {
 
 // ---- lost connections ---------------------------------------------------------------------------
 //
-// The side that dialled a link redials each lost connection, and the other side waits. That side
-// dials too only if all connections are lost and it knows the peer's endpoints, because a refused
+// The side that dialled a link redials each lost connection, and the other side waits. The waiting
+// side also dials if all connections are lost and it knows the peer's endpoints, because a refused
 // connection is the quickest proof that a process has died.
 
 Repair Reactor::on_connection_lost(Link& link, std::uint32_t subflow) {

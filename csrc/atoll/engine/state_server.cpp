@@ -29,7 +29,7 @@ std::optional<std::span<const std::byte>> requested_range(const Engine::Publishe
     return rest.first(static_cast<std::size_t>(length));
   }
 
-  // A joiner cannot know the manifest's size in advance, so it may ask for too much.
+  // Buffer 0 is the manifest. A joiner cannot know its size in advance, and may ask for too much.
   return request.channel == 0 ? std::optional(rest) : std::nullopt;
 }
 

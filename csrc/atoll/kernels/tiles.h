@@ -41,7 +41,7 @@ struct Tiles {
   void (*pull)(const float* phi, const float* momentum, float* mean, float* delta,
                std::size_t count, float alpha, float beta, float gamma);
   // Writes the ascending indices of all x[i] >= threshold and returns their number. `indices` must
-  // have room for `count` entries, and `count` must be at most 2^16.
+  // have room for `count` entries, and `count` must be at most 2^16. All values must be below 2^31.
   std::size_t (*find_at_least)(const std::uint32_t* x, std::size_t count, std::uint32_t threshold,
                                std::uint16_t* indices);
   // Counts the x[i] >= threshold. All values must be below 2^31.

@@ -17,7 +17,7 @@ namespace atoll_core {
 using Secret = std::array<std::uint8_t, 32>;
 using Nonce = std::array<std::uint8_t, 16>;
 
-// A greeting is a HELLO or HELLO_ACK together with its frame header.
+// A greeting is a HELLO, HELLO_ACK, RELAY_ASK or RELAY_ANSWER with its frame header.
 inline constexpr std::size_t kGreetingBytes = kHeaderBytes + kHelloBytes;
 using GreetingBytes = std::array<std::byte, kGreetingBytes>;
 

@@ -120,7 +120,8 @@ class Link final : public ConnectionOwner {
   void send_filler(OutFrame frame);
   void flush();
 
-  // Sets the link's share of the measured bandwidth; see Pacer. It applies only on a long path.
+  // Sets the link's share of the measured bandwidth; see Pacer. It applies only on a long path
+  // (kLongRoundTripS). Returns whether the pacer started over.
   bool set_expected_rate(double bytes_per_s);
 
   // On a long path, sends on no more connections than it needs (ConnectionsInUse).

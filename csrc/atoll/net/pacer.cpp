@@ -8,7 +8,8 @@ namespace atoll_core {
 
 namespace {
 
-// Slower lines are left to TCP: one chunk would fill an interval, and nothing could be learned.
+// The lowest expected rate, in bytes per second. Slower lines are left to TCP: one chunk would fill
+// an interval, and nothing could be learned.
 constexpr double kMinPace = 250e3;
 // A new measurement within this factor of the last one changes nothing.
 constexpr double kSimilarRatio = 0.7;

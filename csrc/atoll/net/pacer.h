@@ -1,9 +1,9 @@
 // Controls how fast a member's links send over long paths. Does no I/O; not thread-safe.
 //
-// A "line" is a site's access to the wide-area network, which all its links share. It is fully used
-// when each link sends exactly its share. Any excess queues up and is dropped, and a packet dropped
-// at the remote line has already consumed the local one. TCP finds its rate by overflowing those
-// queues, separately and differently for each connection.
+// A "line" is a member's access to the wide-area network, which all its links share. It is fully
+// used when each link sends exactly its share. Any excess queues up and is dropped, and a packet
+// dropped at the remote line has already consumed the local one. TCP finds its rate by overflowing
+// those queues, separately and differently for each connection.
 //
 // So each link starts at its share of the measured lines, and then tracks the delivered rate. It
 // speeds up while no queue builds, and slows down on queueing or heavy loss. Links that are busy at

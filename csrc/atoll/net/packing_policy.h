@@ -33,7 +33,7 @@ class PackingPolicy {
   // overlap with sending, because they do not when cores are scarce.
   double min_saving(Nanos now);
 
-  // Records the time that sampling or packing a payload took.
+  // Records the time that packing a payload of `bytes` took.
   void record_cost(std::size_t bytes, Nanos duration);
 
   // The recent rate of all links together while any was busy; 0 if unknown.

@@ -29,7 +29,7 @@ struct Relay::PendingCall final : PollHandler {
         nonce(random_nonce()),
         socket(std::move(its_socket)),
         deadline(its_deadline) {}
-  // only a disconnect is watched for
+  // The only event on this socket is a disconnect.
   void on_ready(std::uint32_t) override { relay.close_call(*this); }
 
   Relay& relay;

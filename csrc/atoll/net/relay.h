@@ -64,7 +64,7 @@ class Relay {
   // Refuses new connections between the two. Open ones stay.
   void forbid(const PeerId& one, const PeerId& other);
 
-  // Closes all connections and calls that involve this peer.
+  // Closes all connections and calls that involve `peer`, and forbids new ones.
   void disconnect(const PeerId& peer);
 
   void close();  // closes all tunnels and calls

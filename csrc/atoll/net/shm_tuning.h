@@ -1,5 +1,5 @@
-// Tuning constants of shared-memory links; docs/measurements.md explains how they were chosen.
-// Except for kAlignment, they are not part of the format and may differ between peers.
+// Tuning constants of shared-memory links; docs/measurements.md lists the measurements behind the
+// main ones. Except for kAlignment, they are not part of the format and may differ between peers.
 #pragma once
 
 #include <cstddef>

@@ -1,4 +1,4 @@
-// A Stream over a plain TCP socket. Reactor thread only.
+// A Stream over a plain TCP socket. Not thread-safe.
 #pragma once
 
 #include <utility>

@@ -1,5 +1,5 @@
-// A non-blocking, bidirectional byte stream, implemented by SocketStream and TlsStream. Reactor
-// thread only.
+// A non-blocking, bidirectional byte stream, implemented by SocketStream and TlsStream. Not
+// thread-safe. The reactor uses it, and may lend it to a worker (PollHandler::work()).
 //
 // A stream owns its socket. The user polls fd() and calls read() or write() when it is ready. Each
 // virtual call does at least a system call's worth of work, so its overhead is negligible.

@@ -9,6 +9,7 @@ namespace atoll_core {
 
 namespace {
 
+// Returns false for a heartbeat. Byte 3 of an encoded header is the frame type.
 bool is_counted(const OutFrame& frame) {
   return frame.header[3] != static_cast<std::byte>(FrameType::heartbeat);
 }

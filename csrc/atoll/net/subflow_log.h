@@ -6,9 +6,9 @@
 // without copying op buffers. On a new connection, each end reports its count, and the other
 // resends the frames after it.
 //
-// Frames of a forgotten op are not resent: that op has finished on all members or will rerun in a
-// later epoch. The counts stay in step, because the sender resumes counting from the receiver's
-// number.
+// Frames of a forgotten op are not resent: that op has finished on all members, has failed, or will
+// rerun in a later epoch. The counts stay in step, because the sender resumes counting from the
+// receiver's number.
 #pragma once
 
 #include <cstddef>
@@ -33,6 +33,7 @@ class SubflowLog {
 
   // Takes the next frame to resend. Returns false if there is none.
   bool take_resend(OutFrame& frame);
+  // Returns whether frames are waiting to be resent.
   [[nodiscard]] bool again() const { return !resend_.empty(); }
 
   // Returns whether new frames must wait for an acknowledgement.

@@ -1,4 +1,4 @@
-// A Stream that runs TLS over a TCP socket. Reactor thread only.
+// A Stream that runs TLS over a TCP socket. Not thread-safe.
 //
 // OpenSSL never touches the socket. It works on two bounded buffers that this class fills and
 // drains, which makes EAGAIN unambiguous and saves system calls. OpenSSL itself buffers one more

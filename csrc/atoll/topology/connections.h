@@ -17,9 +17,9 @@ struct Topology;  // atoll/topology/topology.h
 // A path with at least this round trip counts as long. On such a path, a socket buffer or a large
 // chunk is a significant part of what one connection carries per round trip.
 inline constexpr double kLongRoundTripS = 0.005;
-// The limit on an engine's connections in total, although every link gets the default number. It
-// equals the limit on pending handshakes, because a link's connections wait for one another at the
-// acceptor.
+// The budget of connections that an engine divides among its links, each of which gets at least
+// limits::kDefaultConnections. It equals the limit on pending handshakes, because a link's
+// connections wait for one another at the acceptor.
 inline constexpr std::size_t kMaxEngineConnections = limits::kMaxPendingHandshakes;
 
 // Returns enough connections to cover the bandwidth-delay product: rate * round trip / window,
@@ -38,7 +38,7 @@ struct DiallingSide {
   std::uint32_t max_connections =
       limits::kDefaultConnections;  // its share of kMaxEngineConnections
   std::uint32_t threads = 1;        // threads that serve its links
-  bool relayed_by_bbr = false;
+  bool relayed_by_bbr = false;      // the link goes through a relay, and this side uses BBR
 };
 
 // Returns the number of connections for an unmeasured link. A short path gets one per thread, so

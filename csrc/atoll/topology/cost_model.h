@@ -5,8 +5,8 @@
 //
 // N members reduce S bytes in chunks of c. A link has the rate r and the one-way latency l. Member
 // i owns the fraction p_i, and b_i is the slower direction of its line. The m members of a site
-// share one uplink, whose rate B is that of the fastest link that leaves the site. Each maximum
-// runs over all members, links and sites.
+// share one uplink, whose rate B is that of the fastest link that leaves the site. The code calls
+// this uplink the site's border. Each maximum runs over all members, links and sites.
 //
 //   ring      See ring_order.h. Links that cross the same border divide B among them.
 //   direct    t/2 + w + max(t/2, w), with w = l_max + c / r_min and, for a site that owns P,

@@ -38,6 +38,9 @@ enum class FrameType : std::uint8_t {
   island_value = 17,  // within an island: the sender's value in a gather
 };
 
+// The fields are named for the frames of ops, and other frames reuse them (docs/wire.md, "Frame").
+// In state transfer, `channel` is the buffer index, `epoch` the op number of the state, and
+// `sequence` the request id.
 struct FrameHeader {
   FrameType type = FrameType::heartbeat;
   std::uint16_t phase = 0;
@@ -63,8 +66,8 @@ inline constexpr std::uint16_t kPacked = 0x8000;
 using HeaderBytes = std::array<std::byte, kHeaderBytes>;
 [[nodiscard]] HeaderBytes encode_header(const FrameHeader& header);
 
-// Parses a header. Rejects short input, a bad magic or version, an unknown type, nonzero flags or
-// reserved bits, and a length that is invalid for the type.
+// Parses a header. Rejects short input, a bad magic or version, an unknown type, nonzero checksum
+// fields (unseal() clears them), and a length that is invalid for the type.
 Result<FrameHeader> parse_header(std::span<const std::byte> bytes);
 
 // The payload of HELLO, HELLO_ACK, RELAY_ASK and RELAY_ANSWER.

@@ -50,7 +50,7 @@ class Sites {
   [[nodiscard]] Rank position(Rank rank) const { return position_of_[rank]; }
   [[nodiscard]] const std::vector<Rank>& members(Rank site) const { return members_[site]; }
   [[nodiscard]] Rank leader(Rank site, Rank slice) const { return members_[site][slice]; }
-  // Returns the slice that this member leads, or slices() if it leads none.
+  // Returns the slice that `rank` leads, or slices() if it leads none.
   [[nodiscard]] Rank led_by(Rank rank) const { return std::min(position_of_[rank], slices_); }
 
  private:

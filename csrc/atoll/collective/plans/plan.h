@@ -2,7 +2,8 @@
 // one run of an op. Epochs, control frames and commits are handled by collective/run.h.
 //
 // A plan announces a chunk with Outbox::send() as soon as it may be sent, but builds its bytes only
-// when a link has room and payload() is called. Nothing is encoded, scaled or copied earlier.
+// when a link has room and payload() is called. The exceptions are encoded results and the partial
+// sums of doubling.cpp, which are built when they are announced.
 //
 // Thread: the core's.
 // Ownership: `in` and `out` belong to the op and outlive the plan, which touches them only inside
@@ -53,6 +54,7 @@ struct SharedPayload {
   Payload take() { return --unsent == 0 ? std::move(payload) : payload; }
 };
 
+// One member's execution of a plan, for one run of an op.
 class PlanRun {
  public:
   virtual ~PlanRun() = default;
@@ -122,6 +124,7 @@ class Weights {
 class PieceQueue;  // atoll/collective/piece_queue.h
 class Workers;     // atoll/base/workers.h
 
+// The arguments of the make_*() functions below. Each plan reads the fields that it needs.
 struct PlanSetup {
   Rank self = 0;
   Rank members = 1;
