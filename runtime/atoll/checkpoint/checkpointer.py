@@ -4,8 +4,8 @@ At the end of a round the user's thread takes a snapshot, and the thread `atoll-
 it. A checkpoint that falls due while the previous one is still being written is skipped and
 counted. Write failures are reported in the log, in metrics and as events, but never stop training.
 
-`_write` runs on the background thread, which the `Checkpointer` owns. All other methods are called
-from the user's thread.
+`_write` and its callees, including `fail`, run on the background thread, which the `Checkpointer`
+owns. Call the public methods from the user's thread.
 """
 
 from __future__ import annotations

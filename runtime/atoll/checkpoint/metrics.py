@@ -17,28 +17,43 @@ class CheckpointMetrics:
         from prometheus_client import Counter, Gauge, Histogram
 
         self.written = Counter(
-            "atoll_checkpoints_written", "Complete and durable.", registry=registry
+            "atoll_checkpoints_written",
+            "Checkpoint parts of the shared state that this process has written durably.",
+            registry=registry,
         )
         self.failed = Counter(
-            "atoll_checkpoints_failed", "Given up for an error.", registry=registry
+            "atoll_checkpoints_failed",
+            "Checkpoint writes that failed or timed out, and failed deletions of old checkpoints.",
+            registry=registry,
         )
         self.skipped = Counter(
             "atoll_checkpoints_skipped",
-            "Due while the one before was still being written.",
+            "Checkpoints skipped because the previous one was still being written.",
             registry=registry,
         )
         self.damaged = Counter(
-            "atoll_checkpoints_damaged", "Passed over while restoring.", registry=registry
+            "atoll_checkpoints_damaged",
+            "Damaged checkpoints that were skipped during a restore.",
+            registry=registry,
         )
         self.seconds = Histogram(
-            "atoll_checkpoint_seconds", "Time of one write.", buckets=_BUCKETS_S, registry=registry
+            "atoll_checkpoint_seconds",
+            "Time to write one checkpoint part of the shared state, in seconds.",
+            buckets=_BUCKETS_S,
+            registry=registry,
         )
-        self.bytes = Counter("atoll_checkpoint_bytes", "Bytes written.", registry=registry)
+        self.bytes = Counter(
+            "atoll_checkpoint_bytes",
+            "Bytes in the checkpoint parts written, including the island's own state.",
+            registry=registry,
+        )
         self.last_success = Gauge(
             "atoll_checkpoint_last_success_timestamp_seconds",
-            "Unix time of the last one that this island completed.",
+            "Unix time at which the last successful checkpoint write began; 0 if there is none.",
             registry=registry,
         )
         self.last_round = Gauge(
-            "atoll_checkpoint_last_round", "Round of the last checkpoint.", registry=registry
+            "atoll_checkpoint_last_round",
+            "Round of the last checkpoint that this process wrote; 0 if there is none.",
+            registry=registry,
         )

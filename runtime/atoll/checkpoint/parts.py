@@ -147,8 +147,8 @@ def retention(
         names: The names of all stored parts, indexed by part number.
         number: The part number to decide for.
         keep: How many of the newest whole checkpoints to keep, along with any newer parts.
-        sure: The part that was just written and verified. If its checkpoint has other parts, it
-            does not count, since those may still be in progress.
+        verified: The part that was just written and read back. If its checkpoint has other parts,
+            it does not count, since those may still be in progress.
         line: The parts with this number that the current run wrote. The newest whole one is kept,
             because newer ones of other runs may be damaged. Nothing is deleted until there is one.
         floor: Keeps everything from the newest checkpoint at or before this round, or all parts if

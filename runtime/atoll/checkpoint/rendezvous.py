@@ -1,8 +1,7 @@
 """Lets the processes of an island compare their checkpoint listings before training starts.
 
-They have no atoll links to one another, so they use the key-value store of `torch.distributed`,
-which FSDP and DDP set up. Unlike a collective, that lets a wait for a missing process time out.
-Runs on the user's thread.
+They use the key-value store of `torch.distributed`, which FSDP and DDP set up. Unlike a torch
+collective, that lets a wait for a missing process time out. Runs on the user's thread.
 """
 
 from __future__ import annotations

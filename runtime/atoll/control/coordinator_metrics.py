@@ -29,37 +29,59 @@ class CoordinatorMetrics:
         self.registry = CollectorRegistry()
         self._job = job
         self._last_totals: dict[tuple[str, str], int] = {}
-        self._leader = self._gauge("leader", "1: this coordinator leads the job; 0: it stands by.")
+        self._leader = self._gauge("leader", "1 if this coordinator is the leader, 0 on a standby.")
         self._leader_changes = self._counter(
-            "leader_changes", "Times that this coordinator saw another one take the lead."
+            "leader_changes", "Changes of leader that this coordinator has observed."
         )
-        self._epoch = self._gauge("epoch", "Number of the newest view.")
-        self._members = self._gauge("members", "Islands of the newest view.")
-        self._peers = self._gauge("peers", "Registered peers.")
-        self._connected = self._gauge("connected_peers", "Registered peers with a stream.")
+        self._epoch = self._gauge("epoch", "Epoch number of the newest view.")
+        self._members = self._gauge("members", "Number of islands in the newest view.")
+        self._peers = self._gauge("peers", "Number of registered peers, whether members or not.")
+        self._connected = self._gauge(
+            "connected_peers", "Number of registered peers that are connected."
+        )
         self._relayed = self._gauge(
-            "relayed_pairs", "Pairs of peers that reach each other through a third one."
+            "relayed_pairs", "Number of pairs of peers that are linked through a relay."
         )
-        self._streams = self._gauge("streams", "Open streams, registered or not.")
-        self._round = self._gauge("round", "The last round that was reported as over.")
-        self._loss = self._gauge("loss", "Mean loss of the last round.")
-        self._rounds = self._counter("rounds", "Rounds seen.")
-        self._parity = self._counter("parity_failures", "Rounds after which members differed.")
-        self._heals = self._counter("parity_heals", "States mended from the other members'.")
-        self._lost_states = self._counter("state_losses", "Times that the shared state was lost.")
-        self._notices = self._counter("notices", "What islands had to say, by kind.", "kind")
-        self.malformed = self._counter("malformed_messages", "Messages that broke the format.")
+        self._streams = self._gauge(
+            "streams", "Number of open streams from peers, registered or not."
+        )
+        self._round = self._gauge("round", "The last round that the members have finished.")
+        self._loss = self._gauge(
+            "loss", "Mean training loss that members reported for the last round."
+        )
+        self._rounds = self._counter(
+            "rounds", "Finished rounds that this coordinator has observed."
+        )
+        self._parity = self._counter(
+            "parity_failures", "Rounds after which the members' parameters differed."
+        )
+        self._heals = self._counter(
+            "parity_heals", "Times that a diverged member's state was repaired from other members."
+        )
+        self._lost_states = self._counter(
+            "state_losses", "Times that all holders of the shared state were lost."
+        )
+        self._notices = self._counter(
+            "notices", "Notices that islands have reported, such as checkpoints, by kind.", "kind"
+        )
+        self.malformed = self._counter(
+            "malformed_messages", "Messages from peers that were rejected as malformed."
+        )
         self._refused = self._counter(
-            "refused_callers", "Connections and calls turned away, by reason.", "reason"
+            "refused_callers", "Connections and calls that were refused, by reason.", "reason"
         )
         self._changes = self._counter("view_changes", "Views issued, by reason.", "reason")
-        self._departures = self._counter("departures", "Islands gone, by reason.", "reason")
-        self._min_islands = self._gauge("min_islands", "Islands needed for the first view.")
-        self._stands_still = self._gauge("stands_still", "1: nothing is trained, though it should.")
+        self._departures = self._counter(
+            "departures", "Islands that have left the job or were lost, by reason.", "reason"
+        )
+        self._min_islands = self._gauge(
+            "min_islands", "Number of islands needed for the first view."
+        )
+        self._stands_still = self._gauge("stands_still", "1 if training has stalled, otherwise 0.")
         self._findings = Gauge(
             "atoll_coordinator_findings",
-            "What the verdict on the job has found, by kind: 0 nothing, 1 a note, 2 a warning, "
-            "3 an alarm.",
+            "Highest severity of the job's health findings, by kind: 0 none, 1 note, 2 warning, "
+            "3 alarm.",
             ["job", "kind"],
             registry=self.registry,
         )

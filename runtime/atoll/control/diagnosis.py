@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 MAX_ECHO_BYTES = 1 << 20
 ECHO_BYTES_PER_S = 256 << 20
-"""All callers together may use a quarter of what the loop can carry."""
+"""The Echo rate of all callers together: a quarter of what the loop can carry."""
 MAX_PORTS = 4
 DIALS = 8
 """Maximum number of concurrent DialBack calls."""
@@ -41,7 +41,7 @@ class Diagnosis:
     def __init__(self, trust: AccessControl, leading: Callable[[Any], Awaitable[Term]]) -> None:
         """Takes `leading`, which returns the current term or aborts the call on a standby."""
         self._trust = trust
-        self._leading = leading
+        self._term_or_abort = leading
         self._dials = asyncio.Semaphore(DIALS)
         self._free_at_s = 0.0
 
@@ -55,7 +55,7 @@ class Diagnosis:
 
     async def _show_links(self, request: pb.ShowLinksRequest, context: Any) -> pb.ShowLinksReply:
         await self._trust.require(context, *Role)
-        term = await self._leading(context)
+        term = await self._term_or_abort(context)
         if request.measure:
             await term.handled(MeasureRequested())
         _, figures = term.machine.figures()

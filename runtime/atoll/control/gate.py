@@ -228,7 +228,7 @@ class Gate:
             writer.transport.abort()
 
     def _explain_refusal(self, writer: asyncio.StreamWriter) -> str:
-        """Explains why a caller with a certificate of the job's authority is refused."""
+        """Returns why a caller that has passed the handshake is refused, or "" if it is not."""
         try:
             known = self._identify(writer).holder is not None
         except _Refused as refused:

@@ -21,7 +21,7 @@ class Membership:
     member: bool
     """Whether this peer is in `view`."""
     peers: tuple[PeerInfo, ...]
-    """All listening peers, as the coordinator last listed them."""
+    """The listening peers of this shard group, as the coordinator last listed them."""
     current_holders: frozenset[PeerId]
     """The peers from which a joiner can fetch; empty when there is no state yet."""
     linked: frozenset[PeerId]

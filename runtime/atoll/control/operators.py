@@ -72,7 +72,7 @@ class Operators:
         Launchers' reports go to `health`."""
         self._trust = trust
         self._health = health
-        self._leading = leading
+        self._term_or_abort = leading
         self._launchers: set[_Launcher] = set()
         self._log_reads: dict[int, _LogRead] = {}
         self._numbers = itertools.count(1)
@@ -101,7 +101,7 @@ class Operators:
 
     async def _drain(self, request: pb.DrainRequest, context: Any) -> pb.DrainReply:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
-        term = await self._leading(context)
+        term = await self._term_or_abort(context)
         if request.island not in term.machine.islands and self._dismiss(request.island):
             return pb.DrainReply(message=_GONE.format(request.island))
         await self._require_island(request.island, term, context)
@@ -111,7 +111,7 @@ class Operators:
 
     async def _kill(self, request: pb.KillRequest, context: Any) -> pb.KillReply:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
-        term = await self._leading(context)
+        term = await self._term_or_abort(context)
         is_registered = request.island in term.machine.islands
         if request.restart:
             if not (is_registered or self._launchers_of(request.island)):
@@ -171,7 +171,7 @@ class Operators:
 
     async def _supervise(self, _requests: Any, context: Any) -> None:
         await self._trust.require(context, *Role)
-        await self._leading(context)
+        await self._term_or_abort(context)
         launcher = await self._accept_launcher(context)
         self._launchers.add(launcher)
         tasks = [
@@ -229,7 +229,7 @@ class Operators:
 
     async def _logs(self, request: pb.LogsRequest, context: Any) -> AsyncIterator[pb.LogLines]:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
-        term = await self._leading(context)
+        term = await self._term_or_abort(context)
         sources = {
             launcher
             for launcher in self._launchers

@@ -56,9 +56,9 @@ class AccessControl:
         """
         self._job = job
         self._authority = authority
-        self._remembered = remembered or AuthorityRecord(None)
+        self._record = remembered or AuthorityRecord(None)
         self._term = term
-        self._leading = leading
+        self._term_or_abort = leading
         self._on_refused = on_refused
         self._expires_s = math.inf
         self._enrolled: set[str] = set()  # names that tokens were used for
@@ -150,7 +150,7 @@ class AccessControl:
                 "this coordinator signs no certificates; it was started without --authority",
             )
             raise AssertionError("abort raises")
-        term = await self._leading(context)
+        term = await self._term_or_abort(context)
         enrollment = Enrollment(token=request.token, island=request.island, request=request.request)
         now = datetime.now(UTC)
         try:
@@ -159,19 +159,19 @@ class AccessControl:
             certificate = certify(enrollment, admission, authority, now=now)
             key = hashlib.sha256(request.request).hexdigest()
             token = admission.token
-            self._refuse_used(self._remembered.used_by(token.id), key)
+            self._refuse_used(self._record.used_by(token.id), key)
             self._refuse_used(term.machine.redeemed_by(token.id), key)
-            # This applies to a returning key, too. A later revocation voids the new certificate.
+            # Check this for a key that retries, too. A later revocation voids the certificate.
             refuse_void(admission, self._revoked())
             await term.handled(
                 Redeem(token=token.id, key=key, expires_s=token.expires_s, unix_s=now.timestamp())
             )
             if self._term() is not term:
-                await self._leading(context)
+                await self._term_or_abort(context)
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "ask again: the lead has changed")
             self._refuse_used(term.machine.redeemed_by(token.id) or "", key)
             self._enrolled |= {request.island, token.island} - {""}
-            self._remembered.use(token.id, key, expires_s=token.expires_s, now_s=now.timestamp())
+            self._record.use(token.id, key, expires_s=token.expires_s, now_s=now.timestamp())
         except EnrollmentRefused as refused:
             self._on_refused(refused.reason)
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, str(refused))
@@ -188,7 +188,7 @@ class AccessControl:
     async def revoke(self, request: pb.RevokeRequest, context: Any) -> pb.RevokeReply:
         """Revokes a name's certificates and tokens, and expels the islands that use them."""
         await self.require(context, Role.OPERATOR, Role.COORDINATOR)
-        term = await self._leading(context)
+        term = await self._term_or_abort(context)
         if request.name in (Role.OPERATOR.value, Role.COORDINATOR.value):
             await context.abort(
                 grpc.StatusCode.INVALID_ARGUMENT,
@@ -209,7 +209,7 @@ class AccessControl:
             island for island in term.machine.islands if request.name in may_speak_for(island)
         )
         now_s = time.time()
-        self._remembered.revoke(request.name, now_s)
+        self._record.revoke(request.name, now_s)
         await term.handled(Revoke(name=request.name, islands=frozenset(islands), unix_s=now_s))
         if self.gate is not None:  # delayed, so that expelled peers still receive the reason
             asyncio.get_running_loop().call_later(DISCONNECT_DELAY_S, self.gate.disconnect_revoked)
@@ -228,7 +228,7 @@ class AccessControl:
 
     def _revoked(self) -> dict[str, float]:
         """Returns each name's latest revocation time, from the job's state and the authority's."""
-        term, latest = self._term(), dict(self._remembered.revoked)
+        term, latest = self._term(), dict(self._record.revoked)
         # Iterate over copies: `admits` may run on another thread during a revocation.
         for name, at_s in {} if term is None else dict(term.machine.revoked).items():
             latest[name] = max(at_s, latest.get(name, 0.0))

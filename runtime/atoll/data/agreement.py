@@ -19,7 +19,8 @@ from atoll.data.ledger import Span, Spans
 
 CHANNEL = 4
 """The channel on which an island's processes agree on their data. Channel 0 belongs to the user, 1
-to methods, 2 and 3 to elastic islands."""
+to methods, 2 and 3 to elastic islands, 5 to an island's agreement on fetched state and on leaving,
+and 6 to streams."""
 
 _VALUE_BITS = 60
 """Bits of a gathered 64-bit word that hold the value; the others hold its topic."""

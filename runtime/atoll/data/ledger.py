@@ -251,7 +251,10 @@ def settled(
 
 
 def grown(ledger: Ledger, size: int) -> Ledger:
-    """Sets the samples per optimizer step for future shares, rounded down to give equal batches."""
+    """Sets the samples per optimizer step for future shares, rounded down to give equal batches.
+
+    A ledger that is not open, or that has `lead`, is returned unchanged.
+    """
     plan = ledger.plan
     if plan is None or ledger.lead:
         return ledger

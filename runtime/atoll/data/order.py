@@ -33,7 +33,8 @@ class SampleOrder(Protocol):
     def __call__(self, positions: Integers, *, seed: int, epoch: int) -> Integers:
         """Maps positions of pass `epoch` to sample indices, both int64[n].
 
-        For each pass, the mapping must be a permutation of [0, len(dataset)).
+        Each sample is used once per pass if the mapping is a permutation of [0, len(dataset)). That
+        of a `Mixture` is not, because it draws from its sources by weight.
         """
 
 

@@ -2,7 +2,7 @@
 
     machine = CoordinatorMachine(CoordinatorOptions(job="reef"), secret=32 random bytes)
     for action in machine.handle(Received(stream=1, message=Register(...)), now_s=0.0):
-        ...  # Send, Close, Persist, Tell
+        ...  # Send, Close, Persist, Publish
 
 The caller executes the actions in order, and completes a Persist before it starts the next action.
 See docs/membership.md.

@@ -141,7 +141,7 @@ CoordinatorEvent = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IslandDeparture:
-    """The departure of an island's first shard, which is reported for the whole island."""
+    """The departure of the first of an island's shards to go, reported for the whole island."""
 
     reason: Departure
     message: str

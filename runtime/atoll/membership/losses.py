@@ -87,15 +87,14 @@ def _next_deadline_s(state: State, peer: Peer) -> float:
 
 
 def _grace_s(state: State, peer: Peer) -> float:
-    """Peers restored from a snapshot get longer to reconnect: they notice a frozen coordinator only
-    by its silence."""
+    """Returns the time that a peer gets to reconnect. Peers restored from a snapshot get longer,
+    because they notice a frozen coordinator only by its silence."""
     options = state.options
     return options.restored_grace_s if peer.restored else options.reconnect_grace_s
 
 
 def _describe_missing_links(state: State, peer: Peer) -> str:
-    """Names the peers that a joiner has failed to link with in time; returns "" if there are
-    none."""
+    """Returns the kind of peers that a joiner has failed to link with in time, or ""."""
     if state.is_member(peer.id) or peer.listening_s is None or peer.leaving:
         return ""
     if state.now_s - peer.listening_s < state.options.join_timeout_s:

@@ -91,9 +91,8 @@ def _start_if_due(state: State) -> bool:
     state.measuring.asked = False
     state.measuring.measured_s = state.now_s
     state.measuring.count += 1
-    count = window_count(
-        len(view.islands)
-    )  # shard groups probe concurrently, just as they exchange
+    # Shard groups probe concurrently, just as they exchange.
+    count = window_count(len(view.islands))
     window_s = max(options.measure_slot_s, min(options.measure_long_slot_s, ALL_WINDOWS_S / count))
     burst_s = min(MAX_BURST_S, PROBE_BUDGET_S / count)
     state.measuring.running = LinkMeasurement(

@@ -47,7 +47,7 @@ def _natural_sort_key(part: str) -> tuple[int, str]:
 
 
 def _is_blocked(state: State, newcomer: IslandRecord) -> bool:
-    """Returns whether some member has no link with a joiner. Tries last time's member first."""
+    """Returns whether some member has no link with a joiner. Checks the last such member first."""
     blocker = state.shortlists.kept_out.get(newcomer.name)
     registered = blocker is not None and state.islands.get(blocker.name) is blocker
     if blocker is not None and registered and not islands_are_linked(newcomer, blocker):

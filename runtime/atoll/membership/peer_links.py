@@ -70,8 +70,8 @@ class PeerLinks:
         self._now_s = 0.0
         self._dials: dict[PeerId, _DialState] = {}
         self._known: dict[PeerId, PeerInfo] = {}  # peers that the engine knows
-        self._flapped: dict[PeerId, Suspect] = {}  # links lost since the last fence's answer
-        self._fenced_flaps: frozenset[PeerId] = frozenset()
+        self._suspects: dict[PeerId, Suspect] = {}  # links lost since the last fence's answer
+        self._fenced_suspects: frozenset[PeerId] = frozenset()
 
     # --- known peers ------------------------------------------------------------------------------
 
@@ -81,7 +81,7 @@ class PeerLinks:
         for peer in gone:
             del self._known[peer]
             self._dials.pop(peer, None)
-            self._flapped.pop(peer, None)
+            self._suspects.pop(peer, None)
             self._unreached.pop(peer, None)
             if peer in self.linked:
                 self.linked -= {peer}
@@ -211,23 +211,23 @@ class PeerLinks:
     @property
     def suspects(self) -> list[Suspect]:
         """The unsettled suspicions, to be sent again on a new stream."""
-        return list(self._flapped.values())
+        return list(self._suspects.values())
 
     def require(self, members: Collection[PeerId]) -> None:
         """Suspects every member of a new view that is neither linked nor already suspected."""
         for member in members:
-            if member != self._peer and member not in self.linked and member not in self._flapped:
+            if member != self._peer and member not in self.linked and member not in self._suspects:
                 self._suspect(LinkDown(peer=member, reason="reset", message="never linked"))
 
     def fenced(self) -> None:
         """Marks the losses so far as covered by the fence that the engine has just answered."""
-        self._fenced_flaps = frozenset(self._flapped)
+        self._fenced_suspects = frozenset(self._suspects)
 
     def settle(self) -> None:
         """Forgets the losses covered by the last fence, because its view has arrived."""
-        for peer in self._fenced_flaps:
-            self._flapped.pop(peer, None)
-        self._fenced_flaps = frozenset()
+        for peer in self._fenced_suspects:
+            self._suspects.pop(peer, None)
+        self._fenced_suspects = frozenset()
 
     def _suspect(self, event: LinkDown) -> None:
         reason = _DEPARTURES.get(event.reason, Departure.CRASHED)
@@ -237,6 +237,6 @@ class PeerLinks:
             message=event.message,
             certain=event.reason == "died",
         )
-        self._flapped[event.peer] = suspect
-        self._fenced_flaps -= {event.peer}
+        self._suspects[event.peer] = suspect
+        self._fenced_suspects -= {event.peer}
         self._send(suspect)

@@ -87,9 +87,9 @@ class IslandRecord:
     since_s: float
     peers: dict[int, Peer] = field(default_factory=dict)
     complete: bool = False  # all its shards have registered; it accepts no further one
-    end: IslandDeparture | None = None  # the departure of its first shard
+    end: IslandDeparture | None = None  # the earliest departure of one of its shards
     listed: tuple[PeerInfo, ...] = ()  # the last list sent to its processes
-    leaving_s: float | None = None  # when its first shard asked to leave or departed
+    leaving_s: float | None = None  # when any of its shards first asked to leave or departed
 
     @property
     def whole(self) -> bool:
@@ -148,9 +148,8 @@ class Relays:
 
     def __init__(self, relayed: Iterable[Relayed]) -> None:
         self.by_pair = {(entry.one, entry.other): entry.relay for entry in relayed}
-        self.failed_dialers = {
-            pair: set(pair) for pair in self.by_pair
-        }  # peers that failed to dial
+        # Maps a pair to those of its two peers that have failed to dial the other.
+        self.failed_dialers = {pair: set(pair) for pair in self.by_pair}
         self.failures: dict[tuple[tuple[PeerId, PeerId], PeerId], int] = {}
         self.named_s: dict[tuple[PeerId, PeerId], float] = {}  # when the relay was assigned
         self.orphans: set[tuple[PeerId, PeerId]] = set()  # pairs that need a new relay

@@ -92,7 +92,7 @@ class State:
         self.shards = snapshot.shards
         self.trust.used_tokens = dict(snapshot.used_tokens)
         self.trust.revoked = dict(snapshot.revoked)
-        # Members may be frozen by a fence that the snapshot does not record, so restart the change.
+        # The snapshot lacks the answers to a fence, so an abort replaces an unfinished change.
         self.views.broken = snapshot.pending
         for info in snapshot.peers:
             # The grace period starts with the first event, which sets the clock.
@@ -273,7 +273,7 @@ class State:
 
     def _remove_from_island(self, peer: Peer, reason: Departure, message: str) -> None:
         """Removes a peer from its island. When the last shard goes, reports the island's departure
-        with the first shard's reason."""
+        with the reason of the shard that went first."""
         island = self.islands[peer.info.island]
         del island.peers[peer.info.shard]
         if island.leaving_s is None:

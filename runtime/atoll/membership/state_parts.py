@@ -1,6 +1,6 @@
 """The parts of the coordinator's state. Each names its owner, the module that maintains it.
 
-Other modules read a part. `State` also updates the parts when a peer arrives or departs.
+Other modules mostly read a part. `State` also updates the parts when a peer arrives or departs.
 """
 
 from __future__ import annotations

@@ -389,7 +389,7 @@ def install_message(state: State, shard: int) -> Install:
 
 def _release_joiners(state: State, change: Change) -> None:
     """Sends the withheld Installs once an old member has switched, which proves that all earlier
-    ops are done everywhere, or once no old member is left."""
+    ops are done everywhere, or once no old member is left to wait for."""
     if not change.withheld:
         return
     if not change.switched and not change.waiting <= change.withheld:

@@ -45,7 +45,7 @@ class Checks:
             self._lineage.setdefault(epoch, base)
 
     def _check_whole_islands(self, view: View) -> None:
-        """Checks that a view has every shard of each island, in order and from one start."""
+        """Checks that a view has every shard of each island, in order and of one incarnation."""
         size = self.shards
         for first in range(0, len(view.members), size):
             island = view.members[first : first + size]

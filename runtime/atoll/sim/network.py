@@ -197,6 +197,7 @@ class Network:
         self.world.after(self.world.between(0.0, 0.02), lambda: caller.deliver(attempt))
 
     def _open(self, one: PeerId, other: PeerId) -> bool:
+        """Returns whether there is a direct path between two peers."""
         return frozenset((one, other)) not in self.blocked and self._reachable(one, other)
 
     def through(self, peer: PeerId) -> list[Link]:

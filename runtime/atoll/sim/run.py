@@ -91,7 +91,7 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
 
 
 def _check_stable(world: World, job: SimulatedJob) -> None:
-    """Checks that the view is stable without faults, even if two islands depend on a relay."""
+    """Checks that the view stays unchanged for `STEADY_S` if two islands depend on a relay."""
     assert job.machine is not None
     before = _count_view_changes(world, job)
     world.run_until(world.now_s + (STEADY_S if job.separated else 0.0))

@@ -376,9 +376,8 @@ class SmallWorld:
         if draft[self._life + other] != ALIVE:
             draft[offset] = 0
         elif self.ids[pid] not in theirs.links and UP in queue:
-            draft[offset] = self._intern_queue(
-                queue[: queue.index(UP)]
-            )  # it never saw the link come up
+            # The other process never saw the link come up.
+            draft[offset] = self._intern_queue(queue[: queue.index(UP)])
         elif self.ids[pid] in theirs.links and not self._ended(draft, offset):
             self._push(draft, offset, mark)
 

@@ -45,8 +45,8 @@ class Case:
     prompt: bool = False
     """Delivers engine events immediately, which leaves fewer orders and allows larger cases."""
     detours: int | None = None
-    """Bounds how often a move other than the first of `moves` is taken; None sets no bound. Faults
-    and time do not count, and come at any moment."""
+    """Bounds how often a path takes another move than the first enabled one; None sets no bound.
+    Faults and the passing of time do not count, and may happen at any point."""
 
     @property
     def bounds(self) -> str:

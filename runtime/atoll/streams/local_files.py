@@ -81,7 +81,7 @@ class _OpenFiles:
         self._lock = threading.Lock()
 
     def file(self, file: DataFile) -> FileIO:
-        """Returns the open file. Raises OSError, or DataError if its size has changed."""
+        """Returns the open file. Opening raises OSError, or DataError if its size has changed."""
         with self._lock:
             cached = self._files.get(file.path)
             if cached is not None:

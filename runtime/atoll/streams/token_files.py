@@ -64,8 +64,8 @@ class TokenFiles:
             length: Tokens per sequence.
             targets: If true, a sample is a pair (x, y) where `y[t]` is the token after `x[t]`.
             dtype: The token type of `.bin` files, "uint16" or "uint32". Detected by default.
-            column: The token column of Parquet files. Defaults to `input_ids`, or to the only
-                integer column.
+            column: The token column of Parquet files. Defaults to `input_ids`, `tokens` or
+                `token_ids`, or else to the only integer column.
             vocabulary: If given, every token must be less than this.
             storage_options: Options for the fsspec driver.
             cache: A local folder for fetched and decoded data.

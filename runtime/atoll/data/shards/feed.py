@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 MAX_FAILURES = 3
 """Reading stops with an error once this many shards have failed here and on no earlier island, if
 they are also a tenth of the finished shards. The script or the island's storage access is then more
-likely at fault than the data."""
+likely at fault than the data. Before any sample has been read, one such failure is enough."""
 
 
 @dataclass(slots=True, eq=False)

@@ -60,7 +60,7 @@ class StreamReader:
             )
             for source, plan in zip(sources, plans, strict=True)
         ]
-        self._mix = Interleaver([plan.weight for plan in plans])
+        self._interleaver = Interleaver([plan.weight for plan in plans])
         self._max_memo_bytes = memos.MAX_BYTES // len(set(parts)) - 8
         # States are gathered within the island 8 bytes at a time, so keep them small.
         self._max_bytes_with_states = min(self._max_memo_bytes, _MAX_STATE_BYTES // len(set(parts)))
@@ -184,7 +184,7 @@ class StreamReader:
         """Returns how many samples this process has for the next step."""
         if sum(map(len, self._used)) * _PIECE_BYTES > self._max_memo_bytes // 2:
             return 0  # The memo has no room for more shards.
-        sources = self._mix.peek(self.step_size)
+        sources = self._interleaver.peek(self.step_size)
         remaining: dict[int, int] = {}
         for source, wanted in Counter(sources).items():
             count = self._feeds[source].available(wanted, wait=wait)
@@ -198,8 +198,8 @@ class StreamReader:
         return len(sources)
 
     def _take(self, size: int) -> list[Any]:
-        sources = self._mix.peek(size)
-        self._mix.advance(sources)
+        sources = self._interleaver.peek(size)
+        self._interleaver.advance(sources)
         samples: dict[int, list[Any]] = {}
         for source, wanted in Counter(sources).items():
             chunks = self._feeds[source].take(wanted)

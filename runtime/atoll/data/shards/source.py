@@ -76,7 +76,9 @@ class ShardMixture:
             if shards is None:
                 raise errors.MisuseError(f"a {type(source).__name__} is no stream of shards")
         self.sources = tuple(shards for shards in converted if shards is not None)
+        """The streams, each converted to `Shards`, in the order given."""
         self.weights = tuple(weight / math.fsum(parts) for weight in parts)
+        """Each source's fraction of the samples. The fractions sum to 1."""
 
 
 def sources_of(data: Any) -> tuple[Sequence[Shards], Sequence[float]] | None:
