@@ -18,8 +18,8 @@ def launch(kernel: Any, programs: int, device: torch.device, *arguments: Any, **
 
     if programs == 0:
         return
-    on = torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext()
-    with on:
+    device_guard = torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext()
+    with device_guard:
         kernel[(programs,)](*arguments, enable_fp_fusion=False, **fixed)
 
 

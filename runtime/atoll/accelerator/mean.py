@@ -124,13 +124,13 @@ class AcceleratorMean:
 
         if self._staging:
             return self._staging
-        on = device.type == "cuda"
+        pin = device.type == "cuda"
         if self._encodes_on_device:
             size = _core.encoded_bytes(str(self._codec), self._numel)
-            on_host = [pinned(size, dtype=torch.uint8, on=on) for _ in range(3)]
+            on_host = [pinned(size, dtype=torch.uint8, on=pin) for _ in range(3)]
             self._staging = [*on_host, torch.empty(size, dtype=torch.uint8, device=device)]
         else:
-            self._staging = [pinned(self._numel, dtype=torch.float32, on=on) for _ in range(2)]
+            self._staging = [pinned(self._numel, dtype=torch.float32, on=pin) for _ in range(2)]
         return self._staging
 
 

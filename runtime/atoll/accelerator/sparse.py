@@ -26,13 +26,13 @@ class SparsePasses:
     """Implements `encode` and `add_payload` of `atoll.methods.sparse` for one layout."""
 
     def __init__(self, layout: SparseLayout, device: torch.device) -> None:
-        on = device.type == "cuda"
-        self._places = pinned(layout.entries, dtype=torch.int16, on=on)
-        self._values = pinned(layout.entries, dtype=torch.float32, on=on)
-        self._first: dict[int, int] = {}  # a section's first entry, by its first byte
+        pin = device.type == "cuda"
+        self._places = pinned(layout.entries, dtype=torch.int16, on=pin)
+        self._values = pinned(layout.entries, dtype=torch.float32, on=pin)
+        self._first_entry: dict[int, int] = {}  # a section's first entry, by its first byte
         entries = 0
         for part in layout.parts:
-            self._first[part.begin] = entries
+            self._first_entry[part.begin] = entries
             entries += part.entries
 
     def encode(self, e: torch.Tensor, layout: SparseLayout) -> Bytes:
@@ -40,13 +40,13 @@ class SparsePasses:
             torch.empty_like(x, device=e.device) for x in (self._places, self._values)
         )
         for part in layout.parts:
-            _start(kernels.pick, e, part, layout.k, places, values, self._first[part.begin])
+            _start(kernels.pick, e, part, layout.k, places, values, self._first_entry[part.begin])
         self._places.copy_(places)
         self._values.copy_(values)
         payload = np.empty(layout.payload_bytes, dtype=np.uint8)
 
         def pack(part: Section) -> None:
-            at, out = self._first[part.begin], payload[part.begin :]
+            at, out = self._first_entry[part.begin], payload[part.begin :]
             _core.pack_sparse(self._places[at:], self._values[at:], part.entries, out)
 
         layout.map_sections(pack)

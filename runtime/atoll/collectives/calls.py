@@ -1,8 +1,8 @@
 """The collective methods of `Session`. docs/collectives.md, "Operations", compares them.
 
 Thread: any. All members must call the ops of one channel in the same order. A call checks its
-arguments, submits the op and returns a handle. Only `barrier`, `gather_in_island` and
-`all_gather_list` block.
+arguments, submits the op and returns a handle. Once the session has entered the view, only
+`barrier`, `gather_in_island` and `all_gather_list` block.
 """
 
 from __future__ import annotations
@@ -507,8 +507,8 @@ class CollectiveCalls(ABC):
 
         Every process of the island must use the same channel and tag, and no other gather in flight
         may use them. Other islands take no part, and view changes have no effect. If a process does
-        not call within `timeout_s`, the others raise DeadlineExceeded, and their joint result is
-        unknown.
+        not call within `timeout_s`, the others raise DeadlineExceeded. It is then unknown whether
+        any process has received the values.
         """
         gather = self.begin_gather_in_island(value, tag=tag, channel=channel, timeout_s=timeout_s)
         return tuple(gather.wait().notes)

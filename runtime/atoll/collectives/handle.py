@@ -213,7 +213,7 @@ class Handle(Generic[R_co]):
         return self._outcome
 
     def _finish_if_unwatched(self, outcome: _core.Outcome) -> None:
-        """Finishes a committed op without callbacks now, instead of at its OpEnded event."""
+        """Finishes a committed op before its OpEnded event, unless it has callbacks to run."""
         with self._lock:
             if outcome.code != "ok" or self._callbacks:
                 return

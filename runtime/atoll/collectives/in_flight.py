@@ -1,7 +1,8 @@
 """Submits ops to the engine, keeps their tensors alive and converts failures to exceptions.
 
 Thread: any. A handle, and with it the op's tensors, is kept here until the engine's `OpEnded` event
-arrives. The thread that drains the engine's events then calls `ended`.
+arrives, or until the handle has seen the commit and calls `forget`. The thread that drains the
+engine's events calls `ended`.
 """
 
 from __future__ import annotations

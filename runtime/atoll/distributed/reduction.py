@@ -3,7 +3,8 @@
     dtype and op                     implementation
     bool: SUM, MAX, BOR              max of bytes (True + True is True, as in NCCL)
     bool: PRODUCT, MIN, BAND         min of bytes
-    int16, uint16; uint32            widened to int32; int64, then truncated (low bits are exact)
+    int16, uint16                    widened to int32, then truncated (low bits are exact)
+    uint32                           widened to int64, then truncated
     uint64: SUM, PRODUCT             as int64, which gives the same bits
     complex: SUM, AVG, PREMUL_SUM    as pairs of reals
     PREMUL_SUM                       every member scales its input, then SUM

@@ -47,7 +47,7 @@ class AllReduce(Exchange[Mean]):
             adaptive_batch.constrain(self)
         if error_feedback and codec not in CODECS:
             self.why_on_host = f"error feedback with {codec} is computed there"
-        # A residual exists twice until its exchange has committed; an encoding takes up to 1 byte.
+        # Per parameter: two fp32 residuals (current and pending), and up to 1 encoded byte.
         self.own_bytes = 8.0 * error_feedback + (codec in CODECS)
         self.codec = codec
         # A ring would round at every hop, whereas the papers round an outer gradient once.

@@ -220,7 +220,7 @@ class Exchange(ABC, Generic[Result]):
         return self.shared.layout.fragments[staged.fragment].subtract_from(theta, staged.delta)
 
     def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
-        """Releases Delta and the result, which the outer step no longer needs."""
+        """Recycles Delta's buffer, which the outer step no longer needs."""
         if "momentum" not in staged.spare.tensors:
             self._free[staged.fragment].append(staged.delta)
 

@@ -140,18 +140,18 @@ class Gather(Exchange[Mean]):
         import torch
 
         encoding, feedback = self.encoding, self.feedback
-        rows = (
+        error_bytes = (
             len(encoding.sizes) * len(CANDIDATES) * 8
             if self._is_allocation_due(staged.index)
             else 0
         )
-        payload = self._sent.resize_(_HEADER.size + encoding.nbytes + rows)
+        payload = self._sent.resize_(_HEADER.size + encoding.nbytes + error_bytes)
         if staged.weight <= 0:
             return payload.zero_()
         feedback.message(
             staged.delta, encoding, payload[_HEADER.size : _HEADER.size + encoding.nbytes]
         )
-        if rows:
+        if error_bytes:
             compressor_input = feedback.compressor_input(staged.delta)
             payload[_HEADER.size + encoding.nbytes :] = (
                 encoding.errors(compressor_input).flatten().view(torch.uint8)
@@ -204,12 +204,12 @@ class Gather(Exchange[Mean]):
                 total += row[begin:].clone().view(torch.float64).view_as(total)
         if not any(weights) or not bool((torch.isfinite(total) & (total >= 0)).all()):
             return
-        losses = total.tolist()
+        layer_errors = total.tolist()
         uniform = CANDIDATES.index(str(self.codec))
         choice = allocate(
-            losses,
+            layer_errors,
             candidate_bytes(sizes),
-            total_error=budget([row[uniform] for row in losses]),
+            total_error=budget([row[uniform] for row in layer_errors]),
             reference=[uniform] * len(sizes),
         )
         self.encoding = Layered(sizes, [CANDIDATES[index] for index in choice])

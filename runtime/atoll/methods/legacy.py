@@ -1,6 +1,7 @@
 """Runs methods that were written for release 0.1, as subclasses with hooks, on the round engine.
 
-Nothing else in atoll uses this module. New methods are made of parts (docs/rounds.md).
+It is imported only when a program uses that deprecated API. New methods are made of parts
+(docs/rounds.md).
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ class OuterState:
         self._numels, self._kinds = tuple(numels), tuple(kinds)
         self._pinned, self._device = pinned, device
         self._on_demand = OnDemandPublisher()
-        self._arrival: DeviceReceiver | None = None
+        self._device_receiver: DeviceReceiver | None = None
         self._identity = {**identity, "parameters": _digest_of(names)}
         # Reentrant, because a lease's finalizer can run while this thread holds the lock.
         self._lock = threading.RLock()
@@ -182,23 +182,23 @@ class OuterState:
         sources = self.bytes_of([received])
         for number, target in enumerate(self.bytes_of([buffer]), start=first):
             source = sources[number - first]
-            if self._arrival is None:
+            if self._device_receiver is None:
                 target.copy_(source)
             else:
-                self._arrival.put(number, source, target)
+                self._device_receiver.put(number, source, target)
         return buffer
 
     def end_receive(self) -> None:
         """Ends the reception of a state, whether or not it was adopted."""
-        self._arrival = None
+        self._device_receiver = None
 
     def finder(self, targets: list[torch.Tensor]) -> Callable[[Chunk], bool]:
         """Implements `atoll.state.transfer.Receiver.finder` for targets from `receive_buffer`."""
         current_bytes = self.bytes_of(self.current)
         if self._device is None:
             return partial(fill_locally, current_bytes, targets)
-        self._arrival = DeviceReceiver(current_bytes)
-        return self._arrival.has
+        self._device_receiver = DeviceReceiver(current_bytes)
+        return self._device_receiver.has
 
     @property
     def buffers(self) -> int:
@@ -363,8 +363,8 @@ class OuterState:
             self._on_demand.offer(offer)
         else:
             buffers = [header, *tensors]
-            places = [(buffer, buffer.numel()) for buffer in buffers]
-            engine.publish(manifest.op_number, places, (lease, buffers), keeps_former)
+            sized_buffers = [(buffer, buffer.numel()) for buffer in buffers]
+            engine.publish(manifest.op_number, sized_buffers, (lease, buffers), keeps_former)
         return digest(encoded)
 
     @property

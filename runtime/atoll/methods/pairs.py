@@ -78,7 +78,7 @@ class Pairs(Exchange[GroupData]):
         self.members: tuple[PeerId, ...] = ()
         """The view as of `prepare`, which is the same in all processes of the island."""
         self._pool = BufferPool()
-        self._epoch = self._nth = 0
+        self._epoch = self._swap_number = 0
         self._ids: tuple[PeerId, ...] = ()
         self._was_paired = False
         self._served_bytes = self._deferred_rounds = 0
@@ -147,20 +147,20 @@ class Pairs(Exchange[GroupData]):
         while len(set(shared.island.gather(Topic.PARTNERS, (view := session.view).epoch))) > 1:
             time.sleep(_VIEW_POLL_S)
         # A joiner may be a round behind, so swaps are numbered from the start of the view.
-        self._nth = self._nth + 1 if view.epoch == self._epoch else 0
+        self._swap_number = self._swap_number + 1 if view.epoch == self._epoch else 0
         self._epoch, self._ids = view.epoch, view.ids
         swap = PairSwap(
             session=session,
             channel=shared.channel,
             epoch=view.epoch,
-            nth=self._nth,
+            nth=self._swap_number,
             lease=shared.state.lend(),
             pool=self._pool,
         )
         if session.peer_id not in view.ids:
             return swap
         rank, count = view.ids.index(session.peer_id), len(view.ids)
-        ranks = partners(rank, count, seed=self.seed, epoch=view.epoch, round_=self._nth)
+        ranks = partners(rank, count, seed=self.seed, epoch=view.epoch, round_=self._swap_number)
         for index, other in enumerate(ranks):
             try:
                 swap.send_phi(view.ids[other], shared.state.current[0].theta, index=index)

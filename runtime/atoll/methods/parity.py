@@ -70,8 +70,8 @@ class Guard:
         state, island = self._shared.state, self._shared.island
         round_, info = round_of(staged.index, len(state.current)), staged.ready()
         is_current = staged.anchor is state.current[staged.fragment]
-        seen = info.theta if is_current else ()
-        vote = self.parity.examine(state, staged.fragment, round_, theta=seen, later="momentum")
+        digests = info.theta if is_current else ()
+        vote = self.parity.examine(state, staged.fragment, round_, theta=digests, later="momentum")
         is_usable = vote is not None and (
             is_current or self.parity.may_be_anchor(staged, round_, theta=info.theta)
         )
@@ -106,8 +106,8 @@ class Guard:
             return
         shared, votes = self._shared, [note.vote for note in exchanged.notes]
         shared.unpublish()
-        right = holders(votes, exchanged.members, shared.session.peer_id)
-        fetched = shared.session.heal(shared.op_number, right)
+        winners = holders(votes, exchanged.members, shared.session.peer_id)
+        fetched = shared.session.heal(shared.op_number, winners)
         if fetched is None:
             logger.error("round %d: nobody is left to mend this island's state from", shared.round)
         else:

@@ -33,8 +33,9 @@ logger = logging.getLogger(__name__)
 MAX_STEPS = 32
 """The maximum number of steps served."""
 
-_INDEX = RESERVED_PLACES
-"""The place that serves the index. The steps occupy the places after it."""
+_INDEX_PLACE = RESERVED_PLACES
+"""The number ("place") of the attachment that lists the steps. The steps use the places after
+it."""
 
 _POLL_INTERVAL_S = 0.02
 
@@ -57,7 +58,7 @@ class PastSteps:
                 on an accelerator.
         """
         self._awaits_lost = awaits_lost
-        self._beside, self._codec, self._max_bytes = beside, codec, most_bytes
+        self._attachments, self._codec, self._max_bytes = beside, codec, most_bytes
         self._members: frozenset[PeerId] = frozenset()
         self._wanted_until_s = 0.0
         self._number = 0
@@ -89,7 +90,7 @@ class PastSteps:
                 past = PastStep(
                     fragment=fragment, before=before, after=after, nbytes=len(data), codec=codec
                 )
-                self._serve(_INDEX + 1 + number % MAX_STEPS, past, data)
+                self._serve(_INDEX_PLACE + 1 + number % MAX_STEPS, past, data)
             finally:
                 with self._lock:
                     self._packing.remove(number)
@@ -102,21 +103,22 @@ class PastSteps:
         threading.Thread(target=pack, name="atoll-past", daemon=False).start()
 
     def _serve(self, place: int, past: PastStep, data: torch.Tensor) -> None:
-        self._beside.put(place, asdict(past), data)  # This hashes the data, so no lock is held.
+        # `put` hashes the data, so call it outside the lock.
+        self._attachments.put(place, asdict(past), data)
         with self._lock:
             self._steps.pop(place, None)
             self._steps[place] = past
             while sum(past.nbytes for past in self._steps.values()) > self._max_bytes:
                 oldest = next(iter(self._steps))
                 del self._steps[oldest]
-                self._beside.clear(oldest)
+                self._attachments.clear(oldest)
 
     def _put_index(self) -> None:
         import torch
 
         served = {str(at): asdict(past) for at, past in self._steps.items()}
         index = {"steps": served, "packing": list(self._packing)}
-        self._beside.put(_INDEX, index, torch.empty(0, dtype=torch.uint8, device="cpu"))
+        self._attachments.put(_INDEX_PLACE, index, torch.empty(0, dtype=torch.uint8, device="cpu"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,7 +229,9 @@ def _read_index(
     def index() -> Mapping[str, Any]:
         # A read fails if the member publishes between two of its requests, so retry.
         attempts = (
-            fetch_attachment_values(collectives, holder, after=after, place=_INDEX, end=deadline)
+            fetch_attachment_values(
+                collectives, holder, after=after, place=_INDEX_PLACE, end=deadline
+            )
             for _ in range(3)
         )
         return next(filter(None, attempts), {})

@@ -93,8 +93,8 @@ class SharedOuter:
         """The accelerator that holds the state, or None for the host."""
         self.channel = channel
         self.round = 0
-        self.line = ""
-        self.beginning: ResumePoint | None = None
+        self.line = ""  # the job's checkpoint lineage
+        self.beginning: ResumePoint | None = None  # the checkpoint that the job resumed from
         self.session = session
         self.layout = layout
         self._kinds = kinds
@@ -119,7 +119,7 @@ class SharedOuter:
         )
         self._receiving: list[StateBuffer] | None = None
         self._undivided: Targets | None = None
-        self._beside = AttachmentPublisher(lambda: session.engine)
+        self._attachments = AttachmentPublisher(lambda: session.engine)
         self.kept_sync: KeptSync | None = None
         self._restored: KeptSnapshot | None = None
         self._own: OwnState | None = None
@@ -138,7 +138,7 @@ class SharedOuter:
         if keep:
             after = 1 + self.state.buffers
             self.kept_sync = KeptSync(
-                self.session, self._beside, KeptObjects(keep, inner), after=after
+                self.session, self._attachments, KeptObjects(keep, inner), after=after
             )
         if self.session.settings.checkpoint_url is not None:
             replicas = self.layout.replica_shards
@@ -203,7 +203,7 @@ class SharedOuter:
         if self.is_identical:
             whole = 4 * len(self._kinds) * self.layout.numel
             self._past = PastSteps(
-                self._beside, codec, most_bytes=whole, awaits_lost=self.device is None
+                self._attachments, codec, most_bytes=whole, awaits_lost=self.device is None
             )
 
     def copy_if_wanted(self, mean: torch.Tensor, members: Sequence[PeerId]) -> torch.Tensor | None:
@@ -216,7 +216,7 @@ class SharedOuter:
 
     def unpublish(self) -> None:
         """Stops serving a corrupt state."""
-        self._beside.unpublish()
+        self._attachments.unpublish()
 
     def state_dict(self) -> dict[str, Any]:
         held = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
@@ -290,7 +290,7 @@ class SharedOuter:
         """Serves the current state to joiners, and to members that must be healed."""
         manifest = self.state.manifest(self.op_number, self._values())
         has_joiner = self.session.has_joiners
-        self.digest = self.state.publish(self._beside, manifest, keeps_former=has_joiner)
+        self.digest = self.state.publish(self._attachments, manifest, keeps_former=has_joiner)
 
     # --- called by checkpoints (atoll.checkpoint) -------------------------------------------------
 

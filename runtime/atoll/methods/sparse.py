@@ -162,7 +162,7 @@ class SparseLayout:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decoded:
-    """A decoded payload: entries of a flat vector, each position once."""
+    """A decoded payload, "hat" in the formulas: entries of a flat vector at distinct positions."""
 
     positions: Tensor  # int64 [entries]
     values: Tensor  # fp32 [entries]
@@ -223,7 +223,7 @@ def checked_norm(payload: Bytes, layout: SparseLayout) -> float:
 
 
 def add_payload(total: Tensor, payload: Bytes, layout: SparseLayout, factor: float) -> None:
-    """Adds factor * hat in place, straight from a payload that is known to be valid."""
+    """Adds factor times the decoded payload to `total`. The payload must be valid."""
     from atoll import _core
 
     def add_section(part: Section) -> None:
@@ -325,7 +325,7 @@ def place_entropy_bits(k: int = 64, chunk: int = CHUNK) -> float:
 def break_even_members(k: int = 64, *, dense_bits: float = 8.0) -> float:
     """Returns the member count above which a ring all-reduce sends fewer bytes.
 
-    Per parameter, the all-gather sends (R - 1) * 14 k / 4096 bits, and the ring sends 2 (R - 1) / R
-    * dense_bits.
+    With R members, the all-gather sends (R - 1) * 14 k / 4096 bits per parameter, and the ring
+    sends 2 (R - 1) / R * dense_bits.
     """
     return 2 * dense_bits / (14 * k / CHUNK)

@@ -37,11 +37,11 @@ class ModelWatch:
             kind, before = self._kinds.get(id(parameter)), self._before.get(name)
             if kind is not None:
                 if kind != self._kind(parameter):
-                    raise self._refusal(name, "has changed its shape, dtype or device")
+                    raise self._changed_error(name, "has changed its shape, dtype or device")
             elif not parameter.requires_grad:
                 continue
             elif before is None:
-                raise self._refusal(name, "was added")
+                raise self._changed_error(name, "was added")
             elif id(before) not in self._kinds:
                 raise MisuseError(
                     f"parameter {name} was frozen when {self._owner} was made, so each island "
@@ -50,7 +50,7 @@ class ModelWatch:
                 )
             elif hasattr(parameter, "to_local") or not hasattr(before, "to_local"):
                 # Otherwise FSDP2 has only swapped in the gathered parameter.
-                raise self._refusal(name, "was replaced")
+                raise self._changed_error(name, "was replaced")
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Warns about tensors that the optimizer trains outside the model."""
@@ -74,10 +74,10 @@ class ModelWatch:
         return was_loaded
 
     def _kind(self, parameter: torch.Tensor) -> tuple[object, ...]:
-        is_free = self._may_cast and parameter.dtype.itemsize in (2, 4)
-        return parameter.shape, parameter.device, None if is_free else parameter.dtype
+        ignores_dtype = self._may_cast and parameter.dtype.itemsize in (2, 4)
+        return parameter.shape, parameter.device, None if ignores_dtype else parameter.dtype
 
-    def _refusal(self, name: str, what: str) -> MisuseError:
+    def _changed_error(self, name: str, what: str) -> MisuseError:
         return MisuseError(
             f"parameter {name} {what} after {self._owner} was made, so no exchange reaches it; "
             f"build, load, move and shard the model before you make {self._owner}"

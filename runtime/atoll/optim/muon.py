@@ -39,20 +39,20 @@ class MuonAdamW(torch.optim.Optimizer):
         """
         if not hasattr(torch.optim, "Muon"):
             raise MisuseError(f"torch {torch.__version__} has no Muon; it came with torch 2.9")
-        outer = {
+        non_hidden = {
             parameter
             for name, module in model.named_modules()
             if isinstance(module, torch.nn.Embedding) or name.rpartition(".")[2] in heads
             for parameter in module.parameters(recurse=False)
         }
-        hidden = [p for p in model.parameters() if p.ndim == 2 and p not in outer]
-        rest = [p for p in model.parameters() if p.ndim != 2 or p in outer]
-        both: dict[str, Any] = {"lr": lr, "weight_decay": weight_decay}
+        hidden = [p for p in model.parameters() if p.ndim == 2 and p not in non_hidden]
+        rest = [p for p in model.parameters() if p.ndim != 2 or p in non_hidden]
+        common: dict[str, Any] = {"lr": lr, "weight_decay": weight_decay}
         self._parts = (
             torch.optim.Muon(
-                [{"params": hidden}], momentum=momentum, adjust_lr_fn="match_rms_adamw", **both
+                [{"params": hidden}], momentum=momentum, adjust_lr_fn="match_rms_adamw", **common
             ),
-            torch.optim.AdamW([{"params": rest}], betas=betas, **both),
+            torch.optim.AdamW([{"params": rest}], betas=betas, **common),
         )
         # Groups that are added later are AdamW's.
         super().__init__([part.param_groups[0] for part in self._parts], self._parts[1].defaults)

@@ -53,16 +53,19 @@ class FaultTolerantDDP(torch.nn.Module):
     Parameters may be any mix of fp32, bf16 and fp16. Gradients are sent and summed in fp32, and the
     total is rounded once to the parameter's dtype.
 
-    Consistency class: identical parameters and optimizer state. Bytes per step and replica: 2 (N -
-    1) / N S, where S is 4 bytes per parameter. With "fixed" it is (N - 1) K S, where K is the
-    largest number of tree nodes that a replica sends. K is 1 if N divides `micro_batches` and both
-    are powers of two.
+    All replicas hold identical parameters and optimizer state. Buffers are averaged at each step.
 
-    Churn: A lost replica is left out of the current step. "constant" and "scaled" exchange the
-    affected buckets again and commit; "fixed" recomputes the step on the survivors. The denominator
-    is the sum of the received weights, or a constant for "scaled" and "fixed". A joiner takes part
-    with weight 0 while it fetches parameters, buffers and optimizer state, without delaying the
-    others, and then gets a slot. There is no residual. Buffers are averaged at each step.
+    Each of N replicas sends 2 (N - 1) / N * S bytes per step, where S is 4 bytes per parameter.
+    With "fixed" it sends (N - 1) * K * S, where K is the largest number of tree nodes that a
+    replica sends. K is 1 if N divides `micro_batches` and both are powers of two.
+
+    A lost replica is left out of the current step. "constant" and "scaled" exchange the affected
+    buckets again and commit; "fixed" recomputes the step on the survivors. The denominator is the
+    sum of the received weights, or a constant for "scaled" and "fixed".
+
+    A joiner takes part with weight 0 while it fetches parameters, buffers and optimizer state, and
+    then gets a slot. The others keep training meanwhile, unless replicas are sharded or the script
+    edits steps, for example by clipping gradients itself.
     """
 
     def __init__(

@@ -22,7 +22,7 @@ class Position:
     step: int = 0
     """The number of completed steps."""
     assigned: tuple[bytes, ...] = ()
-    """The replicas that compute the current step, by slot: those that completed the last one."""
+    """The replicas that compute the current step, by slot."""
     todo: tuple[int, ...] = ()
     """The buckets of the current pass whose ops have not finished, in order."""
     failed: bool = False

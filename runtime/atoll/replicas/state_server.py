@@ -5,7 +5,7 @@ current step, and the state, which it needs to compute gradients. The state is s
 because forward and backward only read it. Before an optimizer step, the tensors that joiners have
 not received yet are copied.
 
-Thread: the user's.
+Thread: the user's. A background thread hashes the state and publishes it in parts.
 """
 
 from __future__ import annotations

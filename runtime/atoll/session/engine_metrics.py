@@ -24,26 +24,35 @@ MAX_NAMES = 1024
 _LINK_COUNTERS = (
     (
         "atoll_link_saved_bytes",
-        "Not sent, because what the link carries was compressed.",
+        "Bytes that link compression saved from being sent.",
         "saved_bytes",
     ),
-    ("atoll_link_repairs", "Connections that took the place of lost ones.", "repairs"),
+    (
+        "atoll_link_repairs",
+        "Lost connections that were replaced while the link stayed up.",
+        "repairs",
+    ),
     (
         "atoll_link_damaged_frames",
-        "Received with a wrong checksum; each cost its connection.",
+        "Frames received with a wrong checksum. Each one closes its connection.",
         "damaged_frames",
     ),
     (
         "atoll_link_retransmitted_segments",
-        "Sent again by TCP, of links that do not go through shared memory.",
+        "TCP segments retransmitted on the link.",
         "retransmitted",
     ),
 )
 _DIRECTIONAL_COUNTERS = (
-    ("atoll_link_bytes", "Bytes at the socket.", ("sent_bytes", "received_bytes"), 1.0),
+    (
+        "atoll_link_bytes",
+        "Bytes sent or received on the link, including headers.",
+        ("sent_bytes", "received_bytes"),
+        1.0,
+    ),
     (
         "atoll_link_busy_seconds",
-        "With something to send, or inside a frame being received.",
+        "Seconds during which the link had data to send, or was receiving a frame.",
         ("sending_ns", "receiving_ns"),
         1e-9,
     ),
@@ -77,8 +86,10 @@ class EngineCollector:
 
         membership = self._read_peers()
         view = membership.view
-        yield GaugeMetricFamily("atoll_view_epoch", "The view's number.", value=view.epoch)
-        yield GaugeMetricFamily("atoll_view_members", "The view's size.", value=len(view.members))
+        yield GaugeMetricFamily("atoll_view_epoch", "Epoch of the current view.", value=view.epoch)
+        yield GaugeMetricFamily(
+            "atoll_view_members", "Number of islands in the current view.", value=len(view.members)
+        )
         for info in (*membership.peers, *view.members):
             self._islands.pop(info.id, None)
             self._islands[info.id] = info.island
@@ -105,24 +116,24 @@ class EngineCollector:
                 for direction, field in zip(("sent", "received"), fields, strict=True):
                     counter.add_metric([name, direction], self._totals[name, field] * unit)
             yield counter
-        up = GaugeMetricFamily("atoll_link_up", "1 while the link is up.", labels=["peer"])
+        up = GaugeMetricFamily("atoll_link_up", "1 if the link is up, else 0.", labels=["peer"])
         transport = GaugeMetricFamily(
             "atoll_link_transport",
-            "1 for what the link that is up goes through: tcp, tls or shm (shared memory).",
+            "1 for the transport that a live link uses: tcp, tls or shm (shared memory).",
             labels=["peer", "transport"],
         )
         connections = GaugeMetricFamily(
-            "atoll_link_connections", "Connections of the link that is up.", labels=["peer"]
+            "atoll_link_connections", "Number of open connections of a live link.", labels=["peer"]
         )
         rtt = GaugeMetricFamily(
             "atoll_link_rtt_seconds",
-            "Round trip, as the kernel smooths it, of links over TCP that are up.",
+            "Smoothed round-trip time of a live TCP link, as reported by the kernel.",
             labels=["peer"],
         )
         pace = GaugeMetricFamily(
             "atoll_link_pace_bytes_per_second",
-            "How fast the link that is up sends at most, from its part of the measured lines and "
-            "what arrived since; 0: as fast as may be.",
+            "Sending rate limit of a live link, based on its share of the measured bandwidth and "
+            "its recent throughput. 0 means unlimited.",
             labels=["peer"],
         )
         live_links = {island_of[link.peer]: link for link in links if link.up}
@@ -152,7 +163,9 @@ class EngineCollector:
 def _engine_metrics(stats: _core.EngineStats) -> Iterator[Metric]:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-    ops = CounterMetricFamily("atoll_ops", "Collective ops by their end.", labels=["end"])
+    ops = CounterMetricFamily(
+        "atoll_ops", "Collective ops that committed, failed or were rerun.", labels=["end"]
+    )
     ops.add_metric(["committed"], stats.ops_committed)
     ops.add_metric(["failed"], stats.ops_failed)
     ops.add_metric(["rerun"], stats.ops_rerun)
@@ -163,40 +176,50 @@ def _engine_metrics(stats: _core.EngineStats) -> Iterator[Metric]:
     for codec, sent in stats.payload_bytes.items():
         payload.add_metric([codec], sent)
     yield payload
-    frames = CounterMetricFamily("atoll_frames", "Stale or early frames.", labels=["kind"])
+    frames = CounterMetricFamily(
+        "atoll_frames",
+        "Frames that were dropped as stale, or buffered because they arrived early.",
+        labels=["kind"],
+    )
     frames.add_metric(["stale"], stats.stale_frames)
     frames.add_metric(["early"], stats.early_frames)
     yield frames
     rejected = CounterMetricFamily(
-        "atoll_connections_rejected", "Connections refused, by reason.", labels=["reason"]
+        "atoll_connections_rejected", "Data connections rejected, by reason.", labels=["reason"]
     )
     for reason in _REJECTIONS:
         rejected.add_metric([reason], getattr(stats, f"rejected_{reason}"))
     yield rejected
     yield CounterMetricFamily(
-        "atoll_protocol_errors", "Links ended by a bad frame.", value=stats.protocol_errors
+        "atoll_protocol_errors",
+        "Links closed after a malformed frame.",
+        value=stats.protocol_errors,
     )
     yield CounterMetricFamily(
-        "atoll_donated_bytes", "State served to joiners.", value=stats.donated_bytes
+        "atoll_donated_bytes", "Bytes of state served to other islands.", value=stats.donated_bytes
     )
     yield GaugeMetricFamily(
         "atoll_relay_connections",
-        "Pairs of connections that this island carries for others that cannot reach each other.",
+        "Connections currently relayed between islands that cannot reach each other directly.",
         value=stats.relay_connections,
     )
     yield CounterMetricFamily(
         "atoll_relay_connections_made",
-        "Relayed pairs of connections.",
+        "Connections that this island has relayed between other islands.",
         value=stats.relay_connections_made,
     )
     yield CounterMetricFamily(
-        "atoll_relay_bytes", "Carried for others, both ways.", value=stats.relay_bytes
+        "atoll_relay_bytes",
+        "Bytes relayed for other islands, in both directions.",
+        value=stats.relay_bytes,
     )
     yield CounterMetricFamily(
-        "atoll_relay_refused", "Attempts to relay that failed.", value=stats.relay_refused
+        "atoll_relay_refused",
+        "Relay requests that failed or were refused.",
+        value=stats.relay_refused,
     )
     yield CounterMetricFamily(
         "atoll_shared_memory_failures",
-        "Peers of this host that were linked with over the network all the same.",
+        "Links to peers on the same host that fell back from shared memory to the network.",
         value=stats.shared_memory_failures,
     )

@@ -43,66 +43,81 @@ class IslandMetrics:
         from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info
 
         self.registry = CollectorRegistry()
-        island_info = Info("atoll_island", "Names the job and island.", registry=self.registry)
+        island_info = Info("atoll_island", "Names of the job and island.", registry=self.registry)
         island_info.info({"job": job, "island": island})
-        self.rounds = Counter("atoll_rounds", "Outer rounds committed.", registry=self.registry)
-        self.round = Gauge("atoll_round", "The job's rounds so far.", registry=self.registry)
-        self.loss = Gauge("atoll_train_loss", "Last round's mean loss.", registry=self.registry)
-        self.validation = Gauge("atoll_validation_loss", "Last reported.", registry=self.registry)
-        self.tokens = Counter("atoll_tokens", "Trained by this island.", registry=self.registry)
+        self.rounds = Counter(
+            "atoll_rounds", "Outer rounds committed by this process.", registry=self.registry
+        )
+        self.round = Gauge("atoll_round", "Rounds completed by the job.", registry=self.registry)
+        self.loss = Gauge(
+            "atoll_train_loss", "Mean training loss of the last round.", registry=self.registry
+        )
+        self.validation = Gauge(
+            "atoll_validation_loss",
+            "Most recently reported validation loss.",
+            registry=self.registry,
+        )
+        self.tokens = Counter(
+            "atoll_tokens",
+            "Tokens trained on by this island, divided evenly among its processes.",
+            registry=self.registry,
+        )
         self.sync_seconds = Counter(
             "atoll_sync_seconds",
-            "Lost to communication: spent at the ends of rounds, waiting for others included.",
+            "Seconds spent synchronizing at the end of rounds, including waiting for others.",
             registry=self.registry,
         )
         self.compute_seconds = Counter(
-            "atoll_compute_seconds", "The rest of the rounds' time.", registry=self.registry
+            "atoll_compute_seconds",
+            "Seconds spent computing: round time minus synchronization time.",
+            registry=self.registry,
         )
         self.utilization = Gauge(
             "atoll_compute_utilization_ratio",
-            "Computing, as a part of the last round's time.",
+            "Fraction of the last round's duration that was spent computing.",
             registry=self.registry,
         )
         self.round_seconds = Histogram(
             "atoll_round_seconds",
-            "From the end of a round to the end of the next.",
+            "Duration of a round, measured from the end of the previous one.",
             buckets=_ROUND_BUCKETS_S,
             registry=self.registry,
         )
         self.refused = Counter(
             "atoll_contributions_refused",
-            "Own contributions left out for not being finite.",
+            "Contributions dropped because this island's parameters were not finite or differed "
+            "between its processes.",
             registry=self.registry,
         )
         self.unpaired = Counter(
             "atoll_rounds_unpaired",
-            "Rounds of pairs in which this island's partner was lost or late.",
+            "NoLoCo rounds in which this island's partner was lost or late.",
             registry=self.registry,
         )
         self.latency = Histogram(
             "atoll_op_seconds",
-            "From submit to commit.",
+            "Time from submitting an op until it commits or fails.",
             ["kind"],
             buckets=_LATENCY_BUCKETS_S,
             registry=self.registry,
         )
         self.fence = Histogram(
             "atoll_fence_seconds",
-            "At each change of view, how long no further op could start here (drain: one round "
-            "trip to the coordinator when somebody joins or leaves; abort: after a loss).",
+            "Time for which a view change blocked new ops, by kind: drain when an island joins or "
+            "leaves (one round trip to the coordinator), abort when one is lost.",
             ["kind"],
             buckets=_LATENCY_BUCKETS_S,
             registry=self.registry,
         )
         self.inexact = Counter(
             "atoll_codec_values",
-            "Numbers that this island's encoders could not represent.",
+            "Values that this island's encoders could not represent: non_finite or saturated.",
             ["kind"],
             registry=self.registry,
         )
         self.all_reduces = Counter(
             "atoll_all_reduces",
-            "All-reduces that committed, by the plan that was taken and the bytes of its chunks.",
+            "Committed all-reduces, by plan and chunk size.",
             ["plan", "chunk_bytes"],
             registry=self.registry,
         )

@@ -31,7 +31,8 @@ class Progress:
     tokens: int = 0
     began_s: float = 0.0
     refused: int = 0
-    """The number of contributions that were dropped because they were not finite."""
+    """The number of contributions that were dropped because the parameters were not finite or
+    differed between the island's processes."""
     limits: Limits = field(default_factory=Limits)
     """The round and epoch limits of the current `Session.batches` call."""
     fence_s: float = 0.0

@@ -110,7 +110,7 @@ class Session(CollectiveCalls):
             self.island,
             processes=self.sibling.processes,
             on_op_ended=self._op_ended,
-            on_fence_over=self._fence_over,
+            on_fence_over=self._fence_ended,
             steps=lambda: 0 if self._method is None else self._method.steps_taken,
         )
         self._reporter = Reporter(self._client.report)
@@ -370,8 +370,9 @@ class Session(CollectiveCalls):
         """Counts an event of a training method.
 
         Args:
-            what: "refused" if this island's contribution was dropped because it was not finite,
-                "unpaired" if its partner for a round was lost or late.
+            what: "refused" if this island's contribution was dropped because its parameters were
+                not finite or differed between its processes. "unpaired" if its partner for a round
+                was lost or late.
         """
         if what == "refused":
             self.progress.refused += 1
@@ -606,7 +607,7 @@ class Session(CollectiveCalls):
         if self._collectives is not None:
             self._collectives.ended(op)
 
-    def _fence_over(self, kind: str, seconds: float) -> None:
+    def _fence_ended(self, kind: str, seconds: float) -> None:
         self.progress.fence_s = seconds
         if self._metrics is not None:
             self._metrics.fence.labels(kind=kind).observe(seconds)

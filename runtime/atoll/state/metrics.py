@@ -18,19 +18,23 @@ class StateMetrics:
 
         self._bytes = Counter(
             "atoll_state_bytes",
-            "Of the shared state, when this island fetched it: sent by holders, or here already.",
+            "Bytes of shared state fetched from holders, or kept because this island had them.",
             ["source"],
             registry=registry,
         )
         self._seconds = Counter(
-            "atoll_state_fetch_seconds", "Spent fetching the shared state.", registry=registry
+            "atoll_state_fetch_seconds",
+            "Seconds spent fetching the shared state.",
+            registry=registry,
         )
         self._corrupt = Counter(
-            "atoll_state_corrupt_chunks", "Served with a wrong digest.", registry=registry
+            "atoll_state_corrupt_chunks",
+            "State chunks received with a wrong digest.",
+            registry=registry,
         )
         self.heals = Counter(
             "atoll_parity_heals",
-            "Times that this island's state was wrong, and was mended from the others'.",
+            "Times that this island's diverged state was repaired from other islands.",
             registry=registry,
         )
 

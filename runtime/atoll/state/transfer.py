@@ -111,12 +111,12 @@ def fetch(
     Args:
         op_number: The required version, or None for any.
         unless: An encoded manifest that this peer already holds.
-        reached: Returns the currently linked holders. New ones are added to the fetch.
+        linked: Returns the currently linked holders. New ones are added to the fetch.
         end: The deadline, in `time.monotonic()` seconds.
 
     Returns:
         The result, or `unless` if the holders serve that manifest, or None if they do not serve the
-        version. In the last case the targets' content is arbitrary.
+        version or the transfer fails. After None, the targets' content is arbitrary.
 
     Raises:
         MismatchError: The state belongs to a different model or method.
@@ -296,7 +296,7 @@ class Transfer:
                 logger.warning("holder %s served a corrupt chunk", request.holder.hex()[:8])
 
     def _drain(self) -> None:
-        """Waits after an error until the engine no longer writes into the targets."""
+        """Aborts any requests in flight, and waits until they no longer write to the targets."""
         for handle in self._in_flight.values():
             handle.abort()
         deadline = time.monotonic() + _DRAIN_TIMEOUT_S

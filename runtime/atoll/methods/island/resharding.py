@@ -48,11 +48,13 @@ class ReshardedParameter:
         self._own = chunk(rows, island.process, island.processes)
         self.chunks = [chunk(rows, group, island.groups) for group in range(island.groups)]
         self._overlaps = overlaps(rows, island.processes, island.groups)
-        split = {group for process, group, _ in self._overlaps if island.server[group] != process}
-        self.needs_transfer = bool(split)
+        split_groups = {
+            group for process, group, _ in self._overlaps if island.server[group] != process
+        }
+        self.needs_transfer = bool(split_groups)
         self.copies = {
             group: self.local.new_empty(self._shape(self.chunks[group]))
-            for group in split.intersection(island.served)
+            for group in split_groups.intersection(island.served)
         }
         self.theta = {
             group: torch.empty(self._shape(rows), dtype=torch.float32, device="cpu")

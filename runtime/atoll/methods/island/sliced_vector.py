@@ -105,7 +105,7 @@ class SlicedFragment(Fragment):
         self._memory.share(self._number)
         sibling, mix_own = self._sibling, partial(super().mix, flat, alpha)
         if self._undivided:
-            sibling.together(mix_own, self._mix_in_turn)
+            sibling.together(mix_own, self._mix_sequentially)
         else:
             mix_own()
         served = groups_of(sibling.process, sibling.processes, len(self._memory.tables))
@@ -114,7 +114,7 @@ class SlicedFragment(Fragment):
             self._others[shard].mix(self._part_of(shard), alpha)
         sibling.once(lambda: None)  # No sibling reads the model before all have written to it.
 
-    def _mix_in_turn(self, mixes: Sequence[Callable[[], None]]) -> None:
+    def _mix_sequentially(self, mixes: Sequence[Callable[[], None]]) -> None:
         """Runs all siblings' mixes, but lets only one change the undivided parameters, which are in
         every sibling's vector."""
         undivided = [local_of(tensor).detach() for tensor in self._undivided]
@@ -190,7 +190,7 @@ def _bands(
     parameters: Sequence[Named], holders: ReplicaMap, shard: int
 ) -> tuple[dict[int, Band], set[int]]:
     """Returns the rows in this peer's vector, by parameter index, and the indices of the divided
-    parameters. Parameters with too few rows for all holders stay undivided."""
+    parameters. Parameters with the same replicas stay undivided if any slice would be empty."""
     by_replicas: dict[tuple[int, ...], list[int]] = {}
     for index, (name, _) in enumerate(parameters):
         by_replicas.setdefault(holders[name], []).append(index)

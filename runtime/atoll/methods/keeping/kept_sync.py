@@ -55,8 +55,8 @@ class KeptSync:
         self, session: MethodHost, beside: AttachmentPublisher, keep: KeptObjects, *, after: int
     ) -> None:
         """`after` is the number of published buffers that belong to the shared state."""
-        self._session, self._beside, self._keep = session, beside, keep
-        self._after = after
+        self._session, self._attachments, self._keep = session, beside, keep
+        self._state_buffers = after
         self._missing = keep.names  # not yet loaded from the job
         self._is_second_try = False
         self._latest: KeptSnapshot | None = None  # a fallback in case all other islands are lost
@@ -89,14 +89,14 @@ class KeptSync:
                 self._latest = self._newest() or self._latest
         elif trains:
             self._missing = ()
-        mine = self._session.peer_id
-        new = frozenset(members) - self._members - {mine}
+        own_id = self._session.peer_id
+        new = frozenset(members) - self._members - {own_id}
         self._members = frozenset(members)
         # Only the oldest island copies large objects, and only when a new member needs them.
-        large = bool(new) and round_ > 0 and members[0] == mine
+        large = bool(new) and round_ > 0 and members[0] == own_id
         kept = self._keep.capture(round_, self._session.island, large=large)
         self._captured = (*self._captured[1 - RESERVED_PLACES :], kept)
-        self._beside.put(round_ % RESERVED_PLACES, kept.values(), kept.data)
+        self._attachments.put(round_ % RESERVED_PLACES, kept.values(), kept.data)
 
     def mark_loaded(self) -> None:
         """Records that all objects already hold the job's state, so none is fetched."""
@@ -194,14 +194,14 @@ class KeptSync:
         return None
 
     def _others(self) -> list[PeerId]:
-        mine = self._session.peer_id
-        return [peer for peer in self._session.view.ids if peer != mine]
+        own_id = self._session.peer_id
+        return [peer for peer in self._session.view.ids if peer != own_id]
 
     def _fetch(self, holder: PeerId, place: int, wanted: Any) -> KeptSnapshot | None:
         fetched = fetch_attachment(
             self._session.collectives,
             holder,
-            after=self._after,
+            after=self._state_buffers,
             place=place,
             wanted=wanted,
             most_bytes=self._keep.most_bytes,

@@ -118,7 +118,9 @@ class OwnState:
         MismatchError if the snapshot does not fit this process."""
         import torch
 
-        # Replicas fit any smaller island. Shards do not, and siblings save equal generators.
+        # A smaller island can load a full-size island's replicated optimizer, but not a sharded
+        # one. A small island's own snapshots fit no other size, because its siblings all save the
+        # same random generators.
         before = values.get(_PROCESSES)
         if before != self._processes and (before is not None or self._divided is None):
             raise MismatchError("it was saved by another number of processes")

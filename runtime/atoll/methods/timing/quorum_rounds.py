@@ -45,9 +45,9 @@ class Status(enum.Flag):
     OVERDUE = enum.auto()
     """The next op cannot wait for the end of the running step."""
     NO_RESULT = enum.auto()
-    """Absorbing would have to wait."""
+    """No op in flight is ready to be absorbed."""
     CALLED = enum.auto()
-    """The next op has its quorum."""
+    """The next op has its quorum, or waits only for this island."""
     LAST_CHANCE = enum.auto()
     """After one more step the island would be late."""
 
@@ -245,9 +245,9 @@ class QuorumRounds(Schedule):
 
     def _agree_on_status(self, *, overdue: bool = False) -> Status:
         """Returns the union of the status flags of all processes of the island."""
-        under_way = self.rounds.in_flight
+        in_flight = self.rounds.in_flight
         status = Status.OVERDUE if overdue else Status(0)
-        if not (under_way and under_way[0].flight.done()):
+        if not (in_flight and in_flight[0].flight.done()):
             status |= Status.NO_RESULT
         with self._changed:
             if self._attendance.is_called:

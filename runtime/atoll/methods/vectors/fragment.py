@@ -75,7 +75,7 @@ class Fragment:
         devices = {local.device for local in self._locals()}
         if len(devices) > 1:
             raise TensorError(f"a fragment's parameters are on {len(devices)} devices; use one")
-        self._runs = self._same_dtypes()
+        self._dtype_runs = self._find_dtype_runs()
         self._remainders: _Remainders = None
         self._gathered: tuple[weakref.ref[torch.Tensor], _Remainders] | None = None
         self.on_host = all(device.type == "cpu" for device in devices)
@@ -213,7 +213,7 @@ class Fragment:
                 torch._foreach_copy_(self._locals(), new)
                 self._remainders = None
                 return
-            if self._runs == [(slice(0, self.numel), torch.float32)]:
+            if self._dtype_runs == [(slice(0, self.numel), torch.float32)]:
                 torch._foreach_mul_(locals_ := self._locals(), alpha)
                 torch._foreach_add_(locals_, new, alpha=1 - alpha)
                 return
@@ -236,7 +236,7 @@ class Fragment:
         self.scatter(flat)
         return lambda: self.scatter(own)
 
-    def _same_dtypes(self) -> list[tuple[slice, torch.dtype]]:
+    def _find_dtype_runs(self) -> list[tuple[slice, torch.dtype]]:
         """Splits the vector into runs of parameters of one dtype."""
         runs: list[tuple[slice, torch.dtype]] = []
         for local, (_, _, part) in zip(self._locals(), self._parts, strict=True):

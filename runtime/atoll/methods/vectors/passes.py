@@ -237,8 +237,11 @@ def feed_back(
     codec: str,
     weight: float,
 ) -> None:
-    """Applies error feedback: x = residual + delta, message = C(weight * x) / weight, and left = x
-    - message.
+    """Applies error feedback, and writes the next residual to `left`.
+
+        x       = residual + delta
+        message = C(weight * x) / weight
+        left    = x - message
 
     `message` may alias `delta`. An accelerator supports only the codecs in `encoded.CODECS`.
     """
