@@ -125,7 +125,8 @@ def cli() -> None:
 @click.option(
     "--advertise",
     metavar="HOST[,HOST]",
-    help="Where other islands can dial those of this machine: they listen on all its addresses.",
+    help="Address at which others dial this machine's islands, which then listen on all "
+    "interfaces.",
 )
 @_option("log_dir", type=Path, metavar="DIR")
 @_option("events", type=Path, metavar="FILE")
@@ -228,16 +229,21 @@ def _check_join(join: str, given: dict[str, object]) -> None:
     help="memory, sqlite:PATH, or etcd://HOST:PORT[,HOST:PORT]/PREFIX; with etcd, several "
     "coordinators of one job stand by for one another.",
 )
-@click.option("--metrics-port", type=int, metavar="PORT", help="Prometheus; 0: any port.")
+@click.option(
+    "--metrics-port", type=int, metavar="PORT", help="Port of the Prometheus metrics; 0: any."
+)
 @click.option("--metrics-host", metavar="HOST", default="127.0.0.1", show_default=True)
 @click.option(
     "--tls",
     type=Path,
     metavar="DIR",
-    help="Its certificate (atoll certs init); callers then need one of the job, too.",
+    help="Folder of its certificate (atoll certs init); clients then need certificates too.",
 )
 @click.option(
-    "--authority", type=Path, metavar="DIR", help="The job's authority, to sign for join tokens."
+    "--authority",
+    type=Path,
+    metavar="DIR",
+    help="Folder of the job's authority, which issues certificates for join tokens.",
 )
 @click.option(
     "--insecure",

@@ -56,32 +56,32 @@ class RunSettings:
     islands: int = setting(1, "Islands to start on this machine.", minimum=1, maximum=1024)
     nproc_per_node: int | None = setting(
         None,
-        "Processes of each island, started and ended together; RANK, WORLD_SIZE, MASTER_ADDR and "
-        "so on are for a process group within the island, as torchrun sets them; not set: one.",
+        "Processes per island on this machine, started and stopped together. RANK, WORLD_SIZE, "
+        "MASTER_ADDR and so on describe the island, as with torchrun; not set: one.",
         minimum=1,
         maximum=256,
     )
     nnodes: int = setting(
         1,
-        "Machines of the island, each with --nproc-per-node processes; run this command "
+        "Number of machines in the island, each with --nproc-per-node processes; run this command "
         "on each with its own --node-rank.",
         minimum=1,
         maximum=1024,
     )
-    node_rank: int = setting(0, "Which of its island's machines this one is, from 0.", minimum=0)
+    node_rank: int = setting(0, "This machine's rank in its island, from 0.", minimum=0)
     master_addr: str | None = setting(
         None, "Address of the island's first machine, as the others reach it.", check=_check_host
     )
     master_port: int = setting(
         29500,
-        "Port of the first machine, at which the launchers of its island meet.",
+        "Port on the first machine that the island's other launchers connect to.",
         minimum=1,
         maximum=65535,
     )
     accelerators: int | None = setting(
         None,
-        "Accelerators per island, exclusive if there are enough; 0: all islands see all; "
-        "not set: --nproc-per-node, or an equal part.",
+        "Accelerators per island, exclusive if there are enough; 0: every island sees them all; "
+        "not set: --nproc-per-node, or else an equal share of the free ones.",
         minimum=0,
         maximum=1024,
     )
@@ -96,33 +96,33 @@ class RunSettings:
         "127.0.0.1:0", "HOST:PORT of the embedded coordinator; port 0: any.", check=parse_address
     )
     max_restarts: int = setting(
-        3, "Restarts of each island within ten minutes; 0: none.", minimum=0
+        3, "Maximum restarts of each island within ten minutes; 0: none.", minimum=0
     )
     hang_s: float = setting(
         600.0,
-        "Seconds without a step of its script, while others wait for it, after which an island is "
-        "ended and started again; 0: never.",
+        "Restart a hanging island once its script has taken no step for this many seconds; 0: "
+        "never.",
         minimum=0,
     )
     log_dir: Path | None = setting(  # noqa: RUF009 - not mutable
         None, "Folder of the islands' logs; not set: .atoll/<job>-<time>/."
     )
     quiet: bool = setting(False, "Do not show what the islands print; their logs have it.")
-    plain: bool = setting(False, "Plain lines, also on a terminal.")
+    plain: bool = setting(False, "Print plain lines, even on a terminal.")
     metrics_port: int = setting(
         0,
-        "Port of the coordinator's metrics, the islands' are the next ones; 0: any; -1: none.",
+        "First of the consecutive metrics ports of the coordinator and the islands; 0: any; "
+        "-1: none.",
         minimum=-1,
         maximum=65535,
     )
     threads: int | None = setting(
         None,
-        "OMP_NUM_THREADS of each process; not set: as it is here, or the cores divided by the "
-        "processes.",
+        "OMP_NUM_THREADS of each process; not set: inherited, or else an equal share of the cores.",
         minimum=1,
     )
     launchers: int = setting(
-        1, "Launchers on this machine, which share its cores.", minimum=1, maximum=1024
+        1, "Number of launchers that share this machine's cores.", minimum=1, maximum=1024
     )
     store: str = setting(
         "memory",
@@ -131,8 +131,8 @@ class RunSettings:
     )
     authority: Path | None = setting(  # noqa: RUF009 - not mutable
         None,
-        "Folder of the job's authority (atoll certs init): the coordinator and all links ask for "
-        "certificates, and joiners get theirs for tokens.",
+        "Folder of the job's authority (atoll certs init). The coordinator and all links then "
+        "require certificates, which joining islands get with a token.",
     )
     insecure: bool = setting(
         False, "Listen beyond this machine without certificates, on a network that you trust."
@@ -147,12 +147,12 @@ class RunSettings:
     )
     notify: str | None = setting(
         None,
-        "Webhook or shell command to notify of losses, standstills and the end.",
+        "Webhook or shell command to notify of lost islands, stalls and the job's end.",
         check=webhook_of,
     )
     spot: str | None = setting(
         None,
-        "Leave when this cloud announces the machine's end: aws, gcp or azure.",
+        "Leave gracefully on this cloud's preemption notice: aws, gcp or azure.",
         check=parse_spot,
     )
 

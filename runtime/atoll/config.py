@@ -33,7 +33,7 @@ from atoll.text_files import parse_toml
 PREFIX = "ATOLL_"
 BUSY_S = 300.0
 MAX_HOSTS = 16
-"""An island may advertise as many addresses as a dialer tries."""
+"""The most addresses that an island may advertise; a dialer tries no more."""
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -308,24 +308,28 @@ class SessionSettings:
     )
     shard: int = setting(0, "Index of this process in its island.", minimum=0)
     shards: int = setting(
-        1, "Processes of this island, which come and go together.", minimum=1, maximum=4096
+        1,
+        "Number of processes in this island; they join and leave together.",
+        minimum=1,
+        maximum=4096,
     )
     shard_groups: int | None = setting(
         None,
-        "Processes of the job's largest island; not set: those of the island that comes first.",
+        "Number of processes in the job's largest island; not set: that of the first island to "
+        "join.",
         minimum=1,
         maximum=4096,
     )
     advertise_host: str = setting(
         "127.0.0.1",
-        "Name or IP address at which other islands reach this one. They try up to 16 in turn, "
-        "separated by commas (set bind_host to 0.0.0.0). Behind NAT, name the private address.",
+        "Name or IP address at which other islands reach this one. Up to 16, separated by commas, "
+        "are tried in order (set bind_host to 0.0.0.0). Behind NAT, give the private address.",
         check=parse_hosts,
     )
     bind_host: str = setting("127.0.0.1", "Address on which this island listens for the others.")
     connections: int | None = setting(
         None,
-        "TCP connections to each of the other islands; not set: as its round trip needs.",
+        "TCP connections to each other island; not set: chosen from the round-trip time.",
         minimum=1,
         maximum=16,
     )
@@ -359,7 +363,8 @@ class SessionSettings:
     )
     tls_dir: Path | None = setting(  # noqa: RUF009 - not mutable
         None,
-        "Folder with cert.pem, key.pem and ca.pem, in place of the three above; see atoll certs.",
+        "Folder with cert.pem, key.pem and ca.pem, instead of tls_cert, tls_key and tls_ca; see "
+        "atoll certs.",
     )
     insecure: bool = setting(
         False,
@@ -367,32 +372,30 @@ class SessionSettings:
     )
     link_crc: bool = setting(
         False,
-        "Put a CRC-32C on every frame over a socket; it is on if either end asks. A connection "
-        "that delivers a damaged frame is replaced.",
+        "Add a CRC-32C to every frame sent over a socket; it applies if either end enables it. A "
+        "connection that delivers a corrupt frame is replaced.",
     )
     link_compress: str = setting(
         "auto",
-        "Lossless compression on network links: always, never, or auto (while the line is slower "
+        "Lossless compression on network links: always, never, or auto (while the link is slower "
         "than the compressor).",
         check=mode_of,
     )
     keepalive_s: float = setting(
         15.0,
-        "The kernel probes idle connections after this many whole seconds, so that middleboxes "
-        "remember them; 0: never.",
+        "Idle time, in whole seconds, before TCP keepalive probes, which stop NATs and firewalls "
+        "from dropping the connection; 0: never.",
         maximum=_MAX_TIMER_S,
         check=_whole_seconds,
     )
-    probe: bool = setting(
-        True, "Whether this island measures its links when the coordinator says so."
-    )
+    probe: bool = setting(True, "Whether this island measures its links when the coordinator asks.")
     connect_timeout_s: float = setting(
         20.0, "How long joining may wait for the coordinator.", minimum=0.1
     )
     heartbeat_s: float = setting(
         0.5,
-        "An idle connection carries a heartbeat this often. Keep it at or below a fifth of every "
-        "island's silence_s; not set: it shrinks with this island's.",
+        "Interval of heartbeats on an idle connection. Keep it at or below a fifth of every "
+        "island's silence_s; not set: 0.5, or a fifth of this island's silence_s if that is less.",
         # It never grows, because another island's silence_s may be shorter.
         follows=("silence_s", lambda silence_s: min(0.5, silence_s / 5)),
         minimum=0.01,
@@ -400,8 +403,9 @@ class SessionSettings:
     )
     silence_s: float = setting(
         _SILENCE_S,
-        "A link that is silent this long is lost, and a lost connection must be replaced within "
-        "it. The defaults of the next three grow with it.",
+        "A link that is silent this long counts as lost, and a broken connection must be replaced "
+        "within this time. Raising it scales the defaults of repair_grace_s, dial_timeout_s and "
+        "handshake_timeout_s.",
         minimum=0.1,
         maximum=_MAX_TIMER_S,
     )
@@ -457,8 +461,8 @@ class SessionSettings:
     )
     held_state: Path | None = setting(  # noqa: RUF009 - not mutable
         None,
-        "File whose memory keeps the shared state for this process's next start; `atoll run` makes "
-        "one.",
+        "In-memory file that keeps the shared state across restarts of this process; `atoll run` "
+        "provides one.",
     )
     checkpoint_url: str | None = setting(
         None,
@@ -468,11 +472,11 @@ class SessionSettings:
     checkpoint_every: int = setting(
         10, "Rounds between two checkpoints; steps for elastic islands and replicas.", minimum=1
     )
-    checkpoint_keep: int = setting(3, "Complete checkpoints that are kept.", minimum=1)
+    checkpoint_keep: int = setting(3, "Number of complete checkpoints to keep.", minimum=1)
     checkpoint_own: bool = setting(
         True,
-        "Whether checkpoints hold what each island has for itself: its optimizer's state, "
-        "schedules, random generators.",
+        "Whether checkpoints include each island's local state: optimizer, schedules and random "
+        "generators.",
     )
     checkpoint_compress: str = setting(
         "auto",
@@ -483,7 +487,7 @@ class SessionSettings:
     checkpoint_close_s: float = setting(
         60.0, "How long closing a session may wait for its last checkpoint.", minimum=0
     )
-    restart: int = setting(0, "How often the launcher has started this island again.", minimum=0)
+    restart: int = setting(0, "How many times the launcher has restarted this island.", minimum=0)
 
     def conflict(self) -> tuple[tuple[str, ...], str] | None:
         """Returns the names of incompatible fields and the reason, or None."""

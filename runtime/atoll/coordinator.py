@@ -20,9 +20,9 @@ from atoll.trust.exposure import check_coordinator
 
 logger = logging.getLogger("atoll.coordinator")
 
-TLS_HELP = "Folder of this coordinator's certificate; callers then need one of the job, too."
+TLS_HELP = "Folder of this coordinator's certificate; clients then need certificates too."
 INSECURE_HELP = "Listen beyond this machine without certificates, on a network that you trust."
-AUTHORITY_HELP = "Folder of the job's authority, to sign joiners' certificates for tokens."
+AUTHORITY_HELP = "Folder of the job's authority, which issues certificates for join tokens."
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -91,12 +91,14 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--listen", default="127.0.0.1:7000", metavar="HOST:PORT")
     parser.add_argument("--job", default="job", help="name of the job")
-    parser.add_argument("--min-islands", type=int, default=1, help="islands that begin the job")
+    parser.add_argument(
+        "--min-islands", type=int, default=1, help="islands needed to start the job"
+    )
     parser.add_argument(
         "--advertise",
         default="",
         metavar="HOST:PORT",
-        help="where peers find this coordinator, when it is not where it listens",
+        help="address that peers dial, if different from --listen",
     )
     parser.add_argument(
         "--store",

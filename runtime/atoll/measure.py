@@ -1,6 +1,6 @@
 """Times all-reduce in a running job, for `atoll bench allreduce`.
 
-    what = AllReduce(nbytes=16 << 20)
+    what = AllReduceSpec(nbytes=16 << 20)
     measurement = measure_all_reduce(session, what)  # all members, with equal arguments
 
 It runs on the user's thread and needs exclusive use of channel 0. Members share their results

@@ -164,8 +164,9 @@ async def _check_connection(
 ) -> AsyncIterator[Any]:
     """Connects to a coordinator step by step, and stops at the first step that fails.
 
-    Yields a Finding for each step, the PathFacts once TCP connects, and finally the StatusReply. If
-    an earlier status request has failed with `earlier_error`, the request is not repeated.
+    Yields a CheckResult for each step, the PathFacts once TCP connects, and finally the
+    StatusReply. If an earlier status request has failed with `earlier_error`, the request is not
+    repeated.
     """
     host, port = parse_address(address)
     try:
@@ -182,16 +183,15 @@ async def _check_connection(
     except OSError as error:
         silent = isinstance(error, TimeoutError)
         why = f"no answer within {probes.CONNECT_S:.0f} s" if silent else error.strerror or error
-        step = "a firewall drops packets on the way" if silent else "nothing listens there"
-        yield rules.fail("port", f"{address}: {why}", f"{step}; {RECONNECT}")
+        cause = "a firewall drops packets on the way" if silent else "nothing listens there"
+        yield rules.fail("port", f"{address}: {why}", f"{cause}; {RECONNECT}")
         return
     yield rules.ok("port", f"{address} takes connections")
     yield facts
     status_request = asyncio.ensure_future(_status_or_error(address, identity, earlier_error))
     hole = None
     if not (await asyncio.wait({status_request}, timeout=SLOW_REPLY_S))[0]:
-        # The TLS handshake needs full-size packets, so behind a black hole there is no reply at
-        # all.
+        # The TLS handshake needs full-size packets, so a black hole prevents any reply.
         hole = await _check_black_hole(address, identity, facts)
     if hole is not None:
         status_request.cancel()
@@ -292,15 +292,17 @@ async def _check_reachability(
     # Islands listen on loopback by default. For a remote job, test instead whether they could be
     # dialled if they listened on all addresses.
     loopback_only = is_loopback(settings.bind_host) and not is_loopback(facts.address)
-    bound = ("::" if ":" in facts.address else "0.0.0.0") if loopback_only else settings.bind_host
+    bind_host = (
+        ("::" if ":" in facts.address else "0.0.0.0") if loopback_only else settings.bind_host
+    )
     try:
-        answer = await echoes.dialled_back(bound)
+        answer = await echoes.dialled_back(bind_host)
         announced = [] if loopback_only else parse_hosts(settings.advertise_host)
-        back = rules.reached_back(
+        finding = rules.reached_back(
             answer.seen, list(answer.problems), announced, here_alone=loopback_only
         )
         reached = not any(answer.problems)
-        yield back
+        yield finding
     except (OSError, grpc.aio.AioRpcError) as error:
         details = error.details() if isinstance(error, grpc.aio.AioRpcError) else error
         yield rules.warn("reached from outside", f"could not be tried: {details}", "try again")

@@ -100,9 +100,9 @@ def rates(one: tuple[float, float], eight: tuple[float, float], most: float) -> 
         eight: The same over eight connections.
         most: The coordinator's rate limit for echoes.
     """
-    there = f"{rate_text(one[0])} there and {rate_text(one[1])} back with 1 connection"
-    more = f"{rate_text(eight[0])} and {rate_text(eight[1])} with 8"
-    text = f"{there}, {more}"
+    with_one = f"{rate_text(one[0])} there and {rate_text(one[1])} back with 1 connection"
+    with_eight = f"{rate_text(eight[0])} and {rate_text(eight[1])} with 8"
+    text = f"{with_one}, {with_eight}"
     if max(*one, *eight) > 0.7 * most:
         return ok("rate", f"{text} (about as much as a coordinator answers)")
     if max(eight[0] / max(one[0], 1), eight[1] / max(one[1], 1)) > 1.5:
@@ -224,15 +224,15 @@ def islands(problems: dict[str, str], *, reached: bool) -> CheckResult:
     text = f"{len(bad)} of {len(problems)} are not reached: {first}: {bad[first]}"
     if reached:
         return warn("islands", text, "they have to dial this machine, which works: it is reached")
-    step = "open a port on one side (ATOLL_BIND_HOST, ATOLL_ADVERTISE_HOST)"
+    remedy = "open a port on one side (ATOLL_BIND_HOST, ATOLL_ADVERTISE_HOST)"
     if len(bad) < len(problems):
         return warn(
             "islands",
             text,
             "neither side of such a pair reaches the other: it goes through an island that both "
-            f"reach, which costs that one's line; {step} if that is slow",
+            f"reach, which costs that one's line; {remedy} if that is slow",
         )
-    advice = f"neither side reaches the other, and nobody is there to relay: {step}"
+    advice = f"neither side reaches the other, and nobody is there to relay: {remedy}"
     return fail("islands", text, advice)
 
 

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 class ChaosRequest:
     """The options of `atoll chaos`.
 
-    At least `spare` members stay unharmed. `here` allows a job that also has remote islands. If
-    `faults` is None, every kind that works on this machine is used.
+    No fault is injected while the job has `spare` members or fewer. `here` allows a job that also
+    has remote islands. If `faults` is None, every kind that works on this machine is used.
     """
 
     address: str

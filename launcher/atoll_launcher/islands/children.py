@@ -220,8 +220,8 @@ class Children:
         island, exit_ = child.island, _exit_of(child, self._loop.time())
         others = self._running[island]
         others.remove(child)
-        by_itself = exit_.signal != signal.SIGKILL or not child.is_killed
-        if (exit_.code or exit_.signal) and by_itself:
+        not_killed_by_us = exit_.signal != signal.SIGKILL or not child.is_killed
+        if (exit_.code or exit_.signal) and not_killed_by_us:
             self._failed.setdefault(island, []).append(exit_)
         if not others:
             del self._running[island]

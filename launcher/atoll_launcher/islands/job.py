@@ -158,9 +158,9 @@ class Job:
             if self._multi_node is not None:
                 await self._multi_node.open()
             self._feed(sv.Begin())
-            either: list[asyncio.Future[Any]] = [self._outcome, observing]
+            outcome_or_observer: list[asyncio.Future[Any]] = [self._outcome, observing]
             with self._spot_notices():
-                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(outcome_or_observer, return_when=asyncio.FIRST_COMPLETED)
             if observing.done():
                 observing.result()  # The observer only ends by raising.
             outcome = await self._outcome
@@ -182,10 +182,10 @@ class Job:
     def departures(self) -> dict[str, str]:
         """Returns a description of how each island left."""
         departures = dict(self._observer.departures)
-        for name, end in self._last_exits.items():
-            failed = end.exit.cause if end.exit.code or end.exit.signal else ""
+        for name, last in self._last_exits.items():
+            failed = last.exit.cause if last.exit.code or last.exit.signal else ""
             why = self._supervisor.islands[name].why or failed or "finished"
-            departures[name] = f"ended at {time_tag(end.unix_s)}: {why}"
+            departures[name] = f"ended at {time_tag(last.unix_s)}: {why}"
         return departures
 
     # --- events in --------------------------------------------------------------------------------

@@ -35,7 +35,7 @@ class JobPlan:
     leave_s: float = 30.0
     """Time that islands get to leave after SIGTERM. With 0 they are stopped immediately."""
     hang_s: float = 0.0
-    """Time without a step after which an island is restarted. 0 disables this."""
+    """Time without a step after which a hanging island is restarted. 0 disables this."""
     identity: Identity | None = None
     """The certificate that the launcher presents to the coordinator."""
     authority: Path | None = None

@@ -45,7 +45,8 @@ class LogFile:
 class LogService:
     """Serves `files`, which are keyed by process label.
 
-    It polls `news`, and calls `dismiss` and `restart` on an operator's order.
+    It polls `news` for the islands' states, and calls `dismiss` and `restart` on an operator's
+    order.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class LogService:
         restart: Callable[[str], None],
     ) -> None:
         self._files = files
-        self._news, self._dismiss, self._restart = news, dismiss, restart
+        self._build_report, self._dismiss, self._restart = news, dismiss, restart
         self._observer = observer
         self._followed: dict[int, frozenset[str]] = {}  # labels, by request
         self._parts: asyncio.Queue[pb.LogPart] = asyncio.Queue(MAX_WAITING)
@@ -87,7 +88,7 @@ class LogService:
         names = sorted({file.island for file in self._files.values()})
         await call.write(pb.LauncherMessage(islands=pb.LauncherIslands(names=names)))
         self._parts = asyncio.Queue(MAX_WAITING)
-        await call.write(pb.LauncherMessage(news=self._news()))
+        await call.write(pb.LauncherMessage(news=self._build_report()))
         writing = asyncio.ensure_future(self._write_loop(call))
         try:
             while isinstance(command := await call.read(), pb.LauncherCommand):
@@ -127,12 +128,12 @@ class LogService:
 
     async def _write_loop(self, call: Any) -> None:
         """Sends log parts and changed reports. A stream allows only one writer at a time."""
-        last_sent = self._news()
+        last_sent = self._build_report()
         while True:
             with contextlib.suppress(TimeoutError):
                 part = await asyncio.wait_for(self._parts.get(), REPORT_INTERVAL_S)
                 await call.write(pb.LauncherMessage(part=part))
-            if (news := self._news()) != last_sent:
+            if (news := self._build_report()) != last_sent:
                 last_sent = news
                 await call.write(pb.LauncherMessage(news=news))
 

@@ -27,7 +27,7 @@ class NodeCallbacks:
     Attributes:
         launch: Starts the local processes, given the port of their process group.
         stop: Kills the local processes.
-        over: Reports the whole island's exit, and whether it is final.
+        on_exit: Reports the whole island's exit, and whether it is final.
         leave: Passes on another node's request to leave.
         note: Shows a message to the user.
     """
@@ -83,7 +83,7 @@ class MultiNodeIsland:
         self._link.send(msg.Ready())
 
     def ended(self, exit_: Exit) -> None:
-        """Reports that the local processes have ended. `on_exit` is called once all nodes' have."""
+        """Reports that the local processes have ended. `on_exit` follows when all nodes have."""
         self._has_processes = False
         if self._quit_reason:
             self._give_up(self._quit_reason)

@@ -109,8 +109,8 @@ class Nodes:
     @property
     def missing(self) -> list[int]:
         """The nodes that are not yet ready to start."""
-        busy = self._ready if self._attempt is None else range(self._count)
-        return [node for node in range(self._count) if node not in busy]
+        present = self._ready if self._attempt is None else range(self._count)
+        return [node for node in range(self._count) if node not in present]
 
     def handle(self, node: int, message: FromNode) -> list[tuple[int, ToNode]]:
         """Handles a message from `node`, and returns the (recipient, message) pairs to send."""

@@ -121,12 +121,12 @@ async def _run(
     """Returns the outcome, the failure to show, and whether its output was already displayed."""
     async with _coordinator(request, settings, access) as contact:
         log_dir = preflight.make_log_dir(settings.log_dir, contact.name)
-        wanted = AcceleratorRequest(
+        accelerators = AcceleratorRequest(
             islands=settings.islands,
             processes=settings.nproc_per_node,
             each=settings.accelerators,
         )
-        shares = AcceleratorShares(wanted, os.environ)
+        shares = AcceleratorShares(accelerators, os.environ)
         plan = _make_plan(request, settings, access, contact, log_dir, shares)
         operator = None if settings.authority is None else settings.authority / "operator"
         tls_dir = access.folder if operator is None else operator

@@ -479,9 +479,8 @@ class Supervisor:
         ones are."""
         failed = [island.name for island in self._islands_in(IslandState.FAILED)]
         finished, total = len(self._islands_in(IslandState.FINISHED)), len(self.islands)
-        refused = self._islands_in(
-            IslandState.REFUSED
-        )  # A refusal takes precedence over a later stop.
+        refused = self._islands_in(IslandState.REFUSED)
+        # A refusal takes precedence over a later stop.
         if self._job_stopped and finished + len(refused) < total:
             message = f"the job was stopped; {finished} of {total} islands had finished"
             return Finish(code=exit_codes.WORKER_FAILED, message=message)

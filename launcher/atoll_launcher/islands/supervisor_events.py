@@ -16,8 +16,9 @@ class Begin:
 class ChildExited:
     """An island's processes have ended.
 
-    `signal` is 0 after a normal exit. `error` is the last line of the traceback. `site` identifies
-    the error's type and location, and is empty if another process caused the error.
+    `signal` is 0 after a normal exit. `error` is the traceback's error line, or the exit message.
+    `site` identifies the error's type and location, and is empty if another process caused the
+    error.
     """
 
     island: str

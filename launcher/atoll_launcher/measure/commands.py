@@ -21,7 +21,9 @@ def bench() -> None:
     "options, and the oldest one prints. docs/measurements.md says how to read the numbers.",
 )
 @click.option("--standalone", is_flag=True, help="Start a local coordinator and islands.")
-@click.option("--islands", type=int, metavar="N", help="With --standalone.  [default: 2]")
+@click.option(
+    "--islands", type=int, metavar="N", help="Islands to start with --standalone.  [default: 2]"
+)
 @click.option(
     "--size",
     "sizes",

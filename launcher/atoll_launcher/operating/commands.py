@@ -174,7 +174,7 @@ def logs(words: tuple[str, ...], lines: int, follow: bool, tls: Path | None) -> 
 
 @click.command()
 @click.argument("address", metavar="[HOST:PORT]", required=False)
-@click.option("--plain", is_flag=True, help="Plain lines, also on a terminal.")
+@click.option("--plain", is_flag=True, help="Print plain lines, even on a terminal.")
 @click.option("--track", metavar="TRACKERS", help=describe(RunSettings)["track"])
 @click.option("--notify", metavar="URL|COMMAND", help=describe(RunSettings)["notify"])
 @TLS

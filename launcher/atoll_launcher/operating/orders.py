@@ -48,7 +48,7 @@ def kill(
         The coordinator's message if the island was already gone, else an empty string.
 
     Raises:
-        WantsConsent: The order needs confirmation, and `anyway` is false.
+        ConfirmationRequired: The order needs confirmation, and `anyway` is false.
         LauncherError: The coordinator is unreachable or refuses the order.
     """
 

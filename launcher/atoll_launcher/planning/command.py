@@ -22,13 +22,15 @@ from atoll_launcher.settings import option_name
 @click.option("--params", metavar="N", help="Parameters of the model: 10e9, 2.5B, 125M.")
 @click.option("--layers", type=int, metavar="N", help="Transformer blocks of the model.")
 @click.option("--step-s", type=float, metavar="S", help="Seconds of an inner step.")
-@click.option("--islands", type=int, metavar="N", help="1 to 10,000.")
+@click.option("--islands", type=int, metavar="N", help="Number of islands, up to 10,000.")
 @click.option(
     "--link",
     metavar="RATE,RTT",
-    help="Each island's line and the round trip between two: 1gbit,80ms; or UP/DOWN,RTT.",
+    help="Each island's bandwidth and the round-trip time: 1gbit,80ms; or UP/DOWN,RTT.",
 )
-@click.option("--links", type=Path, metavar="FILE", help="Sites, or a matrix: .toml or .json.")
+@click.option(
+    "--links", type=Path, metavar="FILE", help="Network as sites or a matrix, in .toml or .json."
+)
 @click.option(
     "--method",
     metavar="METHOD",
@@ -45,13 +47,16 @@ from atoll_launcher.settings import option_name
     help="Layers in a fragment of streaming.  [default: 3]",
 )
 @click.option(
-    "--kept", type=int, metavar="K", help="Numbers that sparseloco keeps of 4,096.  [default: 64]"
+    "--kept",
+    type=int,
+    metavar="K",
+    help="Values that sparseloco keeps out of every 4,096.  [default: 64]",
 )
 @click.option(
     "--bits",
     type=float,
     metavar="BITS",
-    help="Total bits of a parameter on each link: a fitted width in place of codec and plan.",
+    help="Bits sent per parameter on each link, overhead included; replaces --codec and --plan.",
 )
 @click.option(
     "--start",
@@ -64,11 +69,13 @@ from atoll_launcher.settings import option_name
     metavar="TIME",
     help="Mean time between two losses of one island: 6h; several, 6h,1h,10min, give a row each.",
 )
-@click.option("--restart", metavar="TIME", help="From a loss to training again.  [default: 3min]")
+@click.option(
+    "--restart", metavar="TIME", help="Time until a lost island trains again.  [default: 3min]"
+)
 @click.option(
     "--speeds",
     metavar="LIST",
-    help="Speeds of the islands: 1,1,0.6,1; the list repeats for more islands.",
+    help="Relative speeds of the islands: 1,1,0.6,1; the list repeats for more islands.",
 )
 @click.option(
     "--pause",
@@ -96,10 +103,14 @@ from atoll_launcher.settings import option_name
     default="10000",
     metavar="N",
     show_default=True,
-    help="Steps of each island; with --prices, of all together.",
+    help="Steps per island; with --prices, the total over all islands.",
 )
 @click.option(
-    "--mtu", type=int, default=1500, show_default=True, help="0: rates are of TCP's payload."
+    "--mtu",
+    type=int,
+    default=1500,
+    show_default=True,
+    help="Packet size, to account for TCP/IP headers; 0: the rates already exclude them.",
 )
 @click.option(
     "--target",
@@ -109,7 +120,7 @@ from atoll_launcher.settings import option_name
     metavar="SHARE",
     help="Compute utilization that is good enough.",
 )
-@click.option("--rates", is_flag=True, help="Show the link rates needed for 50 to 99 %.")
+@click.option("--rates", is_flag=True, help="Show the link rates for 50 to 99 % utilization.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def plan(
     prices: Path | None, by: str | None, quorum: bool, rates: bool, as_json: bool, **options: Any

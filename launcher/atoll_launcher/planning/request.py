@@ -120,8 +120,9 @@ def _network(options: Options) -> Network:
 def _choice(method: str, asked: str | None, options: Options) -> MethodChoice:
     """Returns the configuration of one method.
 
-    Codec, plan and overlap options apply to the method that the user named, so that the others are
-    compared in their usual configuration. If none was named, they apply wherever they can.
+    The codec and plan options apply to the method that the user named, so that the others are
+    compared in their usual configuration. If none was named, they apply wherever they can. The
+    overlap option applies to streaming and to the named method.
     """
     is_selected = asked == method or asked is None
     streams = method == "streaming"

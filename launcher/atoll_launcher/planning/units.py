@@ -93,7 +93,7 @@ def parse_count(what: str, text: str) -> int:
     match = _COUNT.fullmatch(text.strip())
     if match is None:
         raise MisuseError(f"{what}: '{text}' is no number; write it like 10e9, 2.5B or 125M")
-    # A float would make 1.1B a fraction.
+    # Decimal is exact; as a float, 1.1B might not be a whole number.
     number = Decimal(match[1]) * _COUNTS[match[2].lower()]
     if number > MAX_COUNT or number != int(number):
         raise MisuseError(f"{what}: {text.strip()} is not a whole number up to 1e12")

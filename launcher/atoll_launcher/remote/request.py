@@ -89,7 +89,7 @@ class JobTable:
     )
     max_restarts: int = setting(3, "Restart limit for each island and each host.", minimum=0)
     threads: int | None = setting(
-        None, "OMP_NUM_THREADS of each process; not set: the cores divided by them.", minimum=1
+        None, "OMP_NUM_THREADS of each process; not set: an equal share of the cores.", minimum=1
     )
     track: str | None = setting(None, "The same as atoll run --track.", check=parse_track)
     notify: str | None = setting(None, "The same as atoll run --notify.", check=webhook_of)
@@ -106,7 +106,7 @@ class MachineTable:
     dir: str = setting("", "Working directory; not set: the login directory.")
     python: str | None = setting(
         None,
-        "Python with atoll on it; not set: python3, on this machine its own.",
+        "Python that has atoll installed; not set: python3, or the current one on this machine.",
         check=_check_not_empty,
     )
     env: str = setting("", "NAME=VALUE words for its environment.", check=assignments)
@@ -144,7 +144,7 @@ class CoordinatorTable(MachineTable):
         0, "Loopback port of its page and metrics; 0: any, -1: none.", minimum=-1, maximum=65535
     )
     listen: str | None = setting(
-        None, "HOST:PORT, if not the port on all addresses.", check=parse_address
+        None, "HOST:PORT to listen on; overrides port.", check=parse_address
     )
     store: str | None = setting(
         None, "The same as atoll coordinator --store; not set: a new SQLite file for each run."

@@ -65,7 +65,7 @@ LEAVE_S = 45.0
 FINAL_EXIT_CODES = frozenset({exit_codes.USAGE, exit_codes.BELOW_MINIMUM, exit_codes.WORKER_FAILED})
 """These exit codes mean that a launcher gave up. Any other may be a broken connection."""
 REVOKED_MARKER = "was revoked"
-"""A launcher's last message contains this if its certificate was revoked in an earlier run."""
+"""A launcher's last message contains this if its certificate was revoked."""
 OPERATOR_DEPARTURES = {"drained": DRAINED, **REMOVAL_REASONS}
 """Explanations of the departures that an operator asks for, by reason."""
 LIFECYCLE_WORDS = frozenset({"started", "finished", "stopped", "exited:", "starts", "is"})

@@ -27,7 +27,7 @@ def identity(folder: Path | None) -> Any:
 TOKEN_FILE = click.option(
     "--token-file",
     metavar="FILE",
-    help="Read the token from the first line of FILE; -: of standard input.",
+    help="Read the token from the first line of FILE; - means standard input.",
 )
 
 
@@ -123,10 +123,10 @@ def certs_enroll(token: str | None, token_file: str | None, island: str, out: Pa
     "--enroll",
     metavar="HOST:PORT[,HOST:PORT]",
     required=True,
-    help="The coordinator, as the joiner reaches it.",
+    help="Address at which the joining island reaches the coordinator.",
 )
 @click.option("--island", metavar="NAME", default="", help="Only for an island of this name.")
-@click.option("--ttl", default="15m", show_default=True, help="How long it is good: 90s, 15m, 2h.")
+@click.option("--ttl", default="15m", show_default=True, help="Lifetime: 90s, 15m, 2h.")
 @_AUTHORITY
 def token(folder: Path, enroll: str, island: str, ttl: str) -> int:
     """Print a single-use, short-lived join token for one island."""

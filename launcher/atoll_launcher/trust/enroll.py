@@ -106,7 +106,7 @@ def revoke(
 ) -> list[str]:
     """Revokes the certificates of `name` and returns the islands that were removed.
 
-    Raises LauncherError, and WantsConsent for an unknown name unless `anyway`.
+    Raises LauncherError, and ConfirmationRequired for an unknown name unless `anyway`.
     """
     return asyncio.run(_revoke(addresses, name, identity, anyway))
 

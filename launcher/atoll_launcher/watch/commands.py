@@ -59,7 +59,7 @@ def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -
 @click.option(
     "--mtbf", default="60s", show_default=True, metavar="TIME", help="Mean time between faults."
 )
-@click.option("--duration", metavar="TIME", help="Not set: until the job ends, or Ctrl-C.")
+@click.option("--duration", metavar="TIME", help="How long to run.  [default: until the job ends]")
 @click.option("--faults", metavar="LIST", help="Any of kill,freeze,cut.  [default: all]")
 @click.option(
     "--spare",

@@ -33,9 +33,9 @@ class Kind(enum.StrEnum):
     """The kinds of events, as spelled in the events file, with their fields in comments."""
 
     LISTENING = "listening"  # the job can be joined: address, job, log_dir, metrics_port
-    STARTED = "started"  # of this launcher: pid (pids, if several), attempt, log
+    STARTED = "started"  # a local island: pid (pids, if several), attempt, log
     EXITED = "exited"  # pid, code, signal, error, log
-    RESTARTING = "restarting"  # attempt, of, wait_s
+    RESTARTING = "restarting"  # attempt, wait_s
     GAVE_UP = "gave_up"  # reason
     JOINED = "joined"  # epoch
     DRAINING = "draining"  # message: it was asked to leave
@@ -46,7 +46,7 @@ class Kind(enum.StrEnum):
     PARITY = "parity"  # round, message: members' parameters differ
     HEALED = "healed"  # round, message: an island's corrupt state was repaired
     STATE_LOST = "state_lost"  # message
-    CHECKPOINT = "checkpoint"  # message: one is complete
+    CHECKPOINT = "checkpoint"  # message: a checkpoint is complete
     CHECKPOINT_FAILED = "checkpoint_failed"  # message: training continues
     CHECKPOINT_DAMAGED = "checkpoint_damaged"  # message: skipped while restoring
     RESTORED = "restored"  # message: from a checkpoint
@@ -55,7 +55,7 @@ class Kind(enum.StrEnum):
     REVOKED = "revoked"  # message
     LAYOUT = "layout"  # message: an elastic island's stages
     RECOVERY = "recovery"  # message: the cost of losing an elastic worker
-    THROUGHPUT = "throughput"  # message: in that layout
+    THROUGHPUT = "throughput"  # message: an elastic island's speed in a new layout
     VERDICT = "verdict"  # level, headline, advice, stands_still, findings, also
     NOTE = "note"  # message: a remark from the launcher
     FINISHED = "finished"  # code, message, cause

@@ -28,7 +28,7 @@ MATRIX_ISLANDS = 12
 """A larger matrix does not fit on a screen, so only the slowest and fastest links are listed."""
 LISTED = 10
 MEASURE_S = 120.0
-"""Measurements begin at most every 30 s and take a quarter of a second for each island."""
+"""Timeout of a measurement. One starts at most every 30 s and takes 0.25 s per island."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

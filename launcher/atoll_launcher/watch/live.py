@@ -50,9 +50,8 @@ def clock(seconds: float) -> str:
 
 def render(state: Dashboard, now_s: float, width: int) -> RenderableType:
     """Returns the view at the Unix time `now_s` for a terminal of `width` columns."""
-    if (
-        verdict := state.verdict
-    ) is not None and verdict.stands_still:  # The last reports are stale.
+    if (verdict := state.verdict) is not None and verdict.stands_still:
+        # The job has stalled, so the last reports are stale.
         rows = [
             replace(
                 row, tokens_per_s=0, state="hangs" if row.name in verdict.hanging else row.state

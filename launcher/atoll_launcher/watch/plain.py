@@ -14,7 +14,7 @@ from atoll.trust.exposure import is_loopback
 from atoll.watching.phrases import plural
 from atoll_launcher.watch.events import Event, Kind, signal_name
 
-_TIMED = re.compile(r"^\d\d:\d\d:\d\d ")
+_TIMESTAMP = re.compile(r"^\d\d:\d\d:\d\d ")
 MAX_NAMES = 12
 """A line names at most this many islands."""
 # Escape sequences, and control characters other than the tab.
@@ -70,7 +70,7 @@ def add_timestamp(line: str, unix_s: float) -> str:
 
 def strip_timestamp(line: str) -> str:
     """Removes the prefix that `add_timestamp` adds, if present."""
-    return _TIMED.sub("", line, count=1)
+    return _TIMESTAMP.sub("", line, count=1)
 
 
 def exit_cause(event: Event) -> str:

@@ -185,8 +185,8 @@ def _departure_lines(status: pb.StatusReply) -> list[str]:
     for entry in reversed(
         [entry for entry in status.departed if entry.island not in present][-MAX_DEPARTED:]
     ):
-        end = exits.pop(entry.island, None)
-        why = (end.error if end is not None else "") or entry.message
+        last_exit = exits.pop(entry.island, None)
+        why = (last_exit.error if last_exit is not None else "") or entry.message
         reason = departure_name(entry.reason)
         lines.append(f"{entry.island} left {span(entry.ago_s)} ago ({reason}): {why}")
     return lines

@@ -64,7 +64,7 @@ class Top:
         draws: bool,
         outlets: EventSink | None = None,
     ) -> None:
-        self._draws = draws
+        self._is_interactive = draws
         self._outlets = outlets
         self._state = TopState(
             dashboard=Dashboard(job=status.job, started_at_s=time.time(), address=address),
@@ -84,8 +84,8 @@ class Top:
             asyncio.ensure_future(self._poll_links()),
         ]
         try:
-            with _reading_keys(self._on_key) if self._draws else contextlib.nullcontext():
-                await (self._draw() if self._draws else self._wait())
+            with _reading_keys(self._on_key) if self._is_interactive else contextlib.nullcontext():
+                await (self._draw() if self._is_interactive else self._wait())
         finally:
             for task in tasks:
                 task.cancel()
@@ -137,7 +137,7 @@ class Top:
         self._state = replace(self._state, dashboard=dashboard, verdict=self._observer.verdict)
         if self._outlets is not None:
             self._outlets.write(event)
-        line = None if self._draws else plain_line(event)
+        line = None if self._is_interactive else plain_line(event)
         if line is not None:
             try:
                 print(add_timestamp(line, event.time_s), flush=True)
@@ -179,7 +179,7 @@ class Top:
 
     async def _poll_links(self) -> None:
         """Polls the known link figures. This triggers no measurement."""
-        while self._draws:
+        while self._is_interactive:
             try:
                 reply = await self._observer.stub.ShowLinks(
                     pb.ShowLinksRequest(), timeout=CALL_TIMEOUT_S

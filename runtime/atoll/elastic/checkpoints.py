@@ -75,7 +75,7 @@ class WorkerCheckpoints:
     Args:
         every: Steps between two checkpoints.
         keep: The number of complete checkpoints to retain.
-        tell: Receives events, like `Session.notice`.
+        tell: Receives events, like `Reporter.notice`.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class WorkerCheckpoints:
         self._checkpointer.finish(step, partial(self._take_snapshot, worker, layout), timeout_s)
 
     def rescue(self, worker: StageWorker, layout: Layout, timeout_s: float) -> None:
-        """Writes a final checkpoint even if this step had one, which a loss may have torn."""
+        """Writes a final checkpoint even if this step has one, which may lack a lost part."""
         self.wait(timeout_s)
         self._checkpointer = self._new_checkpointer()
         self.finish(worker, layout, timeout_s)

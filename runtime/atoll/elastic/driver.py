@@ -78,7 +78,7 @@ class SessionDriver:
     Args:
         timeout_s: The longest wait for a request, including a change of view.
         observe: Called with each request before it is executed.
-        interrupted: Called with the epoch of each new view.
+        interrupted: Called with the view's epoch whenever a program is interrupted.
         outer: The outer method, which knows how to join the outer job.
         device: The device of the requests' tensors.
     """
@@ -209,13 +209,13 @@ class SessionDriver:
     def _count_sent(self) -> None:
         """Adds the completed sends to the byte counts and stops tracking them."""
         in_flight = []
-        for sending in self._sends:
-            if not sending.handle.done():
-                in_flight.append(sending)
+        for send in self._sends:
+            if not send.handle.done():
+                in_flight.append(send)
                 continue
             with suppress(errors.AtollError):
-                sending.handle.result(0)
-                self._sent_bytes[sending.what, sending.target] += sending.nbytes
+                send.handle.result(0)
+                self._sent_bytes[send.what, send.target] += send.nbytes
         self._sends = in_flight
 
     def close(self) -> None:
@@ -313,7 +313,7 @@ class SessionDriver:
         return dict(zip(self._members, (text for _, text in messages), strict=True))
 
     def _all_gather(self, payload: bytes, timeout_s: float) -> list[bytes]:
-        """All-gathers length-prefixed frames, and repeats with larger ones if a message is cut."""
+        """All-gathers length-prefixed frames, and retries with larger ones if any is truncated."""
         framed, size = len(payload).to_bytes(4, "little") + payload, _FRAME_BYTES
         while True:
             frame = _tensor(framed[:size].ljust(size))

@@ -42,20 +42,20 @@ def peak_bytes(
     orders = _orders(layout)
     for index, stage in enumerate(layout.stages):
         pass_order = orders[index % len(orders)]
-        borders = sum(
+        boundary_bytes = sum(
             costs.output_bytes[cut - 1]
             for cut in (stage.first, stage.last)
             if costs.output_bytes and 0 < cut < spec.layers
         )
         for worker, own in zip(stage.workers, stage.micro_batches, strict=True):
-            passed = sorted(own, key=pass_order.ranks.__getitem__)
-            sums = max(len(cover(passed[:n], spec.micro_batches)) for n in range(len(own) + 1))
+            in_order = sorted(own, key=pass_order.ranks.__getitem__)
+            sums = max(len(cover(in_order[:n], spec.micro_batches)) for n in range(len(own) + 1))
             tapes = len(own) if schedule == "gpipe" else min(len(own), pass_order.most)
             peak[worker] += (
                 _total(costs.replicated_bytes, stage)
                 + sums * _total(costs.gradient_bytes, stage)
                 + tapes * _total(costs.activation_bytes, stage)
-                + 2 * len(own) * borders  # values and gradients stay until COMMIT
+                + 2 * len(own) * boundary_bytes  # values and gradients stay until COMMIT
             )
     for layer, nbytes in enumerate(costs.sharded_bytes):
         for holder in filter(None, (*layout.owners[layer], *layout.backups[layer])):

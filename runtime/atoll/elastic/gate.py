@@ -60,9 +60,9 @@ def faults(
     """
     reasons = list(problems(layout, spec))
     by_worker = {each.worker: each for each in evidence}
-    silent = [worker for worker in layout.workers if worker not in by_worker]
-    if silent:
-        reasons.append(f"nothing was heard of {', '.join(silent)}")
+    missing = [worker for worker in layout.workers if worker not in by_worker]
+    if missing:
+        reasons.append(f"nothing was heard of {', '.join(missing)}")
     for what, reported, expected in (
         ("run", {each.worker: each.spec for each in evidence}, spec.digest()),
         ("layout", {each.worker: each.layout for each in evidence}, layout.digest()),

@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 MAX_GATE_ATTEMPTS = 3
-"""How many times the gate may reject a layout before the error reaches the caller."""
+"""The error reaches the caller once the gate has rejected a layout this many times."""
 
 
 class Member:
@@ -112,7 +112,7 @@ class Member:
         """The costs that all workers plan with: the oldest worker's, with the smallest memory."""
         self._memory_bytes = self.costs.memory_bytes
         self._last_planned: object = None
-        """The last arguments for which the planner found nothing better."""
+        """The last (layout, joined, left) for which the planner found no better layout."""
         self._checkpoints = durable
         self._kind = kind
         self.kinds: frozenset[str] = frozenset()

@@ -94,7 +94,7 @@ class OuterRound:
         """This worker's name in the outer job."""
         self._announcements: dict[Worker, Announcement] = {}
         self._in_flight: PostedReceives = {}
-        self._early: dict[tuple[str, VShard], Tensor] = {}
+        self._early_messages: dict[tuple[str, VShard], Tensor] = {}
         """The messages that arrived during the steps, by sending island and vshard."""
 
     def agree_on_first_round(self, layout: Layout, rounds: Sequence[int]) -> Program[int]:
@@ -163,7 +163,7 @@ class OuterRound:
         """
         worker, spec = self._worker, self._spec
         needed = [shard for shard in self._shards_ending(worker.step) if shard in worker.owned]
-        senders = sorted({island for island, _ in self._early})
+        senders = sorted({island for island, _ in self._early_messages})
         announcement = Announcement(
             island=self.settings.island,
             worker=worker.name,
@@ -174,7 +174,9 @@ class OuterRound:
             begins=begins,
             saved=() if self._checkpoints is None else self._checkpoints.rounds(),
             finite=finite,
-            received=[i for i in senders if all((i, shard) in self._early for shard in needed)],
+            received=[
+                i for i in senders if all((i, shard) in self._early_messages for shard in needed)
+            ],
         )
         replies = yield OuterRequest(
             request=Gather(what=_RENDEZVOUS_LABEL, text=_dump(announcement)), needs=layout.workers
@@ -212,7 +214,7 @@ class OuterRound:
         copies = yield from self._copy_to_joiners(participants)
 
         if not (yield from self._commit(participants, group[0].name, sums, copies, joins=joins)):
-            self._early.clear()
+            self._early_messages.clear()
             return False
         if joins:
             self._adopt_state(copies, leader)
@@ -238,7 +240,7 @@ class OuterRound:
             if island.name not in self._announcements[adder.owner(s)].received
         ]
         posted = yield from self._post("messages", sends, own.__getitem__, self._message_bytes)
-        messages = self._early | self._unpack(
+        messages = self._early_messages | self._unpack(
             (yield from wait_for_receives(posted)), self._message_bytes
         )
         messages |= {(method.island, s): each for s, each in own.items()}
@@ -319,7 +321,7 @@ class OuterRound:
             for target, values in zip(targets, packed.chunk(len(targets)), strict=True):
                 target.copy_(values)
         self._worker.restored(leader.step, rounds=leader.rounds)
-        self._early.clear()
+        self._early_messages.clear()
         logger.warning("this island goes on from step %d of island %s", leader.step, leader.island)
 
     def _apply(self, totals: Mapping[VShard, Total], participants: Roster, *, joins: bool) -> None:
@@ -330,13 +332,13 @@ class OuterRound:
                 state = _on_host(held)
                 self.settings.update(state, totals.get(shard), len(participants.islands))
                 held.p.copy_(state["p"])
-            if joins and "residual" in held.outer:  # the state holder sends this residual
+            if joins and "residual" in held.outer:  # only the state holder may send it
                 held.outer["residual"].zero_()
         self._worker.round_over()
         contributing = {each.name for each in participants.contributors}
-        self._early = {
+        self._early_messages = {
             (island, shard): message
-            for (island, shard), message in self._early.items()
+            for (island, shard), message in self._early_messages.items()
             if island in contributing and not self.settings.ends(step, shard[0])
         }
         if self._checkpoints is not None:
@@ -358,7 +360,7 @@ class OuterRound:
         """Waits for the messages that `_send_early` has posted."""
         posted, self._in_flight = self._in_flight, {}
         for _ in pending_keys(posted):
-            self._early |= self._unpack([posted[(yield Receive())]], self._message_bytes)
+            self._early_messages |= self._unpack([posted[(yield Receive())]], self._message_bytes)
 
     # ---- messages --------------------------------------------------------------------------------
 

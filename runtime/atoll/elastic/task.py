@@ -25,7 +25,7 @@ Batch = Callable[[int, int], tuple["Tensor", "Tensor"]]
 """(step, micro-batch) -> (inputs, targets): a pure function, of one shape for all micro-batches."""
 
 Loss = Callable[["Tensor", "Tensor"], "Tensor"]
-"""(output of the last layer, targets) -> the SUM of the losses of all tokens, a scalar."""
+"""(last layer's output, targets) -> a scalar loss, which is then divided by `Task.tokens`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,9 +239,9 @@ class Layer:
         return flat.add(left, right)
 
     def free(self, gradient: Tensor) -> None:
-        """Keeps a gradient vector for the next pass: fresh host pages cost more than a sum.
+        """Keeps a gradient vector for reuse, because faulting in new host pages is slow.
 
-        An accelerator's allocator does that itself, for all layers together.
+        An accelerator's caching allocator already does this, across all layers.
         """
         if self._device == HOST:
             self._spare.append(gradient)

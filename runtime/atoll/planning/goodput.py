@@ -86,7 +86,7 @@ def goodput(
     stepping = 1.0
     if rounds == "data-parallel" and len(step_s) > 1:
         changes_per_s = 2 * len(step_s) / (faults.mtbf_s + faults.restart_s)
-        stepping = 1 / (1 + changes_per_s * faults.pause_s)  # Changes during a pause add none.
+        stepping = 1 / (1 + changes_per_s * faults.pause_s)  # Overlapping pauses count once.
     paces, members = np.unique(step_s, return_counts=True)
     paces, members = paces[::-1], members[::-1]  # the slowest first
     round_s = every * paces + wait_s

@@ -116,7 +116,7 @@ class _Simulation:
         self._schedule = schedule
         self._unit_s = step_s / schedule.units
         self._now = np.zeros(len(step_s))  # each island's clock at `_position`
-        self._free = np.zeros(len(step_s))  # when each island's link is free
+        self._link_free_s = np.zeros(len(step_s))  # when each island's link is free
         self._position = 0  # in units
         self._done: dict[tuple[int, int], Floats] = {}  # end times, by (exchange, period)
         # Each period maps a fragment to the start and end of its exchanges.
@@ -160,9 +160,9 @@ class _Simulation:
     def _start(self, number: int, period: int) -> None:
         exchange = self._schedule.exchanges[number]
         cost = exchange.cost(period)
-        ready = np.maximum(self._now, self._free)
+        ready = np.maximum(self._now, self._link_free_s)
         begin = _latest(ready, cost.group)
-        self._free = begin + cost.busy_s
+        self._link_free_s = begin + cost.busy_s
         end = begin + _latest(np.broadcast_to(cost.busy_s, begin.shape), cost.group)
         done = end + cost.latency_s
         self._done[number, period] = done

@@ -1,7 +1,7 @@
 """Passes the job's state from the coordinator's loop to the page's event streams.
 
-The coordinator's loop calls `observe`, `record_event` and `links`, which only store their immutable
-arguments. The HTTP threads convert them to JSON, once for all watchers.
+The coordinator's loop calls `observe`, `record_event` and `links`, which only record state. The
+HTTP threads convert it to JSON, and all watchers share the frames of the status and the links.
 """
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ def _is_hanging(island: IslandFacts, facts: JobFacts) -> bool:
 
 
 def _hang_finding(island: IslandFacts, facts: JobFacts) -> Finding:
-    """Reports a hanging script that does not block the others yet."""
+    """Reports one island whose script hangs."""
     still_s = island.still_s or 0.0
     return Finding(
         kind="hangs",
@@ -188,14 +188,14 @@ def missing(facts: JobFacts) -> Iterator[Finding]:
     if facts.stage is not Stage.TRAINING or not lost:
         return
     since_s = min(facts.gone[name].since_s for name in lost)
-    lasts_s = facts.now_s - since_s
+    missing_s = facts.now_s - since_s
     known = [facts.supervised[name] for name in lost if name in facts.supervised]
-    returns = len([island for island in known if island.returns]) == len(lost)
-    level = Level.NOTE if returns and lasts_s < RESTART_GRACE_S else Level.WARNING
-    if len(present) < facts.min_islands and lasts_s > TOO_FEW_ALARM_S:
+    all_restarting = len([island for island in known if island.returns]) == len(lost)
+    level = Level.NOTE if all_restarting and missing_s < RESTART_GRACE_S else Level.WARNING
+    if len(present) < facts.min_islands and missing_s > TOO_FEW_ALARM_S:
         level = Level.ALARM
     is_, it = ("is", "it") if len(lost) == 1 else ("are", "them")
-    again = "" if returns else "not "
+    again = "" if all_restarting else "not "
     then = f" and {is_} {again}started again" if known else ""
     why = next((island.error for island in known if island.error), facts.gone[lost[0]].reason)
     others = "the other one trains" if len(present) == 1 else "the others train"

@@ -15,7 +15,7 @@ MAX_CHECKPOINT_AGE_S = 7200.0
 """A newest checkpoint that is older than this is reported."""
 WEEK_S, DAY_S = 7 * 86400.0, 86400.0
 COORDINATOR = "the coordinator"
-"""This key of `Facts.expiries` stands for the coordinator's certificate."""
+"""The key of the coordinator's certificate in `JobFacts.expiries`."""
 
 _DISK_FULL_MARKERS = ("No space left", "quota", "disk is full", "Read-only file system")
 

@@ -68,4 +68,4 @@ class Verdict:
     rounds_due: int = 0
     wanted: int = 0
     present: int = 0
-    """How many of the `wanted` islands are members."""
+    """How many of the `wanted` islands are members or, before training, have registered."""
