@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from shlex import quote
 
 from atoll.watching.facts import LEAVING_STATES, IslandFacts, JobFacts, SupervisedIsland
@@ -49,13 +50,17 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
     idle_s = facts.now_s - facts.moved_s
     late = [island for island in members if island.state != "exchanging"]
     hanging = [island for island in late if _is_hanging(island, facts)]
+    # Launchers restart every island that a finding names. Never name them all, or no state holder
+    # would remain.
+    all_hang = len(hanging) == len(members) > 1
     if idle_s <= _overdue_s(facts):
-        yield from (_hang_finding(island, facts) for island in hanging)
+        if all_hang:
+            yield replace(_hang_finding(hanging[0], facts), island="", advice=f"atoll logs {JOB}")
+        else:
+            yield from (_hang_finding(island, facts) for island in hanging)
     elif hanging:
         yield _blocked_finding(facts, idle_s, hanging)
-        # Launchers restart every island that a finding names. Never name them all, or no state
-        # holder would remain.
-        if 1 < len(hanging) < len(members):
+        if len(hanging) > 1 and not all_hang:
             yield from (_hang_finding(island, facts) for island in hanging)
     elif late:
         usual = f", where one takes {short_span(facts.round_s)}" if facts.round_s else ""

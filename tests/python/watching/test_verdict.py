@@ -259,6 +259,13 @@ def test_each_of_several_hanging_islands_is_named_for_its_launcher():
     assert [one.island for one in result] == ["", "island-1", "island-2"]
 
 
+@pytest.mark.parametrize("round_s", [1.0, 300.0])
+def test_no_island_is_named_for_a_restart_if_all_hang(round_s):
+    islands = tuple(island(number, still_s=650.0) for number in range(3))
+    facts = replace(WELL, islands=islands, moved_s=NOW_S - 650, round_s=round_s)
+    assert [finding.island for finding in verdict(facts).findings] == [""]
+
+
 def test_a_joiners_empty_round_does_not_make_the_others_look_slow():
     joiner = Report(round=20, round_s=0.08, sync_s=0.07)
     assert compute_and_wait_s(joiner) == (0, 0)
