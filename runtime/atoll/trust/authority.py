@@ -238,7 +238,7 @@ def _job_uri(job: str) -> str:
 
 
 def _common_name(name: str) -> str:
-    return name[:64]  # the longest that the standard allows
+    return name.encode()[:64].decode(errors="ignore")  # `cryptography` allows 64 bytes.
 
 
 def _key_usage(*, signs: bool) -> x509.KeyUsage:

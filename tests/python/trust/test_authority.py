@@ -44,6 +44,12 @@ def token_for(authority: Authority, island: str = "") -> str:
     return encode(token, proof_key(authority.key))
 
 
+def test_a_long_name_beyond_ascii_gets_a_certificate(authority):
+    holder = replace(PALM, name="島" * 30)
+    pem = authority.issue(new_request(holder.name)[1], holder, days=30, now=NOW)
+    assert x509.load_pem_x509_certificate(pem).subject.rfc4514_string().count("島") == 21
+
+
 def test_a_certificate_names_its_holder_and_matches_its_key(authority):
     key, request = new_request("palm")
     pem = authority.issue(request, PALM, days=30, now=NOW)
