@@ -8,6 +8,7 @@ from functools import cached_property, lru_cache
 import numpy as np
 
 from atoll import _core
+from atoll.errors import MisuseError
 from atoll.methods.traffic import all_gather_bytes, all_reduce_bytes
 from atoll.planning.job import MethodChoice
 from atoll.planning.network import Ints, Network
@@ -108,6 +109,11 @@ class Wires:
         chunk_wire = _core.encoded_bytes(codec, chunk // 4)
         with_headers = wire + HEADER_BYTES * wire // chunk_wire
         seconds = self._seconds(with_headers, chunk_wire)[plan]
+        if plan == "grouped" and np.isinf(seconds):
+            raise MisuseError(
+                "the plan grouped needs two sites, one of them with several islands, and 256 "
+                "islands at most"
+            )
         rate_only = self._slope(plan, chunk_wire) * with_headers
         mean, most = self._sent(plan, with_headers, 4 * params)
         notices = NOTICE_BYTES * (islands - 1)

@@ -85,6 +85,8 @@ def test_rates_round_trips_and_counts_have_units():
         ([*LINES, "--mtu", "100"], "--mtu 100: must be 576 .. 65535, or 0"),
         ([*LINES, "--target", "1.5"], "--target 1.5: a share of the time"),
         ([*LINES, "--target", "nan"], "--target nan: a share of the time"),
+        ([*LINES, "--plan", "grouped"], "the plan grouped needs two sites"),
+        ([*LINES, "--plan", "grouped", "--islands", "300"], "the plan grouped needs two sites"),
         ([*LINES, "--steps", "0"], "--steps 0: must be at least 1"),
         ([*LINES, "--links", "net.toml"], "--links says all of the network"),
         (["--links", "none.toml"], "--links none.toml: cannot be read: No such file"),
