@@ -146,7 +146,13 @@ class TorchCalls(GroupMetadata):
     def allgather_coalesced(
         self, output_lists: list[Tensors], input_list: Tensors, opts: Any = None
     ) -> Work:
-        """Gathers several tensors. `output_lists` has, for each input, one tensor per rank."""
+        """Gathers several tensors. `output_lists` has, for each rank, one tensor per input.
+
+        That is torch's layout. Lists that do not fit it are read as in `allgather`.
+        """
+        sizes = [[tensor.numel() for tensor in tensors] for tensors in output_lists]
+        if sizes == [[tensor.numel() for tensor in input_list]] * self.size():
+            output_lists = [list(tensors) for tensors in zip(*output_lists, strict=True)]
         return self.allgather(output_lists, input_list, opts)
 
     def all_gather_single(

@@ -101,7 +101,15 @@ def test_all_gather(members, uneven):
             assert torch.equal(output, source)
 
 
-def test_all_gather_coalesced(members):
+@pytest.mark.parametrize("inputs", [2, 3])
+def test_all_gather_coalesced_fills_one_list_per_rank(members, inputs):
+    sources = [[numbers(3 * rank + index, 4) for index in range(inputs)] for rank in range(3)]
+    lists = [[[torch.zeros_like(one) for one in own] for own in sources] for _ in range(3)]
+    run(members, lambda group, rank: group.allgather_coalesced(lists[rank], sources[rank]))
+    torch.testing.assert_close(lists, [sources] * 3, rtol=0, atol=0)
+
+
+def test_all_gather_coalesced_also_accepts_one_list_per_input(members):
     sources = [[numbers(rank, 4), numbers(rank + 5, 2, 2)] for rank in range(3)]
     lists = [[[torch.zeros_like(one) for _ in range(3)] for one in own] for own in sources]
     run(members, lambda group, rank: group.allgather_coalesced(lists[rank], sources[rank]))
