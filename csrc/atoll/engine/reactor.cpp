@@ -320,6 +320,7 @@ void Reactor::handle(InstallCommand& command) {
     gather_.set_island(command.view.island);
   }
   core_.install(command.view, command.first_ops, command.kind, monotonic_now());
+  core_due_ = 0;  // An op that runs again has its deadline back.
 }
 
 void Reactor::handle(PublishCommand& command) {
