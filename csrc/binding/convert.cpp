@@ -131,8 +131,7 @@ Nanos to_nanos(double seconds, const char* name) {
 }
 
 Nanos to_deadline(Nanos timeout) {
-  const Nanos now = monotonic_now();
-  return timeout >= kNever - now ? kNever : now + timeout;
+  return deadline_after(monotonic_now(), timeout);
 }
 
 }  // namespace atoll_core::binding

@@ -761,7 +761,7 @@ def join_planes(planes: _Buffer, nbytes: int, width: int, numbers: _Buffer) -> N
 def encoded_bytes(codec: str, count: int) -> int:
     """Returns the encoded size of `count` elements.
 
-    Codec names are those of docs/codecs.md, with "_" for "-" and "two_bit" for "2bit".
+    Codec names are those of docs/codecs.md.
     """
 
 def encode(

@@ -72,7 +72,7 @@ bool same_secret(const Secret& a, const Secret& b) {
 Nonce random_nonce() {
   Nonce nonce{};
   const ssize_t got = ::getrandom(nonce.data(), nonce.size(), 0);
-  check(got == static_cast<ssize_t>(nonce.size()), "draw_nonce: getrandom failed");
+  check(got == static_cast<ssize_t>(nonce.size()), "random_nonce: getrandom failed");
   return nonce;
 }
 

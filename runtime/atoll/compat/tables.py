@@ -753,6 +753,7 @@ ARGUMENTS = {
     },
     "atoll.sim.network": {"StateTransfer.__init__": {"revision": "op_number"}},
     "atoll.sim.parts": {"Node.on_install": {"starts": "first_ops"}},
+    "atoll.state.copies": {"StateCopies.advance": {"slot": "copy"}},
     "atoll.state.fetch": {
         "ChunkFetch.__init__": {"donors": "holders"},
         "ChunkRequest.__init__": {"donor": "holder"},

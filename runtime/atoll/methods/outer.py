@@ -37,7 +37,7 @@ class OuterStep(ABC, Generic[Result]):
     """
 
     kinds: tuple[str, ...] = ("theta",)
-    """The names of the state's vectors, each fp32 [numel]. All but theta start at 0."""
+    """The keys of `StateBuffer.tensors`, each fp32 [numel]. All but theta start at 0."""
     identity: Mapping[str, Any] = {}
     """The settings that must be equal on all islands, as JSON values."""
     is_identical = True
@@ -45,7 +45,7 @@ class OuterStep(ABC, Generic[Result]):
 
     @abstractmethod
     def take(self, current: StateBuffer, result: Result, out: StateBuffer) -> bool:
-        """Takes one outer step. It may run in the exchange thread.
+        """Takes one outer step. It may run in the exchange thread, or to replay a missed round.
 
         Args:
             current: The state before the step. Do not modify it.
@@ -53,7 +53,7 @@ class OuterStep(ABC, Generic[Result]):
             out: Receives the next state. Every vector in `kinds` must be written.
 
         Returns:
-            False to discard `out` and keep the current state.
+            False to discard `out` and keep the current state, for example if `out` is not finite.
         """
 
 

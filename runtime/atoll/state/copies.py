@@ -45,11 +45,11 @@ class StateCopies:
         with self._lock:
             return self._free.pop() if self._free else self._make()
 
-    def advance(self, slot: StateCopy) -> None:
+    def advance(self, copy: StateCopy) -> None:
         """Makes the given copy the current one."""
         with self._lock:
-            previous, self.current = self.current, slot
-            if previous is not slot and not self._leases.get(id(previous)):
+            previous, self.current = self.current, copy
+            if previous is not copy and not self._leases.get(id(previous)):
                 self._free.append(previous)
 
     def lend(self) -> object:

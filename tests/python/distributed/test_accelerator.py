@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from device_calls import CALLS, LateMaker, Maker, run_call
 from thread_group import PATIENCE_S, Members
 
 from atoll.distributed import ProcessGroup
+from atoll.distributed.pinned_pool import PinnedPool
 from atoll.errors import AtollError, DeadlineExceeded, MismatchError, TensorError
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an accelerator")
@@ -243,7 +245,7 @@ def test_a_departure_fails_a_call_that_waits_for_a_kernel(form):
     assert two.each(part) == ["GroupBroken", ""]
 
 
-def test_a_finished_work_releases_its_host_memory(members):
+def test_a_finished_work_releases_its_host_memory(members, monkeypatch):
     """Keeping a finished work must not keep its pinned memory."""
 
     nbytes = 4 << 20
@@ -255,8 +257,7 @@ def test_a_finished_work_releases_its_host_memory(members):
             kept[-1].wait()
             torch.cuda.synchronize()
 
-    members.each(lambda group, rank: part(group, rank, 1))
-    before = torch.cuda.host_memory_stats()["allocated_bytes.current"]
+    allocate = Mock(side_effect=lambda n: torch.empty(n, dtype=torch.uint8, pin_memory=True))
+    monkeypatch.setattr("atoll.distributed.staging._POOL", PinnedPool(allocate))
     members.each(lambda group, rank: part(group, rank, 16))
-    grown = torch.cuda.host_memory_stats()["allocated_bytes.current"] - before
-    assert grown < 8 * len(members) * nbytes
+    assert 0 < allocate.call_count < 8 * len(members)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -65,11 +66,13 @@ def moves(numel: int, rank: int, step: int) -> torch.Tensor:
 def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.Tensor]]:
     """Returns how far each island's shared parameters have moved after all rounds."""
     make, options = METHODS[name]
+    started = threading.Barrier(2)
 
     def train(session: Session, rank: int) -> dict[str, torch.Tensor]:
         model = Blocks(dtype)
         inner = torch.optim.SGD(model.parameters(), lr=1.0)
         outer = make(session, model, inner, sync_every=STEPS, **options)
+        started.wait(60)  # NoLoCo has no op that waits for all.
         before = {key: value.clone() for key, value in outer.named_outer_parameters().items()}
         for step in range(ROUNDS * STEPS):
             with torch.no_grad():
@@ -89,9 +92,10 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_changes_below_the_resolution_add_up(name, form):
+def test_changes_below_the_resolution_add_up(name, form, monkeypatch):
     """The inner steps are exact in both dtypes, and the outer steps are hundredths of an ULP. The
     shared parameters must still move by several ULP, within 2 % of an ULP of the fp32 run."""
+    monkeypatch.setenv("ATOLL_PROBE", "0")  # A new view would cancel NoLoCo's transfers.
     full = trained(form, name, torch.float32)
     for moved in full:
         assert torch.cat([value.flatten() for value in moved.values()]).mean() > 2 * ULP
