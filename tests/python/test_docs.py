@@ -6,14 +6,12 @@ import itertools
 import pkgutil
 import re
 import subprocess
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
 from prometheus_client import generate_latest
 
-import atoll
 from atoll.config import SessionSettings, variables
 from atoll.control.coordinator_metrics import CoordinatorMetrics
 from atoll_launcher.main import cli
@@ -134,16 +132,6 @@ def test_prose_fits_120_columns():
         if len(line) > 120 and not line.startswith("|")
     ]
     assert wide == []
-
-
-def test_every_metric_of_an_island_is_listed():
-    with atoll.join({"metrics_port": 0, "checkpoint_url": "memory://docs"}) as session:
-        url = f"http://127.0.0.1:{session.metrics_port}/metrics"
-        with urllib.request.urlopen(url, timeout=10) as answer:
-            names = re.findall(r"^# TYPE (\w+)(?<!_created) ", answer.read().decode(), re.M)
-    text = (DOCS / "metrics.md").read_text()
-    assert names
-    assert [name for name in names if f"`{name}`" not in text] == []
 
 
 def test_every_setting_is_listed():

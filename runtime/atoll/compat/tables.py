@@ -628,6 +628,7 @@ MEMBERS = {
     "atoll.replicas.buckets": {"Bucket": {"came": "mark_ready"}},
     "atoll.replicas.combining": {
         "AllReduceCombiner": {"taken": "combine"},
+        "Combiner": {"taken": "combine"},
         "TreeCombiner": {"room": "allocate", "taken": "combine"},
     },
     "atoll.replicas.exchange": {"StepExchange": {"revision": "op_number", "stand_at": "seek"}},

@@ -15,7 +15,7 @@ import atoll
 from atoll.membership.messages import View
 from atoll.session.metrics import IslandMetrics
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def listed() -> set[str]:
@@ -24,7 +24,7 @@ def listed() -> set[str]:
     return set(re.findall(r"`(atoll_\w+)`", section))
 
 
-def test_every_listed_metric_is_served():
+def test_the_served_metrics_are_the_listed_ones():
     with atoll.join({"metrics_port": 0, "checkpoint_url": "memory://metrics"}) as session:
         session.all_reduce(torch.ones(8)).wait(10)
         assert session.metrics_port
@@ -32,8 +32,8 @@ def test_every_listed_metric_is_served():
             f"http://127.0.0.1:{session.metrics_port}/metrics", timeout=10
         ) as answer:
             text = answer.read().decode()
-    served = set(re.findall(r"^# TYPE (atoll_\w+)", text, re.M))
-    assert listed() <= served
+    served = set(re.findall(r"^# TYPE (\w+)(?<!_created) ", text, re.M))
+    assert listed() == served
     assert "atoll_view_epoch 1.0" in text
     assert 'atoll_op_seconds_count{kind="all_reduce"} 1.0' in text
 

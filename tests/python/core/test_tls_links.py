@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import select
 import shutil
 import subprocess
-import time
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 import pytest
+from test_core_binding import PATIENCE_S, await_event
 
 from atoll import _core, errors
 from atoll.config import SessionSettings, load
 from atoll.session import client
-
-PATIENCE_S = 30.0
-
-E = TypeVar("E")
 
 
 def openssl(*arguments: str | Path) -> None:
@@ -55,16 +49,6 @@ def engine_of(number: int, folder: Path, name: str) -> _core.Engine:
         tls_key=(folder / f"{name}.key").read_text(),
         tls_authorities=(folder / f"ca-{name}.pem").read_text(),
     )
-
-
-def await_event(engine: _core.Engine, kind: type[E]) -> E:
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        readable, _, _ = select.select([engine.event_fd], [], [], deadline - time.monotonic())
-        assert readable, f"no {kind.__name__} in time"
-        for event in engine.take_events():
-            if isinstance(event, kind):
-                return event
 
 
 def test_an_all_reduce_over_tls(certificates):

@@ -12,7 +12,7 @@ import pytest
 from atoll import _core
 from atoll.compat.tables import MEMBERS
 
-STUB = Path(__file__).resolve().parents[2] / "runtime/atoll/_core.pyi"
+STUB = Path(__file__).resolve().parents[3] / "runtime/atoll/_core.pyi"
 
 
 def public(names: Any) -> set[str]:
