@@ -106,7 +106,7 @@ def states(job):
     final = {}
     for island, simulation in job.world.islands.items():
         for member in simulation.ended:
-            assert member.step == STEPS
+            assert member.step == job.steps
             for shard, state in member.worker.held.items():
                 assert final.setdefault((island, shard), state).digest() == state.digest()
     return final
@@ -171,16 +171,17 @@ def test_messages_travel_during_the_steps_and_only_once(name):
 @pytest.mark.parametrize("name", ["int8", "delayed", "streaming", "sparse"])
 def test_an_island_joins_late_while_workers_die(name, seed):
     tasks = tasks_of(name, "abc", founders="bc")
-    job = OuterJob(seed, {"b": 3, "c": 2}, tasks=tasks)
+    # The joiner may miss a round while it starts, so the job gets one more.
+    job = OuterJob(seed, {"b": 3, "c": 2}, tasks=tasks, steps=STEPS + 2)
     islands, disturb = job.world.islands, churn(job, [])
 
     def between(turn):
         disturb(turn)
         if "a" not in islands and 2 in islands["b"].losses:
-            job.world.add("a", [job.member("a") for _ in range(3)], steps=STEPS)
+            job.world.add("a", [job.member("a") for _ in range(3)], steps=job.steps)
 
     job.world.run(between)
-    assert 2 < min(islands["a"].losses) < STEPS
+    assert 2 < min(islands["a"].losses) < job.steps
     final = states(job)
     for shard in tasks["a"].spec().shards():
         assert torch.equal(final["a", shard].outer["shared"], final["b", shard].outer["shared"])

@@ -74,15 +74,16 @@ class OuterJob:
         folder: Path | None = None,
         tasks: Mapping[str, Task] | None = None,
         letter: str = "w",
+        steps: int = STEPS,
     ) -> None:
-        self.world = World(seed)
+        self.world, self.steps = World(seed), steps
         self.rng = random.Random(seed)
         self._pipeline, self._folder, self._letter = pipeline, folder, letter
         self._created = 0
         self._tasks = tasks or {island: outer_task(island) for island in workers}
         for island, count in workers.items():
             members = [self.member(island) for _ in range(count)]
-            simulation = self.world.add(island, members, steps=STEPS)
+            simulation = self.world.add(island, members, steps=steps)
             if folder is not None:
                 simulation.after_step = self.write
                 simulation.at_end = lambda member: self.write(member, last=True)
