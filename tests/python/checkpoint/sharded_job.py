@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -94,6 +95,8 @@ def replicas(session: Any, trained: nn.Module, rounds: int, out: TextIO, batch: 
         ddp(batch(ddp.step)).square().mean().backward()
         assert optimizer.step()
         log_state(out, "round", ddp.step, held())
+        if str(ddp.step) == os.getenv("JOB_WAIT_AT"):
+            threading.Event().wait()  # The test kills the job here.
         time.sleep(PAUSE_S)
     save_whole(trained)
 

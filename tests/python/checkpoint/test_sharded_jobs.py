@@ -99,9 +99,11 @@ def export_matches(run: ShardedRun, url: Path) -> bool:
     )
 
 
-def test_killed_replicas_resume_bit_for_bit(start, tmp_path, capsys):
+def test_killed_replicas_resume_bit_for_bit(start, tmp_path, capsys, monkeypatch):
     url = tmp_path / "run"
-    first = start(tmp_path / "first", url, "replicas", 1000)
+    with monkeypatch.context() as patch:
+        patch.setenv("JOB_WAIT_AT", str(EVERY + 2))
+        first = start(tmp_path / "first", url, "replicas", 1000)
     kill_after(first, url, EVERY + 2)
     common = {round_of(name) for name in parts_at(url, 0)}
     common &= {round_of(name) for name in parts_at(url, 1)}
