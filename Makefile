@@ -249,7 +249,7 @@ test-native: $(deps_stamp) gtest openssl  ## C++ tests
 
 test-python: $(package_stamp) build-wan/wan_emulator etcd prometheus sshd  ## Python tests
 	@echo "==> Python tests"
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n $(TEST_JOBS) --dist worksteal $(PYTEST_ARGS)
+	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder $(PYTEST_ARGS)
 
 # It fails if no test is left, or if there was no earlier run.
 test-rest: $(package_stamp)  ## Python tests that the last run has not seen pass, one after another

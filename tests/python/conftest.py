@@ -52,6 +52,13 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Runs the files with long tests first, so that no worker is left alone with one at the end."""
+    marks = {"slow", "processes", "simulation", "training", "wan"}
+    long = {item.path for item in items if marks & {mark.name for mark in item.iter_markers()}}
+    items.sort(key=lambda item: item.path not in long)
+
+
 def pytest_unconfigure() -> None:
     gc.unfreeze()  # Triton would report frozen objects as leaks.
 
