@@ -27,14 +27,14 @@ SILENCE_S = 3.0
 def test_no_island_waits_for_a_slow_a_frozen_or_a_dying_one(method, tmp_path):
     words = ("--standalone", "--islands=4", "--max-restarts=10", HERE / "quorum_worker.py")
     environment = {**os.environ, "ATOLL_SILENCE_S": str(SILENCE_S)}
-    with Job(tmp_path, *words, method, 4, 400, env=environment) as job:
+    with Job(tmp_path, *words, method, 5, 400, env=environment) as job:
         deadline = time.monotonic() + TIMEOUT_S
         job.until(lambda: last_round(tmp_path) >= 1, TIMEOUT_S)
         (frozen,), (dying,) = (job.alive()[name] for name in ("island-2", "island-3"))
         os.kill(frozen, signal.SIGSTOP)
         try:
             os.kill(dying, signal.SIGKILL)
-            job.until(lambda: last_round(tmp_path) >= 3, deadline - time.monotonic())
+            job.until(lambda: last_round(tmp_path) >= 4, deadline - time.monotonic())
         finally:
             os.kill(frozen, signal.SIGCONT)
         assert job.process.wait(TIMEOUT_S) == 0, job.log()[-3000:]
