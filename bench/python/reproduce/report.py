@@ -33,7 +33,9 @@ its network. All methods see the same {tokens:.1f} M tokens in the same order: P
 library by bytes (corpus {corpus}, {passes:.2f} passes). AdamW, warm-up and cosine are the same. The
 validation loss at the end, in nats a byte, is that of the outer parameters, or the mean of the
 replicas' (eager, NoLoCo). Seeds {seeds}; mean and deviation; two runs are compared over the seeds
-that both have. *Sent* is one island's payload in the whole run, by formula.
+that both have. Every method trains its first quarter data-parallel. *Sent* is one island's payload
+after that quarter, by formula: add 16.4 GB to each row. Counted so, Streaming DiLoCo in fp4 sends
+3.9 times less than data parallelism. It gathers here, whereas the runtime uses an all-reduce.
 
 Machine: {machine}.
 """
