@@ -9,14 +9,19 @@ Thread: any.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import mmap
 import os
-from functools import partial
+import sys
+from collections.abc import Callable
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import torch
+
+logger = logging.getLogger(__name__)
 
 _LARGE_BYTES = 2 << 20
 """The size of a huge page. Smaller buffers gain nothing from this module."""
@@ -24,7 +29,7 @@ _STAGED_BYTES = 64 << 20
 
 
 def pinned(*shape: int, dtype: torch.dtype, on: bool = True) -> torch.Tensor:
-    """Returns zeros in pinned memory, rounded up to a page.
+    """Returns zeros in pinned memory, rounded up to a page; unpinned if the driver refuses.
 
     With `on=False` the memory is not pinned, but is touched once so that no exchange pays for page
     faults.
@@ -46,7 +51,21 @@ def _mapped(shape: tuple[int, ...], dtype: torch.dtype, *, pin: bool) -> torch.T
     pages = Pages(-1, nbytes, flags=mmap.MAP_PRIVATE)
     with contextlib.suppress(OSError):  # Not every kernel has huge pages.
         pages.madvise(mmap.MADV_HUGEPAGE)
-    return pages.tensor(pin=pin).view(dtype).view(shape)
+    try:
+        flat = pages.tensor(pin=pin)
+    except RuntimeError as error:
+        _warn_once(str(error))
+        flat = pages.tensor(pin=False)
+    return flat.view(dtype).view(shape)
+
+
+@cache
+def _warn_once(refusal: str) -> None:
+    logger.warning(
+        "the accelerator refuses to pin host memory (%s), so copies to and from it are slower; "
+        "look at the host's free memory and at `ulimit -l`",
+        refusal,
+    )
 
 
 def copied(tensor: torch.Tensor) -> torch.Tensor:
@@ -61,13 +80,14 @@ def copied(tensor: torch.Tensor) -> torch.Tensor:
     if not tensor.is_cuda or tensor.nbytes < _LARGE_BYTES:
         return copy.copy_(tensor)
     source, target = (t.contiguous().view(-1).view(torch.uint8) for t in (tensor, copy))
-    staged = torch.empty(_STAGED_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
-    stream = torch.Stream(tensor.device)
-    stream.wait_stream(torch.accelerator.current_stream(tensor.device))
-    with stream:
-        for at in range(0, len(source), _STAGED_BYTES):
-            part = source[at : at + _STAGED_BYTES]
-            target[at : at + _STAGED_BYTES] = staged[: len(part)].copy_(part)
+    with torch.cuda.device(tensor.device):
+        staged = torch.empty(_STAGED_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
+        stream = torch.Stream(tensor.device)
+        stream.wait_stream(torch.accelerator.current_stream(tensor.device))
+        with stream:
+            for at in range(0, len(source), _STAGED_BYTES):
+                part = source[at : at + _STAGED_BYTES]
+                target[at : at + _STAGED_BYTES] = staged[: len(part)].copy_(part)
     return copy
 
 
@@ -90,14 +110,22 @@ class Pages(mmap.mmap):
 
         flat = torch.frombuffer(self, dtype=torch.uint8)
         if pin:
+            runtime: Any = torch.cuda.cudart
+            status = runtime().cudaHostRegister(flat.data_ptr(), flat.nbytes, 0)
+            if int(status):
+                # CUDA keeps the error for the next kernel's launch to raise, which also clears it.
+                with contextlib.suppress(RuntimeError):
+                    torch.ones(1, device="cuda")
+                torch.cuda.check_error(status)
             # Otherwise forking a data loader would copy all pinned pages.
             self.madvise(mmap.MADV_DONTFORK)
-            runtime: Any = torch.cuda.cudart
-            torch.cuda.check_error(runtime().cudaHostRegister(flat.data_ptr(), flat.nbytes, 0))
             self._unpin = partial(runtime().cudaHostUnregister, flat.data_ptr())
+            self._on_device = torch.cuda.device(torch.cuda.current_device())
             self._pinned_by = os.getpid()
         return flat
 
-    def __del__(self) -> None:
-        if self._pinned_by == os.getpid():
-            self._unpin()
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # At the interpreter's end torch may be gone already, and the driver unpins everything.
+        if not is_finalizing() and self._pinned_by == os.getpid():
+            with self._on_device:  # Any thread may drop the last reference.
+                self._unpin()

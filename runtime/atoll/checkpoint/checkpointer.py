@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from atoll.accelerator.threads import DeviceThread
 from atoll.checkpoint import parts, rules
 
 if TYPE_CHECKING:
@@ -173,7 +174,7 @@ class Checkpointer:
         self._last_started = round_
         self._skipped = 0
         self._started_s = time.monotonic()
-        thread = threading.Thread(
+        thread = DeviceThread(
             target=self._write, args=(requests,), name="atoll-checkpoint", daemon=True
         )
         thread.start()

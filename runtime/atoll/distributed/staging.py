@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from atoll.accelerator.host_memory import pinned
+from atoll.accelerator.threads import DeviceThread
 from atoll.collectives.copy_stream import copy_stream_of
 from atoll.distributed.deferred import DeferredHandle, Pending
 from atoll.distributed.memory import check_dense
@@ -136,7 +137,7 @@ class CallQueue:
             self._waiting += 1
         if self._calls is None:
             self._calls = queue.SimpleQueue()
-            threading.Thread(
+            DeviceThread(
                 target=self._run, args=(self._calls,), name="atoll-staging", daemon=True
             ).start()
         deferred = DeferredHandle()

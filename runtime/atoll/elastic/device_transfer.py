@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from atoll.accelerator.threads import on_this_device
 from atoll.elastic import device as devices
 from atoll.elastic.device import HOST
 from atoll.elastic.identity import Worker
@@ -224,7 +225,7 @@ class DeviceTransfer:
 
 async def _wait_for_event(event: torch.Event | None) -> None:
     if event is not None and not event.query():
-        await asyncio.to_thread(event.synchronize)
+        await asyncio.to_thread(on_this_device(event.synchronize))
 
 
 def _chunks(pieces: Sequence[Tensor]) -> Iterator[list[Tensor]]:

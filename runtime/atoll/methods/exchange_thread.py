@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
+from atoll.accelerator.threads import DeviceThread
+
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
@@ -75,7 +77,7 @@ class Background:
     def start(self, work: Callable[[], T]) -> Flight[T]:
         """Queues `work` behind all earlier tasks."""
         if self._thread is None:
-            self._thread = threading.Thread(
+            self._thread = DeviceThread(
                 target=_run, args=(self._tasks,), name="atoll-exchange", daemon=True
             )
             self._thread.start()

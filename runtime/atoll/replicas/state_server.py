@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from atoll.accelerator.host_memory import copied, host_bytes
+from atoll.accelerator.threads import DeviceThread
 from atoll.replicas.position import ALL_TENSORS, decode_progress
 from atoll.state.lease import Lease
 from atoll.state.manifest import Manifest, TensorEntry, bytes_of, describe, encode
@@ -174,7 +175,7 @@ class _ServedState:
 
     def start(self, on_progress: Callable[[], None]) -> None:
         """Starts the hashing thread, which calls `on_progress` when more tensors can be served."""
-        self._thread = threading.Thread(
+        self._thread = DeviceThread(
             target=self._run, args=(on_progress,), name="atoll-state", daemon=True
         )
         self._thread.start()

@@ -19,6 +19,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from atoll.accelerator.host_memory import copied
+from atoll.accelerator.threads import DeviceThread
 from atoll.errors import AtollError
 from atoll.state.manifest import CHUNK_BYTES, chunks, digest_of_zeros
 
@@ -131,7 +132,7 @@ class OnDemandPublisher:
             self._offer, self._is_published = offer, False
             self._publish_manifest()
             if self._thread is None:
-                self._thread = threading.Thread(
+                self._thread = DeviceThread(
                     target=_serve, args=(weakref.ref(self),), name="atoll-serving", daemon=False
                 )
                 self._thread.start()

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
+from atoll.accelerator.threads import DeviceThread
 from atoll.data.order import permuted
 from atoll.data.shards.cursor import ShardCursor, StreamWarnings, digest_of, pack_state
 from atoll.data.shards.items import Item, Opened, ResumeMark, ShardPiece, Unopened, unread
@@ -97,7 +98,7 @@ class ShardFeed:
             self._failed = None
             self._changed.notify_all()
         if self._thread is None and items:
-            self._thread = threading.Thread(target=self._run, name="atoll-stream", daemon=True)
+            self._thread = DeviceThread(target=self._run, name="atoll-stream", daemon=True)
             self._thread.start()
 
     def available(self, wanted: int, *, wait: bool = True) -> int | None:

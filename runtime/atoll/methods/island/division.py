@@ -108,6 +108,8 @@ class Division:
                     shards,
                 )
             return None
+        devices = (local_of(parameter).device for parameter in trained.values())
+        self._island.accelerator = next((one for one in devices if one.type != "cpu"), None)
         holders: ReplicaMap = {}
         groups = []
         plain = [name for name in trained if name not in pieces]

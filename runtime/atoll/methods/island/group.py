@@ -35,6 +35,8 @@ class IslandGroup:
             index for index in range(processes) for _ in groups_of(index, processes, groups)
         ]
         """Maps a shard group to the process that serves it."""
+        self.accelerator: torch.device | None = None
+        """The model's accelerator, which need not be the thread's current one."""
         self._timeout = timedelta(seconds=timeout_s)
         self._gloo: Any = None
 
@@ -62,7 +64,9 @@ class IslandGroup:
         import torch
         import torch.distributed as dist
 
-        device = "cuda" if dist.get_backend() == "nccl" else "cpu"
+        # The configuration reads "cpu:gloo,cuda:nccl", whichever way the script named it.
+        kinds = [pair.partition(":")[0] for pair in dist.get_backend_config().split(",")]
+        device = "cpu" if "cpu" in kinds else self.accelerator or kinds[0]
         own = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(device)
         gathered = [torch.empty_like(own) for _ in range(self.processes)]
         dist.all_gather(gathered, own)

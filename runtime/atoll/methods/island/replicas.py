@@ -76,7 +76,7 @@ def _checksum(parameters: Sequence[torch.Tensor]) -> Callable[[], int]:
         on_host = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
         on_host.copy_(total, non_blocking=True)
         copied = torch.cuda.Event()  # type: ignore[no-untyped-call]
-        copied.record()
+        copied.record(torch.cuda.current_stream(total.device))
 
     def wait() -> int:
         copied.synchronize()

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from atoll import errors
+from atoll.accelerator.threads import DeviceThread
 from atoll.methods.island.vote import Topic
 
 if TYPE_CHECKING:
@@ -54,9 +55,7 @@ class StragglerProxy:
             self._watched = (op, time.monotonic() + self._after_s)
             self._changed.notify()
             if self._thread is None:
-                self._thread = threading.Thread(
-                    target=self._run, name="atoll-straggler", daemon=True
-                )
+                self._thread = DeviceThread(target=self._run, name="atoll-straggler", daemon=True)
                 self._thread.start()
 
     def is_voted_late(self, op: int) -> bool:

@@ -105,7 +105,7 @@ class ExchangeStream:
         queued = torch.cuda.current_stream(stream.device).record_event()
 
         def in_stream() -> T:
-            with torch.cuda.stream(stream):
+            with torch.cuda.device(stream.device), torch.cuda.stream(stream):
                 stream.wait_event(queued)
                 try:
                     return work()
