@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
+from atoll.activity import Patience
 from atoll.collectives import options
 from atoll.collectives.tensors import (
     check_bytes,
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from atoll.collectives.pieces import PieceHandle
     from atoll.membership.messages import PeerId, View
 
-PAIR_TIMEOUT_S = 60.0
+PAIR_TIMEOUT_S = Patience(60.0)
 
 
 class CollectiveCalls(ABC):
@@ -43,7 +44,8 @@ class CollectiveCalls(ABC):
     - priority: Among ops that send to the same member, the highest priority goes first. It may
       differ between members.
     - timeout_s: An op that has not committed by then fails with DeadlineExceeded on all members.
-      Defaults to the setting `op_timeout_s`.
+      Defaults to the setting `op_timeout_s`, or 60 s between two members. The defaults count only
+      time in which the job makes no progress.
 
     A call raises TensorError or MisuseError for invalid arguments, and SessionClosed, before
     anything is sent. `Handle.wait` raises all later errors.
@@ -139,6 +141,7 @@ class CollectiveCalls(ABC):
             ),
             target=out,
             buffers=(source, out),
+            timeout_s=timeout_s,
         )
 
     def all_reduce_encoded(
@@ -210,7 +213,7 @@ class CollectiveCalls(ABC):
             inbox=inbox,
             buffers=(encoded, out, inbox),
         )
-        ops.track(op, handle)
+        ops.track(op, handle, timeout_s)
         return handle
 
     def part_of(self, count: int, *, codec: str | None = None, epoch: int | None = None) -> slice:
@@ -277,6 +280,7 @@ class CollectiveCalls(ABC):
             target=out,
             buffers=(source, out),
             bound_to=bound_epoch,
+            timeout_s=timeout_s,
         )
 
     # --- ops that only move bytes -----------------------------------------------------------------
@@ -329,6 +333,7 @@ class CollectiveCalls(ABC):
             target=out,
             buffers=(source, out),
             bound_to=bound_epoch,
+            timeout_s=timeout_s,
         )
 
     def all_gather_list(
@@ -384,6 +389,7 @@ class CollectiveCalls(ABC):
             target=list(torch.split(out, list(sizes))),
             buffers=(source, out),
             bound_to=bound_epoch,
+            timeout_s=timeout_s,
         )
 
     def all_to_all(
@@ -431,6 +437,7 @@ class CollectiveCalls(ABC):
             target=out,
             buffers=(source, out),
             bound_to=bound_epoch,
+            timeout_s=timeout_s,
         )
 
     def broadcast(
@@ -481,6 +488,7 @@ class CollectiveCalls(ABC):
             target=out,
             buffers=(tensor, out),
             bound_to=bound_epoch,
+            timeout_s=timeout_s,
         )
 
     def start_barrier(self, *, channel: int = 0, timeout_s: float | None = None) -> Handle[None]:
@@ -494,6 +502,7 @@ class CollectiveCalls(ABC):
             lambda: ops.engine.barrier(channel, timeout_ns=timeout_ns, quiet=True),
             target=None,
             buffers=(),
+            timeout_s=timeout_s,
         )
 
     def barrier(self, *, channel: int = 0, timeout_s: float | None = None) -> None:
@@ -542,9 +551,8 @@ class CollectiveCalls(ABC):
         """
         check_tensor("source", source)
         out = target_of(source, target, source.numel(), f"source has {source.numel()} elements")
-        common = {**self._common_options(channel, priority), "timeout_ns": _timeout_ns(timeout_s)}
         tag = options.check_tag(tag)
-        ops = self._ops()
+        ops, common = self._prepare(channel, priority, timeout_s)
         peer = self._resolve_peer("partner", partner)
         dtype, width = wire_dtype(source)
         return ops.start(
@@ -562,6 +570,7 @@ class CollectiveCalls(ABC):
             ),
             target=out,
             buffers=(source, out),
+            timeout_s=timeout_s,
         )
 
     def send(
@@ -658,8 +667,9 @@ class CollectiveCalls(ABC):
         return {
             "channel": options.check_channel(channel),
             "priority": options.check_priority(priority),
-            "timeout_ns": _timeout_ns(timeout_s),
             "tag": options.check_tag(tag),
+            "timeout_ns": self._ops().timeout_ns(timeout_s),
+            "timeout_s": timeout_s,
         }
 
     def _resolve_peer(self, name: str, partner: int | PeerId) -> PeerId:
@@ -672,10 +682,6 @@ class CollectiveCalls(ABC):
         if partner == self.peer_id:
             raise errors.MisuseError(f"{name} is this island itself")
         return partner
-
-
-def _timeout_ns(timeout_s: float) -> int:
-    return options.nanos("timeout_s", timeout_s)
 
 
 def _check_encoded_codec(codec: str | None, rounding: str) -> str:

@@ -19,6 +19,7 @@ from atoll import errors
 
 if TYPE_CHECKING:
     from atoll import _core
+    from atoll.activity import Activity
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,9 @@ class Registry(Protocol):
     """The part of `Collectives` that a handle uses."""
 
     engine: _core.Engine
+    activity: Activity
 
+    def expiry_of(self, op: int, outcome: _core.Outcome, what: str) -> errors.AtollError | None: ...
     def settled(self, op: int, kind: str, outcome: _core.Outcome) -> None: ...
     def forget(self, op: int) -> None: ...
     def fault_of(
@@ -81,6 +84,7 @@ class Handle(Generic[R_co]):
         self._bound_to = bound_to
         self._lock = threading.Lock()
         self._outcome: _core.Outcome | None = None
+        self._expiry: errors.AtollError | None = None
         self._finished = threading.Event()
         self._callbacks: list[Callable[[], None]] = []
 
@@ -201,10 +205,13 @@ class Handle(Generic[R_co]):
             return self._outcome
         outcome = self._registry.engine.wait(self._op, timeout_ns)
         if outcome is None:
+            if timeout_ns:
+                self._registry.activity.waited()
             return None
         with self._lock:
             first = self._outcome is None
             if first:
+                self._expiry = self._registry.expiry_of(self._op, outcome, self._description)
                 self._outcome = outcome
                 self._buffers = ()
         if first:
@@ -228,6 +235,6 @@ class Handle(Generic[R_co]):
         if not self._finished.is_set():
             self._registry.engine.watch(self._op)
             self._finished.wait(_CAUSE_TIMEOUT_S)
-        fault = self._registry.fault_of(outcome, self._description, self._bound_to)
+        fault = self._expiry or self._registry.fault_of(outcome, self._description, self._bound_to)
         assert fault is not None
         raise fault

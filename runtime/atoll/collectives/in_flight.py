@@ -12,6 +12,8 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from atoll import errors
+from atoll.activity import Activity
+from atoll.collectives.deadlines import OpDeadlines
 from atoll.collectives.handle import Handle
 from atoll.collectives.link_watch import LinkWatch
 from atoll.collectives.options import nanos
@@ -24,11 +26,15 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_NEVER_NS = 2**63 - 1  # `_core.NEVER_NS`
+
 
 class Collectives:
     """The registry of one engine's ops in flight.
 
     Args:
+        activity: If given, the default timeout and a `Patience` count only time without progress.
+            The owner must then call `check_deadlines` regularly.
         explain: May replace an op's error with its cause, such as an expulsion.
         members_of: Returns the size of the view with a given epoch, or 0 if it is unknown.
         observe: Called with the kind and outcome of every op.
@@ -44,8 +50,11 @@ class Collectives:
         members_of: Callable[[int], int] = lambda epoch: 0,
         observe: Callable[[str, _core.Outcome], None] | None = None,
         correct: Callable[[Mapping[bytes, float]], None] | None = None,
+        activity: Activity | None = None,
     ) -> None:
         self.engine = engine
+        self.activity = activity or Activity()
+        self._deadlines = None if activity is None else OpDeadlines(activity, op_timeout_s)
         self._explain = explain
         self._members_of = members_of
         self._op_timeout_ns = nanos("op_timeout_s", op_timeout_s)
@@ -61,7 +70,16 @@ class Collectives:
 
     def timeout_ns(self, timeout_s: float | None) -> int:
         """Converts an op's timeout; None is the session's default. Raises MisuseError."""
-        return self._op_timeout_ns if timeout_s is None else nanos("timeout_s", timeout_s)
+        limit_ns = self._op_timeout_ns if timeout_s is None else nanos("timeout_s", timeout_s)
+        is_kept_here = self._deadlines is not None and self._deadlines.covers(timeout_s)
+        return _NEVER_NS if is_kept_here else limit_ns
+
+    def check_deadlines(self) -> None:
+        """Updates the clocks from the links' counters, and aborts the ops that are overdue."""
+        links = self.engine.stats().links
+        self.activity.sample({link.peer: (link.sent_bytes, link.received_bytes) for link in links})
+        for op in self._deadlines.overdue() if self._deadlines is not None else ():
+            self.engine.abort(op)
 
     def start(
         self,
@@ -72,16 +90,18 @@ class Collectives:
         target: T,
         buffers: tuple[Any, ...],
         bound_to: int = 0,
+        timeout_s: float | None = None,
     ) -> Handle[T]:
         """Submits an op on `buffers`, whose result is `target`.
 
-        Raises MisuseError if the engine rejects the op, and SessionClosed.
+        `submit` gives the engine `timeout_ns(timeout_s)`. Raises MisuseError if the engine rejects
+        the op, and SessionClosed.
         """
         op = self.submit(kind, submit)
         handle = Handle(
             self, op, kind=kind, what=what, target=target, buffers=buffers, bound_to=bound_to
         )
-        self.track(op, handle)
+        self.track(op, handle, timeout_s)
         return handle
 
     def submit(self, kind: str, submit: Callable[[], int]) -> int:
@@ -96,8 +116,10 @@ class Collectives:
                 raise self._explain(fault) from None
             raise errors.MisuseError(f"{kind}: {error}") from None
 
-    def track(self, op: int, handle: Handle[Any]) -> None:
+    def track(self, op: int, handle: Handle[Any], timeout_s: float | None = None) -> None:
         """Keeps a submitted op's handle until the engine releases its buffers."""
+        if self._deadlines is not None:
+            self._deadlines.add(op, timeout_s)
         with self._lock:
             has_ended = self._closed or op in self._ended_early
             self._ended_early.discard(op)
@@ -117,6 +139,7 @@ class Collectives:
         timeout_ns: int,
         priority: int = 0,
         name: str = "",
+        timeout_s: float | None = None,
     ) -> Handle[torch.Tensor]:
         """Starts sending or receiving a contiguous host tensor. Errors call the peer `name`."""
         sends = kind == "send"
@@ -138,6 +161,7 @@ class Collectives:
             ),
             target=tensor,
             buffers=(tensor,),
+            timeout_s=timeout_s,
         )
 
     def fetch(
@@ -149,8 +173,11 @@ class Collectives:
         offset: int,
         target: torch.Tensor,
         timeout_s: float,
+        is_chunk: bool = False,
     ) -> Handle[torch.Tensor]:
         """Starts filling `target` (uint8) from a holder's published buffer."""
+        if not is_chunk:
+            self.activity.polled(holder)
         return self.start(
             "fetch",
             f"state from {holder.hex()[:8]}",
@@ -165,6 +192,7 @@ class Collectives:
             ),
             target=target,
             buffers=(target,),
+            timeout_s=timeout_s,
         )
 
     def gather_in_island(
@@ -178,6 +206,7 @@ class Collectives:
             lambda: self.engine.gather_in_island(channel, tag, value, timeout_ns),
             target=None,
             buffers=(),
+            timeout_s=timeout_s,
         )
 
     def ended(self, op: int) -> None:
@@ -204,10 +233,16 @@ class Collectives:
     def settled(self, op: int, kind: str, outcome: _core.Outcome) -> None:
         """Releases an op whose handle has read the outcome, and notifies the observers."""
         self.engine.release(op)
+        if outcome.code == "ok" and kind != "fetch":
+            self.activity.alive()
         if self._observe is not None:
             self._observe(kind, outcome)
         if self._link_watch is not None and outcome.code == "ok":
             self._link_watch.op_over(outcome.epoch, outcome.plan)
+
+    def expiry_of(self, op: int, outcome: _core.Outcome, what: str) -> errors.AtollError | None:
+        """Drops a finished op's deadline, and returns the error if the deadline has ended it."""
+        return None if self._deadlines is None else self._deadlines.remove(op, outcome.code, what)
 
     def forget(self, op: int) -> None:
         """Drops a handle that does not need its OpEnded event."""

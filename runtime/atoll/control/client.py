@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, assert_never
 
 from atoll import errors
+from atoll.activity import SAMPLE_S, Activity
 from atoll.config import parse_addresses
 from atoll.control.channel import on_loop_error
 from atoll.control.engine_driver import EngineCommand, EngineDriver
@@ -40,6 +41,7 @@ from atoll.membership.peer_events import (
     Expect,
     FenceEngine,
     InstallEngine,
+    MessageReceived,
     PeerAction,
     PeerEnded,
     PeerEvent,
@@ -87,6 +89,8 @@ class ControlClient:
         identity: Identity | None = None,
         leave_s: float = 30.0,
         steps: Callable[[], int] = lambda: 0,
+        activity: Activity | None = None,
+        on_sample: Callable[[], None] = lambda: None,
     ) -> None:
         """Creates a client; `start` connects it.
 
@@ -97,6 +101,8 @@ class ControlClient:
                 the coordinator has welcomed this peer.
             on_op_ended: Called on the control thread for each op that ends.
             steps: Returns the program's count of optimizer steps, for heartbeats.
+            activity: Supplies the rest of each heartbeat, and receives the answers.
+            on_sample: Called on the control thread every `SAMPLE_S`.
 
         Raises:
             ConfigError: `coordinator` is not a valid address.
@@ -107,6 +113,8 @@ class ControlClient:
             raise errors.ConfigError(f"coordinator {coordinator!r}: {error}") from None
         self._coordinator = coordinator
         self._steps = steps
+        self._activity = activity or Activity()
+        self._on_sample = on_sample
         self._job = job
         self._engine_factory = engine_factory
         self._advertise_hosts = tuple(advertise_hosts)
@@ -245,7 +253,10 @@ class ControlClient:
                     raise snapshot.ended
                 remaining_s = deadline - time.monotonic()
                 if remaining_s <= 0:
-                    raise errors.DeadlineExceeded(f"nothing of the kind within {timeout_s:g} s")
+                    raise errors.DeadlineExceeded(
+                        f"timed out after {timeout_s:g} s waiting for the job's members to change; "
+                        "see `atoll status`"
+                    )
                 self._changed.wait(remaining_s)
 
     def close(self) -> None:
@@ -291,13 +302,16 @@ class ControlClient:
         if self._closing:
             return
         self._stream.open()
-        ticked_s = time.monotonic()
+        ticked_s = sampled_s = time.monotonic()
         while not self._finish.is_set():
             self._stream.check()
             gap_s, ticked_s = time.monotonic() - ticked_s, time.monotonic()
             self._drive(Tick(paused_s=gap_s if gap_s > PAUSE_S else 0.0))
             if self._driver is not None:
                 self._driver.take_events()  # some events do not signal the eventfd
+            if ticked_s - sampled_s >= SAMPLE_S:
+                sampled_s = ticked_s
+                self._on_sample()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._finish.wait(), TICK_S)
         await self._stream.close()
@@ -305,6 +319,8 @@ class ControlClient:
             self._driver.detach(self._loop)
 
     def _drive(self, event: PeerEvent) -> None:
+        if isinstance(event, MessageReceived) and isinstance(event.message, Heartbeat):
+            self._activity.heard(event.message)
         for action in self._machine.handle(event, time.monotonic()):
             self._act(action)
         self._publish(self._machine.ended)
@@ -312,7 +328,7 @@ class ControlClient:
     def _act(self, action: PeerAction) -> None:
         match action:
             case SendMessage(message=Heartbeat()):
-                self._stream.say(Heartbeat(steps=self._steps()))
+                self._stream.say(self._activity.heartbeat(self._steps()))
             case SendMessage(message=message):
                 self._stream.say(message)
             case Reconnect(at_s=at_s, coordinator=coordinator):

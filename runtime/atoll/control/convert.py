@@ -55,7 +55,7 @@ _FROM_PEER: dict[str, Callable[[Any], m.PeerMessage]] = {
         shards=fields.shards(v.shards),
     ),
     "listening": lambda v: m.Listening(endpoints=fields.endpoints(v.endpoints)),
-    "heartbeat": lambda v: m.Heartbeat(steps=v.steps),
+    "heartbeat": fields.heartbeat,
     "linked": lambda v: m.Linked(peers=fields.peer_ids(v.peer_ids)),
     "linked_more": lambda v: m.LinkedMore(
         added=fields.peer_ids(v.added), removed=fields.peer_ids(v.removed)
@@ -106,8 +106,8 @@ def peer_message_to_pb(message: m.PeerMessage) -> pb.PeerMessage:
             )
         case m.Listening(endpoints=endpoints):
             return pb.PeerMessage(listening=pb.Listening(endpoints=fields.pb_endpoints(endpoints)))
-        case m.Heartbeat(steps=steps):
-            return pb.PeerMessage(heartbeat=pb.Heartbeat(steps=steps))
+        case m.Heartbeat():
+            return pb.PeerMessage(heartbeat=fields.pb_heartbeat(message))
         case m.Linked(peers=peers):
             return pb.PeerMessage(linked=pb.Linked(peer_ids=sorted(peers)))
         case m.LinkedMore(added=added, removed=removed):
@@ -236,7 +236,7 @@ _FROM_COORDINATOR: dict[str, Callable[[Any], m.CoordinatorMessage]] = {
         leader=fields.text(v.leader, fields.MAX_TEXT, "a leader"),
         message=fields.text(v.message, fields.MAX_TEXT, "a message"),
     ),
-    "heartbeat": lambda v: m.Heartbeat(),
+    "heartbeat": fields.heartbeat,
 }
 
 
@@ -316,6 +316,6 @@ def coordinator_message_to_pb(message: m.CoordinatorMessage) -> pb.CoordinatorMe
                 not_leader=pb.NotLeader(leader=leader, message=text[: fields.MAX_TEXT])
             )
         case m.Heartbeat():
-            return pb.CoordinatorMessage(heartbeat=pb.Heartbeat())
+            return pb.CoordinatorMessage(heartbeat=fields.pb_heartbeat(message))
         case _:
             assert_never(message)

@@ -38,6 +38,7 @@ def verdict_to_pb(verdict: Verdict) -> pb.Verdict:
         rounds_due=verdict.rounds_due,
         wanted=verdict.wanted,
         present=verdict.present,
+        hanging=verdict.hanging,
         findings=[
             pb.Finding(
                 kind=finding.kind,
@@ -63,6 +64,7 @@ def verdict_from_pb(value: pb.Verdict) -> Verdict | None:
         progress=value.progress,
         stage=Stage(value.stage) if value.stage in set(Stage) else Stage.TRAINING,
         stands_still=value.stands_still,
+        hanging=dict(value.hanging),
         until_s=value.until_s,
         rounds_due=value.rounds_due,
         wanted=value.wanted,

@@ -15,7 +15,11 @@ def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> 
     peers = []
     for peer in status.peers:
         entry = pb.PeerStatus(
-            info=fields.pb_info(peer.info), state=peer.state, heard_ago_s=peer.heard_ago_s
+            info=fields.pb_info(peer.info),
+            state=peer.state,
+            heard_ago_s=peer.heard_ago_s,
+            holds=peer.holds,
+            restored=peer.restored,
         )
         if peer.report is not None:
             entry.report.CopyFrom(fields.pb_report(peer.report))

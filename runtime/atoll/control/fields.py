@@ -189,3 +189,20 @@ def report(value: Any) -> m.Report:
 def pb_report(report: m.Report) -> pb.Report:
     """Encodes a peer's report."""
     return pb.Report(**{name: getattr(report, name) for name in m.Report.__slots__})
+
+
+def heartbeat(value: pb.Heartbeat) -> m.Heartbeat:
+    return m.Heartbeat(
+        steps=value.steps, work=_label(value.work), waiting=value.waiting, training=value.training
+    )
+
+
+def pb_heartbeat(value: m.Heartbeat) -> pb.Heartbeat:
+    return pb.Heartbeat(
+        steps=value.steps, work=_label(value.work), waiting=value.waiting, training=value.training
+    )
+
+
+def _label(value: str) -> str:
+    """Makes a script's own words fit one line of a verdict, in which braces are placeholders."""
+    return "".join(c if c.isprintable() and c not in "{}" else " " for c in value[:MAX_NAME])

@@ -404,6 +404,7 @@ class CoordinatorServer:
         if self._term is not None:
             status = self._term.machine.status(now_s)
             reply = status_to_pb(status, uptime_s=now_s - self._started_s, now_s=now_s)
+            reply.last_event = self._term.machine.last_event
             add_health(reply, self._overview.health)
         else:
             reply = pb.StatusReply(

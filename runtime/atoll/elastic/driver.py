@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 import queue
 import threading
-import time
 import zlib
 from collections import Counter
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 import torch
 
 from atoll import errors
+from atoll.activity import Patience
 from atoll.elastic.device import HOST
 from atoll.elastic.device_transfer import Conversation, DeviceTransfer
 from atoll.elastic.identity import Worker
@@ -76,7 +76,8 @@ class SessionDriver:
     """Executes one worker's requests in one job.
 
     Args:
-        timeout_s: The longest wait for a request, including a change of view.
+        timeout_s: The longest wait for a request, including a change of view. Time in which
+            data moves or a worker compiles does not count.
         observe: Called with each request before it is executed.
         interrupted: Called with the view's epoch whenever a program is interrupted.
         outer: The outer method, which knows how to join the outer job.
@@ -94,7 +95,7 @@ class SessionDriver:
         device: torch.device = HOST,
     ) -> None:
         self._session = session
-        self._timeout_s = timeout_s
+        self._timeout_s = Patience(timeout_s)
         self._observe = observe
         self._on_interrupt = interrupted
         self._outer = outer
@@ -244,7 +245,9 @@ class SessionDriver:
     def _join_outer_job(self) -> SessionDriver:
         if self._outer is None:
             raise errors.MisuseError("this island has no outer job")
-        return SessionDriver(self._outer.join(), timeout_s=self._outer.timeout_s)
+        session = self._outer.join()
+        self._session.collectives.activity.included = session.collectives.activity
+        return SessionDriver(session, timeout_s=self._outer.timeout_s)
 
     def _run_in_background(self, work: Callable[[], object] | None, needs: tuple[str, ...]) -> Any:
         """Runs `work` on another thread while this one watches the island's view.
@@ -272,15 +275,18 @@ class SessionDriver:
     def _watch(self, needs: tuple[str, ...]) -> None:
         self._require_members(needs)
         driver = self._await_outer_driver(needs)
+        self._session.collectives.activity.waited()
         with suppress(errors.DeadlineExceeded):
             driver._session.wait_for_next_view(driver._epoch, _POLL_INTERVAL_S)
 
     def _receive(self) -> Key:
-        deadline_s = time.monotonic() + self._timeout_s
-        while time.monotonic() < deadline_s:
+        activity = self._session.collectives.activity
+        deadline_s = activity.clock() + self._timeout_s
+        while activity.clock() < deadline_s:
             try:
                 key = self._arrived.get(timeout=_POLL_INTERVAL_S)
             except queue.Empty:
+                activity.waited()
                 if self._session.view.epoch != self._epoch:
                     raise self._await_next_view() from None
                 continue
@@ -298,7 +304,7 @@ class SessionDriver:
         if self._session.view.epoch != self._epoch:
             raise self._await_next_view()
         outer = self._outer if request.patient else None
-        timeout_s = self._timeout_s if outer is None else outer.timeout_s
+        timeout_s = self._timeout_s if outer is None else Patience(outer.timeout_s)
         payload = zlib.compress(request.what.encode() + b"\n" + request.text, 1)
         try:
             replies = self._all_gather(payload, timeout_s)

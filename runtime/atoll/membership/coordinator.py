@@ -60,6 +60,7 @@ from atoll.membership.messages import (
     Unreached,
     View,
 )
+from atoll.membership.pulse import Pulse
 from atoll.membership.records import Peer
 from atoll.membership.registration import register
 from atoll.membership.relays import on_unreached
@@ -86,6 +87,7 @@ class CoordinatorMachine:
         """
         self._state = State(options, secret, snapshot)
         self._reports = Reports()
+        self._pulse = Pulse()
         self._last_s: float | None = None
         if snapshot is None:
             self._state.dirty = True
@@ -179,6 +181,12 @@ class CoordinatorMachine:
         """Returns the retained events whose number is greater than `after`."""
         return [event for event in self._state.history.events if event.number > after]
 
+    @property
+    def last_event(self) -> int:
+        """The number of the newest retained event, or 0."""
+        events = self._state.history.events
+        return events[-1].number if events else 0
+
     def status(self, now_s: float) -> JobStatus:
         """Returns the current status of the job."""
         state = self._state
@@ -229,6 +237,10 @@ class CoordinatorMachine:
             report=peer.report,
             still_s=None if peer.stepped_s is None else max(0.0, now_s - peer.stepped_s),
             pause_s=peer.pause_s,
+            work=peer.work,
+            waiting=peer.waiting,
+            holds=peer.id in self._state.views.holders,
+            restored=peer.restored,
         )
 
     # --- events -----------------------------------------------------------------------------------
@@ -295,9 +307,8 @@ class CoordinatorMachine:
                     state.directory.changed = True
                 if peer.listening_s is None:
                     peer.listening_s = state.now_s
-            case Heartbeat(steps=steps):
-                peer.stepped(steps, state.now_s)
-                state.send(peer, Heartbeat())
+            case Heartbeat():
+                state.send(peer, self._pulse.answer(state, peer, message))
             case Linked(peers=linked):
                 on_linked(state, peer, state.peer_bitset.admit_all(linked))
             case LinkedMore(added=added, removed=removed):

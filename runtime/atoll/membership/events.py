@@ -198,7 +198,7 @@ class JobEvent:
     """An entry of the job's event log, for operators.
 
     `kind` is joined, left, draining, view, round, parity, state_lost, stopping, revoked, relayed,
-    or one of `messages.NOTICES`.
+    resuming, or one of `messages.NOTICES`.
     """
 
     number: int
@@ -247,6 +247,12 @@ class PeerStatus:
     """Seconds since the last optimizer step, accurate to a heartbeat; None before the first."""
     pause_s: float = 0.0
     """The longest time between two steps so far."""
+    work: str = ""
+    """What it does instead of training, such as "evaluating"."""
+    waiting: bool = False
+    holds: bool = False
+    restored: bool = False
+    """Whether it is known from the store and has not reconnected."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -125,7 +125,13 @@ class Listening:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
     steps: int = 0
-    """Optimizer steps that the peer's program has taken."""
+    """From a peer: counts its program's optimizer steps and other signs of life."""
+    work: str = ""
+    """What the peer does instead of training. In the coordinator's answer: what any peer does."""
+    waiting: bool = False
+    """From a peer: whether it is waiting for other peers."""
+    training: bool = False
+    """In the coordinator's answer: whether a peer has just taken a step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

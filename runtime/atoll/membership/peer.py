@@ -253,7 +253,8 @@ class PeerMachine:
 
     def _send(self, message: PeerMessage) -> None:
         if self._stream_open and not self._fences.defer(message):
-            self._last_sent_s = self._now_s
+            if isinstance(message, Register | Heartbeat):  # Only these are always answered.
+                self._last_sent_s = self._now_s
             self._actions.append(SendMessage(message=message))
 
     def _stream_up(self) -> None:

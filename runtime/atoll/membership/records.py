@@ -48,6 +48,8 @@ class Peer:
     steps: int = 0  # counts the program's optimizer steps
     stepped_s: float | None = None
     pause_s: float = 0.0  # the longest time between two steps so far
+    work: str = ""  # this and `waiting` are from its last heartbeat
+    waiting: bool = False
     frozen: Fenced | None = None  # its counters, if it fenced itself; see on_fenced()
     held_epoch: int = 0  # the newest view whose state it has reported holding
 

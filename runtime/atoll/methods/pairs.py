@@ -118,11 +118,12 @@ class Pairs(Exchange[GroupData]):
 
         If the view changes before any arrives, it retries with the partners of the new view.
         """
-        deadline = time.monotonic() + self.deadline_s
+        clock = self.shared.session.collectives.activity.link_clock
+        deadline = clock() + self.deadline_s
         while True:
             self._swap.send_delta(delta, out)
             arrived, changed = self._swap.results(deadline)
-            in_time = time.monotonic() < deadline
+            in_time = clock() < deadline
             # Bit 0: in time. Bit 1: the view has changed. Bit 2 + i: partner i's part arrived.
             votes = self.shared.island.gather(
                 Topic.PARTNERS, in_time | changed << 1 | sum(4 << index for index in arrived)
@@ -316,7 +317,7 @@ class PairSwap:
         may have moved on to the new view. Transfers started before the change fail by themselves.
         """
         while True:
-            remaining_s = deadline - time.monotonic()
+            remaining_s = deadline - self.session.collectives.activity.link_clock()
             try:
                 handle.wait(max(0.001, min(_POLL_INTERVAL_S, remaining_s)))
             except errors.DeadlineExceeded:

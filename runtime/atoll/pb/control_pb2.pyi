@@ -152,10 +152,16 @@ class Listening(_message.Message):
     def __init__(self, endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("steps",)
+    __slots__ = ("steps", "work", "waiting", "training")
     STEPS_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
     steps: int
-    def __init__(self, steps: _Optional[int] = ...) -> None: ...
+    work: str
+    waiting: bool
+    training: bool
+    def __init__(self, steps: _Optional[int] = ..., work: _Optional[str] = ..., waiting: bool = ..., training: bool = ...) -> None: ...
 
 class Linked(_message.Message):
     __slots__ = ("peer_ids",)
@@ -498,16 +504,20 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class PeerStatus(_message.Message):
-    __slots__ = ("info", "state", "heard_ago_s", "report")
+    __slots__ = ("info", "state", "heard_ago_s", "report", "holds", "restored")
     INFO_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     HEARD_AGO_S_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
     info: PeerInfo
     state: str
     heard_ago_s: float
     report: Report
-    def __init__(self, info: _Optional[_Union[PeerInfo, _Mapping]] = ..., state: _Optional[str] = ..., heard_ago_s: _Optional[float] = ..., report: _Optional[_Union[Report, _Mapping]] = ...) -> None: ...
+    holds: bool
+    restored: bool
+    def __init__(self, info: _Optional[_Union[PeerInfo, _Mapping]] = ..., state: _Optional[str] = ..., heard_ago_s: _Optional[float] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., holds: bool = ..., restored: bool = ...) -> None: ...
 
 class Finding(_message.Message):
     __slots__ = ("kind", "level", "text", "advice", "island", "since_s")
@@ -526,7 +536,14 @@ class Finding(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., level: _Optional[str] = ..., text: _Optional[str] = ..., advice: _Optional[str] = ..., island: _Optional[str] = ..., since_s: _Optional[float] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("level", "headline", "advice", "stands_still", "stage", "findings", "until_s", "rounds_due", "wanted", "present", "progress")
+    __slots__ = ("level", "headline", "advice", "stands_still", "stage", "findings", "until_s", "rounds_due", "wanted", "present", "progress", "hanging")
+    class HangingEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     HEADLINE_FIELD_NUMBER: _ClassVar[int]
     ADVICE_FIELD_NUMBER: _ClassVar[int]
@@ -538,6 +555,7 @@ class Verdict(_message.Message):
     WANTED_FIELD_NUMBER: _ClassVar[int]
     PRESENT_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    HANGING_FIELD_NUMBER: _ClassVar[int]
     level: str
     headline: str
     advice: str
@@ -549,10 +567,11 @@ class Verdict(_message.Message):
     wanted: int
     present: int
     progress: str
-    def __init__(self, level: _Optional[str] = ..., headline: _Optional[str] = ..., advice: _Optional[str] = ..., stands_still: bool = ..., stage: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., until_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., wanted: _Optional[int] = ..., present: _Optional[int] = ..., progress: _Optional[str] = ...) -> None: ...
+    hanging: _containers.ScalarMap[str, float]
+    def __init__(self, level: _Optional[str] = ..., headline: _Optional[str] = ..., advice: _Optional[str] = ..., stands_still: bool = ..., stage: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., until_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., wanted: _Optional[int] = ..., present: _Optional[int] = ..., progress: _Optional[str] = ..., hanging: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "epoch", "members", "peers", "round", "loss", "parity_failures", "uptime_s", "min_islands", "standby", "leader", "leader_changes", "store", "seen_islands", "shards", "relayed", "departed", "verdict", "supervised")
+    __slots__ = ("job", "epoch", "members", "peers", "round", "loss", "parity_failures", "uptime_s", "min_islands", "standby", "leader", "leader_changes", "store", "seen_islands", "shards", "relayed", "departed", "verdict", "supervised", "last_event")
     JOB_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -572,6 +591,7 @@ class StatusReply(_message.Message):
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     SUPERVISED_FIELD_NUMBER: _ClassVar[int]
+    LAST_EVENT_FIELD_NUMBER: _ClassVar[int]
     job: str
     epoch: int
     members: _containers.RepeatedScalarFieldContainer[bytes]
@@ -591,7 +611,8 @@ class StatusReply(_message.Message):
     departed: _containers.RepeatedCompositeFieldContainer[Departed]
     verdict: Verdict
     supervised: _containers.RepeatedCompositeFieldContainer[SupervisedIsland]
-    def __init__(self, job: _Optional[str] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[bytes]] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., round: _Optional[int] = ..., loss: _Optional[float] = ..., parity_failures: _Optional[int] = ..., uptime_s: _Optional[float] = ..., min_islands: _Optional[int] = ..., standby: bool = ..., leader: _Optional[str] = ..., leader_changes: _Optional[int] = ..., store: _Optional[str] = ..., seen_islands: _Optional[_Iterable[str]] = ..., shards: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., departed: _Optional[_Iterable[_Union[Departed, _Mapping]]] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., supervised: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ...) -> None: ...
+    last_event: int
+    def __init__(self, job: _Optional[str] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[bytes]] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., round: _Optional[int] = ..., loss: _Optional[float] = ..., parity_failures: _Optional[int] = ..., uptime_s: _Optional[float] = ..., min_islands: _Optional[int] = ..., standby: bool = ..., leader: _Optional[str] = ..., leader_changes: _Optional[int] = ..., store: _Optional[str] = ..., seen_islands: _Optional[_Iterable[str]] = ..., shards: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., departed: _Optional[_Iterable[_Union[Departed, _Mapping]]] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., supervised: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ..., last_event: _Optional[int] = ...) -> None: ...
 
 class Departed(_message.Message):
     __slots__ = ("island", "reason", "message", "ago_s")

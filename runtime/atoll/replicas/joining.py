@@ -14,7 +14,6 @@ Thread: the user's, except for `Replica.check`.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
@@ -73,7 +72,7 @@ class Joiner:
     """Runs one replica's join.
 
     `is_done` becomes true when the replica has the state and the coordinator counts it as a holder.
-    The state must arrive within `timeout_s`.
+    The state must arrive before the job has made no progress for `timeout_s`.
     """
 
     def __init__(
@@ -81,7 +80,8 @@ class Joiner:
     ) -> None:
         self.is_done = False
         self._tracker, self._exchange, self._replica = tracker, exchange, replica
-        self._deadline = time.monotonic() + timeout_s
+        self._clock = exchange.session.collectives.activity.clock
+        self._deadline = self._clock() + timeout_s
         self._initial_step = exchange.position.step  # the step of this replica's own state
         self._buffer_from_op = 0
         self._final_progress = 0, 0  # the last value of `StateFetch.progress`
@@ -164,8 +164,11 @@ class Joiner:
     def _fetch_position(self, op_number: int) -> Manifest | None:
         """Fetches the job's position before this op. Returns None if no member serves it yet."""
         exchange, tracker = self._exchange, self._tracker
-        if time.monotonic() > self._deadline:
-            raise errors.StateUnavailable("no member said in time where the job stands")
+        if self._clock() > self._deadline:
+            raise errors.StateUnavailable(
+                "timed out fetching the current step from the other replicas, which sent nothing "
+                "for ATOLL_FORM_TIMEOUT_S; check the links with `atoll doctor`"
+            )
         served = fetch_manifests(
             exchange.session.collectives, tracker.holders, op_number, self._deadline
         )

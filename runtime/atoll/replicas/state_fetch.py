@@ -64,7 +64,7 @@ class StateFetch:
         buffers: Memory for some of the tensors, by name. Reusing it is cheaper than faulting in
             fresh memory.
         min_op_number: States from before this op number are ignored.
-        deadline: In `time.monotonic()` seconds.
+        deadline: On `Activity.clock`.
     """
 
     def __init__(
@@ -102,8 +102,11 @@ class StateFetch:
             while state is None or not state.is_complete:
                 if self._stopped.is_set():
                     return
-                if time.monotonic() > self._deadline:
-                    raise errors.StateUnavailable("no member served the state in time")
+                if self._ops.activity.clock() > self._deadline:
+                    raise errors.StateUnavailable(
+                        "timed out fetching the model from the other replicas, which sent nothing "
+                        "for ATOLL_FORM_TIMEOUT_S; check the links with `atoll doctor`"
+                    )
                 state = self._fetch_next_part(state)
                 if state is not None:
                     self.progress = state.progress

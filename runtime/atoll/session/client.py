@@ -14,6 +14,7 @@ from atoll.trust.exposure import check_island
 
 if TYPE_CHECKING:
     from atoll import _core
+    from atoll.activity import Activity
     from atoll.config import SessionSettings
     from atoll.control.membership import Membership
     from atoll.membership.messages import Departure, PeerId, Report
@@ -135,6 +136,8 @@ def make_client(
     on_op_ended: Callable[[int], None],
     on_fence_over: Callable[[str, float], None],
     steps: Callable[[], int] = lambda: 0,
+    activity: Activity | None = None,
+    on_sample: Callable[[], None] = lambda: None,
     processes: int | None = None,
 ) -> Client:
     """Creates the control-plane client without starting it. Raises ConfigError.
@@ -144,6 +147,7 @@ def make_client(
         on_fence_over: Called after a view change with its kind and the seconds for which it blocked
             new ops.
         steps: Returns the number of training steps so far. Called at each heartbeat.
+        activity: See `ControlClient`, also for `on_sample`.
         processes: The island's process count. Defaults to `settings.shards`.
     """
 
@@ -184,4 +188,6 @@ def make_client(
         leave_s=settings.leave_s,
         identity=identity,
         steps=steps,
+        activity=activity,
+        on_sample=on_sample,
     )

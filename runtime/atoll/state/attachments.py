@@ -169,7 +169,7 @@ def fetch_attachment(
         after: The number of buffers of the shared state.
         place: The attachment's number.
         wanted: Decides from the attachment's values whether to fetch its data.
-        end: The deadline, in `time.monotonic()` seconds.
+        end: The deadline, on `Activity.clock`.
 
     Returns:
         The values and the data, on the host. None if the attachment is missing or unwanted, the
@@ -238,7 +238,7 @@ def _fetch_manifest(
             buffer=buffer,
             offset=0,
             target=target,
-            timeout_s=request_timeout_s(deadline),
+            timeout_s=request_timeout_s(deadline, collectives.activity.clock),
         )
         return handle.wait().op_number, target.numpy().tobytes()
 

@@ -47,12 +47,12 @@ class HolderTracker:
         self._cached_for: Membership | None = None
         self._missing: frozenset[PeerId] = frozenset()
 
-    def enter(self, timeout_s: float) -> None:
+    def enter(self, timeout_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         """Waits until this peer is a member. Raises CannotJoin or DeadlineExceeded."""
-        deadline = time.monotonic() + timeout_s
+        deadline = clock() + timeout_s
         self._client.wait(knows_holders, timeout_s)
         self._client.ready()
-        wait_for_view(self._client, deadline)
+        wait_for_view(self._client, deadline, clock)
 
     @property
     def members(self) -> tuple[PeerId, ...]:

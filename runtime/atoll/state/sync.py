@@ -80,6 +80,7 @@ class StateSync:
 
     Args:
         observe: Called after every completed fetch.
+        clock: Measures timeouts; see `Activity.clock`.
     """
 
     def __init__(
@@ -89,7 +90,9 @@ class StateSync:
         shared: SharedState,
         *,
         observe: Callable[[Fetched], None] = lambda fetched: None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._clock = clock
         self._client = client
         self._collectives = collectives
         self._shared = shared
@@ -107,7 +110,7 @@ class StateSync:
             restore: Called before the members start from this peer's state. If the job has a newer
                 checkpoint, it loads that and returns True.
         """
-        deadline = time.monotonic() + timeout_s
+        deadline = self._clock() + timeout_s
         client = self._client
         membership = client.wait(knows_holders, timeout_s)
         held: HeldState | None = None
@@ -115,7 +118,7 @@ class StateSync:
             held = self._prefetch(deadline)
         client.ready()
         while True:
-            membership = wait_for_view(client, deadline)
+            membership = wait_for_view(client, deadline, self._clock)
             confirmed = self._fetch_view_state(membership, held, deadline, restore)
             if confirmed is None:
                 self._wait_before_retry(membership, deadline)
@@ -125,9 +128,7 @@ class StateSync:
             client.holding(membership.view.epoch)
             # The coordinator ignores the report if the state was lost in the meantime. The next
             # view then names other holders, and this peer must fetch their state.
-            latest = client.wait(
-                _confirmed_or_new_view(membership), max(0.0, deadline - time.monotonic())
-            )
+            latest = wait_until(client, _confirmed_or_new_view(membership), deadline, self._clock)
             if latest.peer in latest.current_holders or latest.peer in latest.holders:
                 return
 
@@ -139,8 +140,8 @@ class StateSync:
         Returns None if no holder is left or none served the state in time. Raises MismatchError, or
         the session's error if it has ended.
         """
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
+        deadline = self._clock() + timeout_s
+        while self._clock() < deadline:
             membership = self._client.membership()
             available = holders & membership.linked & frozenset(membership.view.ids)
             if not available:
@@ -250,8 +251,11 @@ class StateSync:
         return fetched
 
     def _wait_before_retry(self, before: Membership, deadline: float) -> None:
-        if time.monotonic() > deadline:
-            raise errors.StateUnavailable("no holder served the shared state in time")
+        if self._clock() > deadline:
+            raise errors.StateUnavailable(
+                "timed out fetching the model from the other islands, which sent nothing for "
+                "ATOLL_FORM_TIMEOUT_S; check the links with `atoll doctor`"
+            )
         with contextlib.suppress(errors.DeadlineExceeded):
             self._client.wait(
                 lambda latest: latest is not before and latest != before, _RETRY_INTERVAL_S
@@ -272,15 +276,30 @@ def knows_holders(membership: Membership) -> bool:
     return membership.member or (listed and reachable)
 
 
-def wait_for_view(client: MembershipClient, deadline: float) -> Membership:
+def wait_until(
+    client: MembershipClient,
+    predicate: Callable[[Membership], bool],
+    deadline: float,
+    clock: Callable[[], float],
+) -> Membership:
+    """Works like `client.wait`, with a deadline on a clock that may stand still."""
+    while True:
+        try:
+            return client.wait(predicate, max(_RETRY_INTERVAL_S, deadline - clock()))
+        except errors.DeadlineExceeded:
+            if clock() >= deadline:
+                raise
+
+
+def wait_for_view(
+    client: MembershipClient, deadline: float, clock: Callable[[], float] = time.monotonic
+) -> Membership:
     """Waits until this peer is a member.
 
     Raises CannotJoin at the deadline, or the session's error if it has ended.
     """
     try:
-        return client.wait(
-            lambda membership: membership.member, max(0.0, deadline - time.monotonic())
-        )
+        return wait_until(client, lambda membership: membership.member, deadline, clock)
     except errors.DeadlineExceeded:
         seen = len(client.membership().peers)
         raise errors.CannotJoin(

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from atoll import errors
+from atoll.activity import Patience
 from atoll.state.fetch import Chunk, ChunkFetch, ChunkRequest
 from atoll.state.late_holders import HOLDER_FAULTS, LateHolders, LinkedHolders
 from atoll.state.manifest import (
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _REQUEST_TIMEOUT_S = 60.0
-"""Allows for a chunk of 1 MiB at 140 kbit/s. Slower holders are dropped."""
+"""A holder is dropped if it leaves a request unanswered for this long while no data moves."""
 
 _POLL_INTERVAL_S = 0.1
 """A fetch checks for new and for stalled holders at this interval."""
@@ -59,7 +60,7 @@ class Receiver(Protocol):
     def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
         """Optionally advances an older local state towards `manifest`, which `holders` serve.
 
-        `finder` then finds more chunks locally. `end` is a `time.monotonic()` deadline.
+        `finder` then finds more chunks locally. `end` is a deadline on `Activity.clock`.
         """
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
@@ -112,7 +113,7 @@ def fetch(
         op_number: The required version, or None for any.
         unless: An encoded manifest that this peer already holds.
         linked: Returns the currently linked holders. New ones are added to the fetch.
-        end: The deadline, in `time.monotonic()` seconds.
+        end: The deadline, on `Activity.clock`.
 
     Returns:
         The result, or `unless` if the holders serve that manifest, or None if they do not serve the
@@ -185,7 +186,7 @@ def fetch_manifests(
             buffer=0,
             offset=0,
             target=target,
-            timeout_s=request_timeout_s(deadline),
+            timeout_s=request_timeout_s(deadline, collectives.activity.clock),
         )
         requests.append((holder, target, handle))
     served = {}
@@ -210,9 +211,9 @@ def _wait_for_length(handle: Handle[torch.Tensor]) -> int | None:
         return None
 
 
-def request_timeout_s(deadline: float) -> float:
+def request_timeout_s(deadline: float, clock: Callable[[], float] = time.monotonic) -> float:
     """Returns the timeout for a request that is sent now."""
-    return max(0.001, min(_REQUEST_TIMEOUT_S, deadline - time.monotonic()))
+    return Patience(max(0.001, min(_REQUEST_TIMEOUT_S, deadline - clock())))
 
 
 class Transfer:
@@ -238,7 +239,7 @@ class Transfer:
         self._fetch = chunk_fetch
         self._targets = targets
         self._op_number = op_number
-        self._deadline = deadline
+        self._deadline, self._clock = deadline, collectives.activity.clock
         self._first_buffer = first_buffer
         self._late_holders = late_holders
         self._last_poll_s = time.monotonic()
@@ -250,6 +251,7 @@ class Transfer:
         """Returns whether all chunks have arrived intact. No request is in flight afterwards."""
         try:
             while True:
+                self._collectives.activity.waited()
                 self._add_late_holders()
                 for request in self._fetch.take(time.monotonic()):
                     self._send(request)
@@ -266,7 +268,7 @@ class Transfer:
         now = time.monotonic()
         if self._late_holders is not None and now - self._last_poll_s >= _POLL_INTERVAL_S:
             self._last_poll_s = now
-            for holder in self._late_holders.poll(request_timeout_s(self._deadline)):
+            for holder in self._late_holders.poll(request_timeout_s(self._deadline, self._clock)):
                 self._fetch.add_holder(holder)
 
     def _send(self, request: ChunkRequest) -> None:
@@ -277,7 +279,8 @@ class Transfer:
             buffer=self._first_buffer + chunk.tensor,
             offset=chunk.offset,
             target=self._targets[chunk.tensor][chunk.offset : chunk.offset + chunk.length],
-            timeout_s=request_timeout_s(self._deadline),
+            timeout_s=request_timeout_s(self._deadline, self._clock),
+            is_chunk=True,
         )
         self._in_flight[request] = handle
         handle.add_done_callback(lambda _: self._finished.put(request))
@@ -292,7 +295,9 @@ class Transfer:
             self._fetch.failed(request)
         else:
             actual_digest = digest(bytes_of(handle.target))
-            if not self._fetch.arrived(request, actual_digest, time.monotonic()):
+            if self._fetch.arrived(request, actual_digest, time.monotonic()):
+                self._collectives.activity.chunk_arrived()
+            else:
                 logger.warning("holder %s served a corrupt chunk", request.holder.hex()[:8])
 
     def _drain(self) -> None:

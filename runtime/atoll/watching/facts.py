@@ -24,12 +24,14 @@ class IslandFacts:
     """syncing, training or exchanging for a member; else registered, ready, draining or leaving."""
     is_member: bool = True
     still_s: float | None = None
-    """Time since its last step, or None if it has taken none."""
+    """Time since its last sign of life; None if it has given none or waits for other islands."""
     pause_s: float = 0.0
     """The longest time between two of its steps so far."""
     compute_s: float = 0.0
     """Time spent computing in its last round. `wait_s` is the time spent waiting."""
     wait_s: float = 0.0
+    work: str = ""
+    """What one of its processes does instead of training."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -292,7 +292,8 @@ def _island_facts(status: JobStatus) -> Iterable[IslandFacts]:
         by_island.setdefault(peer.info.island, []).append(peer)
     for name, peers in by_island.items():
         reports = [peer.report for peer in peers if peer.report is not None]
-        still = [peer.still_s for peer in peers if peer.still_s is not None]
+        # One process may evaluate while the rest wait in torch. If one hangs, all soon stop.
+        still = [peer.still_s for peer in peers if peer.still_s is not None and not peer.waiting]
         compute_s, wait_s = max(
             (compute_and_wait_s(report) for report in reports), default=(0.0, 0.0)
         )
@@ -301,7 +302,8 @@ def _island_facts(status: JobStatus) -> Iterable[IslandFacts]:
             name=name,
             state=_state_of(peers),
             is_member=is_member,
-            still_s=max(still, default=None),
+            still_s=min(still, default=None),
+            work=next((peer.work for peer in peers if peer.work), ""),
             pause_s=max((peer.pause_s for peer in peers), default=0.0),
             compute_s=compute_s if math.isfinite(compute_s) else 0.0,
             wait_s=wait_s if math.isfinite(wait_s) else 0.0,

@@ -49,9 +49,8 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
         return
     idle_s = facts.now_s - facts.moved_s
     late = [island for island in members if island.state != "exchanging"]
-    hanging = [island for island in late if _is_hanging(island, facts)]
-    # Launchers restart every island that a finding names. Never name them all, or no state holder
-    # would remain.
+    hanging = hanging_members(facts)
+    working = [island for island in members if island.work]
     all_hang = len(hanging) == len(members) > 1
     if idle_s <= _overdue_s(facts):
         if all_hang:
@@ -62,6 +61,13 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
         yield _blocked_finding(facts, idle_s, hanging)
         if len(hanging) > 1 and not all_hang:
             yield from (_hang_finding(island, facts) for island in hanging)
+    elif working:
+        yield Finding(
+            kind="late",
+            level=Level.NOTE,
+            text=f"No round for {span(idle_s)}: {working[0].name} is {working[0].work}",
+            since_s=facts.moved_s,
+        )
     elif late:
         usual = f", where one takes {short_span(facts.round_s)}" if facts.round_s else ""
         train = "still trains" if len(late) == 1 else "still train"
@@ -106,7 +112,15 @@ def _blocked_finding(facts: JobFacts, idle_s: float, hanging: Sequence[IslandFac
     )
 
 
+def hanging_members(facts: JobFacts) -> list[IslandFacts]:
+    """Returns the members that neither train, nor work, nor wait for others."""
+    members = facts.members if facts.stage is Stage.TRAINING else []
+    return [island for island in members if _is_hanging(island, facts)]
+
+
 def _is_hanging(island: IslandFacts, facts: JobFacts) -> bool:
+    if island.work or island.state in ("exchanging", "syncing"):
+        return False
     minimum_s = MIN_HANG_S if facts.round else MIN_STARTUP_HANG_S
     return island.still_s is not None and island.still_s > max(minimum_s, 3 * island.pause_s)
 

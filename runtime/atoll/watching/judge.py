@@ -76,6 +76,7 @@ def judge(facts: JobFacts, findings: Sequence[Finding]) -> Verdict:
         rounds_due=facts.rounds_due,
         wanted=_count_wanted(facts),
         present=_count_present(facts),
+        hanging={one.name: one.still_s or 0.0 for one in island_rules.hanging_members(facts)},
     )
 
 

@@ -7,7 +7,8 @@ placeholders described in `phrases`.
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 
 class Level(enum.StrEnum):
@@ -69,3 +70,5 @@ class Verdict:
     wanted: int = 0
     present: int = 0
     """How many of the `wanted` islands are members or, before training, have registered."""
+    hanging: Mapping[str, float] = field(default_factory=dict)
+    """The seconds since the last sign of life of each island that hangs."""

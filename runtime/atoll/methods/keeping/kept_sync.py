@@ -19,6 +19,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from atoll.activity import Patience
 from atoll.methods.keeping.kept import KeptSnapshot, snapshot_from
 from atoll.state.attachments import RESERVED_PLACES, fetch_attachment
 
@@ -152,13 +153,14 @@ class KeptSync:
             int.from_bytes(digest[:7], "little"),
             tag=self._comparisons,
             channel=_CHANNEL,
-            timeout_s=_UNSERVED_TIMEOUT_S + 2 * self._session.settings.op_timeout_s,
+            timeout_s=Patience(_UNSERVED_TIMEOUT_S + 2 * self._session.settings.op_timeout_s),
         )
         return len(set(digests)) == 1
 
     def _wait_for(self, round_: int) -> KeptSnapshot | None:
         """Waits for a member's snapshot of this round or a later one. Returns None on timeout."""
-        began = time.monotonic()
+        activity = self._session.collectives.activity
+        began, began_stall = time.monotonic(), activity.clock()
         serves = False
 
         def wanted(values: dict[str, Any]) -> bool:
@@ -176,9 +178,11 @@ class KeptSync:
                         fetched = self._fetch(holder, expected, wanted) or fetched
                 if fetched is not None:
                     return fetched
-            timeout_s = self._session.settings.op_timeout_s if serves else _UNSERVED_TIMEOUT_S
-            if time.monotonic() > began + timeout_s:
+            if activity.clock() > began_stall + self._session.settings.op_timeout_s:
                 break
+            if not serves and time.monotonic() > began + _UNSERVED_TIMEOUT_S:
+                break
+            activity.waited()
             time.sleep(_POLL_INTERVAL_S)
         return None
 
@@ -205,6 +209,6 @@ class KeptSync:
             place=place,
             wanted=wanted,
             most_bytes=self._keep.most_bytes,
-            end=time.monotonic() + self._session.settings.op_timeout_s,
+            end=self._session.collectives.activity.clock() + self._session.settings.op_timeout_s,
         )
         return None if fetched is None else snapshot_from(*fetched)
