@@ -1,6 +1,7 @@
 """The names of release 0.1 that have changed. Add an entry when you rename a released name."""
 
 MOVED = {
+    "atoll.data.round_estimate": "atoll.compat.round_estimate",
     "atoll.alone": "atoll.session.standalone",
     "atoll.checkpoint.keeper": "atoll.checkpoint.checkpointer",
     "atoll.checkpoint.meeting": "atoll.checkpoint.rendezvous",

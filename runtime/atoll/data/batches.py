@@ -50,17 +50,25 @@ class RoundMethod(Protocol):
     def open_ledger(self, plan: Plan) -> None: ...
     def begin_share(self, batches: int) -> None: ...
     def drew(self, samples: int, tokens: int) -> None: ...
+    def has_reached_limit(self) -> bool: ...
     def end_round(self) -> None: ...
     def finish(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Ends the iteration after `rounds` rounds or `epochs` passes of the job, whichever is
-    first."""
+    """Ends the iteration when the job has reached any of these."""
 
     rounds: int | None = None
     epochs: int | None = None
+    steps: int | None = None
+    samples: int | None = None
+    tokens: int | None = None
+
+    @property
+    def counts_work(self) -> bool:
+        """Whether there is a limit that only the method can check."""
+        return bool(self.steps or self.samples or self.tokens)
 
     def reached(self, rounds: int, epochs: int) -> bool:
         done = self.rounds is not None and rounds >= self.rounds
@@ -81,12 +89,11 @@ class Cursor:
         self._passes = 0
         self._warned = False
 
-    def limits(self, rounds: int | None, epochs: int | None) -> Limits:
+    def limits(self, given: Limits) -> Limits:
         """Returns the next iterator's limits, by default one more pass."""
-        if rounds is None and epochs is None:
-            epochs = self._passes + 1
-        self._passes = max(self._passes, epochs or 0)
-        return Limits(rounds=rounds, epochs=epochs)
+        limits = Limits(epochs=self._passes + 1) if given == Limits() else given
+        self._passes = max(self._passes, limits.epochs or 0)
+        return limits
 
     def begin(self, turn: int) -> None:
         """Resets the position if `turn` starts a new share; otherwise keeps it."""
@@ -158,8 +165,9 @@ def iterate(source: Source, limits: Limits) -> Iterator[Any]:
     """
     method, is_open = source.method, False
     while True:
+        is_done = limits.counts_work and method.has_reached_limit()
         share = agree_on_share(method, source.cursor.gather, leaving=source.is_leaving())
-        limit_reached = limits.reached(method.running, share.epoch)
+        limit_reached = is_done or limits.reached(method.running, share.epoch)
         if limit_reached or share.leaving:
             break
         if is_open:

@@ -66,6 +66,8 @@ class Ledger:
     """With `lead`: whether joiners also get a share of the oldest unsettled round."""
     late: tuple[Share, ...] = ()
     """Shares of the last settled round that carry over to the next one."""
+    steps: tuple[int, ...] = (0, 0)
+    """The steps of the oldest unsettled round and of the following one; 0 for the plan's."""
 
 
 def count(spans: Iterable[Span]) -> int:
@@ -133,6 +135,18 @@ def at_start(ledger: Ledger) -> bool:
     return any(begin <= 0 and end == ledger.plan.samples for begin, end in _unused(ledger))
 
 
+def used(ledger: Ledger) -> int:
+    """Returns the samples used so far, as if all passes had been over the current data set."""
+    if ledger.plan is None:
+        return 0
+    return (ledger.epoch + 1) * ledger.plan.samples - count(_unused(ledger))
+
+
+def left_until(ledger: Ledger, epochs: int) -> int:
+    """Returns the samples that remain until `epochs` passes are complete."""
+    return 0 if ledger.plan is None else max(0, epochs * ledger.plan.samples - used(ledger))
+
+
 def _unused(ledger: Ledger) -> Spans:
     """Returns the positions in the pool and in all unsettled shares."""
     unsettled = (*ledger.shares, *ledger.ahead, *ledger.late)
@@ -157,16 +171,18 @@ def assigned(ledger: Ledger, members: Sequence[bytes]) -> Ledger:
         shares, pool = _take_shares(ledger, new)
         ledger = replace(ledger, shares=ledger.shares + shares, pool=pool)
     if ledger.lead:
-        shares, pool = _take_shares(ledger, members)
+        shares, pool = _take_shares(ledger, members, ahead=True)
         ledger = replace(ledger, ahead=shares, pool=pool, ahead_epoch=ledger.epoch)
     return ledger
 
 
-def _take_shares(ledger: Ledger, members: Sequence[bytes]) -> tuple[tuple[Share, ...], Spans]:
+def _take_shares(
+    ledger: Ledger, members: Sequence[bytes], *, ahead: bool = False
+) -> tuple[tuple[Share, ...], Spans]:
     """Takes a share for each member from the pool. Returns the shares and the remaining pool."""
     if ledger.plan is None:
         return tuple(Share(peer=peer) for peer in members), ledger.pool
-    plan = ledger.plan
+    plan = replace(ledger.plan, steps=ledger.steps[ahead] or ledger.plan.steps)
     late = {share.peer: share for share in ledger.late if share.peer in members}
     orphaned = [share.spans for share in ledger.late if share.peer not in late]
     pool = union(ledger.pool, *orphaned)
@@ -283,6 +299,7 @@ def to_json(ledger: Ledger) -> dict[str, Any]:
         "ahead_epoch": ledger.ahead_epoch,
         "at_once": ledger.at_once,
         "late": _shares_to_json(ledger.late),
+        **({"steps": list(ledger.steps)} if any(ledger.steps) else {}),
     }
 
 
@@ -318,4 +335,5 @@ def from_json(value: Mapping[str, Any]) -> Ledger:
         ahead_epoch=int(value.get("ahead_epoch", value["epoch"])),
         at_once=bool(value.get("at_once", False)),
         late=_shares_from_json(value.get("late", ())),
+        steps=tuple(map(int, value.get("steps", (0, 0)))),
     )

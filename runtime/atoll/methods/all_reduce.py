@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from atoll import _core
     from atoll.methods.batch_size import AdaptiveBatchSize
+    from atoll.methods.course.settings import Settings
     from atoll.methods.shared import SharedOuter
     from atoll.state.parity import Vote
 
@@ -49,9 +50,8 @@ class AllReduce(Exchange[Mean]):
             self.why_on_host = f"error feedback with {codec} is computed there"
         # Per parameter: two fp32 residuals (current and pending), and up to 1 encoded byte.
         self.own_bytes = 8.0 * error_feedback + (codec in CODECS)
-        self.codec = codec
-        # A ring would round at every hop, whereas the papers round an outer gradient once.
-        self.plan = "direct" if codec is not None and plan == "auto" else plan
+        self._given_plan = plan
+        self._set_codec(codec)
         self.residuals: list[Residual] = []
         self._has_feedback, self._adaptive = error_feedback, adaptive_batch
         self._on_accelerator: AcceleratorMean | None = None
@@ -63,9 +63,29 @@ class AllReduce(Exchange[Mean]):
         shared.keep_past_steps(None if self.codec is None else name)
         if self._has_feedback:
             self.residuals = [Residual(size, name, shared.device) for size in sizes]
-        if shared.device is not None:
+        self._open_accelerator()
+
+    @property
+    def settings(self) -> Settings:
+        # Residuals and extra payloads suit only some codecs.
+        has_extra = self._adaptive or type(self).extra_payload is not AllReduce.extra_payload
+        return {} if self._has_feedback or has_extra else {"codec": self.codec}
+
+    def adjust(self, changed: Settings) -> None:
+        if changed.get("codec", self.codec) != self.codec:
+            self._set_codec(changed["codec"])
+            self._open_accelerator()
+
+    def _set_codec(self, codec: str | None) -> None:
+        self.codec, plan = codec, self._given_plan
+        # A ring would round at every hop, whereas the papers round an outer gradient once.
+        self.plan = "direct" if codec is not None and plan == "auto" else plan
+
+    def _open_accelerator(self) -> None:
+        if (shared := self.shared).device is not None:
+            numel = max(fragment.numel for fragment in shared.layout.fragments)
             self._on_accelerator = AcceleratorMean(
-                shared.session, max(sizes), codec=self.codec, plan=self.plan, channel=shared.channel
+                shared.session, numel, codec=self.codec, plan=self.plan, channel=shared.channel
             )
 
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Mean]:

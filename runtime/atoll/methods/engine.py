@@ -13,14 +13,17 @@ the exchange thread if the schedule overlaps exchanges with training.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.data import ledger as ledgers
+from atoll.methods.course.pilot import Pilot
 from atoll.methods.exchange import Exchanged, PendingOp, Staged
 from atoll.methods.exchange_thread import Background, Inline
+from atoll.methods.keeping.following import FollowingSchedules
 from atoll.methods.parity import Guard
 from atoll.methods.schedule import closes, fragment_of, round_of
 from atoll.methods.shared import SharedOuter
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
     import torch
 
     from atoll.data.shards.plan import ShardPlan
+    from atoll.methods.course.settings import Settings
+    from atoll.methods.course.state import Policy
     from atoll.methods.exchange import Exchange, Result
     from atoll.methods.outer import OuterStep
     from atoll.methods.outer_state import StateBuffer
@@ -58,9 +63,11 @@ class Rounds:
         channel: int = 1,
         parity_every: int = 1,
         outer_device: str | torch.device | None = None,
+        policy: Policy | None = None,
     ) -> None:
         """Assembles the parts. All islands must pass the same `name`, and parts with the same
-        `identity`. See `DiLoCo` for the other arguments and the errors."""
+        `identity`. A `policy` chooses the settings of each round. See `DiLoCo` for the other
+        arguments and the errors."""
         self.session, self.model, self.inner = session, model, inner
         self.schedule, self.sync_every = schedule, schedule.period
         self.exchange: Exchange[Any] = exchange
@@ -72,6 +79,7 @@ class Rounds:
         self.stream = self.shared.stream
         self.tally = Tally(self.fragments, weights)
         self.guard = Guard(self.shared, inner, parity_every)
+        self.pilot = Pilot(self.shared, self.tally, policy)
         self.shares = exchange.shares()
         self._exchange_stream = ExchangeStream(self.shared.device)
         self._background = Background() if schedule.overlaps else None
@@ -95,6 +103,7 @@ class Rounds:
     def join(self, resume_from: Mapping[str, Any] | None, keep: Mapping[str, object]) -> None:
         """Enters the view, loads the job's state into the model, and begins the first round."""
         shared = self.shared
+        self._following = FollowingSchedules(keep if self.session.sibling.is_first else {})
         shared.register_own_state(keep, self.inner, self.own_tensors)
         if resume_from is not None:
             shared.resume_from(resume_from)
@@ -113,10 +122,14 @@ class Rounds:
         """Counts one inner step and runs the schedule."""
         self.just_synced = False
         self.tally.step(loss)
-        self.shared.attached.after_step(
-            self.tally.steps, steps_of_job=self.running * self.sync_every
-        )
+        steps, stopwatch = self.tally.steps, self.pilot.stopwatch
+        self.shared.attached.after_step(steps, steps_of_job=self.shared.course.done.steps)
+        self._following.after_step(steps)
+        if stopwatch is not None:
+            stopwatch.pause(may_wait=bool(self.in_flight) or self.tally.steps_in_round >= self.due)
         self.schedule.run(self.tally.steps_in_round)
+        if stopwatch is not None:
+            stopwatch.resume()
 
     # --- one exchange, from top to bottom ---------------------------------------------------------
 
@@ -137,6 +150,7 @@ class Rounds:
             staged.ready = self.exchange.take_delta(staged, staged.anchor.theta)
         if closes(staged.index, self.fragments):
             staged.memo = self.session.sibling.once(self.stream.get_memo) if has_share else b""
+            self.pilot.contribute(staged)
             ids, peer = self.session.view.ids, self.session.peer_id
             rank = ids.index(peer) if peer in ids else len(ids)
             shared.attached.contribute(staged, turn=self.running * len(ids) + rank)
@@ -168,6 +182,8 @@ class Rounds:
         It changes neither the model nor the current state, so training can continue meanwhile.
         """
         began_s, state = time.monotonic(), self.shared.state
+        self.exchange.adjust(staged.changed)
+        self.outer_step.adjust(staged.changed)
         checked = self.guard.check(staged)
         exchanged, result = self.exchange.run(staged, checked.vote)
         exchanged.refused, exchanged.sound = checked.refused, checked.sound
@@ -194,7 +210,10 @@ class Rounds:
         self.schedule.merge.before_absorb(shared, staged)
         shared.advance(staged, exchanged, has_stepped=has_stepped, mid_step=mid_step)
         shared.attached.merge_buffers(staged, exchanged)
-        settled = self.shares.settle(exchanged) if closes(staged.index, self.fragments) else None
+        settled = None
+        if closes(staged.index, self.fragments):
+            self.pilot.close(staged, exchanged)
+            settled = self.shares.settle(exchanged)
         if settled is not None and staged.late:  # A late island carries its data share over.
             self._enter_round(self.running + 1)
         if is_corrupt and not mid_step:
@@ -228,7 +247,10 @@ class Rounds:
         """Starts training on this island's data share of a round."""
         self._enter_round(round_)
         self.turn += 1
-        self.due = self.sync_every
+        self.pilot.look(round_)
+        self.schedule.adjust(self.pilot.changed)
+        self.sync_every = self.schedule.period
+        self.begin_share(self.sync_every)
         self.tally.begin_round()
         self.share, self.data_epoch = self.shares.own(round_)
         if self.shared.kept_sync is not None:
@@ -248,7 +270,15 @@ class Rounds:
         fragment = fragment_of(self.launched, self.fragments)
         buffer = self.shared.state.acquire(fragment)
         delta = self.exchange.delta_buffer(fragment, buffer)
-        return Staged(index=self.launched, fragment=fragment, delta=delta, buffer=buffer, late=late)
+        plan = self.shared.course.plan_of(round_of(self.launched, self.fragments))
+        return Staged(
+            index=self.launched,
+            fragment=fragment,
+            delta=delta,
+            buffer=buffer,
+            late=late,
+            changed=plan.changed,
+        )
 
     def _enter_round(self, round_: int) -> None:
         self.tally.record_share(round_, self.shares.enter(round_))
@@ -298,8 +328,10 @@ class Rounds:
         self.reset_model()
 
     def catch_up(self) -> None:
-        """Writes the shared buffers to the model, and resets its parameters if its contribution was
-        refused. Raises NotFinite after repeated refusals."""
+        """Brings the clock, the schedules and the model's buffers up to date, and resets the
+        parameters if their contribution was refused. Raises NotFinite after repeated refusals."""
+        self.pilot.look(max(self.running, self.round))
+        self._following.advance_to(self.pilot.position.steps)
         self.session.sibling.once(self.shared.attached.buffers.update_model)
         if self.guard.take_refusal():
             self.reset_model()
@@ -320,6 +352,35 @@ class Rounds:
         return self.tally.steps
 
     @property
+    def script_steps(self) -> int:
+        return self.shared.script_steps
+
+    @property
+    def settings(self) -> Settings:
+        """The settings that can change, as of the running round."""
+        own = {**self.outer_step.settings, **self.exchange.settings}
+        changed = self.pilot.changed
+        return {**self.schedule.settings, **{name: changed.get(name, own[name]) for name in own}}
+
+    @property
+    def rounds_due(self) -> int:
+        """Estimates the job's total number of rounds; 0 if unknown."""
+        progress, last = self.pilot.progress, self.session.progress.limits.rounds
+        if progress.total_steps is None:
+            return 0
+        due = self.round + math.ceil((progress.total_steps - progress.steps) / self.sync_every)
+        return max(self.round, min(due, last or due))
+
+    def has_reached_limit(self) -> bool:
+        """Returns whether the job has trained the steps, samples or tokens that the script asked
+        for. Near that limit it first waits for the ops in flight, so that all islands agree."""
+        if not self.pilot.may_end_by(self.running):
+            return False
+        if self.schedule.overlaps:
+            self.schedule.finish()
+        return not self.pilot.steps_left()
+
+    @property
     def ledger(self) -> ledgers.Ledger:
         return self.shared.ledger
 
@@ -334,6 +395,7 @@ class Rounds:
             return
         self.shared.ledger = ledgers.opened(self.ledger, plan)
         self.share, self.data_epoch = self.shares.own(self.running)
+        self.pilot.look(self.running)
         self.shared.publish()
 
     def open_stream(self, plans: Sequence[ShardPlan]) -> None:
@@ -347,8 +409,8 @@ class Rounds:
         self.shared.publish()
 
     def begin_share(self, batches: int) -> None:
-        """Sets the length of the running round to `batches` inner steps."""
-        self.due = max(1, batches)
+        """Sets the length of the running round to at most `batches` inner steps."""
+        self.due = max(1, int(min(batches, self.pilot.most_steps())))
 
     def drew(self, samples: int, tokens: int) -> None:
         """Counts a batch that was handed to the training loop."""

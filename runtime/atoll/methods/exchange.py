@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from atoll.methods.course.settings import Adjustable, Settings
 from atoll.methods.shares import LedgerShares, Shares
 from atoll.methods.vectors.passes import DeltaInfo
 from atoll.state.parity import NO_VOTE, Vote
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from atoll import _core
     from atoll.membership.messages import PeerId
+    from atoll.methods.course.report import RoundReport
     from atoll.methods.exchange_thread import Flight
     from atoll.methods.outer_state import StateBuffer
     from atoll.methods.shared import SharedOuter
@@ -74,7 +76,11 @@ class Staged:
     """Returns whether the island's replicas had equal parameters. All its processes must call
     it."""
     memo: bytes = b""
-    """The island's progress in a data stream and its model buffers, if the op closes a round."""
+    """The island's progress in a data stream, its report and its model buffers, if the op closes
+    a round."""
+    report: RoundReport | None = None
+    changed: Settings = field(default_factory=dict)
+    """The op's settings that replace the script's."""
     loss: torch.Tensor | float = math.nan
 
     @property
@@ -141,7 +147,7 @@ Result = TypeVar("Result")
 """The type that an exchange passes to its outer step, usually `Mean`."""
 
 
-class Exchange(ABC, Generic[Result]):
+class Exchange(Adjustable, ABC, Generic[Result]):
     """Sends and combines the islands' Deltas.
 
     A subclass implements `run` and `bytes_per_round`; all other methods are optional hooks. `run`

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     import torch
 
     from atoll.data.ledger import Ledger
+    from atoll.methods.course.progress import Progress
     from atoll.methods.engine import Rounds
 
 
@@ -60,7 +61,7 @@ class Method:
     ledger: Ledger = forwarded("rounds.shared.ledger")
     """The assignment of samples to islands."""
     sync_every: int = forwarded("rounds.sync_every")
-    """The number of inner steps per round."""
+    """The number of inner steps of the running round."""
     inner: torch.optim.Optimizer = forwarded("rounds.inner")
 
     def __init__(
@@ -99,6 +100,35 @@ class Method:
     def finish(self) -> None:
         """Waits for the exchanges in flight and applies them. `Session.batches` calls it last."""
         self.rounds.finish()
+
+    @property
+    def progress(self) -> Progress:
+        """The job's committed work. It is equal on all islands that have the same `round`, except
+        with NoLoCo, whose islands estimate it."""
+        return self.rounds.pilot.progress
+
+    @property
+    def position(self) -> Progress:
+        """`progress` plus an estimate of the work since, which grows with every step. Compute
+        learning rates from it."""
+        return self.rounds.pilot.position
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """The settings that `change` accepts, with their values in the running round."""
+        return self.rounds.settings if self.rounds.exchange.is_collective else {}
+
+    def change(self, **settings: Any) -> None:
+        """Changes settings of the whole job, such as `change(outer_lr=0.4, sync_every=200)`.
+
+        One island's call is enough, but all its processes must make it at the same step. The values
+        apply on all islands from the next round on, or from the one after it if exchanges overlap
+        with training. Joiners and checkpoints get them.
+
+        Raises:
+            MisuseError: A name is not in `settings`, or a value is invalid.
+        """
+        self.rounds.pilot.ask(settings, self.settings)
 
     @property
     def consistency(self) -> Literal["identical", "divergent"]:

@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Generic
 
 from atoll.errors import MisuseError
+from atoll.methods.course.settings import Adjustable, Settings
 from atoll.methods.exchange import Mean, Result
 from atoll.methods.vectors import passes
 from atoll.methods.vectors.finite import is_finite
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class OuterStep(ABC, Generic[Result]):
+class OuterStep(Adjustable, ABC, Generic[Result]):
     """Computes a fragment's next state from its current state and the result of an exchange.
 
     A subclass implements `take`; see `Method` for an example. Every member takes the step
@@ -42,6 +43,9 @@ class OuterStep(ABC, Generic[Result]):
     """The settings that must be equal on all islands, as JSON values."""
     is_identical = True
     """Whether equal results give equal states on all members."""
+    defaults: tuple[str, ...] = ()
+    """The keys of `identity` that the script did not give. An existing job's values replace
+    them."""
 
     @abstractmethod
     def take(self, current: StateBuffer, result: Result, out: StateBuffer) -> bool:
@@ -91,6 +95,15 @@ class Nesterov(OuterStep[Mean]):
                 raise MisuseError(f"outer_momentum must be in [0, 1), not {momentum}")
             self.kinds = ("theta", "momentum")
             self.identity = {"outer_lr": lr, "outer_momentum": momentum}
+
+    @property
+    def settings(self) -> Settings:
+        momentum = {"outer_momentum": self.momentum} if "momentum" in self.kinds else {}
+        return {"outer_lr": self.lr, **momentum}
+
+    def adjust(self, changed: Settings) -> None:
+        self.lr = changed.get("outer_lr", self.lr)
+        self.momentum = changed.get("outer_momentum", self.momentum)
 
     def take(self, current: StateBuffer, result: Mean, out: StateBuffer) -> bool:
         if result.weight <= 0:
@@ -163,10 +176,17 @@ class Eager(OuterStep[Mean]):
 
     def __init__(self, step: Nesterov) -> None:
         self.kinds, self.identity = (*step.kinds, "early"), step.identity
-        self._step = step
+        self._step, self.defaults = step, step.defaults
         self._mean: Tensor | None = None  # from the previous round
         self._total_weight = 0.0
         self._first: tuple[Staged, Tensor] | None = None
+
+    @property
+    def settings(self) -> Settings:
+        return self._step.settings
+
+    def adjust(self, changed: Settings) -> None:
+        self._step.adjust(changed)
 
     def apply_early(self, shared: SharedOuter, staged: Staged) -> None:
         """Advances and publishes the state; `staged` is about to be launched."""

@@ -319,6 +319,13 @@ class OuterState:
                     "start it with the same model and settings"
                 )
 
+    def adopt_identity(self, values: Mapping[str, Any], keys: Sequence[str]) -> dict[str, Any]:
+        """Takes these keys of the identity from a manifest's values, and returns what it took."""
+        theirs = values.get("identity")
+        taken = {key: theirs[key] for key in keys if isinstance(theirs, dict) and key in theirs}
+        self._identity |= taken
+        return taken
+
     def has_parameters(self, values: dict[str, Any], names: Sequence[str]) -> bool:
         """Returns whether a manifest's values describe exactly these parameters."""
         identity = values.get("identity")

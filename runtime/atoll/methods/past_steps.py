@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from atoll.methods.vectors.lossless import packed, unpacked
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from atoll.collectives.in_flight import Collectives
     from atoll.membership.messages import PeerId
+    from atoll.methods.course.settings import Settings
     from atoll.state.attachments import AttachmentPublisher
 
 logger = logging.getLogger(__name__)
@@ -75,20 +76,34 @@ class PastSteps:
         return has_joiners or time.monotonic() < self._wanted_until_s
 
     def record(
-        self, fragment: int, before: str, after: str, result: torch.Tensor, *, alone: bool
+        self,
+        fragment: int,
+        before: str,
+        after: str,
+        result: torch.Tensor,
+        *,
+        alone: bool,
+        changed: Settings | None = None,
     ) -> None:
         """Records that `result` took a fragment's state from hash `before` to hash `after`.
 
         `result` must not change afterwards. If this island was `alone`, no codec has rounded it.
+        `changed` holds the step's settings that replace the script's.
         """
-        number, codec = self._number, None if alone else self._codec
+        settings = dict(changed or {})
+        number, codec = self._number, None if alone else settings.get("codec", self._codec)
         self._number += 1
 
         def pack() -> None:
             try:
                 data = packed(result, codec)
                 past = PastStep(
-                    fragment=fragment, before=before, after=after, nbytes=len(data), codec=codec
+                    fragment=fragment,
+                    before=before,
+                    after=after,
+                    nbytes=len(data),
+                    codec=codec,
+                    changed=settings,
                 )
                 self._serve(_INDEX_PLACE + 1 + number % MAX_STEPS, past, data)
             finally:
@@ -130,6 +145,7 @@ class PastStep:
     after: str
     nbytes: int
     codec: str | None
+    changed: Settings = field(default_factory=dict)
 
 
 def replay_path(
@@ -176,9 +192,9 @@ def replay_missed_steps(
     here: Mapping[int, str],
     there: Mapping[int, str],
     sizes: Sequence[int],
-    step: Callable[[int, torch.Tensor], None],
+    step: Callable[[int, torch.Tensor, Settings], None],
 ) -> tuple[int, int]:
-    """Fetches the missed steps and calls `step(fragment, mean)` for each.
+    """Fetches the missed steps and calls `step(fragment, mean, changed)` for each.
 
     `after` is the number of published buffers that belong to the shared state, and `end` is a
     monotonic deadline. See `replay_path` for the other arguments.
@@ -211,7 +227,7 @@ def replay_missed_steps(
             except (ValueError, RuntimeError) as error:
                 logger.warning("a member serves a step that cannot be taken: %s", error)
                 return replayed, nbytes
-            step(past.fragment, result)
+            step(past.fragment, result, past.changed)
             replayed, nbytes = replayed + 1, nbytes + past.nbytes
         if places:
             break  # all members serve the same steps

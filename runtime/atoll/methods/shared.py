@@ -18,6 +18,7 @@ from atoll.checkpoint.own_store import ResumePoint, resume_point_from_json
 from atoll.data import ledger as ledgers
 from atoll.data.shards.position import StreamPosition
 from atoll.methods.attached_model import AttachedModel
+from atoll.methods.course import state as courses
 from atoll.methods.exchange import Mean
 from atoll.methods.island.division import Division
 from atoll.methods.island.vote import IslandVote
@@ -28,6 +29,7 @@ from atoll.methods.layout import Layout
 from atoll.methods.outer_state import OuterState, StateBuffer
 from atoll.methods.past_steps import PastSteps, replay_missed_steps
 from atoll.methods.vectors.outer_device import device_for
+from atoll.methods.work import Work
 from atoll.state.attachments import AttachmentPublisher
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from atoll.checkpoint.read import Targets
     from atoll.checkpoint.write import Snapshot
     from atoll.membership.messages import PeerId
+    from atoll.methods.course.settings import Settings
     from atoll.methods.exchange import Exchange, Exchanged, Staged
     from atoll.methods.keeping.own_state import OwnTensors
     from atoll.methods.outer import OuterStep
@@ -112,6 +115,9 @@ class SharedOuter:
         self.ledger = ledgers.Ledger(lead=schedule.overlaps)
         self.stream = StreamPosition(lead=schedule.overlaps)
         """The position in the job's data, if that is a stream."""
+        self.course = courses.Course()
+        self.script_steps = schedule.period
+        """The script's `sync_every`, which holds unless the course changes it."""
         self.op_number = self.index = 0
         self.digest = ""
         self.attached = AttachedModel(
@@ -180,12 +186,21 @@ class SharedOuter:
             state.advance(fragment, exchanged.next_state)
             if self._past is not None and exchanged.result is not None:
                 after, alone = state.hash_of(fragment), len(exchanged.members) == 1
-                self._past.record(fragment, before, after, exchanged.result, alone=alone)
+                self._past.record(
+                    fragment, before, after, exchanged.result, alone=alone, changed=staged.changed
+                )
         else:
             state.give_back(fragment, exchanged.next_state or staged.buffer)
         self.op_number += self._exchange.is_collective
         self.index += 1
         self._is_model_stale = mid_step
+
+    def assign_next_round(self, ledger: ledgers.Ledger, members: Sequence[PeerId]) -> None:
+        """Counts a round that `ledger` has settled, and assigns shares of the planned length."""
+        self.round += 1
+        rounds = (self.round, self.round + 1)
+        steps = tuple(self.course.steps_of(round_, 0) for round_ in rounds)
+        self.ledger = ledgers.assigned(replace(ledger, steps=steps), members)
 
     def repeat_op(self) -> None:
         """Counts an op that all members repeat within one exchange, and publishes again, because a
@@ -256,6 +271,7 @@ class SharedOuter:
 
     def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> None:
         """Replays missed outer steps on a state that was inherited or has just been fetched."""
+        self._adopt_defaults(manifest.values)
         self.state.check(manifest)
         self.state.adopt_inherited()
         fragments = range(len(self.state.current))
@@ -276,6 +292,7 @@ class SharedOuter:
             logger.info("took %d steps again that were missed, of %d bytes", replayed, nbytes)
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
+        self._adopt_defaults(manifest.values)
         self.state.check(manifest)
         self.attached.check_values(manifest.values)
         return self.state.bytes_of(self._receive_buffers())
@@ -314,6 +331,7 @@ class SharedOuter:
 
     def restoring(self, values: dict[str, Any]) -> Targets:
         """Validates a checkpoint's values, and returns the tensors to read it into."""
+        self._adopt_defaults(values)
         # Older checkpoints use the wrappers' names, and each process wrote undivided parameters.
         names, former = self.layout.names_undivided, self.attached.former_label
         is_wrapped = self.state.has_parameters(values, [*map(former, names)])
@@ -376,11 +394,15 @@ class SharedOuter:
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _replay_step(self, fragment: int, result: torch.Tensor) -> None:
+    def _adopt_defaults(self, values: Mapping[str, Any]) -> None:
+        self._step.adjust(self.state.adopt_identity(values, self._step.defaults))
+
+    def _replay_step(self, fragment: int, result: torch.Tensor, changed: Settings) -> None:
         """Repeats an outer step that the other members have already taken."""
         if result.numel() != self.layout.fragments[fragment].numel:
             return
         current, out = self.state.current[fragment], self.state.acquire(fragment)
+        self._step.adjust(changed)
         self._exchange.replay_into(result, out)
         if self._step.take(current, Mean(total=result.to(self.device or "cpu")), out):
             self.state.set_digests(fragment, out, out.digests)
@@ -393,6 +415,7 @@ class SharedOuter:
             "round": self.round,
             "index": self.index,
             "ledger": ledgers.to_json(self.ledger),
+            "course": courses.to_json(self.course),
         }
         if self.stream.is_open:
             shared["stream"] = self.stream.values()
@@ -406,6 +429,8 @@ class SharedOuter:
         """Parses the ledger, round and index from shared values. Raises MismatchError."""
         try:
             round_ = int(values["round"])
+            if "course" in values:
+                courses.from_json(values["course"])
             if "beginning" in values:
                 resume_point_from_json(values["beginning"])
             ledger, index = ledgers.from_json(values["ledger"]), int(values.get("index", round_))
@@ -422,6 +447,11 @@ class SharedOuter:
 
     def _load_position(self, values: Mapping[str, Any], *, is_live: bool = False) -> None:
         self.ledger, self.round, self.index = self._parse_position(values)
+        if "course" in values:
+            self.course = courses.from_json(values["course"])
+        else:  # Older versions counted only rounds and samples.
+            done = Work(self.round * self.script_steps, ledgers.used(self.ledger))
+            self.course = courses.Course(done=done)
         self._exchange.take_values(values)
         self.attached.take_values(values, is_live=is_live)
         self.stream.take(values.get("stream", ()))

@@ -73,8 +73,7 @@ class LedgerShares:
         )
         if exchanged.batch_size:
             ledger = ledgers.grown(ledger, exchanged.batch_size)
-        shared.ledger = ledgers.assigned(ledger, members)
-        shared.round += 1
+        shared.assign_next_round(ledger, members)
         memos = dict(zip(members, exchanged.memos, strict=False))
         read = shared.stream.settle(memos, weights, members, late)
         return Settled(round=shared.round, data_epoch=data_epoch, used=used, read=read)
@@ -83,8 +82,7 @@ class LedgerShares:
         shared = self._shared
         peers = self.holders(shared.round)
         ledger, _ = ledgers.settled(shared.ledger, [0.0] * len(peers))
-        shared.ledger = ledgers.assigned(ledger, peers)
-        shared.round += 1
+        shared.assign_next_round(ledger, peers)
 
     def _of(self, round_: int) -> tuple[tuple[ledgers.Share, ...], int]:
         ledger = self._shared.ledger

@@ -14,6 +14,8 @@ from atoll.errors import MisuseError
 from atoll.methods.timing.quorum import progress_weight
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     import torch
 
 WEIGHTS = ("samples", "tokens", "progress", "steps", "equal")
@@ -26,6 +28,12 @@ class Work:
     steps: int = 0
     samples: int = 0
     tokens: int = 0
+
+    def __iter__(self) -> Iterator[int]:
+        return iter((self.steps, self.samples, self.tokens))
+
+    def __add__(self, more: Work) -> Work:
+        return Work(self.steps + more.steps, self.samples + more.samples, self.tokens + more.tokens)
 
     def __sub__(self, before: Work) -> Work:
         return Work(
@@ -90,6 +98,10 @@ class Tally:
     @property
     def steps_in_round(self) -> int:
         return self.steps - self._at_round.steps
+
+    @property
+    def in_round(self) -> Work:
+        return self.now - self._at_round
 
     def trained(self, *, has_data: bool) -> int:
         """Returns the samples trained in the running round, or the steps without a data set."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -60,8 +60,7 @@ class DataRequest:
 
     dataset: Any
     batch_size: int
-    rounds: int | None
-    epochs: int | None
+    limits: Limits
     seed: int
     accumulate: int
     drop_last: bool
@@ -90,21 +89,23 @@ class DataCalls:
 
     def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
         """Returns the iterator for one call. Raises MisuseError."""
-        for name, value in (("batch_size", request.batch_size), ("accumulate", request.accumulate)):
-            if value < 1:
+        counts = {"batch_size": request.batch_size, "accumulate": request.accumulate}
+        counts |= {name: getattr(request.limits, name) for name in ("steps", "samples", "tokens")}
+        for name, value in counts.items():
+            if value is not None and value < 1:
                 raise errors.MisuseError(f"{name} must be at least 1, not {value}")
         part = DataRank(index=self._session.shard, count=self._session.shards)
         if request.data_parallel is not None:
             part = data_rank_of(request.data_parallel)
         arguments, run = self._plan(method, request, part)
-        arguments |= {"rounds": request.rounds, "epochs": request.epochs}
+        arguments |= asdict(request.limits)
 
         def begin() -> Iterator[Any]:
             if self._has_left:
                 return iter(())
             check_data_ranks(part, self._cursor.gather)
             check_arguments(arguments, self._cursor.gather)
-            limits = self._cursor.limits(request.rounds, request.epochs)
+            limits = self._cursor.limits(request.limits)
             self._announce(limits)
             return run(limits)
 
@@ -129,7 +130,7 @@ class DataCalls:
                 "as this island is of the largest; let as many processes share a sample everywhere"
             )
         common: dict[str, Any] = {
-            "steps": method.sync_every,
+            "steps": method.script_steps,
             "seed": request.seed,
             "processes": processes,
             "accumulate": request.accumulate,

@@ -22,6 +22,10 @@ class AttachedMethod(RoundMethod, StreamMethod, Protocol):
 
     @property
     def steps_taken(self) -> int: ...
+    @property
+    def script_steps(self) -> int: ...
+    @property
+    def rounds_due(self) -> int: ...
 
 
 @dataclass(slots=True)

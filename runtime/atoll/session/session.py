@@ -15,10 +15,10 @@ from atoll.checkpoint.island_checkpoints import Checkpointable, IslandCheckpoint
 from atoll.collectives.calls import CollectiveCalls
 from atoll.collectives.in_flight import Collectives
 from atoll.config import SessionSettings, session_settings
+from atoll.data.batches import Limits
 from atoll.data.journal import Entry, Restart, append
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
-from atoll.data.round_estimate import rounds_due
 from atoll.membership.messages import Departure
 from atoll.session.client import identity_of, make_client
 from atoll.session.data_calls import DataCalls, DataRequest
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
     from atoll import _core
-    from atoll.data.batches import Limits
     from atoll.data.shards.position import PiecesByIsland
     from atoll.data.shards.source import ShardMixture, Shards
     from atoll.membership.messages import PeerId, View
@@ -278,6 +277,9 @@ class Session(CollectiveCalls):
         batch_size: int,
         rounds: int | None = None,
         epochs: int | None = None,
+        steps: int | None = None,
+        samples: float | None = None,
+        tokens: float | None = None,
         seed: int = 0,
         accumulate: int = 1,
         drop_last: bool = False,
@@ -288,8 +290,8 @@ class Session(CollectiveCalls):
     ) -> Iterator[Any]:
         """Yields this process's batches. Create the training method before calling this.
 
-        The job uses every sample once per pass, even while islands join and leave. Without `rounds`
-        and `epochs`, the k-th call yields the remainder of the job's k-th pass. If this island is
+        The job uses every sample once per pass, even while islands join and leave. Without a
+        limit, the k-th call yields the remainder of the job's k-th pass. If this island is
         asked to leave, iteration stops after the current round. docs/data.md has examples.
 
         Args:
@@ -299,6 +301,10 @@ class Session(CollectiveCalls):
             batch_size: The maximum number of samples in one batch of one process.
             rounds: Stop when the job has completed this many rounds.
             epochs: Stop when the job has completed this many passes.
+            steps: Stop when the job has taken this many optimizer steps.
+            samples: Stop when all islands together have trained on this many samples. Losing an
+                island then makes the run longer, and the model sees as much data.
+            tokens: The same in tokens, such as 2e9. See `Progress` for how they are counted.
             accumulate: Batches per optimizer step. `sync_every` counts optimizer steps.
             drop_last: If true, all batches are full and leftover samples move to the next pass.
                 Otherwise the last batches are smaller.
@@ -321,8 +327,13 @@ class Session(CollectiveCalls):
         request = DataRequest(
             dataset=dataset,
             batch_size=batch_size,
-            rounds=rounds,
-            epochs=epochs,
+            limits=Limits(
+                rounds=rounds,
+                epochs=epochs,
+                steps=steps,
+                samples=None if samples is None else int(samples),
+                tokens=None if tokens is None else int(tokens),
+            ),
             seed=seed,
             accumulate=accumulate,
             drop_last=bool(options.pop("drop_last", drop_last)),
@@ -423,7 +434,7 @@ class Session(CollectiveCalls):
             digest=digest,
             contributed=contributed,
             epoch=epoch,
-            rounds_due=self._rounds_due(round_),
+            rounds_due=0 if self._method is None else self._method.rounds_due,
         )
         if healed:
             self._reporter.notice("healed", healed)
@@ -516,11 +527,7 @@ class Session(CollectiveCalls):
     def _announce(self, limits: Limits) -> None:
         assert self._method is not None  # `batches` has checked it.
         self.progress.limits = limits
-        self.report(rounds_due=self._rounds_due(self._method.round))
-
-    def _rounds_due(self, round_: int) -> int:
-        method = self._method
-        return 0 if method is None else rounds_due(self.progress.limits, round_, method.ledger)
+        self.report(rounds_due=self._method.rounds_due)
 
     def _leave(self) -> None:
         if self.settings.coordinator is not None:

@@ -114,6 +114,8 @@ class Job:
         model: Callable[[], torch.nn.Module] = Model,
         survives: tuple[type[BaseException], ...] = (),
         fixed_view: bool = False,
+        limits: dict[str, int] | None = None,
+        data: Any = None,
     ) -> None:
         """With `fixed_view`, no founder trains before all have the state, or leaves before all
         have finished. NoLoCo needs that to be reproducible, since it has no op that waits for all
@@ -122,7 +124,7 @@ class Job:
         self._make, self._rounds, self._on_step = make, rounds, on_step
         self._batch_size, self._epochs, self._samples = batch_size, epochs, samples
         self._settings, self._model = settings or {}, model
-        self._survives = survives
+        self._survives, self._limits, self._data = survives, limits or {}, data
         self.islands: list[Island] = []
         self._coordinator = Coordinator(min_islands=founders, form_settle_s=0.0)
         self._founders = founders
@@ -215,9 +217,13 @@ class Job:
         self._watch(island, session)
         outer = island.method = self._make(session, model, inner)
         self._barrier.wait()
-        data = Numbers(self._samples)
+        data = self._data or Numbers(self._samples)
         for batch in session.batches(
-            data, batch_size=self._batch_size, rounds=self._rounds, epochs=self._epochs
+            data,
+            batch_size=self._batch_size,
+            rounds=self._rounds,
+            epochs=self._epochs,
+            **self._limits,
         ):
             with torch.no_grad():
                 for parameter in model.parameters():

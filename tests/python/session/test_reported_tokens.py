@@ -24,7 +24,7 @@ def test_processes_of_an_island_report_its_tokens_together(shards):
         report=lambda **values: reported.append(values),
         _reporter=SimpleNamespace(now=SimpleNamespace(tokens=96)),
         _metrics=None,
-        _rounds_due=lambda round_: 0,
+        _method=None,
         _journal=lambda entry: None,
         _checkpoints=SimpleNamespace(round_over=lambda epoch: None),
     )

@@ -41,6 +41,7 @@ class StreamMethod(Protocol):
     def open_stream(self, plans: Sequence[ShardPlan]) -> None: ...
     def begin_share(self, batches: int) -> None: ...
     def drew(self, samples: int, tokens: int) -> None: ...
+    def has_reached_limit(self) -> bool: ...
     def end_round(self) -> None: ...
     def finish(self) -> None: ...
 
@@ -75,9 +76,10 @@ def iterate(source: StreamSource, limits: Limits) -> Iterator[Any]:
     method, is_open = source.method, False
     method.stream.get_memo = lambda: source.reader.memo(method.turn, method.running)
     while True:
+        is_done = limits.counts_work and method.has_reached_limit()
         words = source.cursor.gather(Topic.SHARE, method.stream.epoch << 1 | source.is_leaving())
         is_leaving = any(word & 1 for word in words)
-        limit_reached = limits.reached(method.running, words[0] >> 1)
+        limit_reached = is_done or limits.reached(method.running, words[0] >> 1)
         if limit_reached or is_leaving:
             break
         if is_open:
@@ -153,9 +155,10 @@ def arguments_of(plan: ShardPlan) -> dict[str, object]:
 def _round_batches(source: StreamSource) -> Iterator[Any]:
     """Yields the remaining batches of one round, then ends the round if the method has not."""
     method, reader, cursor = source.method, source.reader, source.cursor
-    turn, steps = method.turn, reader.plan.steps
+    turn, steps = method.turn, method.sync_every
     cursor.begin(turn)
     reader.begin(turn, source.peer, method.stream.sources, method.round)
+    reader.most_steps = steps
     method.begin_share(steps)
     while reader.steps < steps:
         step = reader.next_step()

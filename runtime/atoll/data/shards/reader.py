@@ -32,6 +32,9 @@ _PREFETCH_STEPS = 2
 _MAX_STATE_BYTES = 16 << 10
 """Shard states may fill an island's memo up to this size."""
 
+_RESERVED_BYTES = 1 << 10
+"""The method appends its own report to the memo."""
+
 _PIECE_BYTES = 16
 """A piece takes about this many bytes in a memo."""
 
@@ -61,7 +64,7 @@ class StreamReader:
             for source, plan in zip(sources, plans, strict=True)
         ]
         self._interleaver = Interleaver([plan.weight for plan in plans])
-        self._max_memo_bytes = memos.MAX_BYTES // len(set(parts)) - 8
+        self._max_memo_bytes = (memos.MAX_BYTES - _RESERVED_BYTES) // len(set(parts)) - 8
         # States are gathered within the island 8 bytes at a time, so keep them small.
         self._max_bytes_with_states = min(self._max_memo_bytes, _MAX_STATE_BYTES // len(set(parts)))
         self._used: list[list[ShardPiece]] = [[] for _ in sources]
@@ -70,6 +73,8 @@ class StreamReader:
         self.is_closed = False
         self.steps = 0
         """The number of steps yielded in the current round."""
+        self.most_steps = self.plan.steps
+        """The length of the current round."""
 
     def begin(self, turn: int, peer: bytes, ledgers: Sequence[ShardLedger], settled: int) -> None:
         """Starts a round, unless `turn` is the round that an abandoned iterator already started.
@@ -178,7 +183,7 @@ class StreamReader:
 
     def _may_have_next_step(self) -> bool:
         """Returns whether the round may have another step, which others may have announced."""
-        return 0 < self.steps < self.plan.steps
+        return 0 < self.steps < self.most_steps
 
     def _available(self, *, wait: bool) -> int | None:
         """Returns how many samples this process has for the next step."""

@@ -68,6 +68,10 @@ class SmallIslandMethod:
     def finish(self) -> None:
         self._run_on_all(lambda method: method.finish())
 
+    def change(self, **settings: Any) -> None:
+        for method in self._methods:
+            method.change(**settings)
+
     def bytes_per_round(self, members: int) -> float:
         return sum(method.bytes_per_round(members) for method in self._methods)
 
@@ -107,6 +111,10 @@ class SmallIslandMethod:
     def drew(self, samples: int, tokens: int) -> None:
         for method in self._methods:
             method.rounds.drew(samples, tokens)
+
+    def has_reached_limit(self) -> bool:
+        answers = self._session.threads.run(lambda m: m.rounds.has_reached_limit(), self._methods)
+        return answers[0]
 
     def end_round(self) -> None:
         self._run_on_all(lambda method: method.rounds.end_round())

@@ -41,6 +41,8 @@ class Topic(enum.IntEnum):
     """Which of NoLoCo's partners answered in time."""
     LATE = 7
     """Whether a straggler proxy takes part in an exchange."""
+    SPEED = 12
+    """The durations of steps and exchanges."""
 
 
 class IslandVote:

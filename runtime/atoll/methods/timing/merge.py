@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from atoll.errors import MisuseError
+from atoll.methods.course.settings import Adjustable, Settings
 
 if TYPE_CHECKING:
     import torch
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from atoll.methods.shared import SharedOuter
 
 
-class Merge:
+class Merge(Adjustable):
     """Sets model = mixing * model + (1 - mixing) * theta (arXiv 2501.18512, equation 3)."""
 
     def __init__(self, mixing: float | None = None) -> None:
@@ -25,6 +26,13 @@ class Merge:
         if mixing is not None and not 0 <= mixing <= 1:
             raise MisuseError(f"mixing must be in [0, 1], not {mixing}")
         self.mixing = mixing
+
+    @property
+    def settings(self) -> Settings:
+        return {} if self.mixing is None else {"mixing": self.mixing}
+
+    def adjust(self, changed: Settings) -> None:
+        self.mixing = changed.get("mixing", self.mixing)
 
     def on_stage(self, shared: SharedOuter, staged: Staged) -> None:
         """Called after the model's work so far has been captured in a contribution."""

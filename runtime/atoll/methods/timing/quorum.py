@@ -93,7 +93,7 @@ class Attendance:
         inner steps between exchanges."""
         self._rules = rules
         self._delay_steps = delay_steps
-        self._steps_between = steps_between
+        self.steps_between = steps_between
         self.op = op
         self._progress: dict[int, _OpProgress] = {}
         self._opened: deque[float] = deque(maxlen=_HISTORY_LENGTH + 1)
@@ -159,7 +159,7 @@ class Attendance:
     def step_s(self) -> float:
         """The step time of the fastest islands, or 0 if unknown. It is the minimum of recent
         values, so that a fault does not lengthen the grace period."""
-        return min(self._gaps_s, default=0.0) / self._steps_between
+        return min(self._gaps_s, default=0.0) / self.steps_between
 
     @property
     def _gaps_s(self) -> list[float]:

@@ -114,6 +114,7 @@ class QuorumRounds(Schedule):
         self._start_watcher()
         if self._stepped_s and steps is not None:
             with self._changed:
+                self._attendance.steps_between = self.period / self.rounds.fragments
                 self._steps_s.append(time.monotonic() - self._stepped_s)
         with self._lock:
             status = self._begin_turn()
@@ -156,7 +157,7 @@ class QuorumRounds(Schedule):
             return False
         since = self._steps - self._steps_at_launch
         is_due = is_over or since >= (1 if Status.CALLED in status else self._steps_between_ops())
-        if Status.NO_RESULT not in status:
+        if rounds.in_flight and Status.NO_RESULT not in status:
             self._perform(Action.ABSORB)
         elif rounds.staged is not None:
             if not is_due:
@@ -195,6 +196,9 @@ class QuorumRounds(Schedule):
         closes their round has failed or was the job's last."""
         rounds, last = self.rounds, self.rounds.session.progress.limits.rounds
         has_ended = last is not None and self._round_of_share < last <= self._next_round()
+        if self._round_of_share < (next_ := self._next_round()) and rounds.pilot.may_end_by(next_):
+            self._absorb_all()
+            has_ended |= not rounds.pilot.steps_left()
         return has_ended or rounds.round > rounds.running
 
     def _next_round(self) -> int:

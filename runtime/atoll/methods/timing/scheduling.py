@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.errors import MisuseError
 from atoll.methods import schedule
+from atoll.methods.course.settings import Adjustable, Settings
 from atoll.methods.island.vote import Topic
 from atoll.methods.schedule import Do, Event, Fragments
-from atoll.methods.timing.merge import Merge
+from atoll.methods.timing.merge import KeepWork, Merge
 from atoll.methods.timing.straggler_proxy import StragglerProxy
 from atoll.methods.work import seconds_of
 
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from atoll.methods.outer_state import StateBuffer
 
 
-class Schedule(ABC):
+class Schedule(Adjustable, ABC):
     """Decides when the engine stages, launches and absorbs ops, and begins rounds.
 
     A subclass implements `run`, which is called after every inner step. For each op it calls
@@ -69,7 +70,15 @@ class Schedule(ABC):
         """Binds the schedule to its engine. Raises MisuseError if it does not fit the model."""
         self.rounds = rounds
 
-    def on_joined(self) -> None:  # noqa: B027 - optional
+    @property
+    def settings(self) -> Settings:
+        return {"sync_every": self.period, **self.merge.settings}
+
+    def adjust(self, changed: Settings) -> None:
+        self.period = changed.get("sync_every", self.period)
+        self.merge.adjust(changed)
+
+    def on_joined(self) -> None:
         """Called once the island is a member and has begun its first round."""
 
     def on_round_begin(self) -> None:
@@ -197,6 +206,19 @@ class Overlapped(Schedule):
         super().__init__(period, every=every, fragments=fragments, merge=merge)
         self.delay_steps = delay_steps
         self._events: deque[Event] = deque()
+        self._keep_work = merge if isinstance(merge, KeepWork) else None
+
+    @property
+    def settings(self) -> Settings:
+        return {**super().settings, "delay_steps": self._delay}
+
+    def adjust(self, changed: Settings) -> None:
+        super().adjust(changed)
+        self.delay_steps = changed.get("delay_steps", self.delay_steps)
+
+    @property
+    def _delay(self) -> int:
+        return min(self.delay_steps, self.period - 1)
 
     def open(self, rounds: Rounds) -> None:
         super().open(rounds)
@@ -205,7 +227,9 @@ class Overlapped(Schedule):
     def events_of(self, round_: int) -> tuple[Event, ...]:
         """Returns the events of a round, in order."""
         offsets = schedule.offsets(self.rounds.fragments, self.period)
-        return schedule.streaming(round_, offsets, period=self.period, delay_steps=self.delay_steps)
+        events = schedule.streaming(round_, offsets, period=self.period, delay_steps=self._delay)
+        # After a change of settings, earlier ops than these may still be in flight.
+        return Event(0, Do.ABSORB, min(event.index for event in events) - 1), *events
 
     def on_round_begin(self) -> None:
         super().on_round_begin()
@@ -217,11 +241,14 @@ class Overlapped(Schedule):
             # Skip past ops: a joiner enters mid-round, and `finish` absorbs ahead of time.
             match self._events.popleft():
                 case Event(do=Do.STAGE, index=index) if index >= rounds.launched:
+                    if self._keep_work is not None and not rounds.in_flight:
+                        # Without a delay there is no work to keep, and no copy is needed.
+                        self.merge = self._keep_work if self._delay else Merge()
                     rounds.stage()
                 case Event(do=Do.LAUNCH, index=index) if index >= rounds.launched:
                     rounds.launch()
                 case Event(do=Do.ABSORB | Do.ABSORB_AT_ONCE, index=index):
-                    if index >= rounds.shared.index:
+                    while index >= rounds.shared.index and rounds.in_flight:
                         rounds.absorb()
         if not self._events:
             rounds.begin_round(rounds.running + 1)

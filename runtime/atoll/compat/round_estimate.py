@@ -1,4 +1,4 @@
-"""Estimates the round in which a job will end, for progress reports. Pure."""
+"""Estimates the round in which a job will end. `Method.progress` has replaced it."""
 
 from __future__ import annotations
 

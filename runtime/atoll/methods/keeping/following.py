@@ -1,0 +1,58 @@
+"""Moves the learning-rate schedules in `keep=` along with the job's steps.
+
+A slow island takes fewer steps than the job, and would otherwise still train at a high rate when
+the others have annealed theirs.
+
+Thread: the user's, between two steps.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+_STEPS_OBSERVED = 2
+"""A schedule follows the job once it has advanced with this many steps in a row. One that the
+script advances once a round or a pass is left alone."""
+
+
+class FollowingSchedules:
+    """Advances the schedules that count inner steps, when they are behind the job."""
+
+    def __init__(self, keep: Mapping[str, object]) -> None:
+        # Accelerate wraps a schedule, and torchtitan holds several.
+        parts = (getattr(obj, "scheduler", obj) for obj in keep.values())
+        self._counts: dict[Any, list[int]] = {
+            one: []
+            for obj in parts
+            for one in ([obj] if isinstance(obj, LRScheduler) else getattr(obj, "schedulers", ()))
+            if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau)
+        }
+        self._lag: dict[Any, int] = {}
+
+    def after_step(self, own_steps: int) -> None:
+        """Notes the schedules' counts when this process has taken `own_steps` steps."""
+        for schedule, counts in self._counts.items():
+            counts[:] = *counts[-_STEPS_OBSERVED:], _count_of(schedule) - own_steps
+            if len(counts) > _STEPS_OBSERVED and len(set(counts)) == 1:
+                # A script may advance its schedule after `outer.step()`, one step later.
+                self._lag.setdefault(schedule, int(counts[0] != 0))
+
+    def advance_to(self, steps: int) -> None:
+        """Steps every schedule that follows the job until it has counted `steps`."""
+        for schedule, lag in self._lag.items():
+            last = getattr(schedule, "total_steps", math.inf) - 1  # OneCycleLR raises beyond it.
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", r".*optimizer\.step\(\)")
+                for _ in range(int(min(steps - lag, last)) - _count_of(schedule)):
+                    schedule.step()
+
+
+def _count_of(schedule: Any) -> int:
+    """Returns a schedule's steps. ChainedScheduler leaves the counting to its parts."""
+    counting = schedule if hasattr(schedule, "last_epoch") else schedule._schedulers[0]
+    return int(counting.last_epoch)
