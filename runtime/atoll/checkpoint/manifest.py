@@ -20,6 +20,11 @@ FILE = "manifest.json"
 FORMAT = 1
 MAX_BYTES = 64 << 20
 """The largest manifest, enough for hundreds of thousands of tensors."""
+DESCRIPTION = "description"
+"""The group that describes the model for an export. A restore does not read it."""
+
+Runs = tuple[tuple[int, int], ...]
+"""Ranges [begin, end) of indices."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,10 +55,12 @@ class Part:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Piece:
     """Locates a process's piece in a tensor of the given `shape`. `offsets` is where the piece
-    begins in each dimension, or None if it is not rectangular."""
+    begins in each dimension, or None if it is not rectangular. The indices of a strided piece are
+    the first ones of `runs`, in each dimension."""
 
     shape: tuple[int, ...]
     offsets: tuple[int, ...] | None
+    runs: tuple[Runs, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,6 +102,9 @@ def encode(manifest: Manifest) -> bytes:
     for name in ("part", "pieces"):
         if value[name] is None:
             del value[name]
+    for piece in value.get("pieces", {}).values():
+        if piece["runs"] is None:
+            del piece["runs"]
     value["digest"] = digest(_canonical(value))
     return (json.dumps(value, indent=1) + "\n").encode()
 
@@ -167,10 +177,13 @@ def _parse_part(value: Mapping[str, Any] | None) -> Part | None:
 def _parse_pieces(value: Mapping[str, Any] | None) -> dict[str, Piece] | None:
     if value is None:
         return None
-    return {
-        str(name): Piece(
-            shape=tuple(map(int, piece["shape"])),
-            offsets=None if piece["offsets"] is None else tuple(map(int, piece["offsets"])),
-        )
-        for name, piece in value.items()
-    }
+    return {str(name): parse_piece(piece) for name, piece in value.items()}
+
+
+def parse_piece(value: Mapping[str, Any]) -> Piece:
+    runs = tuple(tuple((int(a), int(b)) for a, b in each) for each in value.get("runs") or ())
+    return Piece(
+        shape=tuple(map(int, value["shape"])),
+        offsets=None if value["offsets"] is None else tuple(map(int, value["offsets"])),
+        runs=runs or None,
+    )
