@@ -19,6 +19,7 @@ from atoll.methods.method import Method
 from atoll.methods.outer import Nesterov
 from atoll.methods.timing.scheduling import Blocking
 from atoll.methods.vectors.finite import is_finite
+from atoll.model.optimizers import require_whole_state
 from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ class WithMoments(AllReduce):
     def __init__(self, inner: torch.optim.Optimizer, every: tuple[int, int]) -> None:
         if len(every) != 2 or min(every) < 1:
             raise MisuseError(f"moments_every must be two numbers of rounds, not {every}")
+        require_whole_state(inner, "DesLoc")
         if "betas" not in inner.defaults:
             raise MisuseError(f"DesLoc averages Adam's moments; {type(inner).__name__} has none")
         super().__init__()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from atoll.errors import MismatchError
-from atoll.model.tensors import local_of, parameters_of
+from atoll.model.tensors import parameters_of, shard_of
 from atoll.state.manifest import bytes_of
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _CHUNK_BYTES = 64 << 20
 
 
 def digests_of(
-    model: torch.nn.Module, rows_of: RowsOf = lambda name, tensor: local_of(tensor)
+    model: torch.nn.Module, rows_of: RowsOf = lambda name, tensor: shard_of(tensor)
 ) -> dict[str, str]:
     """Hashes dtype, shape and bits of each frozen parameter (xxh3, 64 bits, hex), by name.
 

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING
 from atoll.errors import MisuseError, NotFinite
 from atoll.methods.island.vote import Topic
 from atoll.methods.schedule import round_of
+from atoll.model.optimizers import state_of
+from atoll.model.tensors import inner_tensors, is_wrapper, local_of
 from atoll.state import parity
 from atoll.state.manifest import digest
 
@@ -248,9 +250,14 @@ def clear_if_broken(inner: torch.optim.Optimizer) -> bool:
     """Clears the optimizer's state if any of it is not finite. Returns whether it did."""
     import torch
 
-    for state in inner.state.values():
+    def is_finite(tensor: torch.Tensor) -> bool:
+        if is_wrapper(local := local_of(tensor)):  # Quantized values overflow in their scales.
+            return all(bool(one.float().isfinite().all()) for one in inner_tensors(local).values())
+        return bool(torch.isfinite(tensor).all())
+
+    for state in state_of(inner).values():
         for value in state.values():
-            if torch.is_tensor(value) and not bool(torch.isfinite(value).all()):
-                inner.state.clear()
+            if torch.is_tensor(value) and not is_finite(value):
+                state_of(inner).clear()
                 return True
     return False

@@ -6,6 +6,7 @@ Thread: the user's.
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 
 import torch
 
@@ -48,13 +49,15 @@ class ModelWatch:
                     f"would train it alone; make {self._owner} first, and then freeze what you "
                     "unfreeze later"
                 )
-            elif hasattr(parameter, "to_local") or not hasattr(before, "to_local"):
-                # Otherwise FSDP2 has only swapped in the gathered parameter.
+            else:
                 raise self._changed_error(name, "was replaced")
 
-    def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Warns about tensors that the optimizer trains outside the model."""
-        known = {id(p) for p in self._before.values()}
+    def check_optimizer(
+        self, optimizer: torch.optim.Optimizer, masters: Collection[torch.Tensor] = ()
+    ) -> None:
+        """Warns about tensors that the optimizer trains outside the model, except `masters` and
+        the flat buffers of which these are views."""
+        known = {id(p) for p in (*self._before.values(), *masters, *(m._base for m in masters))}
         trained = [p for group in optimizer.param_groups for p in group["params"]]
         outside = [p for p in trained if p.requires_grad and id(p) not in known]
         if outside:

@@ -6,9 +6,10 @@ the names. Without those levels, islands may wrap differently and an export fits
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from atoll.errors import MisuseError, TensorError
+from atoll.model.gathered import hidden_parameters
 
 if TYPE_CHECKING:
     import torch
@@ -16,10 +17,40 @@ if TYPE_CHECKING:
 _WRAPPER_LEVELS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"))
 
 
-def local_of(tensor: torch.Tensor) -> torch.Tensor:
+def shard_of(tensor: torch.Tensor) -> torch.Tensor:
     """Returns this process's part of a DTensor, and any other tensor as it is."""
     local = getattr(tensor, "to_local", None)
     return tensor if local is None else local()
+
+
+def local_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns this process's numbers: `shard_of`, without a subclass that only wraps them.
+
+    Such a wrapper, like a float8 weight of torchao, has no memory that a kernel could address.
+    """
+    local = shard_of(tensor)
+    # The result of a collective that is still running waits only while it is wrapped.
+    if is_wrapper(local) and not hasattr(local, "trigger_wait"):
+        inner = list(inner_tensors(local.detach()).values())
+        if [(one.shape, one.dtype) for one in inner] == [(local.shape, local.dtype)]:
+            return inner[0]
+    return local
+
+
+def is_wrapper(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor is of a subclass that keeps its content in other tensors."""
+    return hasattr(tensor, "__tensor_flatten__")
+
+
+def inner_tensors(wrapper: Any) -> dict[str, torch.Tensor]:
+    """Returns the tensors inside a wrapper, by attribute."""
+    return {name: getattr(wrapper, name) for name in wrapper.__tensor_flatten__()[0]}
+
+
+def sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns about 64 of this process's numbers, spread over the rows and columns."""
+    flat = local_of(tensor).detach().reshape(-1)
+    return flat[:: len(flat) // 64 | 1]
 
 
 def plain_name(name: str) -> str:
@@ -43,12 +74,17 @@ def modules_of(model: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
 
 
 def parameters_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-    """Returns the parameters by name. A tied parameter appears once, under its first name."""
+    """Returns the parameters by name. A tied parameter appears once, under its first name.
+
+    They are FSDP2's sharded parameters even while it has gathered them.
+    """
+    hidden = hidden_parameters(model)
     by_id: dict[int, tuple[str, torch.nn.Parameter]] = {}
     for prefix, module in modules_of(model):
         for name, parameter in module._parameters.items():
             if parameter is not None:
-                by_id.setdefault(id(parameter), (prefix + name, parameter))
+                lasting = hidden.get(id(parameter), parameter)
+                by_id.setdefault(id(lasting), (prefix + name, lasting))
     return dict(by_id.values())
 
 
@@ -64,7 +100,8 @@ def buffers_of(model: torch.nn.Module, *, transient: bool = False) -> dict[str, 
 
 def wrapped_names(model: torch.nn.Module) -> dict[str, str]:
     """Maps plain names to torch's names where they differ. Older checkpoints use torch's names."""
-    torch_names = {id(t): name for name, t in (*model.named_parameters(), *model.named_buffers())}
+    hidden, named = hidden_parameters(model), (*model.named_parameters(), *model.named_buffers())
+    torch_names = {id(hidden.get(id(t), t)): name for name, t in named}
     own = {**parameters_of(model), **buffers_of(model, transient=True)}
     return {
         name: torch_names[id(t)] for name, t in own.items() if torch_names.get(id(t), name) != name
@@ -102,7 +139,27 @@ def trained_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
                 f"parameter {name} is {str(parameter.dtype).removeprefix('torch.')}; gradients are "
                 f"added up in float32, so float32, bfloat16 and float16 are supported: {advice}"
             )
+        if not _has_plain_numbers(parameter):
+            raise TensorError(
+                f"parameter {name} is a {type(shard_of(parameter)).__name__}, whose memory does "
+                "not hold its plain values, so it cannot be exchanged; freeze it and train an "
+                "adapter, or train plain weights and quantize them in the forward pass"
+            )
         trained[name] = parameter
     if not sum(parameter.numel() for parameter in trained.values()):
         raise MisuseError("the model has no trainable parameter")
     return trained
+
+
+def _has_plain_numbers(parameter: torch.Tensor) -> bool:
+    import torch
+
+    shard, local = shard_of(parameter), local_of(parameter)
+    if is_wrapper(local) or local.layout != torch.strided:
+        return False
+    if type(local) not in (torch.Tensor, torch.nn.Parameter) and local.numel():
+        return local.data_ptr() != 0
+    try:
+        return not is_wrapper(shard) or torch.equal(shard.detach(), local)
+    except NotImplementedError:
+        return False

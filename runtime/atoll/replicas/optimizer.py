@@ -13,6 +13,10 @@ import torch
 
 from atoll import errors
 from atoll.checkpoint.own_store import resume_point_from_json
+from atoll.model.gathered import fsdp_groups_of, reshard
+from atoll.model.masters import Masters
+from atoll.model.optimizers import name_of, require_whole_state
+from atoll.model.tensors import parameters_of
 from atoll.replicas import schedule
 from atoll.replicas import state as states
 from atoll.replicas.durable import DurableReplicas
@@ -84,6 +88,15 @@ class FaultTolerantOptimizer:
             raise errors.MisuseError(f"max_norm must be above 0, not {max_norm}")
         self._scheduler, self._max_norm = scheduler, max_norm
         self._identity = {**ddp.identity, "max_norm": max_norm}
+        require_whole_state(inner, "FaultTolerantOptimizer")
+        if masters := Masters(parameters_of(ddp.module), inner).outside:
+            raise errors.MisuseError(
+                f"{name_of(inner)} steps a master copy of parameter {next(iter(masters))}, which "
+                "replicas do not share; give it the model's own parameters, in fp32 with "
+                "torch.autocast, or use an optimizer that keeps masters in its state"
+            )
+        self._fsdp_groups = fsdp_groups_of(ddp.module)
+        reshard(self._fsdp_groups)
         self._describe_state()  # raises if the state cannot be shared
         durable = DurableReplicas(ddp, inner, scheduler, self._identity)
         self._tracker = self._session.enter(durable)
@@ -207,6 +220,7 @@ class FaultTolerantOptimizer:
             if self._max_norm is not None:
                 torch.nn.utils.clip_grad_norm_(self._ddp.module.parameters(), self._max_norm)
             self.inner.step()
+            reshard(self._fsdp_groups)  # An evaluation may have gathered the old values.
         else:
             self.skipped += 1
             logger.error("step %d: the gradient is not finite; left out by all", self._ddp.step)

@@ -15,6 +15,7 @@ import torch
 from atoll.accelerator.host_memory import host_bytes as host_bytes
 from atoll.errors import MismatchError, MisuseError
 from atoll.methods.keeping.packed import dtype_of as dtype_of
+from atoll.model.optimizers import undo_casts
 from atoll.model.tensors import buffers_of, local_of, parameters_of
 from atoll.replicas import schedule
 
@@ -199,6 +200,9 @@ def load(
     ]
     schedule.load(scheduler, values.get("scheduler"))
     inner.load_state_dict({"state": optimizer_state, "param_groups": groups})
+    entries = [(index, key) for index, state in optimizer_state.items() for key in state]
+    tensors = [(i, key) for i, key in entries if f"optimizer.{i}.{key}" in found and key != "step"]
+    undo_casts(inner, optimizer_state, tensors)
     for name, tensor in mine.items():
         tensor.copy_(found[name])
 

@@ -21,7 +21,7 @@ from atoll.errors import MisuseError
 from atoll.methods.island.group import IslandGroup
 from atoll.methods.island.memory import IslandMemory, SentSlices
 from atoll.methods.island.replicas import ReplicaCheck
-from atoll.model.tensors import local_of
+from atoll.model.tensors import local_of, shard_of
 from atoll.state.manifest import bytes_of
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class Division:
 
     def rows_of(self, name: str, parameter: torch.Tensor) -> torch.Tensor:
         """Returns the current values of this shard group's part of one parameter."""
-        return local_of(self.reshard({name: parameter})[0][name] if self._is_small else parameter)
+        return shard_of(self.reshard({name: parameter})[0][name] if self._is_small else parameter)
 
     def find_replicas(
         self, trained: Mapping[str, torch.Tensor], pieces: Mapping[str, Piece]

@@ -150,7 +150,7 @@ class SlicedFragment(Fragment):
         """Writes `whole(flat)` to the model without communicating. Returns an undo function."""
         import torch
 
-        locals_ = {name: local_of(parameter).detach() for name, parameter in self._parameters}
+        locals_ = {name: local_of(parameter).data for name, parameter in self._parameters}
         before = {name: local.to("cpu", copy=True) for name, local in locals_.items()}
 
         def write(values: Mapping[str, torch.Tensor]) -> None:

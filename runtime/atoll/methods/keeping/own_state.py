@@ -20,6 +20,7 @@ from atoll.errors import MismatchError, MisuseError
 from atoll.methods.island.divided_state import DividedState
 from atoll.methods.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
 from atoll.methods.keeping.stateful import Stateful
+from atoll.model.optimizers import is_plain
 from atoll.model.tensors import buffers_of, local_of
 from atoll.state.lease import Lease
 
@@ -61,6 +62,7 @@ class OwnState:
         replicas: int = 1,
         is_optimizer_shared: bool = False,
         sibling: Sibling | None = None,
+        masters: Mapping[str, torch.Tensor] | None = None,
     ) -> None:
         """Collects the objects to save.
 
@@ -71,6 +73,7 @@ class OwnState:
             replicas: The number of processes that hold the same optimizer state.
             is_optimizer_shared: The optimizer is part of the shared state and is left out here.
             sibling: In a small island, only the first sibling loads process-wide objects.
+            masters: The master weights that are not in the optimizer's state.
         """
         self._is_first = sibling is None or sibling.is_first
         is_small = sibling is not None and sibling.threads is not None
@@ -78,14 +81,18 @@ class OwnState:
         self._model = model
         self._buffer_targets: dict[str, torch.Tensor] = {}
         self._divided = DividedState(inner, number, replicas) if replicas > 1 else None
+        # Other optimizers may keep different state in processes with the same parameters.
+        self._saves_slices = replicas > 1 and is_plain(inner)
+        self._loads_slices = False
         objects: dict[str, object] = {
             **(
                 {"inner": inner}
-                if replicas == 1 and self._is_first and not is_optimizer_shared
+                if not self._saves_slices and self._is_first and not is_optimizer_shared
                 else {}
             ),
             **{f"keep.{name}": obj for name, obj in kept.items() if obj is not inner},
             **_generators(model),
+            **({"masters": _Tensors(lambda: masters)} if masters else {}),
             "method": _Tensors(own_tensors),
         }
         self._keep = KeptObjects(_sendable(objects, inner), inner)
@@ -105,7 +112,7 @@ class OwnState:
         if self._processes is not None:
             values[_PROCESSES] = self._processes
         groups[BUFFERS] = {name: buffer.detach().cpu().clone() for name, buffer in self._buffers()}
-        if self._divided is not None:
+        if self._divided is not None and self._saves_slices:
             values[_OPTIMIZER], groups[_OPTIMIZER] = self._divided.slice(
                 lambda nbytes: self._slice_memory.take(nbytes, lease)
             )
@@ -121,8 +128,8 @@ class OwnState:
         # A smaller island can load a full-size island's replicated optimizer, but not a sharded
         # one. A small island's own snapshots fit no other size, because its siblings all save the
         # same random generators.
-        before = values.get(_PROCESSES)
-        if before != self._processes and (before is not None or self._divided is None):
+        before, self._loads_slices = values.get(_PROCESSES), _OPTIMIZER in values
+        if before != self._processes and (before is not None or not self._loads_slices):
             raise MismatchError("it was saved by another number of processes")
         self._receiving = snapshot_from(values)
         self._buffer_targets = {
@@ -132,12 +139,12 @@ class OwnState:
             _GROUP: self._receiving.tensors(),
             BUFFERS: self._buffer_targets,
         }
-        if (self._divided is None) != (_OPTIMIZER not in values):
+        if self._divided is None if self._loads_slices else self._saves_slices:
             raise MismatchError(
                 "the processes of an island held the same parameters before, or do so now, and not "
                 "both: its optimizer begins anew"
             )
-        if self._divided is not None and self._is_first:
+        if self._divided is not None and self._loads_slices and self._is_first:
             try:
                 targets[_OPTIMIZER] = self._divided.targets(values[_OPTIMIZER])
             except (KeyError, TypeError, ValueError) as error:
@@ -154,7 +161,7 @@ class OwnState:
         if not self._is_first:
             self._keep.load(kept, island, ["method"])
             return
-        if self._divided is not None:
+        if self._divided is not None and self._loads_slices:
             try:
                 self._divided.load()
             except ValueError as error:

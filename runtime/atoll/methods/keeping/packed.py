@@ -7,11 +7,12 @@ object whose key "$" names its type. A dictionary that contains "$" itself is st
 from __future__ import annotations
 
 import math
+import sys
 from collections import Counter, deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from atoll.model.tensors import local_of
+from atoll.model.tensors import inner_tensors, is_wrapper, local_of
 
 if TYPE_CHECKING:
     import torch
@@ -105,13 +106,21 @@ class Packed:
         import torch
 
         tensor = local_of(value).detach()
-        if tensor.layout != torch.strided or hasattr(tensor, "__tensor_flatten__"):
+        if is_wrapper(tensor):
+            return self._wrapper(tensor, path)
+        if tensor.layout != torch.strided:
             raise Unsendable(f"{path or 'it'} is a tensor that is not made of plain numbers")
         at = -(-self.nbytes // _ALIGNMENT) * _ALIGNMENT
         self.nbytes = at + tensor.nbytes
         self._tensors.append((at, tensor))
         kind = str(tensor.dtype).removeprefix("torch.")
         return {_MARK: "tensor", "dtype": kind, "shape": list(tensor.shape), "at": at}
+
+    def _wrapper(self, tensor: Any, path: str) -> dict[str, Any]:
+        """Packs a subclass such as an 8-bit moment, by the protocol that torch.compile uses."""
+        kind, context = type(tensor), tensor.__tensor_flatten__()[1]
+        arguments = [inner_tensors(tensor), context, tensor.shape, tensor.stride()]
+        return _marked("wrapper", [kind.__module__, kind.__name__, self._items(arguments, path)])
 
 
 def unpacked(json: Any, flat: torch.Tensor) -> Any:
@@ -127,6 +136,9 @@ def unpacked(json: Any, flat: torch.Tensor) -> Any:
     match json[_MARK]:
         case "tensor":
             return _view(json, flat)
+        case "wrapper":
+            module, name, arguments = content
+            return _wrapper_class(module, name).__tensor_unflatten__(*unpacked(arguments, flat))
         case "array":
             return _view(content, flat).numpy()
         case "float":
@@ -166,6 +178,17 @@ def shard_like(value: Any, own: Any) -> Any:
     if isinstance(value, list) and isinstance(own, list) and len(own) == len(value):
         return [shard_like(item, before) for item, before in zip(value, own, strict=True)]
     return value
+
+
+def _wrapper_class(module: str, name: str) -> Any:
+    """Finds a subclass of Tensor that the script has imported. A sender can name nothing else."""
+    import torch
+
+    kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    is_tensor = isinstance(kind, type) and issubclass(kind, torch.Tensor)
+    if not is_tensor or not hasattr(kind, "__tensor_unflatten__"):
+        raise ValueError(f"it has tensors of {module}.{name}, which this script does not use")
+    return kind
 
 
 def _marked(kind: str, content: Any) -> dict[str, Any]:

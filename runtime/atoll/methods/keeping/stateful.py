@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.methods.keeping.packed import Packed, shard_like
+from atoll.model.optimizers import local_optimizer, stepped_by, undo_casts
 from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 
 LOAD_ERRORS = (KeyError, TypeError, ValueError, AttributeError, IndexError, RuntimeError)
 """The errors that objects raise when given a state that does not fit them."""
+
+_UNCAST = "atoll.uncast"
+"""Lists the tensors of an optimizer's state whose dtype is not their parameter's."""
 
 
 class Stateful(ABC):
@@ -61,11 +65,30 @@ class _WithStateDict(Stateful):
 
 
 class _Optimizer(_WithStateDict):
+    """An optimizer, or this process's part of one that is divided among processes."""
+
     grows = True
 
+    def __init__(self, obj: torch.optim.Optimizer) -> None:
+        super().__init__(local_optimizer(obj))
+        self._whole = obj
+
+    def state(self) -> Any:
+        import torch
+
+        _copy_settings(self._whole, self._obj)
+        state, parameters = self._obj.state_dict(), stepped_by(self._obj)
+        uncast = [
+            [index, key]
+            for index, entries in _by_parameter(state).items()
+            for key, value in entries.items()
+            if torch.is_tensor(value) and key != "step" and value.dtype != parameters[index].dtype
+        ]
+        return {**state, _UNCAST: uncast} if uncast else state
+
     def load(self, state: Any, stream: str | None) -> None:
-        parameters = [p for group in self._obj.param_groups for p in group["params"]]
-        for index, entries in state["state"].items():
+        parameters, uncast = stepped_by(self._obj), state.pop(_UNCAST, ())
+        for index, entries in _by_parameter(state).items():
             for key, value in entries.items():
                 if getattr(value, "shape", None) == local_of(parameters[index]).shape:
                     entries[key] = shard_like(value, parameters[index])
@@ -75,6 +98,19 @@ class _Optimizer(_WithStateDict):
         self._obj.load_state_dict(state)
         for group, before in zip(self._obj.param_groups, switches, strict=True):
             group.update(before)
+        undo_casts(self._obj, _by_parameter(state), uncast)
+        _copy_settings(self._obj, self._whole)
+
+
+def _by_parameter(state: Any) -> dict[int, dict[str, Any]]:
+    """Returns the entries of an optimizer's `state_dict()` that belong to a parameter."""
+    return {index: own for index, own in state.get("state", {}).items() if isinstance(index, int)}
+
+
+def _copy_settings(source: torch.optim.Optimizer, target: torch.optim.Optimizer) -> None:
+    if source is not target:
+        for group, other in zip(source.param_groups, target.param_groups, strict=True):
+            other.update({key: value for key, value in group.items() if key != "params"})
 
 
 class _Generator(Stateful):

@@ -48,8 +48,9 @@ class FragmentEntry:
 
     @property
     def local(self) -> torch.Tensor:
-        """A view of the parameter."""
-        local = local_of(self.parameter).detach()
+        """A view of the parameter. Autograd does not see writes, so a pending backward pass
+        survives `show`."""
+        local = local_of(self.parameter).data
         return local if self.band is None else self.band.of(local)
 
 

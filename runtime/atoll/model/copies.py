@@ -1,0 +1,67 @@
+"""Keeps everything that torch or an optimizer derives from the weights in step with atoll's writes.
+
+    FSDP2's gathered parameters, float8 scales, autocast's cache    are dropped
+    master weights                                                  follow the model
+    any other copy                                                  is reported
+
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from atoll.model.gathered import fsdp_groups_of, reshard
+from atoll.model.masters import Masters
+from atoll.model.tensors import parameters_of
+from atoll.model.undone import UndoCheck
+
+
+class WeightCopies:
+    """The other copies of one model's weights. A process has one, also with several siblings."""
+
+    def __init__(self, model: torch.nn.Module, inner: torch.optim.Optimizer, owner: str) -> None:
+        """Call it before anything writes to the model. `owner` names the method, for messages.
+        Raises MisuseError."""
+        self._parameters = parameters_of(model)
+        self._groups = fsdp_groups_of(model)
+        self.masters = Masters(self._parameters, inner)
+        self._undo_check = UndoCheck(self._parameters, inner, owner)
+
+    def after_step(self) -> None:
+        """Raises MisuseError if exchanges are undone."""
+        # An evaluation just before the optimizer's step has gathered the old values.
+        reshard(self._groups, prefetched=False)
+        self._undo_check.after_step()
+
+    def after_write(self) -> None:
+        """Call it after every lasting write to the parameters, in all processes of the island."""
+        self._drop_derived()
+        self.masters.follow()
+        self._undo_check.after_write()
+
+    @contextlib.contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Surrounds a block that gives the parameters other values and then restores them."""
+        scales = [(weight, weight._precomputed_scale) for weight in self._float8_weights()]
+        self._drop_derived()
+        try:
+            yield
+        finally:
+            self._drop_derived()
+            for weight, scale in scales:
+                weight._precomputed_scale = scale
+
+    def _drop_derived(self) -> None:
+        reshard(self._groups)
+        torch.clear_autocast_cache()
+        for weight in self._float8_weights():
+            weight._precomputed_scale = None  # torchao then computes it in the forward pass.
+
+    def _float8_weights(self) -> list[Any]:
+        locals_ = (getattr(p, "_local_tensor", p) for p in self._parameters.values())
+        return [local for local in locals_ if hasattr(local, "_precomputed_scale")]

@@ -1,0 +1,88 @@
+"""Tells how an inner optimizer keeps its state: in a wrapper, divided among processes, or in few
+bits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from atoll.errors import MisuseError
+
+if TYPE_CHECKING:
+    import torch
+
+_PLAIN = ("torch.optim.", "atoll.optim.", "transformers.optimization")
+"""The optimizers of these modules change the parameters in place, and never communicate."""
+_LOW_BIT = ("torchao.optim.adam", "bitsandbytes.optim.")
+
+
+def unwrapped(inner: Any) -> Any:
+    """Returns the optimizer inside Accelerate's or Lightning's wrapper, or `inner` itself."""
+    while type(inner).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
+        if not hasattr(inner, "optimizer"):
+            break
+        inner = inner.optimizer
+    return inner
+
+
+def is_divided(inner: torch.optim.Optimizer) -> bool:
+    """Returns whether each process steps only some parameters, as in ZeroRedundancyOptimizer."""
+    return hasattr(unwrapped(inner), "consolidate_state_dict")
+
+
+def local_optimizer(inner: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Returns the optimizer that holds this process's state. Raises MisuseError if none does."""
+    if not is_divided(inner):
+        return inner
+    local: torch.optim.Optimizer | None = getattr(unwrapped(inner), "optim", None)
+    if local is None or not hasattr(local, "state_dict"):
+        raise MisuseError(
+            f"{name_of(inner)} gives no process its own part of the state, so no checkpoint could "
+            "hold it; make it without overlap_with_ddp, or use fully_shard and a plain optimizer"
+        )
+    return local
+
+
+def is_plain(inner: torch.optim.Optimizer) -> bool:
+    """Returns whether the optimizer is known to keep no copy of the weights, and to have the same
+    state in all processes that have the same parameters."""
+    return type(unwrapped(inner)).__module__.startswith(_PLAIN + _LOW_BIT)
+
+
+def require_whole_state(inner: torch.optim.Optimizer, owner: str) -> None:
+    """Raises MisuseError for a divided or quantized optimizer. `owner` is who needs its state."""
+    is_low_bit = type(unwrapped(inner)).__module__.startswith(_LOW_BIT)
+    if is_divided(inner) or is_low_bit:
+        how = "keeps it in a format of its own" if is_low_bit else "divides it among processes"
+        raise MisuseError(
+            f"{owner} shares the optimizer's state between islands, and {name_of(inner)} {how}; "
+            "use torch.optim.AdamW, with fully_shard to save memory, or a method such as DiLoCo"
+        )
+
+
+def name_of(inner: torch.optim.Optimizer) -> str:
+    return type(unwrapped(inner)).__name__
+
+
+def stepped_by(inner: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Returns the optimizer's tensors in the order in which `state_dict()` numbers them."""
+    return [tensor for group in inner.param_groups for tensor in group["params"]]
+
+
+def state_of(inner: torch.optim.Optimizer) -> dict[torch.Tensor, Any]:
+    """Returns this process's state by parameter. It is empty for a container of optimizers."""
+    return getattr(local_optimizer(inner), "state", {})
+
+
+def undo_casts(
+    inner: torch.optim.Optimizer,
+    saved: Mapping[int, Mapping[str, Any]],
+    entries: Iterable[tuple[int, str]],
+) -> None:
+    """Restores these (index, key) of the `saved` state, which `load_state_dict` has cast to their
+    parameter's dtype. That would round fp32 masters and moments to bf16."""
+    parameters = stepped_by(inner)
+    for index, key in entries:
+        value, state = saved[index][key], inner.state[parameters[index]]
+        if key in state and state[key].dtype != value.dtype:
+            state[key] = value.to(state[key].device)

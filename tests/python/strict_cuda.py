@@ -1,0 +1,207 @@
+"""Runs a script as if on GPU 1 of a node, with the CPU's arithmetic.
+
+    python strict_cuda.py SCRIPT [ARGUMENTS]
+
+Tensors on "cuda" follow the rules of `StrictDevice`, and kernels run in Triton's interpreter. Each
+thread begins on GPU 0, as in CUDA. One that uses the accelerator from there would make a context on
+another process's GPU, so the run fails even if the error is caught. Streams do nothing: their order
+is tested only on a real accelerator.
+"""
+
+import contextlib
+import os
+import runpy
+import sys
+import threading
+import traceback
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+from torch.utils import _device
+
+sys.path[:0] = [str(Path(__file__).parent / name) for name in ("elastic", "control", "methods")]
+
+from strict_device import FAKE_DEVICE, StrictDevice, is_on_device, tensors_in
+
+OWN = torch.device("cuda", 1)
+TOTAL_BYTES = 1 << 30
+
+thread = threading.local()
+violations = []
+
+
+def current_device():
+    return getattr(thread, "device", 0)
+
+
+def set_device(device):
+    index = device if isinstance(device, int) else torch.device(device).index
+    thread.device = current_device() if index is None else index
+
+
+def use(what, index=None):
+    """Fails unless the calling thread, and the `index` that it names, are on the own GPU."""
+    if {current_device(), index} - {OWN.index, None}:
+        message = f"{what} in thread {threading.current_thread().name} makes a context on GPU 0"
+        violations.append("".join(traceback.format_stack(limit=8)) + message)
+        raise AssertionError(message)
+
+
+@contextlib.contextmanager
+def device_guard(device):
+    before = current_device()
+    set_device(device)
+    try:
+        yield
+    finally:
+        set_device(before)
+
+
+def translated(value):
+    if isinstance(value, str | torch.device) and str(value).startswith("cuda"):
+        use("a new tensor", torch.device(value).index)
+        return FAKE_DEVICE
+    return value
+
+
+class StrictCuda(StrictDevice):
+    """Shows the strict device as `OWN`."""
+
+    def __torch_function__(self, func, types, args=(), kwargs=None):
+        kwargs, name = dict(kwargs or {}), func.__name__
+        if name == "__get__":
+            return self._attribute(func, *args)
+        is_for_kernel = name == "data_ptr" and "accelerator" in sys._getframe(1).f_code.co_filename
+        if is_for_kernel or name in ("device", "_parse_to", "__set__", "__hash__", *UNCHECKED):
+            return func(*args, **kwargs)
+        if name == "record_stream":
+            return None
+        if kwargs.pop("pin_memory", False):
+            use("pinning memory")
+        if name == "cuda":
+            func, args = torch.Tensor.to, (args[0], "cuda")
+        if func in _device._device_constructors() and kwargs.get("device") is None:
+            kwargs["device"] = _device.CURRENT_DEVICE
+        args, kwargs = [*map(translated, args)], {k: translated(v) for k, v in kwargs.items()}
+        if any(map(is_on_device, tensors_in(args))) or kwargs.get("device") == FAKE_DEVICE:
+            use(name)
+            if vars(thread).pop("error", 0):
+                raise RuntimeError("CUDA error: an earlier call has failed")
+        if name.startswith("_foreach_copy"):
+            return func(*args, **kwargs)
+        return super().__torch_function__(func, types, args, kwargs)
+
+    def _attribute(self, func, tensor):
+        value, name = func(tensor), getattr(func.__self__, "__name__", "")
+        if tensor.is_meta or not is_on_device(tensor):
+            return value
+        if name in ("grad", "_grad") and value is not None:  # Autograd runs below this mode.
+            value.untyped_storage().is_on_device = True
+        return {"device": OWN, "is_cuda": True, "is_cpu": False}.get(name, value)
+
+
+UNCHECKED = ("_has_compatible_shallow_copy_type", "numel", "size", "dim", "element_size")
+
+
+class Stream:
+    """Stands for streams and events."""
+
+    device = OWN
+
+    def __init__(self, *_, **__):
+        pass
+
+    def __enter__(self, *_):
+        use("a stream")
+        return self
+
+    def __exit__(self, *_):
+        pass
+
+    wait_stream = wait_event = record_event = record = wait = synchronize = query = __enter__
+
+
+class Runtime:
+    """Refuses to pin memory twice, and leaves the error for the thread's next kernel."""
+
+    def __init__(self):
+        self.pinned = set()
+
+    def cudaHostRegister(self, address, nbytes, flags):
+        use("pinning memory")
+        thread.error = int(address in self.pinned)
+        self.pinned.add(address)
+        return thread.error
+
+    def cudaHostUnregister(self, address):
+        use("unpinning memory")
+        self.pinned.remove(address)
+
+
+def check_error(status):
+    if status:
+        raise RuntimeError("the memory range is already mapped")
+
+
+def install():
+    """Replaces torch's CUDA for the rest of this process."""
+    os.environ.update(TRITON_INTERPRET="1", LOCAL_RANK=str(OWN.index))
+    from atoll.accelerator import launches
+
+    mode, runtime, interpreter = StrictCuda(), Runtime(), threading.Lock()
+
+    def allocated(*_):
+        return mode.used.get(None, 0)
+
+    vars(torch.cuda).update(
+        is_available=lambda: True,
+        is_initialized=lambda: True,
+        is_bf16_supported=lambda *_, **__: True,
+        is_current_stream_capturing=lambda: False,
+        manual_seed_all=lambda seed: None,
+        synchronize=lambda *_: None,
+        empty_cache=lambda: None,
+        device_count=lambda: 2,
+        current_device=current_device,
+        set_device=set_device,
+        device=device_guard,
+        Stream=Stream,
+        Event=Stream,
+        stream=Stream,
+        current_stream=Stream,
+        set_stream=Stream,
+        cudart=lambda: runtime,
+        check_error=check_error,
+        get_device_properties=lambda *_: SimpleNamespace(total_memory=TOTAL_BYTES),
+        mem_get_info=lambda *_: (TOTAL_BYTES - allocated(), TOTAL_BYTES),
+        memory_allocated=allocated,
+        memory_reserved=allocated,
+        max_memory_allocated=lambda *_: mode.peak.get(None, 0),
+    )
+    torch.Stream = torch.accelerator.current_stream = Stream
+    launch, bootstrap = launches.launch, threading.Thread._bootstrap_inner
+
+    def interpret(kernel, programs, device, *arguments, **fixed):
+        use("a kernel")
+        with interpreter, torch._C.DisableTorchFunction():
+            assert all(map(is_on_device, tensors_in(arguments))), "a kernel reads the host's memory"
+            launch(kernel, programs, device, *arguments, **fixed)
+
+    def in_mode(self):
+        with mode:
+            bootstrap(self)
+
+    launches.launch, threading.Thread._bootstrap_inner = interpret, in_mode
+    mode.__enter__()
+
+
+if __name__ == "__main__":
+    install()
+    del sys.argv[0]
+    sys.path.insert(0, str(Path(sys.argv[0]).parent))
+    try:
+        runpy.run_path(sys.argv[0], run_name="__main__")
+    finally:
+        if violations:
+            sys.exit(violations[0])
