@@ -7,6 +7,7 @@
 #   for n in 0 1 2; do kubectl create secret generic run7-island-$n --from-file=certs/island-$n; done
 #   kubectl apply -f ops/jobset.yaml
 #
+# Set the image, the GPUs and ATOLL_CHECKPOINT_URL: a pod's own disk ends with the pod.
 # One secret an island: nobody else's key is in its pod. More islands: more entries like the last.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
@@ -74,18 +75,25 @@ spec:
                   command: [atoll, run]
                   args:
                     - --join=run7-coordinator-0-0.run7:7000
+                    - --nproc-per-node=8
                     - --plain
                     - --log-dir=/tmp/logs
                     - /app/train.py
+                  resources:
+                    limits: {nvidia.com/gpu: 8}
                   env:
                     - {name: ATOLL_TLS_DIR, value: /tls}
                     - {name: ATOLL_BIND_HOST, value: 0.0.0.0}
+                    - {name: ATOLL_CHECKPOINT_URL, value: "s3://BUCKET/run7"}
                     - {name: ATOLL_LEAVE_S, value: "45"}
                     - name: ATOLL_ADVERTISE_HOST
                       valueFrom: {fieldRef: {fieldPath: status.podIP}}
                   volumeMounts:
                     - {name: tls, mountPath: /tls, readOnly: true}
+                    - {name: shm, mountPath: /dev/shm}
               volumes:
+                - name: shm  # NCCL and data loaders need more than a container's 64 MB
+                  emptyDir: {medium: Memory}
                 - name: tls
                   secret: {secretName: run7-island-0, defaultMode: 0400}
     - name: island-1
@@ -105,18 +113,25 @@ spec:
                   command: [atoll, run]
                   args:
                     - --join=run7-coordinator-0-0.run7:7000
+                    - --nproc-per-node=8
                     - --plain
                     - --log-dir=/tmp/logs
                     - /app/train.py
+                  resources:
+                    limits: {nvidia.com/gpu: 8}
                   env:
                     - {name: ATOLL_TLS_DIR, value: /tls}
                     - {name: ATOLL_BIND_HOST, value: 0.0.0.0}
+                    - {name: ATOLL_CHECKPOINT_URL, value: "s3://BUCKET/run7"}
                     - {name: ATOLL_LEAVE_S, value: "45"}
                     - name: ATOLL_ADVERTISE_HOST
                       valueFrom: {fieldRef: {fieldPath: status.podIP}}
                   volumeMounts:
                     - {name: tls, mountPath: /tls, readOnly: true}
+                    - {name: shm, mountPath: /dev/shm}
               volumes:
+                - name: shm  # NCCL and data loaders need more than a container's 64 MB
+                  emptyDir: {medium: Memory}
                 - name: tls
                   secret: {secretName: run7-island-1, defaultMode: 0400}
     - name: island-2
@@ -136,17 +151,24 @@ spec:
                   command: [atoll, run]
                   args:
                     - --join=run7-coordinator-0-0.run7:7000
+                    - --nproc-per-node=8
                     - --plain
                     - --log-dir=/tmp/logs
                     - /app/train.py
+                  resources:
+                    limits: {nvidia.com/gpu: 8}
                   env:
                     - {name: ATOLL_TLS_DIR, value: /tls}
                     - {name: ATOLL_BIND_HOST, value: 0.0.0.0}
+                    - {name: ATOLL_CHECKPOINT_URL, value: "s3://BUCKET/run7"}
                     - {name: ATOLL_LEAVE_S, value: "45"}
                     - name: ATOLL_ADVERTISE_HOST
                       valueFrom: {fieldRef: {fieldPath: status.podIP}}
                   volumeMounts:
                     - {name: tls, mountPath: /tls, readOnly: true}
+                    - {name: shm, mountPath: /dev/shm}
               volumes:
+                - name: shm  # NCCL and data loaders need more than a container's 64 MB
+                  emptyDir: {medium: Memory}
                 - name: tls
                   secret: {secretName: run7-island-2, defaultMode: 0400}

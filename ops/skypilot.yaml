@@ -15,16 +15,25 @@ envs:
   COORDINATOR: ""
   SCRIPT: train.py
   CHECKOUT: ./atoll  # a clone of atoll in the workdir
+  PYTHON_VERSION: "3.12"
+  TORCH: torch==2.11.0  # one that the image's driver supports
   ATOLL_SPOT: aws
 secrets:
   ATOLL_TOKEN: null
 setup: |
-  python -m pip install --quiet "$CHECKOUT"
+  set -eu
+  # The image's Python may be older than 3.11, and the core needs a compiler and OpenSSL's headers.
+  sudo apt-get update -qq
+  sudo apt-get install -y -qq g++-12 libssl-dev
+  python3 -m pip install --quiet uv
+  python3 -m uv venv --allow-existing --managed-python --python "$PYTHON_VERSION" ~/atoll-env
+  CXX=g++-12 python3 -m uv pip install --python ~/atoll-env "$TORCH" "$CHECKOUT"
 run: |
   set -eu
   : "${COORDINATOR:?HOST:PORT of the coordinator}"
+  export PATH="$HOME/atoll-env/bin:$PATH"
   export ATOLL_BIND_HOST=0.0.0.0
   export ATOLL_ADVERTISE_HOST="$(hostname -I | cut -d' ' -f1)"
   # GCP and Azure give their notice 30 s before the end, AWS 120 s.
   export ATOLL_LEAVE_S=25
-  exec atoll run --join "$COORDINATOR" --plain "$SCRIPT"
+  exec atoll run --join "$COORDINATOR" --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" --plain "$SCRIPT"

@@ -7,6 +7,10 @@
 #   for n in 0 1 2 3; do atoll certs issue node-$n --out $HOME/certs/node-$n; done
 #SBATCH --job-name=atoll
 #SBATCH --ntasks-per-node=1
+# Options of sbatch override these. Without the last two a task may get one core and its memory.
+#SBATCH --gpus-per-node=8
+#SBATCH --exclusive
+#SBATCH --mem=0
 #SBATCH --time=24:00:00
 # A failed node does not end the allocation; srun needs the same option for its step.
 #SBATCH --no-kill
@@ -23,16 +27,15 @@ set -euo pipefail
 export ATOLL_LEAVE_S="${ATOLL_LEAVE_S:-45}"
 export COORDINATOR TLS
 
-# Several processes of one node (FSDP) are one island: give NPROC.
-export NPROC="${NPROC:-1}"
-
-# A node that fails or leaves early does not end the others.
+# A node that fails or leaves early does not end the others. An island has a process for each GPU
+# (FSDP2, DDP), unless NPROC gives another number.
 code=0
-srun --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
+srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpu-bind=none bash -c '
   address=$(hostname -I | cut -d" " -f1)
   export ATOLL_BIND_HOST=0.0.0.0 ATOLL_ADVERTISE_HOST="$address"
   export ATOLL_TLS_DIR="$TLS/node-$SLURM_NODEID"
-  exec atoll run --join "$COORDINATOR" --nproc-per-node "$NPROC" --plain \
+  processes="${NPROC:-${SLURM_GPUS_ON_NODE:-1}}"
+  exec atoll run --join "$COORDINATOR" --nproc-per-node "$processes" --plain \
     --log-dir "logs/$SLURM_JOB_ID/$SLURM_NODEID" "$@"
 ' island "$@" || code=$?
 

@@ -88,7 +88,7 @@ def test_slurm(tmp_path):
 
     # Run the script with stubs for Slurm and atoll that echo their arguments.
     for tool, does in {
-        "srun": '[ $1 = --no-kill ] && shift 3 && SLURM_NODEID=2 exec "$@"',
+        "srun": '[ $1 = --no-kill ] && shift 4 && SLURM_NODEID=2 SLURM_GPUS_ON_NODE=8 exec "$@"',
         "squeue": 'echo "${LEFT:-1:02:00}"',
         "scontrol": 'echo "$@"',
         "hostname": "echo 10.1.2.3 172.17.0.1",
@@ -110,7 +110,8 @@ def test_slurm(tmp_path):
     assert shown.stdout.endswith("--log-dir logs/9/2 train.py --name two words\n")
     at_limit = subprocess.check_output(["bash", SLURM, *given], env={**env, "LEFT": "0:41"})
     assert at_limit.endswith(b"requeue 9\n")
-    assert {"no-kill", "requeue"} <= directives.keys()
+    assert "--nproc-per-node 8 " in shown.stdout
+    assert {"no-kill", "requeue", "gpus-per-node"} <= directives.keys()
     missing = subprocess.run(
         ["bash", str(SLURM), *given], env={"PATH": env["PATH"]}, capture_output=True, text=True
     )
@@ -153,7 +154,9 @@ def test_jobset():
             env = {one["name"]: one for one in container["env"]}
             assert env["ATOLL_TLS_DIR"]["value"] == "/tls"
             assert int(env["ATOLL_LEAVE_S"]["value"]) < pod["terminationGracePeriodSeconds"]
-            secrets = [volume["secret"]["secretName"] for volume in pod["volumes"]]
+            assert container["resources"]["limits"]["nvidia.com/gpu"] == given["nproc_per_node"]
+            assert {"name": "shm", "mountPath": "/dev/shm"} in container["volumeMounts"]
+            secrets = [one["secret"]["secretName"] for one in pod["volumes"] if "secret" in one]
             assert secrets == [f"{job}-{name}"], "nobody else's key"
 
 
