@@ -21,11 +21,13 @@ import grpc.aio
 from atoll.config import parse_address, parse_addresses, parse_hosts, session_settings
 from atoll.control.diagnosis import ECHO_BYTES_PER_S
 from atoll.errors import ConfigError
+from atoll.machine import usable_cores
 from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import is_loopback
 from atoll.trust.refusals import explain_refusal
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis import probes, rules
+from atoll_launcher.diagnosis.node import check_node
 from atoll_launcher.diagnosis.path_size import largest_packet
 from atoll_launcher.diagnosis.probes import EchoClient, PathFacts
 from atoll_launcher.diagnosis.rules import CheckLevel, CheckResult
@@ -43,9 +45,15 @@ JOIN_DIAGNOSIS_TIMEOUT_S = 20.0
 """Time limit for diagnosing a failed join. Measuring a black hole takes most of it."""
 
 
-def run_doctor(address: str | None, identity: Identity | None, *, as_json: bool) -> int:
+def run_doctor(
+    address: str | None, identity: Identity | None, *, as_json: bool, node: bool = False
+) -> int:
     """Runs all checks and prints the findings. Returns CANNOT_JOIN if any check fails, else OK."""
     findings = asyncio.run(_collect_findings(address, identity, as_json=as_json))
+    for finding in check_node(os.environ) if node else ():
+        findings.append(finding)
+        if not as_json:
+            print(format_finding(finding, colored=sys.stdout.isatty()), flush=True)
     if as_json:
         print(json.dumps([dataclasses.asdict(finding) for finding in findings], indent=2))
     return (
@@ -139,7 +147,7 @@ def _check_machine() -> Iterable[CheckResult]:
     yield rules.ok(
         "this machine",
         f"atoll {__version__}, Python {platform.python_version()}, Linux {platform.release()}, "
-        f"{len(os.sched_getaffinity(0))} cores",
+        f"{usable_cores()} cores",
     )
     yield rules.open_files(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 

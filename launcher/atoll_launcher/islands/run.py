@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from atoll.config import parse_address, parse_hosts
+from atoll.machine import usable_cores
 from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import check_island
 from atoll_launcher import exit_codes
@@ -307,9 +308,8 @@ def threads_of(settings: RunSettings, env: Mapping[str, str]) -> int | None:
     """Returns the thread count per process, or None to keep the shell's OMP_NUM_THREADS."""
     if settings.threads is None and env.get("OMP_NUM_THREADS"):
         return None
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     processes = settings.islands * (settings.nproc_per_node or 1) * settings.launchers
-    return settings.threads or max(1, (cores or 1) // processes)
+    return settings.threads or max(1, usable_cores() // processes)
 
 
 def _node_plan(settings: RunSettings, access: Access, island: str) -> NodePlan | None:

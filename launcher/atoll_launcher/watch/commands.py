@@ -20,8 +20,14 @@ _ADDRESS = click.argument("address", metavar="[HOST:PORT[,HOST:PORT]]", required
 @click.command(epilog="Exit code 3 when something fails. Without a job: this machine alone.")
 @_ADDRESS
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.option(
+    "--node",
+    is_flag=True,
+    help="Also try each accelerator, their process group, memory, disk and a write to "
+    "ATOLL_CHECKPOINT_URL; it takes about a minute.",
+)
 @TLS
-def doctor(address: str | None, as_json: bool, tls: Path | None) -> int:
+def doctor(address: str | None, as_json: bool, node: bool, tls: Path | None) -> int:
     """Diagnose the connection from this machine to a job, and suggest fixes."""
     from atoll_launcher.diagnosis.doctor import run_doctor
 
@@ -30,8 +36,8 @@ def doctor(address: str | None, as_json: bool, tls: Path | None) -> int:
     except LauncherError:
         if address is not None:
             raise
-        return run_doctor(None, identity(tls), as_json=as_json)
-    return run_doctor(coordinator, credentials, as_json=as_json)
+        return run_doctor(None, identity(tls), as_json=as_json, node=node)
+    return run_doctor(coordinator, credentials, as_json=as_json, node=node)
 
 
 @click.command("links")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from atoll import errors
 from atoll.config import parse_hosts
+from atoll.machine import usable_cores
 from atoll.session.exit_hook import install_exit_hook
 from atoll.trust.exposure import check_island
 
@@ -75,7 +76,7 @@ def default_link_threads(env: Mapping[str, str], processors: int | None = None) 
     """
     local = env.get("LOCAL_WORLD_SIZE", "1")
     processes = int(local) if local.isdecimal() and int(local) > 0 else 1
-    usable = len(os.sched_getaffinity(0)) if processors is None else processors
+    usable = usable_cores() if processors is None else processors
     return min(8, max(1, usable // (2 * processes)))
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from atoll.errors import DataError, MisuseError
+from atoll.remote_errors import is_denied
 from atoll.streams.blocks import BLOCK_BYTES
 from atoll.streams.disk_cache import DiskCache
 from atoll.streams.files import SUFFIXES, DataFile, make_listing, no_match_error
@@ -31,7 +32,7 @@ _REQUEST_TIMEOUT_S = 60.0
 _BACKOFF_S = (0.1, 0.3, 1.0, 3.0, 10.0)
 """The pauses between attempts. The last one repeats."""
 
-_PERMANENT_ERRORS = (FileNotFoundError, PermissionError, IsADirectoryError)
+_PERMANENT_ERRORS = (FileNotFoundError, IsADirectoryError)
 """These errors are not retried, unless a connection error has caused them."""
 
 _VERSION_KEYS = ("ETag", "etag", "generation", "content_md5", "md5Hash", "mtime")
@@ -155,9 +156,8 @@ class RemoteFiles:
                 raise
             except Exception as error:
                 reason = _reason(error)
-                if isinstance(error, _PERMANENT_ERRORS) and not isinstance(
-                    error.__cause__, OSError
-                ):
+                is_permanent = isinstance(error, _PERMANENT_ERRORS) or is_denied(error)
+                if is_permanent and not isinstance(error.__cause__, OSError):
                     raise DataError(f"{self.url(file)}: {reason}") from error
                 if self._now() >= deadline:
                     raise DataError(

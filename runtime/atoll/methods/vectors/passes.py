@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from atoll.machine import usable_cores
 from atoll.state.manifest import bytes_of, chunks, digest
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def free_threads() -> int:
     if not threading.current_thread().name.startswith("atoll-"):
         return torch.get_num_threads()
     processes = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
-    return max(1, len(os.sched_getaffinity(0)) // processes - torch.get_num_threads())
+    return max(1, usable_cores() // processes - torch.get_num_threads())
 
 
 def place(values: torch.Tensor, begin: int, precision: torch.dtype) -> Placement:
