@@ -165,6 +165,7 @@ class Job:
                 observing.result()  # The observer only ends by raising.
             outcome = await self._outcome
             await self._wait_for_departures()
+            await self._observer.catch_up()
         finally:
             if self._multi_node is not None:
                 await self._multi_node.close(self._stop_reason or "its launcher has ended")
@@ -296,6 +297,8 @@ class Job:
         coordinator often learns of the crash first.
         """
         is_loss = event.kind is Kind.LEFT and event.text("reason") == "crashed"
+        if bytes.fromhex(event.text("peer_id")) in self._former_peers.get(event.island, ()):
+            return  # The process that runs now is its successor.
         if is_loss and event.island in self._islands:
             self._feed(sv.Missing(island=event.island))
         if not is_loss or event.island in self._exits:
@@ -346,7 +349,7 @@ class Job:
         self._present = {peer.info.island for peer in status.peers}
         others = len(self._present - self._islands.keys())
         for peer in status.peers:
-            if peer.info.island in self._islands:
+            if peer.info.island in self._islands and not peer.restored:
                 self._record_peer(peer.info.island, peer.info.id, peer.info.id in status.members)
                 self._show_metrics(peer)
         if others != self._other_island_count:

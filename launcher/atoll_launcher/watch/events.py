@@ -46,6 +46,7 @@ class Kind(enum.StrEnum):
     PARITY = "parity"  # round, message: members' parameters differ
     HEALED = "healed"  # round, message: an island's corrupt state was repaired
     STATE_LOST = "state_lost"  # message
+    RESUMING = "resuming"  # message: new processes take up a stored job
     CHECKPOINT = "checkpoint"  # message: a checkpoint is complete
     CHECKPOINT_FAILED = "checkpoint_failed"  # message: training continues
     CHECKPOINT_DAMAGED = "checkpoint_damaged"  # message: skipped while restoring

@@ -59,6 +59,7 @@ _KINDS = {
         Kind.PARITY,
         Kind.HEALED,
         Kind.STATE_LOST,
+        Kind.RESUMING,
         Kind.CHECKPOINT,
         Kind.CHECKPOINT_FAILED,
         Kind.CHECKPOINT_DAMAGED,
@@ -282,7 +283,7 @@ class Observer:
         self._on_status = on_status
         self._channels: dict[str, Any] = {}
         self._reports: dict[bytes, bytes] = {}
-        self._last_number = after
+        self._last_number = after  # of the last event that was passed on
         self._watched = self._route.current  # the source of the last event
         self._is_disconnected = False
         self._is_stopping = False  # If so, the coordinator is expected to go away.
@@ -325,12 +326,24 @@ class Observer:
         self.departures = departures(status, now_s)
         self._update_verdict(status, now_s)
         self._on_status(status)
-        if self._is_first_status and status.epoch:
+        is_stored = bool(status.peers) and all(peer.restored for peer in status.peers)
+        if self._is_first_status and status.epoch and not is_stored:
             # Announce the current view once; later views come as events.
             fields: dict[str, Value] = {"epoch": status.epoch, "members": [*member_names(status)]}
             self._on_event(Event(kind=Kind.VIEW, time_s=now_s, fields=fields))
         self._is_first_status = False
         return status
+
+    async def catch_up(self) -> None:
+        """Waits until the events up to the last status have been passed on, while they flow."""
+        wanted = 0 if self._latest is None else self._latest.last_event
+        number, moved_s = self._last_number, time.monotonic()
+        while number < wanted and self._latest is not None:
+            await asyncio.sleep(0.01)
+            if self._last_number != number:
+                number, moved_s = self._last_number, time.monotonic()
+            elif time.monotonic() - moved_s > CALL_TIMEOUT_S:
+                return
 
     async def stop_job(self, message: str) -> None:
         """Asks all peers of the job to leave."""
@@ -356,7 +369,6 @@ class Observer:
                 async for event in self.stub.Watch(pb.WatchRequest(after=self._last_number)):
                     self._on_reconnect()
                     self._watched = watched
-                    self._last_number = event.number
                     if not self._status_covers(event):
                         await self.refresh()
                     converted = job_event(event, self._latest)
@@ -365,6 +377,7 @@ class Observer:
                         if self._before_event is not None:
                             await self._before_event(converted)
                         self._on_event(converted)
+                    self._last_number = event.number
             except grpc.aio.AioRpcError as error:
                 self._on_disconnect(error)
             await asyncio.sleep(RETRY_S)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import assert_never
 
+from atoll.membership.state import PREVIOUS_RUN
 from atoll.trust.exposure import is_loopback
 from atoll.watching.phrases import plural
 from atoll_launcher.watch.events import Event, Kind, signal_name
@@ -131,6 +132,8 @@ def plain_line(event: Event) -> str | None:
             return f"{name} is not started again: {event.text('reason')}"
         case Kind.JOINED:
             return f"{name} joined"
+        case Kind.LEFT if event.text("message").endswith(PREVIOUS_RUN):
+            return None  # The line about resuming follows.
         case Kind.LEFT:
             signum = event.integer("signal")
             detail = f" ({signal_name(signum)})" if signum else ""
@@ -139,7 +142,7 @@ def plain_line(event: Event) -> str | None:
             return _members_line(event.names("members"))
         case Kind.ROUND:
             return _round_line(event)
-        case Kind.REVOKED | Kind.DRAINING | Kind.RELAYED:
+        case Kind.REVOKED | Kind.DRAINING | Kind.RELAYED | Kind.RESUMING:
             return event.text("message")
         case Kind.PARITY:
             return f"PARITY BROKEN: {event.text('message')}"

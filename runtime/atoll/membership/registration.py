@@ -42,7 +42,7 @@ def register(state: State, stream: int, message: Register) -> None:
     peer.lost_s = None
     peer.heard_s = state.now_s
     if peer.restored:
-        peer.restored = False
+        peer.restored = state.job.dormant = False
         peer.listening_s = state.now_s if peer.info.endpoints else None
         if state.views.change is not None:  # restart the deadline; it could not answer earlier
             state.views.change.since_s = state.now_s

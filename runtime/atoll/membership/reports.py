@@ -59,8 +59,15 @@ class Reports:
         reports = [report for _, report in self._rounds[round].values()]
         losses = [report.loss for report in reports if math.isfinite(report.loss)]
         self.round = round
+        was_resuming, state.job.resuming = state.job.resuming, False
         if not losses and not any(report.digest or report.contributed for report in reports):
             return  # the round that members resume from after a restart; it finished earlier
+        if was_resuming and round == 1:
+            state.publish(
+                "state_lost",
+                "the stored job has no checkpoint, so training has begun again at round 0; to "
+                "resume, set ATOLL_CHECKPOINT_URL to the folder of its checkpoints",
+            )
         self.loss = sum(losses) / len(losses) if losses else float("nan")
         contributors = len({i.island for i, r in self._rounds[round].values() if r.contributed})
         text = f"round {round}: loss {self.loss:.4f}, {contributors} contributed"

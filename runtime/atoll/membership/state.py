@@ -40,6 +40,7 @@ from atoll.membership.state_parts import (
 
 SKIPPED_EVENTS = 1_000_000
 """A restart skips this many event numbers, more than are used between two snapshots."""
+PREVIOUS_RUN = "its process ended with the previous run"
 COMPLETE = "the job is complete; start a new one to train more"
 
 
@@ -88,6 +89,7 @@ class State:
         self.views.state_epoch = snapshot.state_epoch
         self.job.trained = snapshot.trained
         self.job.complete = snapshot.complete
+        self.job.dormant = True
         self.history.names = dict.fromkeys(snapshot.islands)
         self.shards = snapshot.shards
         self.trust.used_tokens = dict(snapshot.used_tokens)
@@ -290,6 +292,8 @@ class State:
         self.shortlists.kept_out.pop(island.name, None)
         if not self.peers and not self.newest.view.epoch:
             self.shards = 0  # The next peer to register sets it.
+        if peer.restored and self.job.dormant:
+            island.end = replace(island.end, reason=Departure.STOPPED, message=PREVIOUS_RUN)
         reason = island.end.reason
         self.history.departures[reason.value] += 1
         self.history.departure_log.note(island.name, reason, island.end.message, self.now_s)

@@ -118,6 +118,10 @@ class JobPhase:
     """Whether a round has committed."""
     complete: bool = False
     """Whether the last members have finished, so that nothing is left to join."""
+    dormant: bool = False
+    """Whether the job comes from the store, and none of its former processes has been seen."""
+    resuming: bool = False
+    """Whether new processes have taken up a trained, dormant job and have ended no round yet."""
     stopping: str = ""
     dismissed: set[str] = field(default_factory=set)
     """Islands that an operator has removed permanently."""

@@ -340,12 +340,17 @@ def _issue(
     if members and not state.views.holders:
         state.views.holders = frozenset(peer.id for peer in islands[0].peers.values())
         state.views.state_epoch = epoch
-        if epoch > 1:
+        if state.job.dormant and state.job.trained:
+            state.job.resuming = True
+            text = f"Resuming the stored job '{state.options.job}' from its newest checkpoint"
+            state.publish("resuming", text, peer=members[0].info)
+        elif epoch > 1 and not state.job.dormant:
             text = (
-                f"nobody holds the state any more; {islands[0].name} starts from what it has: "
-                "a checkpoint, or its own"
+                "all islands that held the model are gone; training continues from the newest "
+                f"checkpoint or, without one, from {islands[0].name}'s own weights"
             )
             state.publish("state_lost", text, peer=members[0].info)
+        state.job.dormant = False
     change.phase = Phase.INSTALL
     change.since_s = state.now_s
     change.waiting = {peer.id for peer in recipients}

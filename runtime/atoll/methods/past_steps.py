@@ -197,7 +197,7 @@ def replay_missed_steps(
     """Fetches the missed steps and calls `step(fragment, mean, changed)` for each.
 
     `after` is the number of published buffers that belong to the shared state, and `end` is a
-    monotonic deadline. See `replay_path` for the other arguments.
+    deadline on `Activity.clock`. See `replay_path` for the other arguments.
 
     Returns:
         The number of steps replayed, and their size in bytes.
@@ -252,10 +252,10 @@ def _read_index(
         )
         return next(filter(None, attempts), {})
 
-    values = index()
+    values, clock = index(), collectives.activity.clock
     try:
         awaited = set(values.get("packing", ()))
-        while awaited.intersection(values.get("packing", ())) and time.monotonic() < deadline:
+        while awaited.intersection(values.get("packing", ())) and clock() < deadline:
             time.sleep(_POLL_INTERVAL_S)
             values = index()
         return {int(place): PastStep(**fields) for place, fields in values["steps"].items()}

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
+from atoll.activity import WORK_LIMIT_S
 from atoll.data.agreement import check_arguments, gather_of
 from atoll.data.batches import Batches, Cursor, Limits, Source, arguments_of, check_plan, iterate
 from atoll.data.loading import Loader
@@ -107,7 +108,14 @@ class DataCalls:
             check_arguments(arguments, self._cursor.gather)
             limits = self._cursor.limits(request.limits)
             self._announce(limits)
-            return run(limits)
+            return loop(limits)
+
+        def loop(limits: Limits) -> Iterator[Any]:
+            activity = self._session.collectives.activity
+            activity.trains()
+            yield from run(limits)
+            # Scripts evaluate and save here, and a restart would gain nothing.
+            activity.advanced("past its training loop", WORK_LIMIT_S)
 
         return Batches(begin)
 

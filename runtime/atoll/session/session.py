@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from atoll import errors
+from atoll.activity import WORK_LIMIT_S, Activity
 from atoll.checkpoint.island_checkpoints import Checkpointable, IslandCheckpoints
 from atoll.collectives.calls import CollectiveCalls
 from atoll.collectives.in_flight import Collectives
@@ -27,8 +28,9 @@ from atoll.session.metrics import IslandMetrics
 from atoll.session.progress import AttachedMethod, MethodState, Progress
 from atoll.session.reporting import Reporter
 from atoll.session.siblings import Sibling
+from atoll.session.torchrun import as_island
 from atoll.state.holders import HolderTracker
-from atoll.state.sync import SharedState, StateSync
+from atoll.state.sync import SharedState, StateSync, wait_until
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -61,7 +63,7 @@ def join(settings: Mapping[str, object] | None = None) -> Session:
         )
     from atoll.session.small_island import SmallIslandSession
 
-    resolved = session_settings(dict(settings or {}))
+    resolved = as_island(session_settings(dict(settings or {})), settings or {}, os.environ)
     groups = resolved.shard_groups or resolved.shards
     if groups == resolved.shards or resolved.coordinator is None:
         session = Session(resolved)
@@ -98,6 +100,8 @@ class Session(CollectiveCalls):
         """This island's name in the job."""
         self.progress = Progress(began_s=time.monotonic())
         """The training progress that this process reports."""
+        self.activity = Activity()
+        """What this process is doing, and the clocks of deadlines. Used by training methods."""
         self._closed = False
         self._pid = os.getpid()
         self._entered = False
@@ -111,6 +115,8 @@ class Session(CollectiveCalls):
             on_op_ended=self._op_ended,
             on_fence_over=self._fence_ended,
             steps=lambda: 0 if self._method is None else self._method.steps_taken,
+            activity=self.activity,
+            on_sample=self._check_deadlines,
         )
         self._reporter = Reporter(self._client.report)
         self._collectives: Collectives | None = None
@@ -248,7 +254,7 @@ class Session(CollectiveCalls):
         self._tracker = tracker = HolderTracker(
             self._client, lambda: self._checkpoints.restore(saved), self._state_fetched
         )
-        tracker.enter(self.settings.form_timeout_s)
+        tracker.enter(self.settings.form_timeout_s, self.activity.clock)
         self._mark_entered()
         self._checkpoints.saved = saved
         return tracker
@@ -349,11 +355,30 @@ class Session(CollectiveCalls):
     def report(self, **fields: Any) -> None:
         """Sends updated fields of `Report` to the coordinator, such as `validation_loss=2.3`.
 
-        Other fields keep their values. Thread: any. Raises MisuseError for an unknown field.
+        Other fields keep their values. Every call is a sign of life for the hang watchdog.
+        Thread: any. Raises MisuseError for an unknown field.
         """
+        self.activity.alive()
+        if not fields:
+            return
         report = self._reporter.update(**fields)
         if self._metrics is not None and "validation_loss" in fields:
             self._metrics.set_if_known("validation", report.validation_loss)
+
+    def working(
+        self, what: str = "working", *, limit_s: float = WORK_LIMIT_S
+    ) -> contextlib.AbstractContextManager[None]:
+        """Returns a context for long work without training steps, such as an evaluation.
+
+        The island is not restarted as hanging meanwhile, and the others wait for it without timing
+        out. One process of an island may use it alone. `shared_weights()` and `torch.compile` count
+        as work without it.
+
+        Args:
+            what: Shown by `atoll status` as "island-0 is WHAT".
+            limit_s: The block counts as a hang this long after its start or its last `report`.
+        """
+        return self.activity.working(what, limit_s)
 
     def heal(self, op_number: int, holders: frozenset[PeerId]) -> Fetched | None:
         """Replaces a method's diverged state with that of `holders` before the next op.
@@ -414,6 +439,7 @@ class Session(CollectiveCalls):
                 round.
             read: The parts of a stream that each island has read.
         """
+        self.activity.trains()
         stats = self.engine.stats()
         round_s = self.progress.take_round_s()
         # Each process counts the tokens of its whole island, but monitors sum over processes.
@@ -481,7 +507,13 @@ class Session(CollectiveCalls):
 
     def _share(self, shared: SharedState, restore: Callable[[], bool]) -> StateSync:
         self._claim_state()
-        state = StateSync(self._client, self._raw_ops(), shared, observe=self._state_fetched)
+        state = StateSync(
+            self._client,
+            self._raw_ops(),
+            shared,
+            observe=self._state_fetched,
+            clock=self.activity.clock,
+        )
         state.attach(timeout_s=self.settings.form_timeout_s, restore=restore)
         self._state = state
         self._mark_entered()
@@ -498,6 +530,7 @@ class Session(CollectiveCalls):
 
     def _mark_entered(self) -> None:
         self._has_state = self._entered = True
+        self.activity.trains()
         self.progress.began_s = time.monotonic()
         self.report(phase="training")
 
@@ -541,6 +574,7 @@ class Session(CollectiveCalls):
         self._collectives = Collectives(
             self.engine,
             op_timeout_s=self.settings.op_timeout_s,
+            activity=None if self.settings.coordinator is None else self.activity,
             explain=self._explain,
             members_of=self._view_size,
             observe=self._observe,
@@ -602,13 +636,19 @@ class Session(CollectiveCalls):
         ops = self._raw_ops()
         if not self._entered:
             self._client.ready()
-            self._client.wait(lambda membership: membership.member, self.settings.form_timeout_s)
+            clock = self.activity.clock
+            deadline = clock() + self.settings.form_timeout_s
+            wait_until(self._client, lambda membership: membership.member, deadline, clock)
             self._entered = True
         return ops
 
     def _state_fetched(self, fetched: Fetched) -> None:
         if self._metrics is not None:
             self._metrics.state.fetched(fetched)
+
+    def _check_deadlines(self) -> None:
+        if self._collectives is not None:
+            self._collectives.check_deadlines()
 
     def _op_ended(self, op: int) -> None:
         if self._collectives is not None:

@@ -66,6 +66,7 @@ class Health:
         self._gone: dict[str, LostIsland] = {}
         self._losses: deque[float] = deque()
         self._incidents: dict[str, Incident] = {}
+        self._stored_round = 0  # of the previous run, until a round of this one ends
         self._lost_from: int | None = None
         """The round after which the state was lost. Cleared when the next round ends."""
         self._refused: dict[str, tuple[int, int, Incident | None]] = {}
@@ -81,7 +82,7 @@ class Health:
         if stage is not facts.stage or not facts.began_s:
             moved_s = unix_s if stage is Stage.TRAINING else facts.moved_s
             facts = replace(facts, stage=stage, began_s=unix_s, moved_s=moved_s)
-        elif unix_s - facts.now_s < VERDICT_INTERVAL_S:
+        elif unix_s - facts.now_s < VERDICT_INTERVAL_S and (facts.round or not status.round):
             return
         islands = tuple(_island_facts(status))
         for island in islands:
@@ -127,10 +128,13 @@ class Health:
                 self._on_left(event, unix_s)
             case "joined":
                 self._on_joined(event)
+            case "resuming":
+                self._rounds.clear()
+                self._gone.clear()
             case "state_lost":
-                self._lost_from = self._facts.round
+                self._lost_from = max(self._facts.round, self._stored_round)
                 self._incidents["state_lost"] = Incident(
-                    at_s=unix_s, rounds=self._facts.round, text=_UNDECIDED
+                    at_s=unix_s, rounds=self._lost_from, text=_UNDECIDED
                 )
                 self._rounds.clear()
             case "restored" if self._lost_from is not None:
@@ -208,6 +212,7 @@ class Health:
             for island in saved["supervised"]
         ]
         self._set_supervised({island.name: _with_unknown_state(island) for island in known})
+        self._stored_round = int(saved["round"])
         self._rounds.extend((float(at_s), int(round_)) for at_s, round_ in saved["rounds"])
         self._facts = replace(
             self._facts,
@@ -224,6 +229,7 @@ class Health:
 
     def _on_round(self, event: JobEvent, unix_s: float) -> None:
         self._facts = replace(self._facts, moved_s=unix_s)
+        self._stored_round = 0
         if self._rounds and event.round <= self._rounds[-1][1]:
             self._rounds.clear()
         self._rounds.append((unix_s, event.round))

@@ -1,0 +1,48 @@
+"""Makes the processes that one `torchrun` has started into one island."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from atoll.config import SessionSettings
+from atoll.errors import ConfigError
+from atoll.session.client import identity_of
+
+
+def as_island(
+    settings: SessionSettings, overrides: Mapping[str, object], env: Mapping[str, str]
+) -> SessionSettings:
+    """Fills in the island's name and shards from torchrun's variables. Raises ConfigError.
+
+    Nothing changes without a coordinator, or if the program lays out its islands itself.
+    """
+    is_laid_out = env.get("ATOLL_SHARDS") or {"coordinator", "island", "shards"} & overrides.keys()
+    if settings.coordinator is None or "TORCHELASTIC_RUN_ID" not in env or is_laid_out:
+        return settings
+    shards, port = int(env["WORLD_SIZE"]), settings.metrics_port
+    if (settings.shard_groups or shards) < shards:
+        raise ConfigError(
+            f"torchrun has started {shards} processes, but ATOLL_SHARD_GROUPS is "
+            f"{settings.shard_groups}; set it to the processes of the job's largest island"
+        )
+    return replace(
+        settings,
+        island=settings.island or _name(settings, env),
+        shard=int(env["RANK"]),
+        shards=shards,
+        metrics_port=port + int(env["LOCAL_RANK"]) if port > 0 else port,
+        restart=settings.restart or int(env.get("TORCHELASTIC_RESTART_COUNT", 0)),
+    )
+
+
+def _name(settings: SessionSettings, env: Mapping[str, str]) -> str:
+    """Returns a name on which all processes agree: their certificate's, or their store's place."""
+    if (identity := identity_of(settings)) is not None:
+        return identity.checked(datetime.now(UTC)).name
+    is_one_machine = env["LOCAL_WORLD_SIZE"] == env["WORLD_SIZE"]
+    host = socket.gethostname() if is_one_machine else env["MASTER_ADDR"]
+    return re.sub(r"[^A-Za-z0-9]+", "-", f"{host}-{env['MASTER_PORT']}")
