@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import queue
-import threading
 import zlib
 from collections import Counter
 from collections.abc import Callable
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 import torch
 
 from atoll import errors
+from atoll.accelerator.threads import DeviceThread
 from atoll.activity import Patience
 from atoll.elastic.device import HOST
 from atoll.elastic.device_transfer import Conversation, DeviceTransfer
@@ -258,7 +258,7 @@ class SessionDriver:
             assert work is not None
             self._background = Future()
             arguments = (work, self._background)
-            threading.Thread(
+            DeviceThread(
                 target=_resolve_future, args=arguments, name="atoll-outer", daemon=True
             ).start()
         while not wait([self._background], _POLL_INTERVAL_S).done:

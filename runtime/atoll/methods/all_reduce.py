@@ -82,6 +82,7 @@ class AllReduce(Exchange[Mean]):
         self.plan = "direct" if codec is not None and plan == "auto" else plan
 
     def _open_accelerator(self) -> None:
+        self._on_accelerator = None
         if (shared := self.shared).device is not None:
             numel = max(fragment.numel for fragment in shared.layout.fragments)
             self._on_accelerator = AcceleratorMean(

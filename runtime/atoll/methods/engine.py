@@ -27,8 +27,10 @@ from atoll.methods.keeping.following import FollowingSchedules
 from atoll.methods.parity import Guard
 from atoll.methods.schedule import closes, fragment_of, round_of
 from atoll.methods.shared import SharedOuter
+from atoll.methods.vectors.device_room import DeviceRoom
 from atoll.methods.vectors.outer_device import ExchangeStream
 from atoll.methods.work import Tally
+from atoll.model.copies import WeightCopies
 from atoll.model.tensors import parameters_of
 
 if TYPE_CHECKING:
@@ -75,6 +77,7 @@ class Rounds:
         self.shared = SharedOuter(
             session, model, name, schedule, exchange, step, channel=channel, device=outer_device
         )
+        self.copies = session.sibling.once(lambda: WeightCopies(model, inner, name))
         self.fragments = len(self.shared.layout.fragments)
         self.stream = self.shared.stream
         self.tally = Tally(self.fragments, weights)
@@ -112,7 +115,9 @@ class Rounds:
         self.reset_model()
         if self.session.restore_own(shared):
             self.tally.restore(shared.round)
+        self.session.sibling.once(self.copies.after_write)
         self.launched = shared.index
+        self._room = DeviceRoom(self)
         self.exchange.prepare()
         self.begin_round(shared.round)
         shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep)
@@ -125,6 +130,9 @@ class Rounds:
         steps, stopwatch = self.tally.steps, self.pilot.stopwatch
         self.shared.attached.after_step(steps, steps_of_job=self.shared.course.done.steps)
         self._following.after_step(steps)
+        if self.session.sibling.is_first:
+            self.copies.after_step(steps)
+        self._room.after_step()
         if stopwatch is not None:
             stopwatch.pause(may_wait=bool(self.in_flight) or self.tally.steps_in_round >= self.due)
         self.schedule.run(self.tally.steps_in_round)
@@ -140,6 +148,8 @@ class Rounds:
             anchor: The state that the model started from. Defaults to the current state.
         """
         self.shared.attached.check()
+        if self.session.sibling.is_first:
+            self.copies.masters.look()
         shared, staged = self.shared, self._empty_contribution()
         has_share = self.tally.has_share(round_of(staged.index, self.fragments))
         weight = self.tally.take_weight(staged.fragment, has_data=shared.has_data)
@@ -333,12 +343,14 @@ class Rounds:
         self.pilot.look(max(self.running, self.round))
         self._following.advance_to(self.pilot.position.steps)
         self.session.sibling.once(self.shared.attached.buffers.update_model)
+        self.session.sibling.once(self.copies.after_write)
         if self.guard.take_refusal():
             self.reset_model()
 
     def reset_model(self) -> None:
         """Writes the shared parameters to the model."""
         self.shared.write_to_model()
+        self.session.sibling.once(self.copies.after_write)
         self.schedule.merge.on_reset()
 
     # --- called by the session's data loaders and checkpoints -------------------------------------

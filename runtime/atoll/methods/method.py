@@ -164,9 +164,11 @@ class Method:
         """Temporarily loads the shared parameters into the model, for evaluation or saving.
 
         Do not train inside the block. It costs one copy of the model on the host. A single process
-        of an island may use it without the others.
+        of an island may use it without the others, unless FSDP2 has run a forward pass since the
+        last step.
         """
         with contextlib.ExitStack() as stack:
+            stack.enter_context(self.rounds.copies.set_aside())
             for fragment, state in self.rounds.shared.by_fragment():
                 stack.callback(fragment.show(state.theta))
             stack.enter_context(self.rounds.shared.attached.buffers.shown())

@@ -188,6 +188,16 @@ class OuterState:
                 self._device_receiver.put(number, source, target)
         return buffer
 
+    def move_to_host(self) -> None:
+        """Leaves the accelerator for good. No buffer may be acquired. Publish the state next."""
+        self._on_demand.withdraw()
+        with self._lock:
+            self._device = None
+            for fragment, buffer in enumerate(self.current):
+                on_host = self._zeros(fragment, None)
+                buffer.tensors = {k: on_host[k].copy_(old) for k, old in buffer.tensors.items()}
+                self._free[fragment], self._allocated[fragment] = [], 1
+
     def end_receive(self) -> None:
         """Ends the reception of a state, whether or not it was adopted."""
         self._device_receiver = None

@@ -32,8 +32,10 @@ class WeightCopies:
         self.masters = Masters(self._parameters, inner)
         self._undo_check = UndoCheck(self._parameters, inner, owner)
 
-    def after_step(self) -> None:
-        """Raises MisuseError if exchanges are undone."""
+    def after_step(self, steps: int) -> None:
+        """Call it after this process's step number `steps`. Raises MisuseError."""
+        if steps == 1:  # A late island's model is written to before it stages anything.
+            self.masters.look()
         # An evaluation just before the optimizer's step has gathered the old values.
         reshard(self._groups, prefetched=False)
         self._undo_check.after_step()

@@ -24,6 +24,9 @@ from atoll.model.tensors import is_wrapper, local_of, sample_of
 _Pair = tuple[torch.Tensor, torch.Tensor]
 """A parameter and its master."""
 
+_USUAL_KEYS = {"master", "master_param", "master_weight", "main_param"}
+"""Under any other key of the state, a master is known by its values and its wider dtype."""
+
 ADVICE = (
     "name each master as `parameter.main_param = master` before you make the method, or keep the "
     "model in fp32 and compute in bf16 with torch.autocast or FSDP2's MixedPrecisionPolicy"
@@ -41,7 +44,7 @@ class Masters:
         self._parameters, self._inner = parameters, inner
         self.outside = _find_outside(parameters, inner)
         """The masters that are not in the optimizer's state, by their parameter's name."""
-        self._keys: list[str] = []
+        self._keys = _USUAL_KEYS
         self._checks_left = 3
         self._find_keys()
 
@@ -60,7 +63,7 @@ class Masters:
     @torch.no_grad()
     def follow(self) -> None:
         """Moves the masters to the model's values. A master that rounds to them keeps its bits."""
-        in_state = self._in_state() if self._keys else {}
+        in_state = self._in_state()
         pairs = [(self._parameters[name], master) for name, master in self.outside.items()]
         for parameter, whole in pairs + [p for key in self._keys for p in in_state.get(key, ())]:
             master = local_of(whole)
@@ -70,11 +73,8 @@ class Masters:
             master.copy_(torch.where(moved.to(value.dtype) == value, moved, value))
 
     def _find_keys(self) -> None:
-        self._keys = [
-            key
-            for key, pairs in self._in_state().items()
-            if ("master" in str(key) and _is_copy(pairs)) or _is_wider_copy(pairs)
-        ]
+        copies = {key for key, pairs in self._in_state().items() if _is_wider_copy(pairs)}
+        self._keys = _USUAL_KEYS | copies
 
     def _in_state(self) -> dict[str, list[_Pair]]:
         """Returns the state's floating-point tensors of their parameter's shape, by key."""

@@ -66,7 +66,7 @@ def name_of(inner: torch.optim.Optimizer) -> str:
 
 def stepped_by(inner: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Returns the optimizer's tensors in the order in which `state_dict()` numbers them."""
-    return [tensor for group in inner.param_groups for tensor in group["params"]]
+    return [tensor for group in getattr(inner, "param_groups", ()) for tensor in group["params"]]
 
 
 def state_of(inner: torch.optim.Optimizer) -> dict[torch.Tensor, Any]:

@@ -18,6 +18,7 @@ import torch
 
 from atoll import errors
 from atoll.accelerator import host_memory
+from atoll.accelerator.threads import DeviceThread
 from atoll.state.fetch import ChunkFetch
 from atoll.state.manifest import Manifest, TensorEntry, decode
 from atoll.state.transfer import Fetched, Transfer, fetch_manifests, fill_locally
@@ -82,7 +83,7 @@ class StateFetch:
         self._stopped = threading.Event()
         self._result: FetchedState | None = None
         self._fault: errors.AtollError | None = None
-        self._thread = threading.Thread(target=self._run, name="atoll-state", daemon=True)
+        self._thread = DeviceThread(target=self._run, name="atoll-state", daemon=True)
         self._thread.start()
 
     def result(self) -> FetchedState | None:

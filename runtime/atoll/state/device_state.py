@@ -137,22 +137,30 @@ class OnDemandPublisher:
                 )
                 self._thread.start()
 
+    def withdraw(self) -> None:
+        """Publishes nothing more, not even a copy that is under way."""
+        with self._lock:
+            self._offer = None
+
     def poll(self) -> None:
         """Copies the state to the host and publishes it if a peer has requested it.
 
         Newer versions are deferred meanwhile. Otherwise a job whose rounds are shorter than the
         copy could never serve its state.
         """
-        if self._offer is None:
+        if (offer := self._offer) is None:
             return
-        is_wanted = self._offer.engine.withheld() != self._withheld
+        is_wanted = offer.engine.withheld() != self._withheld
         with self._lock:
             self._publish_manifest()
-            if not (is_wanted and self._is_published):
+            if not (self._offer and is_wanted and self._is_published):
                 return
             offer, self._deferred_until_s = self._offer, math.inf
         try:
-            offer.publish([copied(tensor) for tensor in offer.tensors])
+            copies = [copied(tensor) for tensor in offer.tensors]
+            with self._lock:
+                if self._offer is not None:
+                    offer.publish(copies)
             self._withheld = offer.engine.withheld()
         finally:
             self._deferred_until_s = time.monotonic() + _GRACE_S

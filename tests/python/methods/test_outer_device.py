@@ -97,16 +97,19 @@ def test_a_single_island_rounds_nothing(name):
 
 @pytest.mark.parametrize(
     ("codec", "free_bytes", "warning"),
-    [("int8", 37_000, ""), ("int8", 36_000, "would need"), ("int4", 99_000, "with int4")],
+    [("int8", 152_000, ""), ("int8", 151_000, "would need"), ("int4", 999_000, "with int4")],
 )
 def test_the_host_is_chosen_without_room_or_kernels(
     codec, free_bytes, warning, monkeypatch, caplog
 ):
+    """One of 8 DDP processes needs 25 bytes for each number of its slice, 12 for each of the model,
+    and a fifth of the memory for activations."""
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (free_bytes, 0))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 0)
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 0)
     device, exchange = torch.device("cuda", 0), AllReduce(codec, error_feedback=True)
     layout = SimpleNamespace(numel=1000, fragments=[SimpleNamespace(device=device)])
+    layout.trained = {"weight": torch.empty(8000)}
     needs = {"extra_bytes": exchange.own_bytes, "why_not": exchange.why_on_host}
     chosen = outer_device.device_for("cuda", layout, kinds=("theta", "momentum"), **needs)
     assert chosen == (None if warning else device)

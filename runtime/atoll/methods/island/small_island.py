@@ -85,9 +85,10 @@ class SmallIslandMethod:
     def shared_weights(self) -> Iterator[None]:
         rounds = self._methods[0].rounds
         with contextlib.ExitStack() as stack:
+            stack.enter_context(rounds.copies.set_aside())
             stack.enter_context(rounds.shared.attached.buffers.shown())
             for name, theta in self._theta().items():
-                local = local_of(rounds.shared.layout.trained[name]).detach()
+                local = local_of(rounds.shared.layout.trained[name]).data
                 stack.callback(local.copy_, local.to("cpu", copy=True))
                 local.copy_(theta)
             yield

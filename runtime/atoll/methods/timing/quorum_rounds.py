@@ -16,11 +16,13 @@ import math
 import threading
 import time
 from collections import deque
+from contextlib import AbstractContextManager
 from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING, assert_never
 
 from atoll import errors
+from atoll.accelerator.threads import DeviceThread
 from atoll.methods import schedule
 from atoll.methods.island.vote import Topic
 from atoll.methods.timing import quorum_record
@@ -227,6 +229,9 @@ class QuorumRounds(Schedule):
         while entries and entries[0][0] <= self._moment:
             self._perform(entries.popleft()[1])
 
+    def paused(self) -> AbstractContextManager[object]:
+        return self._lock
+
     def finish(self) -> None:
         rounds = self.rounds
         with self._changed:  # an early contribution must not cut the others' last round short
@@ -329,7 +334,7 @@ class QuorumRounds(Schedule):
     def _start_watcher(self) -> None:
         with self._changed:
             if self._watcher is None and self._replay is None:
-                self._watcher = threading.Thread(
+                self._watcher = DeviceThread(
                     target=self._run_watcher, name="atoll-quorum", daemon=True
                 )
                 self._watcher.start()

@@ -11,6 +11,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from atoll.errors import MisuseError
@@ -78,6 +79,10 @@ class Schedule(Adjustable, ABC):
         self.period = changed.get("sync_every", self.period)
         self.merge.adjust(changed)
 
+    def paused(self) -> AbstractContextManager[Any]:
+        """Returns a context in which no thread of the schedule calls the engine."""
+        return nullcontext()
+
     def on_joined(self) -> None:
         """Called once the island is a member and has begun its first round."""
 
@@ -141,6 +146,9 @@ class Blocking(Schedule):
         super().on_round_begin()
         if self._proxy is not None:
             self._proxy.watch(self.rounds.launched)
+
+    def paused(self) -> AbstractContextManager[Any]:
+        return self._lock
 
     def finish(self) -> None:
         if self._proxy is not None:

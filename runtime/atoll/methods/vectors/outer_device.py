@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from atoll.errors import MisuseError
+from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
     import torch
@@ -20,11 +21,14 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_STATE_BUFFERS = 2
-"""The outer state has a current buffer, and a spare one for the next step."""
+_MOMENT_BYTES = 8
+"""Bytes per parameter for two optimizer moments, which the first step allocates."""
 
-_TRAINING_BYTES = 12
-"""Bytes per parameter for the gradient and two optimizer moments, which are allocated later."""
+_ACTIVATION_SHARE = 0.2
+"""The share of the memory that is left for activations until steps have measured them."""
+
+_SLACK_SHARE = 0.05
+"""The share of the memory that is left for the allocator's gaps."""
 
 
 def device_for(
@@ -38,6 +42,7 @@ def device_for(
     """Returns the accelerator for the outer state, or None for the host.
 
     It falls back to the host if the state would not fit on the accelerator alongside training.
+    That is an estimate, which `fits_beside_steps` corrects.
 
     Args:
         wanted: The user's `outer_device`.
@@ -61,21 +66,41 @@ def device_for(
     if why_not:
         logger.warning("the outer state stays on the host: %s", why_not)
         return None
-    # Delta reuses the spare momentum, if there is one.
-    vectors = len(kinds) * _STATE_BUFFERS + ("momentum" not in kinds)
-    needed = (4 * vectors + extra_bytes + _TRAINING_BYTES) * layout.numel
-    free, _ = torch.cuda.mem_get_info(device)
-    free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    if needed > free:
+    # With DistributedDataParallel the state covers a slice, but training covers the whole model.
+    trained = [local_of(parameter) for parameter in layout.trained.values()]
+    training = sum(local.nbytes + _MOMENT_BYTES * local.numel() for local in trained)
+    state = (4 * len(kinds) + spare_bytes(kinds) + extra_bytes) * layout.numel
+    needed = torch.cuda.memory_allocated(device) + training + state
+    return device if _fits(device, needed, _ACTIVATION_SHARE) else None
+
+
+def spare_bytes(kinds: Sequence[str]) -> int:
+    """Returns the bytes per parameter that the first exchange allocates for the next state, and for
+    Delta unless that reuses the spare momentum."""
+    return 4 * (len(kinds) + ("momentum" not in kinds))
+
+
+def fits_beside_steps(device: torch.device, nbytes: float) -> bool:
+    """Returns whether `nbytes` more fit beside the peak of the steps so far. Warns if not."""
+    import torch
+
+    return _fits(device, torch.cuda.max_memory_allocated(device) + nbytes, _SLACK_SHARE)
+
+
+def _fits(device: torch.device, needed: float, spare_share: float) -> bool:
+    import torch
+
+    room = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    needed += spare_share * room
+    if needed > room:
         logger.warning(
-            "the outer state stays on the host: with gradients and moments %s would need %.1f GiB, "
-            "and has %.1f",
+            "the outer state is kept on the host: with gradients, moments and activations %s "
+            "would need %.1f GiB, and has %.1f",
             device,
             needed / 2**30,
-            free / 2**30,
+            room / 2**30,
         )
-        return None
-    return device
+    return needed <= room
 
 
 class ExchangeStream:
