@@ -117,3 +117,22 @@ groups:
         annotations:
           summary: "{{ $labels.island }} trains NaNs or infinities"
           description: "Its work is left out. A learning rate too high, or a faulty accelerator."
+      - alert: AtollDeltaIsTooLarge
+        expr: increase(atoll_coordinator_notices_total{kind="outlier"}[15m]) > 0
+        labels: {severity: notice}
+        annotations:
+          summary: "job {{ $labels.job }}: an island's Delta was far too large"
+          description: "It was left out. atoll status names the island; check its GPUs, data and learning rate."
+      - alert: AtollIslandDisagrees
+        expr: max by (job, island) (atoll_delta_agreement_ratio) < 0
+        for: 30m
+        labels: {severity: notice}
+        annotations:
+          summary: "{{ $labels.island }} keeps pulling against the other islands"
+          description: "Compare its data and script with theirs."
+      - alert: AtollLossDiverges
+        expr: max by (job) (atoll_coordinator_findings{kind=~"spike|rising"}) > 2
+        labels: {severity: page}
+        annotations:
+          summary: "job {{ $labels.job }}: most of what was learned is lost"
+          description: "atoll status names the round. Lower the learning rate, and resume from before it."

@@ -77,7 +77,7 @@ class Expelled(RuntimeFault):
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(f"expelled from the job ({reason}): {message}")
         self.reason = reason
-        self.final = reason in ("revoked", "killed")
+        self.final = reason in ("revoked", "killed", "outlier")
 
 
 class DeadlineExceeded(RuntimeFault):

@@ -9,7 +9,10 @@ from dataclasses import dataclass
 from atoll_launcher.watch.events import Event, Kind
 
 JOB_FIELDS = ("loss", "tokens_per_s", "sync_s", "islands")
-ISLAND_FIELDS = ("loss", "validation_loss", "tokens_per_s", "sync_s", "round_s", "sent_bytes")
+ISLAND_FIELDS = (
+    *("loss", "validation_loss", "delta_norm", "agreement"),
+    *("tokens_per_s", "sync_s", "round_s", "sent_bytes"),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

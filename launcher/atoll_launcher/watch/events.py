@@ -45,6 +45,7 @@ class Kind(enum.StrEnum):
     REPORT = "report"  # the fields of Report in control.proto
     PARITY = "parity"  # round, message: members' parameters differ
     HEALED = "healed"  # round, message: an island's corrupt state was repaired
+    OUTLIER = "outlier"  # message: an island's Delta was far too large, and was left out
     STATE_LOST = "state_lost"  # message
     RESUMING = "resuming"  # message: new processes take up a stored job
     CHECKPOINT = "checkpoint"  # message: a checkpoint is complete

@@ -58,6 +58,7 @@ _KINDS = {
         Kind.ROUND,
         Kind.PARITY,
         Kind.HEALED,
+        Kind.OUTLIER,
         Kind.STATE_LOST,
         Kind.RESUMING,
         Kind.CHECKPOINT,

@@ -183,6 +183,8 @@ def report(value: Any) -> m.Report:
         round_s=value.round_s,
         rounds_due=value.rounds_due,
         refused=value.refused,
+        delta_norm=value.delta_norm,
+        agreement=value.agreement,
     )
 
 

@@ -10,7 +10,7 @@ import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 
 PeerId = bytes
 """16 random bytes."""
@@ -212,6 +212,7 @@ NOTICES = (
     "checkpoint_damaged",
     "restored",
     "healed",
+    "outlier",
     "layout",
     "recovery",
     "throughput",
@@ -245,6 +246,8 @@ class Report:
     round_s: float = 0.0
     rounds_due: int = 0  # total rounds that the program will run; 0 if unknown
     refused: int = 0  # the sender's contributions that were dropped for not being finite
+    delta_norm: float = float("nan")  # of the island's last Delta
+    agreement: float = float("nan")  # the cosine between that Delta and the mean
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -57,7 +57,9 @@ class Reports:
 
     def _finish(self, state: State, round: int) -> None:
         reports = [report for _, report in self._rounds[round].values()]
-        losses = [report.loss for report in reports if math.isfinite(report.loss)]
+        # The loss of an island whose work was left out says nothing about the shared model.
+        counted = [report for report in reports if report.contributed] or reports
+        losses = [report.loss for report in counted if math.isfinite(report.loss)]
         self.round = round
         was_resuming, state.job.resuming = state.job.resuming, False
         if not losses and not any(report.digest or report.contributed for report in reports):

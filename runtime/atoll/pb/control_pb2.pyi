@@ -228,7 +228,7 @@ class Leave(_message.Message):
     def __init__(self, reason: _Optional[_Union[Departure, str]] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused")
+    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "agreement")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -248,6 +248,8 @@ class Report(_message.Message):
     ROUND_S_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_DUE_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    DELTA_NORM_FIELD_NUMBER: _ClassVar[int]
+    AGREEMENT_FIELD_NUMBER: _ClassVar[int]
     round: int
     loss: float
     tokens: int
@@ -267,7 +269,9 @@ class Report(_message.Message):
     round_s: float
     rounds_due: int
     refused: int
-    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ...) -> None: ...
+    delta_norm: float
+    agreement: float
+    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., agreement: _Optional[float] = ...) -> None: ...
 
 class LinkFigures(_message.Message):
     __slots__ = ("peer_id", "rate_bytes_per_s", "rtt_s")

@@ -89,6 +89,19 @@ class IslandMetrics:
             "between its processes.",
             registry=self.registry,
         )
+        self.outliers = Counter(
+            "atoll_outliers",
+            "Contributions of this island that were left out because they were far too large.",
+            registry=self.registry,
+        )
+        self.delta_norm = Gauge(
+            "atoll_delta_norm", "Norm of this island's last Delta.", registry=self.registry
+        )
+        self.agreement = Gauge(
+            "atoll_delta_agreement_ratio",
+            "Cosine between this island's last Delta and the mean of all.",
+            registry=self.registry,
+        )
         self.unpaired = Counter(
             "atoll_rounds_unpaired",
             "NoLoCo rounds in which this island's partner was lost or late.",
@@ -146,7 +159,7 @@ class IslandMetrics:
             self.utilization.set(1 - lost_s / round_s)
 
     def set_if_known(self, gauge: str, value: float) -> None:
-        """Sets `loss` or `validation`, unless the value is NaN."""
+        """Sets a gauge, such as `loss`, unless the value is NaN."""
         if not math.isnan(value):
             getattr(self, gauge).set(value)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from atoll.watching.loss_curve import Rise
 from atoll.watching.verdict import Stage
 
 LEAVING_STATES = frozenset({"draining", "leaving"})
@@ -77,6 +78,26 @@ class Incident:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LossApart:
+    """An island whose loss is far above the others'. It `learns` if that loss has been falling."""
+
+    island: str
+    loss: float
+    others: float
+    since_s: float
+    learns: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LearningFacts:
+    """What the losses show, and each island's latest contribution that was far too large."""
+
+    rise: Rise | None = None
+    apart: tuple[LossApart, ...] = ()
+    outliers: tuple[Incident, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobFacts:
     """The input of the rules."""
 
@@ -108,6 +129,7 @@ class JobFacts:
     """The time of the first failure since the last success, with the latest failure's text."""
     refused: Mapping[str, Incident] = field(default_factory=dict)
     """The islands whose recent contributions were not finite."""
+    learning: LearningFacts = LearningFacts()
 
     @property
     def members(self) -> list[IslandFacts]:

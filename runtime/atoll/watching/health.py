@@ -19,6 +19,7 @@ from atoll.membership.messages import Departure
 from atoll.watching import judge
 from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, SupervisedIsland
 from atoll.watching.history import compute_and_wait_s
+from atoll.watching.learning import Learning
 from atoll.watching.phrases import truncate
 from atoll.watching.verdict import Stage
 
@@ -72,6 +73,7 @@ class Health:
         self._refused: dict[str, tuple[int, int, Incident | None]] = {}
         """For each island: its round, its count of refused contributions, and when they began."""
         self._troubles: dict[str, float] = {}
+        self._learning = Learning()
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -109,6 +111,7 @@ class Health:
                 for name, (*_, incident) in self._refused.items()
                 if incident is not None
             },
+            learning=self._learning.observe(status, unix_s),
             parity=self._incidents.get("parity"),
             state_lost=self._incidents.get("state_lost"),
             checkpoint=self._incidents.get("checkpoint"),
@@ -121,6 +124,7 @@ class Health:
 
     def record_event(self, event: JobEvent, unix_s: float) -> None:
         """Records an event."""
+        self._learning.record_event(event, unix_s)
         match event.kind:
             case "round":
                 self._on_round(event, unix_s)
@@ -197,6 +201,7 @@ class Health:
             "marks": {name: asdict(incident) for name, incident in self._incidents.items()},
             "gone": {name: asdict(island) for name, island in self._gone.items()},
             "supervised": [asdict(island) for island in self.supervised.values()],
+            "learning": self._learning.saved(),
             "rounds": list(self._rounds),
             "moved_s": self._facts.moved_s,
             "round": self._facts.round,
@@ -213,6 +218,7 @@ class Health:
         ]
         self._set_supervised({island.name: _with_unknown_state(island) for island in known})
         self._stored_round = int(saved["round"])
+        self._learning = Learning(saved.get("learning"))
         self._rounds.extend((float(at_s), int(round_)) for at_s, round_ in saved["rounds"])
         self._facts = replace(
             self._facts,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from atoll.watching import island_rules, job_rules
+from atoll.watching import island_rules, job_rules, learning_rules
 from atoll.watching.facts import JobFacts
 from atoll.watching.phrases import plural, short_span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage, Verdict
@@ -24,10 +24,10 @@ FirstSeen = Mapping[tuple[str, str], float]
 
 
 def run_rules(facts: JobFacts) -> list[Finding]:
-    """Returns the findings of all rules, or none if the job has ended."""
+    """Returns the findings of all rules. Once the job has ended, only a ruined model matters."""
     if facts.stage in (Stage.FINISHED, Stage.STOPPING):
-        return []
-    rules = (*island_rules.RULES, *job_rules.RULES)
+        return [found for found in learning_rules.loss_rise(facts) if found.level is Level.ALARM]
+    rules = (*island_rules.RULES, *job_rules.RULES, *learning_rules.RULES)
     return [finding for rule in rules for finding in rule(facts)]
 
 
@@ -64,9 +64,13 @@ def judge(facts: JobFacts, findings: Sequence[Finding]) -> Verdict:
     stands_still = any(finding.kind in STALL_KINDS for finding in ranked)
     until_s = 0.0 if stands_still else _estimated_end_s(facts)
     progress = _progress(facts, until_s)
+    headline = _healthy_headline(facts, progress)
+    if worst is not None:
+        has_ended = facts.stage in (Stage.FINISHED, Stage.STOPPING)
+        headline = f"{headline}. {worst.text}" if has_ended else worst.text
     return Verdict(
         level=ranked[0].level if ranked else Level.WELL,
-        headline=_healthy_headline(facts, progress) if worst is None else worst.text,
+        headline=headline,
         advice="" if worst is None else worst.advice,
         progress=progress,
         stage=facts.stage,

@@ -124,6 +124,8 @@ def _island(
         "state": phase if first.connected else "away",
         "round": min((report.round for report in reports), default=0),
         "loss": rounded(sum(losses) / len(losses)) if losses else None,
+        "delta_norm": rounded(reports[0].delta_norm, 3) if reports else None,
+        "agreement": rounded(reports[0].agreement, 3) if reports else None,
         "tokens_per_s": rounded(sum(report.tokens_per_s for report in reports), 4),
         "compute_s": rounded(compute_s, 4),
         "wait_s": rounded(wait_s, 4),

@@ -1,0 +1,65 @@
+"""Finds signs that a job does not learn as it should. Pure functions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from shlex import quote
+
+from atoll.watching.facts import JobFacts
+from atoll.watching.phrases import JOB, time_tag
+from atoll.watching.verdict import Finding, Level
+
+OUTLIER_WARNING_S = 3600.0
+"""An outlier is a warning for this long. It is a note afterwards, unless its island was removed."""
+
+
+def loss_rise(facts: JobFacts) -> Iterator[Finding]:
+    """Reports that the job's loss has jumped, or keeps rising."""
+    if (rise := facts.learning.rise) is None:
+        return
+    verb = "jumped in" if rise.is_sudden else "has been rising since"
+    advice = f"lower the learning rate, and resume from before round {rise.began.round}"
+    yield Finding(
+        kind="spike" if rise.is_sudden else "rising",
+        level=Level.ALARM if rise.is_ruin else Level.NOTE if rise.has_settled else Level.WARNING,
+        text=f"The loss {verb} round {rise.began.round} ({time_tag(rise.began.unix_s)}): it was "
+        f"{rise.best:.4g} and is {rise.loss:.4g}",
+        since_s=rise.began.unix_s,
+        advice=advice if rise.is_ruin else f"if it stays and the data is the same, {advice}",
+    )
+
+
+def loss_apart(facts: JobFacts) -> Iterator[Finding]:
+    """Reports islands with a much higher loss. For one that learns, harder data explains it."""
+    for apart in facts.learning.apart:
+        yield Finding(
+            kind="apart",
+            level=Level.NOTE if apart.learns else Level.WARNING,
+            text=f"{apart.island} has a loss of {apart.loss:.4g}, the others {apart.others:.4g}",
+            since_s=apart.since_s,
+            advice=""
+            if apart.learns
+            else f"atoll drain {JOB}{quote(apart.island)}  # then check its data and GPUs",
+            island=apart.island,
+        )
+
+
+def outliers(facts: JobFacts) -> Iterator[Finding]:
+    """Reports islands whose work was left out because it was far too large."""
+    members = {island.name for island in facts.members}
+    for incident in facts.learning.outliers:
+        known = facts.supervised.get(incident.island)
+        is_removed = incident.island not in members and bool(known and known.state == "refused")
+        is_recent = facts.now_s - incident.at_s < OUTLIER_WARNING_S
+        yield Finding(
+            kind="outlier",
+            level=Level.WARNING if is_recent or is_removed else Level.NOTE,
+            text=f"{incident.island} was {'removed' if is_removed else 'left out'} at "
+            f"{time_tag(incident.at_s)}: {incident.text}",
+            since_s=incident.at_s,
+            advice=f"atoll logs {JOB}{quote(incident.island)}  # check its GPUs, data and rate",
+            island=incident.island,
+        )
+
+
+RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (outliers, loss_apart, loss_rise)

@@ -1,0 +1,134 @@
+"""The verdict on learning: spikes, rising losses, an island apart, and no alarm without cause."""
+
+import json
+import math
+import random
+from dataclasses import replace
+
+import pytest
+from fake_job import job_status
+
+from atoll.membership.events import JobEvent, PeerStatus
+from atoll.membership.messages import PeerInfo, Report
+from atoll.watching.facts import SupervisedIsland
+from atoll.watching.health import Health
+from atoll.watching.loss_curve import MAX_POINTS, Curve, rise_of
+from atoll.watching.verdict import Level
+
+BEGAN_S = 1.8e9
+
+
+def falling(round_):
+    return 2 + 7 / math.sqrt(round_)
+
+
+def status_of(round_, losses):
+    peers = tuple(
+        PeerStatus(
+            info=PeerInfo(id=bytes([n]) * 16, island=f"island-{n}", order=n, endpoints=()),
+            state="member",
+            connected=True,
+            heard_ago_s=0.0,
+            report=Report(round=round_, loss=loss, phase="training"),
+        )
+        for n, loss in enumerate(losses)
+    )
+    return job_status(round=round_, peers=peers, members=tuple(peer.info.id for peer in peers))
+
+
+def train(health, rounds, *curves):
+    """Returns the findings after the last round."""
+    for round_ in rounds:
+        losses = [curve(round_) for curve in curves]
+        mean = sum(losses) / len(losses)
+        event = JobEvent(number=round_, at_s=0, kind="round", message="", round=round_, loss=mean)
+        health.record_event(event, BEGAN_S + round_)
+        health.observe(status_of(round_, losses), BEGAN_S + round_)
+    return {(one.kind, one.island): one.level for one in health.verdict.findings}
+
+
+def test_a_spike_is_reported_at_once_and_until_it_is_over():
+    health = Health()
+    assert not train(health, range(1, 50), falling)
+    assert train(health, [50], lambda _: 4.5) == {("spike", ""): Level.WARNING}
+    assert health.verdict.headline.startswith("The loss jumped in round 50")
+    assert not train(health, [51], falling)
+
+
+def test_a_ruined_model_stays_an_alarm_through_a_restart_and_at_the_end():
+    first, second = Health(), Health()
+    train(first, range(1, 900), lambda r: falling(r) if r < 40 else 29000)
+    second.restore(json.loads(json.dumps(first.saved())))
+    assert train(second, [900], lambda _: 29000) == {("spike", ""): Level.ALARM}
+    second.observe(replace(status_of(900, []), complete=True), BEGAN_S + 901)
+    assert second.verdict.level is Level.ALARM
+    assert second.verdict.headline.startswith("Finished")
+    assert "is 2.9e+04" in second.verdict.headline
+
+
+def test_going_back_to_a_checkpoint_ends_the_alarm():
+    health = Health()
+    assert train(health, range(1, 60), lambda r: falling(r) if r < 40 else 100)
+    health.record_event(
+        JobEvent(number=0, at_s=0, kind="round", message="", round=31, loss=3.3), BEGAN_S + 60
+    )
+    health.observe(status_of(31, [3.3]), BEGAN_S + 61)
+    assert not health.verdict.findings
+
+
+@pytest.mark.parametrize("slope", [0.002, 0.02])
+def test_a_loss_that_keeps_rising_is_reported(slope):
+    rounds = range(1, 100 + int(1 / slope))
+    found = train(Health(), rounds, lambda r: falling(min(r, 100)) + slope * max(0, r - 100))
+    assert found == {("rising", ""): Level.WARNING}
+
+
+def test_a_new_level_after_a_change_of_data_becomes_a_note():
+    found = train(Health(), range(1, 200), lambda r: falling(r) + (r > 100))
+    assert found == {("spike", ""): Level.NOTE}
+
+
+@pytest.mark.parametrize(
+    ("curve", "level"),
+    [
+        (lambda r: 9.0, Level.WARNING),
+        (lambda r: falling(r) + 1.5 * (r > 60), Level.WARNING),
+        (lambda r: 4 + 5 / math.sqrt(r), Level.NOTE),
+    ],
+    ids=["never learns", "gets worse", "harder data"],
+)
+def test_an_island_apart_is_named(curve, level):
+    found = train(Health(), range(1, 80), falling, curve)
+    assert found["apart", "island-1"] is level
+    assert ("apart", "island-0") not in found
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda r, noise: falling(r) + 0.15 * noise,
+        lambda r, noise: falling(r) + (0.1 if r > 450 else 0.005) * noise,
+        lambda r, noise: 1.2 + 0.2 * noise,
+        lambda r, noise: falling(r) - 2.5 + 0.05 * noise,
+        lambda r, noise: math.exp(-r / 20) + 1e-3 * math.exp(noise),
+    ],
+    ids=["short rounds", "short at the end", "fine-tuning", "through zero", "near zero"],
+)
+def test_noise_is_no_rise(loss):
+    for seed in range(5):
+        curve, rng = Curve(), random.Random(seed)
+        for round_ in range(1, 500):
+            curve.add(round_, loss(round_, rng.gauss()), 0.0)
+            assert rise_of(curve.points) is None, seed
+        assert len(curve.points) <= MAX_POINTS
+
+
+def test_an_outlier_fades_unless_its_island_was_removed():
+    health = Health()
+    event = JobEvent(number=1, at_s=0, kind="outlier", island="island-1", message="too large")
+    health.record_event(event, BEGAN_S)
+    assert train(health, [1], falling, falling) == {("outlier", "island-1"): Level.WARNING}
+    assert train(health, [4000], falling, falling) == {("outlier", "island-1"): Level.NOTE}
+    health.supervise([SupervisedIsland(name="island-1", state="refused")])
+    train(health, [4001], falling)
+    assert health.verdict.headline.startswith("island-1 was removed at")
