@@ -38,7 +38,7 @@ class Page:
 PAGES = {
     "session": Page(
         "A session",
-        ("atoll.join", "atoll.Session", "atoll.Handle", "atoll.SharedTensors"),
+        ("atoll.join", "atoll.Session", "atoll.Handle", "atoll.SharedTensors", "atoll.export_with"),
         "[concepts](../README.md), [collectives.md](../collectives.md)",
     ),
     "data": Page(

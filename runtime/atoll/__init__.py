@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from atoll.elastic.export import load_layers
     from atoll.elastic.island import ElasticIsland
     from atoll.elastic.split import split_layers
+    from atoll.export.description import export_with
     from atoll.methods.batch_size import AdaptiveBatchSize
     from atoll.methods.des_loc import DesLoc
     from atoll.methods.diloco import DiLoCo
@@ -83,6 +84,7 @@ __all__ = [
     "TokenFiles",
     "__version__",
     "errors",
+    "export_with",
     "join",
     "load_layers",
     "split_layers",
@@ -111,6 +113,7 @@ _LAZY_MODULES = {
     "SparseLoCo": "atoll.methods.sparse_loco",
     "StreamingDiLoCo": "atoll.methods.streaming",
     "TokenFiles": "atoll.streams.token_files",
+    "export_with": "atoll.export.description",
     "join": "atoll.session.session",
     "load_layers": "atoll.elastic.export",
     "split_layers": "atoll.elastic.split",

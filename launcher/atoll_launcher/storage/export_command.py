@@ -18,13 +18,14 @@ from atoll_launcher.watch.plain import scaled_bytes
 @click.option("--to", type=Path, required=True, metavar="FOLDER", help="A new folder.")
 @click.option(
     "--model",
-    type=Path,
-    metavar="FOLDER",
-    help="A folder from save_pretrained: its configuration and tokenizer are copied, and its "
-    "tensors that were not trained.  [default: write the parameters alone]",
+    metavar="FOLDER|NAME",
+    help="The model or adapter that the job began from, as a folder or a hub name. It supplies "
+    "frozen tensors and the tokenizer.  [default: the one that the checkpoint names]",
 )
-def export(checkpoint: str, to: Path, model: Path | None) -> int:
-    """Write a checkpoint's parameters as a Hugging Face folder.
+@click.option("--merge", is_flag=True, help="Write an adapter and its base as one whole model.")
+@click.option("--plain", is_flag=True, help="Write only the trained tensors, by the job's names.")
+def export(checkpoint: str, to: Path, model: str | None, merge: bool, plain: bool) -> int:
+    """Write a checkpoint's model or adapter as a Hugging Face folder.
 
     CHECKPOINT is a single checkpoint, or a job's folder or URL to use its newest intact one.
     """
@@ -34,14 +35,24 @@ def export(checkpoint: str, to: Path, model: Path | None) -> int:
         print(f"atoll: warning: {name} is passed over: {problem}", file=sys.stderr)
 
     try:
-        result = exporting.export(checkpoint, to, model=model, on_damaged=warn_damaged)
+        result = exporting.export(
+            checkpoint,
+            to.expanduser(),
+            model=model,
+            merge=merge,
+            plain=plain,
+            on_damaged=warn_damaged,
+        )
     except CheckpointError as error:
         raise LauncherError(str(error), exit_codes.DAMAGED) from error
     except OSError as error:
         raise LauncherError(f"{error.filename or to}: {error.strerror or error}") from error
-    print(f"{to}: {exporting.WEIGHTS}, {scaled_bytes(result.nbytes)}, of {result.name}")
+    for warning in result.warnings:
+        print(f"atoll: warning: {warning}", file=sys.stderr)
+    print(f"{to}: {', '.join(result.weights)}, {scaled_bytes(result.nbytes)}, of {result.name}")
     if result.added:
-        print(f"{result.added} tensors that were not trained are those of {model}")
+        origin = result.base or "a new model"
+        print(f"{result.added} tensors that were not trained are those of {origin}")
     if result.beside:
-        print(f"copied: {', '.join(result.beside)}")
+        print(f"beside it: {', '.join(result.beside)}")
     return exit_codes.OK

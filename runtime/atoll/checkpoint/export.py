@@ -1,56 +1,57 @@
-"""Exports a checkpoint's parameters as a Hugging Face model folder, for `atoll export`.
-
-The configuration, the tokenizer and any untrained tensors are copied from a base model's folder.
-Without one, only a safetensors file is written. `transformers` is not required.
-"""
+"""Exports a checkpoint as a model folder, for `atoll export`. The steps are in `atoll.export`."""
 
 from __future__ import annotations
 
-import base64
-import json
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from atoll.checkpoint import catalog, rules
-from atoll.checkpoint.pieces import assembled
-from atoll.checkpoint.read import PartEntry, entry_of, load_some
-from atoll.checkpoint.tensor_files import tensors_in
-from atoll.errors import CheckpointError, MisuseError
-from atoll.model.tensors import plain_name
+from atoll.checkpoint.tensor_files import chunks_of
+from atoll.checkpoint.write import PARAMETERS as GROUP
+from atoll.errors import MisuseError
+from atoll.export.base import WEIGHTS, Base, parsed
+from atoll.export.description import ADAPTER_CONFIG, CONFIG
+from atoll.export.plain import untrained
+from atoll.export.trained import BUFFERS, Trained, load_newest
 
-if TYPE_CHECKING:
-    import torch
+__all__ = ["BUFFERS", "GROUP", "WEIGHTS", "Exported", "export"]
 
-    from atoll.checkpoint.catalog import Checkpoint, LocatedPart
-    from atoll.checkpoint.storage import Storage
-
-WEIGHTS = "model.safetensors"
-GROUP = "parameters"
-BUFFERS = "buffers"
-"""The group of the model's buffers, such as batch norm statistics."""
-_COPIED_SUFFIXES = {".json", ".jinja", ".model", ".py", ".txt"}
-"""Files copied from the base model: configurations, tokenizers, templates and custom code."""
+_GENERATION_CONFIG = "generation_config.json"
+_MODEL_CONFIGS = {CONFIG, _GENERATION_CONFIG}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exported:
-    """The result of exporting checkpoint `name`. `added` counts the tensors, and `beside` lists the
-    files, that were copied from the base model."""
+    """The result of exporting checkpoint `name`.
+
+    Attributes:
+        added: The number of untrained tensors that were taken from the model `base`.
+        weights, beside: The files with tensors, and the others.
+        warnings: What the folder lacks.
+    """
 
     name: str
     round: int
     nbytes: int
     added: int
     beside: tuple[str, ...]
+    weights: tuple[str, ...] = (WEIGHTS,)
+    base: str | None = None
+    warnings: tuple[str, ...] = ()
 
 
 def export(
-    url: str, to: Path, *, model: Path | None, on_damaged: Callable[[str, str], None]
+    url: str,
+    to: Path,
+    *,
+    model: str | Path | None,
+    on_damaged: Callable[[str, str], None],
+    merge: bool = False,
+    plain: bool = False,
 ) -> Exported:
     """Writes the folder `to` atomically. The job may still be running.
 
@@ -58,215 +59,173 @@ def export(
         url: A job's checkpoint URL, whose newest whole checkpoint is exported, or the URL of one
             checkpoint. Checkpoints of several parts need the job's URL.
         to: A new or empty folder.
-        model: The base model's folder, with config.json and the weights of any untrained tensors.
-            If None, only the checkpoint's tensors are written.
+        model: The folder or hub name of the model or adapter that the job began from. Defaults to
+            the one that the checkpoint names.
         on_damaged: Called with (name, problem) for each checkpoint that is skipped.
+        merge: Write an adapter and its base as one whole model.
+        plain: Write only the checkpoint's tensors, under the names that they had in the job.
 
     Raises:
-        MisuseError: `to`, `model` or `url` is the wrong kind of folder.
+        MisuseError: `to`, `model` or `url` is the wrong kind of folder, or the result would not be
+            the trained model.
         CheckpointError: There is no whole checkpoint.
         ConfigError: The URL is unusable.
     """
-    import safetensors.torch
-
     if to.exists() and (not to.is_dir() or any(to.iterdir())):
         raise MisuseError(f"{to} is there already; name a new or an empty folder")
-    if model is not None and not (model / "config.json").is_file():
-        raise MisuseError(f"{model} has no config.json; name a folder that save_pretrained wrote")
-    name, round_, tensors = _load_newest(url, on_damaged)
-    # Older versions saved names with the prefixes of wrapper modules.
-    tensors = {plain_name(key): tensor for key, tensor in tensors.items()}
-    trained = len(tensors)
-    copied: tuple[str, ...] = ()
-    if model is not None:
-        tensors |= _untrained(model, tensors)
-    to.parent.mkdir(parents=True, exist_ok=True)
-    draft = to.parent / f".tmp-{to.name}-{secrets.token_hex(4)}"
-    draft.mkdir()
+    if plain and (merge or model):
+        raise MisuseError("--plain cannot be combined with --model or --merge")
+    base, start = Base(model, is_given=True), Base(None, is_given=False)
+    if ADAPTER_CONFIG in base.files:
+        name = parsed(base.files, ADAPTER_CONFIG).get("base_model_name_or_path")
+        base, start = Base(name, is_given=True), base
+    trained = load_newest(url, on_damaged)
+    if base.name is None:
+        base = Base(trained.base, is_given=False)
+    to = to.resolve()
+    draft = _Draft(to.parent / f".tmp-{to.name}-{secrets.token_hex(4)}", trained, base, start)
     try:
-        safetensors.torch.save_file(tensors, draft / WEIGHTS, {"format": "pt"})
-        if model is not None:
-            copied = _copy_model_files(model, draft)
-        os.replace(draft, to)  # This also replaces an empty folder.
+        added = draft.write_plain(with_base=False) if plain else draft.write(merge=merge)
+        draft.make_durable()
+        os.replace(draft.folder, to)  # This also replaces an empty folder.
     finally:
-        shutil.rmtree(draft, ignore_errors=True)
+        shutil.rmtree(draft.folder, ignore_errors=True)
+    weights = sorted(to.glob("*.safetensors"))
     return Exported(
-        name=name,
-        round=round_,
-        nbytes=sum(tensor.nbytes for tensor in tensors.values()),
-        added=len(tensors) - trained,
-        beside=copied,
+        name=trained.name,
+        round=trained.round,
+        nbytes=sum(path.stat().st_size for path in weights),
+        added=added,
+        weights=tuple(path.name for path in weights),
+        beside=tuple(sorted(path.name for path in to.iterdir() if path not in weights)),
+        base=base.name,
+        warnings=tuple(draft.warnings),
     )
 
 
-_Loaded = tuple[str, int, "dict[str, torch.Tensor]"]
-"""The checkpoint's name and round, and the tensors."""
+class _Draft:
+    """A folder that is being written. The writers return how many tensors are the base's."""
 
+    def __init__(self, folder: Path, trained: Trained, base: Base, start: Base) -> None:
+        folder.mkdir(parents=True)
+        self.folder, self._trained, self._base, self._start = folder, trained, base, start
+        self.warnings: list[str] = []
 
-def _load_newest(url: str, on_damaged: Callable[[str, str], None]) -> _Loaded:
-    above, _, last = url.rstrip("/").rpartition("/")
-    single = last if rules.round_of(last) is not None else None
-    try:
-        checkpoints = catalog.survey((above or ".") if single else url)
-    except OSError as error:
-        raise CheckpointError(f"{url}: cannot be listed: {error.strerror or error}") from None
-    if any(checkpoint.by_workers for checkpoint in checkpoints):
-        raise MisuseError(
-            f"{url} holds what an elastic island's workers have written: atoll.load_layers puts it "
-            "into a model"
-        )
-    problem = "there is no checkpoint"
-    for checkpoint in checkpoints:
-        if not checkpoint.is_whole:
-            problem = "there is no checkpoint of which all shards have a part"
-            continue
-        parts = checkpoint.in_order
-        name = parts[0].entry.name
-        if checkpoint.count > 1:
-            name = f"round {checkpoint.key[0]} of {checkpoint.count} shards"
-        elif _is_sharded(parts[0].entry):
+    def write(self, *, merge: bool) -> int:
+        trained, base = self._trained, self._base
+        is_adapter = ADAPTER_CONFIG in trained.files | self._start.files
+        if merge and not is_adapter:
             raise MisuseError(
-                f"{url} holds the parts of one shard of several; name the folder above, which has "
-                "all"
+                "the checkpoint describes no adapter; leave --merge out, or name the adapter's "
+                "folder with --model"
             )
-        if single in (None, name):
+        if trained.prefix and not base.is_given and trained.files.keys() <= _MODEL_CONFIGS:
+            # Scripts load such a file into their own module, for example a LightningModule.
+            self.warnings.append(
+                f"the names are those of the whole module; add --model {base.name or 'FOLDER'} "
+                f"to export `{trained.prefix[:-1]}` for from_pretrained"
+            )
+            return self.write_plain(with_base=False)
+        self._trained = trained.moved(trained.prefix, "")
+        added = self._write_pretrained(is_adapter=is_adapter, merge=merge)
+        if added is None and is_adapter:
+            raise MisuseError(
+                "an adapter's export needs peft, and a release of transformers that has the "
+                "model's class; install them, or use --plain"
+            )
+        if added is None:
+            needs_base = base.name is not None and bool(trained.frozen)
+            added = self.write_plain(with_base=base.is_given or needs_base)
+        self._write_files(omit=_MODEL_CONFIGS if is_adapter and not merge else {ADAPTER_CONFIG})
+        return added
+
+    def write_plain(self, *, with_base: bool) -> int:
+        trained = self._trained
+        added = untrained(trained, self._base) if with_base else {}
+        if missing := trained.frozen.keys() - added.keys():
+            self.warnings.append(
+                f"{len(missing)} frozen parameters ({min(missing)} first) are not in the file; "
+                "load it into the model that your script builds, with strict=False"
+            )
+        with (self.folder / WEIGHTS).open("wb") as file:
+            file.writelines(chunks_of(trained.tensors | added))
+        return len(added)
+
+    def make_durable(self) -> None:
+        """Syncs the files, and gives them the umask's permissions, which safetensors ignores."""
+        mode = self.folder.stat().st_mode & 0o666
+        for path in self.folder.rglob("*"):
+            if path.is_file():
+                path.chmod(mode)
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+
+    def _write_pretrained(self, *, is_adapter: bool, merge: bool) -> int | None:
+        """Returns None if transformers does not know the model."""
+        trained, base = self._trained, self._base
+        own, given = (
+            parsed(trained.files, CONFIG),
+            parsed(base.files if base.is_given else {}, CONFIG),
+        )
+        if len({each["model_type"] for each in (own, given) if each.get("model_type")}) > 1:
+            raise MisuseError(
+                f"{base.name} is another model's: it is a {given['model_type']}, and the job "
+                f"trained a {own['model_type']}"
+            )
+        if not (own | given).get("architectures") or find_spec("transformers") is None:
+            return None
+        from atoll.export import pretrained
+        from atoll.export.rebuild import Blueprint, DoesNotFit
+
+        if merge or not is_adapter:
+            self._check_quantized(is_described="quantization_config" in own)
+        problems = []
+        with pretrained.library_calls():
+            for blueprint in filter(None, map(Blueprint.of, (own, given))):
+                try:
+                    if not is_adapter:
+                        return pretrained.write_model(trained, blueprint, base, self.folder)
+                    return pretrained.write_adapter(
+                        trained, blueprint, base, self.folder, start=self._start, merge=merge
+                    )
+                except DoesNotFit as error:
+                    problems.append(error)
+        if problems and (is_adapter or not own or Blueprint.of(own)):
+            raise MisuseError(
+                f"{problems[0]}; name a folder with the trained model's or adapter's configuration "
+                "with --model, or use --plain"
+            )
+        return None
+
+    def _check_quantized(self, *, is_described: bool) -> None:
+        name = next(filter(self._trained.is_quantized, self._trained.frozen), None)
+        if name is None or is_described:
+            return
+        problem = f"the script quantized {name} after loading, which an export cannot repeat"
+        if not self._base.is_given:
+            raise MisuseError(f"{problem}; name the base with --model to take it as it is stored")
+        self.warnings.append(f"{problem}; the logits differ by the error of that quantization")
+
+    def _write_files(self, omit: set[str]) -> None:
+        """Adds the job's files, and those of the base that it does not replace."""
+        files = self._start.files | self._trained.files
+        has_tokenizer = any(name.startswith("tokenizer") for name in files)
+        if self._base.is_given or not has_tokenizer or "auto_map" in parsed(files, CONFIG):
             try:
-                return (
-                    name,
-                    checkpoint.key[0],
-                    _own_buffers(checkpoint, on_damaged) | _assemble_parts(parts),
-                )
-            except CheckpointError as error:
-                problem = str(error)
-                on_damaged(name, problem)
-    raise CheckpointError(f"{url}: nothing can be exported: {problem}")
-
-
-def _own_buffers(
-    checkpoint: Checkpoint, on_damaged: Callable[[str, str], None]
-) -> dict[str, torch.Tensor]:
-    """Returns the first island's buffers, as a fallback for those too large to be shared."""
-    for _, (own, *_) in sorted(checkpoint.own.items()):
-        entry = entry_of(own.storage, own.name)
-        try:
-            return _load_groups(own.storage, entry, (BUFFERS,))[BUFFERS]
-        except CheckpointError as error:
-            on_damaged(own.name, str(error))
-    return {}
-
-
-def _is_sharded(entry: PartEntry) -> bool:
-    part = None if entry.manifest is None else entry.manifest.part
-    return part is not None and part.shards > 1
-
-
-def _assemble_parts(parts: Sequence[LocatedPart]) -> dict[str, torch.Tensor]:
-    shards = []
-    for part in parts:
-        tensors = _load_parameters(part.storage, part.entry)
-        if len(parts) == 1:
-            return tensors
-        assert part.entry.manifest is not None  # it has parameters
-        if part.entry.manifest.pieces is None:
-            raise CheckpointError(
-                f"{part.storage.url}/{part.entry.name} does not say how parameters are split; "
-                f"atoll {part.entry.manifest.software} wrote it"
-            )
-        shards.append((part.entry.manifest.pieces, tensors))
-    try:
-        return assembled(shards)
-    except ValueError as error:
-        raise CheckpointError(str(error)) from None
-
-
-def _load_parameters(storage: Storage, entry: PartEntry) -> dict[str, torch.Tensor]:
-    """Reads a part's parameters and buffers. Raises CheckpointError for a checkpoint that is
-    damaged, or holds no parameters."""
-    groups = _load_groups(storage, entry, (GROUP, BUFFERS))
-    if not groups[GROUP]:
-        raise CheckpointError(f"{storage.url}/{entry.name} holds no group {GROUP}")
-    assert entry.manifest is not None  # it has parameters
-    # Saved by an outer method (atoll.model.buffers).
-    if shared := entry.manifest.values.get(BUFFERS):
-        groups[BUFFERS] = {
-            name: one.clone() for name, one in tensors_in(base64.b64decode(shared)).items()
-        }
-    return groups[GROUP] | groups[BUFFERS]
-
-
-def _load_groups(
-    storage: Storage, entry: PartEntry, groups: Sequence[str]
-) -> dict[str, dict[str, torch.Tensor]]:
-    """Reads a part's tensors by group and name. Raises CheckpointError if it is damaged."""
-    import torch
-
-    files = () if entry.manifest is None else entry.manifest.files
-    targets: dict[str, dict[str, torch.Tensor]] = {group: {} for group in groups}
-    for file in files:
-        if file.group in targets:
-            targets[file.group] |= {
-                name: torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
-                for name, (dtype, shape) in file.tensors.items()
-            }
-    load_some(storage, entry, targets)
-    return targets
-
-
-def _untrained(model: Path, trained: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Returns the base model's tensors that the checkpoint lacks.
-
-    Omits tensors that are tied to a trained one, such as tied embeddings, since they are stale.
-    """
-    from safetensors import safe_open
-
-    base: dict[str, torch.Tensor] = {}
-    for path in _weight_files(model):
-        with safe_open(path, "pt") as file:
-            base |= {plain_name(name): file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-    if base and not base.keys() & trained.keys():
-        raise MisuseError(
-            f"{model} is another model's: none of its tensors ({min(base)}, ...) is in the "
-            f"checkpoint ({min(trained)}, ...)"
-        )
-    for name, tensor in trained.items():
-        if name in base and base[name].shape != tensor.shape:
-            raise MisuseError(
-                f"{model} is another model's: {name} is {list(base[name].shape)} there, "
-                f"{list(tensor.shape)} in the checkpoint"
-            )
-    old = [base[name] for name in trained if name in base]
-    return {
-        name: tensor
-        for name, tensor in base.items()
-        if name not in trained and not any(_is_tied(tensor, one) for one in old)
-    }
-
-
-def _is_tied(tensor: torch.Tensor, other: torch.Tensor) -> bool:
-    """Detects a tied tensor. Constant tensors, such as fresh norms, are equal without being
-    tied."""
-    if tensor.shape != other.shape or not tensor.numel():
-        return False
-    is_constant = bool((tensor == tensor.flatten()[0]).all())
-    return not is_constant and bool((tensor == other).all())
-
-
-def _weight_files(model: Path) -> list[Path]:
-    index = model / f"{WEIGHTS}.index.json"
-    if index.is_file():
-        names = set(json.loads(index.read_bytes())["weight_map"].values())
-        return [model / Path(name).name for name in sorted(names)]
-    return [model / WEIGHTS] if (model / WEIGHTS).is_file() else []
-
-
-def _copy_model_files(model: Path, draft: Path) -> tuple[str, ...]:
-    names = sorted(
-        path.name
-        for path in model.iterdir()
-        if path.is_file()
-        and path.suffix in _COPIED_SUFFIXES
-        and not path.name.endswith(".index.json")
-    )
-    for name in names:
-        shutil.copyfile(model / name, draft / name)
-    return tuple(names)
+                inherited = self._base.files
+            except MisuseError as error:
+                inherited = {}
+                self.warnings.append(f"the tokenizer was not copied: {error}")
+            if has_tokenizer:  # The files of two tokenizers must not mix.
+                kept = (".py", "processor_config.json")
+                inherited = {
+                    name: data
+                    for name, data in inherited.items()
+                    if name.endswith(kept) or name in _MODEL_CONFIGS
+                }
+            files = inherited | files
+        for name in files.keys() - omit:
+            path = self.folder / name
+            if name == _GENERATION_CONFIG or not path.exists():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(files[name])

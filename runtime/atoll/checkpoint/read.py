@@ -153,7 +153,8 @@ def _copy(
     """Fills the targets. A tensor without one raises Damaged unless `skip_unknown` is set."""
     loaded = set()
     for entry in manifest.files:
-        if skip_unknown and not targets.get(entry.group, {}).keys() & entry.tensors.keys():
+        is_optional = skip_unknown or entry.group == manifests.DESCRIPTION
+        if is_optional and not targets.get(entry.group, {}).keys() & entry.tensors.keys():
             continue
         try:
             data: bytes | bytearray = _read_verified(storage, name, entry)

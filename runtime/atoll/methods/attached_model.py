@@ -43,7 +43,7 @@ class AttachedModel:
         self.wrapped = wrapped_names(model)
         """The names that torch gives the parameters, where wrappers change them."""
         self._method, self._is_collective = method, is_collective
-        self._frozen = frozen.digests_of(model, rows_of)
+        self.frozen = frozen.digests_of(model, rows_of)
         self._watch = ModelWatch(model, method, may_cast=True)
         self._schedule: UnkeptSchedule | None = None
         self._has_warned = False
@@ -106,12 +106,12 @@ class AttachedModel:
     # --- the shared state -------------------------------------------------------------------------
 
     def values(self) -> dict[str, Any]:
-        shared: dict[str, Any] = {"frozen": self._frozen} if self._frozen else {}
+        shared: dict[str, Any] = {"frozen": self.frozen} if self.frozen else {}
         return shared | ({"buffers": self.buffers.to_json()} if self.buffers else {})
 
     def check_values(self, values: Mapping[str, Any]) -> None:
         """Raises MismatchError if the job's frozen parameters differ from this model's."""
-        frozen.check(self._frozen, values.get("frozen"))
+        frozen.check(self.frozen, values.get("frozen"))
 
     def take_values(self, values: Mapping[str, Any], *, is_live: bool = False) -> None:
         """Loads the job's buffers. Raises MismatchError if they belong to a different model.

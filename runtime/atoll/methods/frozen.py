@@ -30,7 +30,7 @@ def digests_of(
     Only this peer's part of a DTensor is hashed.
     """
     return {
-        name: _digest(rows_of(name, parameter).detach())
+        name: digest_of(rows_of(name, parameter).detach())
         for name, parameter in parameters_of(model).items()
         if not parameter.requires_grad
     }
@@ -50,7 +50,7 @@ def check(mine: Mapping[str, str], theirs: object) -> None:
         )
 
 
-def _digest(tensor: torch.Tensor) -> str:
+def digest_of(tensor: torch.Tensor) -> str:
     import torch
     import xxhash
 
@@ -58,7 +58,7 @@ def _digest(tensor: torch.Tensor) -> str:
     flatten = getattr(tensor, "__tensor_flatten__", None)
     if flatten is not None:  # a subclass that wraps several tensors, as quantized weights do
         for name in flatten()[0]:
-            hasher.update(_digest(getattr(tensor, name)).encode())
+            hasher.update(digest_of(getattr(tensor, name)).encode())
         return hasher.hexdigest()
     flat = tensor.contiguous().reshape(-1).view(torch.uint8)
     for begin in range(0, len(flat), _CHUNK_BYTES):

@@ -17,6 +17,7 @@ from atoll.accelerator.host_memory import copied, pinned
 from atoll.checkpoint.own_store import ResumePoint, resume_point_from_json
 from atoll.data import ledger as ledgers
 from atoll.data.shards.position import StreamPosition
+from atoll.export.description import Description
 from atoll.methods.attached_model import AttachedModel
 from atoll.methods.course import state as courses
 from atoll.methods.exchange import Mean
@@ -123,6 +124,7 @@ class SharedOuter:
         self.attached = AttachedModel(
             model, name, is_collective=exchange.is_collective, rows_of=division.rows_of
         )
+        self._description = Description(model, self.attached.frozen, shard=session.shard)
         self._receiving: list[StateBuffer] | None = None
         self._undivided: Targets | None = None
         self._attachments = AttachmentPublisher(lambda: session.engine)
@@ -324,7 +326,7 @@ class SharedOuter:
             round=self.round,
             op_number=self.op_number,
             values=values,
-            groups=groups,
+            groups=groups | self._description.groups(),
             lease=self.state.lend(),
             pieces=self.layout.pieces,
         )

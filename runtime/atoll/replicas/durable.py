@@ -16,6 +16,7 @@ import torch
 from atoll.checkpoint.pieces import pieces_of
 from atoll.checkpoint.write import Snapshot
 from atoll.errors import MismatchError
+from atoll.export.description import Description
 from atoll.methods.keeping.own_state import OwnState
 from atoll.model.tensors import parameters_of, wrapped_names
 from atoll.replicas import state as states
@@ -58,6 +59,7 @@ class DurableReplicas:
         self._lease = weakref.ref(Lease())
         self._receiving: dict[str, torch.Tensor] = {}
         self._pieces = pieces_of(parameters_of(ddp.module).items())
+        self._description = Description(ddp.module, {}, shard=ddp.exchange.session.shard)
         self._own: OwnState | None = None
         if ddp.exchange.session.settings.checkpoint_url is not None:
             self._own = OwnState(ddp.module, inner, {}, dict, is_optimizer_shared=True)
@@ -102,7 +104,7 @@ class DurableReplicas:
                 "step": self.round,
                 "identity": self._identity,
             },
-            groups=_split_by_group(self._copies),
+            groups=_split_by_group(self._copies) | self._description.groups(),
             lease=lease,
             pieces=self._pieces,
         )

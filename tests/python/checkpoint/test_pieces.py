@@ -50,14 +50,13 @@ def test_pieces_may_be_unordered_and_duplicated(case, random):
     assert torch.equal(assembled(parts)["w"], whole)
 
 
-def test_unsplit_tensors_come_from_the_first_part():
-    parts = split(torch.arange(6.0).view(3, 2), (2, 1))
-    for number, (_, tensors) in enumerate(parts):
-        tensors["norm"] = torch.full((2,), float(number))
-    parts[1][1]["head"] = torch.ones(1)
-    result = assembled(parts)
-    assert result.keys() == {"w", "norm", "head"}
-    assert result["norm"].tolist() == [0.0, 0.0]
+def test_copies_come_from_the_first_part_and_different_tensors_are_refused():
+    first = torch.ones(3)
+    result = assembled([({}, {"norm": first}), ({}, {"norm": first + 1e-3, "head": first * 2})])
+    assert (result["norm"].tolist(), result["head"].tolist()) == ([1] * 3, [2] * 3)
+    for other in (-first, torch.ones(2)):
+        with pytest.raises(ValueError, match="hold different tensors named norm"):
+            assembled([({}, {"norm": first}), ({}, {"norm": other})])
 
 
 def test_missing_and_inconsistent_pieces_are_refused():

@@ -1,0 +1,208 @@
+"""Records in checkpoints what an export needs beside the trained tensors.
+
+The record is a group of byte tensors: `FACTS` in every part, and the files of the model's folder
+in the first. A restore does not read it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from atoll.checkpoint.manifest import DESCRIPTION
+from atoll.checkpoint.pieces import pieces_of
+from atoll.errors import MisuseError
+from atoll.export import flat_parameters
+from atoll.methods.frozen import digest_of
+from atoll.model.tensors import local_of, modules_of, parameters_of
+
+logger = logging.getLogger(__name__)
+
+FACTS = ".facts.json"
+CONFIG = "config.json"
+ADAPTER_CONFIG = "adapter_config.json"
+_ATTRIBUTE = "_atoll_export_files"
+
+
+def export_with(model: torch.nn.Module, *companions: Any) -> None:
+    """Stores a tokenizer or other files in the model's checkpoints, for `atoll export` to write.
+
+        atoll.export_with(model, tokenizer)
+
+    The configuration of a transformers or peft model is stored without this call.
+
+    Args:
+        model: The model that atoll trains, or a module in it.
+        companions: Objects with `save_pretrained`, such as tokenizers, processors and
+            configurations; paths of files; or dictionaries from file names to text or bytes.
+
+    Raises:
+        MisuseError: A companion is none of these.
+    """
+    for companion in companions:
+        vars(model)[_ATTRIBUTE] = vars(model).get(_ATTRIBUTE, {}) | _files_of(companion)
+
+
+def is_inside(name: str) -> bool:
+    """Whether a file of this name stays inside the folder that it is written to."""
+    return bool(name) and not Path(name).is_absolute() and ".." not in Path(name).parts
+
+
+class Description:
+    """Describes a model as it is when training begins."""
+
+    def __init__(self, model: torch.nn.Module, frozen: Mapping[str, str], *, shard: int) -> None:
+        """`frozen` has the digests of the parameters that checkpoints do not hold."""
+        self._modules = list(model.modules())
+        self._has_files = shard == 0
+        self._files: dict[str, bytes] = {}
+        segments = flat_parameters.segments_of(model)
+        self._facts: dict[str, Any] = {"segments": segments} if segments else {}
+        trained = [
+            inner
+            for name, parameter in parameters_of(model).items()
+            if parameter.requires_grad
+            for inner in ([one.name for one in segments[name]] if name in segments else [name])
+        ]
+        if frozen:
+            self._facts["frozen"] = list(_frozen_pieces(model, frozen, segments))
+        for prefix, module in modules_of(model):
+            is_pretrained = _is_a(module, "PeftModel") or _is_a(module, "PreTrainedModel")
+            if is_pretrained and all(name.startswith(prefix) for name in trained):
+                self._facts["ties"] = _ties_of(model) | flat_parameters.ties_of(model)
+                self._describe_pretrained(prefix, module)
+                break
+
+    def groups(self) -> dict[str, dict[str, torch.Tensor]]:
+        """Returns the group for a snapshot, or nothing if the tensors say it all. Thread: any."""
+        files = {}
+        if self._has_files:
+            files |= self._files
+            for module in self._modules:
+                files |= vars(module).get(_ATTRIBUTE, {})
+        if self._facts:
+            files[FACTS] = json.dumps(self._facts).encode()
+        return {DESCRIPTION: {name: _tensor(data) for name, data in files.items()}} if files else {}
+
+    def _describe_pretrained(self, prefix: str, outer: Any) -> None:
+        model = outer.get_base_model() if _is_a(outer, "PeftModel") else outer
+        if not _is_a(model, "PreTrainedModel"):
+            return
+        try:
+            config = json.loads(model.config.to_json_string())
+            files = {}
+            if getattr(model, "generation_config", None) is not None:
+                files["generation_config.json"] = model.generation_config.to_json_string().encode()
+            if adapters := getattr(outer, "peft_config", None):
+                active = _active_adapters(outer)
+                files |= _files_of(adapters[active[0]])
+                self._facts |= {"active": active, "idle": sorted(adapters.keys() - set(active))}
+        except (TypeError, ValueError) as error:
+            logger.warning(
+                "the model's configuration cannot be stored (%s); atoll export will need --model",
+                error,
+            )
+            return
+        config.pop("distributed_config", None)
+        config |= {"architectures": [_architecture(model)], "dtype": _main_dtype(self._modules[0])}
+        self._files = files | {CONFIG: json.dumps(config, indent=2).encode()}
+        base = str(model.name_or_path or "")
+        self._facts |= {
+            "prefix": prefix,
+            "base": os.path.abspath(base) if os.path.isdir(base) else base,
+        }
+        if base in ("", "None"):  # The model was made from a configuration or a state dictionary.
+            del self._facts["base"]
+
+
+def _files_of(companion: Any) -> dict[str, bytes]:
+    if hasattr(companion, "save_pretrained") and not isinstance(companion, torch.nn.Module):
+        with tempfile.TemporaryDirectory() as folder:
+            companion.save_pretrained(folder)
+            paths = (path for path in Path(folder).rglob("*") if path.is_file())
+            return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+    if isinstance(companion, str | Path) and os.path.isfile(companion):
+        return {Path(companion).name: Path(companion).read_bytes()}
+    if isinstance(companion, Mapping) and all(
+        is_inside(name) and isinstance(data, str | bytes) for name, data in companion.items()
+    ):
+        return {name: d.encode() if isinstance(d, str) else d for name, d in companion.items()}
+    raise MisuseError(
+        f"export_with cannot store {companion!r:.80}; pass a tokenizer or configuration with "
+        "save_pretrained, the path of a file, or a dictionary from file names to text or bytes"
+    )
+
+
+def _tensor(data: bytes) -> torch.Tensor:
+    if not data:
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def _is_a(module: object, name: str) -> bool:
+    """Works like `isinstance`, without importing the library."""
+    return any(kind.__name__ == name for kind in type(module).__mro__)
+
+
+def _architecture(model: object) -> str:
+    """Returns the name of the model's class. `fully_shard` derives another from it."""
+    return next(k.__name__ for k in type(model).__mro__ if not k.__module__.startswith("torch."))
+
+
+def _active_adapters(model: Any) -> list[str]:
+    layers = (vars(module).get("_active_adapter") for module in model.modules())
+    active = next(filter(None, layers), list(model.peft_config))
+    return [active] if isinstance(active, str) else list(active)
+
+
+def _main_dtype(model: torch.nn.Module) -> str:
+    """Returns the dtype of most parameters. Adapters and norms may have a wider one."""
+    counts = {
+        name: sum(p.numel() for p in model.parameters() if p.dtype == getattr(torch, name))
+        for name in ("float32", "bfloat16", "float16")
+    }
+    return max(counts, key=counts.__getitem__)
+
+
+def _ties_of(model: torch.nn.Module) -> dict[str, str]:
+    first = {id(parameter): name for name, parameter in parameters_of(model).items()}
+    return {
+        prefix + name: first[id(parameter)]
+        for prefix, module in modules_of(model)
+        for name, parameter in module._parameters.items()
+        if parameter is not None and first[id(parameter)] != prefix + name
+    }
+
+
+def _frozen_pieces(
+    model: torch.nn.Module,
+    digests: Mapping[str, str],
+    segments: Mapping[str, list[flat_parameters.Segment]],
+) -> Iterator[dict[str, Any]]:
+    """Identifies this process's piece of each frozen parameter. Quantized ones get no digest."""
+    frozen = {name: p for name, p in parameters_of(model).items() if name in digests}
+    pieces, tensors = flat_parameters.unflattened(
+        segments, pieces_of(frozen.items()), {name: local_of(p) for name, p in frozen.items()}
+    )
+    for name, tensor in tensors.items():
+        piece, digest = pieces.get(name), None
+        is_quantized = tensor.element_size() == 1 or any(
+            hasattr(tensor, mark) for mark in ("__tensor_flatten__", "quant_state")
+        )
+        if not is_quantized:
+            digest = digests[name] if piece is None else digest_of(tensor.detach())
+        yield {
+            "name": name,
+            "digest": digest,
+            "dtype": str(tensor.dtype).removeprefix("torch."),
+            "shape": list(tensor.shape),
+            "piece": piece and asdict(piece),
+        }
