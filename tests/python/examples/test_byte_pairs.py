@@ -15,6 +15,7 @@ import tokens
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from tokenizers import Tokenizer
 
 import atoll
 import forked
@@ -23,33 +24,34 @@ from atoll import errors
 TEXT = b"the cat, the dog and the catalogue of 1234 cats\n    that the dog has 12 of\n" * 3
 
 
-def decoded(text: tokens.Array, merges: dict[tokens.Pair, int]) -> bytes:
-    pairs = {token: pair for pair, token in merges.items()}
-
-    def expand(token: int) -> bytes:
-        return b"".join(map(expand, pairs[token])) if token in pairs else bytes([token])
-
-    return b"".join(expand(int(token)) for token in text)
+def decoded(text: tokens.Array, merges: list[tokens.Pair]) -> bytes:
+    spelled = [*tokens.BYTES, *map("".join, merges)]
+    return "".join(spelled[token] for token in text).encode("latin-1")
 
 
-def naive_merges(text: bytes, vocabulary: int) -> dict[tokens.Pair, int]:
-    """Computes `learn_merges` naively, recounting all pairs for each merge."""
-    words = [(list(match[0])) for match in tokens.CHUNK.finditer(text)]
-    merges: dict[tokens.Pair, int] = {}
-    while len(merges) < vocabulary - 256:
+def naive_tokens(text: bytes, vocabulary: int) -> list[int]:
+    """Learns and encodes naively. Stored runs have these tokens, and resume only with them."""
+    words = [match[0].decode("latin-1") for match in tokens.CHUNK.finditer(text)]
+    for token in range(256, vocabulary):
         count = Counter(pair for word in words for pair in pairwise(word))
-        if not count:
-            break
-        best = min(count, key=lambda pair: (-count[pair], pair))
-        merges[best] = 256 + len(merges)
-        words = [tokens.merged(word, best, merges[best]) for word in words]
-    return merges
+        if count:
+            best = min(count, key=lambda pair: (-count[pair], pair))
+            words = [word.replace("".join(best), chr(token)) for word in words]
+    return [*map(ord, "".join(words))]
+
+
+@given(st.text() | st.text("the cat 12\n\t\x1c\x85\xa0\u2003é漢"))
+def test_the_exported_tokenizer_gives_the_training_tokens(text):
+    merges = tokens.learn_merges(TEXT + text.encode() * 5, 300)
+    exported = Tokenizer.from_str(tokens.tokenizer_files(merges)["tokenizer.json"])
+    assert exported.encode(text).ids == tokens.encode(text.encode(), merges).tolist()
+    assert exported.decode(exported.encode(text).ids) == text
 
 
 @given(st.lists(st.sampled_from([b"ab", b"aab", b" ba", b"b", b"\n  ", b"aaaa", b"7"])))
 def test_merges_match_the_naive_algorithm(parts):
     text = b"".join(parts)
-    assert tokens.learn_merges(text, 270) == naive_merges(text, 270)
+    assert tokens.encode(text, tokens.learn_merges(text, 270)).tolist() == naive_tokens(text, 270)
 
 
 @given(st.binary())

@@ -11,7 +11,7 @@ from itertools import accumulate
 from pathlib import Path
 
 import pytest
-from pretrain import warm_up_and_cosine
+from pretrain import METHODS, warm_up_and_cosine
 from tokens import load
 
 import forked
@@ -62,6 +62,15 @@ def test_standalone_training_learns_and_is_reproducible(options):
     assert first == second
     assert list(first) == [1, 2, 3, 4, 5, 6]
     assert first[6][0] < first[1][0] - 0.5
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_every_method_ends_with_a_validation_loss(options, method):
+    env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
+    words = [SCRIPT, *options, "--steps=15", "--eval-every=2", "--layers=4", "--held-out=5"]
+    run = forked.run([*words, "--method", method], env=env, timeout=100)
+    assert run.returncode == 0, run.stderr
+    assert [match[1] for match in REPORT.finditer(run.stdout)] == ["2", "3"]
 
 
 @pytest.mark.slow
