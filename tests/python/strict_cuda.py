@@ -22,7 +22,7 @@ from torch.utils import _device
 
 sys.path[:0] = [str(Path(__file__).parent / name) for name in ("elastic", "control", "methods")]
 
-from strict_device import FAKE_DEVICE, StrictDevice, is_on_device, tensors_in
+from strict_device import FAKE_DEVICE, StrictDevice, is_on_device, tensors_in  # noqa: E402
 
 OWN = torch.device("cuda", 1)
 TOTAL_BYTES = 1 << 30

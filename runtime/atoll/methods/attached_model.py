@@ -50,12 +50,17 @@ class AttachedModel:
 
     # --- inner steps ------------------------------------------------------------------------------
 
-    def begin(self, inner: torch.optim.Optimizer | None, keep: Mapping[str, object]) -> None:
+    def begin(
+        self,
+        inner: torch.optim.Optimizer | None,
+        keep: Mapping[str, object],
+        masters: Mapping[str, torch.Tensor],
+    ) -> None:
         """Starts watching the model, which now holds the job's state. `inner` is None if another
         peer of this process watches the optimizer."""
         self._watch.take_load()
         if inner is not None:
-            self._watch.check_optimizer(inner)
+            self._watch.check_optimizer(inner, masters.values())
             self._schedule = UnkeptSchedule(inner, keep)
 
     def after_step(self, steps: int, *, steps_of_job: int) -> None:

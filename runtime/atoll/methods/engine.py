@@ -107,7 +107,8 @@ class Rounds:
         """Enters the view, loads the job's state into the model, and begins the first round."""
         shared = self.shared
         self._following = FollowingSchedules(keep if self.session.sibling.is_first else {})
-        shared.register_own_state(keep, self.inner, self.own_tensors)
+        masters = self.copies.masters.outside if self.session.sibling.is_first else {}
+        shared.register_own_state(keep, self.inner, self.own_tensors, masters)
         if resume_from is not None:
             shared.resume_from(resume_from)
         self.session.attach(self, shared)
@@ -120,7 +121,7 @@ class Rounds:
         self._room = DeviceRoom(self)
         self.exchange.prepare()
         self.begin_round(shared.round)
-        shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep)
+        shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep, masters)
         self.schedule.on_joined()
 
     def step(self, loss: torch.Tensor | float | None) -> None:

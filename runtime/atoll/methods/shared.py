@@ -138,7 +138,11 @@ class SharedOuter:
     # --- called by the engine ---------------------------------------------------------------------
 
     def register_own_state(
-        self, keep: Mapping[str, object], inner: torch.optim.Optimizer, own_tensors: OwnTensors
+        self,
+        keep: Mapping[str, object],
+        inner: torch.optim.Optimizer,
+        own_tensors: OwnTensors,
+        masters: Mapping[str, torch.Tensor],
     ) -> None:
         """Registers `keep` for joiners, and the island's own state for checkpoints."""
         if self.layout.resharded is not None:
@@ -159,6 +163,7 @@ class SharedOuter:
                 number=number,
                 replicas=max(1, len(replicas)),
                 sibling=self.session.sibling,
+                masters=masters,
             )
 
     @property
