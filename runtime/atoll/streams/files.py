@@ -70,6 +70,9 @@ class Files(Protocol):
     def check(self, file: DataFile) -> None:
         """Raises DataError if the file has changed since it was listed."""
 
+    def beside(self, file: DataFile, suffix: str, nbytes: int) -> bytes:
+        """Returns the first bytes of the file with another suffix, or b"" if it cannot be read."""
+
     def url(self, file: DataFile) -> str:
         """Returns the file's full path or URL, for messages and cache keys."""
 

@@ -8,6 +8,7 @@ header.
 from __future__ import annotations
 
 import io
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +25,25 @@ LLMC_BYTES = 1024
 _MIN_TOKENS_TO_GUESS = 64
 """The fewest tokens from which the token width can be guessed."""
 
+DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")
+
+INDEX_BYTES = 18
+"""Megatron-LM's `.idx` begins with a magic word, a version of 8 bytes, and the dtype's code."""
+_INDEX_MAGIC = b"MMIDIDX\0\0"
+_INDEX_DTYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<u4", 5: "<i8", 8: "<u2", 9: "<u4", 10: "<u8"}
+"""Code 4 is int32, whose tokens need no conversion. Codes 6 and 7 are floats."""
+
+_MAX_TOKEN = 1 << 20
+"""Four times the largest vocabularies. Two narrow tokens that are read as one exceed it."""
+
+_CONTAINERS = {
+    b"PK\3\4": "a zip archive, as torch.save and numpy.savez write",
+    b"\x28\xb5\x2f\xfd": "compressed with zstandard",
+    b"\x1f\x8b\x08\0": "compressed with gzip",
+    b"\x1f\x8b\x08\x08": "compressed with gzip",
+    b"version https://git-lfs": "a pointer of Git LFS",
+}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArrayLayout:
@@ -37,19 +57,29 @@ class ArrayLayout:
 EMPTY = ArrayLayout(offset=0, dtype=np.dtype("<u2"), tokens=0)
 
 
-def bin_layout(name: str, head: bytes, size: int, dtype: str | None) -> ArrayLayout:
-    """Returns the layout of a `.bin` file. The tokens' `dtype` is detected if it is None.
+def declared_layout(name: str, head: bytes, size: int, index: bytes) -> ArrayLayout | None:
+    """Returns the layout that a `.bin` file's header or `index` states, if any.
 
     `head` is the file's first `HEAD_BYTES` bytes, or all of a shorter file. Raises DataError if the
-    file is truncated or its size does not fit the dtype.
+    file is truncated or holds no tokens.
     """
+    if index.startswith(_INDEX_MAGIC) and len(index) >= INDEX_BYTES:
+        code = index[INDEX_BYTES - 1]
+        if code not in _INDEX_DTYPES:
+            raise DataError(f"{name}: its .idx file names dtype {code}, which is not an integer")
+        return raw_layout(name, size, np.dtype(_INDEX_DTYPES[code]))
+    if head.startswith(np.lib.format.MAGIC_PREFIX):
+        return npy_layout(name, head, size)
+    for magic, what in _CONTAINERS.items():
+        if head.startswith(magic):
+            raise DataError(f"{name}: is {what}; write the tokens themselves, with numpy.save")
     if len(head) >= LLMC_BYTES and head[0] and not any(head[12:LLMC_BYTES]):
         count, rest = int.from_bytes(head[8:12], "little"), size - LLMC_BYTES
         width = 2 if 2 * count == rest else 4
         if width * count != rest:
             raise _truncated_error(name, f"{count:,} tokens", rest)
         return ArrayLayout(offset=LLMC_BYTES, dtype=np.dtype(f"<u{width}"), tokens=count)
-    return raw_layout(name, size, np.dtype(dtype or _guess_dtype(head)).newbyteorder("<"))
+    return None
 
 
 def raw_layout(name: str, size: int, dtype: np.dtype[Any]) -> ArrayLayout:
@@ -62,16 +92,29 @@ def raw_layout(name: str, size: int, dtype: np.dtype[Any]) -> ArrayLayout:
     return ArrayLayout(offset=0, dtype=dtype, tokens=size // dtype.itemsize)
 
 
-def _guess_dtype(head: bytes) -> str:
-    """Guesses uint32 if all upper halves are nearly zero and the lower halves are not."""
-    halves = np.frombuffer(head[: len(head) // 4 * 4], dtype="<u2").reshape(-1, 2)
-    if (
-        len(halves) >= _MIN_TOKENS_TO_GUESS
-        and halves[:, 1].max() < 16
-        and halves[:, 0].max() >= 256
-    ):
-        return "uint32"
-    return "uint16"
+def apparent_dtype(sample: bytes) -> np.dtype[Any] | None:
+    """Returns the widest dtype in which the bytes are plausible tokens, or None if they do not
+    tell.
+
+    The result is a float dtype for whole numbers that were stored as floats.
+    """
+    for kind in ("<i8", "<i4", "<f4", "<f8"):
+        dtype = np.dtype(kind)
+        values = np.frombuffer(sample, dtype, len(sample) // dtype.itemsize)
+        # Labels mark padding with -100.
+        if np.count_nonzero(values) < 4 or not -100 <= values.min() <= values.max() < _MAX_TOKEN:
+            continue
+        if dtype.kind == "f":
+            if (values == values.round()).all():
+                return dtype
+        # Pairs from a vocabulary below 16, such as a genome's, are small numbers too.
+        elif values.max() < 1 << 16 or ((values & 0xFFFF).max() >= 256 and len(values) >= 8):
+            return np.dtype("<u4") if kind == "<i4" and values.min() >= 0 else dtype
+    if np.count_nonzero(np.frombuffer(sample, "<u2", len(sample) // 2)) < _MIN_TOKENS_TO_GUESS:
+        return None
+    text = sample.decode(errors="replace")[3:-3]
+    is_text = " " in text and "\n" in text and not re.search("[\0-\x08\x0e-\x1a\ufffd]", text)
+    return np.dtype("u1" if is_text else "<u2")
 
 
 def npy_layout(name: str, head: bytes, size: int) -> ArrayLayout:

@@ -69,6 +69,13 @@ class LocalFiles:
     def check(self, file: DataFile) -> None:
         self._open_files().file(file)
 
+    def beside(self, file: DataFile, suffix: str, nbytes: int) -> bytes:
+        try:
+            with Path(file.path).with_suffix(suffix).open("rb") as other:
+                return other.read(nbytes)
+        except OSError:
+            return b""
+
     def url(self, file: DataFile) -> str:
         return file.path
 

@@ -92,6 +92,13 @@ class RemoteFiles:
                 f"{int(info['size']):,} bytes, and had {file.size:,}); a job's files must not"
             )
 
+    def beside(self, file: DataFile, suffix: str, nbytes: int) -> bytes:
+        fs, path = self._driver(), file.path.rpartition(".")[0] + suffix
+        try:
+            return self._retry(file, lambda: _range(fs, path, 0, nbytes))
+        except DataError:  # A store may answer "denied" for a file that it does not have.
+            return b""
+
     def url(self, file: DataFile) -> str:
         return str(self._driver().unstrip_protocol(file.path))
 

@@ -19,6 +19,7 @@ from atoll.streams.disk_cache import DiskCache
 from atoll.streams.documents import Documents
 from atoll.streams.files import open_files
 from atoll.streams.fingerprint import difference
+from atoll.streams.headers import DTYPES
 from atoll.streams.opening import open_stream
 from atoll.streams.per_process import PerProcess
 from atoll.streams.read_ahead import ReadAhead
@@ -63,7 +64,8 @@ class TokenFiles:
                 must have the same files.
             length: Tokens per sequence.
             targets: If true, a sample is a pair (x, y) where `y[t]` is the token after `x[t]`.
-            dtype: The token type of `.bin` files, "uint16" or "uint32". Detected by default.
+            dtype: The token type of `.bin` files, such as "uint16" or "int64". By default it is
+                taken from a header or a Megatron `.idx` file, or detected from the first tokens.
             column: The token column of Parquet files. Defaults to `input_ids`, `tokens` or
                 `token_ids`, or else to the only integer column.
             vocabulary: If given, every token must be less than this.
@@ -79,8 +81,8 @@ class TokenFiles:
         del self._arguments["self"]
         if length < 1:
             raise MisuseError(f"length must be at least 1, not {length}")
-        if dtype not in (None, "uint16", "uint32"):
-            raise MisuseError(f'dtype must be "uint16" or "uint32", not {dtype!r}')
+        if dtype not in (None, *DTYPES):
+            raise MisuseError(f"dtype must be one of {', '.join(DTYPES)}, not {dtype!r}")
         self.length = length
         """Tokens per sequence."""
         self.targets = targets
