@@ -147,7 +147,8 @@ def trained_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
             )
         trained[name] = parameter
     if not sum(parameter.numel() for parameter in trained.values()):
-        raise MisuseError("the model has no trainable parameter")
+        shard = " in this process's shard; use fully_shard, or wrap the trainable modules singly"
+        raise MisuseError(f"the model has no trainable parameter{shard if trained else ''}")
     return trained
 
 
