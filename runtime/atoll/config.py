@@ -466,11 +466,23 @@ class SessionSettings:
     )
     checkpoint_url: str | None = setting(
         None,
-        "Folder or URL (s3://bucket/run) of the job's checkpoints, which all islands reach; "
-        "not set: none are written or restored.",
+        "Folder or URL (s3://bucket/run) of the job's checkpoints. Islands may share it, or each "
+        "site may have its own; not set: checkpoint_folder.",
+    )
+    checkpoint_folder: str | None = setting(
+        None,
+        "Local folder for the checkpoints if there is no checkpoint_url, and for the last one if "
+        "that fails; `atoll run` provides a new one for each run.",
     )
     checkpoint_every: int = setting(
         10, "Rounds between two checkpoints; steps for elastic islands and replicas.", minimum=1
+    )
+    checkpoint_interval_s: float = setting(
+        600.0,
+        "Write one checkpoint in this time, and at least one in three times as long; 0: count only "
+        "rounds; not set: 0 if checkpoint_every is set.",
+        follows=("checkpoint_every", lambda every: 0.0),
+        minimum=0,
     )
     checkpoint_keep: int = setting(3, "Number of complete checkpoints to keep.", minimum=1)
     checkpoint_own: bool = setting(
@@ -485,9 +497,22 @@ class SessionSettings:
         check=mode_of,
     )
     checkpoint_close_s: float = setting(
-        60.0, "How long closing a session may wait for its last checkpoint.", minimum=0
+        60.0,
+        "The last checkpoint gives up on a location where nothing has moved for this long; a slow "
+        "one gets up to four times as long.",
+        minimum=0,
+    )
+    launcher_socket: str | None = setting(
+        None, "Local socket on which `atoll run` follows the checkpoints; it provides one."
     )
     restart: int = setting(0, "How many times the launcher has restarted this island.", minimum=0)
+
+    @property
+    def checkpoint_urls(self) -> tuple[str, ...]:
+        """The locations of checkpoints, the preferred one first; empty if none are written."""
+        is_apart = self.launcher_socket is not None and self.coordinator is None
+        folder = None if is_apart else self.checkpoint_folder  # The launcher's is for its job.
+        return tuple(dict.fromkeys(url for url in (self.checkpoint_url, folder) if url is not None))
 
     def conflict(self) -> tuple[tuple[str, ...], str] | None:
         """Returns the names of incompatible fields and the reason, or None."""

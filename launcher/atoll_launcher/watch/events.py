@@ -51,6 +51,7 @@ class Kind(enum.StrEnum):
     CHECKPOINT = "checkpoint"  # message: a checkpoint is complete
     CHECKPOINT_FAILED = "checkpoint_failed"  # message: training continues
     CHECKPOINT_DAMAGED = "checkpoint_damaged"  # message: skipped while restoring
+    CHECKPOINT_WARNING = "checkpoint_warning"  # message: a small disk, or a site that is ahead
     RESTORED = "restored"  # message: from a checkpoint
     RELAYED = "relayed"  # message: two islands reach each other through a third
     STOPPING = "stopping"  # message

@@ -64,6 +64,7 @@ _KINDS = {
         Kind.CHECKPOINT,
         Kind.CHECKPOINT_FAILED,
         Kind.CHECKPOINT_DAMAGED,
+        Kind.CHECKPOINT_WARNING,
         Kind.RESTORED,
         Kind.RELAYED,
         Kind.STOPPING,

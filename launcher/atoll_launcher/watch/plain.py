@@ -154,7 +154,7 @@ def plain_line(event: Event) -> str | None:
             return f"STATE LOST: {event.text('message')}"
         case Kind.CHECKPOINT | Kind.RESTORED:
             return f"{name}: {event.text('message')}"
-        case Kind.CHECKPOINT_FAILED | Kind.CHECKPOINT_DAMAGED:
+        case Kind.CHECKPOINT_FAILED | Kind.CHECKPOINT_DAMAGED | Kind.CHECKPOINT_WARNING:
             return f"{name}: CHECKPOINT: {event.text('message')}"
         case Kind.LAYOUT | Kind.RECOVERY | Kind.THROUGHPUT:
             return f"{event.kind.value}: {event.text('message')}"

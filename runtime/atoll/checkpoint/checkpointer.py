@@ -4,8 +4,8 @@ At the end of a round the user's thread takes a snapshot, and the thread `atoll-
 it. A checkpoint that falls due while the previous one is still being written is skipped and
 counted. Write failures are reported in the log, in metrics and as events, but never stop training.
 
-`_write` and its callees, including `fail`, run on the background thread, which the `Checkpointer`
-owns. Call the public methods from the user's thread.
+`write` runs on the background thread, which the `Checkpointer` owns. `run` and `wait` may be called
+from any thread, the other methods from the user's.
 """
 
 from __future__ import annotations
@@ -15,10 +15,13 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from atoll.accelerator.threads import DeviceThread
-from atoll.checkpoint import parts, rules
+from atoll.checkpoint import rules
+from atoll.checkpoint.cadence import Cadence
+from atoll.checkpoint.progress import Progress
 
 if TYPE_CHECKING:
     from atoll.checkpoint.metrics import CheckpointMetrics
@@ -28,6 +31,13 @@ logger = logging.getLogger(__name__)
 
 ReportEvent = Callable[[str, str], None]
 """Reports an event (kind, message) to the user, from any thread."""
+
+
+_POLL_S = 0.05
+
+
+class Unreadable(OSError):
+    """A part that was just written cannot be read back."""
 
 
 class PartWriter(Protocol):
@@ -84,14 +94,23 @@ class Checkpointer:
         tell: ReportEvent,
         metrics: CheckpointMetrics | None = None,
         counts: str = "round",
+        interval_s: float = 0.0,
+        progress: Progress | None = None,
     ) -> None:
         """Writes a checkpoint every `every` rounds and retains the newest `keep`, at least one.
 
-        `counts` names the unit in messages: "round" or "step".
+        `counts` names the unit in messages: "round" or "step". See `Cadence` for `interval_s`. The
+        stores record their progress in `progress`.
         """
         self.origin = origin
         self.counts = counts
-        self._every, self._keep = every, keep
+        self.keep = keep
+        self.whole_round = 0
+        """The newest round of this run that is known to be whole at this location."""
+        self.progress = progress or Progress()
+        self._every, self._cadence = every, Cadence(every, interval_s)
+        self._starting = threading.Lock()
+        self._written: dict[str, tuple[int, str]] = {}  # the last round and line, by URL
         self._report, self._metrics = tell, metrics
         self._thread: threading.Thread | None = None
         self._started_s = 0.0
@@ -99,47 +118,39 @@ class Checkpointer:
         self._skipped = 0  # checkpoints skipped during the current write
 
     def is_due(self, round_: int) -> bool:
-        """Returns whether a checkpoint is due at the end of this round."""
+        """Returns whether this round is a multiple of `every`."""
         return rules.is_due(round_, self._every)
 
-    def round_over(self, round_: int, take_snapshots: TakeSnapshots) -> None:
+    def round_over(self, round_: int, take_snapshots: TakeSnapshots, members: object = ()) -> None:
         """Starts a checkpoint of the round if one is due and no write is in progress."""
-        if not self.is_due(round_) or round_ == self._last_started:
+        if round_ == self._last_started:
             return
-        if self._is_writing():
-            if not self._skipped:  # Warn once per write, since steps may be short.
-                logger.warning(
-                    "%s %d: no checkpoint, the one before has been under way for %.0f s",
-                    self.counts,
-                    round_,
-                    time.monotonic() - self._started_s,
-                )
-            self._skipped += 1
-            self._count("skipped")
+        if not self._cadence.is_due(round_, members, time.monotonic()):
             return
-        if rules.is_due(round_, parts.stride(self._every, self._skipped)):
-            self._start_write(round_, take_snapshots)
+        with self._starting:
+            if self._is_writing():
+                self._skip(round_)
+            elif self._cadence.suits_slow_writers(round_, self._skipped):
+                self._last_started = round_
+                self._start(partial(self._write_all, list(take_snapshots())))
+
+    def run(self, work: Callable[[], None], stall_s: float) -> bool:
+        """Waits for the current write, and then for `work`, which runs on the background thread.
+
+        Returns False if either makes no progress for `stall_s`.
+        """
+        while self._wait_while_moving(stall_s):
+            with self._starting:
+                if self._is_writing():
+                    continue
+                self._start(work)
+            return self._wait_while_moving(stall_s)
+        return False
 
     def finish(self, round_: int, take_snapshots: TakeSnapshots, timeout_s: float) -> bool:
-        """Waits for the current write, then writes `round_` unless it is 0 or already written.
-
-        Returns whether the writes ended within `timeout_s`.
-        """
-        deadline = time.monotonic() + timeout_s
-        self.wait(timeout_s)
-        if self._is_writing():
-            self.fail(f"the checkpoint was not written within {timeout_s:g} s of closing")
-            return False
-        if round_ > 0 and round_ != self._last_started:
-            self._start_write(round_, take_snapshots)
-            self.wait(max(0.0, deadline - time.monotonic()))
-            if self._is_writing():
-                self.fail(
-                    f"{self.counts} {round_}: the last checkpoint was not written within "
-                    f"{timeout_s:g} s of closing"
-                )
-                return False
-        return True
+        """Writes `round_` through `run`, unless it is 0 or already written."""
+        requests = list(take_snapshots()) if round_ else []
+        return self.run(partial(self._write_all, requests), timeout_s)
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Waits for the running write, at most `timeout_s`."""
@@ -161,6 +172,7 @@ class Checkpointer:
 
     def restored(self, round_: int, place: str, *, is_news: bool) -> None:
         """Logs a restore, and with `is_news` also reports it as an event."""
+        self.whole_round = round_
         text = f"restored {self.counts} {round_} from {place}"
         logger.info("%s", text)
         if is_news:
@@ -169,23 +181,44 @@ class Checkpointer:
     def _is_writing(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def _start_write(self, round_: int, take_snapshots: TakeSnapshots) -> None:
-        requests = list(take_snapshots())
-        self._last_started = round_
+    def _wait_while_moving(self, stall_s: float) -> bool:
+        thread = self._thread
+        while thread is not None and thread.is_alive():
+            if self.progress.is_stalled(stall_s):
+                self.fail(f"the checkpoint has made no progress for {stall_s:g} s")
+                return False
+            thread.join(_POLL_S)
+        return True
+
+    def _skip(self, round_: int) -> None:
+        if not self._skipped:  # Warn once per write, since steps may be short.
+            logger.warning(
+                "%s %d: no checkpoint, the one before has been under way for %.0f s",
+                self.counts,
+                round_,
+                time.monotonic() - self._started_s,
+            )
+        self._skipped += 1
+        self._count("skipped")
+
+    def _start(self, work: Callable[[], None]) -> None:
         self._skipped = 0
         self._started_s = time.monotonic()
-        thread = DeviceThread(
-            target=self._write, args=(requests,), name="atoll-checkpoint", daemon=True
-        )
+        self.progress.begin()
+        thread = DeviceThread(target=work, name="atoll-checkpoint", daemon=True)
         thread.start()
         self._thread = thread  # set after the start, because another thread may join it
 
-    def _write(self, requests: list[WriteRequest]) -> None:
-        while requests:
-            self._write_one(requests.pop(0))  # Popping releases the snapshot's tensors early.
+    def _write_all(self, requests: list[WriteRequest]) -> None:
+        while requests:  # Popping releases the snapshot's tensors early.
+            self.write(requests.pop(0), remark="; training goes on")
 
-    def _write_one(self, request: WriteRequest) -> None:
-        store, round_ = request.store, request.snapshot.round
+    def write(self, request: WriteRequest, *, remark: str = "") -> str:
+        """Writes a part unless this process has written it. Returns why it failed, or ""."""
+        store, round_, line = request.store, request.snapshot.round, request.line
+        if self._written.get(store.url) == (round_, line):
+            return ""
+        self.progress.begin(request.snapshot.nbytes)
         try:
             written = store.write(
                 request.snapshot, self.origin, epoch=request.epoch, line=request.line
@@ -193,9 +226,9 @@ class Checkpointer:
         except Exception as error:  # noqa: BLE001 - a failed write must not stop training
             self.fail(
                 f"{self.counts} {round_}: no {store.description} at {store.url}: "
-                f"{_error_text(error)}; training goes on"
+                f"{error_text(error)}{remark}"
             )
-            return
+            return error_text(error)
         del request
         text = (
             f"{store.description} of {self.counts} {round_}: "
@@ -210,19 +243,26 @@ class Checkpointer:
             self._metrics.seconds.observe(written.seconds)
             self._metrics.last_success.set(written.manifest.created_s)
             self._metrics.last_round.set(round_)
+        is_whole = False
         try:
-            if store.completes_checkpoint(written):
+            if is_whole := store.completes_checkpoint(written):
                 self._report("checkpoint", text)
-            store.retire(written, self._keep)
+            store.retire(written, self.keep)
         except Exception as error:  # noqa: BLE001 - as above
-            self.fail(f"older checkpoints at {store.url} were not deleted: {_error_text(error)}")
+            self.fail(f"older checkpoints at {store.url} were not deleted: {error_text(error)}")
+            if isinstance(error, Unreadable):
+                return str(error)
+        self._written[store.url] = round_, line
+        self.whole_round = round_ if is_whole else self.whole_round
+        return ""
 
     def _count(self, counter: str) -> None:
         if self._metrics is not None:
             getattr(self._metrics, counter).inc()
 
 
-def _error_text(error: BaseException) -> str:
+def error_text(error: BaseException) -> str:
+    """Returns the cause of an error as a clause."""
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
     return str(error) or type(error).__name__

@@ -1,37 +1,64 @@
 """Connects a session to its checkpoints: restores one at the start, and saves them after rounds.
 
-All members of a view have the same state after a commit, so only the oldest writes the shared
-state. Every island writes its own state. Runs on the user's thread.
+All members of a view have the same state after a commit, so only the oldest of each site writes
+the shared state. Every island writes its own state. Runs on the user's thread.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+import os
+import tempfile
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from atoll.checkpoint.checkpointer import Checkpointer, ReportEvent, WriteRequest
-from atoll.checkpoint.compression import mode_of
-from atoll.checkpoint.own_store import OwnStore, ResumePoint
-from atoll.checkpoint.part_store import Gatherer, LocalGatherer, PartStore
+from atoll.checkpoint.last_round import Committed
+from atoll.checkpoint.marks import Member
+from atoll.checkpoint.own_store import ResumePoint, assign_heirs
+from atoll.checkpoint.part_store import Gatherer, LocalGatherer
+from atoll.checkpoint.rendezvous import Rendezvous, has_group
+from atoll.checkpoint.site import Site, fit_to_disk, spans_machines
 from atoll.checkpoint.write import Origin, Snapshot
 from atoll.errors import MismatchError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from atoll.activity import Activity
+    from atoll.checkpoint.checkpointer import ReportEvent, WriteRequest
     from atoll.checkpoint.metrics import CheckpointMetrics
+    from atoll.checkpoint.own_store import OwnStore
     from atoll.checkpoint.read import Targets
-    from atoll.checkpoint.rendezvous import GetSessionError
     from atoll.config import SessionSettings
+    from atoll.control.membership import Membership
+    from atoll.session.ending import Ending
     from atoll.session.metrics import IslandMetrics
 
 logger = logging.getLogger(__name__)
 
-Members = Callable[[], Sequence[tuple[str, str]]]
-"""Returns (hex peer id, island name) for each member of the current view, by rank."""
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Held:
+    """Lets a round be saved later, while the next one is under way. It must be cheap to make.
+
+    Attributes:
+        snapshot: The shared state, if it can be held without a copy.
+        copy: Otherwise, copies it on any thread. Updates then run inside `LastRound.changing`.
+        own: Copies the island's own state between two later steps, on the user's thread.
+    """
+
+    snapshot: Snapshot | None = None
+    copy: Callable[[], Snapshot] | None = None
+    own: Callable[[], Snapshot | None] | None = None
 
 
 class Checkpointable(Protocol):
-    """A state that can be saved to and restored from checkpoints. Used on the user's thread."""
+    """A state that can be saved to and restored from checkpoints. Used on the user's thread.
+
+    With a method `hold() -> Held` it is also saved when the job is stopped. An attribute
+    `checkpoint_bytes` estimates the sizes of its shared and its own part.
+    """
 
     line: str
     """Identifies this run of the job (see `atoll.checkpoint.parts`). Joiners fetch it with the
@@ -73,65 +100,70 @@ class Checkpointable(Protocol):
 
 
 class IslandCheckpoints:
-    """Saves and restores one session's state. Does nothing unless `checkpoint_url` is set."""
+    """Saves and restores one session's state. Does nothing unless the settings name a location."""
 
-    def __init__(self, is_oldest: Callable[[int], bool], members: Members) -> None:
-        """`is_oldest(epoch)` returns whether this island was the oldest member of that view."""
-        self.saved: Checkpointable | None = None
-        """The state to save."""
-        self._is_oldest, self._members = is_oldest, members
-        self._job = ""
-        self._checkpointer: Checkpointer | None = None
-        self._shared: PartStore | None = None
-        self._own: OwnStore | None = None
-        self._keeps_own = False
-        self._gatherer: Gatherer = LocalGatherer()
-        self._epoch = 0  # the view in which the last round ended
-
-    def open(
+    def __init__(
         self,
         settings: SessionSettings,
-        island: str,
+        membership: Callable[[], Membership],
+        ending: Ending,
+        activity: Activity,
         tell: ReportEvent,
-        metrics: IslandMetrics | None,
-        ended: GetSessionError,
-        processes: int | None = None,
     ) -> None:
+        self.saved: Checkpointable | None = None
+        """The state to save."""
+        self._settings, self._membership, self._tell = settings, membership, tell
+        self._ending, self._last, self._activity = ending, ending.last, activity
+        self._site: Site | None = None
+        self._processes = 1
+        self._keeps_own, self._is_periodic = settings.checkpoint_own, True
+        self._gatherer: Gatherer = LocalGatherer()
+        self._held = Held()
+        self._has_stepped = False  # since the last round
+
+    def open(self, island: str, metrics: IslandMetrics | None, processes: int) -> None:
         """Opens the storage that the settings name. Raises ConfigError."""
-        if settings.checkpoint_url is None:
+        settings, self._processes = self._settings, processes
+        if not settings.checkpoint_urls:
             return
         from atoll import __version__
 
-        self._job = settings.job
-        self._shared = PartStore(
-            settings.checkpoint_url,
-            settings.shard,
-            settings.shards,
-            compress=mode_of(settings.checkpoint_compress),
-        )
-        self._own = OwnStore(self._shared, island)
-        self._keeps_own = settings.checkpoint_own
+        origin = Origin(job=settings.job, island=island, software=__version__)
+        peer = self._membership().peer.hex()
+        self._site = Site(settings, origin, peer, self._tell, _metrics(metrics))
         if settings.shards > 1:
-            from atoll.checkpoint.rendezvous import Rendezvous
-
-            name = settings.island or settings.job
             self._gatherer = Rendezvous(
-                name,
+                settings.island or settings.job,
                 settings.shard,
                 settings.shards,
                 timeout_s=settings.form_timeout_s,
-                ended=ended,
+                ended=lambda: self._membership().ended,
                 processes=processes,
+                clock=self._activity.clock,
+                file=None if spans_machines(processes) else _meeting_file(settings),
             )
-        self._checkpointer = Checkpointer(
-            Origin(job=settings.job, island=island, software=__version__),
-            every=settings.checkpoint_every,
-            keep=settings.checkpoint_keep,
-            tell=tell,
-            metrics=_metrics(metrics),
-        )
 
-    # --- restoring --------------------------------------------------------------------------------
+    # --- joining ----------------------------------------------------------------------------------
+
+    def offer(self, saved: Checkpointable | None) -> Callable[[], int]:
+        """Prepares to join. Returns a function for the newest round that this process could give a
+        job without a state. Raises ConfigError."""
+        self.saved = saved
+        if saved is None:
+            return lambda: 0
+        is_apart = spans_machines(self._processes) and not has_group(self._processes)
+        if self._site is not None and self._settings.checkpoint_url is None and is_apart:
+            logger.warning("no checkpoints: this island's machines have no process group")
+            self._site = None
+        if self._site is None:
+            return lambda: saved.round
+        for place in self._site.places:
+            place.checkpointer.counts = saved.counts
+            place.shared.progress.on_move = partial(
+                self._activity.advanced, "restoring a checkpoint"
+            )
+        stored = self._site.announce(self._processes)
+        return lambda: max(saved.round, stored)
 
     def restore(self, saved: Checkpointable) -> bool:
         """Loads the newest checkpoint into `saved` if it is newer, and returns whether it did.
@@ -139,30 +171,63 @@ class IslandCheckpoints:
         Called on the island whose state the other members will fetch. Reports damaged checkpoints,
         and raises the errors of `PartStore.restore`.
         """
-        checkpointer, shared, own = self._checkpointer, self._shared, self._own
-        if checkpointer is None or shared is None or own is None:
+        site = self._site
+        if site is None:
             return False
-        checkpointer.counts = saved.counts
+        site.meet()
+        site.remove_stale_marks(lambda: [peer.id.hex() for peer in self._membership().peers])
+
+        def newest_place() -> int:
+            newest = site.newest() if len(site.places) > 1 else None
+            return 0 if newest is None else site.places.index(newest[0])
+
+        place = site.places[min(self._gatherer.gather(newest_place))]
+        shared = place.shared
         restored = shared.restore(
-            job=self._job,
+            job=self._settings.job,
             newer_than=saved.round,
             begin=saved.restoring,
-            on_damaged=checkpointer.damaged,
+            on_damaged=place.checkpointer.damaged,
             gatherer=self._gatherer,
         )
         if restored is not None:
             saved.restored(restored.manifest.values)
-            checkpointer.restored(
+            place.checkpointer.restored(
                 restored.manifest.round,
                 f"{shared.url}/{restored.name}",
                 is_news=shared.number == 0,  # One event per island is enough.
             )
+            assert place.own is not None  # set by `Site`
             try:
-                saved.beginning = own.beginning(restored.name, self._members())
+                saved.beginning = place.own.beginning(restored.name, self._mates_in_view())
             except OSError as error:
                 logger.warning("%s: what the islands had for themselves: %s", shared.job_url, error)
         saved.line = shared.line
         return restored is not None
+
+    def begin(self, on_exit: Callable[[BaseException | None], None]) -> None:
+        """Starts to save `saved`, which now holds the job's state. Idempotent."""
+        site, saved = self._site, self.saved
+        if site is None or saved is None or self._last.places:
+            return
+        site.meet()
+        if not any(site.is_mate(holder.hex()) for holder in self._membership().holders):
+            site.protect_newer(saved.round, saved.line)
+        site.add_spare(saved.line)
+        first, mates = site.places[0], self._mates_in_view()
+        shared_bytes, own_bytes = getattr(saved, "checkpoint_bytes", (0, 0))
+        is_writer = not mates or mates[0][0] == site.member.peer
+        fit = fit_to_disk(
+            first,
+            shared_bytes=shared_bytes * len(first.shared.present),
+            own_bytes=own_bytes * len(first.shared.present) * len(mates) * self._keeps_own,
+            adapts=self._settings.checkpoint_url is None,
+            tell=self._tell if is_writer else lambda kind, text: None,
+        )
+        first.checkpointer.keep, self._is_periodic = max(1, fit.keep), fit.keep > 0
+        self._keeps_own &= fit.has_own
+        self._last.places = site.places
+        self._ending.start(on_exit)
 
     def restore_own(self, saved: Checkpointable, peer: str) -> bool:
         """Loads the own state that is assigned to `peer`, this process's id in hex.
@@ -170,12 +235,21 @@ class IslandCheckpoints:
         Returns False if the job did not resume from a checkpoint, no state is assigned, or loading
         fails.
         """
+        try:
+            return self._restore_own(saved, peer)
+        finally:
+            self._end_restoring()
+
+    def _restore_own(self, saved: Checkpointable, peer: str) -> bool:
         beginning = saved.beginning
-        if self._own is None or beginning is None or beginning.round != saved.round:
+        if self._site is None or beginning is None or beginning.round != saved.round:
             return False
-        if peer not in beginning.heirs:
+        found = self._find_own(beginning, peer)
+        names = self._gatherer.gather(lambda: found and found[1])
+        if found is None or len(set(names)) > 1:
             return False
-        problem = self._own.restore(beginning, peer, saved.restoring_own)
+        own, name = found
+        problem = own.restore(replace(beginning, heirs={peer: name}), peer, saved.restoring_own)
         if any(self._gatherer.gather(lambda: problem)):
             problem = problem or "another of its processes cannot read it"
         else:
@@ -192,39 +266,114 @@ class IslandCheckpoints:
             )
         return not problem
 
+    def _find_own(self, beginning: ResumePoint, peer: str) -> tuple[OwnStore, str] | None:
+        """Returns the store and the name of the own state that `peer` takes over.
+
+        The island that restored has assigned those of its site. Other sites divide their own.
+        """
+        assert self._site is not None  # checked by the caller
+        mates = self._mates_in_view()
+        claimed = {mate: beginning.heirs[mate] for mate, _ in mates if mate in beginning.heirs}
+        for place in self._site.places:
+            assert place.own is not None  # set by `Site`
+            try:
+                stored = place.own.islands_of(beginning.round, beginning.stamp)
+            except OSError as error:
+                logger.warning("%s cannot be listed: %s", place.shared.job_url, error)
+                continue
+            others = [mate for mate in mates if mate[0] not in claimed]
+            heirs = claimed | assign_heirs(others, set(stored) - set(claimed.values()))
+            if heirs.get(peer) in stored:
+                return place.own, heirs[peer]
+        return None
+
+    def _end_restoring(self) -> None:
+        """Stops counting I/O as work: a background write must not hide a hanging script."""
+        for place in () if self._site is None else self._site.places:
+            place.shared.progress.on_move = lambda: None
+
+    def _mates_in_view(self) -> list[tuple[str, str]]:
+        """Returns (hex peer id, island name) of this site's members, by rank."""
+        site, members = self._site, self._membership().view.members
+        return [(m.id.hex(), m.island) for m in members if site and site.is_mate(m.id.hex())]
+
     # --- writing ----------------------------------------------------------------------------------
 
     def round_over(self, epoch: int) -> None:
-        """Starts a checkpoint, if one is due, of the round that committed in view `epoch`."""
-        self._epoch = epoch
-        checkpointer, saved = self._checkpointer, self.saved
-        if checkpointer is not None and saved is not None and checkpointer.is_due(saved.round):
-            checkpointer.round_over(saved.round, self._take_snapshots)
+        """Holds the round that committed in view `epoch`, and starts a checkpoint if one is due."""
+        site, saved, membership = self._site, self.saved, self._membership()
+        if site is None or saved is None or not saved.round:
+            return
+        self._end_restoring()
+        members = membership.history.get(epoch, membership.view).ids
+        older = members[: members.index(membership.peer)] if membership.peer in members else ()
+        shard = site.member.shard
+        self._held, self._has_stepped = getattr(saved, "hold", Held)(), False
+        self._last.committed = committed = Committed(
+            round=saved.round,
+            epoch=epoch,
+            line=saved.line,
+            places=site.places,
+            member=site.member,
+            elders=[Member(shard, peer.hex()) for peer in older if site.is_mate(peer.hex())],
+            partners=[mate for mate in site.mates if mate.shard != shard],
+            snapshot=self._held.snapshot,
+            copy=self._held.copy,
+            is_own_taken=not self._keeps_own,
+        )
+        self._ending.wants_own = False
+        if self._ending.has_ended:
+            self.save()
+        elif self._is_periodic:
+            take = partial(self._take_snapshots, saved, committed)
+            site.places[0].checkpointer.round_over(saved.round, take, members)
 
-    def finish(self, timeout_s: float) -> None:
-        """Finishes the current write and saves the last round, waiting at most `timeout_s`."""
-        if self._checkpointer is not None:
-            round_ = 0 if self.saved is None or not self._epoch else self.saved.round
-            self._checkpointer.finish(round_, self._take_snapshots, timeout_s)
+    def between_steps(self) -> None:
+        """Adds the island's own state to a round that is being stored while the script trains."""
+        self._has_stepped = True
+        self._ending.stepped()
+        if self._ending.wants_own:
+            self.save(is_interrupted=True)
 
-    def _take_snapshots(self) -> list[WriteRequest]:
-        saved, shared, own = self.saved, self._shared, self._own
-        assert saved is not None  # Only a saved state makes a checkpoint due.
-        assert shared is not None
-        assert own is not None
-        requests = []
-        if self._is_oldest(self._epoch):
-            requests.append(
-                WriteRequest(
-                    store=shared, snapshot=saved.snapshot(), epoch=self._epoch, line=saved.line
-                )
-            )
-        snapshot = saved.own_snapshot() if self._keeps_own else None
-        if snapshot is not None:
-            requests.append(
-                WriteRequest(store=own, snapshot=snapshot, epoch=self._epoch, line=saved.line)
-            )
+    def save(self, *, is_interrupted: bool = False) -> None:
+        """Starts to store the last round. `is_interrupted` means that the next has begun."""
+        committed, saved = self._last.committed, self.saved
+        if committed is None or saved is None:
+            return
+        is_current = not is_interrupted and saved.round == committed.round
+        self._ending.is_copying, self._ending.wants_own = True, False
+        try:
+            if committed.copy is not None and not committed.elders:
+                self._last.snapshot_of(committed)
+            elif self._held.copy is None and is_current and committed.stored_at is None:
+                committed.snapshot = saved.snapshot()
+            if not committed.is_own_taken:
+                committed.is_own_taken = True
+                is_exact = is_current and not self._has_stepped
+                take = saved.own_snapshot if is_exact else self._held.own
+                committed.own = None if take is None else take()
+        finally:
+            self._last.store()
+            self._ending.is_copying = False
+
+    def _take_snapshots(self, saved: Checkpointable, committed: Committed) -> list[WriteRequest]:
+        place, requests = committed.places[0], []
+        if not committed.elders:
+            committed.snapshot = saved.snapshot()
+            requests.append(committed.request(place.shared, committed.snapshot))
+        committed.own = saved.own_snapshot() if self._keeps_own else None
+        if committed.own is not None and place.own is not None:
+            committed.is_own_taken = True
+            requests.append(committed.request(place.own, committed.own))
         return requests
+
+
+def _meeting_file(settings: SessionSettings) -> str | None:
+    """Names a file for this start of the island, if a launcher has started it."""
+    if settings.launcher_socket is None:
+        return None
+    name = f"{settings.launcher_socket}-{settings.island}-{settings.restart}"
+    return os.path.join(tempfile.gettempdir(), name)
 
 
 def _metrics(metrics: IslandMetrics | None) -> CheckpointMetrics | None:

@@ -73,11 +73,27 @@ class LocalStorage:
             return []
 
     def draft(self, name: str) -> LocalDraft:
+        self._make_root()
+        return LocalDraft(self.root, name)
+
+    def put_mark(self, name: str, data: bytes) -> None:
+        self._make_root()
+        (self.root / name).write_bytes(data)
+
+    def mark(self, name: str) -> bytes:
+        try:
+            return (self.root / name).read_bytes()
+        except FileNotFoundError:
+            return b""
+
+    def remove_mark(self, name: str) -> None:
+        (self.root / name).unlink(missing_ok=True)
+
+    def _make_root(self) -> None:
         if not self.root.is_dir():
             self.root.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(OSError):  # The parent may not be readable.
                 sync_folder(self.root.parent)
-        return LocalDraft(self.root, name)
 
     def read(self, name: str, file: str) -> bytes:
         return (self.root / name / file).read_bytes()

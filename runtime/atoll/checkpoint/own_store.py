@@ -17,7 +17,7 @@ from atoll.checkpoint import read as reading
 from atoll.checkpoint.folders import join_url, own_folder_of, own_name_of, owner_of
 from atoll.checkpoint.manifest import Part
 from atoll.checkpoint.part_store import MakeTargets, delete, problem_with
-from atoll.checkpoint.parts import obsolete_own_parts, stamp_of
+from atoll.checkpoint.parts import key_of, obsolete_own_parts, stamp_of
 from atoll.checkpoint.read import PartEntry
 from atoll.checkpoint.rules import round_of
 from atoll.checkpoint.storage import open_storage
@@ -105,16 +105,15 @@ class OwnStore:
     def write(self, snapshot: Snapshot, origin: Origin, *, epoch: int, line: str) -> WrittenPart:
         part = Part(shard=self._number, shards=self._count, line=line, whole=0)
         compression = self._shared.compression
-        return write(
-            self._storage, snapshot, origin, epoch=epoch, part=part, compression=compression
-        )
+        storage = self._shared.progress.of(self._storage)
+        return write(storage, snapshot, origin, epoch=epoch, part=part, compression=compression)
 
     def completes_checkpoint(self, written: WrittenPart) -> bool:
         return False
 
     def retire(self, written: WrittenPart, keep: int) -> list[str]:
         """Deletes own parts whose shared checkpoint is gone; returns the names."""
-        problem = problem_with(self._storage, written)
+        problem = problem_with(self._shared.progress.of(self._storage), written)
         if problem is not None:
             raise OSError(problem)
         names, shared = self._storage.names(), self._shared.storage.names()
@@ -128,7 +127,12 @@ class OwnStore:
     def beginning(self, name: str, members: Sequence[tuple[str, str]]) -> ResumePoint:
         """Assigns own states to the members that resume from this part of the shared state. All
         processes of an island get the same result. Raises OSError."""
-        round_, stamp = round_of(name) or 0, stamp_of(name)
+        round_, stamp = key_of(name)
+        heirs = assign_heirs(members, self.islands_of(round_, stamp))
+        return ResumePoint(round=round_, stamp=stamp, heirs=heirs)
+
+    def islands_of(self, round_: int, stamp: str) -> list[str]:
+        """Returns the islands whose own state of that checkpoint is here. Raises OSError."""
         part_counts: dict[str, int] = {}
         root = open_storage(self._shared.job_url)
         for folder in root.folders() if stamp else ():
@@ -137,8 +141,7 @@ class OwnStore:
                 names = open_storage(join_url(self._shared.job_url, folder)).names()
                 has_part = any((round_of(one), stamp_of(one)) == (round_, stamp) for one in names)
                 part_counts[parsed[0]] = part_counts.get(parsed[0], 0) + has_part
-        saved_islands = [owner for owner, parts in part_counts.items() if parts == self._count]
-        return ResumePoint(round=round_, stamp=stamp, heirs=assign_heirs(members, saved_islands))
+        return [owner for owner, parts in part_counts.items() if parts >= len(self._shared.present)]
 
     def restore(self, beginning: ResumePoint, peer: str, begin: MakeTargets) -> str:
         """Loads the own state assigned to `peer` into the tensors that `begin` returns.
@@ -153,7 +156,7 @@ class OwnStore:
         missing: dict[str, dict[str, torch.Tensor]] = {}
         try:
             for number in numbers:
-                storage = self._storage_of(name, number)
+                storage = self._shared.progress.of(self._storage_of(name, number))
                 entry = _find_entry(storage, beginning)
                 if number == self._number:
                     assert entry.manifest is not None  # checked by `_find_entry`

@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
-from atoll.checkpoint import parts
+from atoll.checkpoint import marks, parts
 from atoll.checkpoint import read as reading
+from atoll.checkpoint.checkpointer import Unreadable
 from atoll.checkpoint.compression import CompressionPolicy, Mode
 from atoll.checkpoint.folders import folder_of, join_url, owner_of, shard_of, worker_of
 from atoll.checkpoint.manifest import Manifest, Part
+from atoll.checkpoint.progress import Progress
 from atoll.checkpoint.read import Damaged, PartEntry, Targets
 from atoll.checkpoint.rules import PartInfo, round_of
 from atoll.checkpoint.storage import Storage, open_storage
@@ -66,7 +68,7 @@ class PartStore:
         """`url` is the job's checkpoint URL. Raises ConfigError if it is unusable."""
         self.job_url = url
         self.number, self.count = number, count
-        self._root = open_storage(url)
+        self.root = open_storage(url)
         self._storages = [open_storage(join_url(url, folder_of(n, count))) for n in range(count)]
         self.storage = self._storages[number]
         """The folder that holds this part of every checkpoint."""
@@ -75,6 +77,15 @@ class PartStore:
         """Identifies this run of the job; set by `restore`."""
         self.floor: int | None = None
         """If set, checkpoints are kept back to this round, because other islands need them."""
+        self.progress = Progress()
+        self.present: Collection[int] = range(count)
+        """The numbers of the parts that are written here, and not to another machine's disk."""
+        self._lines: dict[str, str | None] = {}  # by name; None if the part is unreadable
+
+    @property
+    def is_split(self) -> bool:
+        """Whether other machines' disks hold some parts. "Whole" then covers the parts here."""
+        return len(self.present) < self.count
 
     # --- writing ----------------------------------------------------------------------------------
 
@@ -96,8 +107,9 @@ class PartStore:
         """Writes this part of a checkpoint. On OSError, nothing is left behind."""
         whole = max((version.round for version in self.whole()), default=0)
         part = Part(shard=self.number, shards=self.count, line=line, whole=whole)
+        storage = self.progress.of(self.storage)
         return write(
-            self.storage, snapshot, origin, epoch=epoch, part=part, compression=self.compression
+            storage, snapshot, origin, epoch=epoch, part=part, compression=self.compression
         )
 
     def completes_checkpoint(self, written: WrittenPart) -> bool:
@@ -110,13 +122,38 @@ class PartStore:
     def whole(self) -> list[parts.Version]:
         """Returns the whole checkpoints, newest first, without reading any manifest."""
         listed = [
-            [
-                PartInfo(name=name, round=round_of(name) or 0, created_s=0.0)
-                for name in storage.names()
-            ]
-            for storage in self._storages
+            [PartInfo(name=name, round=round_of(name) or 0, created_s=0.0) for name in names]
+            for names in self._names()
         ]
         return parts.versions(listed)
+
+    def has_part(self, round_: int, line: str) -> bool:
+        """Returns whether this run has stored this part of the round, or a whole later round."""
+        names = (name for name in self.storage.names() if round_of(name) == round_)
+        return line in map(self.line_of, names) or bool(self.whole_round(round_, line))
+
+    def whole_round(self, at_least: int, line: str) -> int:
+        """Returns the newest whole round of this run, or 0 if it is before `at_least`."""
+        for version in self.whole():
+            if version.round >= at_least and self.line_of(version.names[self.number]) == line:
+                return version.round
+        return 0
+
+    def line_of(self, name: str) -> str | None:
+        """Returns the run that wrote a part, or None if the part is not sound."""
+        if name not in self._lines:
+            line = _line_of(reading.entry_of(self.storage, name))
+            if line is None:
+                return None
+            self._lines[name] = line
+        return self._lines[name]
+
+    def _names(self) -> list[list[str]]:
+        """Lists the parts by number. This process's parts stand in for those on other disks."""
+        return [
+            (storage if number in self.present else self.storage).names()
+            for number, storage in enumerate(self._storages)
+        ]
 
     def retire(self, written: WrittenPart, keep: int) -> list[str]:
         """Deletes this process's parts that are older than the newest `keep` whole checkpoints.
@@ -128,7 +165,7 @@ class PartStore:
         the checkpoint has other parts, the bad one is deleted so that their writers do not count
         it.
         """
-        problem = problem_with(self.storage, written)
+        problem = problem_with(self.progress.of(self.storage), written)
         if problem is not None:
             existing = self.storage.names()
             if written.name not in existing and any(name > written.name for name in existing):
@@ -136,11 +173,12 @@ class PartStore:
                 return []
             if self.count > 1:
                 delete(self.storage, [written.name])
-            raise OSError(problem)
+            self._lines[written.name] = None
+            raise Unreadable(problem)
         assert written.manifest.part is not None  # set by `write`
         line = written.manifest.part.line
         entries = reading.survey(self.storage)
-        names = [storage.names() for storage in self._storages]
+        names = self._names()
         unreadable = {entry.name for entry in entries if entry.manifest is None}
         names[self.number] = [name for name in names[self.number] if name not in unreadable]
         retention = parts.retention(
@@ -153,12 +191,14 @@ class PartStore:
         )
         if retention is None:
             return []
+        folders = self.root.folders()
+        retention = replace(retention, spared=frozenset(marks.pinned_in(folders)))
         obsolete = retention.expendable([*names[self.number], *unreadable])
         delete(self.storage, obsolete)
         self.storage.clean()
         if self.number == 0 and self.count > 1:  # Single-part checkpoints are in the root.
-            delete(self._root, retention.expendable(self._root.names()))
-        for folder in self._root.folders():
+            delete(self.root, retention.expendable(self.root.names()))
+        for folder in folders:
             if self._prunes(folder):
                 storage = open_storage(join_url(self.job_url, folder))
                 delete(storage, retention.expendable(storage.names()))
@@ -179,6 +219,12 @@ class PartStore:
         return worker is not None and worker % self.count == self.number
 
     # --- reading ----------------------------------------------------------------------------------
+
+    def newest(self, job: str) -> parts.Version | None:
+        """Returns the newest whole checkpoint whose manifest is sound. Raises like `restore`."""
+        sound = {entry.name for entry in self._survey(job) if entry.manifest is not None}
+        whole = reading.listed(self.root, self.whole)
+        return next((version for version in whole if version.names[self.number] in sound), None)
 
     def restore(
         self,
@@ -220,7 +266,7 @@ class PartStore:
         choice = parts.choose(listings)
         if choice.problem:
             raise CheckpointError(
-                f"{self._root.url}: {choice.problem}; bring it back from a backup, or name another "
+                f"{self.root.url}: {choice.problem}; bring it back from a backup, or name another "
                 "URL to begin anew"
             )
         newest = choice.versions[0].round if choice.versions else newer_than
@@ -248,7 +294,7 @@ class PartStore:
         if not damaged or choice.may_keep:
             return None
         raise CheckpointError(
-            f"{self._root.url}: none of the {len(damaged)} checkpoints is whole (the newest, "
+            f"{self.root.url}: none of the {len(damaged)} checkpoints is whole (the newest, "
             f"{damaged[0][0]}: {damaged[0][1]}); bring one back from a backup, or name another "
             "URL to begin anew"
         )
@@ -261,13 +307,13 @@ class PartStore:
 
     def _require_count(self) -> None:
         """Raises ConfigError when islands of another number of processes wrote here."""
-        shards = map(shard_of, reading.listed(self._root, self._root.folders))
+        shards = map(shard_of, reading.listed(self.root, self.root.folders))
         others = {shard[1] for shard in shards if shard is not None} - {self.count}
-        if self.count > 1 and reading.listed(self._root, self._root.names):
+        if self.count > 1 and reading.listed(self.root, self.root.names):
             others.add(1)
         for other in sorted(others):
             raise ConfigError(
-                f"{self._root.url} holds checkpoints of islands of {_processes(other)}, those of "
+                f"{self.root.url} holds checkpoints of islands of {_processes(other)}, those of "
                 f"this job have {_processes(self.count)}; start it with --nproc-per-node {other}, "
                 "or name another checkpoint_url to begin anew; smaller islands go on from them "
                 f"with ATOLL_SHARD_GROUPS={other}"
@@ -286,7 +332,7 @@ class PartStore:
     def _try_load(self, entry: PartEntry, begin: MakeTargets) -> str:
         """Loads a part. Returns "" on success, or else a description of the damage."""
         try:
-            reading.load(self.storage, entry, begin)
+            reading.load(self.progress.of(self.storage), entry, begin)
         except Damaged as error:
             return str(error)
         return ""

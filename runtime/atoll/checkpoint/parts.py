@@ -77,6 +77,11 @@ def stamp_of(name: str) -> str:
     return match[1] if match else ""
 
 
+def key_of(name: str) -> tuple[int, str]:
+    """Returns the round and the stamp in a part's name, which its checkpoint's parts share."""
+    return round_of(name) or 0, stamp_of(name)
+
+
 def versions(parts: Sequence[Iterable[PartInfo]]) -> list[Version]:
     """Returns the whole checkpoints, newest first. `parts` is indexed by part number."""
     return [
@@ -122,14 +127,17 @@ def choose(listings: Sequence[Listing]) -> RestoreChoice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retention:
-    """Parts before round `oldest` may be deleted, except for `names`."""
+    """Parts before round `oldest` may be deleted, except for `names` and the checkpoints whose
+    (round, stamp) is in `spared`."""
 
     oldest: int
     names: frozenset[str]
+    spared: frozenset[tuple[int, str]] = frozenset()
 
     def expendable(self, names: Iterable[str]) -> list[str]:
         """Returns the names that may be deleted."""
-        return sorted(n for n in names if (round_of(n) or 0) < self.oldest and n not in self.names)
+        old = (name for name in names if (round_of(name) or 0) < self.oldest)
+        return sorted(n for n in old if n not in self.names and key_of(n) not in self.spared)
 
 
 def retention(

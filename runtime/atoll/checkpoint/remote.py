@@ -59,7 +59,7 @@ class RemoteStorage:
             from fsspec.core import url_to_fs
         except ImportError:
             raise ConfigError(
-                f"{url}: URLs need fsspec; install it with: pip install 'atoll[remote]'"
+                f"{url}: URLs need fsspec; install it with: pip install fsspec"
             ) from None
         try:
             fs, root = url_to_fs(self.url)
@@ -105,6 +105,21 @@ class RemoteStorage:
         with _only_os_errors():
             self._fs.rm_file(self._path(name, manifests.FILE))
             self._fs.rm(self._path(name), recursive=True)
+
+    def put_mark(self, name: str, data: bytes) -> None:
+        with _only_os_errors():
+            if self._has_folders:
+                self._fs.makedirs(self._root, exist_ok=True)
+            self._fs.pipe_file(self._path(name), data)
+
+    def mark(self, name: str) -> bytes:
+        with contextlib.suppress(FileNotFoundError), _only_os_errors():
+            return bytes(self._fs.cat_file(self._path(name)))
+        return b""
+
+    def remove_mark(self, name: str) -> None:
+        with contextlib.suppress(FileNotFoundError), _only_os_errors():
+            self._fs.rm_file(self._path(name))
 
     def clean(self) -> None:
         """Removes unfinished parts that are older than every complete one."""

@@ -35,8 +35,12 @@ class Rendezvous:
         timeout_s: float,
         ended: GetSessionError,
         processes: int | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        file: str | None = None,
     ) -> None:
-        """`timeout_s` limits the wait for the other processes in each gather."""
+        """`timeout_s` limits the wait for the other processes in each gather, on `clock`.
+        Processes of one machine that have no process group meet in `file`."""
+        self._clock, self._file = clock, file
         self._island, self._shard, self._shards = island, shard, shards
         self._timeout_s, self._ended = timeout_s, ended
         self._processes = processes or shards  # A small island has fewer processes than shards.
@@ -51,6 +55,10 @@ class Rendezvous:
             CheckpointError: Another shard's `produce` failed, or a shard timed out.
             MisuseError: `torch.distributed` is not initialized.
         """
+        if self._local is None and self._file is not None and not has_group(self._processes):
+            from torch._C._distributed_c10d import FileStore
+
+            self._local = FileStore(self._file, self._shards)
         store = self._local or _default_store(self._processes)
         # Each shard counts its calls, so that the n-th calls of all shards match.
         number = store.add(f"atoll/{self._island}/{self._shard}", 1)
@@ -61,7 +69,7 @@ class Rendezvous:
             store.set(keys[self._shard], json.dumps({"error": str(error)}))
             raise
         store.set(keys[self._shard], json.dumps({"value": value}))
-        deadline = time.monotonic() + self._timeout_s
+        deadline = self._clock() + self._timeout_s
         values = []
         for shard, key in enumerate(keys):
             message = json.loads(self._wait_for_key(store, shard, key, deadline))
@@ -78,7 +86,7 @@ class Rendezvous:
                 ended = self._ended()
                 if ended is not None:
                     raise ended
-                if time.monotonic() > deadline:
+                if self._clock() > deadline:
                     raise errors.CheckpointError(
                         f"shard {shard} of this island has not said within {self._timeout_s:g} s "
                         "from which checkpoint it can begin; all shards must make the same method "
@@ -102,11 +110,15 @@ def _in_process_store() -> Store:
     return HashStore()
 
 
-def _default_store(shards: int) -> Store:
+def has_group(processes: int) -> bool:
+    """Returns whether `torch.distributed` connects this many processes."""
     import torch.distributed as dist
 
-    initialized = dist.is_available() and dist.is_initialized()
-    if not initialized or dist.get_world_size() < shards:
+    return dist.is_available() and dist.is_initialized() and dist.get_world_size() >= processes
+
+
+def _default_store(shards: int) -> Store:
+    if not has_group(shards):
         raise errors.MisuseError(
             f"checkpoint_url: the {shards} processes of this island must agree on a checkpoint; "
             "call torch.distributed.init_process_group before you make the method or the optimizer"

@@ -49,6 +49,15 @@ class Storage(Protocol):
     def delete(self, name: str) -> None:
         """Deletes a part. If interrupted, it leaves no partial part that `names` would list."""
 
+    def put_mark(self, name: str, data: bytes) -> None:
+        """Writes a small file beside the parts (see `marks`). Any thread may call it."""
+
+    def mark(self, name: str) -> bytes:
+        """Returns the contents of a mark, or b"" if it is missing."""
+
+    def remove_mark(self, name: str) -> None:
+        """Removes a mark, if it exists."""
+
     def clean(self) -> None:
         """Removes the drafts of writers that have died."""
 

@@ -45,6 +45,10 @@ class Snapshot:
     lease: object = None
     pieces: dict[str, Piece] = field(default_factory=dict)
 
+    @property
+    def nbytes(self) -> int:
+        return sum(tensor.nbytes for group in self.groups.values() for tensor in group.values())
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Origin:

@@ -64,6 +64,9 @@ TICK_S = 0.05
 PAUSE_S = 1.0
 """A longer gap between two ticks means that this thread could not run."""
 CLOSE_S = 5.0
+STOP_S = 0.5
+"""After a stop, an op that has committed in one process gets this long to commit in the others.
+Their parts of the last checkpoint are then of the same round."""
 KEPT_VIEWS = 64
 
 
@@ -197,9 +200,12 @@ class ControlClient:
             f"{limit_s:g} s; check that it runs there and that the address is reachable from here"
         )
 
-    def ready(self) -> None:
-        """Reports that this peer has fetched the current shared state, or needs none."""
-        self._post(AppReady())
+    def ready(self, round_: int = 0) -> None:
+        """Reports that this peer has fetched the current shared state, or needs none.
+
+        `round_` is the newest round that it could give a job without a state.
+        """
+        self._post(AppReady(round=round_))
 
     def holding(self, epoch: int | None = None) -> None:
         """Reports that this peer holds the shared state of view `epoch` (None: the current one)."""
@@ -418,4 +424,7 @@ class ControlClient:
         """Closes the engine after this peer has left the job, which wakes every waiting op."""
         if self._driver is not None:
             self._publish(self._machine.ended)  # first, so that woken threads see the reason
-            self._driver.close()
+            if isinstance(self._machine.ended, errors.JobStopped) and self._machine.member:
+                self._driver.close_after(STOP_S)
+            else:
+                self._driver.close()

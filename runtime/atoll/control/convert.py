@@ -60,7 +60,7 @@ _FROM_PEER: dict[str, Callable[[Any], m.PeerMessage]] = {
     "linked_more": lambda v: m.LinkedMore(
         added=fields.peer_ids(v.added), removed=fields.peer_ids(v.removed)
     ),
-    "ready": lambda v: m.Ready(),
+    "ready": lambda v: m.Ready(round=v.round),
     "holding": lambda v: m.Holding(),
     "fenced": lambda v: m.Fenced(attempt=v.attempt, epoch=v.epoch, progress=_progress(v.progress)),
     "installed": lambda v: m.Installed(epoch=v.epoch),
@@ -113,8 +113,8 @@ def peer_message_to_pb(message: m.PeerMessage) -> pb.PeerMessage:
         case m.LinkedMore(added=added, removed=removed):
             more = pb.LinkedMore(added=sorted(added), removed=sorted(removed))
             return pb.PeerMessage(linked_more=more)
-        case m.Ready():
-            return pb.PeerMessage(ready=pb.Ready())
+        case m.Ready(round=round_):
+            return pb.PeerMessage(ready=pb.Ready(round=round_))
         case m.Holding():
             return pb.PeerMessage(holding=pb.Holding())
         case m.Fenced(attempt=attempt, epoch=epoch, progress=progress):

@@ -113,6 +113,12 @@ class EngineDriver:
         """Closes the engine's links and ops. The resulting events are still dispatched."""
         self._engine.close()
 
+    def close_after(self, delay_s: float) -> None:
+        """Starts no further op, and closes the engine once the running ones have had `delay_s`."""
+        if self._fenced_s is None:
+            self._engine.fence(0, "drain")
+        asyncio.get_running_loop().call_later(delay_s, self.close)
+
     def _finish_probe(self, op: int) -> None:
         """Reports a probe's result. `do` has recorded its op before the completion is handled."""
         peer = self._probes.pop(op)

@@ -13,6 +13,7 @@ and everything newer.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -21,9 +22,12 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from atoll.checkpoint import catalog, read
-from atoll.checkpoint.checkpointer import Checkpointer, WriteRequest
+from atoll.checkpoint import catalog, marks, read
+from atoll.checkpoint.checkpointer import Checkpointer
+from atoll.checkpoint.last_round import Committed, LastRound, Place
 from atoll.checkpoint.part_store import PartStore
+from atoll.checkpoint.site import fit_to_disk
+from atoll.checkpoint.storage import open_storage
 from atoll.checkpoint.write import Origin, Snapshot
 from atoll.elastic.device import HOST
 from atoll.elastic.exchange import allocate_states, exchange, pack_states, unpack_states
@@ -61,7 +65,7 @@ class _WorkerStore(PartStore):
         super().__init__(url, number, count, compress=compress)
         self.steps: tuple[int, ...] = ()
 
-    def is_news(self, written: WrittenPart) -> bool:
+    def completes_checkpoint(self, written: WrittenPart) -> bool:
         whole = self.whole()
         self.steps = tuple(version.round for version in whole)
         return any(written.name in version.names for version in whole)
@@ -76,6 +80,8 @@ class WorkerCheckpoints:
         every: Steps between two checkpoints.
         keep: The number of complete checkpoints to retain.
         tell: Receives events, like `Reporter.notice`.
+        spare: A folder for the last checkpoint, should `url` fail.
+        adapts: Keep fewer checkpoints if the disk is too small.
     """
 
     def __init__(
@@ -89,14 +95,25 @@ class WorkerCheckpoints:
         tell: Callable[[str, str], None] = lambda kind, text: None,
         metrics: CheckpointMetrics | None = None,
         compress: Mode = "never",
+        interval_s: float = 0.0,
+        spare: str | None = None,
+        adapts: bool = False,
+        last: LastRound | None = None,
     ) -> None:
         self.url = url.rstrip("/")
         self._origin, self._notify, self._outer = origin, tell, outer
         self._compress = compress
-        self._new_checkpointer = partial(
-            Checkpointer, origin, every=every, keep=keep, tell=tell, metrics=metrics, counts="step"
-        )
-        self._checkpointer = self._new_checkpointer()
+        new = partial(Checkpointer, every=every, interval_s=interval_s, keep=keep, counts="step")
+        self._checkpointers = {
+            location: new(origin, tell=tell, metrics=metrics)
+            for location in filter(None, (self.url, spare))
+        }
+        self._checkpointer = self._checkpointers[self.url]
+        self._last = last or LastRound(stall_s=0.0)
+        self._adapts, self._is_periodic, self._is_announced = adapts, True, False
+        self._layout: Layout | None = None  # the one that `_last.places` and `_line` belong to
+        self._line = ""
+        self._partners: list[marks.Member] = []
         self._store: _WorkerStore | None = None
         self._floor = None if outer is None else -1
         """The step of the newest checkpoint whose round all islands have saved."""
@@ -108,43 +125,96 @@ class WorkerCheckpoints:
 
     # ---- writing ---------------------------------------------------------------------------------
 
+    def announce(self, name: Worker) -> None:
+        """Shows the other workers that this one writes to their folder, if it does."""
+        root = open_storage(self.url)
+        with contextlib.suppress(OSError):  # The first write reports it.
+            root.put_mark(marks.Member(0, name).mark, b"")
+            self._is_announced = True
+
     def step_over(self, worker: StageWorker, layout: Layout) -> None:
         """Copies the state if a checkpoint is due, and writes it in the background."""
-        if self._may_write(worker, layout):
-            self._checkpointer.round_over(worker.step, partial(self._take_snapshot, worker, layout))
+        committed = self.hold(worker, layout)
+        if committed is not None and committed.copy is not None and self._is_periodic:
+            copy, store = committed.copy, committed.places[0].shared
+            self._checkpointer.round_over(
+                worker.step, lambda: [committed.request(store, copy())], layout.workers
+            )
+
+    def hold(self, worker: StageWorker, layout: Layout) -> Committed | None:
+        """Makes the worker's present step the one to store if the job ends now."""
+        if worker.name not in layout.workers or not worker.step:
+            self._last.committed = None
+            return None
+        if layout is not self._layout:
+            self._open_places(worker, layout)
+        may_write = self._may_write(worker, layout)
+        self._last.committed = Committed(
+            round=worker.step,
+            epoch=layout.epoch,
+            line=self._line,
+            places=self._last.places,
+            member=marks.Member(0, worker.name),
+            partners=self._partners,
+            copy=partial(self._take_snapshot, worker, layout) if may_write else None,
+            is_own_taken=True,
+        )
+        return self._last.committed
 
     def finish(self, worker: StageWorker, layout: Layout, timeout_s: float) -> None:
-        """Writes a final checkpoint, due or not, and waits for it."""
-        step = worker.step if self._may_write(worker, layout) else 0
-        self._checkpointer.finish(step, partial(self._take_snapshot, worker, layout), timeout_s)
+        """Stores this step in this layout, and waits until nothing has moved for `timeout_s`."""
+        self._last.stall_s = max(1.0, timeout_s)
+        self.hold(worker, layout)
+        self._last.store()
+        self._last.wait()
 
-    def rescue(self, worker: StageWorker, layout: Layout, timeout_s: float) -> None:
-        """Writes a final checkpoint even if this step has one, which may lack a lost part."""
-        self.wait(timeout_s)
-        self._checkpointer = self._new_checkpointer()
-        self.finish(worker, layout, timeout_s)
+    rescue = finish
+
+    def _open_places(self, worker: StageWorker, layout: Layout) -> None:
+        before, self._layout, self._line = self._layout, layout, layout.digest()
+        if before is not None and before.workers == layout.workers:
+            return
+        number, count = layout.workers.index(worker.name), len(layout.workers)
+        stores = [_WorkerStore(url, number, count, self._compress) for url in self._checkpointers]
+        self._store, places = stores[0], []
+        self._store.floor = self._floor
+        for store, checkpointer in zip(stores, self._checkpointers.values(), strict=True):
+            store.progress = checkpointer.progress
+            places.append(Place(shared=store, checkpointer=checkpointer))
+        self._last.places = places
+        if not self._is_announced:
+            return
+        members = [marks.Member(0, name) for name in layout.workers]
+        if self._store.root.reads_are_cheap:
+            with contextlib.suppress(OSError):
+                here = marks.members_at(self._store.root) | {members[number]}
+                self._store.present = [n for n, member in enumerate(members) if member in here]
+        self._partners = [members[n] for n in self._store.present if n != number]
+        if before is None:
+            owned = (t.nbytes for state in worker.owned.values() for t in state.vectors().values())
+            nbytes = sum(owned) * len(self._store.present)
+            fit = fit_to_disk(
+                places[0], shared_bytes=nbytes, own_bytes=0, adapts=self._adapts, tell=self._notify
+            )
+            self._checkpointer.keep, self._is_periodic = max(1, fit.keep), fit.keep > 0
 
     def _may_write(self, worker: StageWorker, layout: Layout) -> bool:
         """Returns whether this worker has state to save and no outer round is pending."""
         is_due = self._outer is not None and self._outer.due(worker.step, worker.rounds)
         return worker.name in layout.workers and worker.step > 0 and not is_due
 
-    def _take_snapshot(self, worker: StageWorker, layout: Layout) -> list[WriteRequest]:
+    def _take_snapshot(self, worker: StageWorker, layout: Layout) -> Snapshot:
         """Copies the owned vshards to the host, as this worker's part of a checkpoint."""
         groups: dict[str, dict[str, Tensor]] = {name: {} for name in worker.vectors}
         for shard, state in worker.held.items():
             if layout.owner(shard) == worker.name:
+                if state.version != worker.step:
+                    raise CheckpointError("the job ended while this worker took over state")
                 for name, tensor in state.vectors().items():
                     groups[name][shard_name(shard)] = tensor.to(HOST, copy=True)
-        number, count = layout.workers.index(worker.name), len(layout.workers)
-        if self._store is None or (self._store.number, self._store.count) != (number, count):
-            self._store = _WorkerStore(self.url, number, count, self._compress)
-        self._store.floor = self._floor
         # "spine" is the stored format's name for the run spec.
         values = {"spine": worker.spec.digest(), "outer": self._outer_text}
-        snapshot = Snapshot(round=worker.step, op_number=0, values=values, groups=groups)
-        line = layout.digest()
-        return [WriteRequest(store=self._store, snapshot=snapshot, epoch=layout.epoch, line=line)]
+        return Snapshot(round=worker.step, op_number=0, values=values, groups=groups)
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Blocks until no write is in progress."""

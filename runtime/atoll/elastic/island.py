@@ -12,11 +12,12 @@ The training loop stays in user code:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -39,7 +40,7 @@ from atoll.elastic.schedule import parse_schedule
 from atoll.elastic.split import split_layers
 from atoll.elastic.step_timer import Notice, StepTimer
 from atoll.elastic.task import Batch, Loss, Task
-from atoll.errors import MisuseError
+from atoll.errors import MisuseError, SessionClosed
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -62,7 +63,7 @@ REPORT_EVERY_S = 0.5
 class ElasticIsland:
     """One worker of an elastic island. All workers of a job pass the same arguments.
 
-    Workers that start later join at the end of a step. If the session has a `checkpoint_url`, every
+    Workers that start later join at the end of a step. If the session has checkpoints, every
     worker saves the state that it owns, and a run resumes from the newest checkpoint with any
     number of workers.
 
@@ -196,6 +197,8 @@ class ElasticIsland:
             device=device,
         )
         self._driver.run(self.member.enter())
+        if self._checkpoints is not None:
+            session._ending.start(session._close_at_exit, is_elastic=True)
 
     @property
     def step(self) -> int:
@@ -231,7 +234,8 @@ class ElasticIsland:
         if self.shortage is not None:
             raise BelowMemoryFloor(self.shortage)
         try:
-            loss = self._loss = self._driver.run(self.member.train_step())
+            with self._changing_state():
+                loss = self._loss = self._driver.run(self.member.train_step())
         except BelowMemoryFloor as error:
             self._give_up(str(error))
             if self.member.task.outer is None:
@@ -270,6 +274,31 @@ class ElasticIsland:
             self._next_report_s = now_s + REPORT_EVERY_S
         return loss
 
+    @contextlib.contextmanager
+    def _changing_state(self) -> Iterator[None]:
+        """Encloses a step. If the job ends in it, the last applied step can still be stored."""
+        ending, is_intact = self._session._ending, False
+        with ending.last.changing():
+            try:
+                yield
+                is_intact = True
+            except SessionClosed:
+                is_intact = True
+                raise
+            finally:
+                if is_intact and self._checkpoints is not None and self.layout is not None:
+                    self._checkpoints.hold(self.member.worker, self.layout)
+                    if ending.has_ended:
+                        ending.last.store()
+                elif ending.last.committed is not None:
+                    ending.last.committed.copy = None
+
+    def _store_last_step(self) -> None:
+        if self._checkpoints is not None and self.layout is not None:
+            with self._session.activity.working("saving a checkpoint", math.inf):
+                timeout_s = self._session.settings.checkpoint_close_s
+                self._checkpoints.finish(self.member.worker, self.layout, timeout_s)
+
     def _give_up(self, reason: str) -> None:
         """Leaves the outer job and writes a last checkpoint, because memory is too short."""
         self.shortage = reason
@@ -278,9 +307,7 @@ class ElasticIsland:
         assert layout is not None
         if layout.workers[0] == self.member.name:
             self._session._reporter.notice("layout", f"stopped at step {self.step}: {reason}")
-        if self._checkpoints is not None:
-            timeout_s = self._session.settings.checkpoint_close_s
-            self._checkpoints.rescue(self.member.worker, layout, timeout_s)
+        self._store_last_step()
 
     @property
     def recovery(self) -> Mapping[str, float]:
@@ -313,15 +340,27 @@ class ElasticIsland:
         if self.shortage is not None or self.member.released:
             self._driver.close()
             return
-        try:
-            self._driver.run(self.member.finish())
-        except BelowMemoryFloor as error:
-            self._give_up(str(error))
-            return
-        layout = self.member.layout
-        if self._checkpoints is not None and layout is not None:
-            timeout_s = self._session.settings.checkpoint_close_s
-            self._checkpoints.finish(self.member.worker, layout, timeout_s)
+        stored: Layout | None = None
+        last, final = self._session._ending.last, None
+        while True:  # If a worker dies before its part is stored, its backups take over.
+            try:
+                with self._changing_state():
+                    self._driver.run(self.member.finish())
+            except BelowMemoryFloor as error:
+                self._give_up(str(error))
+                return
+            except SessionClosed:
+                if stored is None:
+                    raise
+                break  # The time to leave has run out during the write.
+            layout = self.layout
+            if self._checkpoints is None or layout is None:
+                break
+            if stored is not None and stored.workers == layout.workers:
+                break
+            self._store_last_step()
+            stored, final = layout, last.committed
+        last.committed = final
         self._driver.close()
 
 
@@ -379,19 +418,28 @@ def _open_checkpoints(
     session: Session, outer: InterIslandMethod | None
 ) -> WorkerCheckpoints | None:
     settings = session.settings
-    if settings.checkpoint_url is None:
+    urls, is_default = settings.checkpoint_urls, settings.checkpoint_url is None
+    if not urls or (is_default and settings.shards > 1):
         return None
     if settings.shards > 1:
         raise MisuseError(
             "elastic islands of several processes each have no checkpoints: start every worker as "
             "an island of its own (atoll run --elastic), or leave out checkpoint_url"
         )
-    return WorkerCheckpoints(
-        settings.checkpoint_url,
+    is_sparse = is_default and settings.checkpoint_interval_s > 0
+    checkpoints = WorkerCheckpoints(
+        urls[0],
         Origin(job=settings.job, island=session.island, software=__version__),
-        every=settings.checkpoint_every,
+        every=settings.checkpoint_every * (outer.every if outer and is_sparse else 1),
         keep=settings.checkpoint_keep,
         outer=outer,
         tell=session._reporter.notice,
         compress=mode_of(settings.checkpoint_compress),
+        # Islands of an outer job share no clock, yet must store the same rounds.
+        interval_s=settings.checkpoint_interval_s if outer is None else 0.0,
+        spare=urls[1] if len(urls) > 1 else None,
+        adapts=is_default,
+        last=session._ending.last,
     )
+    checkpoints.announce(session.peer_id.hex())
+    return checkpoints

@@ -318,6 +318,7 @@ class CoordinatorMachine:
                 on_linked(state, peer, linked_now)
             case Ready():
                 peer.ready = peer.listening_s is not None
+                peer.offered_round = message.round
             case Holding():
                 self._hold(peer)
             case Fenced():

@@ -153,6 +153,9 @@ class LinkedMore:
 class Ready:
     """The sender has fetched the current shared state, or needs none, and can become a member."""
 
+    round: int = 0
+    """The newest round that it has in memory or in a checkpoint."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holding:
@@ -210,6 +213,7 @@ NOTICES = (
     "checkpoint",
     "checkpoint_failed",
     "checkpoint_damaged",
+    "checkpoint_warning",
     "restored",
     "healed",
     "outlier",

@@ -36,10 +36,12 @@ def next_islands(state: State) -> list[IslandRecord]:
 
 def sort_founders(islands: list[IslandRecord]) -> list[IslandRecord]:
     """Orders the islands of a first view by name, `island-2` before `island-10`, so that a
-    restarted job has the same ranks in whatever order they register."""
-    return sorted(
+    restarted job has the same ranks in whatever order they register. An island with a newer state
+    comes first."""
+    by_name = sorted(
         islands, key=lambda island: [_natural_sort_key(part) for part in _DIGITS.split(island.name)]
     )
+    return sorted(by_name, key=lambda island: -island.offered_round)
 
 
 def _natural_sort_key(part: str) -> tuple[int, str]:

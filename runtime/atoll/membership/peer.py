@@ -145,7 +145,7 @@ class PeerMachine:
         self._route = CoordinatorRoute(coordinators)
         self._stream_open = False
         self._departure = PendingDeparture(leave_s)
-        self._ready = False
+        self._ready: Ready | None = None
         self._holding = False
         self._pending: dict[int, Install] = {}  # by epoch; views hold only this shard group
         self._newest_epoch = 0  # the highest epoch in any Install
@@ -219,9 +219,9 @@ class PeerMachine:
                 self._on_engine_fenced(Fenced(attempt=attempt, epoch=epoch, progress=progress))
             case EngineInstalled(epoch=epoch):
                 self._on_engine_installed(epoch)
-            case AppReady():
-                self._ready = True
-                self._send(Ready())
+            case AppReady(round=round_):
+                self._ready = Ready(round=round_)
+                self._send(self._ready)
             case AppHolding(epoch=epoch):
                 if epoch == self.view.epoch and self.member:
                     self._holding = True
@@ -272,8 +272,8 @@ class PeerMachine:
         self._send(Linked(peers=self.linked))
         for unreached in self._links.unreached:
             self._send(unreached)
-        if self._ready:
-            self._send(Ready())
+        if self._ready is not None:
+            self._send(self._ready)
         if self._holding:
             self._send(Holding())
         if (results := self._link_probes.last_results) is not None:

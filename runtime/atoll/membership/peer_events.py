@@ -90,7 +90,7 @@ class EngineProbed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppReady:
-    pass
+    round: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -38,6 +38,7 @@ class Peer:
     restored: bool = False  # restored from the store and not reconnected yet
     listening_s: float | None = None
     ready: bool = False
+    offered_round: int = 0  # the newest that it could give a job without a state
     leaving: Departure | None = None
     draining: str = ""  # text of the drain request, if any
     installed_epoch: int = 0
@@ -105,6 +106,11 @@ class IslandRecord:
         for peer in self.peers.values():
             bits |= peer.bit
         return all(not bits & ~((p.linked or 0) | p.bit) for p in self.peers.values())
+
+    @property
+    def offered_round(self) -> int:
+        """The newest round that all its processes could give a job without a state."""
+        return min(peer.offered_round for peer in self.peers.values())
 
     @property
     def order(self) -> int:

@@ -338,7 +338,8 @@ def _issue(
             state.history.remember_island(island.name)
             state.publish("joined", f"{island.name} joined", peer=first.info)
     if members and not state.views.holders:
-        state.views.holders = frozenset(peer.id for peer in islands[0].peers.values())
+        source = max(islands, key=lambda island: island.offered_round)  # of equals, the oldest
+        state.views.holders = frozenset(peer.id for peer in source.peers.values())
         state.views.state_epoch = epoch
         if state.job.dormant and state.job.trained:
             state.job.resuming = True
@@ -347,7 +348,7 @@ def _issue(
         elif epoch > 1 and not state.job.dormant:
             text = (
                 "all islands that held the model are gone; training continues from the newest "
-                f"checkpoint or, without one, from {islands[0].name}'s own weights"
+                f"checkpoint or, without one, from {source.name}'s own weights"
             )
             state.publish("state_lost", text, peer=members[0].info)
         state.job.dormant = False

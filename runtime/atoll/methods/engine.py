@@ -136,6 +136,7 @@ class Rounds:
         self._room.after_step()
         if stopwatch is not None:
             stopwatch.pause(may_wait=bool(self.in_flight) or self.tally.steps_in_round >= self.due)
+        self.session.between_steps()
         self.schedule.run(self.tally.steps_in_round)
         if stopwatch is not None:
             stopwatch.resume()
@@ -269,9 +270,10 @@ class Rounds:
         self.schedule.on_round_begin()
 
     def finish(self) -> None:
-        """Absorbs the ops in flight. No new op starts until the island trains again."""
+        """Absorbs the ops in flight and starts a checkpoint. No op starts until the next step."""
         self.schedule.finish()
         self.exchange.finish()
+        self.session.save()
 
     def absorb_all(self) -> None:
         while self.in_flight:

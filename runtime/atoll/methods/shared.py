@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.accelerator.host_memory import copied, pinned
+from atoll.checkpoint.island_checkpoints import Held
 from atoll.checkpoint.own_store import ResumePoint, resume_point_from_json
 from atoll.data import ledger as ledgers
 from atoll.data.shards.position import StreamPosition
@@ -152,7 +154,7 @@ class SharedOuter:
             self.kept_sync = KeptSync(
                 self.session, self._attachments, KeptObjects(keep, inner), after=after
             )
-        if self.session.settings.checkpoint_url is not None:
+        if self.session.settings.checkpoint_urls:
             replicas = self.layout.replica_shards
             number = replicas.index(self.session.shard) if replicas else 0
             self._own = OwnState(
@@ -318,14 +320,40 @@ class SharedOuter:
 
     # --- called by checkpoints (atoll.checkpoint) -------------------------------------------------
 
-    def snapshot(self) -> Snapshot:
+    @property
+    def checkpoint_bytes(self) -> tuple[int, int]:
+        """Estimates this process's shared part, and its own part with AdamW."""
+        own = 8 + self._exchange.own_bytes + 4 * (len(self.layout.fragments) > 1)
+        return 4 * len(self._kinds) * self.layout.numel, int(own * self.layout.numel)
+
+    def hold(self) -> Held:
+        """Leases the round's buffers, so that any thread can save them during the next round."""
+        kept = None if self.kept_sync is None else self.kept_sync.saved(self.round, large=False)
+        if self._own is None or self._lacks_kept:
+            return Held(snapshot=self.snapshot(kept))
+        own = partial(
+            self._own.snapshot_in_mid_round,
+            kept,
+            round_=self.round,
+            op_number=self.op_number,
+            island=self.session.island,
+            has_method=len(self.layout.fragments) == 1,
+        )
+        return Held(snapshot=self.snapshot(kept), own=own)
+
+    @property
+    def _lacks_kept(self) -> bool:
+        return self.kept_sync is not None and self.kept_sync.is_missing
+
+    def snapshot(self, kept: KeptSnapshot | None = None) -> Snapshot:
         """Returns the shared tensors by parameter name, the round, the data position and this
         island's kept objects."""
         from atoll.checkpoint.write import Snapshot
 
         values, groups = self.state.values(self._values()), self._groups(self.state.current)
         if self.kept_sync is not None:
-            kept = self.kept_sync.saved(self.round, large=not self.session.settings.checkpoint_own)
+            large = not self.session.settings.checkpoint_own
+            kept = kept or self.kept_sync.saved(self.round, large=large)
             values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
         return Snapshot(
             round=self.round,
@@ -377,7 +405,7 @@ class SharedOuter:
 
     def own_snapshot(self) -> Snapshot | None:
         """Returns this island's own state; None while the user's thread is inside a step."""
-        if self._own is None or self._is_model_stale:
+        if self._own is None or self._is_model_stale or self._lacks_kept:
             return None
         island = self.session.island
         return self._own.snapshot(round_=self.round, op_number=self.op_number, island=island)
@@ -396,6 +424,8 @@ class SharedOuter:
             self.attached.buffers.capture()
             self.write_to_model()
             self.publish()
+        elif self._own.is_of_mid_round:  # Its master weights and buffers are ahead of the round.
+            self.write_to_model()
         if self.kept_sync is not None:
             self.kept_sync.mark_loaded()
 

@@ -9,16 +9,18 @@ Thread: the user's. A snapshot may be released on any thread.
 from __future__ import annotations
 
 import weakref
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from atoll.checkpoint.island_checkpoints import Held
 from atoll.checkpoint.pieces import pieces_of
 from atoll.checkpoint.write import Snapshot
 from atoll.errors import MismatchError
 from atoll.export.description import Description
 from atoll.methods.keeping.own_state import OwnState
-from atoll.model.tensors import parameters_of, wrapped_names
+from atoll.model.tensors import local_of, parameters_of, wrapped_names
 from atoll.replicas import state as states
 from atoll.replicas.position import start_of_step
 from atoll.state.lease import Lease
@@ -60,8 +62,12 @@ class DurableReplicas:
         self._receiving: dict[str, torch.Tensor] = {}
         self._pieces = pieces_of(parameters_of(ddp.module).items())
         self._description = Description(ddp.module, {}, shard=ddp.exchange.session.shard)
+        # FSDP2 swaps the model's parameters during a pass, in which another thread may copy them.
+        self._parameters = parameters_of(ddp.module)
+        nbytes = sum(local_of(parameter).nbytes for parameter in self._parameters.values())
+        self.checkpoint_bytes = 3 * nbytes, 0  # with AdamW
         self._own: OwnState | None = None
-        if ddp.exchange.session.settings.checkpoint_url is not None:
+        if ddp.exchange.session.settings.checkpoint_urls:
             self._own = OwnState(ddp.module, inner, {}, dict, is_optimizer_shared=True)
 
     @property
@@ -85,9 +91,20 @@ class DurableReplicas:
     def beginning(self, beginning: ResumePoint | None) -> None:
         self._ddp.exchange.beginning = beginning
 
-    def snapshot(self) -> Snapshot:
+    def hold(self) -> Held:
+        """Lets any thread copy the state until the next update."""
+        step = self.round
+        return Held(
+            copy=partial(self.snapshot, step),
+            own=lambda: self.own_snapshot() if self.round == step else None,
+        )
+
+    def snapshot(self, step: int | None = None) -> Snapshot:
         """Copies the state after the last step, because the next step overwrites it."""
-        state = states.describe_state(self._ddp.module, self._inner, self._scheduler)
+        step = self.round if step is None else step
+        state = states.describe_state(
+            self._ddp.module, self._inner, self._scheduler, self._parameters
+        )
         persistent = states.persistent_tensors(self._ddp.module)
         tensors = {
             name: tensor
@@ -96,12 +113,12 @@ class DurableReplicas:
         }
         lease = self._copy(tensors)
         return Snapshot(
-            round=self.round,
+            round=step,
             op_number=self._ddp.exchange.op_number,
             values={
                 **state.values,
                 "tensors": [entry for entry in state.values["tensors"] if entry[0] in tensors],
-                "step": self.round,
+                "step": step,
                 "identity": self._identity,
             },
             groups=_split_by_group(self._copies) | self._description.groups(),

@@ -205,10 +205,11 @@ class FaultTolerantOptimizer:
         notes = self._exchange.notes
         self._server.before_update(notes[peer] for peer in self._tracker.missing if peer in notes)
         self._reducer.edits.record(self._last_hyperparameters != self._hyperparameters())
-        self._update()
+        with self._session.changing_state():
+            self._update()
+            self._session.step_over(self._exchange.epoch)
         self._last_hyperparameters = self._hyperparameters()
         self._serve()
-        self._session.step_over(self._exchange.epoch)
         now = time.monotonic()
         if now - self._last_report_s >= _REPORT_INTERVAL_S:
             self._last_report_s = now

@@ -54,13 +54,17 @@ def clone_buffers(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor
 
 
 def describe_state(
-    model: torch.nn.Module, inner: torch.optim.Optimizer, scheduler: LRScheduler | None = None
+    model: torch.nn.Module,
+    inner: torch.optim.Optimizer,
+    scheduler: LRScheduler | None = None,
+    parameters: Mapping[str, torch.Tensor] | None = None,
 ) -> ReplicaState:
-    """Returns the current state without copying it.
+    """Returns the current state without copying it. `parameters` replace the model's.
 
     Raises MisuseError if the optimizer's state is not tensors and JSON.
     """
     tensors = model_tensors(model)
+    tensors |= {f"parameter.{n}": local_of(p).detach() for n, p in (parameters or {}).items()}
     state_dict = inner.state_dict()
     scalars: list[list[Any]] = []
     for index, entries in state_dict["state"].items():

@@ -3,7 +3,8 @@
 SIGTERM (from a spot notice, or from an exiting `atoll run`) and `atoll drain` have the same effect.
 `Session.batches` stops after the current round, and the island leaves the view. Other training
 loops check `Session.leaving`. After three quarters of `leave_s` the island leaves even in
-mid-round. The process exits when `leave_s` has elapsed, or on a second SIGTERM.
+mid-round. The process exits when `leave_s` has elapsed and its last round is stored, or on a
+second SIGTERM.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 
 _CHANNEL = 5
 """The channel that `LeaveDecision` uses."""
+
+_CLOSE_S = 2.0
+"""The time to close the session after a checkpoint that has outlasted `leave_s`."""
 
 SIGTERM_DEBOUNCE_S = 1.0
 """SIGTERMs within this interval count as one. Batch systems often signal both the launcher and its
@@ -68,8 +72,11 @@ class LeaveDecision:
 class SigtermNotice:
     """Handles SIGTERM as a request to leave, unless the program has installed its own handler."""
 
-    def __init__(self, drain: Callable[[str], None], leave_s: float) -> None:
-        self._drain = drain
+    def __init__(
+        self, drain: Callable[[str], None], leave_s: float, save: Callable[[], bool] = bool
+    ) -> None:
+        """`save` runs before a forced exit. It returns whether the program was waiting for it."""
+        self._drain, self._save = drain, save
         self._leave_s = leave_s
         self._first_signal_s: float | None = None
         self._timer: threading.Timer | None = None
@@ -99,11 +106,16 @@ class SigtermNotice:
         if self._first_signal_s is None:
             self._first_signal_s = now_s
             self._drain("SIGTERM")
-            self._timer = threading.Timer(self._leave_s, _exit_immediately)
+            self._timer = threading.Timer(self._leave_s, self._force_exit)
             self._timer.daemon = True
             self._timer.start()
         elif now_s - self._first_signal_s > SIGTERM_DEBOUNCE_S:
             _exit_by_signal()
+
+    def _force_exit(self) -> None:
+        assert self._timer is not None  # This is its thread, and `close` sets its event.
+        if not self._timer.finished.wait(_CLOSE_S if self._save() else 0):
+            _exit_immediately()
 
 
 class _LoaderWorkers:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -23,7 +25,8 @@ from atoll.data.loading import Dataset
 from atoll.membership.messages import Departure
 from atoll.session.client import identity_of, make_client
 from atoll.session.data_calls import DataCalls, DataRequest
-from atoll.session.graceful_shutdown import SigtermNotice, departure_reason
+from atoll.session.ending import Ending
+from atoll.session.graceful_shutdown import SigtermNotice, departure_reason, is_success
 from atoll.session.metrics import IslandMetrics
 from atoll.session.progress import AttachedMethod, MethodState, Progress
 from atoll.session.reporting import Reporter
@@ -43,6 +46,9 @@ if TYPE_CHECKING:
     from atoll.data.shards.source import ShardMixture, Shards
     from atoll.membership.messages import PeerId, View
     from atoll.state.transfer import Fetched
+
+_SAVING_IN_VIEW_S = 60.0
+"""A finished island stays in the view this long to store its last round. Others may be waiting."""
 
 
 def join(settings: Mapping[str, object] | None = None) -> Session:
@@ -107,7 +113,6 @@ class Session(CollectiveCalls):
         self._entered = False
         self._method: AttachedMethod | None = None
         self._data = DataCalls(self, leave=self._leave, announce=self._announce)
-        self._checkpoints = IslandCheckpoints(self._was_oldest, self._member_names)
         self._client = make_client(
             settings,
             self.island,
@@ -119,6 +124,10 @@ class Session(CollectiveCalls):
             on_sample=self._check_deadlines,
         )
         self._reporter = Reporter(self._client.report)
+        self._ending = Ending(settings, self.island, self._client)
+        self._checkpoints = IslandCheckpoints(
+            settings, self._client.membership, self._ending, self.activity, self._reporter.notice
+        )
         self._collectives: Collectives | None = None
         self._metrics: IslandMetrics | None = None
         self._state: StateSync | None = None
@@ -233,8 +242,8 @@ class Session(CollectiveCalls):
         `state` defaults to the method itself.
         """
         shared = state or cast("MethodState", method)
-        self._share(shared, lambda: self._restore(shared))
-        self._method, self._checkpoints.saved = method, shared
+        self._share(shared, shared, lambda: self._restore(shared))
+        self._method = method
         self.report(phase="training", round=method.round)
 
     def share(self, shared: SharedState, saved: Checkpointable | None = None) -> StateSync:
@@ -243,9 +252,9 @@ class Session(CollectiveCalls):
         `batches` is then unavailable. Checkpoints contain only `saved`, and `step_over` writes
         them. Raises the same errors as `attach`.
         """
-        sync = self._share(shared, lambda: saved is not None and self._checkpoints.restore(saved))
-        self._checkpoints.saved = saved
-        return sync
+        return self._share(
+            shared, saved, lambda: saved is not None and self._checkpoints.restore(saved)
+        )
 
     def enter(self, saved: Checkpointable) -> HolderTracker:
         """Works like `share`, but enters the view first and leaves fetching the state to the caller
@@ -254,9 +263,9 @@ class Session(CollectiveCalls):
         self._tracker = tracker = HolderTracker(
             self._client, lambda: self._checkpoints.restore(saved), self._state_fetched
         )
-        tracker.enter(self.settings.form_timeout_s, self.activity.clock)
+        offer = self._checkpoints.offer(saved)
+        tracker.enter(self.settings.form_timeout_s, self.activity.clock, offer)
         self._mark_entered()
-        self._checkpoints.saved = saved
         return tracker
 
     def restore_own(self, saved: Checkpointable) -> bool:
@@ -266,7 +275,10 @@ class Session(CollectiveCalls):
         saved by this island or by another one. Returns whether any was restored. Raises
         MismatchError if it is incompatible.
         """
-        return self._checkpoints.restore_own(saved, self.peer_id.hex())
+        self._checkpoints.begin(self._close_at_exit)
+        is_restored = self._checkpoints.restore_own(saved, self.peer_id.hex())
+        self.activity.trains()
+        return is_restored
 
     def hold_state(self) -> None:
         """Reports this process as a state holder, for callers that transfer state themselves."""
@@ -274,7 +286,23 @@ class Session(CollectiveCalls):
 
     def step_over(self, epoch: int) -> None:
         """Records that a step has committed in view `epoch`, and saves a checkpoint if due."""
+        self._checkpoints.begin(self._close_at_exit)
         self._checkpoints.round_over(epoch)
+
+    def changing_state(self) -> contextlib.AbstractContextManager[None]:
+        """Encloses an update of the state in place and its `step_over`. Used by replicas."""
+        return self._ending.last.changing()
+
+    def between_steps(self) -> None:
+        """Lets a checkpoint take the inner optimizer's state. Used by training methods."""
+        self._checkpoints.between_steps()
+
+    def save(self) -> None:
+        """Starts a checkpoint of the last committed round or step, in the background.
+
+        Call it in all processes at the same point. `batches`, a method's `finish` and `close` do.
+        """
+        self._checkpoints.save()
 
     def batches(
         self,
@@ -487,10 +515,14 @@ class Session(CollectiveCalls):
     def close(self, timeout_s: float = 10.0) -> None:
         """Leaves the job gracefully and frees all resources, in about `timeout_s` at most.
 
-        The island that writes checkpoints first completes the last one, which may take another
-        `checkpoint_close_s`. Closing twice is harmless.
+        The last committed round is stored first, which takes as long as bytes move. Closing twice
+        is harmless.
+
+        Raises:
+            CheckpointError: Neither `checkpoint_url` nor the local disk has taken that round. Under
+                `atoll run` the script continues instead, and the launcher's exit code says so.
         """
-        self._close(departure_reason(None, self.leaving), timeout_s)
+        self._close(departure_reason(None, self.leaving), timeout_s, sys.exception())
 
     def __enter__(self) -> Session:
         return self
@@ -501,11 +533,13 @@ class Session(CollectiveCalls):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._close(departure_reason(error, self.leaving))
+        self._close(departure_reason(error, self.leaving), error=error)
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _share(self, shared: SharedState, restore: Callable[[], bool]) -> StateSync:
+    def _share(
+        self, shared: SharedState, saved: Checkpointable | None, restore: Callable[[], bool]
+    ) -> StateSync:
         self._claim_state()
         state = StateSync(
             self._client,
@@ -514,8 +548,10 @@ class Session(CollectiveCalls):
             observe=self._state_fetched,
             clock=self.activity.clock,
         )
-        state.attach(timeout_s=self.settings.form_timeout_s, restore=restore)
+        offer = self._checkpoints.offer(saved)
+        state.attach(timeout_s=self.settings.form_timeout_s, restore=restore, offer=offer)
         self._state = state
+        self._checkpoints.begin(self._close_at_exit)
         self._mark_entered()
         return state
 
@@ -534,28 +570,50 @@ class Session(CollectiveCalls):
         self.progress.began_s = time.monotonic()
         self.report(phase="training")
 
-    def _close(self, reason: Departure, timeout_s: float = 10.0) -> None:
+    def _close_at_exit(self, error: BaseException | None) -> None:
+        self._close(Departure.DRAINED if self.leaving else Departure.CRASHED, error=error)
+
+    def _close(
+        self, reason: Departure, timeout_s: float = 10.0, error: BaseException | None = None
+    ) -> None:
         if self._closed or os.getpid() != self._pid:  # only the parent of a fork closes
             return
         self._closed = True
-        deadline = time.monotonic() + timeout_s
-        if self._sigterm is not None:
-            self._sigterm.close()
         self._data.close()
         try:
-            if self._client.membership().ended is None:
-                if reason in (Departure.FINISHED, Departure.DRAINED):
-                    if self._tracker is not None:
-                        self._tracker.hand_over(timeout_s / 2)
-                    self._checkpoints.finish(self.settings.checkpoint_close_s)
-                self._client.leave(reason, max(timeout_s / 2, deadline - time.monotonic()))
+            with self.activity.working("saving a checkpoint", math.inf):
+                self._store_and_leave(reason, timeout_s, error)
         finally:
+            failure = self._ending.close()
+            if self._sigterm is not None:
+                self._sigterm.close()
             self._client.close()
             self.engine.close()
             if self._collectives is not None:
                 self._collectives.close()
             if self._metrics is not None:
                 self._metrics.close()
+        if failure is not None:
+            raise failure
+
+    def _store_and_leave(
+        self, reason: Departure, timeout_s: float, error: BaseException | None
+    ) -> None:
+        is_live = self._client.membership().ended is None
+        is_asked = isinstance(error, errors.SessionClosed | KeyboardInterrupt)
+        if is_success(error) or is_asked:
+            self._checkpoints.save(is_interrupted=is_asked or not is_live)
+        if is_live:
+            if self._tracker is not None and reason is not Departure.CRASHED:
+                timeout_s /= 2
+                with contextlib.suppress(errors.SessionClosed):
+                    self._tracker.hand_over(timeout_s)
+            if reason is Departure.FINISHED:  # The job is not complete before it is stored.
+                self._ending.wait(_SAVING_IN_VIEW_S)
+            self._client.leave(reason, timeout_s)
+        if not (is_success(error) or is_asked) and self._ending.may_hold_the_last_copy:
+            self._ending.last.store()
+        self._ending.wait()
 
     def _announce(self, limits: Limits) -> None:
         assert self._method is not None  # `batches` has checked it.
@@ -564,13 +622,15 @@ class Session(CollectiveCalls):
 
     def _leave(self) -> None:
         if self.settings.coordinator is not None:
+            self._checkpoints.save()
             self._client.leave(Departure.DRAINED, 10.0)
-            self._checkpoints.finish(self.settings.checkpoint_close_s)
 
     def _start(self) -> None:
         """Connects to the coordinator, then starts the metrics server and checkpointing."""
         self._client.start()
-        self._sigterm = SigtermNotice(self._client.drain, self.settings.leave_s)
+        self._sigterm = SigtermNotice(
+            self._client.drain, self.settings.leave_s, self._ending.before_forced_exit
+        )
         self._collectives = Collectives(
             self.engine,
             op_timeout_s=self.settings.op_timeout_s,
@@ -594,28 +654,10 @@ class Session(CollectiveCalls):
                 raise
             self.report(metrics_port=port)
         try:
-            self._checkpoints.open(
-                self.settings,
-                self.island,
-                self._reporter.notice,
-                self._metrics,
-                lambda: self._client.membership().ended,
-                self.sibling.processes,
-            )
+            self._checkpoints.open(self.island, self._metrics, self.sibling.processes)
         except errors.ConfigError:
             self.close()
             raise
-
-    def _was_oldest(self, epoch: int) -> bool:
-        """Returns whether this island was the oldest in view `epoch`. All members agree on it."""
-        try:
-            return self.members_of(epoch)[0] == self.peer_id
-        except errors.MisuseError:
-            return False
-
-    def _member_names(self) -> list[tuple[str, str]]:
-        """Returns the hex id and the island name of each member of the view."""
-        return [(member.id.hex(), member.island) for member in self.view.members]
 
     def _restore(self, method: MethodState) -> bool:
         if not self._checkpoints.restore(method):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
@@ -43,11 +44,11 @@ class SmallIslandSession:
         served = groups_of(self.shard, self.shards, groups)
         self._first_groups = [groups_of(i, self.shards, groups)[0] for i in range(self.shards)]
         self.siblings: list[Session] = []
-        self.threads = SiblingThreads(len(served), lambda: self._close(Departure.CRASHED))
+        self.threads = SiblingThreads(len(served), self._abandon)
         self._method: AttachedMethod | None = None
         self._data = DataCalls(cast("Session", self), leave=self._leave, announce=self._announce)
         # Install the handler before the first sibling does, so that SIGTERM drains all siblings.
-        self._sigterm = SigtermNotice(self.drain, settings.leave_s)
+        self._sigterm = SigtermNotice(self.drain, settings.leave_s, self._before_forced_exit)
         try:
             for index in range(len(served)):
                 sibling = Sibling(
@@ -154,23 +155,38 @@ class SmallIslandSession:
         for sibling in self.siblings:
             sibling.drain(why)
 
+    def save(self) -> None:
+        for sibling in self.siblings:
+            sibling.save()
+
     def close(self, timeout_s: float = 10.0) -> None:
-        self._close(departure_reason(None, self.leaving), timeout_s)
+        self._close(departure_reason(None, self.leaving), timeout_s, sys.exception())
 
     def __enter__(self) -> SmallIslandSession:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._close(departure_reason(error, self.leaving))
+        self._close(departure_reason(error, self.leaving), error=error)
 
     def _leave(self) -> None:
         self._run_on_all(Session._leave)
 
-    def _close(self, reason: Departure, timeout_s: float = 10.0) -> None:
-        self._sigterm.close()
+    def _abandon(self) -> None:
+        error = sys.exception() or errors.RuntimeFault("a sibling has failed")
+        self._close(Departure.CRASHED, error=error)
+
+    def _before_forced_exit(self) -> bool:
+        return any(self._run_on_all(lambda sibling: sibling._ending.before_forced_exit()))
+
+    def _close(
+        self, reason: Departure, timeout_s: float = 10.0, error: BaseException | None = None
+    ) -> None:
         self._data.close()
         self.threads.close()
-        self._run_on_all(lambda sibling: sibling._close(reason, timeout_s))
+        try:
+            self._run_on_all(lambda sibling: sibling._close(reason, timeout_s, error))
+        finally:
+            self._sigterm.close()
 
 
 @dataclass(slots=True)

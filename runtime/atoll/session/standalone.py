@@ -63,7 +63,7 @@ class StandaloneClient:
         self._thread.start()
         self.engine.install(1, [self._membership.peer], {}, "abort")
 
-    def ready(self) -> None:
+    def ready(self, round_: int = 0) -> None:
         pass
 
     def holding(self, epoch: int | None = None) -> None:

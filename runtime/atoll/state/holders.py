@@ -47,11 +47,16 @@ class HolderTracker:
         self._cached_for: Membership | None = None
         self._missing: frozenset[PeerId] = frozenset()
 
-    def enter(self, timeout_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def enter(
+        self,
+        timeout_s: float,
+        clock: Callable[[], float] = time.monotonic,
+        offer: Callable[[], int] = int,
+    ) -> None:
         """Waits until this peer is a member. Raises CannotJoin or DeadlineExceeded."""
         deadline = clock() + timeout_s
         self._client.wait(knows_holders, timeout_s)
-        self._client.ready()
+        self._client.ready(offer())
         wait_for_view(self._client, deadline, clock)
 
     @property

@@ -44,7 +44,7 @@ class MembershipClient(Protocol):
 
     def membership(self) -> Membership: ...
     def wait(self, predicate: Callable[[Membership], bool], timeout_s: float) -> Membership: ...
-    def ready(self) -> None: ...
+    def ready(self, round_: int = 0) -> None: ...
     def holding(self, epoch: int | None = None) -> None: ...
 
 
@@ -100,7 +100,13 @@ class StateSync:
         self._cached_for: Membership | None = None
         self._missing: tuple[frozenset[PeerId], frozenset[PeerId]] = (frozenset(), frozenset())
 
-    def attach(self, *, timeout_s: float, restore: Callable[[], bool] = lambda: False) -> None:
+    def attach(
+        self,
+        *,
+        timeout_s: float,
+        restore: Callable[[], bool] = lambda: False,
+        offer: Callable[[], int] = int,
+    ) -> None:
         """Enters the view, obtains the shared state and registers this peer as a holder.
 
         Raises CannotJoin, StateUnavailable, MismatchError, DeadlineExceeded, or an error of
@@ -109,6 +115,7 @@ class StateSync:
         Args:
             restore: Called before the members start from this peer's state. If the job has a newer
                 checkpoint, it loads that and returns True.
+            offer: Returns the newest round that this peer has in memory or in a checkpoint.
         """
         deadline = self._clock() + timeout_s
         client = self._client
@@ -116,7 +123,7 @@ class StateSync:
         held: HeldState | None = None
         if not membership.member and membership.current_holders:
             held = self._prefetch(deadline)
-        client.ready()
+        client.ready(offer())
         while True:
             membership = wait_for_view(client, deadline, self._clock)
             confirmed = self._fetch_view_state(membership, held, deadline, restore)

@@ -115,10 +115,11 @@ def _fails_after_a_round(settings: dict[str, object]) -> None:
         raise RuntimeError("by chance")
 
 
-def test_a_failing_script_writes_no_final_checkpoint(tmp_path):
+def test_a_failing_script_stores_its_last_round_without_its_optimizer(tmp_path):
     with pytest.raises(RuntimeError, match="by chance"):
         _fails_after_a_round(settings_of(tmp_path))
-    assert rounds_at(tmp_path) == []
+    assert rounds_at(tmp_path) == [1]
+    assert not list(tmp_path.glob("own-*"))
 
 
 def test_other_settings_are_refused(tmp_path):
@@ -228,7 +229,7 @@ def test_the_final_wait_times_out(tmp_path, gate):
     job.round_over(1)
     assert not job.finish(0.01)
     assert job.count("atoll_checkpoints_failed_total") == 1
-    assert "not written within 0.01 s" in job.messages[-1]
+    assert "no progress for 0.01 s" in job.messages[-1]
 
 
 def test_a_snapshot_is_unchanged_while_training_continues(tmp_path, gate):

@@ -103,9 +103,16 @@ class KeptSync:
         """Records that all objects already hold the job's state, so none is fetched."""
         self._missing = ()
 
+    @property
+    def is_missing(self) -> bool:
+        """Whether this island has joined and has yet to load the job's objects."""
+        return bool(self._missing)
+
     def saved(self, round_: int, *, large: bool) -> KeptSnapshot:
         """Returns the snapshot for a checkpoint before `round_`. Large objects are guaranteed only
         if `large` is set."""
+        if self._missing and self._latest is not None:
+            return self._latest
         before = next((kept for kept in self._captured if kept.round == round_), None)
         if before is not None and not (before.left_out and large):
             return before

@@ -12,6 +12,7 @@ import logging
 import random
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll.accelerator import host_memory
@@ -43,6 +44,9 @@ _OPTIMIZER = "optimizer"
 
 _PROCESSES = "processes"
 """A small island saves its number of processes under this key."""
+
+_MID_ROUND = "mid_round"
+"""Marks a snapshot that was taken some steps after its round."""
 
 OwnTensors = Callable[[], Mapping[str, "torch.Tensor"]]
 """Returns tensors of this process that are saved, and restored in place."""
@@ -98,14 +102,44 @@ class OwnState:
         self._keep = KeptObjects(_sendable(objects, inner), inner)
         self._objects_memory, self._slice_memory = _ReusableBuffer(), _ReusableBuffer()
         self._receiving: KeptSnapshot | None = None
+        self.is_of_mid_round = False
+        """Whether the restored snapshot was taken by `snapshot_in_mid_round`."""
 
-    def snapshot(self, *, round_: int, op_number: int, island: str) -> Snapshot:
-        """Copies the state."""
+    def snapshot_in_mid_round(
+        self,
+        kept: KeptSnapshot | None,
+        *,
+        round_: int,
+        op_number: int,
+        island: str,
+        has_method: bool,
+    ) -> Snapshot:
+        """Copies the state some steps after its round, for a job that was stopped.
+
+        A resumed job repeats those steps. Moments that have seen them are better than none, but
+        schedules must not be ahead, so they come from `kept`, which was captured with the round.
+        `has_method` is false if the method's tensors have changed since.
+        """
+        if kept is not None:
+            objects = {f"keep.{name}": entry for name, entry in kept.objects.items()}
+            kept = replace(kept, objects=objects)
+        snapshot = self.snapshot(round_=round_, op_number=op_number, island=island, before=kept)
+        snapshot.values[_MID_ROUND] = True
+        if not has_method and snapshot.values["objects"].pop("method", None):
+            snapshot.values["left_out"].append("method")
+            snapshot.groups[_GROUP].pop("method", None)
+        return snapshot
+
+    def snapshot(
+        self, *, round_: int, op_number: int, island: str, before: KeptSnapshot | None = None
+    ) -> Snapshot:
+        """Copies the state, except for the objects that `before` already holds."""
         lease = Lease()
         kept = self._keep.capture(
             round_,
             island,
             large=True,
+            before=before,
             allocate=lambda nbytes: self._objects_memory.take(nbytes, lease),
         )
         values, groups = kept.values(), {_GROUP: kept.tensors()}
@@ -132,6 +166,7 @@ class OwnState:
         if before != self._processes and (before is not None or not self._loads_slices):
             raise MismatchError("it was saved by another number of processes")
         self._receiving = snapshot_from(values)
+        self.is_of_mid_round = _MID_ROUND in values
         self._buffer_targets = {
             name: torch.empty_like(buffer, device="cpu") for name, buffer in self._buffers()
         }

@@ -1,0 +1,139 @@
+"""Follows what the local processes have stored, and asks them to store their last round.
+
+See `atoll.checkpoint.status` for the messages. Everything runs on the launcher's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import socket
+import struct
+from dataclasses import dataclass
+
+from atoll.checkpoint import status as statuses
+from atoll.checkpoint.status import SaveStatus
+
+ANSWER_S = 10.0
+"""A process that takes up no order for this long is frozen."""
+BUSY_SILENCE_S = 60.0
+"""So is one that was storing its round, and has said nothing since."""
+_PACKET_BYTES = 1 << 16
+_CREDENTIALS = struct.Struct("3i")
+
+
+@dataclass(slots=True, kw_only=True)
+class _Process:
+    status: SaveStatus
+    heard_s: float = 0.0
+    orders: int = 0
+    ordered_s: float = 0.0
+
+
+class Saves:
+    """The launcher's end of the sockets. `name` goes to the processes as `launcher_socket`."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, *, has_location: bool) -> None:
+        self.name = f"atoll-{secrets.token_hex(12)}"
+        self._loop, self._has_location = loop, has_location
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        self._listener.bind(f"\0{self.name}")
+        self._listener.listen(socket.SOMAXCONN)
+        self._live: dict[socket.socket, _Process] = {}
+        self._last: dict[tuple[str, int], SaveStatus] = {}
+        self._newest = SaveStatus()
+        loop.add_reader(self._listener, self._accept)
+
+    @property
+    def statuses(self) -> list[SaveStatus]:
+        """The last status of every process, dead or alive, unless it was started again."""
+        return list(self._last.values())
+
+    @property
+    def newest(self) -> SaveStatus:
+        """The status that names the newest whole checkpoint."""
+        return self._newest
+
+    @property
+    def stored_round(self) -> int:
+        return self._newest.stored_round
+
+    @property
+    def busy(self) -> list[SaveStatus]:
+        """The processes that must not be killed now."""
+        now_s = self._loop.time()
+        return [
+            process.status
+            for process in self._live.values()
+            if (process.status.is_busy and now_s - process.heard_s < BUSY_SILENCE_S)
+            or (process.status.orders < process.orders and now_s - process.ordered_s < ANSWER_S)
+        ]
+
+    def is_saving(self, island: str) -> bool:
+        return any(status.island == island for status in self.busy)
+
+    def is_safe(self, island: str) -> bool:
+        """Returns whether the island's last committed round, if any, is in a whole checkpoint."""
+        own = [process.status for process in self._live.values() if process.status.island == island]
+        if not own:
+            return self._has_location
+        return max(one.stored_round for one in own) >= max(one.round for one in own)
+
+    def request(self, island: str) -> None:
+        """Has the island store its last committed round, unless it has or is doing so."""
+        if not self.is_safe(island) and not self.is_saving(island):
+            self.order(island, statuses.SAVE)
+
+    def order(self, island: str, order: bytes) -> None:
+        """Sends an order to each process of the island."""
+        for link, process in self._live.items():
+            if process.status.island == island:
+                with contextlib.suppress(OSError):
+                    link.send(order)
+                    if process.status.orders == process.orders:
+                        process.ordered_s = self._loop.time()
+                    process.orders += 1
+
+    def close(self) -> None:
+        """Reads the last messages of the processes, which have ended."""
+        self._accept()
+        for link in list(self._live):
+            self._read(link)
+        for link in (*self._live, self._listener):
+            self._drop(link)
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                link, _ = self._listener.accept()
+                peer = link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+                if _CREDENTIALS.unpack(peer)[1] != os.geteuid():  # Any user can see the name.
+                    link.close()
+                    continue
+                link.setblocking(False)
+                self._live[link] = _Process(status=SaveStatus())
+                self._loop.add_reader(link, self._read, link)
+
+    def _read(self, link: socket.socket) -> None:
+        process = self._live[link]
+        while True:
+            try:
+                status = statuses.decode(link.recv(_PACKET_BYTES))
+            except BlockingIOError:
+                return
+            except ConnectionResetError:
+                continue  # It has left an order unread. Its last messages follow.
+            except (OSError, ValueError, TypeError):
+                self._drop(link)
+                return
+            process.status, process.heard_s = status, self._loop.time()
+            self._last[status.island, status.shard] = status
+            if status.stored_round >= max(1, self._newest.stored_round):
+                self._newest = status
+
+    def _drop(self, link: socket.socket) -> None:
+        self._loop.remove_reader(link)
+        self._live.pop(link, None)
+        link.close()

@@ -1,0 +1,121 @@
+"""The run's local folder of checkpoints, and what the launcher says about the model at the end.
+
+Exit code 0 requires that the last committed round is stored where the last line says.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import re
+import shlex
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from atoll.checkpoint.status import SaveStatus
+from atoll_launcher import exit_codes
+from atoll_launcher.islands.supervisor_events import Finish
+
+STORED_LINE = re.compile(r"(?:round|step) (\d+) is stored in ")
+"""Matches the last line of a launcher."""
+_SECRET_OPTIONS = {"--token": "TOKEN", "--notify": "TARGET"}
+_REFUSAL = re.compile(
+    r"\b(MismatchError|ConfigError)\b|this job has \d+ shard groups|this coordinator (speaks|runs)"
+)
+
+
+@contextlib.contextmanager
+def new_folder(log_dir: Path) -> Iterator[Path]:
+    """Claims a folder that no other run has used, and removes it again if it stays empty."""
+    for number in itertools.count(1):
+        folder = log_dir / ("checkpoints" if number == 1 else f"checkpoints-{number}")
+        try:
+            folder.mkdir()
+        except FileExistsError:
+            continue
+        except OSError:
+            pass  # The islands report it, and train all the same.
+        break
+    try:
+        yield folder
+    finally:
+        with contextlib.suppress(OSError):
+            folder.rmdir()
+
+
+def is_refusal(error: str) -> bool:
+    """Returns whether an error says that an island does not fit the job."""
+    return _REFUSAL.search(error) is not None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stored:
+    """What the islands of one launcher leave behind.
+
+    Attributes:
+        newest: Names the newest whole checkpoint.
+        last: The status with the last committed round.
+        problem: Why a location has not taken that round.
+    """
+
+    newest: SaveStatus
+    last: SaveStatus
+    problem: str = ""
+
+    @property
+    def shortfall(self) -> str:
+        """Says that the last committed round is not stored, or is empty."""
+        if self.last.round <= self.newest.stored_round:
+            return ""
+        why = self.problem or "a process ended before it had written its part"
+        return f"{self.last.unit} {self.last.round} was committed but is NOT stored: {why}"
+
+    @property
+    def line(self) -> str:
+        """Says where the newest checkpoint is, or is empty."""
+        newest = self.newest
+        if not newest.stored_round:
+            return ""
+        line = f"{newest.unit} {newest.stored_round} is stored in {newest.url}"
+        if newest.is_split:
+            return f"{line} (this machine's parts; copy the other machines' shard-* folders there)"
+        if self.problem and not self.shortfall:
+            return f"{line} (on the local disk, because {self.problem})"
+        return line
+
+    def advice(self, arguments: Sequence[str]) -> list[str]:
+        """Returns the commands to export and to resume, given the arguments of `atoll`."""
+        url = self.newest.url
+        export = f"atoll export {shlex.quote(url)} --to model"
+        if self.newest.is_elastic:
+            export = f"atoll.load_layers({url!r}, model) in Python"
+        command = shlex.join(["atoll", *_without_secrets(arguments)])
+        resume = f"ATOLL_CHECKPOINT_URL={shlex.quote(url)} {command}"
+        return [f"to export: {export}", f"to resume: {resume}"] if self.line else []
+
+
+def sum_up(
+    outcome: Finish, newest: SaveStatus, statuses: Sequence[SaveStatus], clean: Collection[str]
+) -> tuple[Finish, Stored]:
+    """Returns the outcome, which fails if a successful run has not stored its last round.
+
+    `clean` names the islands that exited with 0. The job has gone on without the others.
+    """
+    counted = [one for one in statuses if outcome.code or one.island in clean]
+    last = max(counted, key=lambda one: one.round, default=SaveStatus())
+    problems = (one.problem for one in counted if one.round == last.round)
+    stored = Stored(newest=newest, last=last, problem=next(filter(None, problems), ""))
+    if stored.shortfall and not outcome.code:
+        message = f"{outcome.message}; {stored.shortfall}"
+        outcome = replace(outcome, code=exit_codes.NOT_STORED, message=message)
+    return outcome, stored
+
+
+def _without_secrets(arguments: Sequence[str]) -> Iterator[str]:
+    for before, word in itertools.pairwise(["", *arguments]):
+        option, has_value, _ = word.partition("=")
+        if has_value and option in _SECRET_OPTIONS:
+            yield f"{option}={_SECRET_OPTIONS[option]}"
+        else:
+            yield _SECRET_OPTIONS.get(before, word)

@@ -1,0 +1,62 @@
+"""What a process and its launcher tell each other about the last committed round. Pure.
+
+They use a local socket, which works after the job has stopped and while the script hangs. The
+process sends one `SaveStatus` a packet as JSON, and the launcher sends orders of one byte.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+
+SAVE = b"s"
+"""Store the last committed round."""
+END = b"e"
+"""Leave the job now, and store the last committed round."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SaveStatus:
+    """The state of one process's checkpoints.
+
+    Attributes:
+        round: The last committed round that it holds, or 0.
+        stored_round: The newest round of this run that it knows to be whole, at `url`.
+        is_split: Whether some parts of that checkpoint are on other machines' disks.
+        is_busy: Whether it is storing its last round, of which `bytes` are written.
+        problem: Why `round` could not be stored at some location.
+        orders: How many orders it has taken up.
+    """
+
+    island: str = ""
+    shard: int = 0
+    unit: str = "round"
+    is_elastic: bool = False
+    round: int = 0
+    stored_round: int = 0
+    url: str = ""
+    is_split: bool = False
+    is_busy: bool = False
+    bytes: int = 0
+    total_bytes: int = 0
+    problem: str = ""
+    orders: int = 0
+
+
+def describe_progress(busy: Sequence[SaveStatus]) -> str:
+    """Returns one line about processes that are storing their last round."""
+    done, total = sum(one.bytes for one in busy), sum(one.total_bytes for one in busy)
+    amount = f"{min(done, total) / 1e6:,.1f} of {total / 1e6:,.1f} MB"
+    what = f"{busy[0].unit} {max(one.round for one in busy)}"
+    return f"saving {what}: {amount if total else 'waiting for the store or another writer'}"
+
+
+def encode(status: SaveStatus) -> bytes:
+    """Returns a packet."""
+    return json.dumps(asdict(status)).encode()
+
+
+def decode(packet: bytes) -> SaveStatus:
+    """Parses a packet. Raises ValueError or TypeError."""
+    return SaveStatus(**json.loads(packet))

@@ -1,0 +1,200 @@
+"""Has a process store its last committed round however its part in the job ends.
+
+The thread `atoll-ending` watches the session and the launcher's orders, so a script that hangs,
+evaluates or never closes its session is covered too. See `atoll.checkpoint.last_round` for the
+steps, and docs/checkpoints.md#the-end for the cases.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import math
+import os
+import socket
+import sys
+import threading
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from atoll import errors
+from atoll.accelerator.threads import DeviceThread
+from atoll.checkpoint import status as statuses
+from atoll.checkpoint.last_round import LastRound
+from atoll.membership.messages import Departure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from atoll.checkpoint.status import SaveStatus
+    from atoll.config import SessionSettings
+    from atoll.session.client import Client
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.05
+_REPEAT_S = 1.0
+"""A busy process repeats its status this often, which shows that it is not frozen."""
+_LOG_S = 10.0
+_LEAVE_S = 2.0
+"""After a request to leave, the running round gets this long before the previous one is stored."""
+_MAX_STEP_S = 60.0
+"""The longest wait for the script to finish its step and hand over the optimizer's state."""
+
+
+class Ending:
+    """The end of one session. Thread: the user's, unless stated otherwise."""
+
+    def __init__(self, settings: SessionSettings, island: str, client: Client) -> None:
+        self.last = LastRound(max(1.0, settings.checkpoint_close_s))
+        self.has_ended = False
+        """Whether the session has ended, so that a round that still commits is stored at once."""
+        self.wants_own = False
+        """Whether the script's thread should add the island's own state at its next step."""
+        self.is_copying = False
+        """Whether it is doing so."""
+        self._settings, self._island, self._client = settings, island, client
+        self._socket: socket.socket | None = None
+        self._thread: threading.Thread | None = None
+        self._closing = threading.Event()
+        self._on_exit: Callable[[BaseException | None], None] = lambda error: None
+        self._is_elastic = False
+        self._orders = 0
+        self._sent: SaveStatus | None = None
+        self._sent_s = self._stepped_s = self._step_s = 0.0
+
+    def start(
+        self, on_exit: Callable[[BaseException | None], None], *, is_elastic: bool = False
+    ) -> None:
+        """Begins to watch. `on_exit` gets the uncaught error if the session is never closed."""
+        self._on_exit, self._is_elastic = on_exit, is_elastic
+        if self._settings.launcher_socket is not None and self._settings.coordinator is not None:
+            self._socket = _connect(self._settings.launcher_socket)
+        self._thread = DeviceThread(target=self._watch, name="atoll-ending", daemon=True)
+        self._thread.start()
+        atexit.register(self._at_exit, os.getpid())
+
+    def stepped(self) -> None:
+        """Records a training step, to know how soon the next one is due."""
+        now_s = time.monotonic()
+        self._step_s, self._stepped_s = now_s - (self._stepped_s or now_s), now_s
+
+    @property
+    def may_hold_the_last_copy(self) -> bool:
+        """Whether this process, which is out of the job, should store its round. Thread: any."""
+        membership, committed = self._client.membership(), self.last.committed
+        error = membership.ended
+        if isinstance(error, errors.Expelled):
+            if error.reason != Departure.SHARD_LOST.value:
+                return not error.final  # The other islands may have been cut off too.
+            if not membership.left:
+                return False  # A dead process has taken its part along.
+        elif error is not None or not membership.left:
+            return True
+        view = None if committed is None else membership.history.get(committed.epoch)
+        return view is None or membership.holders.isdisjoint(view.ids)
+
+    def wait(self, timeout_s: float = math.inf) -> None:
+        """Waits until the last round is stored or given up. Thread: any."""
+        deadline_s = time.monotonic() + timeout_s
+        while not self.last.wait(_LOG_S) and time.monotonic() < deadline_s:
+            if self._socket is None:  # Otherwise the launcher shows it.
+                logger.warning("%s", statuses.describe_progress([self.last.status()]))
+
+    def before_forced_exit(self) -> bool:
+        """Stores the last round. Returns whether that was under way already. Thread: any."""
+        was_busy = self.last.is_busy
+        self.last.store()
+        self.wait()
+        return was_busy
+
+    def close(self) -> errors.CheckpointError | None:
+        """Sends the last status. Returns the error of a failed save if no launcher reports it."""
+        thread, self._thread = self._thread, None
+        if thread is None:
+            return None
+        atexit.unregister(self._at_exit)
+        self._closing.set()
+        thread.join()
+        self.wants_own = False
+        self.last.withdraw()
+        self._send()
+        status, committed, self.last.committed = self.last.status(), self.last.committed, None
+        if self._socket is not None:
+            self._socket.close()
+        elif committed is not None and status.problem:
+            what = f"{status.unit} {status.round}"
+            if committed.stored_at is None:
+                return errors.CheckpointError(f"{what} is not stored: {status.problem}")
+            url = committed.stored_at.shared.root.url
+            logger.error("%s is stored in %s instead (%s)", what, url, status.problem)
+        return None
+
+    def _at_exit(self, pid: int) -> None:
+        if os.getpid() == pid and self.last.committed is not None:
+            self._on_exit(getattr(sys, "last_value", None))
+
+    # --- the thread -------------------------------------------------------------------------------
+
+    def _watch(self) -> None:
+        store_at_s: float | None = None
+        while not self._closing.wait(_POLL_S):
+            membership, now_s = self._client.membership(), time.monotonic()
+            if membership.ended is not None and not self.has_ended:
+                self.has_ended = True
+                if self.may_hold_the_last_copy:
+                    self._store()
+            if membership.draining and store_at_s is None:
+                store_at_s = now_s + _LEAVE_S
+            if store_at_s is not None and now_s >= store_at_s:
+                store_at_s = math.inf
+                self._store()
+            if orders := self._receive():
+                if statuses.END in orders and self.last.committed is not None:
+                    self._client.leave(Departure.DRAINED, _LEAVE_S)
+                self._store()
+                self._orders += len(orders)
+            self._send()
+
+    def _store(self) -> None:
+        committed = self.last.committed
+        self.wants_own = committed is not None and not committed.is_own_taken
+        self.last.store()
+
+    def _receive(self) -> bytes:
+        with contextlib.suppress(OSError):
+            return b"" if self._socket is None else self._socket.recv(1)
+        return b""
+
+    def _send(self) -> None:
+        if self._socket is None:
+            return
+        now_s = time.monotonic()
+        is_step_due = now_s < self._stepped_s + min(_MAX_STEP_S, 1.0 + 3 * self._step_s)
+        awaits_own = (self.wants_own and is_step_due) or self.is_copying
+        status = self.last.status()
+        status = replace(
+            status,
+            island=self._island,
+            shard=self._settings.shard,
+            is_elastic=self._is_elastic,
+            is_busy=status.is_busy or awaits_own,
+            orders=self._orders,
+        )
+        if status != self._sent or (status.is_busy and now_s - self._sent_s > _REPEAT_S):
+            with contextlib.suppress(OSError):
+                self._socket.send(statuses.encode(status))
+                self._sent, self._sent_s = status, now_s
+
+
+def _connect(name: str) -> socket.socket | None:
+    link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    try:
+        link.connect(f"\0{name}")
+    except OSError as error:
+        link.close()
+        logger.warning("the launcher will not wait for checkpoints: %s", error.strerror)
+        return None
+    return link
