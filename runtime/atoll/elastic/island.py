@@ -25,6 +25,7 @@ import torch
 
 from atoll import __version__
 from atoll.checkpoint.compression import mode_of
+from atoll.checkpoint.peek import stored_values
 from atoll.checkpoint.write import Origin
 from atoll.elastic import device as devices
 from atoll.elastic import forecast
@@ -136,6 +137,9 @@ class ElasticIsland:
             layers = split_layers(given, inputs, device=device)
         _check_stages(pipeline, chunks, len(layers))
         self._schedule = parse_schedule(schedule)
+        if outer is not None:
+            url = session.settings.checkpoint_url
+            outer = outer.resuming(lambda: stored_values(url).get("outer") or "")
         task = Task(
             seed=seed,
             micro_batches=micro_batches,

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass, field, fields, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -19,7 +19,7 @@ from atoll import _core
 from atoll.collectives.options import codec_name
 from atoll.elastic.device import HOST
 from atoll.errors import MisuseError
-from atoll.methods import gossip, schedule, sparse
+from atoll.methods import gossip, schedule, sparse, stability
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 State = Mapping[str, "Tensor"]
 """A vshard's masters "p" and the method's `vectors`: fp32 [n] on the host, updated in place."""
+
+_NOT_GIVEN: Any = None
 
 
 class Total(NamedTuple):
@@ -72,9 +74,13 @@ class InterIslandMethod(ABC):
         """Returns the settings that all workers must share. Checkpoints store them."""
         return repr((sorted(self.islands), self.every, *self._settings()))
 
+    def resuming(self, stored: Callable[[], str]) -> InterIslandMethod:
+        """Returns this method with the defaults of a stored job, whose `text` is `stored()`."""
+        return self
+
     def _settings(self) -> tuple[object, ...]:
         subclass_fields = fields(self)[len(fields(InterIslandMethod)) :]
-        return (type(self).__name__, *(getattr(self, field.name) for field in subclass_fields))
+        return (type(self).__name__, *(getattr(self, one.name) for one in subclass_fields))
 
     # ---- schedule --------------------------------------------------------------------------------
 
@@ -176,25 +182,37 @@ class InterIslandDiLoCo(InterIslandMethod):
     """DiLoCo (arXiv 2311.08105): a Nesterov step along the mean of shared - p.
 
     Attributes:
+        lr: The outer rate. It and `momentum` have the defaults of `atoll.DiLoCo`.
         codec: The encoding of messages; None sends fp32.
         error_feedback: Adds the codec's error to the next message.
         overlap: "delayed" or "eager" (arXiv 2502.12996) runs the exchange during the next round.
     """
 
-    lr: float = 0.7
-    momentum: float = 0.9
+    lr: float = _NOT_GIVEN
+    momentum: float = _NOT_GIVEN
     codec: str | None = None
     error_feedback: bool = False
     overlap: str | None = None
+    _former: tuple[float, float] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        _check_step(self.lr, self.momentum)
+        given, is_late = (self.lr, self.momentum), bool(self.overlap)
+        lr, momentum = stability.with_defaults(*given, is_late=is_late)
+        former = stability.with_defaults(*given, is_late=False)
+        vars(self).update(lr=lr, momentum=momentum, _former=former)
+        _check_step(lr, momentum)
+        stability.warn_if_unstable(lr, momentum, is_late=is_late)
         codec_name(self.codec)
         if self.overlap not in (None, "delayed", "eager"):
             raise MisuseError(f'overlap must be "delayed", "eager" or None, not {self.overlap!r}')
         if self.error_feedback not in (False, True):
             raise MisuseError(f"error_feedback must be True or False, not {self.error_feedback!r}")
+
+    def resuming(self, stored: Callable[[], str]) -> InterIslandMethod:
+        lr, momentum = self._former  # Earlier versions had the same defaults with `overlap`.
+        is_former = lr != self.lr and f"], {self.every}, {lr}, {momentum}," in stored()
+        return replace(self, lr=lr, momentum=momentum) if is_former else self
 
     def _settings(self) -> tuple[object, ...]:
         options = (self.codec, self.error_feedback, self.overlap)  # older checkpoints have none

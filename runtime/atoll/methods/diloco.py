@@ -24,6 +24,7 @@ from atoll.methods.error_feedback import KINDS, WITH_MEAN
 from atoll.methods.gathered import Gather
 from atoll.methods.method import Method, forwarded
 from atoll.methods.outer import Eager, Nesterov
+from atoll.methods.stability import with_defaults
 from atoll.methods.timing.choose_schedule import choose_schedule
 from atoll.methods.timing.scheduling import RoundLate
 
@@ -59,8 +60,8 @@ class DiLoCo(Method):
         inner: torch.optim.Optimizer,
         *,
         sync_every: int = 100,
-        outer_lr: float = 0.7,
-        outer_momentum: float = 0.9,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
         overlap: Literal["delayed", "eager"] | None = None,
         codec: str | None = None,
         error_feedback: Kind | bool = False,
@@ -87,8 +88,10 @@ class DiLoCo(Method):
             model: The model to train.
             inner: The optimizer of the inner steps.
             sync_every: H, the number of inner steps per round.
-            outer_lr: The outer learning rate, eta.
-            outer_momentum: The outer momentum, mu.
+            outer_lr: The outer learning rate, eta. Defaults to 0.7, or to 0.4 with `overlap`,
+                which diverges at 0.7. A job that has begun keeps its own default.
+            outer_momentum: The outer momentum, mu. Defaults to 0.9, or to 0.5 with `overlap` and
+                no `outer_lr`.
             overlap: "delayed" applies each mean one round late, which costs quality. "eager" (arXiv
                 2502.12996) applies the island's own part of the mean immediately.
             codec: The encoding of Delta on the wire (docs/codecs.md), or None for fp32.
@@ -122,7 +125,9 @@ class DiLoCo(Method):
             CannotJoin: The island did not enter the view in time.
         """
         self.overlap = overlap
-        self._nesterov = Nesterov(outer_lr, outer_momentum)
+        self._nesterov = Nesterov(*with_defaults(outer_lr, outer_momentum, is_late=bool(overlap)))
+        if overlap and outer_lr is None:
+            self._nesterov.defaults = ("outer_lr", *["outer_momentum"] * (outer_momentum is None))
         eager = Eager(self._nesterov) if overlap == "eager" else None
 
         if overlap is None:

@@ -27,6 +27,7 @@ from atoll.methods.keeping.following import FollowingSchedules
 from atoll.methods.parity import Guard
 from atoll.methods.schedule import closes, fragment_of, round_of
 from atoll.methods.shared import SharedOuter
+from atoll.methods.stability import warn_if_unstable
 from atoll.methods.vectors.device_room import DeviceRoom
 from atoll.methods.vectors.outer_device import ExchangeStream
 from atoll.methods.work import Tally
@@ -262,6 +263,9 @@ class Rounds:
         self.pilot.look(round_)
         self.schedule.adjust(self.pilot.changed)
         self.sync_every = self.schedule.period
+        if "outer_lr" in (now := self.settings):
+            is_late = "overlap" in self.schedule.identity
+            warn_if_unstable(now["outer_lr"], now.get("outer_momentum", 0.0), is_late=is_late)
         self.begin_share(self.sync_every)
         self.tally.begin_round()
         self.share, self.data_epoch = self.shares.own(round_)

@@ -25,8 +25,8 @@ SEEDS = int(os.environ.get("ELASTIC_SEEDS", "10")) // 10
 METHODS = {
     "diloco": (outer.InterIslandDiLoCo, {}),
     "int8": (outer.InterIslandDiLoCo, {"codec": "int8", "error_feedback": True}),
-    "delayed": (outer.InterIslandDiLoCo, {"overlap": "delayed"}),
-    "eager": (outer.InterIslandDiLoCo, {"overlap": "eager"}),
+    "delayed": (outer.InterIslandDiLoCo, {"overlap": "delayed", "lr": 0.7}),
+    "eager": (outer.InterIslandDiLoCo, {"overlap": "eager", "lr": 0.7}),
     "streaming": (outer.InterIslandStreamingDiLoCo, {"fragments": 2}),
     "sparse": (outer.InterIslandSparseLoCo, {"k": 256}),
     "noloco": (outer.InterIslandNoLoCo, {}),

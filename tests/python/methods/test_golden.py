@@ -77,6 +77,8 @@ def run(name: str) -> list[str]:
     kind, founders, options = RUNS[name]
     resume = threading.Event()
 
+    if "overlap" in options:
+        options = {"outer_lr": 0.7, **options}
     make = method(kind, sync_every=STEPS, **options)
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
