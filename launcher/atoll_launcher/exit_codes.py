@@ -10,6 +10,8 @@ WORKER_FAILED = 5
 DAMAGED = 6
 STALLED = 7
 """Returned by `atoll status` when the job should be training but makes no progress."""
+NOT_STORED = 8
+"""Training has ended well, but its last round is in no checkpoint."""
 
 # As in a shell, these are 128 plus the number of the signal that stopped the command.
 HUNG_UP = 129

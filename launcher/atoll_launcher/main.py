@@ -44,7 +44,8 @@ DEFAULTS = RunSettings()
 
 EPILOG = (
     "Exit codes: 0 done; 2 wrong usage; 3 the job cannot be joined; 4 too few islands are left; "
-    "5 a script failed; 6 a checkpoint is damaged; 130 stopped by Ctrl-C; 143 after SIGTERM, the "
+    "5 a script failed; 6 a checkpoint is damaged; 8 the last round is not stored; "
+    "130 stopped by Ctrl-C; 143 after SIGTERM, the "
     "islands were not gone in time."
 )
 
@@ -129,6 +130,7 @@ def cli() -> None:
     "interfaces.",
 )
 @_option("log_dir", type=Path, metavar="DIR")
+@_option("no_local_checkpoints", is_flag=True)
 @_option("events", type=Path, metavar="FILE")
 @_option("track", metavar="TRACKERS")
 @_option("notify", metavar="URL|COMMAND")

@@ -107,6 +107,11 @@ class RunSettings:
     log_dir: Path | None = setting(  # noqa: RUF009 - not mutable
         None, "Folder of the islands' logs; not set: .atoll/<job>-<time>/."
     )
+    no_local_checkpoints: bool = setting(
+        False,
+        "Write no checkpoints to the log folder. Without ATOLL_CHECKPOINT_URL the model is then "
+        "lost unless the script saves it.",
+    )
     quiet: bool = setting(False, "Do not show what the islands print; their logs have it.")
     plain: bool = setting(False, "Print plain lines, even on a terminal.")
     metrics_port: int = setting(

@@ -66,8 +66,9 @@ class Children:
     """All child processes of this launcher, by island name.
 
     The processes of an island end together: when one fails, the others are killed, unless the
-    island is already terminating. `on_line(label, text)` is called for each line of output, and
-    `on_exit(exit)` once an island's last process has ended. Both run on the loop's thread.
+    island is already terminating or `is_saving`. `on_line(label, text)` is called for each line of
+    output, and `on_exit(exit)` once an island's last process has ended. Both run on the loop's
+    thread.
     """
 
     def __init__(
@@ -75,8 +76,9 @@ class Children:
         loop: asyncio.AbstractEventLoop,
         on_line: Callable[[str, str], None],
         on_exit: Callable[[Exit], None],
+        is_saving: Callable[[str], bool] = lambda island: False,
     ) -> None:
-        self._loop = loop
+        self._loop, self._is_saving = loop, is_saving
         self._on_line = on_line
         self._on_exit = on_exit
         self._running: dict[str, list[_Child]] = {}
@@ -239,12 +241,18 @@ class Children:
             for child in others
             if (child.traceback_at_s or -math.inf) > since_s
         ]
-        if not failing:
+        # A process that a signal has ended has taken its part of the checkpoint along.
+        may_save = not any(failed.signal for failed in self._failed.get(island, ()))
+        if not failing and not (may_save and self._is_saving(island)):
             self.kill(island)
             return
 
         def kill_unless_restarted() -> None:
-            if self._running.get(island) is others:  # The island has not restarted meanwhile.
+            if self._running.get(island) is not others:
+                return
+            if may_save and self._is_saving(island):
+                self._loop.call_later(TRACEBACK_GRACE_S, kill_unless_restarted)
+            else:
                 self.kill(island)
 
         self._loop.call_later(TRACEBACK_GRACE_S, kill_unless_restarted)

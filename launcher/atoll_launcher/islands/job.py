@@ -17,6 +17,8 @@ import time
 from dataclasses import replace
 from typing import Any, assert_never
 
+from atoll.checkpoint.status import END, SAVE
+from atoll.membership.departure import ROUND_FRACTION
 from atoll.pb import control_pb2 as pb
 from atoll.session.graceful_shutdown import SIGTERM_DEBOUNCE_S
 from atoll.watching.discovery import metrics_endpoint
@@ -33,7 +35,9 @@ from atoll_launcher.islands.multi_node import MultiNodeIsland, NodeCallbacks
 from atoll_launcher.islands.node_links import NodePlan
 from atoll_launcher.islands.own_address import gloo_variables
 from atoll_launcher.islands.report import LastExit, build_report
-from atoll_launcher.islands.supervisor import NEVER_JOINED, Supervisor
+from atoll_launcher.islands.saves import Saves
+from atoll_launcher.islands.stored import Stored, is_refusal, sum_up
+from atoll_launcher.islands.supervisor import NEVER_JOINED, IslandState, Supervisor
 from atoll_launcher.islands.supervisor_driver import SupervisorDriver
 from atoll_launcher.islands.traces import traceback_lines
 from atoll_launcher.settings import IslandPlan, island_environment
@@ -89,7 +93,14 @@ class Job:
             hosts=plan.hosts,
         )
         self._islands = {island.name: island for island in plan.islands}
-        self._children = Children(self._loop, self._on_line, self._on_child_exit)
+        has_location = bool(plan.checkpoint_folder) or plan.has_checkpoint_url
+        self._saves = Saves(self._loop, has_location=has_location)
+        self.stored = Stored()
+        """What the islands have left behind, once `run` has returned."""
+        self._misfits: dict[str, Exit] = {}
+        self._children = Children(
+            self._loop, self._on_line, self._on_child_exit, self._saves.is_saving
+        )
         self._observer = Observer(
             plan.address,
             self._on_job_event,
@@ -154,6 +165,12 @@ class Job:
         self._loop.set_exception_handler(self._on_loop_exception)
         observing = asyncio.ensure_future(self._observer.run())
         logs = asyncio.ensure_future(self._logs.run())
+        self._saves.follow(
+            lambda island: (
+                self._feed(sv.Saving(island=island)) if island in self._islands else None
+            ),
+            lambda text: self._emit(Kind.NOTE, message=text),
+        )
         try:
             if self._multi_node is not None:
                 await self._multi_node.open()
@@ -174,10 +191,25 @@ class Job:
             await asyncio.gather(observing, logs, *self._background, return_exceptions=True)
             await self._observer.close()
             self._children.close()
+            self._saves.close()
+        outcome, self.stored = sum_up(
+            outcome, self._saves.newest, self._saves.statuses, self._last_holders()
+        )
+        islands = self._supervisor.islands
+        self._exits |= {
+            name: ended for name, ended in self._misfits.items() if islands[name].is_misfit
+        }
         unrecovered = next(iter(self._failures.values()), None)
         failure = self._exits.get(outcome.shown) if outcome.code else unrecovered
         cause = "" if failure is None else f"{failure.label}: {failure.cause}"
-        self._emit(Kind.FINISHED, code=outcome.code, message=outcome.message, cause=cause)
+        self._emit(
+            Kind.FINISHED,
+            code=outcome.code,
+            message=outcome.message,
+            cause=cause,
+            stored_round=self.stored.newest.stored_round,
+            stored_in=self.stored.newest.url,
+        )
         return outcome, failure
 
     def departures(self) -> dict[str, str]:
@@ -276,6 +308,8 @@ class Job:
     def _report_exit(
         self, ended: Exit, *, left: str, never_joined: bool = False, is_final: bool = False
     ) -> None:
+        if is_refusal(ended.error):
+            self._misfits[ended.island] = ended
         self._feed(
             sv.ChildExited(
                 island=ended.island,
@@ -287,6 +321,7 @@ class Job:
                 left=left,
                 refused=ended.refused,
                 is_final=is_final,
+                is_misfit=is_refusal(ended.error),
             )
         )
 
@@ -340,6 +375,7 @@ class Job:
         if event.kind is Kind.VIEW:
             self._supervisor.set_floor(self._plan.floor)
         if event.kind is Kind.STOPPING:
+            self._order_saves()
             self._feed(sv.JobStopped())
 
     def _on_status(self, status: pb.StatusReply) -> None:
@@ -352,6 +388,10 @@ class Job:
             if peer.info.island in self._islands and not peer.restored:
                 self._record_peer(peer.info.island, peer.info.id, peer.info.id in status.members)
                 self._show_metrics(peer)
+                if peer.report.contributed and peer.info.island in self._misfits:
+                    self._feed(sv.Contributed(island=peer.info.island))
+            elif peer.work:
+                self._feed(sv.OthersWorking())
         if others != self._other_island_count:
             self._other_island_count = others
             self._feed(sv.OthersPresent(count=others))
@@ -372,6 +412,8 @@ class Job:
         SIGTERMs in quick succession count as one, because batch systems send several.
         """
         now_s = self._loop.time()
+        if code == exit_codes.HUNG_UP and (self._stop_reason or self._sigterm_s is not None):
+            return  # A closing terminal may send it twice, and the islands are saving.
         if code != STOP_SIGNALS[signal.SIGTERM] or not self._plan.leave_s:
             self._feed(sv.StopRequested(exit_code=code))
         elif self._sigterm_s is None:
@@ -382,6 +424,8 @@ class Job:
 
     def _leave(self, why: str) -> None:
         self._feed(sv.LeaveRequested(within_s=self._plan.leave_s, why=why))
+        # A script that handles SIGTERM itself may not know that its time is running out.
+        self._loop.call_later(ROUND_FRACTION * self._plan.leave_s, self._order_saves)
         if self._multi_node is not None:
             self._multi_node.leave()
 
@@ -431,6 +475,9 @@ class Job:
                     self._background.add(task)
             case sv.Terminate() | sv.Kill() if self._withdraw_node():
                 pass  # There is no process to signal.
+            case sv.Terminate(island=island) if self._stop_reason:
+                self._saves.order(island, SAVE if self._plan.hosts else END)
+                self._saves.when_done(island, lambda: self._children.terminate(island))
             case sv.Terminate():
                 self._children.terminate(action.island)
             case sv.Kill():
@@ -475,6 +522,8 @@ class Job:
                         local=local,
                         master_port=port,
                     ),
+                    "ATOLL_CHECKPOINT_FOLDER": self._plan.checkpoint_folder,
+                    "ATOLL_LAUNCHER_SOCKET": self._saves.name,
                 },
                 log=self._plan.log(island, local),
                 title=f"{island.label(local)}, start {attempt + 1}: {' '.join(self._plan.command)}",
@@ -528,6 +577,16 @@ class Job:
         self._display.event(event)
 
     # --- the end ----------------------------------------------------------------------------------
+
+    def _order_saves(self) -> None:
+        for island in self._islands:
+            self._saves.order(island, SAVE)
+
+    def _last_holders(self) -> list[str]:
+        """Returns the islands that exited with 0, or else those that no operator has removed."""
+        exits, islands = self._last_exits.items(), self._supervisor.islands.items()
+        clean = [name for name, last in exits if not last.exit.code and not last.exit.signal]
+        return clean or [name for name, one in islands if one.state is not IslandState.LEFT]
 
     async def _wait_for_departures(self) -> None:
         """Waits up to `DRAIN_S` until the coordinator knows that the local islands have left."""

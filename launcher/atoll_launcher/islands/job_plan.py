@@ -45,6 +45,9 @@ class JobPlan:
     spot: str | None = None
     """The cloud whose spot notices to watch."""
     first_floor: int = 0
+    checkpoint_folder: str = ""
+    """The run's local folder of checkpoints, unless that is turned off."""
+    has_checkpoint_url: bool = False
     nodes: NodePlan | None = None
     """This machine's part of a multi-node island, which is then the only island."""
 

@@ -10,7 +10,7 @@ import secrets
 import sys
 import time
 from collections.abc import AsyncIterator, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from atoll.config import parse_address, parse_hosts
@@ -19,7 +19,7 @@ from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import check_island
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands import preflight
+from atoll_launcher.islands import preflight, stored
 from atoll_launcher.islands.accelerator_shares import AcceleratorRequest, AcceleratorShares
 from atoll_launcher.islands.advice import advice_for
 from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
@@ -70,10 +70,12 @@ def run(request: RunRequest) -> int:
     check_exposure(request.settings, trusted=access.identity is not None)
     events = EventsFile(settings.events) if settings.events else None
     try:
-        outcome, failure, is_shown = asyncio.run(_run(request, settings, access, events))
+        outcome, failure, is_shown, left = asyncio.run(_run(request, settings, access, events))
     finally:
         if events is not None:
             events.close()
+    if outcome.code:  # The last line of a failed job names the cause.
+        _show_stored(left, outcome)
     if outcome.code not in (exit_codes.OK, *exit_codes.BY_SIGNAL):
         explain_failure(outcome, failure, is_shown)
     elif outcome.code == exit_codes.OK and failure is not None:
@@ -82,7 +84,14 @@ def run(request: RunRequest) -> int:
             f"{_describe_failure(failure)}",
             file=sys.stderr,
         )
+    if not outcome.code:
+        _show_stored(left, outcome)
     return outcome.code
+
+
+def _show_stored(left: stored.Stored, outcome: Finish) -> None:
+    shortfall = "" if outcome.code == exit_codes.NOT_STORED else left.shortfall
+    stored.show([*left.advice(sys.argv[1:]), shortfall, left.line])
 
 
 def check_exposure(settings: AllSettings, *, trusted: bool) -> None:
@@ -118,8 +127,9 @@ def _check_ports(settings: RunSettings, hosts: bool) -> None:
 
 async def _run(
     request: RunRequest, settings: RunSettings, access: Access, events: EventsFile | None
-) -> tuple[Finish, Exit | None, bool]:
-    """Returns the outcome, the failure to show, and whether its output was already displayed."""
+) -> tuple[Finish, Exit | None, bool, stored.Stored]:
+    """Returns the outcome, the failure to show, whether its output was displayed, and what is
+    stored."""
     async with _coordinator(request, settings, access) as contact:
         log_dir = preflight.make_log_dir(settings.log_dir, contact.name)
         accelerators = AcceleratorRequest(
@@ -131,7 +141,14 @@ async def _run(
         plan = _make_plan(request, settings, access, contact, log_dir, shares)
         operator = None if settings.authority is None else settings.authority / "operator"
         tls_dir = access.folder if operator is None else operator
+        session = request.settings.session.value
+        folder: contextlib.AbstractContextManager[Path | str] = stored.new_folder(log_dir)
+        if settings.no_local_checkpoints:
+            folder = contextlib.nullcontext("")
+        elif session.checkpoint_folder is not None:
+            folder = contextlib.nullcontext(Path(session.checkpoint_folder).expanduser().absolute())
         with (
+            folder as checkpoint_folder,
             contextlib.closing(shares),
             open_outlets(
                 contact.name, log_dir, track=settings.track, notify=settings.notify, events=events
@@ -141,14 +158,20 @@ async def _run(
             ) as display,
             running_jobs.register(contact.address, tls_dir, operates=operator is not None),
         ):
+            has_url = session.checkpoint_url is not None
+            plan = replace(
+                plan, checkpoint_folder=str(checkpoint_folder), has_checkpoint_url=has_url
+            )
             job = Job(plan, display, outlets)
             outcome, failure = await job.run()
             why = _describe_failure(failure) if outcome.code and failure is not None else ""
-            _record_end(plan, outcome, why, job.departures())
-    return outcome, failure, display.shows_output
+            _record_end(plan, outcome, why, job.departures(), job.stored.line)
+    return outcome, failure, display.shows_output, job.stored
 
 
-def _record_end(plan: JobPlan, outcome: Finish, why: str, islands: dict[str, str]) -> None:
+def _record_end(
+    plan: JobPlan, outcome: Finish, why: str, islands: dict[str, str], stored_line: str
+) -> None:
     """Records the job's end for later calls of `atoll status` and `atoll logs`."""
     ended_jobs.save(
         ended_jobs.EndedJob(
@@ -159,6 +182,7 @@ def _record_end(plan: JobPlan, outcome: Finish, why: str, islands: dict[str, str
             code=outcome.code,
             message="; ".join(filter(None, (outcome.message, why))),
             islands=islands,
+            stored=stored_line,
         )
     )
 

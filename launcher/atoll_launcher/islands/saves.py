@@ -11,15 +11,19 @@ import os
 import secrets
 import socket
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from atoll.checkpoint import status as statuses
 from atoll.checkpoint.status import SaveStatus
+from atoll_launcher.remote.remote_child import ask_for_time
 
 ANSWER_S = 10.0
 """A process that takes up no order for this long is frozen."""
 BUSY_SILENCE_S = 60.0
 """So is one that was storing its round, and has said nothing since."""
+PROGRESS_S = 5.0
+_POLL_S = 0.05
 _PACKET_BYTES = 1 << 16
 _CREDENTIALS = struct.Struct("3i")
 
@@ -44,6 +48,7 @@ class Saves:
         self._live: dict[socket.socket, _Process] = {}
         self._last: dict[tuple[str, int], SaveStatus] = {}
         self._newest = SaveStatus()
+        self._following: asyncio.TimerHandle | None = None
         loop.add_reader(self._listener, self._accept)
 
     @property
@@ -96,8 +101,32 @@ class Saves:
                         process.ordered_s = self._loop.time()
                     process.orders += 1
 
+    def when_done(self, island: str, then: Callable[[], None]) -> None:
+        """Calls `then` as soon as the island is not saving."""
+        if self.is_saving(island):
+            self._loop.call_later(_POLL_S, self.when_done, island, then)
+        else:
+            then()
+
+    def follow(self, on_saving: Callable[[str], None], show: Callable[[str], None]) -> None:
+        """Keeps naming the islands that are saving, and shows the progress of a long save."""
+
+        def poll(quiet_s: float) -> None:
+            busy, now_s = self.busy, self._loop.time()
+            for island in {status.island for status in busy}:
+                on_saving(island)
+            if busy and now_s - quiet_s >= PROGRESS_S:
+                show(statuses.describe_progress(busy))
+                ask_for_time()
+                quiet_s = now_s
+            self._following = self._loop.call_later(4 * _POLL_S, poll, quiet_s if busy else now_s)
+
+        poll(self._loop.time())
+
     def close(self) -> None:
         """Reads the last messages of the processes, which have ended."""
+        if self._following is not None:
+            self._following.cancel()
         self._accept()
         for link in list(self._live):
             self._read(link)

@@ -10,15 +10,13 @@ import itertools
 import re
 import shlex
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from atoll.checkpoint.status import SaveStatus
 from atoll_launcher import exit_codes
 from atoll_launcher.islands.supervisor_events import Finish
 
-STORED_LINE = re.compile(r"(?:round|step) (\d+) is stored in ")
-"""Matches the last line of a launcher."""
 _SECRET_OPTIONS = {"--token": "TOKEN", "--notify": "TARGET"}
 _REFUSAL = re.compile(
     r"\b(MismatchError|ConfigError)\b|this job has \d+ shard groups|this coordinator (speaks|runs)"
@@ -59,8 +57,8 @@ class Stored:
         problem: Why a location has not taken that round.
     """
 
-    newest: SaveStatus
-    last: SaveStatus
+    newest: SaveStatus = field(default_factory=SaveStatus)
+    last: SaveStatus = field(default_factory=SaveStatus)
     problem: str = ""
 
     @property
@@ -89,20 +87,20 @@ class Stored:
         url = self.newest.url
         export = f"atoll export {shlex.quote(url)} --to model"
         if self.newest.is_elastic:
-            export = f"atoll.load_layers({url!r}, model) in Python"
+            export = f"atoll.load_layers({url!r}, layers) in Python"
         command = shlex.join(["atoll", *_without_secrets(arguments)])
         resume = f"ATOLL_CHECKPOINT_URL={shlex.quote(url)} {command}"
         return [f"to export: {export}", f"to resume: {resume}"] if self.line else []
 
 
 def sum_up(
-    outcome: Finish, newest: SaveStatus, statuses: Sequence[SaveStatus], clean: Collection[str]
+    outcome: Finish, newest: SaveStatus, statuses: Sequence[SaveStatus], holders: Collection[str]
 ) -> tuple[Finish, Stored]:
     """Returns the outcome, which fails if a successful run has not stored its last round.
 
-    `clean` names the islands that exited with 0. The job has gone on without the others.
+    `holders` names the islands that were there at the end. The job has gone on without the others.
     """
-    counted = [one for one in statuses if outcome.code or one.island in clean]
+    counted = [one for one in statuses if outcome.code or one.island in holders]
     last = max(counted, key=lambda one: one.round, default=SaveStatus())
     problems = (one.problem for one in counted if one.round == last.round)
     stored = Stored(newest=newest, last=last, problem=next(filter(None, problems), ""))
@@ -110,6 +108,13 @@ def sum_up(
         message = f"{outcome.message}; {stored.shortfall}"
         outcome = replace(outcome, code=exit_codes.NOT_STORED, message=message)
     return outcome, stored
+
+
+def show(lines: Sequence[str]) -> None:
+    """Prints the lines that are not empty. The terminal or the connection may be gone."""
+    with contextlib.suppress(OSError):
+        for line in filter(None, lines):
+            print(line, flush=True)
 
 
 def _without_secrets(arguments: Sequence[str]) -> Iterator[str]:

@@ -22,6 +22,7 @@ from atoll_launcher.islands.supervisor_events import (
     AnnounceStop,
     Begin,
     ChildExited,
+    Contributed,
     Event,
     Finish,
     GaveUp,
@@ -31,9 +32,11 @@ from atoll_launcher.islands.supervisor_events import (
     LeaveRequested,
     Missing,
     OthersPresent,
+    OthersWorking,
     Removed,
     Restarting,
     RestartRequested,
+    Saving,
     Silent,
     Start,
     StopRequested,
@@ -98,6 +101,8 @@ class IslandRecord:
     """Why it left, was refused, or never joined."""
     has_failed: bool = False
     """Whether its own script caused the last exit."""
+    is_misfit: bool = False
+    """Whether it did not fit the job, and has not trained since."""
     first_failure: str | None = None
     failed_at_s: dict[str, float] = field(default_factory=dict)
     """When each error site was last seen."""
@@ -171,6 +176,15 @@ class Supervisor:
                 actions = self._on_removed(event, now)
             case LeaveRequested():
                 actions = self._on_leave_requested(event, now)
+            case Contributed():
+                self.islands[event.island].is_misfit = False
+                actions = []
+            case Saving():
+                actions = self._postpone_kills(self.islands[event.island], now)
+            case OthersWorking():
+                if self._linger_until_s is not None:
+                    self._linger_until_s = max(self._linger_until_s, now + LINGER_S)
+                actions = []
             case Tick():
                 actions = (
                     self._start_due(now) + self._kill_overdue(now) + self._kill_all_if_due(now)
@@ -221,6 +235,14 @@ class Supervisor:
         island.failed_at_s.clear()
         return self._start_due(now)
 
+    def _postpone_kills(self, island: IslandRecord, now: float) -> list[Action]:
+        # An island that leaves gracefully also needs time to end its script.
+        until_s = now + self._kill_after_s * (1 if self._leave_within_s is None else 3)
+        island.kill_at_s = max(island.kill_at_s, until_s)
+        if self._kill_at_s is not None:
+            self._kill_at_s = max(self._kill_at_s, until_s)
+        return []
+
     def _kill_overdue(self, now: float) -> list[Action]:
         """Kills the islands whose individual deadline has passed."""
         late = [
@@ -244,6 +266,7 @@ class Supervisor:
         """Decides whether an island that has exited is finished, restarted or given up."""
         island = self.islands[event.island]
         island.kill_at_s = math.inf
+        island.is_misfit |= event.is_misfit
         if island.restart_requested and not self._is_ending(island):
             island.restart_requested = False
             island.put_out = None
@@ -493,6 +516,10 @@ class Supervisor:
             names = " and ".join(island.name for island in refused)
             message = f"{names} may not come back: {refused[0].why}"
             return Finish(code=exit_codes.CANNOT_JOIN, message=message)
+        if misfits := [island.name for island in self.islands.values() if island.is_misfit]:
+            names = " and ".join(misfits)
+            message = f"{names} did not fit the job; {finished} of {total} islands finished"
+            return Finish(code=exit_codes.WORKER_FAILED, message=message, shown=misfits[0])
         if left := len(self._islands_in(IslandState.LEFT)):
             message = f"{finished} of {total} islands finished, {left} left when asked to"
             return Finish(code=exit_codes.OK, message=message)

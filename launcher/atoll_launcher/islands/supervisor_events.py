@@ -34,11 +34,20 @@ class ChildExited:
     """Why the job refuses the island, if it does."""
     is_final: bool = False
     """Whether a restart is known to be futile."""
+    is_misfit: bool = False
+    """Whether its model, data or settings differ from the job's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Joined:
     """The coordinator made an island of this launcher a member of a view."""
+
+    island: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Contributed:
+    """An island's work has become part of a round."""
 
     island: str
 
@@ -104,6 +113,18 @@ class LeaveRequested:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Saving:
+    """An island is storing its last round, so no deadline may kill it yet. Repeated meanwhile."""
+
+    island: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OthersWorking:
+    """Islands of other launchers are evaluating or saving. Repeated meanwhile."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Tick:
     """Time has passed."""
 
@@ -112,6 +133,7 @@ Event = (
     Begin
     | ChildExited
     | Joined
+    | Contributed
     | Missing
     | Silent
     | RestartRequested
@@ -120,6 +142,8 @@ Event = (
     | StopRequested
     | Removed
     | LeaveRequested
+    | Saving
+    | OthersWorking
     | Tick
 )
 

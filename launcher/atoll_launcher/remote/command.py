@@ -15,7 +15,17 @@ from atoll_launcher import exit_codes
 @click.option("--log-dir", type=Path, metavar="DIR", help="Folder for the hosts' logs.")
 @click.option("--events", type=Path, metavar="FILE", help="Write events here as JSON lines.")
 @click.option("-q", "--quiet", is_flag=True, help="Do not show what islands print.")
-def up(file: Path, dry_run: bool, log_dir: Path | None, events: Path | None, quiet: bool) -> int:
+@click.option(
+    "--resume", metavar="FOLDER", help="The hosts' folder of an earlier run, as its end named it."
+)
+def up(
+    file: Path,
+    dry_run: bool,
+    log_dir: Path | None,
+    events: Path | None,
+    quiet: bool,
+    resume: str | None,
+) -> int:
     """Start a whole job over ssh: coordinator, certificates and islands, until it has ended."""
     from atoll_launcher.remote import up as implementation
     from atoll_launcher.remote.request import read
@@ -25,5 +35,7 @@ def up(file: Path, dry_run: bool, log_dir: Path | None, events: Path | None, qui
         print("\n".join(implementation.dry_run(request)))
         return exit_codes.OK
     return implementation.up(
-        implementation.UpPlan(request=request, log_dir=log_dir, events=events, quiet=quiet)
+        implementation.UpPlan(
+            request=request, log_dir=log_dir, events=events, quiet=quiet, file=file, resume=resume
+        )
     )

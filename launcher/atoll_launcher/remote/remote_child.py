@@ -21,6 +21,13 @@ from atoll_launcher.islands import bootstrap
 
 KILL_AFTER_S = 15.0
 """SIGKILL follows SIGINT after this long; a launcher needs seconds to end its islands."""
+_PID_VARIABLE = "REMOTE_CHILD_PID"
+
+
+def ask_for_time() -> None:
+    """Postpones the SIGKILL, if this process runs under `main`, because its islands are saving."""
+    if os.environ.get(_PID_VARIABLE) == str(os.getppid()):
+        os.kill(os.getppid(), signal.SIGURG)
 
 
 def main(arguments: list[str]) -> int:
@@ -32,26 +39,27 @@ def main(arguments: list[str]) -> int:
             sys.executable, "-I", "-S", bootstrap.__file__, str(os.getpid()),
             "-m", "atoll_launcher", *arguments,
         ],
-        env={**os.environ, **extra_env, "PYTHONUNBUFFERED": "1"},
+        env={**os.environ, **extra_env, "PYTHONUNBUFFERED": "1", _PID_VARIABLE: str(os.getpid())},
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )  # fmt: skip
     # A shutdown signals every process. Forward SIGTERM, since exiting would kill the command.
     signal.signal(signal.SIGTERM, lambda number, frame: _signal(child, signal.SIGTERM))
-    threading.Thread(target=_watch_stdin, args=(child,), daemon=True).start()
+    is_saving = threading.Event()
+    signal.signal(signal.SIGURG, lambda number, frame: is_saving.set())
+    threading.Thread(target=_watch_stdin, args=(child, is_saving), daemon=True).start()
     code = child.wait()
     return code if code >= 0 else 128 - code
 
 
-def _watch_stdin(child: subprocess.Popen[bytes]) -> None:
+def _watch_stdin(child: subprocess.Popen[bytes], is_saving: threading.Event) -> None:
     for line in sys.stdin:
         if line.strip() == "leave":
             _signal(child, signal.SIGTERM)
     _signal(child, signal.SIGINT)
-    try:
-        child.wait(KILL_AFTER_S)
-    except subprocess.TimeoutExpired:
-        _signal(child, signal.SIGKILL)
+    while is_saving.wait(KILL_AFTER_S):
+        is_saving.clear()
+    _signal(child, signal.SIGKILL)
 
 
 def _signal(child: subprocess.Popen[bytes], number: signal.Signals) -> None:

@@ -69,14 +69,14 @@ class SshProcess:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
 
-    async def end(self, patience_s: float) -> None:
-        """Ends the command and waits for it, killing it after `patience_s`."""
+    async def end(self, patience_s: float, is_busy: Callable[[], bool] = bool) -> None:
+        """Ends the command and waits for it, killing it after `patience_s` unless it is busy."""
         self.close_input()
-        try:
-            await asyncio.wait_for(asyncio.shield(self._task), patience_s)
-        except TimeoutError:
-            self.kill()
-            await self._task
+        while not self._task.done():
+            await asyncio.wait([self._task], timeout=patience_s)
+            if not self._task.done() and not is_busy():
+                self.kill()
+        await self._task
 
     def _write_input(self, line: str | None) -> None:
         if self._process is None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 import shlex
@@ -28,7 +29,7 @@ from atoll.trust.identity import Identity
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis.doctor import diagnose_failed_join
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands import preflight
+from atoll_launcher.islands import preflight, stored
 from atoll_launcher.islands import supervisor_events as sv
 from atoll_launcher.islands.job import DRAINED, REMOVAL_REASONS, STOP_SIGNALS
 from atoll_launcher.islands.supervisor import Supervisor
@@ -44,6 +45,7 @@ from atoll_launcher.remote.prepare import (
 )
 from atoll_launcher.remote.request import UpRequest
 from atoll_launcher.remote.ssh_process import SshProcess
+from atoll_launcher.remote.stored_on_hosts import StoredOnHosts, folder_of_run
 from atoll_launcher.remote.up_commands import Command, islands_of
 from atoll_launcher.settings import RunSettings
 from atoll_launcher.watch import ended_jobs, running_jobs
@@ -83,6 +85,8 @@ class UpPlan:
     log_dir: Path | None = None
     events: Path | None = None
     quiet: bool = False
+    file: Path = Path("JOB.toml")
+    resume: str | None = None
 
 
 def fail_if_late(verdict: sv.Finish, late: Sequence[str]) -> sv.Finish:
@@ -155,17 +159,19 @@ def _format_command(command: Command) -> str:
 def up(plan: UpPlan) -> int:
     """Runs the job to its end and returns the exit code. Raises LauncherError or ConfigError."""
     events = EventsFile(plan.events) if plan.events else None
+    left = StoredOnHosts(folder_of_run(plan.request, plan.resume))
     try:
-        outcome = asyncio.run(_up(plan, events))
+        outcome = asyncio.run(_up(plan, events, left))
     finally:
         if events is not None:
             events.close()
+    stored.show(left.last_lines(plan.file))
     if outcome.code not in (exit_codes.OK, exit_codes.INTERRUPTED, exit_codes.HUNG_UP):
         print(f"atoll: {outcome.message}", file=sys.stderr)
     return outcome.code
 
 
-async def _up(plan: UpPlan, events: EventsFile | None) -> sv.Finish:
+async def _up(plan: UpPlan, events: EventsFile | None, left: StoredOnHosts) -> sv.Finish:
     request = plan.request
     address = request.coordinator.advertises
     if running_jobs.is_running_at(address):
@@ -188,7 +194,7 @@ async def _up(plan: UpPlan, events: EventsFile | None) -> sv.Finish:
         ) as outlets,
         contextlib.closing(PlainDisplay(quiet=plan.quiet)) as display,
     ):
-        return await Up(request, trust, log_dir, display, outlets).run()
+        return await Up(request, trust, log_dir, display, outlets, left).run()
 
 
 class Up:
@@ -201,7 +207,10 @@ class Up:
         log_dir: Path,
         display: PlainDisplay,
         events: EventSink | None,
+        left: StoredOnHosts | None = None,
     ) -> None:
+        self._left = left or StoredOnHosts(folder_of_run(request, None))
+        self._saving_s = -math.inf  # when a host last showed the progress of a checkpoint
         self._request, self._trust, self._log_dir = request, trust, log_dir
         self._display, self._events = display, events
         self._loop = asyncio.get_running_loop()
@@ -232,7 +241,7 @@ class Up:
             self._store = (
                 f"{Path(trust.remote_folder).parent}/job-{time.strftime('%Y%m%d-%H%M%S')}.db"
             )
-        self._stopping = False
+        self._stopping = self._has_signal = False
         self._sigterm_s: float | None = None
         self._late_hosts: list[str] = []  # hosts with islands that did not leave in time
 
@@ -271,8 +280,12 @@ class Up:
                 await asyncio.gather(observing, return_exceptions=True)
             await observer.close()
             await asyncio.gather(
-                *(process.end(KILL_AFTER_S) for process in self._processes.values())
+                *(
+                    process.end(KILL_AFTER_S, self._is_saving)
+                    for process in self._processes.values()
+                )
             )
+        outcome = self._left.judge(outcome)
         self._emit(Kind.FINISHED, code=outcome.code, message=outcome.message)
         ended_jobs.save(
             ended_jobs.EndedJob(
@@ -283,6 +296,7 @@ class Up:
                 code=outcome.code,
                 message=outcome.message,
                 islands=observer.departures,
+                stored=self._left.line,
             )
         )
         return outcome
@@ -366,7 +380,12 @@ class Up:
         if code == exit_codes.TERMINATED and self._sigterm_s is not None:
             self._late_hosts.append(name)
         final = is_revoked or code in FINAL_EXIT_CODES
-        self._feed(sv.ChildExited(island=name, code=code, left=left, is_final=final))
+        is_misfit = bool(code) and stored.is_refusal(process.last_message)
+        if code == exit_codes.NOT_STORED:
+            code = exit_codes.OK  # Another host may have stored the round; `judge` decides.
+        self._feed(
+            sv.ChildExited(island=name, code=code, left=left, is_final=final, is_misfit=is_misfit)
+        )
 
     def _on_job_event(self, event: Event) -> None:
         host = self._host_of.get(event.island)
@@ -393,6 +412,11 @@ class Up:
         if bar and self._host_of.get(island) == name:
             self._display.line(label, text)
             return
+        self._left.read(name, line)
+        if line.startswith("saving "):
+            self._saving_s = self._loop.time()
+            self._feed(sv.Saving(island=name))
+            self._note(f"{name}: {line}")
         words = line.split(" ", 2)
         if self._host_of.get(words[0]) != name:
             if not line.startswith(("atoll:", "Warning", "ssh:")):
@@ -403,6 +427,9 @@ class Up:
 
     def _on_stop_signal(self, code: int) -> None:
         now_s = self._loop.time()
+        if code == exit_codes.HUNG_UP and self._has_signal:
+            return  # A closing terminal may send it twice, and the islands are saving.
+        self._has_signal = True
         if not self._has_launchers():
             if not self._outcome.done():
                 self._outcome.set_result(sv.Finish(code=code, message="stopped by the user"))
@@ -457,13 +484,16 @@ class Up:
             self._request, name, self._trust.token(self._address, name), self._trust.fingerprint
         )
         process = SshProcess(
-            command,
+            replace(command, env={"ATOLL_CHECKPOINT_FOLDER": self._left.folder, **command.env}),
             self._log_dir / f"{name}.log",
             lambda line: self._on_launcher_line(name, line),
             lambda process: self._on_launcher_exit(name, process),
         )
         self._processes[name] = process
         self._emit(Kind.STARTED, name, pid=0, attempt=attempt, log=str(process.log))
+
+    def _is_saving(self) -> bool:
+        return self._loop.time() - self._saving_s < KILL_AFTER_S
 
     def _has_launchers(self) -> bool:
         return any(name != COORDINATOR for name in self._processes)

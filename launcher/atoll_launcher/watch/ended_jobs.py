@@ -28,6 +28,8 @@ class EndedJob:
     message: str
     islands: dict[str, str] = field(default_factory=dict)
     """When and why each island left."""
+    stored: str = ""
+    """Where its newest checkpoint is."""
 
 
 def save(ended: EndedJob) -> None:
@@ -56,7 +58,7 @@ def summary(ended: EndedJob) -> str:
         lines.append(printable(f"  {name} {fill_times(how, time.time())}"))
     if logs := _log_paths(ended, ""):
         lines.append(f"{plural(len(logs), 'log')} in {ended.log_dir}: atoll logs ISLAND")
-    return "\n".join(lines)
+    return "\n".join(filter(None, [*lines, printable(ended.stored)]))
 
 
 def show_logs(ended: EndedJob, island: str, count: int) -> None:

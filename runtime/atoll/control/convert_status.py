@@ -19,6 +19,7 @@ def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> 
             state=peer.state,
             heard_ago_s=peer.heard_ago_s,
             holds=peer.holds,
+            work=peer.work,
             restored=peer.restored,
         )
         if peer.report is not None:

@@ -510,20 +510,22 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class PeerStatus(_message.Message):
-    __slots__ = ("info", "state", "heard_ago_s", "report", "holds", "restored")
+    __slots__ = ("info", "state", "heard_ago_s", "report", "holds", "restored", "work")
     INFO_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     HEARD_AGO_S_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
     HOLDS_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
     info: PeerInfo
     state: str
     heard_ago_s: float
     report: Report
     holds: bool
     restored: bool
-    def __init__(self, info: _Optional[_Union[PeerInfo, _Mapping]] = ..., state: _Optional[str] = ..., heard_ago_s: _Optional[float] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., holds: bool = ..., restored: bool = ...) -> None: ...
+    work: str
+    def __init__(self, info: _Optional[_Union[PeerInfo, _Mapping]] = ..., state: _Optional[str] = ..., heard_ago_s: _Optional[float] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., holds: bool = ..., restored: bool = ..., work: _Optional[str] = ...) -> None: ...
 
 class Finding(_message.Message):
     __slots__ = ("kind", "level", "text", "advice", "island", "since_s")

@@ -1,0 +1,100 @@
+"""Collects what the launchers of `atoll up` say at their end, and sums it up for the whole job."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import shlex
+import subprocess
+import time
+from dataclasses import replace
+from pathlib import Path
+
+from atoll_launcher import exit_codes
+from atoll_launcher.exit_codes import LauncherError
+from atoll_launcher.islands.supervisor_events import Finish
+from atoll_launcher.remote import up_commands
+from atoll_launcher.remote.request import UpRequest
+from atoll_launcher.watch.plain import printable
+
+_STORED = re.compile(r"(?:round|step) (\d+) is stored in .+")
+_NOT_STORED = re.compile(r"(?:round|step) (\d+) was committed but is NOT stored.+")
+_EXPORT = "to export: "
+_CHECK_S = 60.0
+
+
+def folder_of_run(request: UpRequest, resume: str | None) -> str:
+    """Returns the folder of checkpoints within each host's directory. A host's launcher finds it
+    again after a restart. Raises LauncherError if no host has the folder `resume`."""
+    if resume is None:
+        run = f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
+        return f".atoll/up-{request.job.name}/checkpoints-{run}"
+    find = ["find", str(Path(resume)), "-maxdepth", "2", "-name", "round-*"]
+    for host in request.hosts.values() if not resume.startswith("-") else ():
+        try:
+            words = up_commands.on_machine(host, find)
+            found = subprocess.run(words, input=b"", capture_output=True, timeout=_CHECK_S)
+        except (OSError, subprocess.TimeoutExpired):
+            continue
+        if b"/round-" in found.stdout:
+            return resume
+    raise LauncherError(
+        f"--resume {resume}: no host that answers has a checkpoint there; take the folder from the "
+        "last lines of the earlier run"
+    )
+
+
+class StoredOnHosts:
+    """The hosts' last lines. `folder` is the result of `folder_of_run`."""
+
+    def __init__(self, folder: str) -> None:
+        self.folder = folder
+        self._stored: dict[str, tuple[int, str]] = {}
+        self._exports: dict[str, str] = {}
+        self._missing = 0, ""
+
+    def read(self, host: str, line: str) -> None:
+        """Takes a line that a host's launcher has printed."""
+        line = printable(line)
+        if stored := _STORED.fullmatch(line):
+            self._stored[host] = int(stored[1]), line
+        elif missing := _NOT_STORED.search(line):
+            self._missing = max(self._missing, (int(missing[1]), f"{host}: {missing[0]}"))
+        elif line.startswith(_EXPORT):
+            self._exports[host] = line.removeprefix(_EXPORT)
+
+    @property
+    def line(self) -> str:
+        """Says where the newest checkpoint is, or is empty."""
+        host = self._newest_host
+        return host and f"{host}: {self._stored[host][1]}"
+
+    def judge(self, outcome: Finish) -> Finish:
+        """Turns a success into a failure if no host has stored the last round."""
+        if outcome.code or not self._shortfall:
+            return outcome
+        message = f"{outcome.message}; {self._shortfall}"
+        return replace(outcome, code=exit_codes.NOT_STORED, message=message)
+
+    def last_lines(self, file: Path) -> list[str]:
+        """Returns the commands to export and to resume, and where the model is."""
+        host = self._newest_host
+        if not host:
+            return [self._shortfall]
+        is_local = any(Path(self.folder).name in line for _, line in self._stored.values())
+        resume = ["atoll", "up", *(["--resume", self.folder] if is_local else []), str(file)]
+        return [
+            f"to export, on {host}: {self._exports.get(host, '')}",
+            f"to resume: {shlex.join(resume)}",
+            self._shortfall,
+            self.line,
+        ]
+
+    @property
+    def _newest_host(self) -> str:
+        return max(sorted(self._stored), key=lambda host: self._stored[host][0], default="")
+
+    @property
+    def _shortfall(self) -> str:
+        stored_round = max((round_ for round_, _ in self._stored.values()), default=0)
+        return self._missing[1] if self._missing[0] > stored_round else ""
