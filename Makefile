@@ -255,6 +255,11 @@ test-python: $(package_stamp) build-wan/wan_emulator etcd prometheus sshd  ## Py
 test-rest: $(package_stamp)  ## Python tests that the last run has not seen pass, one after another
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest --rest $(PYTEST_ARGS)
 
+.PHONY: test-gpu
+test-gpu: $(package_stamp)  ## the device tests and every example as documented; needs an accelerator (PYTEST_ARGS)
+	@$(BIN)/python -c 'import sys, torch; torch.cuda.is_available() or sys.exit(f"error: torch {torch.__version__} sees no accelerator; install a CUDA build of it in $(VENV)")'
+	@GPU_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest @tests/python/devices/gpu_suite.txt $(PYTEST_ARGS)
+
 test-elastic: $(package_stamp)  ## elastic islands: several deaths of real processes, 300 seeds (PYTEST_ARGS)
 	@ELASTIC_TESTS=full ELASTIC_SEEDS=300 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/elastic $(PYTEST_ARGS)
 

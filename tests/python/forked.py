@@ -73,6 +73,8 @@ class Popen(subprocess.Popen):
     def __init__(self, args, *, imported=TRAINING, namespace="", hosts=None, **options):
         env = options.get("env") or os.environ
         differs = any(env.get(name) != _environment.get(name) for name in READ_AT_START)
+        # A fork cannot use CUDA if one of its server's imports has touched the driver.
+        differs |= "GPU_TESTS" in _environment
         if differs or args[0] != sys.executable or "preexec_fn" in options:
             imported = None
         if namespace and imported is None:

@@ -20,9 +20,9 @@ from types import SimpleNamespace
 import torch
 from torch.utils import _device
 
-sys.path[:0] = [str(Path(__file__).parent / name) for name in ("elastic", "control", "methods")]
+sys.path.insert(0, str(Path(__file__).parent / "elastic"))
 
-from strict_device import FAKE_DEVICE, StrictDevice, is_on_device, tensors_in  # noqa: E402
+from strict_device import FAKE_DEVICE, StrictDevice, is_on_device, tensors_in
 
 OWN = torch.device("cuda", 1)
 TOTAL_BYTES = 1 << 30
@@ -101,7 +101,7 @@ class StrictCuda(StrictDevice):
         return {"device": OWN, "is_cuda": True, "is_cpu": False}.get(name, value)
 
 
-UNCHECKED = ("_has_compatible_shallow_copy_type", "numel", "size", "dim", "element_size")
+UNCHECKED = ("detach", "_has_compatible_shallow_copy_type", "numel", "size", "dim", "element_size")
 
 
 class Stream:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from atoll.accelerator.threads import DeviceThread
 from atoll.methods.vectors.lossless import packed, unpacked
 from atoll.state.attachments import RESERVED_PLACES, fetch_attachment, fetch_attachment_values
 
@@ -115,7 +116,7 @@ class PastSteps:
             self._packing.append(number)
             self._put_index()
         # A daemon thread would abort the process if the interpreter ended in the middle of this.
-        threading.Thread(target=pack, name="atoll-past", daemon=False).start()
+        DeviceThread(target=pack, name="atoll-past", daemon=False).start()
 
     def _serve(self, place: int, past: PastStep, data: torch.Tensor) -> None:
         # `put` hashes the data, so call it outside the lock.

@@ -15,8 +15,9 @@ from typing import Any
 
 import torch
 
-from atoll.model.gathered import fsdp_groups_of, reshard
+from atoll.model.gathered import Gathered
 from atoll.model.masters import Masters
+from atoll.model.optimizers import unwrapped
 from atoll.model.tensors import parameters_of
 from atoll.model.undone import UndoCheck
 
@@ -28,7 +29,10 @@ class WeightCopies:
         """Call it before anything writes to the model. `owner` names the method, for messages.
         Raises MisuseError."""
         self._parameters = parameters_of(model)
-        self._groups = fsdp_groups_of(model)
+        self._gathered = gathered = Gathered(model)
+        # An evaluation just before the optimizer's step has gathered the old values.
+        if gathered and hasattr(unwrapped(inner), "_optimizer_step_post_hooks"):
+            unwrapped(inner).register_step_post_hook(lambda *_: gathered.free(prefetched=False))
         self.masters = Masters(self._parameters, inner)
         self._undo_check = UndoCheck(self._parameters, inner, owner)
 
@@ -36,8 +40,7 @@ class WeightCopies:
         """Call it after this process's step number `steps`. Raises MisuseError."""
         if steps == 1:  # A late island's model is written to before it stages anything.
             self.masters.look()
-        # An evaluation just before the optimizer's step has gathered the old values.
-        reshard(self._groups, prefetched=False)
+        self._gathered.free(prefetched=False)
         self._undo_check.after_step()
 
     def after_write(self) -> None:
@@ -59,7 +62,7 @@ class WeightCopies:
                 weight._precomputed_scale = scale
 
     def _drop_derived(self) -> None:
-        reshard(self._groups)
+        self._gathered.free()
         torch.clear_autocast_cache()
         for weight in self._float8_weights():
             weight._precomputed_scale = None  # torchao then computes it in the forward pass.

@@ -13,7 +13,7 @@ import torch
 
 from atoll import errors
 from atoll.checkpoint.own_store import resume_point_from_json
-from atoll.model.gathered import fsdp_groups_of, reshard
+from atoll.model.gathered import Gathered
 from atoll.model.masters import Masters
 from atoll.model.optimizers import name_of, require_whole_state
 from atoll.model.tensors import parameters_of
@@ -95,8 +95,8 @@ class FaultTolerantOptimizer:
                 "replicas do not share; give it the model's own parameters, in fp32 with "
                 "torch.autocast, or use an optimizer that keeps masters in its state"
             )
-        self._fsdp_groups = fsdp_groups_of(ddp.module)
-        reshard(self._fsdp_groups)
+        self._gathered = Gathered(ddp.module)
+        self._gathered.free()
         self._describe_state()  # raises if the state cannot be shared
         durable = DurableReplicas(ddp, inner, scheduler, self._identity)
         self._tracker = self._session.enter(durable)
@@ -221,7 +221,7 @@ class FaultTolerantOptimizer:
             if self._max_norm is not None:
                 torch.nn.utils.clip_grad_norm_(self._ddp.module.parameters(), self._max_norm)
             self.inner.step()
-            reshard(self._fsdp_groups)  # An evaluation may have gathered the old values.
+            self._gathered.free()  # An evaluation may have gathered the old values.
         else:
             self.skipped += 1
             logger.error("step %d: the gradient is not finite; left out by all", self._ddp.step)

@@ -1,0 +1,127 @@
+"""Scenarios on the machine's last GPU, real or from `strict_cuda`: device_scenarios.py NAME"""
+
+import logging
+import mmap
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import atoll
+from atoll.accelerator import host_memory
+from atoll.methods.island.group import IslandGroup
+from atoll.methods.vectors.outer_device import ExchangeStream
+
+sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "control", "methods")]
+
+from churn import Model, churn_at, method, run_job
+
+IS_REAL = hasattr(torch._C, "_cuda_hasPrimaryContext") and torch._C._cuda_getDeviceCount() > 0
+
+
+def own_device():
+    torch.cuda.set_device(index := torch.cuda.device_count() - 1)
+    return torch.device("cuda", index)
+
+
+def in_new_thread(work):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(work).result()
+
+
+def refused_pinning():
+    x = torch.ones(8, device=own_device())
+    pages = host_memory.Pages(-1, 1 << 22, flags=mmap.MAP_PRIVATE)
+    pages.tensor(pin=True)
+    with pytest.raises(RuntimeError):
+        pages.tensor(pin=True)  # The driver refuses a range that is pinned already.
+    assert (x + 1).sum().item() == 16
+    with mock.patch.object(host_memory, "Pages", return_value=pages):
+        unpinned = host_memory.pinned(1 << 20, dtype=torch.float32)
+    assert unpinned[:8].copy_(x + 1).sum() == 16
+
+
+def foreign_threads():
+    """Calls that are documented for any thread, on one that has set no device."""
+    x = torch.ones(1 << 20, device=own_device())
+    assert in_new_thread(lambda: host_memory.copied(x)).sum() == len(x)
+    assert in_new_thread(ExchangeStream(x.device).wrap(lambda: x + 1))[0] == 2
+    in_new_thread([host_memory.pinned(8, dtype=torch.uint8)].clear)
+
+
+def process_groups():
+    own_device()
+    for backend in ("nccl", None, "cuda:nccl", "cpu:gloo,cuda:nccl") if IS_REAL else ["cuda:gloo"]:
+        dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+        with mock.patch.object(dist, "all_gather", dist.all_gather if IS_REAL else gather_on_gpu):
+            assert IslandGroup(0, 1, 1, timeout_s=10)._gather_bytes(b"ok") == [b"ok"]
+        dist.destroy_process_group()
+
+
+def gather_on_gpu(gathered, own):
+    assert own.is_cuda, "No backend type associated with device type cpu"
+    gathered[0].copy_(own)
+
+
+def threads_of_a_job():
+    """Exchanges in the background, a death, a state that is served, and checkpoints."""
+    for options in ({"delay_steps": 1, "outer_device": "cuda"}, {"quorum": 1, "delay_steps": 1}):
+        with tempfile.TemporaryDirectory() as folder:
+            job = run_job(
+                method("DiLoCo", sync_every=3, **options),
+                rounds=5,
+                founders=2,
+                on_step=churn_at(death=(2, 2), joins=[(1, 2)]),
+                model=lambda: Model(4).to(own_device()),
+                settings={"checkpoint_url": folder, "checkpoint_every": 2},
+            )
+            assert not job.unequal()
+            assert list(Path(folder).glob("*/manifest.json"))
+
+
+def large_activations():
+    """The outer state moves to the host after the first step, with its restored residual."""
+    device, room = own_device(), 256 << 20
+    torch.cuda.mem_get_info = lambda _: (room - torch.cuda.memory_reserved(device), room)
+
+    def train(url, rounds, activation_bytes=0):
+        model = Model(4).to(device)
+        with atoll.join({"metrics_port": -1, "checkpoint_url": url}) as session:
+            inner = torch.optim.SGD(model.parameters(), lr=0.01)
+            make = method("DiLoCo", sync_every=2, codec="two_bit", error_feedback=True)
+            outer = make(session, model, inner, outer_device="cuda")
+            assert outer.rounds.shared.device == device
+            while outer.round < rounds:
+                torch.empty(activation_bytes, dtype=torch.uint8, device=device)
+                sum(p.square().sum() for p in model.parameters()).backward()
+                inner.step()
+                inner.zero_grad()
+                outer.step()
+            assert outer.rounds.shared.state.current[0].theta.is_cuda == (not activation_bytes)
+            return outer.outer_parameters()
+
+    with tempfile.TemporaryDirectory() as folder:
+        expected = train(f"{folder}/whole", 2)
+        train(f"{folder}/resumed", 1)
+        assert train(f"{folder}/resumed", 2, activation_bytes=250 << 20).equal(expected)
+
+
+def mixed_devices():
+    torch.ones(2, device=own_device()) + torch.ones(2)
+
+
+def thread_without_device():
+    own_device()
+    ThreadPoolExecutor(1).submit(torch.empty, 1, pin_memory=True).exception()
+
+
+if __name__ == "__main__":
+    logging.basicConfig()
+    globals()[sys.argv[1]]()
+    if IS_REAL and torch.cuda.device_count() > 1:
+        assert not torch._C._cuda_hasPrimaryContext(0), "a thread has made a context on GPU 0"

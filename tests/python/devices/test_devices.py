@@ -1,0 +1,57 @@
+"""A process stays on its own GPU. Where there is none, `strict_cuda` stands in for it."""
+
+import argparse
+from pathlib import Path
+
+import pytest
+import torch
+
+import forked
+
+HERE = Path(__file__).resolve().parent
+STAND_IN = [] if torch.cuda.is_available() else [HERE.parent / "strict_cuda.py"]
+
+pytestmark = pytest.mark.processes
+
+
+def run(*words):
+    # The stand-in must come before atoll's kernels and Triton are imported.
+    return forked.run([*STAND_IN, *words], imported=forked.TRAINING if STAND_IN else None)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "refused_pinning",
+        "foreign_threads",
+        "process_groups",
+        "threads_of_a_job",
+        "large_activations",
+    ],
+)
+def test_scenario(name):
+    done = run(HERE / "device_scenarios.py", name)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(not STAND_IN, reason="a real accelerator needs no stand-in")
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [("mixed_devices", "add mixes devices"), ("thread_without_device", "a context on GPU 0")],
+)
+def test_the_stand_in_is_strict(name, message):
+    done = run(HERE / "device_scenarios.py", name)
+    assert done.returncode == 1
+    assert message in done.stderr
+
+
+@pytest.mark.parametrize("options", ["", "--method=streaming --outer-on-host"])
+def test_pretraining_evaluates_saves_and_resumes(options, tmp_path):
+    (text := tmp_path / "text").write_bytes(Path(argparse.__file__).read_bytes()[:20000])
+    shape = "--vocabulary=300 --layers=4 --width=16 --hidden=16 --length=8 --sync-every=4"
+    words = [HERE.parents[2] / "examples/pretrain.py", *shape.split(), *options.split()]
+    words += ["--eval-every=1", "--data", text, "--cache", tmp_path]
+    for rounds in (1, 2):
+        done = run(*words, "--checkpoints", tmp_path / "run", f"--steps={4 * rounds}")
+        assert done.returncode == 0, done.stderr
+        assert f"round {rounds}: validation loss" in done.stdout
