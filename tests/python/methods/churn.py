@@ -262,8 +262,8 @@ class Job:
             island.sent[fields["round_"]] = sent
             over(**fields)
 
-        def report_ready() -> None:
-            ready()
+        def report_ready(*offer: Any) -> None:
+            ready(*offer)
             island.ready.set()
 
         session.round_over = round_over  # type: ignore[method-assign]
