@@ -30,18 +30,21 @@ export COORDINATOR TLS
 # A node that fails or leaves early does not end the others. An island has a process for each GPU
 # (FSDP2, DDP), unless NPROC gives another number.
 code=0
-srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpu-bind=none bash -c '
+srun --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
   address=$(hostname -I | cut -d" " -f1)
   export ATOLL_BIND_HOST=0.0.0.0 ATOLL_ADVERTISE_HOST="$address"
   export ATOLL_TLS_DIR="$TLS/node-$SLURM_NODEID"
   processes="${NPROC:-${SLURM_GPUS_ON_NODE:-1}}"
-  exec atoll run --join "$COORDINATOR" --nproc-per-node "$processes" --plain \
-    --log-dir "logs/$SLURM_JOB_ID/$SLURM_NODEID" "$@"
+  atoll run --join "$COORDINATOR" --nproc-per-node "$processes" --plain \
+    --log-dir "logs/$SLURM_JOB_ID/$SLURM_NODEID" "$@" &
+  # atoll exits with 0 both when it has finished and when it has left on SIGTERM.
+  trap "kill $!; wait; exit 143" TERM
+  wait $!
 ' island "$@" || code=$?
 
 # Islands that left because of the time limit get a new allocation. squeue prints the time left as
 # M:SS below one hour.
-if [[ $code =~ ^(0|143)$ && $(squeue -h -j "$SLURM_JOB_ID" -o %L) =~ ^(0?[0-2]:[0-9]{2}|INVALID)$ ]]; then
+if [[ $code == 143 && $(squeue -h -j "$SLURM_JOB_ID" -o %L) =~ ^(0?[0-2]:[0-9]{2}|INVALID)$ ]]; then
   scontrol requeue "$SLURM_JOB_ID"
 fi
 exit "$code"

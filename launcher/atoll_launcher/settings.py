@@ -100,8 +100,8 @@ class RunSettings:
     )
     hang_s: float = setting(
         600.0,
-        "Restart a hanging island once its script has taken no step for this many seconds, unless "
-        "all of several islands hang; 0: never.",
+        "Restart an island that has neither trained nor done other work for this many seconds, "
+        "once the model is safe elsewhere; 0: never.",
         minimum=0,
     )
     log_dir: Path | None = setting(  # noqa: RUF009 - not mutable

@@ -441,10 +441,16 @@ class SessionSettings:
         maximum=_MAX_TIMER_S,
     )
     form_timeout_s: float = setting(
-        600.0, "How long to wait for enough islands, and for the shared state.", minimum=0.1
+        600.0,
+        "How long to wait for enough islands, and for the shared state. Time in which the job "
+        "moves data or does other work does not count.",
+        minimum=0.1,
     )
     op_timeout_s: float = setting(
-        1800.0, "A collective that takes longer fails on all islands.", minimum=0.001
+        1800.0,
+        "A collective fails on all islands after this much time in which the job neither moves "
+        "data, nor trains, nor does other work.",
+        minimum=0.001,
     )
     leave_s: float = setting(
         30.0,

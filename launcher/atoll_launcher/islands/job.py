@@ -22,7 +22,7 @@ from atoll.membership.departure import ROUND_FRACTION
 from atoll.pb import control_pb2 as pb
 from atoll.session.graceful_shutdown import SIGTERM_DEBOUNCE_S
 from atoll.watching.discovery import metrics_endpoint
-from atoll.watching.phrases import span, time_tag
+from atoll.watching.phrases import time_tag
 from atoll_launcher import exit_codes
 from atoll_launcher.islands import preflight, spot
 from atoll_launcher.islands import supervisor_events as sv
@@ -40,11 +40,11 @@ from atoll_launcher.islands.stored import Stored, is_refusal, sum_up
 from atoll_launcher.islands.supervisor import NEVER_JOINED, IslandState, Supervisor
 from atoll_launcher.islands.supervisor_driver import SupervisorDriver
 from atoll_launcher.islands.traces import traceback_lines
+from atoll_launcher.islands.watchdog import Watchdog
 from atoll_launcher.settings import IslandPlan, island_environment
 from atoll_launcher.watch.display import Display
 from atoll_launcher.watch.events import Event, EventSink, Kind, Value
 from atoll_launcher.watch.observer import Observer
-from atoll_launcher.watch.verdict import hanging_islands
 
 # The launcher waits this long for the last events of islands that have ended.
 DRAIN_S = 1.0
@@ -140,6 +140,12 @@ class Job:
         self._sigterm_s: float | None = None  # time of the first SIGTERM
         self._stop_reason = ""
         self._attempt = 0
+        self._watchdog = Watchdog(
+            plan.hang_s,
+            self._saves,
+            restart=self._restart,
+            note=lambda text: self._emit(Kind.NOTE, message=text),
+        )
         self._multi_node = None if plan.nodes is None else self._make_multi_node_island(plan.nodes)
 
     async def run(self) -> tuple[sv.Finish, Exit | None]:
@@ -246,13 +252,6 @@ class Job:
             if island in self._children.running:
                 self._restart_reasons[island] = why
             self._feed(sv.RestartRequested(island=island))
-
-    def _restart_hanging(self, verdict: pb.Verdict) -> None:
-        """Restarts local islands that the verdict names as hanging, once `hang_s` has passed."""
-        for island, since_s in hanging_islands(verdict).items():
-            stalled_s = time.time() - since_s
-            if island in self._children.running and 0 < self._plan.hang_s < stalled_s:
-                self._restart(island, f"its script had taken no step for {span(stalled_s)}")
 
     def _on_child_exit(self, ended: Exit) -> None:
         self._silent.discard(ended.island)
@@ -379,7 +378,7 @@ class Job:
             self._feed(sv.JobStopped())
 
     def _on_status(self, status: pb.StatusReply) -> None:
-        self._restart_hanging(status.verdict)
+        self._watchdog.check(status, self._children.running)
         if self._observer.verdict is not None:
             self._display.show_verdict(self._observer.verdict)
         self._present = {peer.info.island for peer in status.peers}

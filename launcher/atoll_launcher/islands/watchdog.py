@@ -37,11 +37,13 @@ class Watchdog:
         self._hang_s, self._saves, self._restart, self._note = hang_s, saves, restart, note
         self._limits_s: dict[str, float] = {}
         self._killed: set[bytes] = set()  # peers that the status may list for a while yet
+        self._requested_s: dict[str, float] = {}  # how long it had hung at the last request
         self._spared: set[str] = set()
 
     def check(self, status: pb.StatusReply, running: Collection[str]) -> None:
         """Saves and restarts those of the `running` islands that have hung for too long."""
         hanging = status.verdict.hanging
+        self._requested_s = {k: v for k, v in self._requested_s.items() if k in hanging}
         self._spared &= set(hanging)
         peers = [peer for peer in status.peers if peer.info.id not in self._killed]
         holders = [peer for peer in peers if peer.holds and not peer.restored]
@@ -54,7 +56,9 @@ class Watchdog:
         ]
         for island in overdue:
             why = f"its script had taken no step for {span(hanging[island])}"
-            if not has_other_copy:
+            is_due = hanging[island] > self._requested_s.get(island, 0) + self._hang_s
+            if not has_other_copy and is_due:
+                self._requested_s[island] = hanging[island]
                 self._saves.request(island)
             if self._saves.is_saving(island):
                 continue

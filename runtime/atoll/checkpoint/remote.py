@@ -17,6 +17,7 @@ from typing import Any
 from atoll.checkpoint import manifest as manifests
 from atoll.checkpoint.rules import round_of
 from atoll.errors import ConfigError
+from atoll.remote_errors import is_denied
 
 _WITH_FOLDERS = frozenset(
     (
@@ -143,10 +144,11 @@ class RemoteStorage:
             return
         try:
             self._fs.ls(bucket, detail=False)
-        except PermissionError:
-            return  # The credentials cover only a prefix.
         except FileNotFoundError:
             raise OSError(errno.ENODEV, f"there is no bucket {bucket}") from None
+        except Exception as error:
+            if not is_denied(error):  # If it is, the credentials may cover only a prefix.
+                raise
 
     def _path(self, *parts: str) -> str:
         return "/".join((self._root, *parts))

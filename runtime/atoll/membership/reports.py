@@ -67,7 +67,7 @@ class Reports:
         if was_resuming and round == 1:
             state.publish(
                 "state_lost",
-                "the stored job has no checkpoint, so training has begun again at round 0; to "
+                "the job has no checkpoint, so training has begun again at round 0; to "
                 "resume, set ATOLL_CHECKPOINT_URL to the folder of its checkpoints",
             )
         self.loss = sum(losses) / len(losses) if losses else float("nan")

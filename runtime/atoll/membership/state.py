@@ -299,6 +299,8 @@ class State:
         self.history.departure_log.note(island.name, reason, island.end.message, self.now_s)
         text = f"{island.name} left ({reason.value}): {island.end.message}"
         self.publish("left", text, peer=island.end.shard, departure=reason)
+        if reason is Departure.DRAINED and peer.installed_epoch and not self.members():
+            self.job.dormant = True
         if reason is Departure.FINISHED and self.job.trained and not self.job.stopping:
             self._complete_if_all_left()
 

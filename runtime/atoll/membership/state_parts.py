@@ -119,7 +119,8 @@ class JobPhase:
     complete: bool = False
     """Whether the last members have finished, so that nothing is left to join."""
     dormant: bool = False
-    """Whether the job comes from the store, and none of its former processes has been seen."""
+    """Whether the job is between two runs: its last member was asked to leave, or it comes from
+    the store and none of its former processes has been seen."""
     resuming: bool = False
     """Whether new processes have taken up a trained, dormant job and have ended no round yet."""
     stopping: str = ""

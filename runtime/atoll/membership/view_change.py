@@ -343,7 +343,7 @@ def _issue(
         state.views.state_epoch = epoch
         if state.job.dormant and state.job.trained:
             state.job.resuming = True
-            text = f"Resuming the stored job '{state.options.job}' from its newest checkpoint"
+            text = f"Resuming job '{state.options.job}' from its newest checkpoint"
             state.publish("resuming", text, peer=members[0].info)
         elif epoch > 1 and not state.job.dormant:
             text = (

@@ -85,7 +85,7 @@ class NoLoCo(Method):
             beta: The outer learning rate.
             gamma: The strength of the pull towards the partner, below `gossip.gamma_bound`.
             seed: Determines the pairs. It must be the same on all islands.
-            deadline_s: How long to wait for a round's partner.
+            deadline_s: How long to wait for a round's partner while no data moves.
 
         Raises:
             MisuseError: The settings are unstable. The message gives the bound.

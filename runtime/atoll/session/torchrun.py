@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import socket
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from atoll.config import SessionSettings
+from atoll.config import SessionSettings, parse_addresses
 from atoll.errors import ConfigError
 from atoll.session.client import identity_of
 
@@ -31,6 +32,7 @@ def as_island(
         )
     return replace(
         settings,
+        job=settings.job if env.get("ATOLL_JOB") or "job" in overrides else _job(settings),
         island=settings.island or _name(settings, env),
         shard=int(env["RANK"]),
         shards=shards,
@@ -46,3 +48,24 @@ def _name(settings: SessionSettings, env: Mapping[str, str]) -> str:
     is_one_machine = env["LOCAL_WORLD_SIZE"] == env["WORLD_SIZE"]
     host = socket.gethostname() if is_one_machine else env["MASTER_ADDR"]
     return re.sub(r"[^A-Za-z0-9]+", "-", f"{host}-{env['MASTER_PORT']}")
+
+
+def _job(settings: SessionSettings) -> str:
+    """Returns the job of the certificate or, as `atoll run --join` does, of the coordinator."""
+    import grpc
+
+    from atoll.control.channel import CHANNEL_OPTIONS
+    from atoll.pb import control_pb2, control_pb2_grpc
+
+    if (identity := identity_of(settings)) is not None:
+        return identity.checked(datetime.now(UTC)).job
+    addresses = parse_addresses(settings.coordinator or "")
+    timeout_s = settings.connect_timeout_s / len(addresses)
+    for address in addresses:
+        with (
+            contextlib.suppress(grpc.RpcError),
+            grpc.insecure_channel(address, CHANNEL_OPTIONS) as channel,
+        ):
+            status = control_pb2_grpc.CoordinatorStub(channel).Status
+            return str(status(control_pb2.StatusRequest(), timeout_s, wait_for_ready=True).job)
+    return settings.job  # Joining will explain why no coordinator answers.

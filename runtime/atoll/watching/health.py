@@ -135,6 +135,7 @@ class Health:
             case "resuming":
                 self._rounds.clear()
                 self._gone.clear()
+                self._stored_round = max(self._facts.round, self._stored_round)
             case "state_lost":
                 self._lost_from = max(self._facts.round, self._stored_round)
                 self._incidents["state_lost"] = Incident(
@@ -244,6 +245,8 @@ class Health:
             rounds = max(0, self._lost_from + 1 - event.round)
             text = "" if lost.text == _UNDECIDED else lost.text
             self._incidents["state_lost"] = replace(lost, rounds=rounds, text=text)
+            if not rounds:
+                del self._incidents["state_lost"]
             self._lost_from = None
 
     def _median_round_s(self) -> float | None:

@@ -67,3 +67,17 @@ def test_any_of_loss_contribution_and_digest_publishes_a_round(fields):
     for name in "ab":
         bench.send(name, Report(round=1, **fields))
     assert [event.round for event in bench.events if event.kind == "round"] == [1]
+
+
+@pytest.mark.parametrize(("first_round", "is_lost"), [(6, False), (1, True)])
+def test_a_stored_job_resumes_and_is_lost_only_without_a_checkpoint(first_round, is_lost):
+    before = Bench().form("a")
+    before.send("a", Report(round=5, digest="a"))
+    bench = Bench(snapshot=before.saved)
+    bench.join("b", "")
+    bench.wait(bench.options.restored_grace_s + 1, beating="b")
+    bench.send("b", Installed(epoch=bench.machine.view.epoch))
+    bench.send("b", Report(round=first_round - 1), Report(round=first_round, digest="b"))
+    assert "resuming" in bench.kinds()
+    assert ("state_lost" in bench.kinds()) == is_lost
+    assert bench.status().departures == {"stopped": 1}

@@ -93,6 +93,23 @@ def test_failed_requests_are_retried_with_backoff(store, tmp_path):
     assert paused == [0.1, 0.3, 1.0, 3.0, 10.0, 10.0, 10.0, 10.0, 10.0]
 
 
+@pytest.mark.parametrize(
+    "error",
+    [
+        PermissionError("no"),
+        OSError("Forbidden: b/corpus/o"),
+        type("HttpError", (Exception,), {"code": 401})(),
+    ],
+    ids=["s3fs", "gcsfs 403", "gcsfs 401"],
+)
+def test_refused_credentials_are_not_retried(error, store, tmp_path):
+    put(store, tmp_path / "files", ".bin")
+    files = RemoteFiles(["store://corpus"], cache=DiskCache(tmp_path, 1 << 20), options={})
+    store.fails.append(error)
+    with pytest.raises(errors.DataError):
+        files.fetch(files.listing[0], 2, 12)
+
+
 def test_retrying_times_out_and_names_the_file(store, tmp_path):
     put(store, tmp_path / "files", ".bin")
     clock = [0.0]

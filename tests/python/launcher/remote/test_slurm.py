@@ -33,6 +33,7 @@ ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
 SlurmdParameters=config_overrides
 MpiDefault=none
+SchedulerParameters=sched_interval=2
 GresTypes=gpu
 NodeName=DEFAULT CPUs=2 RealMemory=1000 Gres=gpu:2
 NodeName=n0 NodeHostname={host} NodeAddr={address} Port=17000
@@ -87,6 +88,7 @@ def cluster(tmp_path):
     )
     (tmp_path / "gres.conf").write_text("Name=gpu File=/dev/null\nName=gpu File=/dev/zero\n")
     (tmp_path / "munge.key").write_bytes(os.urandom(64))
+    (tmp_path / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # Idle; v2 needs systemd.
     with (
         lines.spaces(lines.Lines(mbit=(1000,), sites=(0,))) as names,
         contextlib.ExitStack() as stack,
@@ -138,6 +140,7 @@ def test_a_job_leaves_before_the_time_limit_and_resumes_in_its_next_allocation(c
     minutes = int(cluster.run("squeue", "-h", "-j", job, "-o", "%M").partition(":")[0])
     cluster.run("scontrol", "update", f"JobId={job}", f"TimeLimit={minutes + 2}")
     until(lambda: state() == "PENDING", "the job to be requeued", 180)
-    cluster.run("scontrol", "update", f"JobId={job}", "StartTime=now+3")
+    cluster.run("scontrol", "update", f"JobId={job}", "StartTime=now+3", "TimeLimit=10")
     until(lambda: state() == "COMPLETED", "the second allocation", 240)
     assert output.read_text().count("2 x 2 resumed") == 4, output.read_text()
+    assert "STATE LOST" not in output.read_text()

@@ -88,11 +88,11 @@ def test_slurm(tmp_path):
 
     # Run the script with stubs for Slurm and atoll that echo their arguments.
     for tool, does in {
-        "srun": '[ $1 = --no-kill ] && shift 4 && SLURM_NODEID=2 SLURM_GPUS_ON_NODE=8 exec "$@"',
+        "srun": '[ $1 = --no-kill ] && shift 3 && SLURM_NODEID=2 SLURM_GPUS_ON_NODE=8 exec "$@"',
         "squeue": 'echo "${LEFT:-1:02:00}"',
         "scontrol": 'echo "$@"',
         "hostname": "echo 10.1.2.3 172.17.0.1",
-        "atoll": 'echo "$ATOLL_TLS_DIR $ATOLL_ADVERTISE_HOST $ATOLL_LEAVE_S $@"',
+        "atoll": 'echo "$ATOLL_TLS_DIR $ATOLL_ADVERTISE_HOST $ATOLL_LEAVE_S $@"; exit ${CODE:-0}',
     }.items():
         (tmp_path / tool).write_text(f"#!/bin/bash\n{does}\n")
         (tmp_path / tool).chmod(0o755)
@@ -108,8 +108,15 @@ def test_slurm(tmp_path):
     )
     assert shown.stdout.split(" ", 3)[:3] == ["/certs/node-2", "10.1.2.3", "45"]
     assert shown.stdout.endswith("--log-dir logs/9/2 train.py --name two words\n")
-    at_limit = subprocess.check_output(["bash", SLURM, *given], env={**env, "LEFT": "0:41"})
-    assert at_limit.endswith(b"requeue 9\n")
+    for code, left, is_requeued in [
+        ("143", "0:41", True),
+        ("0", "0:41", False),
+        ("143", "9:00", False),
+    ]:
+        ended = subprocess.run(
+            ["bash", SLURM, *given], env={**env, "LEFT": left, "CODE": code}, capture_output=True
+        )
+        assert ended.stdout.endswith(b"requeue 9\n") == is_requeued
     assert "--nproc-per-node 8 " in shown.stdout
     assert {"no-kill", "requeue", "gpus-per-node"} <= directives.keys()
     missing = subprocess.run(

@@ -1,0 +1,25 @@
+"""A job that was killed resumes with its SQLite store, says so, and shows every event."""
+
+import pytest
+from test_watchdog import SCRIPT
+
+from launched import Job, wait_for_death
+
+
+@pytest.mark.processes
+def test_a_short_resumed_run_shows_all_rounds_and_no_alarm(tmp_path, monkeypatch):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(tmp_path / "saved"))
+    monkeypatch.setenv("ATOLL_CHECKPOINT_EVERY", "3")
+    folder = tmp_path / "run"
+    words = ["--standalone", "--islands=2", "--store=sqlite:job.db", "../train.py"]
+    with Job(folder, *words, "hangs", "hangs", cwd=folder) as first:
+        first.until(lambda: first.events("checkpoint"))
+        first.process.kill()
+        for (pid,) in first.alive().values():
+            wait_for_death(pid)
+    with Job(folder, *words, "trains", "trains", name="second", cwd=folder) as second:
+        assert second.process.wait(60) == 0, second.log()
+    events = second.events("resuming", "restored", "round", "state_lost")
+    assert [event["kind"] for event in events] == ["resuming", "restored", "round", "round"]
+    assert "crashed" not in second.log()

@@ -1,0 +1,67 @@
+"""The processes of a plain `torchrun` are one island."""
+
+import os
+
+import pytest
+
+import forked
+from atoll.config import SessionSettings
+from atoll.session.torchrun import as_island
+from launched import Job
+from ports import free_port
+
+SCRIPT = """
+import torch, atoll
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+inner = torch.optim.SGD(model.parameters(), lr=0.01)
+with atoll.join() as session:
+    outer = atoll.DiLoCo(session, model, inner, sync_every=2)
+    shape = session.size, session.shards
+    for x in session.batches(torch.arange(400.0).view(-1, 4) / 400, batch_size=2, rounds=2):
+        model(x).square().mean().backward()
+        inner.step()
+        inner.zero_grad()
+        outer.step()
+    with open("results", "a") as results:
+        results.write(f"{shape} {outer.round} {model.module.weight.tolist()}\\n")
+torch.distributed.destroy_process_group()
+"""
+SECOND_NODE = {"TORCHELASTIC_RUN_ID": "none", "RANK": "9", "LOCAL_RANK": "1", "WORLD_SIZE": "16"}
+SECOND_NODE |= {"LOCAL_WORLD_SIZE": "8", "MASTER_ADDR": "gpu1.site", "MASTER_PORT": "29500"}
+SETTINGS = SessionSettings(coordinator="127.0.0.1:7000", metrics_port=9000)
+
+
+def test_an_island_of_two_machines():
+    found = as_island(SETTINGS, {"job": "job"}, SECOND_NODE)
+    assert (found.island, found.shard, found.shards) == ("gpu1-site-29500", 9, 16)
+    assert found.metrics_port == 9001
+
+
+def test_a_program_may_lay_out_its_islands_itself():
+    assert as_island(SETTINGS, {"island": "rank-9"}, SECOND_NODE) is SETTINGS
+    assert as_island(SETTINGS, {}, SECOND_NODE | {"ATOLL_SHARDS": "1"}) is SETTINGS
+
+
+@pytest.mark.processes
+def test_it_trains_with_an_island_of_atoll_run(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    options = ["--standalone", "--min-islands=2", "--nproc-per-node=2"]
+    with Job(tmp_path, *options, "train.py", cwd=tmp_path) as job:
+        address = job.until(lambda: job.events("listening"))[0]["address"]
+        done = forked.run(
+            [
+                "-m",
+                "torch.distributed.run",
+                f"--master-port={free_port()}",
+                "--nproc-per-node=2",
+                "train.py",
+            ],
+            env=os.environ | {"ATOLL_COORDINATOR": address},
+            cwd=tmp_path,
+        )
+        assert done.returncode == 0, done.stderr
+        assert job.process.wait(60) == 0, job.log()
+    first, *others = (tmp_path / "results").read_text().splitlines()
+    assert first.startswith("(2, 2) 2 ")
+    assert others == [first] * 3
