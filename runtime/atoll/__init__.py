@@ -24,6 +24,7 @@ from atoll.compat.import_hooks import MovedModules, RenamedNames
 if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
     from atoll.data.shards.source import ShardMixture, Shards
+    from atoll.data.sites.private import Private
     from atoll.elastic.export import load_layers
     from atoll.elastic.island import ElasticIsland
     from atoll.elastic.split import split_layers
@@ -74,6 +75,7 @@ __all__ = [
     "MuLoCo",
     "MuonAdamW",
     "NoLoCo",
+    "Private",
     "Quorum",
     "Session",
     "ShardMixture",
@@ -105,6 +107,7 @@ _LAZY_MODULES = {
     "MuLoCo": "atoll.methods.muloco",
     "MuonAdamW": "atoll.optim.muon",
     "NoLoCo": "atoll.methods.noloco",
+    "Private": "atoll.data.sites.private",
     "Quorum": "atoll.methods.timing.quorum",
     "Session": "atoll.session.session",
     "ShardMixture": "atoll.data.shards.source",

@@ -9,10 +9,11 @@ of the first process.
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Protocol
+from typing import Any, Protocol
 
 from atoll import errors
 from atoll.data.ledger import Span, Spans
@@ -35,6 +36,7 @@ class Topic(IntEnum):
     SPANS = 3
     TOKENS = 4
     ARGUMENTS = 5
+    FIRST = 6
 
 
 Gather = Callable[[Topic, int], tuple[int, ...]]
@@ -96,6 +98,17 @@ def check_arguments(arguments: Mapping[str, object], gather: Gather) -> None:
     )
 
 
+def first_value(value: Any, gather: Gather) -> Any:
+    """Returns the JSON value that the island's first process passes."""
+    if len({*gather(Topic.FIRST, _digest_of(value))}) == 1:
+        return value
+    own = json.dumps(value).encode()
+    length = gather(Topic.FIRST, len(own))[0]
+    words = (int.from_bytes(own[at : at + 7], "little") for at in range(0, length, 7))
+    data = b"".join(gather(Topic.FIRST, word)[0].to_bytes(7, "little") for word in words)
+    return json.loads(data[:length])
+
+
 def _digest_of(value: object) -> int:
     """Returns a 56-bit hash of `repr(value)`."""
     return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
@@ -124,6 +137,8 @@ class AgreedShare:
     """The pass that the spans belong to."""
     leaving: bool
     """Whether any process of the island was asked to leave."""
+    steps: int = 0
+    """The steps to spread the spans over evenly, or 0 for full steps."""
 
 
 def agree_on_share(method: HasShare, gather: Gather, *, leaving: bool) -> AgreedShare:

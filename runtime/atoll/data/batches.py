@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any, Protocol
@@ -130,6 +131,24 @@ class Source:
     compare: Callable[[Plan, Plan | None], None] = lambda plan, before: None
     """Checks a newly opened plan against other islands'. Takes the new and the previous plan."""
 
+    def begin(self) -> None:
+        """Raises MisuseError if the data set is too small."""
+        if self.plan.samples < self.plan.min_step_size:
+            raise errors.MisuseError(_too_small_message(self.plan))
+
+    def end(self, *, has_reached_limit: bool) -> None:
+        """Ends an iteration. An island that has not reached the limit leaves the job."""
+        self.cursor.plan = self.plan
+        self.loader.close()
+        self.method.finish()
+        if not has_reached_limit:
+            # The others keep training, so a later collective of this script would not match theirs.
+            self.leave()
+
+
+Checking = Callable[[], AbstractContextManager[None]]
+"""Surrounds opening a ledger, to compare the data's content."""
+
 
 class Batches(Iterator[Any]):
     """A restartable iterator: once it is exhausted, `iter()` starts the next pass."""
@@ -156,7 +175,7 @@ class Batches(Iterator[Any]):
             raise
 
 
-def iterate(source: Source, limits: Limits) -> Iterator[Any]:
+def iterate(source: Source, limits: Limits, checking: Checking = nullcontext) -> Iterator[Any]:
     """Yields batches until a limit is reached or the island must leave, then closes the loader.
 
     Raises:
@@ -171,16 +190,12 @@ def iterate(source: Source, limits: Limits) -> Iterator[Any]:
         if limit_reached or share.leaving:
             break
         if is_open:
-            yield from _round_batches(source, share)
+            yield from round_batches(source, share, method.ledger.plan or source.plan)
         else:
-            open_ledger(source)
+            with checking():
+                open_ledger(source)
             is_open = True
-    source.cursor.plan = source.plan
-    source.loader.close()
-    method.finish()
-    if not limit_reached:
-        # The others keep training, so any later collective of this script would not match theirs.
-        source.leave()
+    source.end(has_reached_limit=limit_reached)
 
 
 class _PlansDiffer(errors.MismatchError):
@@ -207,8 +222,7 @@ def open_ledger(source: Source) -> None:
 
 def _open_ledger(source: Source) -> None:
     method, mine = source.method, source.plan
-    if mine.samples < mine.min_step_size:
-        raise errors.MisuseError(_too_small_message(mine))
+    source.begin()
     job_plan = method.ledger.plan
     if job_plan is not None:
         if not (_is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)):
@@ -255,7 +269,8 @@ def check_plan(mine: Plan, theirs: Plan, whose: str = "the job's") -> None:
         if value != others[name]:
             raise _PlansDiffer(
                 f"this island's data has {name} = {value}, {whose} {others[name]}; start all "
-                "islands with the same data set, and the same arguments of session.batches",
+                "islands with the same data set, and the same arguments of session.batches"
+                + (", or pass private=True on all" if name == "samples" else ""),
                 theirs,
             )
 
@@ -285,11 +300,13 @@ def _too_small_message(plan: Plan) -> str:
     )
 
 
-def _round_batches(source: Source, share: AgreedShare) -> Iterator[Any]:
+def round_batches(source: Source, share: AgreedShare, plan: Plan) -> Iterator[Any]:
     """Yields the remaining batches of one share, then ends the round if the method has not."""
     method, cursor, rank = source.method, source.cursor, source.part
-    plan, turn = (method.ledger.plan or source.plan).scaled(source.island_size), method.turn
-    steps = list(plan.cut(ledgers.count(share.spans)))
+    plan, turn = plan.scaled(source.island_size), method.turn
+    samples = ledgers.count(share.spans)
+    even = [part(0, samples, step, share.steps) for step in range(share.steps)]
+    steps = even or list(plan.cut(samples))
     micro_batches = range(plan.accumulate)
     batches = [part(*step, index, plan.accumulate) for step in steps for index in micro_batches]
     cursor.begin(turn)
@@ -298,7 +315,7 @@ def _round_batches(source: Source, share: AgreedShare) -> Iterator[Any]:
     own = [part(*batch, rank.index, rank.count) for batch in remaining]
     order = order_of(source.loader.dataset, plan.samples)
     pass_ = Pass(samples=plan.samples, seed=plan.seed, epoch=share.epoch, order=order)
-    sizes = sum(relative_size(one.peer) for one in method.ledger.shares)
+    sizes = sum(relative_size(one.peer) for one in method.ledger.shares if not one.steps)
     members = max(Fraction(1), sizes / source.island_size)
 
     def following(offsets: Integers) -> Integers:

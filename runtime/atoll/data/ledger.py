@@ -15,6 +15,9 @@ peer ids, which are those of its shard group. The processes divide the island's 
 With `lead`, shares are assigned one round ahead, so that members can train while the previous
 exchange is in flight. A lost member's share then returns a round later. A pass ends with an empty
 round, because only then is it certain that no share will return.
+
+With a `roster`, the positions stand for several data sets in a row, and a member gets only those of
+its own (`atoll.data.sites`).
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from atoll.data.plan import Plan as Plan
+from atoll.data.sites import pacing
+from atoll.data.sites import roster as rosters
 from atoll.membership.peer_ids import relative_size
 
 Span = tuple[int, int]
@@ -39,6 +44,8 @@ class Share:
 
     peer: bytes
     spans: Spans = ()
+    steps: int = 0
+    """The steps to spread the positions over evenly, or 0 for full steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +75,9 @@ class Ledger:
     """Shares of the last settled round that carry over to the next one."""
     steps: tuple[int, ...] = (0, 0)
     """The steps of the oldest unsettled round and of the following one; 0 for the plan's."""
+    content: str = ""
+    """A summary of the data that all members share (`atoll.data.content`)."""
+    roster: rosters.Roster | None = None
 
 
 def count(spans: Iterable[Span]) -> int:
@@ -144,7 +154,56 @@ def used(ledger: Ledger) -> int:
 
 def left_until(ledger: Ledger, epochs: int) -> int:
     """Returns the samples that remain until `epochs` passes are complete."""
-    return 0 if ledger.plan is None else max(0, epochs * ledger.plan.samples - used(ledger))
+    if ledger.plan is None or ledger.epoch >= epochs:
+        return 0
+    if ledger.roster is None or ledger.roster.is_uniform:
+        left = epochs * ledger.plan.samples - used(ledger)
+        return left - left % ledger.plan.size * ledger.plan.drop_last
+    return sum(
+        left_at(ledger, at) + (epochs - ledger.epoch - 1) * site.data.plan.samples
+        for at, site in enumerate(ledger.roster.sites)
+        if site.counts
+    )
+
+
+def pace(ledger: Ledger) -> tuple[int, int]:
+    """Returns the steps and the samples that the unsettled rounds are assigned."""
+    if ledger.plan is None:
+        return 0, 0
+    plan, steps = ledger.plan, 0
+    for shares in (ledger.shares, ledger.ahead):
+        each = (
+            s.steps or plan.scaled(relative_size(s.peer)).steps_in(count(s.spans)) for s in shares
+        )
+        steps += max(each, default=0)
+    return steps, sum(count(share.spans) for share in (*ledger.shares, *ledger.ahead))
+
+
+def of_site(spans: Spans, roster: rosters.Roster, site: int) -> Spans:
+    """Returns the positions that belong to a site. Leftovers are the first site's."""
+    first, last = roster.positions_of(site)
+    inside = ((max(begin, first) if site else begin, min(end, last)) for begin, end in spans)
+    return tuple((begin, end) for begin, end in inside if begin < end)
+
+
+def left_at(ledger: Ledger, site: int) -> int:
+    """Returns a site's unused samples of this pass, or 0 if they are too few for a step."""
+    roster = ledger.roster
+    assert roster is not None
+    left = count(of_site(_unused(ledger), roster, site))
+    plans = [one.scaled for one in roster.readers_of(site)] or [roster.sites[site].data.plan]
+    return left if any(plan.steps_in(left) for plan in plans) else 0
+
+
+def with_roster(ledger: Ledger, roster: rosters.Roster) -> Ledger:
+    """Replaces the roster, and adds the samples of new map-style data sets to the pass."""
+    first, known = roster.sites[0].data, 0 if ledger.plan is None else ledger.plan.samples
+    if first.streams or roster.samples == known:
+        return replace(ledger, roster=roster)
+    plan = replace(ledger.plan or first.plan, samples=roster.samples)
+    return replace(
+        ledger, roster=roster, plan=plan, pool=union(ledger.pool, [(known, plan.samples)])
+    )
 
 
 def _unused(ledger: Ledger) -> Spans:
@@ -186,6 +245,35 @@ def _take_shares(
     late = {share.peer: share for share in ledger.late if share.peer in members}
     orphaned = [share.spans for share in ledger.late if share.peer not in late]
     pool = union(ledger.pool, *orphaned)
+    roster = ledger.roster
+    able = [peer for peer in members if roster is None or roster.reader(peer)]
+    if roster is None or roster.is_uniform:
+        shares, pool = _take_alike(plan, pool, able, late)
+    else:
+        shares, pool = _take_by_site(roster, pool, {*able} - {*late}, plan.steps)
+    by_peer = {share.peer: share for share in shares} | late
+    return tuple(by_peer.get(peer, Share(peer=peer)) for peer in members), pool
+
+
+def _take_by_site(
+    roster: rosters.Roster, pool: Spans, members: Collection[bytes], steps: int
+) -> tuple[tuple[Share, ...], Spans]:
+    """Takes each member's share from its own site's positions."""
+    pools = {site: of_site(pool, roster, site) for site in range(len(roster.sites))}
+    readers = [reader for reader in roster.readers if reader.peer in members]
+    sizes = pacing.divide({site: count(spans) for site, spans in pools.items()}, readers, steps)
+    shares = []
+    for reader in readers:
+        samples, own_steps = sizes[reader.peer]
+        spans, pools[reader.site] = take(pools[reader.site], samples)
+        shares.append(Share(peer=reader.peer, spans=spans, steps=own_steps))
+    return tuple(shares), union(*pools.values())
+
+
+def _take_alike(
+    plan: Plan, pool: Spans, members: Sequence[bytes], late: Mapping[bytes, Share]
+) -> tuple[tuple[Share, ...], Spans]:
+    """Takes the shares of members that all read the same data."""
     steps_left = plan.steps_in(count(pool))
     sizes = [relative_size(peer) for peer in members if peer not in late]
     even = iter(
@@ -259,7 +347,12 @@ def settled(
     )
     outstanding = any(share.spans for share in (*after.shares, *kept))
     plan = ledger.plan
-    if plan is not None and not outstanding and not plan.steps_in(count(after.pool)):
+    if plan is None or outstanding:
+        return after, used
+    if (roster := ledger.roster) is not None and not roster.is_uniform:
+        if not any(site.counts and left_at(after, at) for at, site in enumerate(roster.sites)):
+            after = replace(after, epoch=ledger.epoch + 1, pool=((0, plan.samples),))
+    elif not plan.steps_in(count(after.pool)):
         left = shifted(after.pool, -plan.samples)
         pool = union(left, ((0, plan.samples),))
         after = replace(after, epoch=ledger.epoch + 1, pool=pool)
@@ -300,12 +393,15 @@ def to_json(ledger: Ledger) -> dict[str, Any]:
         "at_once": ledger.at_once,
         "late": _shares_to_json(ledger.late),
         **({"steps": list(ledger.steps)} if any(ledger.steps) else {}),
+        **({"content": ledger.content} if ledger.content else {}),
+        **({"roster": rosters.to_json(ledger.roster)} if ledger.roster else {}),
     }
 
 
 def _shares_to_json(shares: Iterable[Share]) -> list[dict[str, Any]]:
     return [
         {"peer": share.peer.hex(), "spans": [list(span) for span in share.spans]}
+        | ({"steps": share.steps} if share.steps else {})
         for share in shares
     ]
 
@@ -315,6 +411,7 @@ def _shares_from_json(value: Iterable[Mapping[str, Any]]) -> tuple[Share, ...]:
         Share(
             peer=bytes.fromhex(share["peer"]),
             spans=tuple((int(begin), int(end)) for begin, end in share["spans"]),
+            steps=int(share.get("steps", 0)),
         )
         for share in value
     )
@@ -336,4 +433,6 @@ def from_json(value: Mapping[str, Any]) -> Ledger:
         at_once=bool(value.get("at_once", False)),
         late=_shares_from_json(value.get("late", ())),
         steps=tuple(map(int, value.get("steps", (0, 0)))),
+        content=str(value.get("content", "")),
+        roster=rosters.from_json(value["roster"]) if "roster" in value else None,
     )

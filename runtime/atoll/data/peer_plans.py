@@ -30,6 +30,16 @@ def fetch_plan(collectives: Collectives, peer: PeerId, *, timeout_s: float) -> P
         return None  # Its shared state is not that of a method.
 
 
+def fetch_content(collectives: Collectives, peer: PeerId, *, timeout_s: float) -> str | None:
+    """Returns the summary of `peer`'s data, or None as `fetch_plan` does."""
+    try:
+        values = _fetch_values(collectives, peer, timeout_s)
+        ledger = ledgers.from_json(values["ledger"])
+    except (KeyError, TypeError, ValueError):
+        return None
+    return ledger.content if ledger.plan or "stream" in values else None
+
+
 def fetch_stream_plans(
     collectives: Collectives, peer: PeerId, *, timeout_s: float
 ) -> tuple[ShardPlan, ...] | None:

@@ -116,11 +116,11 @@ class Plan:
         plans = [self.scaled(size) for size in sizes]
         to_assign = min(samples, sum(plan.size * plan.steps for plan in plans))
         # Leave enough for at least one step in the next round.
-        if to_assign < samples and not self.drop_last and samples >= 2 * self._preferred_min_size:
-            to_assign = min(to_assign, samples - self._preferred_min_size)
-        needed = sum(plan._preferred_min_size for plan in plans)
+        if to_assign < samples and not self.drop_last and samples >= 2 * self.preferred_min_size:
+            to_assign = min(to_assign, samples - self.preferred_min_size)
+        needed = sum(plan.preferred_min_size for plan in plans)
         while len(plans) > 1 and needed > to_assign:
-            needed -= plans.pop()._preferred_min_size
+            needed -= plans.pop().preferred_min_size
         shares, parts = [], sum(plan.parts for plan in plans)
         for plan in plans:
             shares.append(plan.samples_in_steps(to_assign * plan.parts // parts, plan.steps))
@@ -128,7 +128,7 @@ class Plan:
         return shares + [0] * (len(sizes) - len(shares))
 
     @property
-    def _preferred_min_size(self) -> int:
+    def preferred_min_size(self) -> int:
         """The size of the smallest step that avoids single-sample batches where possible."""
         return max(self.min_step_size, min(2 * self.parts, self.size))
 

@@ -31,11 +31,13 @@ class DataRank:
 WHOLE = DataRank()
 
 
-def data_rank_of(data_parallel: DeviceMesh | ProcessGroup) -> DataRank:
+def data_rank_of(data_parallel: DeviceMesh | ProcessGroup | DataRank) -> DataRank:
     """Returns this process's rank in a mesh or group. Raises MisuseError if it is not a member."""
     import torch.distributed as dist
     from torch.distributed.device_mesh import DeviceMesh
 
+    if isinstance(data_parallel, DataRank):
+        return data_parallel
     if isinstance(data_parallel, dist.ProcessGroup):
         rank = dist.get_rank(data_parallel)
         if rank < 0:

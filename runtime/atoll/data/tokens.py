@@ -6,6 +6,7 @@ each share; until then they estimate from the average number of tokens per sampl
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from atoll.data.agreement import Gather, Topic
@@ -17,7 +18,7 @@ def tokens_of(batch: Any, samples: int) -> int:
     first = batch
     while isinstance(first, (tuple, list)) and first:
         first = first[0]
-    if isinstance(first, dict) and first:
+    if isinstance(first, Mapping) and first:
         first = next(iter(first.values()))
     numel = getattr(first, "numel", None)
     dtype = getattr(first, "dtype", None)

@@ -16,10 +16,12 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.data import ledger as ledgers
+from atoll.methods import roll_call
 from atoll.methods.course.pilot import Pilot
 from atoll.methods.exchange import Exchanged, PendingOp, Staged
 from atoll.methods.exchange_thread import Background, Inline
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     import torch
 
     from atoll.data.shards.plan import ShardPlan
+    from atoll.data.sites.batches import Answer
     from atoll.methods.course.settings import Settings
     from atoll.methods.course.state import Policy
     from atoll.methods.exchange import Exchange, Result
@@ -102,6 +105,7 @@ class Rounds:
         """The number of inner steps after which the running round ends."""
         self.just_synced = False
         self.stood_in = 0
+        self._answer: Answer | None = None
         schedule.open(self)
 
     def join(self, resume_from: Mapping[str, Any] | None, keep: Mapping[str, object]) -> None:
@@ -163,6 +167,7 @@ class Rounds:
             staged.ready = self.exchange.take_delta(staged, staged.anchor.theta)
         if closes(staged.index, self.fragments):
             staged.memo = self.session.sibling.once(self.stream.get_memo) if has_share else b""
+            staged.memo += roll_call.memo_of(self._answer) if shared.ledger.roster else b""
             self.pilot.contribute(staged)
             ids, peer = self.session.view.ids, self.session.peer_id
             rank = ids.index(peer) if peer in ids else len(ids)
@@ -278,6 +283,11 @@ class Rounds:
         self.schedule.finish()
         self.exchange.finish()
         self.session.save()
+
+    def wait_for_ops(self) -> None:
+        """Absorbs the ops in flight, in the middle of a run."""
+        if self.schedule.overlaps:
+            self.schedule.finish()
 
     def absorb_all(self) -> None:
         while self.in_flight:
@@ -426,6 +436,28 @@ class Rounds:
             return
         self.stream.open(plans, [share.peer for share in self.ledger.shares])
         self.shared.publish()
+
+    def describe_data(self, content: str) -> None:
+        """Records a summary of the shared data, for other islands to compare theirs with."""
+        if content != self.ledger.content:
+            self.shared.ledger = replace(self.ledger, content=content)
+            self.shared.publish()
+
+    def answer(self, answer: Answer) -> None:
+        """Sets what this island says about its data when a round closes. A job's first members say
+        it at once, and get their shares. Raises MisuseError or MismatchError."""
+        if not self.exchange.is_collective:
+            raise errors.MisuseError(
+                "private data needs a method whose islands commit each round together, such as "
+                "atoll.DiLoCo"
+            )
+        if answer.claim and answer.claim.streams and self.exchange.why_no_stream:
+            raise errors.MisuseError(self.exchange.why_no_stream)
+        self._answer, self.tally.given_weight = answer, answer.steering.options.weight
+        if not (self.ledger.roster and self.ledger.roster.is_called):
+            roll_call.call_roll(self.shared, answer)
+            self.schedule.on_extra_op()
+            self.begin_round(self.running)
 
     def begin_share(self, batches: int) -> None:
         """Sets the length of the running round to at most `batches` inner steps."""

@@ -19,6 +19,7 @@ from atoll.checkpoint.island_checkpoints import Held
 from atoll.checkpoint.own_store import ResumePoint, resume_point_from_json
 from atoll.data import ledger as ledgers
 from atoll.data.shards.position import StreamPosition
+from atoll.data.sites.roster import restarted
 from atoll.export.description import Description
 from atoll.methods.attached_model import AttachedModel
 from atoll.methods.course import state as courses
@@ -57,6 +58,7 @@ logger = logging.getLogger(__name__)
 
 _GROUPS = {"theta": "parameters"}
 """The checkpoint group of a kind of vector, where the two names differ."""
+_POSITION = ("round", "index", "ledger", "stream", "course")
 _KEPT = "kept"
 """This group of a checkpoint holds the writer's kept objects."""
 
@@ -171,6 +173,8 @@ class SharedOuter:
     @property
     def has_data(self) -> bool:
         """Whether the job reads its data through `Session.batches`."""
+        if self.ledger.roster is not None:
+            return self.ledger.roster.is_called
         return self.ledger.plan is not None or self.stream.is_open
 
     def by_fragment(self) -> list[tuple[Fragment, StateBuffer]]:
@@ -246,8 +250,26 @@ class SharedOuter:
         held = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
         return {name: tensor.to("cpu", copy=True) for name, tensor in held} | self._values()
 
+    def position(self) -> dict[str, Any]:
+        """Returns the job's place in its rounds and its data, as JSON values."""
+        values = self._values()
+        return {name: values[name] for name in _POSITION if name in values}
+
     def resume_from(self, state: Mapping[str, Any]) -> None:
-        """Loads an earlier `state_dict()`. Raises MisuseError if it is for a different model."""
+        """Loads an earlier `state_dict()`. Raises MisuseError if it is for a different model.
+
+        `{"position": position()}` goes on from the model's own parameters instead. In place of the
+        position it may hold the number of steps that the model has had.
+        """
+        if isinstance(position := state.get("position"), int):
+            self.round = -(-position // self.script_steps)
+            self.index = self.round * len(self.layout.fragments)
+            self.course = replace(self.course, done=Work(position))
+            return
+        if position is not None:
+            known = {name: position[name] for name in _POSITION if name in position}
+            self._load_position(self._values() | known)
+            return
         mine = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
         try:
             for name, tensor in mine:
@@ -265,8 +287,11 @@ class SharedOuter:
     def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
         self.op_number = op_number
         ledger = replace(self.ledger, at_once=self._schedule.counts_partial_rounds)
+        if ledger.roster is None:
+            self.stream.reassign(members)
+        else:  # The members have yet to say which data they read.
+            ledger = replace(ledger, roster=restarted(ledger.roster))
         self.ledger = ledgers.reassigned(ledger, members)
-        self.stream.reassign(members)
         if self.kept_sync is not None:
             self.kept_sync.seed(self._restored)
             self._restored = None

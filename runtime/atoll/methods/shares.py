@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from atoll.data import ledger as ledgers
+from atoll.methods import roll_call
 
 if TYPE_CHECKING:
     from atoll.data.shards.position import PiecesByIsland
@@ -61,6 +62,7 @@ class LedgerShares:
 
     def settle(self, exchanged: Exchanged) -> Settled:
         shared, members = self._shared, exchanged.members
+        roll_call.take_answers(shared, exchanged)
         weights = dict(zip(members, exchanged.weights, strict=True))
         notes = dict(zip(members, exchanged.notes, strict=True))
         late = [peer for peer, note in notes.items() if note.late]
@@ -75,7 +77,10 @@ class LedgerShares:
             ledger = ledgers.grown(ledger, exchanged.batch_size)
         shared.assign_next_round(ledger, members)
         memos = dict(zip(members, exchanged.memos, strict=False))
-        read = shared.stream.settle(memos, weights, members, late)
+        if ledger.roster is None:
+            read = shared.stream.settle(memos, weights, members, late)
+        else:
+            read = roll_call.settle_streams(shared, memos, weights, late)
         return Settled(round=shared.round, data_epoch=data_epoch, used=used, read=read)
 
     def give_back(self) -> None:

@@ -62,6 +62,8 @@ class Tally:
         self._at_exchange = [Work()] * fragments
         self._has_share: dict[int, bool] = {}  # by round
         self._saved: torch.Tensor | None = None
+        self.given_weight: float | None = None
+        """Replaces the weight of any amount of work."""
         self.steps = 0
         self._samples = 0
         self._tokens = 0
@@ -118,6 +120,8 @@ class Tally:
     def take_weight(self, fragment: int, *, has_data: bool) -> float:
         """Returns the weight of the work since the fragment's last exchange, and resets it."""
         done, self._at_exchange[fragment] = self.now - self._at_exchange[fragment], self.now
+        if self.given_weight is not None:
+            return self.given_weight if done.steps else 0.0
         match self._weigh_by:
             case "samples" if has_data:
                 return float(done.samples)

@@ -7,23 +7,28 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.activity import WORK_LIMIT_S
-from atoll.data.agreement import check_arguments, gather_of
+from atoll.data.agreement import check_arguments, first_value, gather_of
 from atoll.data.batches import Batches, Cursor, Limits, Source, arguments_of, check_plan, iterate
 from atoll.data.loading import Loader
-from atoll.data.peer_plans import fetch_plan, fetch_stream_plans
+from atoll.data.peer_plans import fetch_content, fetch_plan, fetch_stream_plans
 from atoll.data.plan import Plan
 from atoll.data.ranks import DataRank, check_data_ranks, data_rank_of
-from atoll.data.shards.batches import check_plans
+from atoll.data.same_data import SameData
+from atoll.data.shards import batches as streamed
+from atoll.data.shards.batches import StreamSource, check_plans
 from atoll.data.shards.calls import Collate, StreamCalls, StreamSession, check_options, plans_of
 from atoll.data.shards.plan import ShardPlan
-from atoll.data.shards.source import sources_of
+from atoll.data.shards.source import Shards, sources_of
+from atoll.data.sites.batches import SiteBatches, SiteSession, Steering
+from atoll.data.sites.private import Private, options_of
+from atoll.data.sites.roster import Claim
 from atoll.membership.peer_ids import relative_size
 
 if TYPE_CHECKING:
@@ -31,7 +36,6 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
     from atoll.collectives.in_flight import Collectives
-    from atoll.membership.messages import View
     from atoll.session.progress import AttachedMethod
 
 logger = logging.getLogger(__name__)
@@ -43,13 +47,13 @@ comparison. All islands wait for the slowest at the end of the first round anywa
 _POLL_INTERVAL_S = 0.02
 
 
-class DataHost(StreamSession, Protocol):
+class DataHost(StreamSession, SiteSession, Protocol):
     """The part of `Session` that data loading uses."""
 
     @property
     def shard(self) -> int: ...
     @property
-    def view(self) -> View: ...
+    def island(self) -> str: ...
     @property
     def collectives(self) -> Collectives: ...
     def gather_in_island(self, value: int, *, tag: int, channel: int) -> tuple[int, ...]: ...
@@ -69,6 +73,7 @@ class DataRequest:
     collate: Collate | None
     num_workers: int
     loader: Mapping[str, Any]
+    private: bool | Private | Steering = False
 
 
 class DataCalls:
@@ -86,6 +91,8 @@ class DataCalls:
         self._cursor = Cursor(gather_of(session, session.shards))
         compare = partial(self._compare_with_oldest, fetch_stream_plans, check_plans)
         self._streams = StreamCalls(session, self._cursor, self._leave, compare)
+        self._same = SameData(self._cursor.gather, self._content_of_oldest)
+        self._sites = SiteBatches(session)
         self._has_left = False
 
     def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
@@ -99,7 +106,8 @@ class DataCalls:
         if request.data_parallel is not None:
             part = data_rank_of(request.data_parallel)
         arguments, run = self._plan(method, request, part)
-        arguments |= asdict(request.limits)
+        steering = _steering_of(request.private)
+        arguments |= {**asdict(request.limits), "private": (steering.kind, steering.options)}
 
         def begin() -> Iterator[Any]:
             if self._has_left:
@@ -113,7 +121,7 @@ class DataCalls:
         def loop(limits: Limits) -> Iterator[Any]:
             activity = self._session.collectives.activity
             activity.trains()
-            yield from run(limits)
+            yield from run(steering, limits)
             # Scripts evaluate and save here, and a restart would gain nothing.
             activity.advanced("past its training loop", WORK_LIMIT_S)
 
@@ -125,7 +133,7 @@ class DataCalls:
 
     def _plan(
         self, method: AttachedMethod, request: DataRequest, part: DataRank
-    ) -> tuple[dict[str, object], Callable[[Limits], Iterator[Any]]]:
+    ) -> tuple[dict[str, object], Callable[[Steering, Limits], Iterator[Any]]]:
         """Returns the arguments that the island's processes must agree on, and a function that
         creates the iterator."""
         data, collate = request.dataset, request.collate
@@ -144,11 +152,15 @@ class DataCalls:
             "accumulate": request.accumulate,
             "drop_last": request.drop_last,
         }
+        plan = Plan(
+            samples=0, batch_size=request.batch_size * processes * request.accumulate, **common
+        )
         stream = sources_of(data)
         if stream is not None:
             check_options(request.num_workers, request.loader)
             plans = plans_of(ShardPlan(shards=1, batch_size=request.batch_size, **common), *stream)
-            run = partial(self._streams.iterate, data, stream[0], plans, part, method, collate)
+            make = partial(self._streams.source, data, stream[0], plans, part, method, collate)
+            run = partial(self._iterate, method, make, plan, data, stream[0])
             return {"the stream, or arguments of session.batches": plans}, run
         if method.stream.is_open:
             raise errors.MisuseError("this job's data are a stream; it cannot go on with others")
@@ -156,11 +168,8 @@ class DataCalls:
             method=method,
             loader=Loader(data, collate, workers=request.num_workers, options=request.loader),
             cursor=self._cursor,
-            plan=Plan(
-                samples=len(data),
-                batch_size=request.batch_size * processes * request.accumulate,
-                fingerprint=str(getattr(data, "fingerprint", "")),
-                **common,
+            plan=replace(
+                plan, samples=len(data), fingerprint=str(getattr(data, "fingerprint", ""))
             ),
             part=part,
             island_size=size,
@@ -168,7 +177,45 @@ class DataCalls:
             leave=self._leave,
             compare=partial(self._compare_with_oldest, fetch_plan, check_plan),
         )
-        return arguments_of(source.plan), partial(iterate, source)
+        run = partial(self._iterate, method, lambda: source, source.plan, data, None)
+        return arguments_of(source.plan), run
+
+    def _iterate(
+        self,
+        method: AttachedMethod,
+        make_source: Callable[[], Source | StreamSource],
+        plan: Plan,
+        data: object,
+        streams: Sequence[Shards] | None,
+        steering: Steering,
+        limits: Limits,
+    ) -> Iterator[Any]:
+        """Returns the iterator for shared data, or the one for a job with a roster."""
+        if steering.content is None:
+            content = self._same.read(data, streams)
+        else:
+            content = first_value(steering.content, self._cursor.gather)
+        source = make_source()
+        if steering.kind == "shared" and not steering.marks_rounds and not method.ledger.roster:
+            checking = partial(self._same.checking, method)
+            if isinstance(source, Source):
+                return iterate(source, limits, checking)
+            return streamed.iterate(source, limits, checking)
+        claim = Claim(
+            name=steering.options.name or self._session.island,
+            kind=steering.kind,
+            plan=replace(plan, samples=plan.samples or steering.length),
+            streams=() if isinstance(source, Source) else source.plans,
+            content=content,
+            has_weight=steering.options.weight is not None,
+        )
+        return self._sites.iterate(method, source, claim, steering, limits)
+
+    def _content_of_oldest(self) -> str | None:
+        oldest = self._session.view.members[0].id
+        if oldest == self._session.peer_id:
+            return None
+        return fetch_content(self._session.collectives, oldest, timeout_s=_OPEN_TIMEOUT_S)
 
     def _compare_with_oldest(
         self,
@@ -195,3 +242,10 @@ class DataCalls:
     def _leave(self) -> None:
         self._has_left = True
         self._leave_view()
+
+
+def _steering_of(private: object) -> Steering:
+    if isinstance(private, Steering):
+        return private
+    options = options_of(private)
+    return Steering(kind="private" if options else "shared", options=options or Private())

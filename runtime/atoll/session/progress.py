@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from atoll.checkpoint.island_checkpoints import Checkpointable
-from atoll.data.batches import Limits, RoundMethod
-from atoll.data.shards.batches import StreamMethod
+from atoll.data.batches import Limits
+from atoll.data.same_data import DescribedMethod
+from atoll.data.sites.batches import SiteMethod
 from atoll.state.sync import SharedState
 
 
@@ -17,7 +18,7 @@ class MethodState(SharedState, Checkpointable, Protocol):
     """A method's state, which is served to joiners and saved in checkpoints."""
 
 
-class AttachedMethod(RoundMethod, StreamMethod, Protocol):
+class AttachedMethod(SiteMethod, DescribedMethod, Protocol):
     """The part of a training method that data loading and heartbeats use."""
 
     @property

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from atoll import _core
     from atoll.data.shards.position import PiecesByIsland
     from atoll.data.shards.source import ShardMixture, Shards
+    from atoll.data.sites.private import Private
     from atoll.membership.messages import PeerId, View
     from atoll.state.transfer import Fetched
 
@@ -321,6 +322,7 @@ class Session(CollectiveCalls):
         collate: Callable[[Sequence[Any]], Any] | None = None,
         num_workers: int = 0,
         loader: Mapping[str, Any] | None = None,
+        private: bool | Private = False,
     ) -> Iterator[Any]:
         """Yields this process's batches. Create the training method before calling this.
 
@@ -329,9 +331,9 @@ class Session(CollectiveCalls):
         asked to leave, iteration stops after the current round. docs/data.md has examples.
 
         Args:
-            dataset: A map-style data set or a stream, the same on all islands. A map-style data
-                set's `fingerprint` attribute, if any, is compared across islands. A stream is an
-                `atoll.Shards`, an `atoll.ShardMixture` or a Hugging Face `IterableDataset`.
+            dataset: A map-style data set or a stream, the same on all islands unless `private`.
+                Its content is compared, or its `fingerprint` attribute if it has one. A stream is
+                an `atoll.Shards`, an `atoll.ShardMixture` or a Hugging Face `IterableDataset`.
             batch_size: The maximum number of samples in one batch of one process.
             rounds: Stop when the job has completed this many rounds.
             epochs: Stop when the job has completed this many passes.
@@ -349,6 +351,8 @@ class Session(CollectiveCalls):
             num_workers: The number of DataLoader workers that prefetch. Samples that were
                 prefetched but never yielded do not count as used. Not supported for streams.
             loader: Further DataLoader arguments, such as `pin_memory`. Not supported for streams.
+            private: The data is this site's own, and its length and batch size may differ from the
+                others'. Pass it on all islands; an `atoll.Private` gives options.
 
         Raises:
             MisuseError: An argument is invalid, or there is no method yet.
@@ -375,6 +379,7 @@ class Session(CollectiveCalls):
             collate=collate,
             num_workers=num_workers,
             loader=options,
+            private=private,
         )
         return self._data.batches(self._method, request)
 
@@ -660,12 +665,12 @@ class Session(CollectiveCalls):
             raise
 
     def _restore(self, method: MethodState) -> bool:
-        if not self._checkpoints.restore(method):
-            return False
-        if self.shard == 0:  # one journal entry per island
+        has_restored = self._checkpoints.restore(method)
+        # A state from `resume_from` makes later rounds void too. One entry per island is enough.
+        if (has_restored or method.round) and self.shard == 0:
             restored = method.round
             self._journal(Restart(time_s=time.time(), restored=restored, epoch=self.view.epoch))
-        return True
+        return has_restored
 
     def _raw_ops(self) -> Collectives:
         """Returns the op registry without entering the view. Raises SessionClosed."""

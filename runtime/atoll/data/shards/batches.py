@@ -7,6 +7,7 @@ joins the exchange with weight zero.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -17,7 +18,7 @@ from atoll.data.shards.reader import StreamReader
 from atoll.data.tokens import tokens_of
 
 if TYPE_CHECKING:
-    from atoll.data.batches import Cursor, Limits
+    from atoll.data.batches import Checking, Cursor, Limits
     from atoll.data.ledger import Ledger
     from atoll.data.shards.plan import ShardPlan
     from atoll.data.shards.position import StreamPosition
@@ -64,8 +65,24 @@ class StreamSource:
     compare: Callable[[Plans, Plans], None]
     """Checks newly opened plans against other islands'. Takes the new and the previous plans."""
 
+    def begin(self) -> None:
+        """Lets the method tell the other islands what this one has read."""
+        method = self.method
+        method.stream.get_memo = lambda: self.reader.memo(method.turn, method.running)
 
-def iterate(source: StreamSource, limits: Limits) -> Iterator[Any]:
+    def end(self, *, has_reached_limit: bool) -> None:
+        """Ends an iteration. An island that has not reached the limit leaves the job."""
+        self.method.finish()
+        self.method.stream.get_memo = bytes
+        self.reader.close()
+        if not has_reached_limit:
+            # The others keep training, so a later collective of this script would not match theirs.
+            self.leave()
+
+
+def iterate(
+    source: StreamSource, limits: Limits, checking: Checking = nullcontext
+) -> Iterator[Any]:
     """Yields batches until a limit is reached or the island must leave, then closes the reader.
 
     Raises:
@@ -74,7 +91,7 @@ def iterate(source: StreamSource, limits: Limits) -> Iterator[Any]:
         DataError: This island cannot read the stream.
     """
     method, is_open = source.method, False
-    method.stream.get_memo = lambda: source.reader.memo(method.turn, method.running)
+    source.begin()
     while True:
         is_done = limits.counts_work and method.has_reached_limit()
         words = source.cursor.gather(Topic.SHARE, method.stream.epoch << 1 | source.is_leaving())
@@ -83,16 +100,12 @@ def iterate(source: StreamSource, limits: Limits) -> Iterator[Any]:
         if limit_reached or is_leaving:
             break
         if is_open:
-            yield from _round_batches(source)
+            yield from round_batches(source, slice(None))
         else:
-            open_stream(source)
+            with checking():
+                open_stream(source)
             is_open = True
-    method.finish()
-    method.stream.get_memo = bytes
-    source.reader.close()
-    if not limit_reached:
-        # The others keep training, so any later collective of this script would not match theirs.
-        source.leave()
+    source.end(has_reached_limit=limit_reached)
 
 
 def open_stream(source: StreamSource) -> None:
@@ -152,12 +165,13 @@ def arguments_of(plan: ShardPlan) -> dict[str, object]:
     }
 
 
-def _round_batches(source: StreamSource) -> Iterator[Any]:
-    """Yields the remaining batches of one round, then ends the round if the method has not."""
+def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
+    """Yields the remaining batches of one round, then ends the round if the method has not.
+    `own` selects the ledgers of this island's stream."""
     method, reader, cursor = source.method, source.reader, source.cursor
     turn, steps = method.turn, method.sync_every
     cursor.begin(turn)
-    reader.begin(turn, source.peer, method.stream.sources, method.round)
+    reader.begin(turn, source.peer, method.stream.sources[own], method.round)
     reader.most_steps = steps
     method.begin_share(steps)
     while reader.steps < steps:

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data.agreement import Topic
-from atoll.data.shards.batches import Plans, StreamSource, iterate
+from atoll.data.shards.batches import Plans, StreamSource
 from atoll.data.shards.island_channel import GathersInIsland, IslandChannel
 from atoll.data.shards.reader import StreamReader
 
 if TYPE_CHECKING:
-    from atoll.data.batches import Cursor, Limits
+    from atoll.data.batches import Cursor
     from atoll.data.ranks import DataRank
     from atoll.data.shards.batches import StreamMethod
     from atoll.data.shards.plan import ShardPlan
@@ -55,7 +55,7 @@ class StreamCalls:
         self._data: object = None
         self._plans: Plans = ()
 
-    def iterate(
+    def source(
         self,
         data: object,
         sources: Sequence[Shards],
@@ -63,9 +63,8 @@ class StreamCalls:
         part: DataRank,
         method: StreamMethod,
         collate: Collate | None,
-        limits: Limits,
-    ) -> Iterator[Any]:
-        """Returns the batches of one call. Reuses the open reader if `data`, the user's stream
+    ) -> StreamSource:
+        """Returns the inputs of one call. Reuses the open reader if `data`, the user's stream
         object, and the arguments are unchanged."""
         if collate is None:
             from torch.utils.data import default_collate
@@ -85,7 +84,7 @@ class StreamCalls:
             parts = self._cursor.gather(Topic.PART, part.index)
             reader = StreamReader(sources, plans, part, self._island, parts)
             self._reader, self._data, self._plans = reader, data, plans
-        source = StreamSource(
+        return StreamSource(
             method=method,
             reader=reader,
             cursor=self._cursor,
@@ -97,7 +96,6 @@ class StreamCalls:
             leave=self._leave,
             compare=self._compare,
         )
-        return iterate(source, limits)
 
     def close(self) -> None:
         """Closes the reader. Waits briefly for its threads, which may crash if they are still

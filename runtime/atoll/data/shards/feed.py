@@ -65,7 +65,7 @@ class ShardFeed:
     def __init__(self, source: Shards, *, seed: int, chunk: int, ahead: int) -> None:
         """`seed` orders the shards. The feed reads `chunk` samples at a time and keeps up to
         `ahead` ready."""
-        self._source, self._seed, self._chunk_size, self._capacity = source, seed, chunk, ahead
+        self._source, self.seed, self._chunk_size, self._capacity = source, seed, chunk, ahead
         self._changed = threading.Condition()
         self._ready: deque[SampleChunk] = deque()
         self._buffered = 0
@@ -303,7 +303,7 @@ class ShardFeed:
 
     def _shard_number(self, place: int) -> int:
         epoch, at = divmod(place, self._source.count)
-        return permuted(at, count=self._source.count, seed=self._seed, epoch=epoch)
+        return permuted(at, count=self._source.count, seed=self.seed, epoch=epoch)
 
 
 _END = object()

@@ -76,6 +76,11 @@ class StreamReader:
         self.most_steps = self.plan.steps
         """The length of the current round."""
 
+    def follow(self, plans: Sequence[ShardPlan]) -> None:
+        """Takes the shards in the order of the job's plans, whose seeds may differ."""
+        for feed, plan in zip(self._feeds, plans, strict=True):
+            feed.seed = plan.seed
+
     def begin(self, turn: int, peer: bytes, ledgers: Sequence[ShardLedger], settled: int) -> None:
         """Starts a round, unless `turn` is the round that an abandoned iterator already started.
 

@@ -47,6 +47,7 @@ class Pilot:
     def look(self, running: int) -> None:
         """Shows the training loop the current course. This island trains in round `running`."""
         self._course, self._ledger = self._shared.course, self._shared.ledger
+        self._assigned = ledgers.pace(self._ledger) if self._shared.is_identical else (0, 0)
         self._round, self._running = self._shared.round, running
         self._entered = {at: steps for at, steps in self._entered.items() if at >= self._round}
         self._entered.setdefault(running, self._tally.steps)
@@ -65,9 +66,10 @@ class Pilot:
         pace, own, islands = self._course.pace, self._tally, max(1, len(self._ledger.shares))
         steps = own.steps - min(self._entered.values())
         ahead = Work(steps, own.now.samples * islands, own.now.tokens * islands)
-        return progress_of(
-            self._course.done + (work_of(steps, pace) if pace.steps else ahead), self._goal()
-        )
+        ahead = work_of(steps, pace) if pace.steps else ahead
+        if self._assigned[0]:  # The last round may have had other members.
+            ahead = Work(steps, steps * self._assigned[1] // self._assigned[0], ahead.tokens)
+        return progress_of(self._course.done + ahead, self._goal())
 
     def ask(self, changes: Settings, known: Settings) -> None:
         """Sends the changes with every report until one has committed. Raises MisuseError."""
@@ -107,6 +109,8 @@ class Pilot:
             steps.append(course.done.steps + max(0, limits.rounds - self._round) * each)
         if limits.epochs is not None and ledger.plan is not None:
             samples.append(course.done.samples + ledgers.left_until(ledger, limits.epochs))
+        elif limits.epochs is not None and ledger.roster is not None:
+            samples.append(limits.epochs * ledger.roster.samples)  # Streams may have a length.
         least = (min(filter(None, amounts), default=0) for amounts in (steps, samples))
         goal = Work(next(least), next(least), limits.tokens or 0)
         return goal if any(goal) else course.goal

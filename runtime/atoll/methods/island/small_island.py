@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from atoll.data.plan import Plan
     from atoll.data.shards.plan import ShardPlan
+    from atoll.data.sites.batches import Answer
     from atoll.methods.method import Method
     from atoll.session import Session
     from atoll.session.small_island import SmallIslandSession
@@ -105,6 +106,12 @@ class SmallIslandMethod:
     def open_stream(self, plans: Sequence[ShardPlan]) -> None:
         self._run_on_all(lambda method: method.rounds.open_stream(plans))
 
+    def describe_data(self, content: str) -> None:
+        self._run_on_all(lambda method: method.rounds.describe_data(content))
+
+    def answer(self, answer: Answer) -> None:
+        self._run_on_all(lambda method: method.rounds.answer(answer))
+
     def begin_share(self, batches: int) -> None:
         for method in self._methods:
             method.rounds.begin_share(batches)
@@ -116,6 +123,9 @@ class SmallIslandMethod:
     def has_reached_limit(self) -> bool:
         answers = self._session.threads.run(lambda m: m.rounds.has_reached_limit(), self._methods)
         return answers[0]
+
+    def wait_for_ops(self) -> None:
+        self._run_on_all(lambda method: method.rounds.wait_for_ops())
 
     def end_round(self) -> None:
         self._run_on_all(lambda method: method.rounds.end_round())
@@ -141,6 +151,8 @@ def _theta_of(method: Method) -> dict[str, torch.Tensor]:
 
 
 def _state_of(group: int, state: Mapping[str, Any]) -> object:
+    if "position" in state:  # It is the same in all shard groups.
+        return state
     try:
         return state[_GROUPS][str(group)]
     except (KeyError, TypeError):

@@ -37,7 +37,7 @@ class FollowingSchedules:
     def after_step(self, own_steps: int) -> None:
         """Notes the schedules' counts when this process has taken `own_steps` steps."""
         for schedule, counts in self._counts.items():
-            counts[:] = *counts[-_STEPS_OBSERVED:], _count_of(schedule) - own_steps
+            counts[:] = *counts[-_STEPS_OBSERVED:], count_of(schedule) - own_steps
             if len(counts) > _STEPS_OBSERVED and len(set(counts)) == 1:
                 # A script may advance its schedule after `outer.step()`, one step later.
                 self._lag.setdefault(schedule, int(counts[0] != 0))
@@ -48,11 +48,11 @@ class FollowingSchedules:
             last = getattr(schedule, "total_steps", math.inf) - 1  # OneCycleLR raises beyond it.
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", r".*optimizer\.step\(\)")
-                for _ in range(int(min(steps - lag, last)) - _count_of(schedule)):
+                for _ in range(int(min(steps - lag, last)) - count_of(schedule)):
                     schedule.step()
 
 
-def _count_of(schedule: Any) -> int:
+def count_of(schedule: Any) -> int:
     """Returns a schedule's steps. ChainedScheduler leaves the counting to its parts."""
     counting = schedule if hasattr(schedule, "last_epoch") else schedule._schedulers[0]
     return int(counting.last_epoch)

@@ -107,6 +107,10 @@ class QuorumRounds(Schedule):
         if shared.has_data:
             self._start_watcher()
 
+    def on_extra_op(self) -> None:
+        with self._changed:
+            self._attendance.skip_to(self.rounds.shared.op_number)
+
     def on_round_begin(self) -> None:
         self._round_of_share = self.rounds.running
 

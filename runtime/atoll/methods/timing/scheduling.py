@@ -86,6 +86,9 @@ class Schedule(Adjustable, ABC):
     def on_joined(self) -> None:
         """Called once the island is a member and has begun its first round."""
 
+    def on_extra_op(self) -> None:
+        """Called when an op that is no exchange has taken an op number, with none in flight."""
+
     def on_round_begin(self) -> None:
         """Called when the island begins another data share."""
         self._began_s = time.monotonic()

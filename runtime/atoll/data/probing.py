@@ -1,0 +1,204 @@
+"""Reads some samples of a data set or a stream, and summarizes them as its `Content`.
+
+The global random generators are the same afterwards. Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import itertools
+import logging
+import math
+import random
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+import xxhash
+
+from atoll.data.content import Content, Summary, encode
+
+if TYPE_CHECKING:
+    from atoll.data.shards.source import Shards
+
+logger = logging.getLogger(__name__)
+
+_SAMPLES = 32
+_READS = 3
+"""An augmentation of any probability then looks like content in less than 1 of 10,000 probes."""
+_STORED_SAMPLES = 2048
+"""Samples that need only be looked up are read once, and more of them."""
+_STREAM_SAMPLES = 8
+_MAX_FIELDS = 8
+_MAX_NUMBERS = 4096
+"""A larger array is read with a stride."""
+
+_WEIGHTS = np.sin(np.arange(1.0, _MAX_NUMBERS + 1) ** 2)
+
+
+def content_of(dataset: Any, order: Sequence[int] | None = None) -> Content:
+    """Summarizes a map-style data set, or its samples in `order`. One that has a `fingerprint` is
+    not read."""
+    if getattr(dataset, "fingerprint", "") or not (
+        count := len(dataset if order is None else order)
+    ):
+        return ""
+
+    def read(wanted: int) -> Iterator[Any]:
+        places = np.linspace(0, count - 1, min(count, wanted)).astype(np.int64).tolist()
+        indices = places if order is None else [int(order[place]) for place in places]
+        for begin in range(0, len(indices), _SAMPLES):
+            some, get_items = indices[begin : begin + _SAMPLES], getattr(dataset, "__getitems__", 0)
+            items = get_items(some) if callable(get_items) else [dataset[index] for index in some]
+            yield from items if isinstance(items, list) else [items]
+
+    fields = _stable_fields(lambda: read(_SAMPLES), _READS, seeds=True)
+    if count > _SAMPLES and _is_stored(dataset):
+        fields |= {f"{name}#all": one for name, one in _summaries(read(_STORED_SAMPLES)).items()}
+    return encode(fields)
+
+
+def content_of_stream(sources: Sequence[Shards]) -> Content:
+    """Summarizes the beginning of each source's first shard, unless it has a fingerprint."""
+    fields: dict[str, Summary] = {}
+    for number, source in enumerate(sources[:_MAX_FIELDS]):
+        try:
+            found = {} if source.fingerprint else _stream_fields(source)
+        except Exception as error:  # noqa: BLE001 - The user's code. Its reader reports the error.
+            logger.debug("the stream's content is not compared: %r", error)
+        else:
+            fields |= {f"{name}#{number}": one for name, one in found.items()}
+    return encode(fields)
+
+
+@contextlib.contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seeds the global generators of Python, NumPy and torch's CPU for the block."""
+    before = _generator_states()
+    random.seed(seed)
+    np.random.seed(seed % (1 << 32))
+    torch.default_generator.manual_seed(seed)
+    try:
+        yield
+    finally:
+        _restore(before)
+
+
+def _stream_fields(source: Shards) -> dict[str, Summary]:
+    first, second = source.open(0, 0), source.open(0, 0)
+    if first is second and isinstance(first, Iterator):
+        return {}  # Reading would use its samples up.
+    shards: list[Any] = [first, second]
+    remembers = first is second and hasattr(first, "load_state_dict")
+    state = copy.deepcopy(shards[0].state_dict()) if remembers else None
+
+    def read() -> list[Any]:
+        shard = shards.pop()
+        samples = list(itertools.islice(shard, _STREAM_SAMPLES))
+        if remembers:
+            shard.load_state_dict(copy.deepcopy(state))
+        return samples
+
+    # A stream is read in a thread, where nobody seeds it.
+    return _stable_fields(read, len(shards), seeds=False)
+
+
+def _stable_fields(
+    read: Callable[[], Iterable[Any]], reads: int, *, seeds: bool
+) -> dict[str, Summary]:
+    """Returns the fields that several reads agree on. With `seeds`, data that draws from the global
+    generators draws the same numbers in every read."""
+    before = _generator_states()
+    results = [_summaries(read())]
+    draws = _generator_states() != before
+    if draws and seeds:
+        results.clear()
+    while len(results) < reads:
+        with seeded(0) if draws and seeds else contextlib.nullcontext():
+            results.append(_summaries(read()))
+    if draws:
+        _restore(before)
+    first, *others = results
+    return {name: one for name, one in first.items() if all(r.get(name) == one for r in others)}
+
+
+def _generator_states() -> tuple[Any, ...]:
+    legacy: Any = np.random.get_state()
+    of_numpy = (legacy[0], legacy[1].tolist(), *legacy[2:])
+    return random.getstate(), of_numpy, torch.get_rng_state().tolist()
+
+
+def _restore(states: tuple[Any, ...]) -> None:
+    random.setstate(states[0])
+    np.random.set_state(states[1])
+    torch.set_rng_state(torch.tensor(states[2], dtype=torch.uint8, device="cpu"))
+
+
+def _is_stored(dataset: Any) -> bool:
+    """Returns whether reading a sample runs none of the user's code, and decodes no file."""
+    if type(dataset).__module__ == "datasets.arrow_dataset":
+        decodes = any(kind in repr(dataset.features) for kind in ("Image(", "Audio(", "Video("))
+        return not decodes and dataset.format["type"] != "custom"
+    return type(dataset) in (list, tuple, torch.Tensor, np.ndarray, torch.utils.data.TensorDataset)
+
+
+class _Field:
+    """Accumulates the `Summary` of one field."""
+
+    def __init__(self) -> None:
+        self._hash, self._total, self._squares, self._count = xxhash.xxh3_64(), 0.0, 0.0, 0
+
+    def add(self, value: Any) -> None:
+        if isinstance(value, str | bytes):
+            self._hash.update(value.encode("utf-8", "replace") if isinstance(value, str) else value)
+            return
+        self._hash.update(repr(tuple(value.shape)).encode())
+        flat = value.reshape(-1)
+        flat = flat[:: max(1, -(-len(flat) // _MAX_NUMBERS))]
+        if isinstance(flat, torch.Tensor):
+            flat = (flat.float() if flat.is_floating_point() else flat).numpy(force=True)
+        if flat.dtype.kind in "biu":
+            self._hash.update(flat.astype("<i8").tobytes())
+        elif flat.dtype.kind == "f":
+            numbers = flat[np.isfinite(flat)].astype(np.float64)
+            self._count += 1  # The order of the samples matters too.
+            self._total += math.cos(self._count) * float((numbers * _WEIGHTS[: len(numbers)]).sum())
+            self._squares += float((numbers * numbers).sum())
+
+    def summary(self) -> Summary:
+        norm = math.sqrt(self._squares)
+        return self._hash.hexdigest()[:12], float(f"{self._total:.7g}"), float(f"{norm:.7g}")
+
+
+def _summaries(samples: Iterable[Any]) -> dict[str, Summary]:
+    fields: defaultdict[str, _Field] = defaultdict(_Field)
+    for sample in samples:
+        for name, value in _leaves(sample, "sample"):
+            fields[name].add(value)
+    return {name: fields[name].summary() for name in sorted(fields)[:_MAX_FIELDS]}
+
+
+def _leaves(value: Any, name: str) -> Iterator[tuple[str, Any]]:
+    """Yields the texts and arrays in a sample, with their names. Other objects are left out."""
+    if isinstance(value, torch.Tensor):
+        if value.layout == torch.strided and not (value.is_nested or value.is_meta):
+            yield name, value
+    elif isinstance(value, str | bytes):
+        yield name, value
+    elif isinstance(value, int | float) or hasattr(value, "__array_interface__"):
+        yield name, np.asarray(value)
+    elif isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from _leaves(item, f"{name}[{key!r:.40}]")
+    elif isinstance(value, list) and set(map(type, value)) <= {int, float, bool}:
+        yield name, np.asarray(value)
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            yield from _leaves(item, f"{name}[{min(index, _MAX_FIELDS)}]")
+    elif dataclasses.is_dataclass(value):
+        for field in dataclasses.fields(value):
+            yield from _leaves(getattr(value, field.name), f"{name}.{field.name}")

@@ -1,0 +1,241 @@
+"""The iterator behind `Session.batches` in a job with a roster.
+
+Before each round it claims the island's data if that is still needed, and waits for missing sites
+if nothing else is left to do. The round's batches come from the iterators of shared data.
+
+Thread: the user's. A schedule's thread may advance the ledger at different moments in the processes
+of an island, so all follow what the first one sees.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from dataclasses import astuple, dataclass, replace
+from typing import TYPE_CHECKING, Any, Protocol
+
+from atoll import errors
+from atoll.data import batches as sized
+from atoll.data import ledger as ledgers
+from atoll.data.agreement import AgreedShare, Topic, first_value
+from atoll.data.shards import batches as streamed
+from atoll.data.shards import ledger as shard_ledgers
+from atoll.data.sites import roster as rosters
+from atoll.data.sites.private import Private
+from atoll.data.sites.roster import Claim, Kind, Roster
+
+if TYPE_CHECKING:
+    from atoll.data.content import Content
+    from atoll.membership.messages import View
+
+logger = logging.getLogger(__name__)
+
+_POLL_INTERVAL_S = 0.05
+
+
+@dataclass(slots=True, kw_only=True)
+class Steering:
+    """How an island reads. A trainer passes one as `private`, and keeps it to stop the job."""
+
+    kind: Kind
+    options: Private
+    content: Content | None = None
+    """The data's summary, if the caller has made it."""
+    length: int = 0
+    """The number of samples in a stream, if known."""
+    marks_rounds: bool = False
+    """Whether the iterator yields a `RoundBegins` before it draws from a round."""
+    stops: bool = False
+    """Asks the job to end. The island sits out the rounds until it has."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundBegins:
+    """A round of the pass `epoch` follows. The island may have no batch in it."""
+
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """What an island tells the others when a round closes."""
+
+    steering: Steering
+    claim: Claim | None = None
+    given_up: tuple[int, ...] = ()
+
+
+class SiteMethod(sized.RoundMethod, streamed.StreamMethod, Protocol):
+    """A method that keeps a roster."""
+
+    def answer(self, answer: Answer) -> None: ...
+
+
+class SiteSession(Protocol):
+    """The part of a session that this iterator needs."""
+
+    @property
+    def peer_id(self) -> bytes: ...
+    @property
+    def view(self) -> View: ...
+    @property
+    def leaving(self) -> bool: ...
+    def working(self, what: str, /) -> AbstractContextManager[None]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Turn:
+    """An island's part in a round. `site` is None until its claim is in the roster."""
+
+    site: int | None
+    epoch: int
+    steps: int
+    trains: bool
+    is_stopped: bool
+    given_up: list[int]
+
+
+class SiteBatches:
+    """Keeps what one process knows about the sites between calls of `Session.batches`."""
+
+    def __init__(self, session: SiteSession) -> None:
+        self._session = session
+        self._away_since_s: dict[int, float] = {}
+        self._has_warned = False
+
+    def iterate(
+        self,
+        method: SiteMethod,
+        source: sized.Source | streamed.StreamSource,
+        claim: Claim,
+        steering: Steering,
+        limits: sized.Limits,
+    ) -> Iterator[Any]:
+        """Yields batches until a limit is reached, the job is stopped, or the island must leave.
+
+        Raises MisuseError, MismatchError or DataError, like the iterators of shared data.
+        """
+        gather = source.cursor.gather
+        # A run that is not given in passes loses no samples by going on.
+        wait_s = 0.0 if limits.epochs is None else steering.options.wait_s
+        source.begin()
+        method.answer(Answer(steering=steering, claim=claim))
+        while True:
+            is_done = limits.counts_work and method.has_reached_limit()
+            if not (
+                is_done or steering.stops or limits.reached(method.running, method.ledger.epoch)
+            ):
+                self._wait_for_sites(method, wait_s)
+            turn = _Turn(*first_value(astuple(self._look(method, claim, wait_s)), gather))
+            is_done = is_done or turn.is_stopped or limits.reached(method.running, turn.epoch)
+            if any(gather(Topic.SHARE, source.is_leaving())) or is_done:
+                break
+            unknown = claim if turn.site is None else None
+            method.answer(Answer(steering=steering, claim=unknown, given_up=tuple(turn.given_up)))
+            if steering.marks_rounds:
+                settled = method.round
+                yield RoundBegins(turn.epoch)
+                if any(gather(Topic.SHARE, method.round != settled)):
+                    continue  # The caller has waited for an op, which may have ended the pass.
+            if turn.site is None or not turn.trains or steering.stops:
+                method.end_round()
+            else:
+                yield from self._round_batches(method, source, claim, turn)
+        source.end(has_reached_limit=is_done)
+
+    def _look(self, method: SiteMethod, claim: Claim, wait_s: float) -> _Turn:
+        ledger, peer = method.ledger, self._session.peer_id
+        roster = _roster_of(ledger)
+        site, reader = rosters.site_of(roster, claim, peer), roster.reader(peer)
+        is_known = reader is not None and reader.site == site
+        is_known &= reader is not None and reader.plan == replace(claim.plan, seed=reader.plan.seed)
+        shares = [one for one in (*ledger.shares, *ledger.ahead) if one.spans == method.share]
+        if not is_known:
+            trains = False
+        elif claim.streams:
+            trains = _has_more(method, roster, site)
+        else:  # A share that was assigned ahead may be of the data that this island had before.
+            trains = bool(ledgers.of_site(method.share, roster, site))
+        return _Turn(
+            site=site if is_known else None,
+            epoch=ledger.epoch if claim.streams else method.data_epoch,
+            steps=shares[0].steps if shares else 0,
+            trains=trains,
+            is_stopped=roster.last_round is not None and method.running >= roster.last_round,
+            given_up=[at for at, away_s in self._away_s(roster).items() if away_s >= wait_s],
+        )
+
+    def _round_batches(
+        self,
+        method: SiteMethod,
+        source: sized.Source | streamed.StreamSource,
+        claim: Claim,
+        turn: _Turn,
+    ) -> Iterator[Any]:
+        assert turn.site is not None
+        roster = _roster_of(method.ledger)
+        first, own = roster.sites[0].data, roster.sites[turn.site].data
+        if claim.kind == "either" and turn.site and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "this island has different data than %s (%s), so it trains on all of its own. If "
+                "that is meant, pass private=True; if not, private=False refuses such an island",
+                first.name,
+                rosters.difference(claim, first),
+            )
+        if isinstance(source, streamed.StreamSource):
+            source.reader.follow(own.streams)
+            return streamed.round_batches(source, roster.sources_of(turn.site))
+        spans = ledgers.shifted(method.share, -roster.positions_of(turn.site)[0])
+        share = AgreedShare(spans=spans, epoch=turn.epoch, leaving=False, steps=turn.steps)
+        grown = 0 if turn.steps or method.ledger.plan is None else method.ledger.plan.grown
+        return sized.round_batches(
+            source, share, replace(claim.plan, seed=own.plan.seed, grown=grown)
+        )
+
+    def _away_s(self, roster: Roster) -> dict[int, float]:
+        """Returns for how long this process has known each missing site to be away."""
+        now_s = time.monotonic()
+        self._away_since_s = {at: self._away_since_s.get(at, now_s) for at in roster.away}
+        return {at: now_s - since_s for at, since_s in self._away_since_s.items()}
+
+    def _wait_for_sites(self, method: SiteMethod, wait_s: float) -> None:
+        """Waits while only missing sites have samples left, until an island joins."""
+        session = self._session
+
+        def awaited() -> list[str]:
+            ledger = method.ledger
+            roster = _roster_of(ledger)
+            away = [at for at, away_s in self._away_s(roster).items() if away_s < wait_s]
+            if not away or session.leaving or roster.last_round is not None:
+                return []
+            if not all(map(roster.reader, session.view.ids)):
+                return []
+            if any(_has_more(method, roster, reader.site) for reader in roster.readers):
+                return []
+            return [roster.sites[at].data.name for at in away if _has_more(method, roster, at)]
+
+        if names := awaited():
+            logger.warning(
+                "only the samples of %s are left in this pass; waiting up to %g s for its return",
+                ", ".join(names),
+                wait_s,
+            )
+            with session.working("waiting for a site"):
+                while awaited():
+                    time.sleep(_POLL_INTERVAL_S)
+
+
+def _has_more(method: SiteMethod, roster: Roster, site: int) -> bool:
+    """Returns whether a site has samples left in the job's pass."""
+    if sources := method.stream.sources[roster.sources_of(site)]:
+        return min(map(shard_ledgers.epoch, sources)) <= method.ledger.epoch
+    return bool(ledgers.left_at(method.ledger, site))
+
+
+def _roster_of(ledger: ledgers.Ledger) -> Roster:
+    if ledger.roster is None:
+        raise errors.MismatchError("the job's state has no sites; pass private= on all islands")
+    return ledger.roster

@@ -1,0 +1,215 @@
+"""Records the job's data sets and the members that read each. A pure part of the ledger.
+
+A member describes its data in a `Claim`. All members apply the same claims in the same order, so
+they agree on who reads what.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Literal
+
+from atoll.data import content as contents
+from atoll.data.plan import Plan
+from atoll.data.shards.plan import ShardPlan
+from atoll.errors import MismatchError
+from atoll.membership.peer_ids import relative_size
+
+Kind = Literal["shared", "private", "either"]
+"""Data must equal the job's, is the named site's own, or is told apart by its content."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """An island's data. For a stream, `plan.samples` is its length if known, otherwise 0."""
+
+    name: str
+    kind: Kind
+    plan: Plan
+    streams: tuple[ShardPlan, ...] = ()
+    content: contents.Content = ""
+    has_weight: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Site:
+    """One data set, as its first reader described it."""
+
+    data: Claim
+    counts: bool = True
+    """Whether a pass needs its samples. It does not once the site has been away for too long."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reader:
+    """A member, the index of its site, and the size of its steps."""
+
+    peer: bytes
+    site: int
+    plan: Plan
+
+    @property
+    def scaled(self) -> Plan:
+        """The plan for the processes that the island really has."""
+        return self.plan.scaled(relative_size(self.peer))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Roster:
+    """Equal on all members after each round, apart from the peer ids of each shard group."""
+
+    sites: tuple[Site, ...] = ()
+    readers: tuple[Reader, ...] = ()
+    is_called: bool = False
+    """Whether the members that the job started or restarted with have made their claims."""
+    pass_steps: int = 0
+    """The steps of a pass with the job's first members; 0 if unknown."""
+    steps_before: int = 0
+    """The steps that the job had taken before its samples were counted."""
+    last_round: int | None = None
+    """The number of rounds after which the job ends, once a member has asked it to."""
+
+    def reader(self, peer: bytes) -> Reader | None:
+        return next((reader for reader in self.readers if reader.peer == peer), None)
+
+    def readers_of(self, site: int) -> list[Reader]:
+        return [reader for reader in self.readers if reader.site == site]
+
+    @property
+    def samples(self) -> int:
+        return sum(site.data.plan.samples for site in self.sites)
+
+    @property
+    def away(self) -> list[int]:
+        """The sites that count and have no reader."""
+        present = {reader.site for reader in self.readers}
+        return [at for at, site in enumerate(self.sites) if site.counts and at not in present]
+
+    @property
+    def is_uniform(self) -> bool:
+        """Whether all members read one data set in steps of one size, as without a roster."""
+        return len(self.sites) == 1 and all(
+            reader.plan == self.sites[0].data.plan for reader in self.readers
+        )
+
+    def positions_of(self, site: int) -> tuple[int, int]:
+        """Returns the ledger's positions [begin, end) that stand for a map-style data set."""
+        begin = sum(one.data.plan.samples for one in self.sites[:site])
+        return begin, begin + self.sites[site].data.plan.samples
+
+    def sources_of(self, site: int) -> slice:
+        """Returns which of the stream's ledgers are a site's."""
+        begin = sum(len(one.data.streams) for one in self.sites[:site])
+        return slice(begin, begin + len(self.sites[site].data.streams))
+
+
+def difference(mine: Claim, theirs: Claim) -> str:
+    """Says how two data sets differ, or returns "". Seeds and batch sizes may."""
+    if mine.plan.samples != theirs.plan.samples:
+        return f"it has {mine.plan.samples} samples, not {theirs.plan.samples}"
+    if mine.plan.fingerprint != theirs.plan.fingerprint:
+        return "its fingerprint differs"
+    for name in ("shards", "fingerprint", "weight", "processes"):
+        own, other = ([getattr(one, name) for one in claim.streams] for claim in (mine, theirs))
+        if own != other:
+            return f"its sources have {name} = {own}, not {other}"
+    field = contents.difference(mine.content, theirs.content)
+    return field and f"{field} has other values"
+
+
+def site_of(roster: Roster, claim: Claim, peer: bytes) -> int:
+    """Returns the index of a claim's site, which may be a new one. Raises MismatchError."""
+    sites = [site.data for site in roster.sites]
+    if not sites:
+        return 0
+    for what, has, others_have in (
+        ("reads a stream", bool(claim.streams), bool(sites[0].streams)),
+        ("gives a weight", claim.has_weight, sites[0].has_weight),
+    ):
+        if has != others_have:
+            one, other = (claim.name, sites[0].name)[:: 1 if has else -1]
+            raise MismatchError(f"{one} {what} and {other} does not; all sites must, or none")
+    equal = [at for at, data in enumerate(sites) if not difference(claim, data)]
+    named = [at for at, data in enumerate(sites) if data.name == claim.name]
+    if claim.kind == "private":
+        # A site may come back under another name.
+        taken = {reader.site for reader in roster.readers if reader.peer != peer}
+        is_known = bool(claim.content or claim.plan.fingerprint)
+        equal = [at for at in equal if at in named or (is_known and at not in taken)]
+    if equal:
+        return min(equal, key=lambda at: at not in named)
+    if claim.kind == "shared":
+        raise MismatchError(other_data_message(sites[0].name, difference(claim, sites[0])))
+    if claim.kind == "private" and named:
+        raise MismatchError(
+            f"the data of site {claim.name} has changed: {difference(claim, sites[named[0]])}; "
+            "put it back, or add it as new data with private=atoll.Private(name=ANOTHER_NAME)"
+        )
+    return len(sites)
+
+
+def other_data_message(whose: str, how: str) -> str:
+    """Explains to an island that its data should have been equal to another's."""
+    return (
+        f"this island's data differs from that of {whose}: {how}. Give all islands the same data "
+        "in the same order (seed what splits or shuffles it), or pass private=True on all if each "
+        "has its own. A data set with a `fingerprint` attribute is compared by that alone"
+    )
+
+
+def admitted(roster: Roster, claims: Mapping[bytes, Claim], members: Collection[bytes]) -> Roster:
+    """Removes the readers that are no longer members, and applies the claims.
+
+    A claim that does not fit is ignored. Its island learns why from `site_of`.
+    """
+    left = {reader.site for reader in roster.readers if reader.peer in claims}
+    staying = (r for r in roster.readers if r.peer in members and r.peer not in claims)
+    roster = replace(roster, readers=tuple(staying))
+    for peer, claim in claims.items():
+        try:
+            at = site_of(roster, claim, peer)
+        except MismatchError:
+            continue
+        data = roster.sites[at].data if at < len(roster.sites) else claim
+        reader = Reader(peer=peer, site=at, plan=replace(claim.plan, seed=data.plan.seed))
+        sites = (*roster.sites[:at], Site(data=data), *roster.sites[at + 1 :])
+        roster = replace(roster, sites=sites, readers=(*roster.readers, reader))
+    # Data that its island has replaced will not come back.
+    names = {claim.name for peer, claim in claims.items() if roster.reader(peer)}
+    left |= {at for at, site in enumerate(roster.sites) if site.data.name in names}
+    return given_up(roster, left)
+
+
+def given_up(roster: Roster, sites: Collection[int]) -> Roster:
+    """Lets passes end without those of `sites` that are away, until they come back."""
+    gone = {*sites} & {*roster.away} if roster.readers else set()
+    after = (replace(s, counts=False) if at in gone else s for at, s in enumerate(roster.sites))
+    return replace(roster, sites=tuple(after))
+
+
+def restarted(roster: Roster) -> Roster:
+    """Returns the roster of a job that goes on with new members."""
+    return replace(roster, readers=(), is_called=False, last_round=None)
+
+
+def to_json(roster: Roster) -> dict[str, Any]:
+    """Encodes a roster as a JSON value."""
+    readers = [[one.peer.hex(), one.site, asdict(one.plan)] for one in roster.readers]
+    return {**asdict(replace(roster, readers=())), "readers": readers}
+
+
+def from_json(value: Mapping[str, Any]) -> Roster:
+    """Decodes a roster. Raises ValueError, KeyError or TypeError if the value is malformed."""
+    sites = (Site(data=claim_from_json(s["data"]), counts=s["counts"]) for s in value["sites"])
+    readers = (
+        Reader(peer=bytes.fromhex(peer), site=int(site), plan=Plan(**plan))
+        for peer, site, plan in value["readers"]
+    )
+    return Roster(**{**value, "sites": tuple(sites), "readers": tuple(readers)})
+
+
+def claim_from_json(value: Mapping[str, Any]) -> Claim:
+    """Reverses `asdict`. Raises KeyError or TypeError."""
+    streams = tuple(ShardPlan(**one) for one in value["streams"])
+    return Claim(**{**value, "plan": Plan(**value["plan"]), "streams": streams})
