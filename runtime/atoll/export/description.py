@@ -12,6 +12,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -80,17 +81,18 @@ class Description:
                 self._facts["ties"] = _ties_of(model) | flat_parameters.ties_of(model)
                 self._describe_pretrained(prefix, module)
                 break
+        files = self._files if self._has_files else {}
+        files |= {FACTS: json.dumps(self._facts).encode()} if self._facts else {}
+        self._tensors = {name: _tensor(data) for name, data in files.items()}
+        self._tensor_of = cache(_tensor)  # Every round takes a snapshot.
 
     def groups(self) -> dict[str, dict[str, torch.Tensor]]:
         """Returns the group for a snapshot, or nothing if the tensors say it all. Thread: any."""
-        files = {}
-        if self._has_files:
-            files |= self._files
-            for module in self._modules:
-                files |= vars(module).get(_ATTRIBUTE, {})
-        if self._facts:
-            files[FACTS] = json.dumps(self._facts).encode()
-        return {DESCRIPTION: {name: _tensor(data) for name, data in files.items()}} if files else {}
+        tensors = dict(self._tensors)
+        for module in self._modules if self._has_files else ():
+            for name, data in vars(module).get(_ATTRIBUTE, {}).items():
+                tensors[name] = self._tensor_of(data)
+        return {DESCRIPTION: tensors} if tensors else {}
 
     def _describe_pretrained(self, prefix: str, outer: Any) -> None:
         model = outer.get_base_model() if _is_a(outer, "PeftModel") else outer

@@ -39,13 +39,14 @@ class SameWidth:
         self._checked: set[str] = set()
 
     def check(self, file: DataFile, offset: int = 0, read: memoryview | bytes = b"") -> None:
-        """Raises DataError. A remote file is judged by the bytes that were `read` anyway."""
+        """Raises DataError. A remote file is judged by the bytes just `read`, if they suffice."""
         if file.name in self._checked:
             return
         if self._files.cheap_random_reads:
             offset, read = 0, self._files.beside(file, ".bin", _SAMPLE_BYTES)
-        elif len(read) < min(_SAMPLE_BYTES, file.size // 2):
-            return
+        elif len(read) < min(_SAMPLE_BYTES, file.size) and not self._agrees(read[-offset % 8 :]):
+            offset, read = 0, memoryview(bytearray(min(_SAMPLE_BYTES, file.size)))
+            self._files.read(file, 0, read)
         name, sample = self._files.url(file), bytes(read[-offset % 8 : _SAMPLE_BYTES])
         if offset == 0 and declared_layout(name, sample, file.size, b""):
             raise self._mixed_error(name, "has a header")
@@ -61,6 +62,10 @@ class SameWidth:
                 self._dtype.name,
             )
         self._checked.add(file.name)
+
+    def _agrees(self, sample: memoryview | bytes) -> bool:
+        apparent = apparent_dtype(bytes(sample))
+        return apparent is not None and apparent == self._dtype
 
     def _mixed_error(self, name: str, problem: str) -> DataError:
         return DataError(
@@ -86,7 +91,7 @@ class ArraySegments:
         file, layout = self._files.listing[segment], self._layouts[segment]
         if layout.dtype != out.dtype:
             return False
-        if self._width is not None:
+        if self._width is not None and self.cheap_random_reads:
             self._width.check(file)
         offset = layout.offset + begin * layout.dtype.itemsize
         return self._files.read_nowait(file, offset, out.data.cast("B"))
@@ -124,8 +129,9 @@ def bin_segments(files: Files, dtype: str | None) -> ArraySegments:
         return ArraySegments(files, map_files(files, layout))
     shared = _raw(files, first, given).dtype
     width = SameWidth(files, first, shared, is_given=given is not None)
-    for file in filled[:: -(-len(filled) // _CHECKED_AT_START)]:
-        width.check(file)
+    if files.cheap_random_reads:
+        for file in filled[:: -(-len(filled) // _CHECKED_AT_START)]:
+            width.check(file)
     layouts = [raw_layout(files.url(file), file.size, shared) for file in files.listing]
     return ArraySegments(files, layouts, width)
 

@@ -71,7 +71,8 @@ class Files(Protocol):
         """Raises DataError if the file has changed since it was listed."""
 
     def beside(self, file: DataFile, suffix: str, nbytes: int) -> bytes:
-        """Returns the first bytes of the file with another suffix, or b"" if it cannot be read."""
+        """Returns the first bytes of the file with another suffix; none or zeros if it is
+        absent."""
 
     def url(self, file: DataFile) -> str:
         """Returns the file's full path or URL, for messages and cache keys."""

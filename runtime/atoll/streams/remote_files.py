@@ -6,6 +6,7 @@ range is fetched once per machine.
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import logging
 import time
@@ -94,10 +95,15 @@ class RemoteFiles:
 
     def beside(self, file: DataFile, suffix: str, nbytes: int) -> bytes:
         fs, path = self._driver(), file.path.rpartition(".")[0] + suffix
-        try:
-            return self._retry(file, lambda: _range(fs, path, 0, nbytes))
-        except DataError:  # A store may answer "denied" for a file that it does not have.
-            return b""
+        key = f"{self.url(file)} {file.size} {file.version} {suffix} {nbytes}"
+        out = memoryview(bytearray(nbytes))
+        if not self._cache.read(key, out):
+            # A store may answer "denied" for a file that it does not have.
+            with contextlib.suppress(DataError):
+                data = self._retry(file, lambda: _range(fs, path, 0, nbytes))[:nbytes]
+                out[: len(data)] = data
+            self._cache.write(key, out)
+        return bytes(out)
 
     def url(self, file: DataFile) -> str:
         return str(self._driver().unstrip_protocol(file.path))
