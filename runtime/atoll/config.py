@@ -452,6 +452,12 @@ class SessionSettings:
         "data, nor trains, nor does other work.",
         minimum=0.001,
     )
+    outlier_ratio: float = setting(
+        6.0,
+        "This island's Delta is left out if it is this many times as large as the others', and "
+        "unusual for the island; 0: never.",
+        minimum=0,
+    )
     leave_s: float = setting(
         30.0,
         "Time to leave after SIGTERM or atoll drain, of which the running round may take three "

@@ -105,7 +105,7 @@ class AllReduce(Exchange[Mean]):
             mean, extra = torch.split(total, [mean.numel(), extra.numel()])
             exchanged = self.describe(outcome, outcome.weights, result=mean)
             self.receive_extra(staged, exchanged, mean, extra)
-        if residual is not None:
+        if residual is not None and staged.weight > 0:
             residual.delivered()
         return exchanged, Mean(total=mean, weight=outcome.total_weight)
 
@@ -124,6 +124,17 @@ class AllReduce(Exchange[Mean]):
         exchanged.batch_size = self._adaptive.decide(self.shared, exchanged, mean, float(extra))
 
     def _reduce(
+        self, message: torch.Tensor, total: torch.Tensor, staged: Staged, vote: Vote
+    ) -> _core.Outcome:
+        """Averages the messages, and does so again without the outliers if there are any."""
+        outcome = self._reduce_once(message, total, staged, vote)
+        while self.outliers(staged, outcome, outcome.weights):
+            staged.is_oldest.wait()  # a joiner between the attempts needs the state before this op
+            self.shared.repeat_op()
+            outcome = self._reduce_once(message, total, staged, vote)
+        return outcome
+
+    def _reduce_once(
         self, message: torch.Tensor, total: torch.Tensor, staged: Staged, vote: Vote
     ) -> _core.Outcome:
         weight, note, memo = staged.weight, staged.note(vote), staged.memo

@@ -18,6 +18,7 @@ from atoll.collectives.options import MAX_MEMO_BYTES
 from atoll.errors import MisuseError
 from atoll.methods import frozen
 from atoll.methods.keeping.unkept_schedule import UnkeptSchedule
+from atoll.methods.screening.rule import SIZE_BYTES
 from atoll.model.buffers import SharedBuffers
 from atoll.model.changes import ModelWatch
 from atoll.model.tensors import wrapped_names
@@ -93,7 +94,7 @@ class AttachedModel:
         if not (self.buffers and self._is_collective):
             return
         part = self.buffers.contribution(turn) if staged.weight > 0 else b""
-        if len(staged.memo) + len(part) + _LENGTH_BYTES > MAX_MEMO_BYTES:
+        if len(staged.memo) + len(part) + _LENGTH_BYTES + SIZE_BYTES > MAX_MEMO_BYTES:
             part = b""
         staged.memo += part + len(part).to_bytes(_LENGTH_BYTES, "little")
 

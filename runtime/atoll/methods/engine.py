@@ -28,6 +28,7 @@ from atoll.methods.exchange_thread import Background, Inline
 from atoll.methods.keeping.following import FollowingSchedules
 from atoll.methods.parity import Guard
 from atoll.methods.schedule import closes, fragment_of, round_of
+from atoll.methods.screening.screen import Screen
 from atoll.methods.shared import SharedOuter
 from atoll.methods.stability import warn_if_unstable
 from atoll.methods.vectors.device_room import DeviceRoom
@@ -87,6 +88,7 @@ class Rounds:
         self.tally = Tally(self.fragments, weights)
         self.guard = Guard(self.shared, inner, parity_every)
         self.pilot = Pilot(self.shared, self.tally, policy)
+        self.screen = Screen(self.shared, exchange, self.tally)
         self.shares = exchange.shares()
         self._exchange_stream = ExchangeStream(self.shared.device)
         self._background = Background() if schedule.overlaps else None
@@ -159,6 +161,7 @@ class Rounds:
             self.copies.masters.look()
         shared, staged = self.shared, self._empty_contribution()
         has_share = self.tally.has_share(round_of(staged.index, self.fragments))
+        staged.steps = self.tally.steps_since(staged.fragment)
         weight = self.tally.take_weight(staged.fragment, has_data=shared.has_data)
         if weight > 0 and (has_share or self.schedule.counts_partial_rounds):
             staged.weight = weight
@@ -193,6 +196,7 @@ class Rounds:
         work = self._exchange_stream.wrap(lambda: self.combine(staged))
         flight = Inline(work) if self._background is None else self._background.start(work)
         self.in_flight.append(PendingOp(staged=staged, flight=flight))
+        self.in_flight[0].staged.is_oldest.set()
 
     def combine(self, staged: Staged) -> Exchanged:
         """Exchanges Delta and writes the outer step's result to the spare buffer.
@@ -203,10 +207,10 @@ class Rounds:
         self.exchange.adjust(staged.changed)
         self.outer_step.adjust(staged.changed)
         checked = self.guard.check(staged)
-        exchanged, result = self.exchange.run(staged, checked.vote)
+        exchanged, result, is_clean = self.screen.run(staged, checked.vote)
         exchanged.refused, exchanged.sound = checked.refused, checked.sound
         current, out = state.current[staged.fragment], staged.spare
-        if self.outer_step.take(current, result, out):
+        if is_clean and self.outer_step.take(current, result, out):
             state.set_digests(staged.fragment, out, out.digests)
             exchanged.next_state = out
             exchanged.sound &= self.guard.is_momentum_intact(staged, current)
@@ -240,6 +244,7 @@ class Rounds:
             self.exchange.publish()
         if final and not (is_corrupt or mid_step):
             self.schedule.merge.apply(shared, staged, exchanged)
+        self.screen.absorb(staged, exchanged, launched=self.launched)
         if not staged.late:
             self.guard.count(exchanged.refused)
         if not mid_step:
@@ -256,8 +261,12 @@ class Rounds:
                 contributed=self.exchange.has_contributed(staged),
                 sync_s=time.monotonic() - began_s,
                 healed=self.guard.take_healed(),
+                delta_norm=self.screen.norm,
+                agreement=self.screen.agreement,
             )
             self.just_synced = not mid_step
+        if self.in_flight:
+            self.in_flight[0].staged.is_oldest.set()
         self.exchange.prepare()
         return exchanged
 
@@ -315,6 +324,7 @@ class Rounds:
 
     def _wait_for_oldest(self) -> tuple[Staged, Exchanged]:
         oldest = self.in_flight.popleft()
+        oldest.staged.is_oldest.set()
         if not oldest.flight.done():
             self.session.report(phase="exchanging")
         try:
@@ -356,12 +366,12 @@ class Rounds:
 
     def catch_up(self) -> None:
         """Brings the clock, the schedules and the model's buffers up to date, and resets the
-        parameters if their contribution was refused. Raises NotFinite after repeated refusals."""
+        parameters if their contribution was refused. Raises NotFinite or Expelled if it recurs."""
         self.pilot.look(max(self.running, self.round))
         self._following.advance_to(self.pilot.position.steps)
         self.session.sibling.once(self.shared.attached.buffers.update_model)
         self.session.sibling.once(self.copies.after_write)
-        if self.guard.take_refusal():
+        if self.guard.take_refusal() | self.screen.take_reset(self.inner):
             self.reset_model()
 
     def reset_model(self) -> None:

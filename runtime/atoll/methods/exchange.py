@@ -7,13 +7,15 @@ thread that runs the exchange.
 from __future__ import annotations
 
 import math
+import threading
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from atoll.methods.course.settings import Adjustable, Settings
+from atoll.methods.screening import rule
 from atoll.methods.shares import LedgerShares, Shares
 from atoll.methods.vectors.passes import DeltaInfo
 from atoll.state.parity import NO_VOTE, Vote
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from atoll.methods.course.report import RoundReport
     from atoll.methods.exchange_thread import Flight
     from atoll.methods.outer_state import StateBuffer
+    from atoll.methods.screening.norms import Select
     from atoll.methods.shared import SharedOuter
 
 _LATE_BIT = 1 << 31
@@ -82,6 +85,16 @@ class Staged:
     changed: Settings = field(default_factory=dict)
     """The op's settings that replace the script's."""
     loss: torch.Tensor | float = math.nan
+    steps: range = range(0)
+    """This process's inner steps behind Delta."""
+    size: rule.Size | None = None
+    """Delta's size, which heads the memo while the exchange runs."""
+    compared: tuple[int, Sequence[rule.Size], Sequence[float]] | None = None
+    """This island's rank, and the sizes and remaining weights, of the last `compare`."""
+    exceeded: float | None = None
+    """The norm that Delta has exceeded, if it is an outlier."""
+    is_oldest: threading.Event = field(default_factory=threading.Event)
+    """Set once all earlier ops have been absorbed."""
 
     @property
     def spare(self) -> StateBuffer:
@@ -95,7 +108,22 @@ class Staged:
 
     def leave_out(self) -> None:
         """Withdraws the contribution. The island still takes part in the op, with weight 0."""
-        self.weight, self.trained, self.memo = 0.0, 0, b""
+        self.weight, self.trained = 0.0, 0
+        self.memo = b"" if self.size is None else self.size.packed()
+
+    def compare(self, rank: int, sizes: Sequence[rule.Size], weights: Sequence[float]) -> set[int]:
+        """Returns the ranks of the outliers, and withdraws this contribution if `rank` is one."""
+        found = rule.outliers(sizes, weights)
+        self.compared = rank, sizes, without(found, weights)
+        if rank in found:
+            self.exceeded = found[rank]
+            self.leave_out()
+        return set(found)
+
+
+def without(ranks: Container[int], weights: Sequence[float]) -> list[float]:
+    """Returns the weights with 0 for these ranks."""
+    return [0.0 if rank in ranks else weight for rank, weight in enumerate(weights)]
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -107,6 +135,8 @@ class Exchanged:
         refused: The reason why this island's contribution was left out, or "".
         sound: This process's state still matches the digests that it published.
         seconds: The duration of the exchange and the outer step.
+        norm: The norm of this island's Delta, if it had one.
+        agreement: The cosine between that Delta and the mean.
     """
 
     epoch: int
@@ -118,6 +148,8 @@ class Exchanged:
     refused: str = ""
     sound: bool = True
     seconds: float = 0.0
+    norm: float = math.nan
+    agreement: float = math.nan
     extra: dict[str, Any] = field(default_factory=dict)
     """Any further results of a custom exchange."""
     batch_size: int = 0
@@ -208,6 +240,20 @@ class Exchange(Adjustable, ABC, Generic[Result]):
             result=None if result is None else self.shared.copy_if_wanted(result, members),
         )
 
+    def outliers(
+        self, staged: Staged, outcome: _core.Outcome, weights: Sequence[float]
+    ) -> set[int]:
+        """Returns the ranks whose Delta is far too large, which are the same on all members.
+
+        If this island is among them, `staged` is withdrawn. `run` should leave them out; if one
+        keeps a weight above 0, the engine discards the whole exchange.
+        """
+        session, sizes = self.shared.session, rule.sizes_in(outcome.memos)
+        if not sizes:
+            return set()
+        rank = session.members_of(outcome.epoch).index(session.peer_id)
+        return staged.compare(rank, sizes, weights)
+
     def weight_in(self, begun: _core.Begun) -> float:
         """Returns the weight with which another island has begun an op."""
         return begun.weight
@@ -224,6 +270,10 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     def take_delta(self, staged: Staged, theta: torch.Tensor) -> Callable[[], DeltaInfo]:
         """Starts computing `staged.delta` = theta - model. Returns a function that waits for it."""
         return self.shared.layout.fragments[staged.fragment].subtract_from(theta, staged.delta)
+
+    def read_delta(self, staged: Staged, select: Select) -> torch.Tensor:
+        """Returns some elements of Delta, without anything that `take_delta` has added."""
+        return select(staged.delta)
 
     def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
         """Recycles Delta's buffer, which the outer step no longer needs."""

@@ -21,7 +21,7 @@ from atoll.methods import traffic
 from atoll.methods.allocation import CANDIDATES, Layered, allocate, budget, candidate_bytes
 from atoll.methods.batch_size import squared_norm
 from atoll.methods.error_feedback import WITH_MEAN, Feedback
-from atoll.methods.exchange import Exchange, Exchanged, Mean, Staged
+from atoll.methods.exchange import Exchange, Exchanged, Mean, Staged, without
 from atoll.methods.parity import Parity
 from atoll.state.parity import NO_VOTE, Vote
 
@@ -109,6 +109,7 @@ class Gather(Exchange[Mean]):
             with contextlib.suppress(errors.ViewChanged):
                 outcome = handle.wait()
                 weights = [_weight(row) for row in handle.target]
+                weights = without(self.outliers(staged, outcome, weights), weights)
                 contributors = _contributors_of(shared.session.members_of(outcome.epoch), weights)
                 if self._contributors in (None, contributors):
                     break
@@ -262,7 +263,7 @@ def _check(codec: str | None, eta: float, allocation: int | None) -> None:
 def _mean_square(gathered: torch.Tensor, weights: Sequence[float]) -> float:
     """Returns the weighted mean of the members' ||Delta||^2."""
     squares = [_HEADER.unpack(bytes(row[: _HEADER.size].tolist()))[1] for row in gathered]
-    products = [weight * square for weight, square in zip(weights, squares, strict=True)]
+    products = [weight * square for weight, square in zip(weights, squares, strict=True) if weight]
     return math.fsum(products) / math.fsum(weights) if any(weights) else math.nan
 
 

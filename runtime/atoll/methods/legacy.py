@@ -137,6 +137,7 @@ class _HookedRounds(Rounds):
             ready = staged.ready  # a hook's `ready` may return None
             staged.ready = lambda: ready() or DeltaInfo()
             staged.buffer, staged.memo, staged.loss = ours.buffer, ours.memo, ours.loss
+            staged.steps = ours.steps
         self.staged = staged
         return staged
 

@@ -164,6 +164,11 @@ def delayed_update(
     return nesterov_step(theta, momentum, mean_before, lr=lr, mu=mu)
 
 
+_MAX_EARLY_RATIO = 100.0
+"""An own part this many times the last mean waits for its exchange. If it is an outlier, rounding
+would keep it from being taken back."""
+
+
 class Eager(OuterStep[Mean]):
     """Steps along `eager_update` when an op is launched, not when it arrives.
 
@@ -180,6 +185,7 @@ class Eager(OuterStep[Mean]):
         self._mean: Tensor | None = None  # from the previous round
         self._total_weight = 0.0
         self._first: tuple[Staged, Tensor] | None = None
+        self._applied: tuple[Staged, float] | None = None  # with how far a gradient moved theta
 
     @property
     def settings(self) -> Settings:
@@ -194,12 +200,20 @@ class Eager(OuterStep[Mean]):
         if staged.index == 0:  # the job's first op blocks
             self._first = staged, staged.delta.clone()
             return
+        if self._applied is not None and self._applied[0].exceeded is not None:
+            staged.leave_out()  # this round began from the parameters that the outlier had spoiled
+        self._applied = staged, 0.0
         if self._mean is not None:
+            from atoll.methods.screening.norms import norm_of
+
             current, out = shared.state.current[0], shared.state.acquire(0)
             early = self._store_early(out, staged.weight, staged.delta)
+            if norm_of(early) > _MAX_EARLY_RATIO * norm_of(self._mean) > 0:
+                early.zero_()
             gradient = eager_update(self._mean, early, current.tensors["early"], share=1.0)
             if self._step.take(current, Mean(total=gradient), out):
                 shared.state.advance(0, out)
+                self._applied = staged, self._step.lr * (1 + self._step.momentum)
             shared.state.give_back(0, out)
         shared.publish()
 
@@ -209,10 +223,23 @@ class Eager(OuterStep[Mean]):
         if self._mean is None:
             logger.error("the mean of all members is not finite; it is left out")
         if self._first is None:
-            return False
+            return self._take_back(current, out)
         (staged, delta), self._first = self._first, None
         self._store_early(out, staged.weight, delta)
         return self._step.take(current, result, out)
+
+    def _take_back(self, current: StateBuffer, out: StateBuffer) -> bool:
+        """Removes this island's early part from the state, if it has proved to be an outlier."""
+        import torch
+
+        if self._applied is None or self._applied[0].exceeded is None or not self._applied[1]:
+            return False
+        early = current.tensors["early"]
+        factors = {"theta": self._applied[1], "momentum": -1.0, "early": -1.0}
+        for kind, vector in out.tensors.items():
+            torch.add(current.tensors[kind], early, alpha=factors[kind], out=vector)
+        out.digests = {}
+        return True
 
     def _store_early(self, state: StateBuffer, weight: float, delta: Tensor) -> Tensor:
         """Stores and returns share * Delta_m, where share is relative to the last mean's weight."""

@@ -22,6 +22,7 @@ from atoll.methods.block_shares import BlockShares
 from atoll.methods.exchange import Exchange, Exchanged, Staged
 from atoll.methods.gossip import partners
 from atoll.methods.island.vote import Topic
+from atoll.methods.screening.rule import Size, sizes_in
 from atoll.methods.shares import Shares
 from atoll.methods.vectors.finite import is_finite
 
@@ -102,7 +103,8 @@ class Pairs(Exchange[GroupData]):
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, GroupData]:
         if staged.weight <= 0:
             staged.delta[0] = math.inf  # partners drop a Delta that is not finite
-        received = self._swap_deltas(staged.delta, staged.spare.theta)
+        received = self._swap_deltas(staged.delta, staged.spare.theta, staged.size)
+        _leave_out_outliers(staged, received)
         self._was_paired = bool(received)
         if self._swap.partners and not received:
             self.unpaired += 1
@@ -113,7 +115,7 @@ class Pairs(Exchange[GroupData]):
         exchanged = Exchanged(epoch=self._epoch, members=self._ids, notes=[], weights=[])
         return exchanged, GroupData(deltas=deltas or [staged.delta.zero_()], phis=phis)
 
-    def _swap_deltas(self, delta: Tensor, out: Tensor) -> list[PartnerData]:
+    def _swap_deltas(self, delta: Tensor, out: Tensor, size: Size | None) -> list[PartnerData]:
         """Sends Delta and returns the partners' contributions.
 
         If the view changes before any arrives, it retries with the partners of the new view.
@@ -121,6 +123,8 @@ class Pairs(Exchange[GroupData]):
         clock = self.shared.session.collectives.activity.link_clock
         deadline = clock() + self.deadline_s
         while True:
+            if size is not None:
+                self._swap.send_size(size)
             self._swap.send_delta(delta, out)
             arrived, changed = self._swap.results(deadline)
             in_time = clock() < deadline
@@ -184,7 +188,7 @@ class Pairs(Exchange[GroupData]):
             self.shared.publish()
 
     def has_contributed(self, staged: Staged) -> bool:
-        return self._was_paired
+        return self._was_paired and staged.exceeded is None
 
     def finish(self) -> None:
         self._swap.end()
@@ -207,7 +211,7 @@ class Pairs(Exchange[GroupData]):
 
 
 def tag_of(epoch: int, nth: int, part: int) -> int:
-    """Returns the op tag for one part (phi or Delta) of a view's `nth` swap."""
+    """Returns the op tag for one part (phi, Delta or its size) of a view's `nth` swap."""
     return (epoch << 36 | (nth & ((1 << 34) - 1)) * _TAGS_PER_SWAP | part) & ((1 << 64) - 1)
 
 
@@ -236,6 +240,11 @@ class _Partner:
     index: int
     phi: Handle[Tensor]
     delta: Handle[Tensor] | None = None
+    size: Handle[Tensor] | None = None
+
+    @property
+    def handles(self) -> list[Handle[Tensor]]:
+        return [handle for handle in (self.phi, self.size, self.delta) if handle is not None]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -244,6 +253,7 @@ class PartnerData:
 
     phi: Tensor
     delta: Tensor | None
+    size: bytes = b""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -276,6 +286,21 @@ class PairSwap:
         )
         self.partners.append(_Partner(peer=peer, index=index, phi=handle))
 
+    def send_size(self, size: Size) -> None:
+        """Starts swapping the size of Delta with all partners. Pairwise ops have no memo."""
+        import torch
+
+        packed = torch.frombuffer(bytearray(size.packed()), dtype=torch.uint8)
+        for partner in self.partners:
+            partner.size = self.session.exchange(
+                packed,
+                torch.empty_like(packed, device="cpu"),
+                partner=partner.peer,
+                tag=tag_of(self.epoch, self.nth, 2),
+                channel=self.channel,
+                timeout_s=_TRANSFER_TIMEOUT_S,
+            )
+
     def send_delta(self, delta: Tensor, out: Tensor | None = None) -> None:
         """Starts swapping Delta with all partners. The first partner's is received into `out`."""
         for partner in self.partners:
@@ -300,12 +325,14 @@ class PairSwap:
         for partner in self.partners:
             assert partner.delta is not None
             try:
-                for handle in (partner.phi, partner.delta):
+                for handle in partner.handles:
                     self._wait(handle, end)
             except (errors.PeerLost, errors.DeadlineExceeded, errors.OpAborted):
                 continue
             contribution = _validate(partner.phi.target, partner.delta.target)
             if contribution is not None:
+                if partner.size is not None:
+                    contribution.size = bytes(partner.size.target.tolist())
                 received[partner.index] = contribution
         self.end()
         return received, self.session.view.epoch != self.epoch
@@ -337,11 +364,21 @@ class PairSwap:
     def end(self) -> None:
         """Aborts the transfers still in flight, and waits until their buffers are free."""
         for partner in self.partners:
-            for handle in (partner.phi, partner.delta):
-                if handle is not None and not handle.done():
+            for handle in partner.handles:
+                if not handle.done():
                     handle.abort()
                     with contextlib.suppress(errors.AtollError):
                         handle.wait()
+
+
+def _leave_out_outliers(staged: Staged, received: list[PartnerData]) -> None:
+    """Drops the group's Deltas that are far too large. All its islands find the same ones."""
+    if staged.size is None:
+        return
+    sizes = sizes_in([staged.size.packed(), *(partner.size for partner in received)])
+    weights = [staged.weight, *(float(partner.delta is not None) for partner in received)]
+    for rank in staged.compare(0, sizes, weights) - {0}:
+        received[rank - 1].delta = None
 
 
 def _validate(phi: Tensor, delta: Tensor) -> PartnerData | None:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from atoll import _core
     from atoll.methods.outer_state import StateBuffer
+    from atoll.methods.screening.norms import Select
     from atoll.methods.shared import SharedOuter
     from atoll.methods.timing.quorum import Quorum
     from atoll.methods.vectors.passes import DeltaInfo
@@ -140,6 +141,9 @@ class SparseGather(Exchange[Mean]):
         (part,) = self.shared.layout.fragments
         return part.subtract_from(theta, staged.delta, residual=self.residual, decay=self.decay)
 
+    def read_delta(self, staged: Staged, select: Select) -> torch.Tensor:
+        return select(staged.delta).sub(select(self.residual), alpha=self.decay)
+
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Mean]:
         import torch
 
@@ -151,7 +155,10 @@ class SparseGather(Exchange[Mean]):
         else:
             payload = torch.zeros(self._layout.payload_bytes, dtype=torch.uint8, device="cpu")
         outcome, gathered = self._gather(payload, staged.note(vote), staged.memo)
-        hats, weights = self._validate(gathered, list(map(OpMetadata.unpacked, outcome.notes)))
+        notes = list(map(OpMetadata.unpacked, outcome.notes))
+        for rank in self.outliers(staged, outcome, [note.trained for note in notes]):
+            notes[rank] = OpMetadata()
+        hats, weights = self._validate(gathered, notes)
         factors = (1.0,) * len(hats)
         if self.even_norms and hats:
             factors = sparse.median_norm_factors([norm for _, norm in hats])

@@ -117,6 +117,10 @@ class Tally:
         """Returns whether the island had a data share in `round_`, one of the last three."""
         return self._has_share.get(round_, False)
 
+    def steps_since(self, fragment: int) -> range:
+        """Returns the steps since the fragment's last exchange."""
+        return range(self._at_exchange[fragment].steps, self.steps)
+
     def take_weight(self, fragment: int, *, has_data: bool) -> float:
         """Returns the weight of the work since the fragment's last exchange, and resets it."""
         done, self._at_exchange[fragment] = self.now - self._at_exchange[fragment], self.now

@@ -129,7 +129,7 @@ class MethodHost(Protocol):
     @property
     def progress(self) -> Progress: ...
     def report(self, **fields: Any) -> None: ...
-    def count(self, what: Literal["refused", "unpaired"]) -> None: ...
+    def count(self, what: Literal["refused", "unpaired", "outliers"], why: str = ...) -> None: ...
     def round_over(
         self,
         *,
@@ -142,5 +142,7 @@ class MethodHost(Protocol):
         contributed: bool,
         sync_s: float,
         healed: str = ...,
+        delta_norm: float = ...,
+        agreement: float = ...,
         read: PiecesByIsland | None = ...,
     ) -> None: ...

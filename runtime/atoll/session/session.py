@@ -435,14 +435,17 @@ class Session(CollectiveCalls):
         """
         self._client.follow(channel, callback)
 
-    def count(self, what: Literal["refused", "unpaired"]) -> None:
+    def count(self, what: Literal["refused", "unpaired", "outliers"], why: str = "") -> None:
         """Counts an event of a training method.
 
         Args:
             what: "refused" if this island's contribution was dropped because its parameters were
                 not finite or differed between its processes. "unpaired" if its partner for a round
-                was lost or late.
+                was lost or late. "outliers" if its Delta was far too large.
+            why: Describes an outlier to the operators.
         """
+        if what == "outliers" and self.shard == 0:
+            self._reporter.notice("outlier", why)
         if what == "refused":
             self.progress.refused += 1
             self.report(refused=self.progress.refused)
@@ -461,6 +464,8 @@ class Session(CollectiveCalls):
         contributed: bool,
         sync_s: float,
         healed: str = "",
+        delta_norm: float = math.nan,
+        agreement: float = math.nan,
         read: PiecesByIsland | None = None,
     ) -> None:
         """Records a committed round in the report, the metrics and the data journal.
@@ -492,6 +497,8 @@ class Session(CollectiveCalls):
             ),
             digest=digest,
             contributed=contributed,
+            delta_norm=delta_norm,
+            agreement=agreement,
             epoch=epoch,
             rounds_due=0 if self._method is None else self._method.rounds_due,
         )
@@ -499,6 +506,8 @@ class Session(CollectiveCalls):
             self._reporter.notice("healed", healed)
         if self._metrics is not None:
             self._metrics.state.heals.inc(bool(healed))
+            self._metrics.set_if_known("delta_norm", delta_norm)
+            self._metrics.set_if_known("agreement", agreement)
             trained = tokens - previous_tokens
             self._metrics.round_over(round_, loss, trained, round_s=round_s, sync_s=sync_s)
         self._journal(

@@ -43,6 +43,8 @@ class Topic(enum.IntEnum):
     """Whether a straggler proxy takes part in an exchange."""
     SPEED = 12
     """The durations of steps and exchanges."""
+    SIZES = 13
+    """The norm of Delta, and its products with the mean."""
 
 
 class IslandVote:

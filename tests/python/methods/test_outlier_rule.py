@@ -1,0 +1,104 @@
+"""The rule for outliers, on simulated norms."""
+
+import math
+import random
+
+import pytest
+
+from atoll.methods.exchange import without
+from atoll.methods.screening.rule import History, outliers, sizes_in
+
+ROUNDS = 120
+
+
+def left_out(islands, delta, *, noise=0.05, seed=0, ratio=6.0):
+    """Returns each (round, island) left out. `delta` gives its (norm, steps), or None if late."""
+    histories, rng, found = [History(ratio) for _ in range(islands)], random.Random(seed), []
+    for round_ in range(ROUNDS):
+        deltas = [delta(round_, island) for island in range(islands)]
+        own = [
+            history.size_of(d[0] * rng.lognormvariate(0, noise), d[1]) if d else history.idle()
+            for history, d in zip(histories, deltas, strict=True)
+        ]
+        sizes, weights = sizes_in([size.packed() for size in own]), [bool(d) for d in deltas]
+        ranks = outliers(sizes, weights)
+        found += [(round_, rank) for rank in sorted(ranks)]
+        for rank, history in enumerate(histories):
+            history.record(rank, sizes, without(ranks, weights))
+    return found
+
+
+def steady(round_, island):
+    return 1.0, 30
+
+
+def changing(round_, island):
+    """Rounds of 1, then 300, then 4 steps, while the rate warms up from 0 and decays to 0."""
+    steps = 1 if round_ < 30 else 300 if round_ < 100 else 4
+    rate = min(1e-8 + round_ / 30, (ROUNDS - round_) / 90)
+    return rate * steps**0.8, steps
+
+
+def times(factor, course=steady):
+    def delta(round_, island):
+        scale, (norm, steps) = factor(round_, island), course(round_, island)
+        return None if scale is None else (scale * norm, steps)
+
+    return delta
+
+
+HEALTHY = {
+    "changing rounds": changing,
+    "a slow island": lambda r, i: (40.0, 100) if i else (1.0, 1),
+    "late work": lambda r, i: (1.0, 30) if i == 0 or r < 10 else None if r % 20 else (20.0, 600),
+    "taking turns": times(lambda r, i: 1 if r % 2 == i % 2 else None, changing),
+    "a site with steep data": times(lambda r, i: 15 if i else 1, changing),
+    "a joiner that warms up": times(
+        lambda r, i: 1 if i != 1 else None if r < 25 else min(1, (r - 24.99) / 20), changing
+    ),
+    "a fresh optimizer after convergence": times(
+        lambda r, i: 0.8**r if i != 1 else None if r < 50 else 1
+    ),
+    "an island that stands still": times(lambda r, i: 1e-9 if i == 1 and r > 20 else 1),
+}
+
+
+@pytest.mark.parametrize("islands", [1, 2, 3, 8])
+@pytest.mark.parametrize("name", HEALTHY)
+def test_healthy_runs_raise_no_alarm(name, islands):
+    assert not left_out(islands, HEALTHY[name], noise=0.1)
+
+
+def test_noisy_norms_widen_the_tolerance():
+    assert not [seed for seed in range(20) if left_out(2, steady, noise=0.7, seed=seed)]
+
+
+def test_a_change_on_all_islands_is_no_fault():
+    jump = times(lambda r, i: 1000 if r >= 50 else 1)
+    assert left_out(2, jump) == []
+    assert left_out(1, jump) == [(50, 0)]  # a lone island believes the second time
+
+
+@pytest.mark.parametrize("islands", [2, 3, 8])
+@pytest.mark.parametrize(
+    ("at", "factor"), [(0, 50), (1, 50), (20, 10), (30, 15), (70, 10), (100, 100), (119, math.inf)]
+)
+def test_one_fault_is_found_at_any_time(islands, at, factor):
+    delta = times(lambda r, i: factor if (r, i) == (at, 1) else 1, changing)
+    assert left_out(islands, delta) == [(at, 1)]
+    assert left_out(islands, delta, ratio=0) == []
+
+
+def test_a_lasting_fault_never_becomes_usual():
+    delta = times(lambda r, i: 20 if r >= 50 and i else 1)
+    assert left_out(3, delta) == [(r, i) for r in range(50, ROUNDS) for i in (1, 2)]
+
+
+def test_a_fault_that_creeps_in_is_found():
+    (first, *_) = left_out(2, times(lambda r, i: 1.5 ** max(0, r - 50) if i else 1))
+    assert first <= (65, 1)
+
+
+def test_a_fault_is_found_while_the_others_are_late():
+    delta = times(lambda r, i: 1 if r != 50 else 100 if i else None)
+    assert left_out(2, delta) == [(50, 1)]
