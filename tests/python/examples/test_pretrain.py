@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from pretrain import METHODS, warm_up_and_cosine
+from pretrain_night import night
 from tokens import load
 
 import forked
@@ -112,3 +113,8 @@ def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(laun
     passes = max(entry.data_epoch for entries in journals.values() for entry in entries)
     assert passes > 0
     assert audit(journals, samples=samples, passes=passes).problems == ()
+
+
+@pytest.mark.slow
+def test_after_a_kill_a_stop_and_a_resume_transformers_has_the_jobs_logits(tmp_path, options):
+    night(tmp_path, [*options, "--layers=4", "--method=streaming"])
