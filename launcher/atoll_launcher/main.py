@@ -5,6 +5,7 @@ Commands import their implementation only when they run, which keeps `atoll --he
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from collections.abc import Callable
@@ -359,9 +360,23 @@ bench.add_command(links)
 add_examples(cli)
 
 
+def _print_any_text() -> None:
+    """Keeps a name that the locale lacks from ending the command.
+
+    An ASCII locale is one that nobody has set up, so it gets UTF-8, as in PEP 538.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            if stream.encoding in ("ascii", "utf-8"):
+                stream.reconfigure(encoding="utf-8", errors="surrogateescape")
+            else:
+                stream.reconfigure(errors="backslashreplace")
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Runs the command line and returns the exit code. Prints any error as one line on stderr."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Keep gRPC's own logs off stderr.
+    _print_any_text()
     try:
         code = cli.main(arguments, prog_name="atoll", standalone_mode=False)
         return code if isinstance(code, int) else exit_codes.OK

@@ -30,6 +30,7 @@ from atoll_launcher.islands.children import Children, ProcessPlan
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.held_files import HeldFiles
 from atoll_launcher.islands.job_plan import JobPlan
+from atoll_launcher.islands.last_words import LastWords
 from atoll_launcher.islands.log_service import LogFile, LogService
 from atoll_launcher.islands.multi_node import MultiNodeIsland, NodeCallbacks
 from atoll_launcher.islands.node_links import NodePlan
@@ -140,6 +141,10 @@ class Job:
         self._sigterm_s: float | None = None  # time of the first SIGTERM
         self._stop_reason = ""
         self._attempt = 0
+        self._last_words = LastWords(
+            {one.label(n) for one in plan.islands if one.count > 1 for n in range(one.count)},
+            display.line,
+        )
         self._watchdog = Watchdog(
             plan.hang_s,
             self._saves,
@@ -230,7 +235,7 @@ class Job:
     # --- events in --------------------------------------------------------------------------------
 
     def _on_line(self, label: str, text: str) -> None:
-        self._display.line(label, text)
+        self._last_words.line(label, text)
         self._logs.line(label, text)
 
     def _build_report(self) -> pb.LauncherNews:
@@ -262,6 +267,7 @@ class Job:
         if ended.code and ended.failure is not None and not ended.is_secondary:
             self._failures[ended.island] = ended
         island = self._islands[ended.island]
+        self._last_words.ended(ended, map(island.label, range(island.count)))
         for shard in range(island.count):
             self._display.flush(island.label(shard))
         if ended.error:

@@ -62,7 +62,7 @@ class LogService:
         self._build_report, self._dismiss, self._restart = news, dismiss, restart
         self._observer = observer
         self._followed: dict[int, frozenset[str]] = {}  # labels, by request
-        self._parts: asyncio.Queue[pb.LogPart] = asyncio.Queue(MAX_WAITING)
+        self._parts: asyncio.Queue[pb.LogPart] = asyncio.Queue()
 
     async def run(self) -> None:
         """Serves until cancelled or refused by the coordinator."""
@@ -87,7 +87,7 @@ class LogService:
     async def _serve(self, call: Any) -> None:
         names = sorted({file.island for file in self._files.values()})
         await call.write(pb.LauncherMessage(islands=pb.LauncherIslands(names=names)))
-        self._parts = asyncio.Queue(MAX_WAITING)
+        self._parts = asyncio.Queue()
         await call.write(pb.LauncherMessage(news=self._build_report()))
         writing = asyncio.ensure_future(self._write_loop(call))
         try:
@@ -123,7 +123,7 @@ class LogService:
         self._put_part(pb.LogPart(request=request, lines=message))
 
     def _put_part(self, part: pb.LogPart) -> None:
-        with contextlib.suppress(asyncio.QueueFull):
+        if part.end or self._parts.qsize() < MAX_WAITING:
             self._parts.put_nowait(part)
 
     async def _write_loop(self, call: Any) -> None:

@@ -126,7 +126,18 @@ def _parse_offer(where: str, row: Mapping[str, str], payload_share: float) -> Re
 
 
 def _with_decimal_point(where: str, cell: str) -> str:
-    """Converts a decimal comma to a point. Rejects one that might separate thousands."""
-    if re.search(r"[1-9]0*,\d{3}(?!\d)", cell):
-        raise MisuseError(f"{where}: the comma in '{cell}' is ambiguous; write 1250 or 1.25")
+    """Removes separators of thousands, and converts a decimal comma to a point.
+
+    Raises MisuseError for a single comma that could be either.
+    """
+    grouped = re.search(
+        r"(?<![\d.,])[1-9]\d{0,2}([,.' \u2019])\d{3}(\1\d{3})*((?!\1)[.,]\d+)?(?![\d.,])", cell
+    )
+    if grouped and (grouped[2] or grouped[3] or grouped[1] not in ",."):
+        cell = cell.replace(grouped[0], grouped[0].replace(grouped[1], ""))
+    elif grouped and grouped[1] == ",":
+        whole, fraction = (cell.replace(",", mark) for mark in ("", "."))
+        raise MisuseError(
+            f"{where}: the comma in '{cell}' is ambiguous; write {whole} or {fraction}"
+        )
     return cell.replace(",", ".")

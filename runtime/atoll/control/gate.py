@@ -381,7 +381,8 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 async def _flush(writer: asyncio.StreamWriter) -> None:
     """Waits, for a bounded time, until all written data has reached the kernel."""
-    writer.transport.set_write_buffer_limits(high=0)
+    # asyncio's TLS transport pauses at its limit and not above it, so 0 would pause it for ever.
+    writer.transport.set_write_buffer_limits(high=1, low=0)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(FLUSH_S):
             await writer.drain()

@@ -60,6 +60,7 @@ class _LogRead:
 
     launchers: set[_Launcher]
     parts: asyncio.Queue[tuple[_Launcher, pb.LogPart]]
+    ended: set[_Launcher] = field(default_factory=set)
 
 
 class Operators:
@@ -253,7 +254,7 @@ class Operators:
                 f"no launcher (atoll run) of it is connected; look for its log{where}",
             )
         number = next(self._numbers)
-        log_read = _LogRead(launchers=set(sources), parts=asyncio.Queue(MAX_WAITING))
+        log_read = _LogRead(launchers=set(sources), parts=asyncio.Queue())
         self._log_reads[number] = log_read
         try:
             for launcher in sources:
@@ -292,9 +293,11 @@ async def _write_commands(launcher: _Launcher, context: Any) -> None:
 
 
 def _enqueue_part(log_read: _LogRead, launcher: _Launcher, part: pb.LogPart) -> None:
-    if part.end and log_read.parts.full():
-        log_read.parts.get_nowait()  # make room: the end marker must not be dropped
-    if not log_read.parts.full():
+    # A launcher's first end marker always fits, so that the reader never waits for it in vain.
+    is_first_end = part.end and launcher not in log_read.ended
+    if is_first_end:
+        log_read.ended.add(launcher)
+    if is_first_end or log_read.parts.qsize() < MAX_WAITING:
         log_read.parts.put_nowait((launcher, part))
 
 

@@ -23,8 +23,8 @@ from atoll.membership.messages import Departure
 if TYPE_CHECKING:
     from atoll.session import Session
 
-_CHANNEL = 5
-"""The channel that `LeaveDecision` uses."""
+_CHANNEL = 7
+"""The channel that `LeaveDecision` uses. Data and kept state gather on 4 to 6."""
 
 _CLOSE_S = 2.0
 """The time to close the session after a checkpoint that has outlasted `leave_s`."""
