@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import signal
 import subprocess
@@ -14,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import forked
+from atoll.checkpoint import catalog, read
+from atoll.data import journal
 
 # Only a failing test waits this long. A busy machine may need it to import torch.
 DEADLINE_S = 60.0
@@ -61,6 +64,32 @@ def atoll(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str
     """Run a command to its end, in a process of its own."""
     options = {"imported": forked.COMMANDS, "timeout": DEADLINE_S, **options}
     return forked.run(["-m", "atoll_launcher", *arguments], **options)
+
+
+def stored_in(output: str, *, is_last_line: bool) -> tuple[int, str] | None:
+    """Return the round and the place that a launcher names at its end, after reading it there."""
+    found = re.search(r"^(?:\S+: )?(?:round|step) (\d+) is stored in (.+?)( \(.*)?$", output, re.M)
+    if found is None:
+        return None
+    round_, url = int(found[1]), found[2]
+    assert not is_last_line or output.splitlines()[-1] == found[0], output[-2000:]
+    is_split = "this machine's parts" in found[0]
+    if "://" not in url:  # Only the job may have the credentials of a store.
+        stored = [one for one in catalog.survey(url) if one.key[0] == round_]
+        whole = [one for one in stored if one.is_sound or is_split]
+        assert whole, f"{found[0]}, but it is not whole"
+        for part in whole[0].parts.values():
+            assert read.problem_of(part.storage, part.entry.name, part.entry.manifest) is None
+    return round_, url
+
+
+def assert_last_round_is_stored(output: str, log_dir: Path) -> None:
+    """The rule of exit code 0: the last line names a checkpoint of the journals' last round."""
+    stored = stored_in(output, is_last_line=True)
+    entries = [entry for entries in journal.read(log_dir).values() for entry in entries]
+    if entries and "finished: 0 of" not in output:  # Islands that were killed store nothing.
+        assert stored is not None, output[-2000:]
+        assert stored[0] >= max(entries, key=lambda entry: entry.time_s).round
 
 
 class Job:
@@ -134,6 +163,7 @@ def run_islands(
     words += [f"--nproc-per-node={processes}"] if processes > 1 else []
     done = forked.run(["-m", "atoll_launcher", *words, script, *arguments], **options)
     assert done.returncode == 0, done.stdout + done.stderr + logs_of_islands(folder)
+    assert_last_round_is_stored(done.stdout, folder / "logs")
     return done.stdout
 
 
@@ -195,6 +225,12 @@ class Launcher:
             *lines, self._partial = (self._partial + data).split(b"\n")
             self.events += [json.loads(line) for line in lines]
         assert processes_with("ATOLL_LOG_DIR", str(self.log_dir)) == []
+        if (
+            self.process.returncode == 0
+            and out
+            and "--no-local-checkpoints" not in self.process.args
+        ):
+            assert_last_round_is_stored(out, self.log_dir)
         return self.process.returncode, out or "", err or ""
 
     def close(self) -> None:
