@@ -333,4 +333,6 @@ def _group_variables(plan: IslandPlan, local: int, master_port: int) -> dict[str
         "LOCAL_WORLD_SIZE": str(plan.count),
         "MASTER_ADDR": plan.master_addr,
         "MASTER_PORT": str(master_port),
+        # Without it Lightning takes its ranks from Slurm, whose tasks are the launchers.
+        "TORCHELASTIC_RUN_ID": plan.name,
     }

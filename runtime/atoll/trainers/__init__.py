@@ -1,5 +1,5 @@
 """Callbacks for other libraries' training loops: each joins a job and steps an outer method.
 
-`rounds` has the logic that they share. The other modules need their library (`pip install
-'atoll[trainers]'`). See docs/trainers.md for usage.
+`rounds` runs the plain loop for all of them, on the data that `loaders` finds in a trainer's
+loader. The modules that are named after a library need it. See docs/trainers.md for usage.
 """

@@ -1,36 +1,52 @@
-"""Hugging Face's Trainer as an island of a job.
+"""Hugging Face's Trainer, or a subclass such as TRL's SFTTrainer, as an island of a job.
 
-    trainer = Trainer(model, args, train_dataset=..., callbacks=[AtollCallback(sync_every=50)])
+    trainer = Trainer(model, args, train_dataset=..., callbacks=[AtollCallback()])
+
+The Trainer fixes the number and length of its epochs before it calls a callback. This one therefore
+wraps `Trainer._run_epoch`, and runs the job's passes in the first call.
 
 Thread: the user's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+import inspect
+import itertools
+import json
+import math
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from accelerate.data_loader import SeedableRandomSampler
-from transformers import TrainerCallback
+import torch
+from accelerate.utils import send_to_device
+from transformers import Trainer, TrainerCallback
 
+import atoll
+from atoll.errors import MisuseError
+from atoll.trainers.accelerate import check_accelerator, data_rank_in
+from atoll.trainers.loaders import TrainerData, data_of, gathered, reseed
+from atoll.trainers.overrides import Overrides
 from atoll.trainers.rounds import TrainerRounds
 
 if TYPE_CHECKING:
-    import torch
+    from types import FrameType
+
     from transformers import TrainerControl, TrainerState, TrainingArguments
 
+    from atoll.data.sites.private import Private
     from atoll.methods.method import Method
+
+_POSITION_FILE = "atoll.json"
 
 
 class AtollCallback(TrainerCallback):
     """Runs a Hugging Face Trainer as an island.
 
-    It joins the job when training begins, steps the method after each optimizer step, stops the
-    trainer after the job's last round, and leaves the job's parameters in the model.
-
-    Unless `data_seed` is set, each island shuffles with its own seed, derived from the trainer's.
-    On an island that joins late, a learning-rate schedule of transformers resumes at the job's
-    step.
+    The islands divide each epoch, and use every sample once. The trainer's step, schedule, early
+    stopping and checkpoints are the job's, and it ends with the job's parameters.
     """
 
     def __init__(
@@ -38,72 +54,303 @@ class AtollCallback(TrainerCallback):
         method: type[Method] | None = None,
         *,
         rounds: int | None = None,
+        private: bool | Private | None = None,
         settings: Mapping[str, object] | None = None,
         **options: Any,
     ) -> None:
-        """Raises MisuseError if `rounds` is below 1.
+        """Raises MisuseError if an argument is invalid.
 
         Args:
-            method: The method's class. Defaults to `atoll.DiLoCo`.
-            rounds: The job's total rounds. Defaults to the trainer's steps divided by `sync_every`.
+            method: The method's class. Defaults to `atoll.Auto`, or to `atoll.DiLoCo` with `rounds`
+                or `options`.
+            rounds: Ends the job after this many rounds, if the trainer's end comes later.
+            private: Whether each site has its own data, as in `Session.batches`. By default that is
+                told from the content, with a warning if it differs.
             settings: Passed to `atoll.join`.
             options: Passed to the method, for example `sync_every`.
         """
-        self.rounds = TrainerRounds(method, rounds=rounds, settings=settings, options=options)
+        self.rounds = TrainerRounds(
+            method, rounds=rounds, private=private, settings=settings, options=options
+        )
         """Gives access to the job's `method` and `session` during training."""
-        self._loss: torch.Tensor | None = None
-        self._losses = 0
-        self._hook: torch.utils.hooks.RemovableHandle | None = None
+        self._overrides = Overrides()
+
+    def on_init_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        trainer = _caller()["self"]
+        if hasattr(trainer, "_init_training_state"):
+            Overrides().wrap(trainer, "_init_training_state", self._init_state)
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        model, optimizer = kwargs["model"], kwargs["optimizer"]
-        inner = getattr(optimizer, "optimizer", optimizer)  # accelerate wraps it
-        self.rounds.begin(model, inner, steps=state.max_steps)
-        self._hook = model.register_forward_hook(self._record_loss, with_kwargs=True)
-        if args.data_seed is None:
-            _shuffle_by(kwargs["train_dataloader"], self.rounds.seed(args.seed))
-        self.rounds.catch_up(kwargs["lr_scheduler"])
+        caller, rounds, model = _caller(), self.rounds, kwargs["model"]
+        trainer = self._trainer = caller["self"]
+        _check(trainer)
+        self._overrides.close()
+        if hasattr(kwargs.get("processing_class"), "save_pretrained"):
+            atoll.export_with(model, kwargs["processing_class"])
+        loader, optimizer = kwargs["train_dataloader"], kwargs["optimizer"]
+        rounds.begin(
+            model,
+            getattr(optimizer, "optimizer", optimizer),  # accelerate wraps it
+            steps=state.max_steps,
+            epochs=args.num_train_epochs if args.max_steps <= 0 else None,
+            data=_data_of(trainer, loader),
+            resumed=_read_state(trainer, caller.get("resume_from_checkpoint")),
+            schedules=[trainer.lr_scheduler],
+        )
+        self._loss: torch.Tensor | None = None
+        self._done_at = dict.fromkeys(("log", "evaluate", "save"), rounds.steps_done)
+        self._is_fed = False
+        self._overrides.wrap(trainer, "training_step", self._training_step)
+        self._overrides.wrap(trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
+        self._overrides.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
+        if rounds.feeds:
+            self._overrides.wrap(trainer, "_run_epoch", self._run_passes)
+        elif args.data_seed is None:
+            reseed(loader, rounds.seed(args.seed))
+        # The other callbacks must see the job's step.
+        handler = trainer.callback_handler
+        handler.callbacks = sorted(handler.callbacks, key=lambda callback: callback is not self)
+        self._follow_schedule()
+        self._show_progress()
 
-    def on_optimizer_step(
+    def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        loss = None if self._loss is None else self._loss / max(1, self._losses)
-        self._loss, self._losses = None, 0
+        loss, self._loss = self._loss, None
         if not self.rounds.step(loss):
             control.should_training_stop = True
+        self._show_progress()
+        self._make_up(control)
 
     def on_evaluate(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         loss = kwargs["metrics"].get("eval_loss")
-        if loss is not None and self._hook is not None:
+        if loss is not None and self.rounds.is_training:
             self.rounds.report_validation(loss)
+
+    def on_prediction_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        if self.rounds.is_training:
+            self.rounds.session.report()  # A sign of life for the watchdog.
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
+        with self._leaving_on_error():
+            if self.rounds.feeds and not (self._is_fed or self.rounds.over):
+                raise MisuseError(
+                    "the Trainer takes its checkpoint for the end, but the job has steps left; "
+                    "pass the callback in Trainer(callbacks=[...]) instead of adding it later"
+                )
+        self._overrides.close()
+        loss = math.inf if args.load_best_model_at_end else None
         # The trainer has loaded the best model before it calls this.
         has_best = args.load_best_model_at_end and state.best_model_checkpoint is not None
-        self.rounds.end(kwargs["model"], keeps_model=has_best)
+        if has_best and state.best_metric is not None:
+            loss = -state.best_metric if args.greater_is_better else state.best_metric
+        self.rounds.end(kwargs["model"], keeps_model=has_best, loss=loss)
 
-    def _record_loss(self, model: torch.nn.Module, _: Any, kwargs: Any, output: Any) -> None:
-        """Records a micro-batch's loss, which the trainer does not pass to callbacks."""
-        loss = output.get("loss") if isinstance(output, dict) else None
-        if loss is None or not model.training:
-            return
-        # With num_items_in_batch, the losses are already scaled and must be summed, not averaged.
-        self._losses += kwargs.get("num_items_in_batch") is None
-        self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
+    # --- around the trainer's methods -------------------------------------------------------------
+
+    def _init_state(self, init: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[int, int]:
+        """Leaves a resumed trainer an epoch to run. A small site takes more steps than it plans."""
+        epochs, batches = init(*args, **kwargs)
+        trainer = _caller()["self"]
+        if self in trainer.callback_handler.callbacks and trainer.args.max_steps <= 0:
+            epochs = min(epochs, trainer.state.num_train_epochs - 1)
+        return epochs, batches
+
+    def _run_passes(self, run_epoch: Callable[..., None], **arguments: Any) -> None:
+        trainer, rounds, self._is_fed = self._trainer, self.rounds, True
+        handler, event = trainer.callback_handler, (trainer.args, trainer.state)
+        if arguments["resume_from_checkpoint"] is not None:
+            trainer._load_rng_state(arguments["resume_from_checkpoint"])
+        arguments |= dict.fromkeys(("steps_in_epoch", "num_update_steps_per_epoch"), sys.maxsize)
+        arguments["resume_from_checkpoint"] = None
+        with self._leaving_on_error():
+            while not rounds.over:
+                arguments["epoch"], batches = rounds.epoch, self._batches()
+                if first := list(itertools.islice(batches, 1)):
+                    run_epoch(**arguments | {"train_dataloader": itertools.chain(first, batches)})
+                else:  # The Trainer would take a pass without a batch for the end.
+                    trainer.control = handler.on_epoch_end(*event, trainer.control)
+                    names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
+                    trainer._maybe_log_save_evaluate(
+                        trainer._tr_loss, None, *map(arguments.get, names)
+                    )
+                if not rounds.over:
+                    trainer.control = handler.on_epoch_begin(*event, trainer.control)
+        trainer.control.should_training_stop = True
+
+    def _batches(self) -> Iterator[Any]:
+        trainer, device = self._trainer, self._trainer.args.device
+        for batch in self.rounds.batches():
+            yield (
+                batch if device.type == "cpu" else send_to_device(batch, device, non_blocking=True)
+            )
+        trainer.control.should_epoch_stop = True
+        self._show_progress()
+        self._make_up(trainer.control)
+
+    def _training_step(self, step: Callable[..., torch.Tensor], *args: Any, **kwargs: Any) -> Any:
+        """Sums the scaled losses of a step's batches, which callbacks do not get."""
+        loss = step(*args, **kwargs)
+        self._loss = loss if self._loss is None else self._loss + loss
+        return loss
+
+    def _log_save_evaluate(self, act: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        trainer, rounds = self._trainer, self.rounds
+        control = trainer.control
+        if control.should_training_stop:
+            self._stop()
+        pause: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if control.should_evaluate or control.should_save:
+            if control.should_save or rounds.chooses or trainer.args.metric_for_best_model:
+                rounds.commit()
+                self._show_progress()
+            pause = rounds.paused("evaluating" if control.should_evaluate else "saving")
+        for name in self._done_at:
+            if getattr(control, f"should_{name}"):
+                self._done_at[name] = max(self._done_at[name], trainer.state.global_step)
+        with pause:
+            act(*args, **kwargs)
+        if trainer.control.should_training_stop:
+            self._stop()
+
+    def _save_checkpoint(self, save: Callable[..., None], model: Any, trial: Any) -> None:
+        """Writes atoll's files first, so that every complete checkpoint has them."""
+        trainer = self._trainer
+        folder = Path(trainer._get_output_dir(trial), f"checkpoint-{trainer.state.global_step}")
+        if trainer.args.should_save:
+            folder.mkdir(parents=True, exist_ok=True)
+            (folder / _POSITION_FILE).write_text(json.dumps(self.rounds.state(tensors=False)))
+        if not trainer.args.save_only_model:
+            folder.mkdir(parents=True, exist_ok=True)
+            torch.save(self.rounds.state(tensors=True), _state_file(trainer, folder))
+            trainer.accelerator.wait_for_everyone()
+        save(model, trial)
+
+    # --- the job's clock in the trainer -----------------------------------------------------------
+
+    def _follow_schedule(self) -> None:
+        """Makes the trainer's own schedule anew for the job's steps, so that `warmup_steps` and
+        intervals given as ratios mean what they would with one large batch."""
+        trainer, steps, length = self._trainer, self.rounds.job_steps, 0
+        if steps and steps != trainer.state.max_steps:
+            trainer.state.compute_steps(trainer.args, steps)
+            is_formula = isinstance(trainer.lr_scheduler, torch.optim.lr_scheduler.LambdaLR)
+            if trainer._created_lr_scheduler and is_formula:
+                trainer.lr_scheduler, length = None, steps
+                trainer.create_scheduler(num_training_steps=steps)
+                trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
+        self.rounds.catch_up(trainer.lr_scheduler, length=length)
+
+    def _show_progress(self) -> None:
+        trainer, rounds, state = self._trainer, self.rounds, self._trainer.state
+        if jump := rounds.steps_done - state.global_step:
+            # The trainer divides its sums of losses by the steps since these.
+            for name in ("_globalstep_last_logged", "_initial_global_step"):
+                setattr(trainer, name, getattr(trainer, name, 0) + jump)
+        state.global_step = rounds.steps_done
+        if rounds.feeds:
+            state.epoch = float(rounds.passes)
+        if state.max_steps != rounds.total_steps:
+            state.max_steps = rounds.total_steps
+            for callback in trainer.callback_handler.callbacks:
+                if (bar := getattr(callback, "training_bar", None)) is not None:
+                    bar.total = state.max_steps
+
+    def _make_up(self, control: TrainerControl) -> None:
+        """Asks for what was due at steps that the job took without this island, or at its end."""
+        args, state = self._trainer.args, self._trainer.state
+        step, is_last = state.global_step, state.global_step >= state.max_steps
+        for name, strategy, every in (
+            ("log", args.logging_strategy, state.logging_steps),
+            ("evaluate", args.eval_delay <= step and args.eval_strategy, state.eval_steps),
+            ("save", args.save_strategy, state.save_steps),
+        ):
+            before = self._done_at[name]
+            is_on = strategy == "steps" and every > 0 and step > before
+            if is_on and (step // every > before // every or (is_last and name != "log")):
+                setattr(control, f"should_{name}", True)
+
+    def _stop(self) -> None:
+        self.rounds.stop()
+        self._show_progress()
+
+    @contextlib.contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self._overrides.close()
+            self.rounds.end(self._trainer.model, error)
+            raise
 
 
-def _shuffle_by(loader: Any, seed: int) -> None:
-    """Reseeds the loader's sampler if it shuffles."""
-    find = getattr(loader, "get_sampler", None)
-    sampler = None if find is None else find()
-    if isinstance(sampler, SeedableRandomSampler):
-        sampler.initial_seed = seed
+def _caller() -> dict[str, Any]:
+    """Returns the variables of the Trainer's method that has called. Callbacks get no trainer."""
+    return dict(_calling_frame().f_locals)
+
+
+def _calling_frame() -> FrameType:
+    frame = inspect.currentframe()
+    while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
+        frame = frame.f_back
+    if frame is None:
+        raise MisuseError("AtollCallback must be called by a transformers.Trainer")
+    return frame
+
+
+def _check(trainer: Any) -> None:
+    """Raises MisuseError for the features that cannot work on an island."""
+    check_accelerator(trainer.accelerator)
+    if trainer.state.is_hyper_param_search:
+        raise MisuseError("a job trains one model: run hyperparameter_search without AtollCallback")
+    if getattr(trainer.args, "enable_jit_checkpoint", False):
+        raise MisuseError(
+            "enable_jit_checkpoint would end the whole job when one island gets SIGTERM; leave it "
+            "out, because atoll then finishes the round and saves by itself"
+        )
+    if trainer.args.auto_find_batch_size:
+        raise MisuseError(
+            "auto_find_batch_size starts training over, which an island cannot do inside a job; "
+            "find the size alone, and give it as per_device_train_batch_size"
+        )
+
+
+def _data_of(trainer: Any, loader: Any) -> TrainerData | str:
+    args, kind = trainer.args, type(trainer)
+    if not hasattr(trainer, "_run_epoch"):
+        return "transformers is older than 5.3"
+    if "_run_epoch" not in _calling_frame().f_code.co_names:
+        return f"{kind.__name__} has a training loop of its own"
+    if hasattr(trainer, "num_generations"):
+        return f"{kind.__name__} needs its prompts in groups"
+    return data_of(
+        loader,
+        data_rank_in(trainer.accelerator, together=trainer.get_tp_size()),
+        accumulate=args.gradient_accumulation_steps,
+        seed=args.seed if args.data_seed is None else args.data_seed,
+    )
+
+
+def _state_file(trainer: Any, folder: Path) -> Path:
+    return folder / f"atoll-{trainer.args.process_index}-of-{trainer.args.world_size}.pt"
+
+
+def _read_state(trainer: Any, checkpoint: str | None) -> dict[str, Any] | None:
+    """Returns as much of the job's state as the trainer's checkpoint has for this process."""
+    if checkpoint is None or not trainer.state.global_step:
+        return None
+    whole, position = _state_file(trainer, Path(checkpoint)), Path(checkpoint, _POSITION_FILE)
+    if all(gathered(whole.exists())):
+        return dict(torch.load(whole, mmap=True, weights_only=True))
+    text = gathered(position.read_text() if position.exists() else "")[0]
+    return dict(json.loads(text)) if text else {"position": trainer.state.global_step}

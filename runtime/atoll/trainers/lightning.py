@@ -1,36 +1,44 @@
 """Lightning's Trainer as an island of a job.
 
-    trainer = Trainer(max_steps=1000, callbacks=[AtollCallback(sync_every=50)])
+    trainer = Trainer(max_epochs=3, callbacks=[AtollCallback()])
+
+The callback replaces the fit loop's data fetcher. Lightning expects to know an epoch's last batch
+beforehand, but a lost island can lengthen a pass. The fetcher therefore ends each epoch itself.
 
 Thread: the user's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import math
+import signal
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 from lightning.pytorch import Callback
-from torch.utils.data import DataLoader, RandomSampler
+from lightning.pytorch.callbacks import GradientAccumulationScheduler
+from lightning.pytorch.loops.fetchers import _DataFetcher, _DataLoaderIterDataFetcher
 
-from atoll import errors
+from atoll.data.ranks import DataRank
+from atoll.errors import MisuseError
+from atoll.trainers.loaders import TrainerData, data_of, gathered, reseed
+from atoll.trainers.overrides import Overrides
 from atoll.trainers.rounds import TrainerRounds
+from atoll.trainers.schedules import MovableSchedule, counts_steps
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
+    from atoll.data.sites.private import Private
     from atoll.methods.method import Method
 
 
 class AtollCallback(Callback):
     """Runs a Lightning Trainer as an island. The module must have exactly one optimizer.
 
-    It joins the job when training begins, steps the method after each optimizer step, stops the
-    trainer after the job's last round, and leaves the job's parameters in the module.
-
-    A loader that shuffles without a generator gets a different seed on each island. On an island
-    that joins late, a LambdaLR that steps with the optimizer resumes at the job's step.
+    The islands divide each epoch, and use every sample once. The trainer's step, schedules, early
+    stopping and checkpoints are the job's, and it ends with the job's parameters.
     """
 
     def __init__(
@@ -38,43 +46,70 @@ class AtollCallback(Callback):
         method: type[Method] | None = None,
         *,
         rounds: int | None = None,
+        private: bool | Private | None = None,
         validation: str = "val_loss",
         settings: Mapping[str, object] | None = None,
         **options: Any,
     ) -> None:
-        """Raises MisuseError if `rounds` is below 1.
+        """Raises MisuseError if an argument is invalid.
 
         Args:
-            method: The method's class. Defaults to `atoll.DiLoCo`.
-            rounds: The job's total rounds. Defaults to the trainer's steps divided by `sync_every`.
+            method: The method's class. Defaults to `atoll.Auto`, or to `atoll.DiLoCo` with `rounds`
+                or `options`.
+            rounds: Ends the job after this many rounds, if the trainer's end comes later.
+            private: Whether each site has its own data, as in `Session.batches`. By default that is
+                told from the content, with a warning if it differs.
             validation: The metric to report as the validation loss.
             settings: Passed to `atoll.join`.
             options: Passed to the method, for example `sync_every`.
         """
-        self.rounds = TrainerRounds(method, rounds=rounds, settings=settings, options=options)
+        self.rounds = TrainerRounds(
+            method, rounds=rounds, private=private, settings=settings, options=options
+        )
         """Gives access to the job's `method` and `session` during training."""
         self._validation = validation
         self._losses: list[torch.Tensor] = []
-        self._steps = 0
-        self._is_training = False
+        self._overrides = Overrides()
+        self._trainer: Any = None
+        self._resumed: Mapping[str, Any] | None = None
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if len(trainer.optimizers) != 1:
-            raise errors.MisuseError(
-                f"the module has {len(trainer.optimizers)} optimizers; an outer method takes one"
-            )
-        optimizer = getattr(trainer.optimizers[0], "optimizer", trainer.optimizers[0])
-        self.rounds.begin(pl_module, optimizer, steps=trainer.estimated_stepping_batches)
-        self._is_training = True
-        self._steps = trainer.global_step
-        seed = self.rounds.seed(torch.initial_seed())
-        for loader in _loaders(trainer.train_dataloader):
-            sampler = loader.sampler
-            if isinstance(sampler, RandomSampler) and sampler.generator is None:
-                sampler.generator = torch.Generator().manual_seed(seed)
-        for config in trainer.lr_scheduler_configs:
-            if config.interval == "step" and config.frequency == 1:
-                self.rounds.catch_up(config.scheduler)
+        _check(trainer)
+        rounds, configs = self.rounds, trainer.lr_scheduler_configs
+        # Lightning's handler would end the island in the middle of a round.
+        if trainer._signal_connector._original_handlers.get(signal.SIGTERM) is signal.SIG_DFL:
+            trainer._signal_connector._register_signal(signal.SIGTERM, signal.SIG_DFL)
+        resumed, self._resumed = self._resumed, None
+        rounds.begin(
+            pl_module,
+            getattr(trainer.optimizers[0], "optimizer", trainer.optimizers[0]),
+            steps=trainer.estimated_stepping_batches,
+            epochs=max(0, trainer.max_epochs or 0) or None,
+            max_steps=max(0, trainer.max_steps) or None,
+            data=_data_of(trainer),
+            resumed=resumed or ({"position": trainer.global_step} if trainer.global_step else None),
+            schedules=[config.scheduler for config in configs],
+        )
+        self._trainer, self._is_between_steps, self._validated_at = trainer, True, -1
+        if rounds.feeds:
+            self._feed()
+        else:
+            seed = rounds.seed(gathered(torch.initial_seed())[0])
+            for loader in self._trainer.fit_loop._combined_loader.flattened:
+                reseed(loader, seed)
+            iter(self._trainer.fit_loop._data_fetcher)  # Workers have drawn by the old seed.
+        for config in configs if pl_module.automatic_optimization else ():
+            if config.interval == "step":
+                rounds.catch_up(config.scheduler, rate=1 / config.frequency)
+            elif rounds.feeds and counts_steps(config.scheduler):
+                MovableSchedule(config.scheduler, 1 / config.frequency).move_to(rounds.epoch)
+        self._overrides.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", self._validate)
+        self._overrides.wrap(trainer, "save_checkpoint", self._save)
+        self._show_progress()
+        self._stop_if_over()
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        self._is_between_steps = False
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any
@@ -84,43 +119,184 @@ class AtollCallback(Callback):
             self._losses.append(loss.detach())
         if trainer.global_step == self._steps:  # still accumulating gradients
             return
-        self._steps = trainer.global_step
-        if not self.rounds.step(self._loss(pl_module.automatic_optimization)):
-            trainer.should_stop = True
+        self._is_between_steps = True
+        self.rounds.step(self._loss(pl_module.automatic_optimization))
+        self._show_progress()
+        if not self.rounds.feeds:
+            self._stop_if_over()
+
+    def on_validation_batch_end(self, *args: Any, **kwargs: Any) -> None:
+        if self.rounds.is_training:
+            self.rounds.session.report()  # A sign of life for the watchdog.
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         loss = trainer.callback_metrics.get(self._validation)
-        if loss is not None and self._is_training:
+        if loss is not None and self.rounds.is_training:
             self.rounds.report_validation(float(loss))
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._is_training = False
+        self.rounds.stop()
+        self._show_progress()
+        self._overrides.close()
         self.rounds.end(pl_module)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        self._is_training = False
+        self._overrides.close()
         self.rounds.end(pl_module, exception)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Only the first process's state is saved, so several save just the job's position."""
+        return self.rounds.state(tensors=self._trainer.world_size == 1) if self._trainer else {}
+
+    def on_load_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
+        state = checkpoint.get("callbacks", {}).get(self.state_key)
+        if state and trainer.world_size > 1 and "position" not in state:
+            state = {"position": state}
+        self._resumed = state if trainer.state.fn == "fit" else None
+
+    # --- the job's passes as Lightning's epochs ---------------------------------------------------
+
+    def _feed(self) -> None:
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        batches = loop.epoch_loop.batch_progress
+        loop.on_iteration_done()  # The ledger says where to resume.
+        for one in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
+            one.restarting = False
+            one.reset_restart_stage()
+        batches.reset_on_run()
+        for counts in (loop.epoch_progress.current, loop.epoch_progress.total):
+            counts.ready = counts.started = counts.processed = counts.completed = self.rounds.epoch
+        loop._data_fetcher.teardown()
+        loop._data_fetcher = _Fetcher(self._epoch_batches)  # The next `fit` makes its own.
+        self._overrides.set(loop, "max_batches", loop.max_batches)
+        self._overrides.set(
+            loop.epoch_loop, "_num_ready_batches_reached", lambda: batches.is_last_batch
+        )
+        self._count_batches(0)
+        if isinstance(part := trainer.val_check_interval, float) and trainer.val_check_batch:
+            roster = self.rounds.method.ledger.roster
+            steps = math.ceil(part * roster.pass_steps) if roster and part < 1 else math.inf
+            self._overrides.set(trainer, "val_check_batch", steps * trainer.accumulate_grad_batches)
+
+    def _epoch_batches(self) -> Iterator[Any]:
+        trainer, rounds, loop = self._trainer, self.rounds, self._trainer.fit_loop.epoch_loop
+        if rounds.epoch <= trainer.current_epoch:
+            yield from rounds.batches()
+        self._is_between_steps = loop.batch_progress.is_last_batch = True
+        self._show_progress()
+        loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+        is_due = isinstance(trainer.val_check_interval, float) or self._validated_at < 0
+        if is_due and loop._should_check_val_epoch() and self._validated_at != self._steps:
+            trainer.validating = True
+            loop.val_loop.run()
+            trainer.training = True
+        self._count_batches(0)
+        self._stop_if_over()
+
+    def _count_batches(self, done: int) -> None:
+        """Sets the length of an epoch of which this process has trained `done` batches."""
+        trainer = self._trainer
+        left = self.rounds.steps_left_in_pass * trainer.accumulate_grad_batches
+        trainer.fit_loop.max_batches = total = max(1, done + left)
+        self._counted_in = self.rounds.method.running
+        bar: Any = trainer.progress_bar_callback if done and total < math.inf else None
+        if getattr(bar, "_train_progress_bar", None) is not None:  # tqdm
+            bar.train_progress_bar.total = bar.total_train_batches
+        elif getattr(bar, "train_progress_bar_id", None) is not None:  # rich
+            bar.progress.update(bar.train_progress_bar_id, total=bar.total_train_batches)
+
+    def _show_progress(self) -> None:
+        trainer, rounds, loop = self._trainer, self.rounds, self._trainer.fit_loop.epoch_loop
+        self._steps = rounds.steps_done
+        if jump := self._steps - trainer.global_step:
+            loop._batches_that_stepped += jump  # Loggers count by it.
+            loop.automatic_optimization.optim_progress.optimizer.step.total.completed = self._steps
+            loop.manual_optimization.optim_step_progress.total.completed = self._steps
+        is_stale = rounds.feeds and self._counted_in != rounds.method.running
+        if is_stale and rounds.epoch == trainer.current_epoch:
+            self._count_batches(loop.batch_progress.current.ready)
+
+    def _stop_if_over(self) -> None:
+        if self.rounds.over:
+            self._trainer.should_stop = True
+            self._overrides.set(self._trainer.fit_loop, "min_epochs", None)
+            self._overrides.set(self._trainer.fit_loop.epoch_loop, "min_steps", None)
+
+    # --- around the trainer's methods -------------------------------------------------------------
+
+    def _validate(self, run: Callable[[], Any]) -> Any:
+        decides = any(getattr(callback, "monitor", None) for callback in self._trainer.callbacks)
+        if self._is_between_steps and (decides or self.rounds.chooses):
+            self.rounds.commit()
+            self._show_progress()
+        self._validated_at = self._steps
+        with self.rounds.paused("evaluating"):
+            return run()
+
+    def _save(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        if self._is_between_steps:
+            self.rounds.commit()
+            self._show_progress()
+        with self.rounds.paused("saving"):
+            save(*args, **kwargs)
 
     def _loss(self, is_scaled: bool) -> torch.Tensor | None:
         """Returns the step's loss. If `is_scaled`, Lightning has already divided each micro-batch's
         loss by their count."""
-        if not self._losses:
-            return None
-        losses = torch.stack(self._losses)
-        self._losses.clear()
-        return losses.sum() if is_scaled else losses.mean()
+        losses, self._losses = self._losses, []
+        if len(losses) < 2:
+            return losses[0] if losses else None
+        return torch.stack(losses).sum() if is_scaled else torch.stack(losses).mean()
 
 
-def _loaders(loaders: Any) -> Iterator[DataLoader[Any]]:
-    """Yields the DataLoaders in any nesting of lists, tuples and dictionaries."""
-    match loaders:
-        case DataLoader():
-            yield loaders
-        case Mapping():
-            for item in loaders.values():
-                yield from _loaders(item)
-        case list() | tuple():
-            for item in loaders:
-                yield from _loaders(item)
+class _Fetcher(_DataFetcher):
+    """Gives Lightning the batches of one epoch after another, without reading ahead."""
+
+    def __init__(self, epoch_batches: Callable[[], Iterator[Any]]) -> None:
+        super().__init__()
+        self._epoch_batches, self._batches = epoch_batches, epoch_batches()
+
+    def __iter__(self) -> _Fetcher:
+        self._batches = self._epoch_batches()
+        return self
+
+    def __next__(self) -> tuple[Any, int, int]:
+        return next(self._batches), 0, 0
+
+
+def _check(trainer: Trainer) -> None:
+    """Raises MisuseError for the features that cannot work on an island."""
+    if len(trainer.optimizers) != 1:
+        raise MisuseError(
+            f"the module has {len(trainer.optimizers)} optimizers; an outer method takes one"
+        )
+    if (name := type(trainer.strategy).__name__) in ("DeepSpeedStrategy", "XLAStrategy"):
+        raise MisuseError(
+            f"{name} keeps its own copy of the weights, which exchanges would not reach; use "
+            'strategy="ddp" or ModelParallelStrategy inside an island'
+        )
+
+
+def _data_of(trainer: Any) -> TrainerData | str:
+    loop = trainer.fit_loop
+    if loop._combined_loader.flattened[0] is not trainer.train_dataloader:
+        return "the trainer combines several loaders"
+    if trainer.reload_dataloaders_every_n_epochs:
+        return "the trainer reloads its loader"
+    if isinstance(loop._data_fetcher, _DataLoaderIterDataFetcher):
+        return "training_step takes dataloader_iter"
+    if any(isinstance(one, GradientAccumulationScheduler) for one in trainer.callbacks):
+        return "GradientAccumulationScheduler changes the size of a step"
+    ranks = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
+    is_limited = isinstance(trainer.limit_train_batches, int) or trainer.limit_train_batches < 1
+    return data_of(
+        trainer.train_dataloader,
+        DataRank(index=ranks["rank"], count=ranks["num_replicas"]),
+        accumulate=trainer.accumulate_grad_batches,
+        seed=torch.initial_seed(),
+        most_batches=int(loop._combined_loader.limits[0]) if is_limited else None,
+    )

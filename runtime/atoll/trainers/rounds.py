@@ -1,31 +1,52 @@
-"""Joins a job when a trainer begins and leaves it at the end, for all trainers' callbacks.
+"""Runs the plain training loop on behalf of a trainer, for all trainers' callbacks.
 
-A trainer draws its own batches, so the data ledger is not used. Instead, each island shuffles with
-a different seed.
+The trainer takes its batches from `batches`, which reads `Session.batches`, and calls `step` after
+each optimizer step. A trainer that must keep its own loader only calls `step`. Its samples are then
+not counted, and the job ends after the steps that the trainer has planned.
 
-Thread: the user's.
+Thread: the user's. All processes of an island make the same calls.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import logging
 import math
-import warnings
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, cast
+
+import torch.distributed as dist
 
 import atoll
 from atoll import errors
-from atoll.model.tensors import buffers_of, local_of
+from atoll.data import ledger as ledgers
+from atoll.data.batches import Limits
+from atoll.data.shards.source import Shards
+from atoll.data.sites.batches import RoundBegins, Steering
+from atoll.data.sites.private import Private, options_of
 from atoll.session.graceful_shutdown import LeaveDecision
+from atoll.trainers import final_model
+from atoll.trainers.schedules import MovableSchedule, counts_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     import torch
 
+    from atoll.data.sites.roster import Kind
     from atoll.methods.method import Method
     from atoll.session import Session
+    from atoll.trainers.loaders import TrainerData
+
+logger = logging.getLogger(__name__)
+
+_END = RoundBegins(-1)
+_ENDLESS = 1 << 20
+"""The passes of a job that only `rounds` or early stopping ends."""
+
+_UNDECLARED = Private(wait_s=60.0)
+"""A script that does not know of sites waits only as long as a restart on the spot takes."""
 
 
 class TrainerRounds:
@@ -38,22 +59,24 @@ class TrainerRounds:
         rounds: int | None,
         settings: Mapping[str, object] | None,
         options: Mapping[str, Any],
+        private: bool | Private | None = None,
     ) -> None:
-        """Passes `options` to `method` (default DiLoCo) and `settings` to `atoll.join`.
-
-        `rounds` is the job's total, by default derived from the trainer's steps. Raises MisuseError
-        if it is below 1.
-        """
+        """Takes the arguments of a callback. Raises MisuseError if one is invalid."""
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
+        self.chooses = method is None and rounds is None and not options
+        """Whether the script leaves it to atoll when to exchange."""
         self._method_class = atoll.DiLoCo if method is None else method
-        self._rounds = rounds
-        self._settings = settings
-        self._options = dict(options)
+        self._rounds, self._settings, self._options = rounds, settings, dict(options)
+        self._private, self._is_declared = options_of(private), private is not None
         self._method: Method | None = None
         self._session: Session | None = None
-        self._leave_decision: LeaveDecision | None = None
-        self._last_round = 0
+        self._steering: Steering | None = None
+        self._shown = contextlib.ExitStack()
+        self.over = False
+        """Whether the job's last round has ended, or this island has decided to leave."""
+        self.epoch = 0
+        """The job's pass that the next batch belongs to."""
 
     @property
     def method(self) -> Method:
@@ -70,50 +93,196 @@ class TrainerRounds:
         return self._session
 
     @property
-    def over(self) -> bool:
-        """Whether the job's last round has ended, or this island has decided to leave."""
-        leaves = self._leave_decision is not None and self._leave_decision.decided
-        return self.method.round >= self._last_round or leaves
+    def is_training(self) -> bool:
+        return self._session is not None
 
     @property
-    def steps_done(self) -> int:
-        """The inner steps per island in the job's committed rounds."""
-        return self.method.round * self.method.sync_every
+    def feeds(self) -> bool:
+        """Whether the trainer takes its batches from `batches`."""
+        return self._steering is not None
+
+    # --- the start --------------------------------------------------------------------------------
 
     def begin(
-        self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, *, steps: float
+        self,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        *,
+        steps: float,
+        data: TrainerData | str = "",
+        epochs: float | None = None,
+        max_steps: int | None = None,
+        resumed: Mapping[str, Any] | None = None,
+        schedules: Iterable[object] = (),
     ) -> None:
         """Joins the job and loads its parameters into the model.
 
-        `steps` is the trainer's planned number of optimizer steps; infinity or less than 1 means
-        unlimited. Without `rounds`, raises MisuseError if that is unlimited or less than one round.
-        Errors of `atoll.join` and the method propagate.
+        Args:
+            steps: The optimizer steps that the trainer plans for itself alone; infinity or less
+                than 1 if it cannot know. They are the job's length unless `epochs` is given.
+            data: The trainer's data, or the reason why it keeps its own loader.
+            epochs: The job's length in passes.
+            max_steps: Ends a job of `epochs` early.
+            resumed: The result of `state` in the trainer's checkpoint, or `{"position": its step}`.
+            schedules: The trainer's schedules. Joiners copy those that follow a metric.
+
+        Raises:
+            MisuseError: The job would have no end. Errors of `atoll.join` and the method propagate.
         """
-        session = self._session = atoll.join(self._settings)
-        self._leave_decision = LeaveDecision(session)
+        self.over, self.epoch, self._steering = False, 0, None
+        self._committed_at = -1
+        self._schedules: list[tuple[MovableSchedule, int]] = []
+        self._planned = int(steps) if 1 <= steps < math.inf else 0
+        self.job_steps = self._planned
+        """The job's length with the islands that it began with; 0 if unknown."""
+        options = {"resume_from": resumed} | self._options if resumed else dict(self._options)
+        kept = [one for one in schedules if hasattr(one, "patience")]
+        if kept and "keep" not in options:
+            options["keep"] = {f"schedule {at}": one for at, one in enumerate(kept)}
+        self._session = atoll.join(self._settings)
         try:
-            self._method = self._method_class(self._session, model, optimizer, **self._options)
-            self._last_round = self._rounds or self._rounds_of(steps, self._method.sync_every)
+            self._method = self._method_class(self._session, model, optimizer, **options)
+            data = self._why_not_fed(data) or data
+            if isinstance(data, str):
+                self._begin_unfed(data)
+            else:
+                self._begin_fed(data, epochs, max_steps)
         except BaseException as error:
-            self._session = None
-            session.__exit__(type(error), error, None)
+            self.end(model, error)
             raise
 
+    def _why_not_fed(self, data: TrainerData | str) -> str:
+        rounds = self.method.rounds
+        if not rounds.exchange.is_collective:
+            return f"the islands of this {type(self.method).__name__} job keep no common ledger"
+        is_stream = not isinstance(data, str) and isinstance(data.dataset, Shards)
+        if is_stream and dist.is_initialized() and dist.get_world_size() != self.session.shards:
+            return "these processes read a stream, and `atoll run` has not started them"
+        return rounds.exchange.why_no_stream if is_stream else ""
+
+    def _begin_fed(self, data: TrainerData, epochs: float | None, max_steps: int | None) -> None:
+        method, session = self.method, self.session
+        kind: Kind = "private" if self._private else "shared" if self._is_declared else "either"
+        if kind == "either" and isinstance(data.dataset, Shards) and not data.content:
+            kind = "private"
+            logger.warning(
+                "the loader gives other batches each time it is read, so islands cannot divide it, "
+                "and each reads all of its own; seed it by the epoch if all have the same data"
+            )
+        self._steering = Steering(
+            kind=kind,
+            options=self._private or _UNDECLARED,
+            content=data.content,
+            length=data.length,
+            marks_rounds=True,
+        )
+        roster = method.ledger.roster
+        if self._planned and (roster.steps_before if roster else method.progress.steps):
+            epochs = None  # Nobody knows which samples those steps have used.
+        self._dataset, self._epochs = data.dataset, epochs
+        self._max_steps = max_steps if epochs else self._planned or None
+
+        def read(samples: int | None) -> None:
+            self._batches = session.batches(
+                data.dataset,
+                rounds=self._rounds,
+                epochs=math.ceil(epochs) if epochs else None if self._max_steps else _ENDLESS,
+                steps=self._max_steps,
+                samples=samples,
+                private=cast("Private", self._steering),
+                **data.arguments,
+            )
+            self._draw()
+
+        read(None)
+        roster = method.ledger.roster
+        if epochs and roster is not None:
+            self.job_steps = math.ceil(epochs * roster.pass_steps)
+            if epochs % 1 and not self.over:  # Only now are the other sites' lengths known.
+                read(math.ceil(epochs * roster.samples) or None)
+
+    def _begin_unfed(self, why: str) -> None:
+        if not (self._planned or self._rounds):
+            raise errors.MisuseError(
+                "the trainer has no end of its own: give it a number of steps, or give rounds"
+            )
+        if self._private is not None and self._private.weight is not None:
+            raise errors.MisuseError(f"a site cannot have a weight here: {why}")
+        if why:
+            logger.warning(
+                "%s, so samples are not counted: each island runs all %s steps on its own loader, "
+                "and islands with one unshuffled data set or stream train on the same samples",
+                why,
+                self._planned or "its",
+            )
+        self._epochs, self._max_steps = None, self._planned or None
+        self._leaves = LeaveDecision(self.session)
+        self.session._announce(Limits(rounds=self._rounds, steps=self._max_steps))
+        self._round_ended()
+
     def seed(self, base: int) -> int:
-        """Derives a data seed that differs by island and by first round."""
-        text = f"{base} {self.session.island} {self.session.shard} {self.method.round}"
+        """Derives a seed for a trainer's own loader, which differs by island and by first round."""
+        text = f"{base} {self.session.island} {self.method.round}"
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4], "little")
 
-    def catch_up(self, schedule: object) -> None:
-        """Advances a LambdaLR to the job's step. Other schedules are left unchanged."""
-        from torch.optim.lr_scheduler import LambdaLR
+    # --- the job's clock --------------------------------------------------------------------------
 
-        if isinstance(schedule, LambdaLR) and self.steps_done:
-            schedule.last_epoch = self.steps_done - 1
-            with warnings.catch_warnings():
-                # the optimizer has not stepped yet
-                warnings.filterwarnings("ignore", "Detected call of")
-                schedule.step()
+    def catch_up(self, schedule: object, *, length: int = 0, rate: float = 1) -> None:
+        """Keeps a schedule at the job's progress from now on.
+
+        It was made for `length` optimizer steps, by default the trainer's planned ones, and takes
+        `rate` steps for each.
+        """
+        if counts_steps(schedule):
+            self._schedules.append((MovableSchedule(schedule, rate), length or self._planned))
+            self.look()
+
+    def look(self) -> None:
+        """Updates `steps_done`, `total_steps` and the schedules."""
+        position = self.method.position
+        self.samples_done = position.samples
+        self.steps_done = position.steps
+        """The job's steps. They are fewer than `total_steps` until it is over."""
+        if self._max_steps and not self.over:
+            self.steps_done = min(position.steps, self._max_steps - 1)
+        total = max(round(position.total_steps or self.job_steps), self.steps_done + 1)
+        self.total_steps = self.steps_done if self.over and not self.session.leaving else total
+        for schedule, length in self._schedules:
+            step = self.steps_done
+            if self._epochs and length and position.samples and not self._rounds:
+                # The position is rounded down to whole samples.
+                fraction = position.fraction * (1 + 0.99 / position.samples)
+                step = min(int(fraction * length), length - (not self.over))
+            schedule.move_to(step)
+
+    @property
+    def passes(self) -> float:
+        """The job's passes so far, with a fraction if the data's length is known."""
+        roster = self.method.ledger.roster
+        passes = self.samples_done / roster.samples if roster and roster.samples else 0.0
+        return min(max(passes, self.epoch), self.epoch + 1)
+
+    @property
+    def steps_left_in_pass(self) -> float:
+        """An estimate; infinity if the data's length is unknown."""
+        ledger = self.method.ledger
+        (steps, samples), roster = ledgers.pace(ledger), ledger.roster
+        if roster is None or not roster.samples:
+            return math.inf
+        whole = roster.samples * steps / samples if samples else roster.pass_steps
+        return math.ceil(whole * (self.epoch + 1 - self.passes) - 1e-6)
+
+    # --- training ---------------------------------------------------------------------------------
+
+    def batches(self) -> Iterator[Any]:
+        """Yields this process's remaining batches of the pass `epoch`."""
+        epoch = self.epoch
+        if hasattr(self._dataset, "set_epoch"):
+            self._dataset.set_epoch(epoch)
+        while not self.over and self.epoch == epoch:
+            batch = self._draw()
+            if not isinstance(batch, RoundBegins):
+                yield batch
 
     def step(self, loss: torch.Tensor | None) -> bool:
         """Counts an optimizer step with its scalar loss. Returns whether to continue training.
@@ -122,15 +291,94 @@ class TrainerRounds:
         """
         if self.over:  # the trainer has ignored the request to stop
             return False
+        rounds = self.method.rounds
+        turn = rounds.turn
         self.method.step(loss)
-        if self.method.just_synced and self._leave_decision is not None:
-            self._leave_decision()
+        if rounds.turn == turn:
+            self.look()
+        else:
+            self._round_ended()
         return not self.over
+
+    def commit(self) -> None:
+        """Ends the round early, so that the job's model has all steps so far. It does nothing in a
+        job whose length is given in rounds."""
+        is_new = self._committed_at != self.method.steps_taken
+        if self.feeds and is_new and not (self.over or self._rounds):
+            self._end_round()
+            if not self.over:
+                cast("Any", self.method).wait_for_ops()
+                self.look()
+            self._committed_at = self.method.steps_taken
+
+    @contextlib.contextmanager
+    def paused(self, what: str) -> Iterator[None]:
+        """Surrounds an evaluation or a save. After `commit` the model is the job's meanwhile."""
+        rounds = self.method.rounds
+        is_between = not self.over and self._committed_at == rounds.tally.steps
+        with self.session.working(what), contextlib.ExitStack() as stack:
+            if is_between and rounds.schedule.overlaps:
+                stack.enter_context(self.method.shared_weights())
+            yield
+
+    def state(self, *, tensors: bool) -> dict[str, Any]:
+        """Returns what a trainer's checkpoint needs for `begin(resumed=...)`. Without `tensors` it
+        is JSON that fits all processes, and lacks the outer momentum."""
+        if tensors:
+            return self.method.state_dict()
+        return {"position": self.method.rounds.shared.position()}
 
     def report_validation(self, loss: float) -> None:
         """Reports a validation loss from rank 0 only, since all models are equal after a round."""
         if self.session.rank == 0:
             self.session.report(validation_loss=loss)
+
+    def _draw(self) -> Any:
+        item = next(self._batches, _END)
+        self._is_in_round = not isinstance(item, RoundBegins)
+        if item is _END:
+            self.epoch = max(self.epoch, self.method.ledger.epoch)
+            self._finish()
+        elif not self._is_in_round:
+            self.epoch = max(self.epoch, item.epoch)
+            self.look()
+        return item
+
+    def _end_round(self) -> None:
+        if self._is_in_round if self.feeds else self.method.rounds.tally.steps_in_round:
+            cast("Any", self.method).end_round()
+            self._round_ended()
+
+    def _round_ended(self) -> None:
+        if self.feeds:
+            self._draw()  # It gives no batch yet.
+            return
+        method: Any = self.method
+        is_done = method.running >= (self._rounds or math.inf) or method.has_reached_limit()
+        if self._leaves() or is_done:
+            self._finish()
+        else:
+            method.begin_share(method.sync_every)
+            self.look()
+
+    # --- the end ----------------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """Ends the job early on all islands, and waits for their last round. Idempotent."""
+        if self._steering is not None:
+            self._steering.stops = True
+        if not self.over:
+            self._end_round()
+        while self.feeds and not self.over:
+            self._draw()
+        if not self.over:
+            self._finish()
+
+    def _finish(self) -> None:
+        self.over = True
+        self.method.finish()
+        self.look()
+        self._shown.enter_context(self.method.shared_weights())
 
     def end(
         self,
@@ -138,48 +386,32 @@ class TrainerRounds:
         error: BaseException | None = None,
         *,
         keeps_model: bool = False,
+        loss: float | None = None,
     ) -> None:
         """Leaves the job. Idempotent.
 
         Unless there was an `error`, the model ends with the shared parameters and buffers, or with
-        its current ones if `keeps_model` is set.
+        its current ones if `keeps_model` is set. If all islands give their model's `loss`, all end
+        with the model that has the lowest.
         """
         if self._session is None:
             return
-        session, self._session = self._session, None
-        final = {}
+        session, final = self._session, {}
         try:
-            if error is None and self._method is not None:
-                if keeps_model:
-                    final = _copy_of(model)
-                self._method.finish()
-                if not keeps_model:
-                    with self._method.shared_weights():
-                        final = _copy_of(model)
+            with self._shown:
+                if error is None:
+                    final = final_model.copy_of(model) if keeps_model else {}
+                    self.stop()
+                    final = final or final_model.copy_of(model)
+            if final and loss is not None and self.feeds and not session.leaving:
+                final = final_model.best_of_islands(session, final, loss)
+        except BaseException as failure:
+            error = failure
+            raise
         finally:
+            self._session = None
             session.__exit__(None if error is None else type(error), error, None)
         # Write only now, so that the last checkpoint holds the island's state as it was trained.
-        for tensor, value in final.items():
-            local = local_of(tensor).detach()
-            if not local.equal(value.to(local.device)):  # an expanded constant cannot be written
-                local.copy_(value)
-
-    @staticmethod
-    def _rounds_of(steps: float, sync_every: int) -> int:
-        if steps < 1 or math.isinf(steps):
-            raise errors.MisuseError(
-                "the trainer has no end of its own: give it a number of steps, or give rounds"
-            )
-        if steps < sync_every:
-            raise errors.MisuseError(
-                f"the trainer's {steps:g} steps are less than a round of {sync_every}: lower "
-                "sync_every, or give rounds"
-            )
-        return int(steps) // sync_every
-
-
-def _copy_of(model: torch.nn.Module) -> dict[torch.Tensor, torch.Tensor]:
-    """Copies this process's part of the trained parameters and the buffers to the host."""
-    trained = [tensor for tensor in model.parameters() if tensor.requires_grad]
-    tensors = [*trained, *buffers_of(model).values()]
-    return {tensor: local_of(tensor).detach().to("cpu", copy=True) for tensor in tensors}
+        if final:
+            final_model.write(final)
+            self.method.rounds.copies.after_write()

@@ -1,0 +1,199 @@
+"""A training loop with Accelerate as an island of a job.
+
+    model, optimizer, loader, schedule = accelerator.prepare(model, optimizer, loader, schedule)
+    loader = on_island(accelerator, model, optimizer, loader, epochs=3)
+
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from accelerate.utils import send_to_device
+
+from atoll.data.ranks import DataRank, data_rank_of
+from atoll.errors import MisuseError
+from atoll.trainers.loaders import data_of, reseed
+from atoll.trainers.overrides import Overrides
+from atoll.trainers.rounds import TrainerRounds
+
+if TYPE_CHECKING:
+    import torch
+    from accelerate import Accelerator
+
+    from atoll.data.sites.private import Private
+    from atoll.methods.method import Method
+
+_POSITION_FILE = "atoll.json"
+
+
+def on_island(
+    accelerator: Accelerator,
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    loader: Any,
+    method: type[Method] | None = None,
+    *,
+    epochs: int | None = None,
+    steps: int | None = None,
+    seed: int = 0,
+    private: bool | Private | None = None,
+    settings: Mapping[str, object] | None = None,
+    **options: Any,
+) -> IslandLoader:
+    """Returns the loader to train with. Model, optimizer and loader must have been prepared.
+
+    The island joins the job when the first loop over it begins. Prepared schedules follow the job,
+    and `save_state` and `load_state` include its position. It ends with the job's parameters.
+
+    Args:
+        method: The method's class. Defaults to `atoll.Auto`, or to `atoll.DiLoCo` with `options`.
+        epochs: The job's passes. The k-th loop gives this process's batches of the k-th pass.
+        steps: In place of `epochs`, the job's optimizer steps. One loop gives all their batches.
+        seed: Seeds the order of the samples.
+        private: Whether each site has its own data, as in `Session.batches`. By default that is
+            told from the content, with a warning if it differs.
+        settings: Passed to `atoll.join`.
+        options: Passed to the method, for example `sync_every`.
+
+    Raises:
+        MisuseError: An argument is invalid, or the accelerator's plugin cannot work on an island.
+    """
+    check_accelerator(accelerator)
+    if (epochs is None) == (steps is None) or (epochs or steps or 0) < 1:
+        raise MisuseError(f"give the job's length in epochs or in steps, not {epochs=}, {steps=}")
+    if not hasattr(optimizer, "gradient_state"):
+        raise MisuseError("pass the optimizer that accelerator.prepare has returned")
+    rounds = TrainerRounds(method, rounds=None, private=private, settings=settings, options=options)
+    return IslandLoader(rounds, accelerator, model, optimizer, loader, (epochs, steps), seed)
+
+
+class IslandLoader:
+    """Yields a process's batches on its device. Other attributes are the prepared loader's."""
+
+    def __init__(
+        self,
+        rounds: TrainerRounds,
+        accelerator: Accelerator,
+        model: torch.nn.Module,
+        optimizer: Any,
+        loader: Any,
+        length: tuple[int | None, int | None],
+        seed: int,
+    ) -> None:
+        self.rounds = rounds
+        """Gives the job's `method`, `session`, `steps_done` and `total_steps` during training."""
+        self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
+        self._loader, (self._epochs, self._steps), self._seed = loader, length, seed
+        self._overrides, self._loops = Overrides(), 0
+        self._loss: torch.Tensor | None = None
+        self._resumed: dict[str, Any] | None = None
+        accelerator.register_save_state_pre_hook(self._save)
+        accelerator.register_load_state_pre_hook(self._load)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("sampler", "batch_sampler"):
+            raise MisuseError(
+                "the job decides which samples come next: leave out skip_first_batches, and loop "
+                "over all epochs from 0. Those that are complete give no batch"
+            )
+        return getattr(vars(self).get("_loader"), name)
+
+    def __iter__(self) -> Iterator[Any]:
+        rounds = self.rounds
+        if not self._loops:
+            self._begin()
+        self._loops += 1
+        while not rounds.over and (self._steps or rounds.epoch < self._loops):
+            for batch in rounds.batches() if rounds.feeds else self._loader:
+                yield send_to_device(batch, self._accelerator.device)
+                if rounds.over:
+                    break
+                rounds.look()  # The script has stepped its schedules.
+            rounds.epoch += not rounds.feeds
+        if rounds.over:
+            self.close()
+
+    def close(self) -> None:
+        """Ends the job early on all islands, as `accelerator.end_training()` does. Idempotent."""
+        self._overrides.close()
+        self.rounds.end(self._model)
+
+    def _begin(self) -> None:
+        accelerator, rounds = self._accelerator, self.rounds
+        accumulate, schedules = accelerator.gradient_accumulation_steps, accelerator._schedulers
+        part = data_rank_in(accelerator)
+        data = data_of(self._loader, part, accumulate=accumulate, seed=self._seed)
+        batches = len(self) if data.length or hasattr(data.dataset, "__len__") else 0
+        rounds.begin(
+            self._model,
+            self._optimizer.optimizer,
+            steps=self._steps or math.ceil(batches / accumulate) * (self._epochs or 0),
+            epochs=self._epochs,
+            data=data,
+            resumed=self._resumed,
+            schedules=[one.scheduler for one in schedules],
+        )
+        if not rounds.feeds:
+            reseed(self._loader, rounds.seed(self._seed))
+        for one in schedules:
+            if one.step_with_optimizer:
+                rate = 1 if one.split_batches else accelerator.num_processes
+                rounds.catch_up(one.scheduler, rate=rate)
+        accelerator.step = 0  # A resumed round begins with a whole optimizer step.
+        self._overrides.wrap(accelerator, "backward", self._backward)
+        self._overrides.wrap(accelerator, "end_training", self._end_training)
+        self._overrides.wrap(self._optimizer, "step", self._step)
+
+    def _backward(self, backward: Callable[..., None], loss: torch.Tensor, **kwargs: Any) -> None:
+        backward(loss, **kwargs)
+        self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
+
+    def _step(self, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        step(*args, **kwargs)
+        if self._accelerator.sync_gradients:
+            loss, self._loss = self._loss, None
+            batches = self._accelerator.gradient_accumulation_steps
+            if not self.rounds.step(None if loss is None else loss / batches):
+                self.close()  # Many scripts leave their loop after the last step.
+
+    def _end_training(self, end: Callable[[], None]) -> None:
+        self.close()
+        end()
+
+    def _save(self, models: object, weights: object, folder: str) -> None:
+        if self.rounds.is_training and self._accelerator.sync_gradients:
+            self.rounds.commit()
+        if self._loops and self._accelerator.is_main_process:
+            Path(folder, _POSITION_FILE).write_text(json.dumps(self.rounds.state(tensors=False)))
+
+    def _load(self, models: object, folder: str) -> None:
+        if (path := Path(folder, _POSITION_FILE)).exists():
+            self._resumed = json.loads(path.read_text())
+
+
+def check_accelerator(accelerator: Accelerator) -> None:
+    """Raises MisuseError if the accelerator keeps the weights where no method can reach them."""
+    kind = accelerator.distributed_type.value
+    if kind in ("DEEPSPEED", "MEGATRON_LM", "XLA"):
+        raise MisuseError(
+            f"{kind} keeps its own copy of the weights, which exchanges would not reach; use DDP "
+            "or FSDP2 inside an island"
+        )
+
+
+def data_rank_in(accelerator: Accelerator, *, together: int = 1) -> DataRank:
+    """Returns this process's part of a batch. Without a mesh, `together` processes share one."""
+    if (mesh := getattr(accelerator, "torch_device_mesh", None)) is not None:
+        return data_rank_of(mesh)
+    return DataRank(
+        index=accelerator.process_index // together, count=accelerator.num_processes // together
+    )

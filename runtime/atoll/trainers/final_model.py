@@ -1,0 +1,66 @@
+"""Holds the model that a trainer ends with, while its island leaves the job."""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import TYPE_CHECKING
+
+import torch
+import xxhash
+
+from atoll import errors
+from atoll.model.tensors import buffers_of, local_of, parameters_of
+
+if TYPE_CHECKING:
+    from atoll.session import Session
+
+logger = logging.getLogger(__name__)
+
+Copy = dict[torch.Tensor, torch.Tensor]
+"""Maps a model's tensors to host copies of this process's part of them."""
+
+
+def copy_of(model: torch.nn.Module) -> Copy:
+    """Copies the trained parameters and the buffers."""
+    trained = [tensor for tensor in parameters_of(model).values() if tensor.requires_grad]
+    tensors = [*trained, *buffers_of(model).values()]
+    return {tensor: local_of(tensor).detach().to("cpu", copy=True) for tensor in tensors}
+
+
+def write(copy: Copy) -> None:
+    """Writes a copy back to its model."""
+    for tensor, value in copy.items():
+        local = local_of(tensor).detach()
+        if not local.equal(value.to(local.device)):  # an expanded constant cannot be written
+            local.copy_(value)
+
+
+def best_of_islands(session: Session, own: Copy, loss: float) -> Copy:
+    """Returns the model of the island with the lowest loss. All islands call it.
+
+    They usually hold the same one, and send nothing. One that was away during the best evaluation
+    does not.
+    """
+    parts = [value.contiguous().reshape(-1).view(torch.uint8) for value in own.values()]
+    sizes, digest = [len(part) for part in parts], xxhash.xxh32()
+    for part in parts:
+        digest.update(part.numpy().data)
+    offer = [math.inf if math.isnan(loss) else loss, digest.intdigest(), sum(sizes)]
+    try:
+        op = session.all_gather(torch.tensor(offer, dtype=torch.float64, device="cpu"))
+        epoch = op.wait().epoch
+        losses, digests, lengths = op.target.reshape(-1, 3).T.tolist()
+        flags = (len({*digests}) > 1) + 2 * (len({*lengths}) > 1)
+        worst = max(session.gather_in_island(flags, tag=0))
+        if worst > 1:
+            raise errors.MismatchError("the islands shard the model differently")
+        if not worst:
+            return own
+        flat = torch.cat(parts)
+        session.broadcast(flat, flat, root=losses.index(min(losses)), epoch=epoch).wait()
+    except errors.AtollError as error:
+        logger.warning("this island ends with its own best model, not the job's best: %s", error)
+        return own
+    pairs = zip(own.items(), flat.split(sizes), strict=True)
+    return {key: part.clone().view(like.dtype).view(like.shape) for (key, like), part in pairs}

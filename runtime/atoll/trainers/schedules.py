@@ -1,0 +1,60 @@
+"""Moves a trainer's learning-rate schedule to any step, forwards or backwards.
+
+A trainer advances its schedule with each of its own steps, but the job may be faster or slower.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import warnings
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+
+from atoll.methods.keeping.following import count_of
+
+
+def counts_steps(schedule: object) -> bool:
+    """Returns whether a schedule is a function of its step, and not of a metric."""
+    return isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
+
+
+class MovableSchedule:
+    """Wraps a schedule of torch's that takes `rate` steps for each optimizer step."""
+
+    def __init__(self, schedule: Any, rate: float = 1) -> None:
+        self._schedule, self._rate = schedule, rate
+        self._first = self._latest = self._snapshot()
+
+    def move_to(self, step: int) -> None:
+        schedule = self._schedule
+        # OneCycleLR raises if the trainer's next step takes it beyond its total.
+        last = getattr(schedule, "total_steps", math.inf) - math.ceil(self._rate)
+        target, count = int(min(step * self._rate + 1e-9, last)), count_of(schedule)
+        if target == count:
+            return
+        is_formula = type(schedule) is LambdaLR
+        if is_formula:
+            schedule.last_epoch = target - 1
+        elif target < count:  # Most schedules compute a rate from the one before.
+            self._load(self._latest if self._latest[0] <= target else self._first)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", UserWarning)  # The optimizer may not have stepped yet.
+            for _ in range(target - count_of(schedule)):
+                schedule.step()
+        if target < count and not is_formula:
+            self._latest = self._snapshot()
+
+    def _snapshot(self) -> tuple[int, Any, list[float]]:
+        schedule = self._schedule
+        rates = [float(group["lr"]) for group in schedule.optimizer.param_groups]
+        state = None if type(schedule) is LambdaLR else copy.deepcopy(schedule.state_dict())
+        return count_of(schedule), state, rates
+
+    def _load(self, snapshot: tuple[int, Any, list[float]]) -> None:
+        _, state, rates = snapshot
+        self._schedule.load_state_dict(copy.deepcopy(state))
+        for group, rate in zip(self._schedule.optimizer.param_groups, rates, strict=True):
+            group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
