@@ -75,8 +75,6 @@ class StrictCuda(StrictDevice):
         is_for_kernel = name == "data_ptr" and "accelerator" in sys._getframe(1).f_code.co_filename
         if is_for_kernel or name in ("device", "_parse_to", "__set__", "__hash__", *UNCHECKED):
             return func(*args, **kwargs)
-        if name == "record_stream":
-            return None
         if kwargs.pop("pin_memory", False):
             use("pinning memory")
         if name == "cuda":
@@ -149,7 +147,7 @@ def install():
     os.environ.update(TRITON_INTERPRET="1", LOCAL_RANK=str(OWN.index))
     from atoll.accelerator import launches
 
-    mode, runtime, interpreter = StrictCuda(), Runtime(), threading.Lock()
+    mode, runtime, stream, interpreter = StrictCuda(), Runtime(), Stream(), threading.Lock()
 
     def allocated(*_):
         return mode.used.get(None, 0)
@@ -169,7 +167,7 @@ def install():
         Stream=Stream,
         Event=Stream,
         stream=Stream,
-        current_stream=Stream,
+        current_stream=lambda *_: stream,
         set_stream=Stream,
         cudart=lambda: runtime,
         check_error=check_error,
@@ -179,7 +177,7 @@ def install():
         memory_reserved=allocated,
         max_memory_allocated=lambda *_: mode.peak.get(None, 0),
     )
-    torch.Stream = torch.accelerator.current_stream = Stream
+    torch.Stream, torch.accelerator.current_stream = Stream, torch.cuda.current_stream
     launch, bootstrap = launches.launch, threading.Thread._bootstrap_inner
 
     def interpret(kernel, programs, device, *arguments, **fixed):

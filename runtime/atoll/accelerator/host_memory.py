@@ -79,8 +79,8 @@ def copied(tensor: torch.Tensor) -> torch.Tensor:
     tensor, copy = tensor.detach(), zeros(*tensor.shape, dtype=tensor.dtype)
     if not tensor.is_cuda or tensor.nbytes < _LARGE_BYTES:
         return copy.copy_(tensor)
-    source, target = (t.contiguous().view(-1).view(torch.uint8) for t in (tensor, copy))
     with torch.cuda.device(tensor.device):
+        source, target = (t.contiguous().view(-1).view(torch.uint8) for t in (tensor, copy))
         staged = torch.empty(_STAGED_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
         stream = torch.Stream(tensor.device)
         stream.wait_stream(torch.accelerator.current_stream(tensor.device))

@@ -70,6 +70,7 @@ def gather_on_gpu(gathered, own):
 
 def threads_of_a_job():
     """Exchanges in the background, a death, a state that is served, and checkpoints."""
+    own_device()
     for options in ({"delay_steps": 1, "outer_device": "cuda"}, {"quorum": 1, "delay_steps": 1}):
         with tempfile.TemporaryDirectory() as folder:
             job = run_job(

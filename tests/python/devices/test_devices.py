@@ -48,10 +48,10 @@ def test_the_stand_in_is_strict(name, message):
 @pytest.mark.parametrize("options", ["", "--method=streaming --outer-on-host"])
 def test_pretraining_evaluates_saves_and_resumes(options, tmp_path):
     (text := tmp_path / "text").write_bytes(Path(argparse.__file__).read_bytes()[:20000])
-    shape = "--vocabulary=300 --layers=4 --width=16 --hidden=16 --length=8 --sync-every=4"
+    shape = "--vocabulary=300 --layers=4 --width=16 --hidden=16 --length=8 --sync-every=5"
     words = [HERE.parents[2] / "examples/pretrain.py", *shape.split(), *options.split()]
     words += ["--eval-every=1", "--data", text, "--cache", tmp_path]
     for rounds in (1, 2):
-        done = run(*words, "--checkpoints", tmp_path / "run", f"--steps={4 * rounds}")
+        done = run(*words, "--checkpoints", tmp_path / "run", f"--steps={5 * rounds}")
         assert done.returncode == 0, done.stderr
         assert f"round {rounds}: validation loss" in done.stdout
