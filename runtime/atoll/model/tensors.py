@@ -145,6 +145,9 @@ def trained_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
                 "not hold its plain values, so it cannot be exchanged; freeze it and train an "
                 "adapter, or train plain weights and quantize them in the forward pass"
             )
+        # from_pretrained maps weights from their file, and older files do not align them.
+        if type(parameter) is torch.nn.Parameter and parameter.layout == torch.strided:
+            _align(parameter)
         trained[name] = parameter
     if not sum(parameter.numel() for parameter in trained.values()):
         shard = " in this process's shard; use fully_shard, or wrap the trainable modules singly"
@@ -164,3 +167,8 @@ def _has_plain_numbers(parameter: torch.Tensor) -> bool:
         return not is_wrapper(shard) or torch.equal(shard.detach(), local)
     except NotImplementedError:
         return False
+
+
+def _align(parameter: torch.Tensor) -> None:
+    if parameter.data_ptr() % parameter.element_size():
+        parameter.data = parameter.data.clone()

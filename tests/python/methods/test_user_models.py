@@ -256,3 +256,16 @@ def test_buffers_share_the_memo_with_a_stream():
         with outer.shared_weights():
             assert int(model[1].num_batches_tracked) == outer.steps_taken
     assert sorted(seen) == list(range(24))
+
+
+def test_weights_at_an_odd_address_train():
+    """from_pretrained leaves GPT-2's weights where they lie in its file."""
+    model = torch.nn.Linear(4, 1, bias=False)
+    model.weight.data = torch.frombuffer(bytearray(17), dtype=torch.float32, offset=1).view(1, 4)
+    inner = torch.optim.SGD(model.parameters(), lr=1)
+    with atoll.join() as session:
+        outer = atoll.LocalSGD(session, model, inner, sync_every=1)
+        model(torch.ones(4)).backward()
+        inner.step()
+        outer.step()
+        assert outer.outer_parameters().tolist() == [-1] * 4
