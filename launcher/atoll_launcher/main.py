@@ -25,6 +25,7 @@ from atoll_launcher.islands.own_address import warn_of_loopback
 from atoll_launcher.measure.commands import bench
 from atoll_launcher.operating.commands import COMMANDS as ORDERS
 from atoll_launcher.operating.commands import locate_job
+from atoll_launcher.operating.steering import COMMANDS as STEERING
 from atoll_launcher.planning.command import plan
 from atoll_launcher.remote.command import up
 from atoll_launcher.settings import (
@@ -354,7 +355,7 @@ def _format_value(value: object) -> str:
     return f'"{value}"' if isinstance(value, (str, Path)) else str(value)
 
 
-for command in (bench, plan, export, certs, token, up, completion, *ORDERS, *WATCHING):
+for command in (bench, plan, export, certs, token, up, completion, *ORDERS, *STEERING, *WATCHING):
     cli.add_command(command)
 bench.add_command(links)
 add_examples(cli)

@@ -18,8 +18,8 @@ from atoll_launcher.settings import RunSettings, option_name
 from atoll_launcher.trust.commands import TLS, identity
 
 WHERE = "[HOST:PORT] ISLAND"
-_ANYWAY = click.option("--anyway", is_flag=True, help="Do not ask for confirmation.")
-_WHY = click.option("--why", metavar="TEXT", default="", help="Reason, for logs and events.")
+ANYWAY = click.option("--anyway", is_flag=True, help="Do not ask for confirmation.")
+WHY = click.option("--why", metavar="TEXT", default="", help="Reason, for logs and events.")
 
 
 def locate_job(address: str | None, tls: Path | None) -> tuple[str, Any]:
@@ -32,7 +32,7 @@ def locate_job(address: str | None, tls: Path | None) -> tuple[str, Any]:
 
 @click.command()
 @click.argument("words", nargs=-1, required=True, metavar=WHERE, shell_complete=island_names)
-@_WHY
+@WHY
 @TLS
 def drain(words: tuple[str, ...], why: str, tls: Path | None) -> int:
     """Ask ISLAND to leave gracefully after its current round."""
@@ -48,8 +48,8 @@ def drain(words: tuple[str, ...], why: str, tls: Path | None) -> int:
 
 @click.command()
 @click.argument("words", nargs=-1, required=True, metavar=WHERE, shell_complete=island_names)
-@_WHY
-@_ANYWAY
+@WHY
+@ANYWAY
 @TLS
 def kill(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> int:
     """Remove ISLAND from the job now; its launcher kills it and does not restart it."""
@@ -58,7 +58,7 @@ def kill(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> in
 
     island, given_address = running_jobs.island_and_address(words)
     address, credentials = locate_job(given_address, tls)
-    reply = _with_consent(
+    reply = with_consent(
         lambda consent: orders.kill(address, island, why, credentials, anyway=consent), anyway
     )
     print(reply or f"{island} is out; the others go on without it")
@@ -67,8 +67,8 @@ def kill(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> in
 
 @click.command()
 @click.argument("words", nargs=-1, required=True, metavar=WHERE, shell_complete=island_names)
-@_WHY
-@_ANYWAY
+@WHY
+@ANYWAY
 @TLS
 def restart(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> int:
     """Kill ISLAND's process, which may hang, and have its launcher restart it.
@@ -80,7 +80,7 @@ def restart(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) ->
 
     island, given_address = running_jobs.island_and_address(words)
     address, credentials = locate_job(given_address, tls)
-    _with_consent(
+    with_consent(
         lambda consent: orders.kill(
             address, island, why, credentials, restart=True, anyway=consent
         ),
@@ -92,7 +92,7 @@ def restart(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) ->
 
 @click.command()
 @click.argument("address", metavar="[HOST:PORT]", required=False)
-@_WHY
+@WHY
 @TLS
 def stop(address: str | None, why: str, tls: Path | None) -> int:
     """Stop a whole job, wherever its islands run. With checkpoints it can resume later."""
@@ -104,7 +104,7 @@ def stop(address: str | None, why: str, tls: Path | None) -> int:
     return exit_codes.OK
 
 
-def _with_consent(act: Callable[[bool], str], anyway: bool) -> str:
+def with_consent(act: Callable[[bool], str], anyway: bool) -> str:
     """Calls `act(anyway)`. If the coordinator wants confirmation, asks the user and retries."""
     try:
         return act(anyway)
@@ -120,7 +120,7 @@ def _with_consent(act: Callable[[bool], str], anyway: bool) -> str:
 @click.argument(
     "words", nargs=-1, required=True, metavar="[HOST:PORT] NAME", shell_complete=island_names
 )
-@_ANYWAY
+@ANYWAY
 @TLS
 def revoke(words: tuple[str, ...], anyway: bool, tls: Path | None) -> int:
     """Revoke the certificates of NAME now, and remove the islands that use one.
@@ -138,7 +138,7 @@ def revoke(words: tuple[str, ...], anyway: bool, tls: Path | None) -> int:
         islands.extend(revoke_certificates(address, name, credentials, anyway=consent))
         return ""
 
-    _with_consent(act, anyway)
+    with_consent(act, anyway)
     removed = f"; put out: {', '.join(islands)}" if islands else "; no island had one in use"
     print(f"certificates and unused tokens of '{name}', made until now, are void{removed}")
     return exit_codes.OK

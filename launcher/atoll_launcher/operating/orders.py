@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
 
 from atoll.control.channel import open_channel
+from atoll.membership.steering import CourseNews, Orders
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
 from atoll.trust.identity import Identity
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError
 from atoll_launcher.watch.observer import CALL_TIMEOUT_S, find_leader, unreachable
+
+T = TypeVar("T")
 
 
 def drain(address: str, island: str, why: str, identity: Identity | None) -> str:
@@ -69,6 +72,19 @@ def stop(address: str, why: str, identity: Identity | None) -> None:
     asyncio.run(_call_leader(address, identity, call))
 
 
+def steer(address: str, identity: Identity | None, **fields: Any) -> tuple[Orders, CourseNews]:
+    """Sends a `SteerRequest` with these fields, and returns the job's orders and its course.
+
+    Raises ConfirmationRequired or LauncherError, as `kill` does.
+    """
+
+    async def call(stub: Any) -> Any:
+        return await stub.Steer(pb.SteerRequest(**fields), timeout=CALL_TIMEOUT_S)
+
+    reply = asyncio.run(_call_leader(address, identity, call))
+    return Orders.from_json(reply.orders), CourseNews.from_json(reply.news)
+
+
 def logs(address: str, island: str, *, lines: int, follow: bool, identity: Identity | None) -> None:
     """Prints the last log lines of `island`, or of all if it is empty. Raises LauncherError."""
 
@@ -83,8 +99,8 @@ def logs(address: str, island: str, *, lines: int, follow: bool, identity: Ident
 
 
 async def _call_leader(
-    address: str, identity: Identity | None, call: Callable[[Any], Awaitable[str]]
-) -> str:
+    address: str, identity: Identity | None, call: Callable[[Any], Awaitable[T]]
+) -> T:
     """Runs `call` with the leading coordinator's stub, and translates gRPC errors."""
     leader, _ = await find_leader(address, identity)
     async with open_channel(leader, identity) as channel:

@@ -59,6 +59,7 @@ _KINDS = {
         Kind.PARITY,
         Kind.HEALED,
         Kind.OUTLIER,
+        Kind.STEERED,
         Kind.STATE_LOST,
         Kind.RESUMING,
         Kind.CHECKPOINT,
@@ -132,7 +133,7 @@ def job_event(event: pb.JobEvent, status: pb.StatusReply | None) -> Event | None
         fields["reason"] = departure_name(event.reason) or "unknown"
     if kind is Kind.VIEW and status is not None and status.epoch == event.epoch:
         fields["members"] = list(member_names(status))
-    if kind is Kind.HEALED:
+    if kind in (Kind.HEALED, Kind.STEERED):
         fields["round"] = event.round
     if kind in (Kind.ROUND, Kind.PARITY):
         fields["round"] = event.round

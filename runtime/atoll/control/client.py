@@ -52,6 +52,7 @@ from atoll.membership.peer_events import (
     Tick,
 )
 from atoll.membership.peer_ids import peer_id
+from atoll.membership.steering import CourseNews
 from atoll.trust.names import uris_of
 
 if TYPE_CHECKING:
@@ -212,7 +213,7 @@ class ControlClient:
         held_epoch = self.membership().view.epoch if epoch is None else epoch
         self._post(AppHolding(epoch=held_epoch))
 
-    def report(self, report: Report) -> None:
+    def report(self, report: Report | CourseNews) -> None:
         """Sends a report for status displays and metrics."""
         self._post(AppReport(report=report))
 
@@ -371,6 +372,7 @@ class ControlClient:
             left=machine.left,
             ended=ended,
             draining=machine.draining,
+            orders=machine.orders,
             links_measured=self._links_measured,
             history=self._history,
         )

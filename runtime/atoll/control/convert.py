@@ -12,6 +12,7 @@ from typing import Any, assert_never
 from atoll.control import fields
 from atoll.control.fields import MalformedMessage
 from atoll.membership import messages as m
+from atoll.membership.steering import CourseNews, Orders
 from atoll.pb import control_pb2 as pb
 
 MAX_MESSAGE_BYTES = 4 << 20
@@ -75,6 +76,7 @@ _FROM_PEER: dict[str, Callable[[Any], m.PeerMessage]] = {
     ),
     "leave": lambda v: m.Leave(reason=fields.departure(v.reason)),
     "report": fields.report,
+    "course": lambda v: fields.parsed(v, CourseNews.from_json),
     "links": lambda v: m.Links(number=v.number, figures=_figures(v.figures)),
     "measure_request": lambda v: m.MeasureRequest(),
 }
@@ -142,6 +144,8 @@ def peer_message_to_pb(message: m.PeerMessage) -> pb.PeerMessage:
             return pb.PeerMessage(unreached=pb.Unreached(peer_id=peer, relay=relay))
         case m.Leave(reason=reason):
             return pb.PeerMessage(leave=pb.Leave(reason=fields.DEPARTURES[reason]))
+        case CourseNews():
+            return pb.PeerMessage(course=message.to_json())
         case m.Report():
             return pb.PeerMessage(report=fields.pb_report(message))
         case m.Links(number=number, figures=figures):
@@ -231,6 +235,7 @@ _FROM_COORDINATOR: dict[str, Callable[[Any], m.CoordinatorMessage]] = {
         shard_groups=v.shard_groups and fields.shards(v.shard_groups),
     ),
     "stop": lambda v: m.StopNotice(message=fields.text(v.message, fields.MAX_TEXT, "a message")),
+    "orders": lambda v: fields.parsed(v, Orders.from_json),
     "drain": lambda v: m.DrainNotice(message=fields.text(v.message, fields.MAX_TEXT, "a message")),
     "not_leader": lambda v: m.NotLeader(
         leader=fields.text(v.leader, fields.MAX_TEXT, "a leader"),
@@ -309,6 +314,8 @@ def coordinator_message_to_pb(message: m.CoordinatorMessage) -> pb.CoordinatorMe
             )
         case m.StopNotice(message=text):
             return pb.CoordinatorMessage(stop=pb.StopNotice(message=text[: fields.MAX_TEXT]))
+        case Orders():
+            return pb.CoordinatorMessage(orders=message.to_json())
         case m.DrainNotice(message=text):
             return pb.CoordinatorMessage(drain=pb.DrainNotice(message=text[: fields.MAX_TEXT]))
         case m.NotLeader(leader=leader, message=text):

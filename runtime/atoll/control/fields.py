@@ -6,8 +6,8 @@ Thread: any; pure functions. Invalid input raises MalformedMessage.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
 
 from atoll.membership import messages as m
 from atoll.pb import control_pb2 as pb
@@ -21,6 +21,9 @@ MAX_NAME = 256
 MAX_TEXT = 4096
 ID_BYTES = 16
 SECRET_BYTES = 32
+MAX_JSON = 1 << 20
+
+T = TypeVar("T")
 
 
 class MalformedMessage(ValueError):
@@ -67,6 +70,14 @@ def text(value: str, limit: int, what: str) -> str:
     """Checks that a text has at most `limit` characters."""
     require(len(value) <= limit, f"{what} of {len(value)} characters, at most {limit}")
     return value
+
+
+def parsed(value: str, from_json: Callable[[str], T]) -> T:
+    """Parses a message that travels as JSON."""
+    try:
+        return from_json(text(value, MAX_JSON, "a text"))
+    except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+        raise MalformedMessage(f"unreadable JSON: {error!r:.200}") from None
 
 
 def name(value: str, what: str) -> str:

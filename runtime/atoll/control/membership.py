@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from atoll.errors import AtollError
 from atoll.membership.messages import PeerId, PeerInfo, View
+from atoll.membership.steering import Orders
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +33,7 @@ class Membership:
     """The error that removed this peer from the job, such as CannotJoin or Expelled. Final."""
     draining: str = ""
     """Why this island must leave after its current round; empty if it may stay."""
+    orders: Orders = field(default_factory=Orders)
     links_measured: bool = False
     """Whether `view` came with measured link figures."""
     history: Mapping[int, View] = field(default_factory=dict)

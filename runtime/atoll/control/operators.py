@@ -22,6 +22,7 @@ from atoll.config import nearest
 from atoll.control.channel import unary_handler
 from atoll.control.convert_health import MAX_TROUBLES, supervised_from_pb
 from atoll.control.fields import MalformedMessage
+from atoll.control.steer_call import steer
 from atoll.membership.events import DrainRequested, KillRequested
 from atoll.pb import control_pb2 as pb
 from atoll.trust.names import Role
@@ -64,7 +65,7 @@ class _LogRead:
 
 
 class Operators:
-    """Handlers of the Drain, Kill, Supervise and Logs calls."""
+    """Handlers of the Drain, Kill, Steer, Supervise and Logs calls."""
 
     def __init__(
         self, trust: AccessControl, leading: Callable[[Any], Awaitable[Term]], health: Health
@@ -83,6 +84,7 @@ class Operators:
         return {
             "Drain": unary_handler(self._drain, pb.DrainRequest, pb.DrainReply),
             "Kill": unary_handler(self._kill, pb.KillRequest, pb.KillReply),
+            "Steer": unary_handler(self._steer, pb.SteerRequest, pb.SteerReply),
             "Supervise": grpc.stream_stream_rpc_method_handler(
                 self._supervise,
                 request_deserializer=pb.LauncherMessage.FromString,
@@ -99,6 +101,9 @@ class Operators:
         """Ends all Supervise streams, so that the launchers look for the new leader."""
         for launcher in self._launchers:
             launcher.ended.set()
+
+    async def _steer(self, request: pb.SteerRequest, context: Any) -> pb.SteerReply:
+        return await steer(self._trust, self._term_or_abort, request, context)
 
     async def _drain(self, request: pb.DrainRequest, context: Any) -> pb.DrainReply:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)

@@ -66,6 +66,7 @@ from atoll.membership.registration import register
 from atoll.membership.relays import on_unreached
 from atoll.membership.reports import Reports
 from atoll.membership.state import State
+from atoll.membership.steering import CourseNews, Order, Orders
 from atoll.membership.view_change import (
     advance,
     on_installed,
@@ -110,6 +111,8 @@ class CoordinatorMachine:
                 orders.drain(state, event)
             case KillRequested():
                 orders.kill(state, event)
+            case Order():
+                orders.steer(state, event)
             case MeasureRequested():
                 state.measuring.asked = True
             case Redeem():
@@ -209,6 +212,12 @@ class CoordinatorMachine:
             complete=state.job.complete,
             stopping=state.job.stopping,
         )
+
+    @property
+    def course(self) -> tuple[Orders, CourseNews | None]:
+        """The operators' orders, and the members' latest news if the job can be steered."""
+        job = self._state.job
+        return job.orders, None if job.complete or job.stopping else job.news
 
     def figures(self) -> tuple[int, Mapping[tuple[PeerId, PeerId], LinkFigures]]:
         """Returns a version that grows with every update, and the measured link figures."""
@@ -335,6 +344,9 @@ class CoordinatorMachine:
                 on_links(state, peer, message)
             case MeasureRequest():
                 state.measuring.asked = True
+            case CourseNews():
+                if state.is_member(peer.id):
+                    orders.take_news(state, message)
             case Report():
                 if peer.report is None or message.round != peer.report.round:
                     peer.progressed(state.now_s)

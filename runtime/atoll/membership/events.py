@@ -23,6 +23,7 @@ from atoll.membership.messages import (
     Report,
 )
 from atoll.membership.op_numbers import IssuedView
+from atoll.membership.steering import Order, Orders
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,6 +132,7 @@ CoordinatorEvent = (
     | StopRequested
     | DrainRequested
     | KillRequested
+    | Order
     | MeasureRequested
     | Redeem
     | Revoke
@@ -173,6 +175,7 @@ class Snapshot:
     revoked: Mapping[str, float] = field(default_factory=dict)
     """Maps a name to the Unix time up to which its certificates are revoked."""
     relayed: tuple[Relayed, ...] = ()
+    orders: Orders = field(default_factory=Orders)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,7 +201,7 @@ class JobEvent:
     """An entry of the job's event log, for operators.
 
     `kind` is joined, left, draining, view, round, parity, state_lost, stopping, revoked, relayed,
-    resuming, or one of `messages.NOTICES`.
+    steered, resuming, or one of `messages.NOTICES`.
     """
 
     number: int

@@ -10,6 +10,8 @@ import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from atoll.membership.steering import CourseNews, Orders
+
 PROTOCOL_VERSION = 4
 
 PeerId = bytes
@@ -289,6 +291,7 @@ PeerMessage = (
     | Unreached
     | Leave
     | Report
+    | CourseNews
     | Links
     | MeasureRequest
 )
@@ -409,6 +412,7 @@ CoordinatorMessage = (
     | Refused
     | StopNotice
     | DrainNotice
+    | Orders
     | NotLeader
     | Heartbeat
 )

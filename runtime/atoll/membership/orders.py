@@ -1,10 +1,13 @@
-"""Carries out an operator's order to drain or kill an island. See docs/deploy.md."""
+"""Carries out an operator's order to drain or kill an island, or to steer the job."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from atoll.membership.events import DrainRequested, KillRequested
 from atoll.membership.messages import Departure, DrainNotice
 from atoll.membership.state import State
+from atoll.membership.steering import KEPT_ORDERS, CourseNews, Order, Orders
 
 
 def drain(state: State, event: DrainRequested) -> None:
@@ -20,6 +23,29 @@ def drain(state: State, event: DrainRequested) -> None:
     for peer in peers:
         peer.draining = event.message
         state.send(peer, DrainNotice(message=event.message))
+
+
+def steer(state: State, order: Order) -> None:
+    """Numbers and stores an order, and sends it to all peers."""
+    job = state.job
+    # A job that has resumed from a checkpoint may have obeyed another coordinator's orders.
+    last = max([job.news.obeyed if job.news else 0, *(one.number for one in job.orders.orders)])
+    job.orders = Orders(orders=(*job.orders.orders, replace(order, number=last + 1))[-KEPT_ORDERS:])
+    state.dirty = True
+    for peer in state.peers.values():
+        state.send(peer, job.orders)
+
+
+def take_news(state: State, news: CourseNews) -> None:
+    """Records a member's news, and publishes each change of course once."""
+    job = state.job
+    known = job.news if job.news_epoch == state.views.state_epoch else None
+    if known is not None and news.round < known.round:
+        return
+    job.news, job.news_epoch = news, state.views.state_epoch
+    for order in news.log:
+        if order.round > news.round if known is None else order not in known.log:
+            state.publish("steered", str(order), round=order.round)
 
 
 def kill(state: State, event: KillRequested) -> None:

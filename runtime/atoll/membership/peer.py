@@ -80,6 +80,7 @@ from atoll.membership.peer_events import (
 )
 from atoll.membership.peer_links import PeerLinks
 from atoll.membership.route import CoordinatorRoute
+from atoll.membership.steering import CourseNews, Orders
 
 RECONNECT_FIRST_S = 0.05
 RECONNECT_MAX_S = 0.5
@@ -127,6 +128,8 @@ class PeerMachine:
         self.connected = False
         self.turned_away = ""  # text of the last NotLeader
         self.left = False
+        self.orders = Orders()
+        self._news: CourseNews | None = None
         self.ended: AtollError | None = None
         self._register = Register(
             software_version=software_version,
@@ -231,6 +234,7 @@ class PeerMachine:
             case AppDrain(message=text):
                 self._drain(text)
             case AppReport(report=report):
+                self._news = report if isinstance(report, CourseNews) else self._news
                 self._send(report)
             case AppMeasure():
                 self._send(MeasureRequest())
@@ -348,6 +352,8 @@ class PeerMachine:
                 self._end(JobStopped(f"the job was stopped: {text}"))
             case DrainNotice(message=text):
                 self._drain(text)
+            case Orders():
+                self.orders = message
             case NotLeader(leader=leader, message=text):
                 self.turned_away = text
                 self._stream_lost(leader)
@@ -365,6 +371,8 @@ class PeerMachine:
         self._retries = 0
         self.order = message.order
         self._heartbeat_s = message.heartbeat_s
+        if self._news is not None:
+            self._send(self._news)
         if not self._secret:
             self._secret = message.secret
             self._actions.append(StartEngine(secret=message.secret))

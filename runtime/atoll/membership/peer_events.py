@@ -18,6 +18,7 @@ from atoll.membership.messages import (
     Report,
     View,
 )
+from atoll.membership.steering import CourseNews
 
 # --- in: the stream to the coordinator ------------------------------------------------------------
 
@@ -114,7 +115,7 @@ class AppDrain:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppReport:
-    report: Report
+    report: Report | CourseNews
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -66,6 +66,8 @@ def register(state: State, stream: int, message: Register) -> None:
         on_installed(state, peer, message.installed_epoch)
     if peer.id in state.peers:
         _resend_view_change(state, peer)
+        if state.job.orders.orders:
+            state.send(peer, state.job.orders)
         if peer.draining:
             state.send(peer, DrainNotice(message=peer.draining))
 

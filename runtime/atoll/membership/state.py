@@ -89,6 +89,7 @@ class State:
         self.views.state_epoch = snapshot.state_epoch
         self.job.trained = snapshot.trained
         self.job.complete = snapshot.complete
+        self.job.orders = snapshot.orders
         self.job.dormant = True
         self.history.names = dict.fromkeys(snapshot.islands)
         self.shards = snapshot.shards
@@ -128,6 +129,7 @@ class State:
             used_tokens=dict(self.trust.used_tokens),
             revoked=dict(self.trust.revoked),
             relayed=self.relays.all,
+            orders=self.job.orders,
         )
 
     # --- views ------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from atoll.membership.events import JobEvent
 from atoll.membership.messages import ChangeKind, Departure, LinkFigures, PeerId, Peers, View
 from atoll.membership.op_numbers import IssuedView
 from atoll.membership.records import Change, DepartureLog, IslandRecord, MemberCache
+from atoll.membership.steering import CourseNews, Orders
 
 KEPT_EVENTS = 10_000
 KEPT_ISLANDS = 1_000
@@ -126,6 +127,10 @@ class JobPhase:
     stopping: str = ""
     dismissed: set[str] = field(default_factory=set)
     """Islands that an operator has removed permanently."""
+    orders: Orders = field(default_factory=Orders)
+    news: CourseNews | None = None
+    """The newest that a member has sent, while the state of `news_epoch` lasts."""
+    news_epoch: int = 0
 
 
 @dataclass(slots=True)

@@ -22,7 +22,7 @@ from atoll.methods.all_reduce import AllReduce
 from atoll.methods.engine import Rounds
 from atoll.methods.error_feedback import KINDS, WITH_MEAN
 from atoll.methods.gathered import Gather
-from atoll.methods.method import Method, forwarded
+from atoll.methods.method import Method, forwarded, job_setting
 from atoll.methods.outer import Eager, Nesterov
 from atoll.methods.stability import with_defaults
 from atoll.methods.timing.choose_schedule import choose_schedule
@@ -48,9 +48,9 @@ class DiLoCo(Method):
     stay with their island. docs/methods.md has the bytes and the churn rules of each variant.
     """
 
-    outer_lr: float = forwarded("_nesterov.lr")
-    outer_momentum: float = forwarded("_nesterov.momentum")
-    codec: str | None = forwarded("rounds.exchange.codec")
+    outer_lr: float = job_setting("outer_lr", "_nesterov.lr")
+    outer_momentum: float = job_setting("outer_momentum", "_nesterov.momentum")
+    codec: str | None = job_setting("codec", "rounds.exchange.codec")
     plan: str = forwarded("rounds.exchange.plan")
 
     def __init__(

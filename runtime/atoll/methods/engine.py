@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from atoll import errors
 from atoll.data import ledger as ledgers
 from atoll.methods import roll_call
+from atoll.methods.course.helm import Helm
 from atoll.methods.course.pilot import Pilot
 from atoll.methods.exchange import Exchanged, PendingOp, Staged
 from atoll.methods.exchange_thread import Background, Inline
@@ -89,6 +90,7 @@ class Rounds:
         self.guard = Guard(self.shared, inner, parity_every)
         self.pilot = Pilot(self.shared, self.tally, policy)
         self.screen = Screen(self.shared, exchange, self.tally)
+        self.helm = Helm(self)
         self.shares = exchange.shares()
         self._exchange_stream = ExchangeStream(self.shared.device)
         self._background = Background() if schedule.overlaps else None
@@ -145,6 +147,7 @@ class Rounds:
             stopwatch.pause(may_wait=bool(self.in_flight) or self.tally.steps_in_round >= self.due)
         self.session.between_steps()
         self.schedule.run(self.tally.steps_in_round)
+        self.helm.halt_if_ordered()
         if stopwatch is not None:
             stopwatch.resume()
 
@@ -171,7 +174,7 @@ class Rounds:
         if closes(staged.index, self.fragments):
             staged.memo = self.session.sibling.once(self.stream.get_memo) if has_share else b""
             staged.memo += roll_call.memo_of(self._answer) if shared.ledger.roster else b""
-            self.pilot.contribute(staged)
+            self.pilot.contribute(staged, self.helm.pending())
             ids, peer = self.session.view.ids, self.session.peer_id
             rank = ids.index(peer) if peer in ids else len(ids)
             shared.attached.contribute(staged, turn=self.running * len(ids) + rank)
@@ -277,6 +280,7 @@ class Rounds:
         self.pilot.look(round_)
         self.schedule.adjust(self.pilot.changed)
         self.sync_every = self.schedule.period
+        self.helm.begin_round()
         if "outer_lr" in (now := self.settings):
             is_late = "overlap" in self.schedule.identity
             warn_if_unstable(now["outer_lr"], now.get("outer_momentum", 0.0), is_late=is_late)
@@ -397,7 +401,7 @@ class Rounds:
     @property
     def settings(self) -> Settings:
         """The settings that can change, as of the running round."""
-        own = {**self.outer_step.settings, **self.exchange.settings}
+        own = {**self.outer_step.settings, **self.exchange.settings, **self.helm.rate.settings}
         changed = self.pilot.changed
         return {**self.schedule.settings, **{name: changed.get(name, own[name]) for name in own}}
 
@@ -480,7 +484,10 @@ class Rounds:
 
     def end_round(self) -> None:
         """Ends the running round early because this island has run out of data."""
+        if not self.tally.steps:  # A joiner starts no op while the others are paused.
+            self.helm.halt_if_ordered()
         self.schedule.run(None)
+        self.helm.halt_if_ordered()
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that checkpoints save and restore in place for this island alone."""

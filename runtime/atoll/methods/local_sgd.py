@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.methods.all_reduce import AllReduce
 from atoll.methods.engine import Rounds
-from atoll.methods.method import Method, forwarded
+from atoll.methods.method import Method, forwarded, job_setting
 from atoll.methods.outer import Nesterov
 from atoll.methods.timing.choose_schedule import choose_schedule
 
@@ -36,9 +36,9 @@ class LocalSGD(Method):
     `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings in effect.
     """
 
-    outer_lr: float = forwarded("rounds.outer_step.lr")
-    outer_momentum: float = forwarded("rounds.outer_step.momentum")
-    codec: str | None = forwarded("rounds.exchange.codec")
+    outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
+    outer_momentum: float = job_setting("outer_momentum", "rounds.outer_step.momentum")
+    codec: str | None = job_setting("codec", "rounds.exchange.codec")
     plan: str = forwarded("rounds.exchange.plan")
 
     def __init__(

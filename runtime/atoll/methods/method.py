@@ -25,6 +25,22 @@ def forwarded(path: str) -> Any:
     )
 
 
+def job_setting(name: str, path: str) -> Any:
+    """Returns a property whose assignments change a setting of the whole job, as `change` does."""
+    in_effect = attrgetter(path)
+
+    def read(self: Method) -> Any:
+        # Data loaders read `sync_every`, and need the running round's.
+        wanted = {} if name == "sync_every" else self.rounds.pilot.wanted
+        return wanted.get(name, in_effect(self))
+
+    def write(self: Method, value: Any) -> None:
+        if name in self.settings or value != in_effect(self):
+            self.change(**{name: value.item() if hasattr(value, "item") else value})
+
+    return property(read, write)
+
+
 class Method:
     """The base class of all methods. Call `step()` after each step of the inner optimizer.
 
@@ -60,7 +76,7 @@ class Method:
     """The number of exchanges that ran without this island's work because it was late."""
     ledger: Ledger = forwarded("rounds.shared.ledger")
     """The assignment of samples to islands."""
-    sync_every: int = forwarded("rounds.sync_every")
+    sync_every: int = job_setting("sync_every", "rounds.sync_every")
     """The number of inner steps of the running round."""
     inner: torch.optim.Optimizer = forwarded("rounds.inner")
 
@@ -123,7 +139,7 @@ class Method:
 
         One island's call is enough, but all its processes must make it at the same step. The values
         apply on all islands from the next round on, or from the one after it if exchanges overlap
-        with training. Joiners and checkpoints get them.
+        with training. Joiners and checkpoints get them. `outer.outer_lr = 0.4` does the same.
 
         Raises:
             MisuseError: A name is not in `settings`, or a value is invalid.

@@ -18,7 +18,7 @@ from atoll import errors
 from atoll.methods import sparse, traffic
 from atoll.methods.engine import Rounds
 from atoll.methods.exchange import Exchange, Exchanged, Mean, OpMetadata, Staged
-from atoll.methods.method import Method, forwarded
+from atoll.methods.method import Method, forwarded, job_setting
 from atoll.methods.outer import Nesterov
 from atoll.methods.timing.choose_schedule import choose_schedule
 
@@ -57,7 +57,7 @@ class SparseLoCo(Method):
     """The paper's e: the part of this island's updates that it has not sent yet, fp32 [numel]."""
     residual_decay: float = forwarded("rounds.exchange.decay")
     even_norms: bool = forwarded("rounds.exchange.even_norms")
-    outer_lr: float = forwarded("rounds.outer_step.lr")
+    outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
 
     def __init__(
         self,

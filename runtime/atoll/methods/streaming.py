@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from atoll.errors import MisuseError
 from atoll.methods.all_reduce import AllReduce
 from atoll.methods.engine import Rounds
-from atoll.methods.method import Method, forwarded
+from atoll.methods.method import Method, forwarded, job_setting
 from atoll.methods.outer import Nesterov
 from atoll.methods.schedule import Fragments, Order, check_schedule
 from atoll.methods.timing.merge import Merge
@@ -55,11 +55,11 @@ class StreamingDiLoCo(Method):
     `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings in effect.
     """
 
-    outer_lr: float = forwarded("rounds.outer_step.lr")
-    outer_momentum: float = forwarded("rounds.outer_step.momentum")
-    codec: str | None = forwarded("rounds.exchange.codec")
+    outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
+    outer_momentum: float = job_setting("outer_momentum", "rounds.outer_step.momentum")
+    codec: str | None = job_setting("codec", "rounds.exchange.codec")
     plan: str = forwarded("rounds.exchange.plan")
-    mixing: float = forwarded("rounds.schedule.merge.mixing")
+    mixing: float = job_setting("mixing", "rounds.schedule.merge.mixing")
     delay_steps: int = forwarded("rounds.schedule.delay_steps")
     overlap: int = forwarded("rounds.schedule.delay_steps")
 

@@ -298,7 +298,7 @@ class MeasureRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class PeerMessage(_message.Message):
-    __slots__ = ("register", "heartbeat", "linked", "ready", "fenced", "installed", "suspect", "leave", "report", "listening", "holding", "links", "measure_request", "linked_more", "unreached", "also")
+    __slots__ = ("register", "heartbeat", "linked", "ready", "fenced", "installed", "suspect", "leave", "report", "listening", "holding", "links", "measure_request", "linked_more", "unreached", "course", "also")
     REGISTER_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     LINKED_FIELD_NUMBER: _ClassVar[int]
@@ -314,6 +314,7 @@ class PeerMessage(_message.Message):
     MEASURE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     LINKED_MORE_FIELD_NUMBER: _ClassVar[int]
     UNREACHED_FIELD_NUMBER: _ClassVar[int]
+    COURSE_FIELD_NUMBER: _ClassVar[int]
     ALSO_FIELD_NUMBER: _ClassVar[int]
     register: Register
     heartbeat: Heartbeat
@@ -330,8 +331,9 @@ class PeerMessage(_message.Message):
     measure_request: MeasureRequest
     linked_more: LinkedMore
     unreached: Unreached
+    course: str
     also: _containers.RepeatedCompositeFieldContainer[PeerMessage]
-    def __init__(self, register: _Optional[_Union[Register, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., linked: _Optional[_Union[Linked, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., fenced: _Optional[_Union[FencedReply, _Mapping]] = ..., installed: _Optional[_Union[InstalledReply, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., listening: _Optional[_Union[Listening, _Mapping]] = ..., holding: _Optional[_Union[Holding, _Mapping]] = ..., links: _Optional[_Union[Links, _Mapping]] = ..., measure_request: _Optional[_Union[MeasureRequest, _Mapping]] = ..., linked_more: _Optional[_Union[LinkedMore, _Mapping]] = ..., unreached: _Optional[_Union[Unreached, _Mapping]] = ..., also: _Optional[_Iterable[_Union[PeerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, register: _Optional[_Union[Register, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., linked: _Optional[_Union[Linked, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., fenced: _Optional[_Union[FencedReply, _Mapping]] = ..., installed: _Optional[_Union[InstalledReply, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., listening: _Optional[_Union[Listening, _Mapping]] = ..., holding: _Optional[_Union[Holding, _Mapping]] = ..., links: _Optional[_Union[Links, _Mapping]] = ..., measure_request: _Optional[_Union[MeasureRequest, _Mapping]] = ..., linked_more: _Optional[_Union[LinkedMore, _Mapping]] = ..., unreached: _Optional[_Union[Unreached, _Mapping]] = ..., course: _Optional[str] = ..., also: _Optional[_Iterable[_Union[PeerMessage, _Mapping]]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("order", "secret", "heartbeat_s", "min_islands")
@@ -472,7 +474,7 @@ class NotLeader(_message.Message):
     def __init__(self, leader: _Optional[str] = ..., message: _Optional[str] = ...) -> None: ...
 
 class CoordinatorMessage(_message.Message):
-    __slots__ = ("welcome", "peers", "fence", "install", "expelled", "refused", "stop", "measure", "heartbeat", "not_leader", "peers_change", "install_change", "drain", "island_peers", "also")
+    __slots__ = ("welcome", "peers", "fence", "install", "expelled", "refused", "stop", "measure", "heartbeat", "not_leader", "peers_change", "install_change", "drain", "island_peers", "orders", "also")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     FENCE_FIELD_NUMBER: _ClassVar[int]
@@ -487,6 +489,7 @@ class CoordinatorMessage(_message.Message):
     INSTALL_CHANGE_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     ISLAND_PEERS_FIELD_NUMBER: _ClassVar[int]
+    ORDERS_FIELD_NUMBER: _ClassVar[int]
     ALSO_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     peers: Peers
@@ -502,8 +505,9 @@ class CoordinatorMessage(_message.Message):
     install_change: InstallChange
     drain: DrainNotice
     island_peers: IslandPeers
+    orders: str
     also: _containers.RepeatedCompositeFieldContainer[CoordinatorMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., install: _Optional[_Union[Install, _Mapping]] = ..., expelled: _Optional[_Union[Expelled, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., stop: _Optional[_Union[StopNotice, _Mapping]] = ..., measure: _Optional[_Union[Measure, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., not_leader: _Optional[_Union[NotLeader, _Mapping]] = ..., peers_change: _Optional[_Union[PeersChange, _Mapping]] = ..., install_change: _Optional[_Union[InstallChange, _Mapping]] = ..., drain: _Optional[_Union[DrainNotice, _Mapping]] = ..., island_peers: _Optional[_Union[IslandPeers, _Mapping]] = ..., also: _Optional[_Iterable[_Union[CoordinatorMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., install: _Optional[_Union[Install, _Mapping]] = ..., expelled: _Optional[_Union[Expelled, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., stop: _Optional[_Union[StopNotice, _Mapping]] = ..., measure: _Optional[_Union[Measure, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., not_leader: _Optional[_Union[NotLeader, _Mapping]] = ..., peers_change: _Optional[_Union[PeersChange, _Mapping]] = ..., install_change: _Optional[_Union[InstallChange, _Mapping]] = ..., drain: _Optional[_Union[DrainNotice, _Mapping]] = ..., island_peers: _Optional[_Union[IslandPeers, _Mapping]] = ..., orders: _Optional[str] = ..., also: _Optional[_Iterable[_Union[CoordinatorMessage, _Mapping]]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ()
@@ -673,6 +677,28 @@ class StopRequest(_message.Message):
 class StopReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class SteerRequest(_message.Message):
+    __slots__ = ("kind", "values", "author", "why", "anyway")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    AUTHOR_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    ANYWAY_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    values: str
+    author: str
+    why: str
+    anyway: bool
+    def __init__(self, kind: _Optional[str] = ..., values: _Optional[str] = ..., author: _Optional[str] = ..., why: _Optional[str] = ..., anyway: bool = ...) -> None: ...
+
+class SteerReply(_message.Message):
+    __slots__ = ("orders", "news")
+    ORDERS_FIELD_NUMBER: _ClassVar[int]
+    NEWS_FIELD_NUMBER: _ClassVar[int]
+    orders: str
+    news: str
+    def __init__(self, orders: _Optional[str] = ..., news: _Optional[str] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("island", "message")

@@ -64,6 +64,11 @@ class CoordinatorStub(object):
                 request_serializer=atoll_dot_pb_dot_control__pb2.KillRequest.SerializeToString,
                 response_deserializer=atoll_dot_pb_dot_control__pb2.KillReply.FromString,
                 _registered_method=True)
+        self.Steer = channel.unary_unary(
+                '/atoll.pb.Coordinator/Steer',
+                request_serializer=atoll_dot_pb_dot_control__pb2.SteerRequest.SerializeToString,
+                response_deserializer=atoll_dot_pb_dot_control__pb2.SteerReply.FromString,
+                _registered_method=True)
         self.Supervise = channel.stream_stream(
                 '/atoll.pb.Coordinator/Supervise',
                 request_serializer=atoll_dot_pb_dot_control__pb2.LauncherMessage.SerializeToString,
@@ -141,6 +146,13 @@ class CoordinatorServicer(object):
 
     def Kill(self, request, context):
         """Expels an island immediately. For operators.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Steer(self, request, context):
+        """Changes settings, pauses, resumes or saves the job, or lists its changes. For operators.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -227,6 +239,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.Kill,
                     request_deserializer=atoll_dot_pb_dot_control__pb2.KillRequest.FromString,
                     response_serializer=atoll_dot_pb_dot_control__pb2.KillReply.SerializeToString,
+            ),
+            'Steer': grpc.unary_unary_rpc_method_handler(
+                    servicer.Steer,
+                    request_deserializer=atoll_dot_pb_dot_control__pb2.SteerRequest.FromString,
+                    response_serializer=atoll_dot_pb_dot_control__pb2.SteerReply.SerializeToString,
             ),
             'Supervise': grpc.stream_stream_rpc_method_handler(
                     servicer.Supervise,
@@ -426,6 +443,33 @@ class Coordinator(object):
             '/atoll.pb.Coordinator/Kill',
             atoll_dot_pb_dot_control__pb2.KillRequest.SerializeToString,
             atoll_dot_pb_dot_control__pb2.KillReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Steer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/atoll.pb.Coordinator/Steer',
+            atoll_dot_pb_dot_control__pb2.SteerRequest.SerializeToString,
+            atoll_dot_pb_dot_control__pb2.SteerReply.FromString,
             options,
             channel_credentials,
             insecure,

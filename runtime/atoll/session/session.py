@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from atoll.data.shards.source import ShardMixture, Shards
     from atoll.data.sites.private import Private
     from atoll.membership.messages import PeerId, View
+    from atoll.membership.steering import CourseNews, Orders
     from atoll.state.transfer import Fetched
 
 _SAVING_IN_VIEW_S = 60.0
@@ -412,6 +413,21 @@ class Session(CollectiveCalls):
             limit_s: The block counts as a hang this long after its start or its last `report`.
         """
         return self.activity.working(what, limit_s)
+
+    @property
+    def orders(self) -> Orders:
+        """The operators' latest orders. Used by training methods."""
+        return self._client.membership().orders
+
+    def tell(self, news: CourseNews) -> None:
+        """Sends the job's course to the coordinator. Used by training methods."""
+        self._client.report(news)
+
+    def check_alive(self) -> None:
+        """Raises the error that has ended the session, if any. Used by training methods."""
+        self._raw_ops()
+        if (ended := self._client.membership().ended) is not None:
+            raise ended
 
     def heal(self, op_number: int, holders: frozenset[PeerId]) -> Fetched | None:
         """Replaces a method's diverged state with that of `holders` before the next op.

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from atoll import errors
 from atoll.control.membership import Membership
 from atoll.membership.messages import Departure, PeerInfo, Report, View
+from atoll.membership.steering import CourseNews
 
 if TYPE_CHECKING:
     from atoll import _core
@@ -75,7 +76,7 @@ class StandaloneClient:
     def links_carry(self, times: Mapping[bytes, float]) -> None:
         pass
 
-    def report(self, report: Report) -> None:
+    def report(self, report: Report | CourseNews) -> None:
         pass
 
     def follow(self, channel: int, callback: Callable[[_core.Begun], None]) -> None:

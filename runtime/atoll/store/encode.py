@@ -16,6 +16,7 @@ from atoll.membership.messages import (
     View,
 )
 from atoll.membership.op_numbers import IssuedView
+from atoll.membership.steering import Orders
 
 
 def to_json(snapshot: Snapshot) -> str:
@@ -36,6 +37,7 @@ def to_json(snapshot: Snapshot) -> str:
             "ends": [_encode_end(end) for end in snapshot.ends],
             "held_back": sorted(peer.hex() for peer in snapshot.returned),
             "used_tokens": {token: list(use) for token, use in snapshot.used_tokens.items()},
+            "orders": snapshot.orders.to_json(),
             "revoked": dict(snapshot.revoked),
             "relayed": [[r.one.hex(), r.other.hex(), r.relay.hex()] for r in snapshot.relayed],
         }
@@ -98,6 +100,7 @@ def _decode_snapshot(data: Mapping[str, Any]) -> Snapshot:
             for token, (expires_s, key) in data.get("used_tokens", {}).items()
         },
         revoked={str(name): float(at_s) for name, at_s in data.get("revoked", {}).items()},
+        orders=Orders.from_json(data.get("orders", "[]")),
         relayed=tuple(_decode_relayed(*entry) for entry in data.get("relayed", ())),
     )
 

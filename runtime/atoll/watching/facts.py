@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from atoll.membership.steering import PAUSED
 from atoll.watching.loss_curve import Rise
 from atoll.watching.verdict import Stage
 
@@ -135,6 +136,10 @@ class JobFacts:
     def members(self) -> list[IslandFacts]:
         """Islands that take part in rounds."""
         return [island for island in self.islands if island.is_member]
+
+    @property
+    def is_paused(self) -> bool:
+        return any(island.work == PAUSED for island in self.members)
 
     @property
     def wanted(self) -> frozenset[str]:

@@ -98,6 +98,7 @@ class Health:
             now_s=unix_s,
             round=max(status.round, facts.round if stage is not Stage.TRAINING else 0),
             rounds_due=max(due, default=0) or facts.rounds_due,
+            moved_s=unix_s if facts.is_paused else facts.moved_s,
             round_s=self._median_round_s(),
             min_islands=status.min_islands,
             islands=islands,

@@ -62,7 +62,7 @@ def judge(facts: JobFacts, findings: Sequence[Finding]) -> Verdict:
     ranked = sorted(findings, key=lambda finding: -finding.level.rank)
     worst = next((finding for finding in ranked if finding.level.rank > Level.NOTE.rank), None)
     stands_still = any(finding.kind in STALL_KINDS for finding in ranked)
-    until_s = 0.0 if stands_still else _estimated_end_s(facts)
+    until_s = 0.0 if stands_still or facts.is_paused else _estimated_end_s(facts)
     progress = _progress(facts, until_s)
     headline = _healthy_headline(facts, progress)
     if worst is not None:
@@ -103,6 +103,8 @@ def _healthy_headline(facts: JobFacts, progress: str) -> str:
             return f"Stopped at {time_tag(facts.began_s)}: {progress}"
         case Stage.WAITING:
             return f"Starting: {progress}"
+        case _ if facts.is_paused:
+            return f"Paused until atoll resume: {progress}"
         case _:
             return f"Healthy: {progress}"
 

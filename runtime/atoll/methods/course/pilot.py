@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING, Any
 from atoll.data import ledger as ledgers
 from atoll.methods.course import report as reports
 from atoll.methods.course import settings, state
+from atoll.methods.course.orders import obeyed
 from atoll.methods.course.progress import Progress, fraction_of, progress_of, steps_until, work_of
 from atoll.methods.course.report import RoundReport
 from atoll.methods.course.stopwatch import Stopwatch
 from atoll.methods.work import Work
 
 if TYPE_CHECKING:
+    from atoll.membership.steering import Order
     from atoll.methods.course.settings import Settings
     from atoll.methods.exchange import Exchanged, Staged
     from atoll.methods.shared import SharedOuter
@@ -51,6 +53,15 @@ class Pilot:
         self._round, self._running = self._shared.round, running
         self._entered = {at: steps for at, steps in self._entered.items() if at >= self._round}
         self._entered.setdefault(running, self._tally.steps)
+
+    @property
+    def course(self) -> state.Course:
+        return self._course
+
+    @property
+    def wanted(self) -> Settings:
+        """The settings that were asked for, whether or not they apply yet."""
+        return {**self._course.pinned, **self._asked}
 
     @property
     def changed(self) -> Settings:
@@ -117,12 +128,13 @@ class Pilot:
 
     # --- the op that closes a round ---------------------------------------------------------------
 
-    def contribute(self, staged: Staged) -> None:
+    def contribute(self, staged: Staged, orders: tuple[Order, ...]) -> None:
         """Appends this island's report to the op's memo."""
         staged.report = RoundReport(
             work=self._tally.in_round,
             goal=self._goal(),
             changes=self._asked,
+            orders=orders,
             timing=self.stopwatch.take() if self.stopwatch else None,
         )
         staged.memo = reports.appended(staged.memo, staged.report)
@@ -135,6 +147,7 @@ class Pilot:
             sent = staged.report.changes.items()
             self._asked = dict(pair for pair in self._asked.items() if pair not in sent)
         open_rounds = range(shared.round + 1, shared.round + 2 + shared.ledger.lead)
+        course = obeyed(course, shared.course.pinned, received, open_rounds[-1])
         chosen: Settings = {}
         if self._policy is not None and self.stopwatch is not None:
             self.stopwatch.exchange_s = exchanged.seconds

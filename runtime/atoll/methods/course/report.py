@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
+from atoll.membership.steering import Order, orders_from
 from atoll.methods.course.settings import Settings
 from atoll.methods.work import Work
 
@@ -29,18 +30,20 @@ class RoundReport:
         work: The island's work in the round.
         goal: The work at which its script ends the job.
         changes: The settings that it asks the job to change.
+        orders: The operators' orders that it passes on.
     """
 
     work: Work
     goal: Work = field(default_factory=Work)
     changes: Settings = field(default_factory=dict)
     timing: Timing | None = None
+    orders: tuple[Order, ...] = ()
 
 
 def appended(memo: bytes, report: RoundReport) -> bytes:
     """Returns the memo followed by the report."""
     timing = report.timing and [getattr(report.timing, name) for name in Timing.__slots__]
-    fields = [[*report.work], [*report.goal], report.changes, timing]
+    fields = [[*report.work], [*report.goal], report.changes, timing, *map(asdict, report.orders)]
     body = json.dumps(fields, separators=(",", ":")).encode()
     return memo + body + len(body).to_bytes(2, "little") + _MARK
 
@@ -52,12 +55,13 @@ def split(memo: bytes) -> tuple[bytes, RoundReport | None]:
     end = len(memo) - _TRAILER_BYTES
     begin = max(0, end - int.from_bytes(memo[end : end + 2], "little"))
     try:
-        work, goal, changes, timing = json.loads(memo[begin:end])
+        work, goal, changes, timing, *orders = json.loads(memo[begin:end])
         return memo[:begin], RoundReport(
             work=Work(*map(int, work)),
             goal=Work(*map(int, goal)),
             changes=dict(changes),
+            orders=orders_from(orders),
             timing=Timing(*timing) if timing else None,
         )
-    except (ValueError, TypeError):
+    except (ValueError, KeyError, TypeError):
         return memo, None

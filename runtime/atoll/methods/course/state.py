@@ -8,9 +8,10 @@ afterwards.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol
 
+from atoll.membership.steering import Order, orders_from
 from atoll.methods.course.progress import work_of
 from atoll.methods.course.report import RoundReport
 from atoll.methods.course.settings import Settings
@@ -40,6 +41,9 @@ class Course:
         pinned: The settings that islands have asked for. They overrule a policy.
         plans: The latest plans, oldest first.
         memory: The policy's state, as JSON values.
+        log: The latest changes of course, oldest first.
+        obeyed: The number of the last operator's order that was applied.
+        inner: The inner optimizer's and its schedules' settings, as the script made them.
     """
 
     done: Work = field(default_factory=Work)
@@ -48,6 +52,9 @@ class Course:
     pinned: Settings = field(default_factory=dict)
     plans: tuple[RoundPlan, ...] = ()
     memory: Mapping[str, Any] = field(default_factory=dict)
+    log: tuple[Order, ...] = ()
+    obeyed: int = 0
+    inner: Settings = field(default_factory=dict)
 
     def plan_of(self, round_: int) -> RoundPlan:
         """Returns a round's plan. A round without one has the settings of the one before."""
@@ -106,6 +113,9 @@ def to_json(course: Course) -> dict[str, Any]:
         "pinned": course.pinned,
         "plans": [[one.round, one.changed, one.reach and [*one.reach]] for one in course.plans],
         "memory": course.memory,
+        "log": [asdict(order) for order in course.log],
+        "obeyed": course.obeyed,
+        "inner": course.inner,
     }
 
 
@@ -121,4 +131,7 @@ def from_json(value: Mapping[str, Any]) -> Course:
             for round_, changed, reach in value["plans"]
         ),
         memory=dict(value["memory"]),
+        log=orders_from(value.get("log", ())),
+        obeyed=int(value.get("obeyed", 0)),
+        inner=dict(value.get("inner", {})),
     )

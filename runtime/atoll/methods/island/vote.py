@@ -45,6 +45,8 @@ class Topic(enum.IntEnum):
     """The durations of steps and exchanges."""
     SIZES = 13
     """The norm of Delta, and its products with the mean."""
+    ORDERS = 14
+    """Which of the operators' orders have arrived."""
 
 
 class IslandVote:

@@ -1,0 +1,116 @@
+"""The Steer call, behind `atoll set`, `pause`, `resume` and `checkpoint` (docs/steering.md).
+
+Thread: the coordinator's loop.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from atoll.collectives.options import one_of
+from atoll.errors import MisuseError
+from atoll.membership.steering import KEPT_ORDERS, KINDS, CourseNews, Order, Orders
+from atoll.methods.course import settings
+from atoll.methods.stability import largest_stable_lr
+from atoll.pb import control_pb2 as pb
+from atoll.trust.names import Role
+from atoll.watching.phrases import truncate
+
+if TYPE_CHECKING:
+    from atoll.control.term import Term
+    from atoll.control.trust_calls import AccessControl
+
+_MAX_TEXT = 120
+"""An order travels in an op's memo, so its texts are short."""
+_MAX_NUMBER = 10**9
+_NOT_STEERABLE = (
+    "no island of this job takes orders: it has not begun to train, or it uses NoLoCo, replicas or "
+    "elastic islands; see atoll status"
+)
+
+
+async def steer(
+    trust: AccessControl,
+    leading: Callable[[Any], Awaitable[Term]],
+    request: pb.SteerRequest,
+    context: Any,
+) -> pb.SteerReply:
+    """Stores a valid order, if the request has one, and returns the job's course."""
+    await trust.require(context, Role.OPERATOR, Role.COORDINATOR)
+    term = await leading(context)
+    orders, news = term.machine.course
+    try:
+        if news is None and request.kind != "resume":
+            raise MisuseError(_NOT_STEERABLE)
+        news = news or CourseNews(settings={})
+        if request.kind:
+            caller = trust.caller(context)
+            order = _order_of(request, caller.holder.name if caller and caller.holder else "")
+            check(order, orders, news)
+            if not request.anyway and (risk := risk_of(order, orders, news)):
+                await context.abort(grpc.StatusCode.ABORTED, risk)
+            await term.handled(order)
+            if await leading(context) is not term:
+                raise MisuseError("the leader has changed; atoll set shows if it has the order")
+    except MisuseError as error:
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, truncate(str(error), 400))
+        raise AssertionError("abort raises") from None
+    return pb.SteerReply(orders=term.machine.course[0].to_json(), news=news.to_json())
+
+
+def _order_of(request: pb.SteerRequest, certificate: str) -> Order:
+    try:
+        values = dict(json.loads(request.values or "{}"))
+    except (ValueError, TypeError, RecursionError):
+        raise MisuseError("the values are not a JSON object") from None
+    author = _line(request.author) or "an operator"
+    return Order(
+        kind=one_of("order", request.kind, KINDS),
+        values=values,
+        author=f"{author} as {certificate}" if certificate else author,
+        why=_line(request.why),
+        unix_s=round(time.time()),
+    )
+
+
+def _line(text: str) -> str:
+    return truncate("".join(c if c.isprintable() else " " for c in text).strip(), _MAX_TEXT)
+
+
+def check(order: Order, orders: Orders, news: CourseNews) -> None:
+    """Raises MisuseError unless the job can follow this order after the earlier ones."""
+    if (order.kind == "set") != bool(order.values):
+        raise MisuseError("set needs values, such as outer_lr=0.4, and no other order takes any")
+    settings.check(order.values, news.settings, fragments=news.fragments)
+    for name, value in order.values.items():
+        if isinstance(value, int | float) and value > _MAX_NUMBER:
+            raise MisuseError(f"{name} must be at most {_MAX_NUMBER}, not {value}")
+    if order.kind == "resume":
+        if not orders.pause:
+            raise MisuseError("the job is not paused; a stopped job resumes with atoll run")
+    elif order.kind == "pause" and orders.pause:
+        raise MisuseError("the job is paused already, or about to be; atoll resume lets it go on")
+    elif order.kind == "checkpoint" and not news.saves:
+        raise MisuseError("this job writes no checkpoints; start it with ATOLL_CHECKPOINT_URL")
+    elif order.kind == "checkpoint" and orders.pause:
+        raise MisuseError("a pause saves the job's last round; see atoll checkpoints list")
+    elif sum(one.number > news.obeyed for one in orders.orders) >= KEPT_ORDERS // 2:
+        raise MisuseError("too many orders are waiting for a round to end; see atoll status")
+
+
+def risk_of(order: Order, orders: Orders, news: CourseNews) -> str:
+    """Says why an order needs confirmation, or returns ""."""
+    if not order.values.keys() & {"outer_lr", "outer_momentum"}:
+        return ""
+    after = dict(news.settings)
+    for one in (*(one for one in orders.orders if one.number > news.obeyed), order):
+        after |= one.values
+    lr, momentum = after["outer_lr"], after.get("outer_momentum", 0.0)
+    if lr <= (bound := largest_stable_lr(momentum, is_late=news.is_late)):
+        return ""
+    return f"outer_lr={lr:g} with momentum {momentum:g} is above {bound:.2f} and likely to diverge"
