@@ -168,9 +168,9 @@ def run(
         )
     token = token_of(token, token_file)
     if token is not None and join is None:
-        raise click.UsageError("--token is for --join; a job that is started here has no operator")
+        raise click.UsageError("--token needs --join; leave it out with --standalone")
     if tls is not None and join is None:
-        raise click.UsageError("--tls is for --join; a job that is started here has --authority")
+        raise click.UsageError("--tls needs --join; with --standalone use --authority")
     given = {key: value for key, value in options.items() if value is not None}
     given = with_workers(given, elastic=elastic, workers=workers)
     if join is not None:
@@ -180,7 +180,7 @@ def run(
     settings = load_settings(config, os.environ, given)
     if join is None and settings.run.value.nnodes > 1:
         raise click.UsageError(
-            "--nnodes is for --join: start the coordinator by itself (atoll coordinator), or with "
+            "--nnodes needs --join: start the coordinator by itself (atoll coordinator), or with "
             "the first island"
         )
     advertise = advertise or default_advertise_host(settings)
@@ -206,8 +206,8 @@ def _check_join(join: str, given: dict[str, object]) -> None:
     for key in ("listen", "min_islands", "store", "authority"):
         if key in given:
             raise click.UsageError(
-                f"{option_name(key)} is for the coordinator, which a job to be joined has already; "
-                "leave it out"
+                f"{option_name(key)} configures the coordinator and cannot be combined with "
+                "--join; leave it out"
             )
 
 

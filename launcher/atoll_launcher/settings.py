@@ -169,7 +169,10 @@ class RunSettings:
         if self.nnodes > 1 and self.master_addr is None:
             return ("nnodes",), "set --master-addr, the address of the first machine, on all"
         if self.nnodes > 1 and self.islands > 1:
-            return ("nnodes", "islands"), "of an island over several machines, a launcher runs one"
+            return (
+                "nnodes",
+                "islands",
+            ), "an island of several machines needs a launcher of its own; leave out --islands"
         return None
 
 

@@ -534,9 +534,15 @@ class SessionSettings:
         if self.shard >= self.shards:
             return ("shard", "shards"), "shards are counted from 0, so the last is shards - 1"
         if self.shard_groups is not None and self.shard_groups < self.shards:
-            return ("shard_groups", "shards"), "every process needs a shard group of its own"
+            return (
+                "shard_groups",
+                "shards",
+            ), "shard_groups must be at least the island's number of processes"
         if self.shards > 1 and self.coordinator is not None and self.island is None:
-            return ("island", "shards"), "the shards of an island find each other by its name"
+            return (
+                "island",
+                "shards",
+            ), "an island of several processes needs a name; set ATOLL_ISLAND to the same in all"
         if self.tls_dir is not None and self.tls_cert is not None:
             return ("tls_dir", "tls_cert"), "name a folder or files, not both"
         return None

@@ -77,7 +77,7 @@ def trust_options(tls: Path | None, authority: Path | None) -> dict[str, Any]:
     from atoll.trust.identity import Identity
 
     if authority is not None and tls is None:
-        raise ConfigError("--authority goes with --tls: certificates are signed over TLS alone")
+        raise ConfigError("--authority needs --tls, because certificates are signed only over TLS")
     return {
         "identity": None if tls is None else Identity.in_folder(tls),
         "authority": None if authority is None else Authority.load(authority),

@@ -218,7 +218,7 @@ class _Group:
         rank = session.rank
         self.size = session.size
         if rank is None:
-            raise errors.RuntimeFault("this island is no member of the job any more")
+            raise errors.RuntimeFault("this island is no longer a member of the job")
         self.rank = rank
 
     def check(self, handle: Handle[torch.Tensor]) -> None:
@@ -262,7 +262,8 @@ def _dtype_of(what: AllReduceSpec) -> torch.dtype:
         raise errors.MisuseError(f"dtype '{what.dtype}' is not one of {', '.join(DTYPES)}")
     if what.nbytes < 1 or what.nbytes % ITEM_BYTES[name] != 0:
         raise errors.MisuseError(
-            f"{what.nbytes} bytes are no whole number of {name} values of {ITEM_BYTES[name]} bytes"
+            f"{what.nbytes} bytes are not a whole number of {name} values of {ITEM_BYTES[name]} "
+            "bytes"
         )
     dtype = getattr(torch, name)
     assert isinstance(dtype, torch.dtype)

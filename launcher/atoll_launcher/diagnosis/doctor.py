@@ -108,7 +108,9 @@ async def _run_checks(address: str | None, identity: Identity | None) -> AsyncIt
     for finding in (*_check_machine(), *_check_certificate(identity)):
         yield finding
     if address is None:
-        yield rules.ok("job", "none was named: only this machine was looked at (HOST:PORT)")
+        yield rules.ok(
+            "job", "none was given, so only this machine was checked; add HOST:PORT to check a job"
+        )
         return
     coordinators = parse_addresses(address)
     for coordinator in coordinators:

@@ -75,16 +75,16 @@ def large_packets(passed: bool, largest: int | None) -> CheckResult:
     if largest is None:
         return fail(
             about,
-            "small messages are answered, large ones are not, of whatever packets",
+            "small messages are answered, but large ones are not, at any packet size",
             "look for a firewall or a middlebox that ends or holds up connections on the way",
         )
     return fail(
         about,
         f"an MTU black hole: packets of up to {largest} bytes arrive, larger ones vanish, and "
         'nobody says so (ICMP "too big" is dropped on the way)',
-        f"on this machine, which is enough: ip link set dev DEV mtu {largest} (DEV: ip route get "
-        "ADDRESS); or let ICMP type 3 code 4 (IPv6: type 2) through. net.ipv4.tcp_mtu_probing does "
-        "not help: handshakes end before it does",
+        f"lower the MTU on this machine: ip link set dev DEV mtu {largest} (DEV: ip route get "
+        "ADDRESS); or let ICMP type 3 code 4 (IPv6: type 2) through. net.ipv4.tcp_mtu_probing "
+        "does not help: handshakes end before it does",
     )
 
 
@@ -100,13 +100,16 @@ def rates(one: tuple[float, float], eight: tuple[float, float], most: float) -> 
         eight: The same over eight connections.
         most: The coordinator's rate limit for echoes.
     """
-    with_one = f"{rate_text(one[0])} there and {rate_text(one[1])} back with 1 connection"
+    with_one = f"{rate_text(one[0])} up and {rate_text(one[1])} down with 1 connection"
     with_eight = f"{rate_text(eight[0])} and {rate_text(eight[1])} with 8"
     text = f"{with_one}, {with_eight}"
     if max(*one, *eight) > 0.7 * most:
-        return ok("rate", f"{text} (about as much as a coordinator answers)")
+        return ok("rate", f"{text} (near the limit of this test)")
     if max(eight[0] / max(one[0], 1), eight[1] / max(one[1], 1)) > 1.5:
-        return ok("rate", f"{text}: several connections pay here; links take them by themselves")
+        return ok(
+            "rate",
+            f"{text}: several connections are faster here, and atoll uses them automatically",
+        )
     return ok("rate", text)
 
 
@@ -116,8 +119,8 @@ def buffers(
     """Compares the maxima of tcp_wmem and tcp_rmem with twice the bandwidth-delay product."""
     needed = HEADROOM * rate_bytes_per_s * rtt_s
     text = (
-        f"at most {scaled(sent_most)}B to send and {scaled(received_most)}B to receive under way "
-        "on a connection"
+        f"a connection buffers at most {scaled(sent_most)}B to send and {scaled(received_most)}B "
+        "to receive"
     )
     if needed <= min(sent_most, received_most):
         return ok("buffers", text)
@@ -129,7 +132,7 @@ def buffers(
         changes.append(f'net.ipv4.tcp_wmem="4096 65536 {size}"')
     return warn(
         "buffers",
-        f"{text}; this path needs {scaled(needed)}B for its rate on one",
+        f"{text}; this path needs {scaled(needed)}B to reach its rate on one connection",
         " && ".join(f"sysctl -w {change}" for change in changes)
         + " (or several connections: ATOLL_CONNECTIONS)",
     )
@@ -152,7 +155,7 @@ def clock(skew_s: float, unsure_s: float, *, certificates: bool) -> CheckResult:
     """Checks the clock skew. `skew_s` is positive if the coordinator's clock is ahead."""
     side = "ahead of" if skew_s > 0 else "behind"
     text = f"the coordinator's is {time_text(abs(skew_s))} {side} ours, +-{time_text(unsure_s)}"
-    advice = "let both machines keep time: timedatectl set-ntp true"
+    advice = "synchronize both clocks: timedatectl set-ntp true"
     if abs(skew_s) > SKEW_FAIL_S and certificates:
         return fail("clock", f"{text}; certificates and tokens look expired, or not valid", advice)
     if abs(skew_s) > SKEW_WARN_S + unsure_s:
@@ -174,7 +177,7 @@ def versions(own: str, theirs: str) -> CheckResult:
     return warn(
         "version",
         f"atoll {own} here, {theirs} at the coordinator",
-        f"install atoll {theirs} here: peers of one job run the same",
+        f"install atoll {theirs} here: all machines of a job need the same release",
     )
 
 
@@ -223,16 +226,16 @@ def islands(problems: dict[str, str], *, reached: bool) -> CheckResult:
     first = next(iter(bad))
     text = f"{len(bad)} of {len(problems)} are not reached: {first}: {bad[first]}"
     if reached:
-        return warn("islands", text, "they have to dial this machine, which works: it is reached")
+        return warn("islands", text, "they will dial this machine instead, which is reachable")
     remedy = "open a port on one side (ATOLL_BIND_HOST, ATOLL_ADVERTISE_HOST)"
     if len(bad) < len(problems):
         return warn(
             "islands",
             text,
-            "neither side of such a pair reaches the other: it goes through an island that both "
-            f"reach, which costs that one's line; {remedy} if that is slow",
+            "neither side can dial the other, so their traffic goes through an island that both "
+            f"reach and uses its bandwidth; {remedy} if that is slow",
         )
-    advice = f"neither side reaches the other, and nobody is there to relay: {remedy}"
+    advice = f"neither side can dial the other, and no island can relay: {remedy}"
     return fail("islands", text, advice)
 
 

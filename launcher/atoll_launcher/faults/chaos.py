@@ -86,8 +86,8 @@ class _Chaos:
         )
         print(
             f"chaos in the job at {request.address}: seed {request.seed}, a fault every "
-            f"{request.mtbf_s:g} s in the mean ({kinds}){targets}; "
-            "Ctrl-C ends it and mends what is held",
+            f"{request.mtbf_s:g} s on average ({kinds}){targets}; Ctrl-C ends it and undoes "
+            "freezes and cuts",
             flush=True,
         )
         loop = asyncio.get_running_loop()
@@ -122,10 +122,9 @@ class _Chaos:
         mine, others = find_local_peers([p for p in status.peers if p.info.endpoints])
         if others and not self._request.here:
             raise LauncherError(
-                f"{', '.join(others[:5])} {'is' if len(others) == 1 else 'are'} not of your "
-                "processes on this machine; chaos is for a job of which every island is: run it "
-                "where all of them run, as the user who started them; or strike those of this "
-                "machine alone: --here"
+                f"{', '.join(others[:5])} {'is' if len(others) == 1 else 'are'} not among your "
+                "processes on this machine; run chaos where all islands run, as the user who "
+                "started them, or limit it to this machine with --here"
             )
         members = {peer.info.island for peer in status.peers if peer.info.id in set(status.members)}
         return [process for process in mine if _is_member(status, process)], len(members)
@@ -137,7 +136,7 @@ class _Chaos:
         except LauncherError as error:
             if error.code != exit_codes.CANNOT_JOIN:
                 raise
-            self._report(step, "", "the job is over, or its coordinator away")
+            self._report(step, "", "the job is over, or its coordinator does not answer")
             return False
         chosen = victim(
             step, [process for process in members if process.pid not in self._active_faults]
@@ -182,7 +181,9 @@ class _Chaos:
             if isinstance(outcome, LauncherError):
                 self._report(step, target.label, f"the cut has failed: {outcome}")
             elif count < 2:
-                note = "it had no TCP link but to the coordinator: ATOLL_SHARED_MEMORY=0 makes some"
+                note = (
+                    "it had no TCP link to another island; start the job with ATOLL_SHARED_MEMORY=0"
+                )
                 self._report(step, target.label, note)
 
     def _report(self, step: Step, island: str, text: str) -> None:

@@ -45,7 +45,7 @@ def unsupported_reason() -> str:
         finally:
             os.close(pidfd)
         if fd < 0:
-            return f"sockets of other processes cannot be had ({os.strerror(-fd).lower()})"
+            return f"cannot access the sockets of other processes ({os.strerror(-fd).lower()})"
         os.close(fd)
     return ""
 
@@ -90,7 +90,7 @@ class Cut:
             fd = _duplicate(self._pidfd, descriptor)
             if fd == -errno.EPERM:
                 raise LauncherError(
-                    "the kernel does not let us at the island's sockets (see sysctl "
+                    "the kernel denies access to the island's sockets (see sysctl "
                     "kernel.yama.ptrace_scope); leave cuts out: --faults kill,freeze"
                 )
             if fd < 0:

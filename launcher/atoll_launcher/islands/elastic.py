@@ -15,12 +15,12 @@ def with_workers(
     """
     if not elastic:
         if workers is not None:
-            raise click.UsageError("--workers is for --elastic; islands are counted by --islands")
+            raise click.UsageError("--workers needs --elastic; use --islands for ordinary islands")
         return given
     for key in ("islands", "nproc_per_node"):
         if key in given:
             raise click.UsageError(
-                f"--{key.replace('_', '-')} is not for --elastic, which counts --workers"
+                f"--{key.replace('_', '-')} cannot be combined with --elastic; use --workers"
             )
     if workers is None or workers < 1:
         raise click.UsageError("--elastic needs --workers N, at least 1")

@@ -136,7 +136,7 @@ class MultiNodeIsland:
         self._callbacks.note(f"{self._plan.island} waits for {self._link.missing}")
 
     def _on_timeout(self) -> None:
-        why = f"{self._link.missing}: did not come within {CONNECT_TIMEOUT_S:.0f} s"
+        why = f"{self._link.missing}: did not connect within {CONNECT_TIMEOUT_S:.0f} s"
         self._give_up(why)
 
     def _stop_timers(self) -> None:

@@ -99,7 +99,7 @@ class FirstNode:
     async def close(self, why: str) -> None:
         """Notifies the other nodes that this launcher is quitting, which ends the island."""
         for writer in self._writers.values():
-            _write(writer, msg.Gone(why=f"node 0 does not go on: {why}"))
+            _write(writer, msg.Gone(why=f"node 0 has stopped: {why}"))
         await asyncio.gather(*(_flush_and_close(writer) for writer in self._writers.values()))
         if self._server is not None:
             self._server.close()
@@ -120,7 +120,7 @@ class FirstNode:
                 return
             node = int(hello["node"])
             if (former := self._writers.get(node)) is not None:
-                _write(former, msg.Gone(why=f"another launcher has come as node {node}"))
+                _write(former, msg.Gone(why=f"another launcher has connected as node {node}"))
                 former.close()
                 self._dispatch(self._nodes.lost(node, "another launcher has taken its place"))
             self._writers[node] = writer
@@ -142,16 +142,20 @@ class FirstNode:
             certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
             if _island_of(certificate) != _own_island(plan.identity):
                 return (
-                    "its certificate is another island's than node 0's; get one for the same name"
+                    "its certificate names a different island than node 0's; get one for the "
+                    "same name"
                 )
         for key, option in (("nodes", "--nnodes"), ("processes", "--nproc-per-node")):
             own = getattr(plan, key)
             if hello[key] != own:
-                return f"{option} is {hello[key]} here and {own} on node 0; give all the same"
+                return (
+                    f"{option} is {hello[key]} here and {own} on node 0; use the same value on "
+                    "all nodes"
+                )
         if hello["island"] != plan.island:
             return (
-                f"the island is called {hello['island']} here and {plan.island} on node 0; give "
-                "--master-addr in the same words on all machines"
+                f"the island is called {hello['island']} here and {plan.island} on node 0; spell "
+                "--master-addr identically on all machines"
             )
         if not 0 < int(hello["node"]) < plan.nodes:
             return f"--node-rank {hello['node']}: expected 1 to {plan.nodes - 1}, node 0 is here"

@@ -125,9 +125,7 @@ class Nodes:
             case Leave():
                 return [(other, message) for other in range(self._count) if other != node]
             case Gone():
-                self._quit_reason = (
-                    self._quit_reason or f"node {node} does not go on: {message.why}"
-                )
+                self._quit_reason = self._quit_reason or f"node {node} has stopped: {message.why}"
                 self._ready.discard(node)
                 notices = [(other, Gone(why=self._quit_reason)) for other in sorted(self._ready)]
                 self._ready.clear()

@@ -23,7 +23,7 @@ def address_towards(host: str) -> str:
             probe.connect(address)  # For UDP this only selects a route.
             return str(probe.getsockname()[0])
     except OSError as error:
-        raise ConfigError(f"no way to {host}: {error.strerror}; check the address") from None
+        raise ConfigError(f"no route to {host}: {error.strerror}; check the address") from None
 
 
 def interface_of(address: str) -> str | None:

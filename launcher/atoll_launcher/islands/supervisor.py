@@ -258,7 +258,7 @@ class Supervisor:
             return []
         self._kill_at_s = None
         if self._leave_within_s is not None:
-            text = f"not gone within {self._leave_within_s:g} s of SIGTERM; killed"
+            text = f"the islands did not exit within {self._leave_within_s:g} s of SIGTERM; killed"
             self._outcome = Finish(code=exit_codes.TERMINATED, message=text)
         return [Kill(island=island.name) for island in self._islands_in(IslandState.RUNNING)]
 
@@ -296,7 +296,7 @@ class Supervisor:
             island.first_failure = self._fingerprint(island, event, now)
         if self._script_cannot_start():
             island.state = given_up
-            message = "all islands failed in the same way while they started; not tried again"
+            message = "all islands failed in the same way at startup, so none is restarted"
             return self._stop(
                 Finish(code=exit_codes.WORKER_FAILED, message=message, shown=island.name), now
             )

@@ -88,7 +88,7 @@ def parse_request(
         nbytes = parse_size(text)
         if nbytes % ITEM_BYTES[name] != 0:
             raise MisuseError(
-                f"--size {text}: no whole number of {name} values, {ITEM_BYTES[name]} bytes each"
+                f"--size {text}: not a whole number of {name} values, {ITEM_BYTES[name]} bytes each"
             )
         series.append(
             AllReduceSpec(nbytes=nbytes, dtype=name, plan=plan, codec=codec, iterations=iterations)

@@ -62,7 +62,9 @@ def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **opti
 
     request = parse_request(**options)
     if not standalone and islands is not None:
-        raise click.UsageError("--islands is for --standalone; a job has the islands that it has")
+        raise click.UsageError(
+            "--islands needs --standalone; inside a job the benchmark uses the job's islands"
+        )
     return run_allreduce(
         request, (2 if islands is None else islands) if standalone else None, as_json=as_json
     )

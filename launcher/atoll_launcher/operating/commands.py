@@ -140,7 +140,7 @@ def revoke(words: tuple[str, ...], anyway: bool, tls: Path | None) -> int:
 
     with_consent(act, anyway)
     removed = f"; put out: {', '.join(islands)}" if islands else "; no island had one in use"
-    print(f"certificates and unused tokens of '{name}', made until now, are void{removed}")
+    print(f"revoked all existing certificates and unused tokens of '{name}'{removed}")
     return exit_codes.OK
 
 

@@ -138,16 +138,19 @@ def plan(
         for name in ("step_s", "islands", "link", "links", "mtbf", "speeds", "pause", "rates"):
             if {**options, **given, "rates": rates or None}[name] is not None:
                 raise click.UsageError(
-                    f"{option_name(name)} is not for --prices, whose table describes the islands"
+                    f"{option_name(name)} cannot be combined with --prices, whose table describes "
+                    "the islands"
                 )
         return show_prices(
             prices, options, by=by, restart=given["restart"], quorum=quorum, as_json=as_json
         )
     if by is not None or quorum:
-        raise click.UsageError("--by and --quorum are for --prices FILE")
+        raise click.UsageError("--by and --quorum need --prices FILE")
     if any(value is not None for value in given.values()):
         if rates:
-            raise click.UsageError("--rates is for networks; leave it out beside --mtbf, --speeds")
+            raise click.UsageError(
+                "--rates cannot be combined with --mtbf or --speeds; leave it out"
+            )
         return goodput.show(goodput.GoodputOptions(**given), options, as_json=as_json)
     _require(options, "params", "layers", "step_s")
     return show(Options(**options), rates=rates, as_json=as_json)

@@ -80,7 +80,7 @@ def show(given: GoodputOptions, options: Mapping[str, Any], *, as_json: bool) ->
 def parse_goodput_request(given: GoodputOptions, options: Mapping[str, Any]) -> GoodputRequest:
     """Validates the options and returns the request. Raises MisuseError."""
     if given.mtbf is None and (given.restart is not None or given.pause is not None):
-        raise MisuseError("--restart and --pause are for islands that are lost; say --mtbf as well")
+        raise MisuseError("--restart and --pause need --mtbf")
     faults = _parse_faults(given)
     speeds = [1.0] if given.speeds is None else _parse_speeds(given.speeds)
     if any(options[name] is not None for name in NETWORK_OPTIONS):
@@ -108,8 +108,8 @@ def _request_with_network(
     for name in ("params", "layers", "step_s"):
         if options[name] is None:
             raise MisuseError(
-                f"--{name.replace('_', '-')} is missing; say all of the model and the network, or "
-                "nothing of them"
+                f"--{name.replace('_', '-')} is missing; give all options of the model and the "
+                "network, or none"
             )
     plan = parse_request(Options(**options))
     step_s = plan.network.step_s / _speed_per_island(speeds, plan.network.islands)
@@ -150,8 +150,8 @@ def _parse_speeds(text: str) -> list[float]:
             speed = math.nan
         if not SLOWEST <= speed <= FASTEST:
             raise MisuseError(
-                f"--speeds: '{part}' is no speed from {SLOWEST:g} to {FASTEST:g}; write them like "
-                "1,1,0.6,1, where 1 takes --step-s for a step"
+                f"--speeds: '{part}' is not a speed from {SLOWEST:g} to {FASTEST:g}; write them "
+                "like 1,1,0.6,1, where 1 takes --step-s for a step"
             )
         speeds.append(speed)
     check_islands("--speeds", len(speeds))
@@ -161,13 +161,13 @@ def _parse_speeds(text: str) -> list[float]:
 def _speed_per_island(speeds: Sequence[float], islands: int) -> Floats:
     """Repeats the speeds until each island has one."""
     if len(speeds) > check_islands("--islands", islands):
-        raise MisuseError(f"--speeds are of {len(speeds)} islands, and there are only {islands}")
+        raise MisuseError(f"--speeds lists {len(speeds)} islands, but there are only {islands}")
     return np.resize(np.array(speeds), islands)
 
 
 def _check_target(target: float) -> float:
     if not 0 < target <= 1:
-        raise MisuseError(f"--target {target:g}: a share of the time, above 0 and up to 1")
+        raise MisuseError(f"--target {target:g}: must be a share of the time, above 0 and up to 1")
     return target
 
 

@@ -65,7 +65,7 @@ def check_step(what: str, step_s: object) -> float:
     """Returns `step_s` if it is a plausible inner step time. Raises MisuseError otherwise."""
     if isinstance(step_s, int | float) and not isinstance(step_s, bool) and 1e-6 <= step_s <= 1e6:
         return float(step_s)
-    raise MisuseError(f"{what}: {step_s!r} is not a step's seconds, from 1e-6 to 1e6")
+    raise MisuseError(f"{what}: {step_s!r} is not a number of seconds from 1e-6 to 1e6")
 
 
 def _from_matrix(where: str, table: dict[str, Any], step_s: float) -> Network:
@@ -75,7 +75,7 @@ def _from_matrix(where: str, table: dict[str, Any], step_s: float) -> Network:
     rates = _check_matrix(f"{where}: rates", table["rates"])
     rtts = _check_matrix(f"{where}: rtts", table["rtts"])
     if len(rates) != len(rtts):
-        raise MisuseError(f"{where}: rates are of {len(rates)} islands and rtts of {len(rtts)}")
+        raise MisuseError(f"{where}: rates lists {len(rates)} islands, but rtts lists {len(rtts)}")
     islands = len(rates)
     rate = np.ones((islands, islands))
     rtt = np.zeros((islands, islands))
@@ -87,7 +87,9 @@ def _from_matrix(where: str, table: dict[str, Any], step_s: float) -> Network:
     steps = table.get("step_s", step_s)
     if isinstance(steps, list):
         if len(steps) != islands:
-            raise MisuseError(f"{where}: step_s is of {len(steps)} islands, rates of {islands}")
+            raise MisuseError(
+                f"{where}: step_s lists {len(steps)} islands, but rates lists {islands}"
+            )
         seconds = [check_step(f"{where}: step_s[{i}]", step) for i, step in enumerate(steps)]
     else:
         seconds = [check_step(f"{where}: step_s", steps)] * islands
@@ -114,7 +116,8 @@ def _check_matrix(what: str, value: object) -> list[list[str]]:
         for j, cell in enumerate(row):
             if i != j and not isinstance(cell, str):
                 raise MisuseError(
-                    f'{what}[{i}][{j}]: {cell!r} is no text with a unit, like "200mbit" or "80ms"'
+                    f'{what}[{i}][{j}]: {cell!r} is not a string with a unit, like "200mbit" or '
+                    '"80ms"'
                 )
     return value
 

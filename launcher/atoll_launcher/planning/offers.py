@@ -70,7 +70,7 @@ def _read_rows(where: str, data: bytes) -> list[tuple[int, list[str]]]:
             if cells:
                 rows.append((reader.line_num, cells))
     except (UnicodeDecodeError, csv.Error):
-        raise MisuseError(f"{where}: it is no text table; save it as CSV") from None
+        raise MisuseError(f"{where}: this is not a text table; save it as CSV") from None
     return rows
 
 
@@ -102,7 +102,9 @@ def _parse_offer(where: str, row: Mapping[str, str], payload_share: float) -> Re
     def number(name: str, default: str = "") -> float:
         text = cells.get(name, default).strip(_CURRENCIES + " ")
         if not re.fullmatch(r"(\d{1,12}(\.\d*)?|\.\d+)([eE][+-]?0?\d)?", text, re.ASCII):
-            raise MisuseError(f"{where}: {name}: '{row[name]}' is no number; write it like 12.50")
+            raise MisuseError(
+                f"{where}: {name}: '{row[name]}' is not a number; write it like 12.50"
+            )
         return float(text)
 
     up, down, rtt_s = parse_line(where, f"{cells['rate']},{cells['rtt']}")

@@ -146,7 +146,9 @@ def _print_comparison(
     hours = f"hours for {scaled(job.steps, ' kMGT')} steps"
     console.print(_table([*head.split("|"), hours, "memory a parameter"], rows))
     if needed is not None:
-        console.print("\nGbit/s of every link for so much computing:", markup=False)
+        console.print(
+            "\nGbit/s that every link needs for this share of computing time:", markup=False
+        )
         columns = ["", "method", *(f"{target:.0%}" for target in TARGETS)]
         cells = [
             ["", method, *(f"{gbit:.1f}" if math.isfinite(gbit) else "-" for gbit in row)]

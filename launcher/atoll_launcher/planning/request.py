@@ -83,7 +83,9 @@ def parse_request(options: Options) -> PlanRequest:
             f"--params {options.params} are less than one for each of {job.layers} layers"
         )
     if not 0 < options.target <= 1:
-        raise MisuseError(f"--target {options.target:g}: a share of the time, above 0 and up to 1")
+        raise MisuseError(
+            f"--target {options.target:g}: must be a share of the time, above 0 and up to 1"
+        )
     asked = None if options.method is None else _check_choice("--method", options.method, METHODS)
     if options.codec is not None and asked == "sparseloco":
         raise MisuseError("--codec: sparseloco has an encoding of its own; leave it out")
@@ -102,12 +104,12 @@ def _network(options: Options) -> Network:
     step_s = check_step("--step-s", options.step_s)
     if options.links is not None:
         if options.link is not None or options.islands is not None:
-            raise MisuseError("--links says all of the network; leave out --link and --islands")
+            raise MisuseError("--links describes the whole network; leave out --link and --islands")
         network = from_file(options.links, step_s)
     else:
         if options.link is None or options.islands is None:
             raise MisuseError(
-                "say what joins the islands: --islands 4 --link 1gbit,80ms, or --links FILE"
+                "describe the network: --islands 4 --link 1gbit,80ms, or --links FILE"
             )
         network = uniform_network(options.islands, options.link, step_s)
     mtu = _check_range("--mtu", options.mtu, 0, 65_535)

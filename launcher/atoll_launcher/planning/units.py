@@ -40,7 +40,7 @@ def parse_rate(what: str, text: str) -> float:
     """Parses a rate such as 1gbit or 200mbit/s into bytes per second. Raises MisuseError."""
     match = _RATE.fullmatch(text.strip())
     if match is None:
-        raise MisuseError(f"{what}: '{text}' is no rate; write it like 200mbit or 1.5gbit")
+        raise MisuseError(f"{what}: '{text}' is not a rate; write it like 200mbit or 1.5gbit")
     bits = float(match[1]) * _RATES[match[2].lower()]
     if not SLOWEST_BITS_PER_S <= bits <= FASTEST_BITS_PER_S:
         raise MisuseError(f"{what}: the rate {text.strip()} is not in 10kbit .. 10tbit")
@@ -51,7 +51,7 @@ def parse_time(what: str, text: str) -> float:
     """Parses a round-trip time such as 80ms, 1.5s or 300us into seconds. Raises MisuseError."""
     match = _TIME.fullmatch(text.strip())
     if match is None:
-        raise MisuseError(f"{what}: '{text}' is no round trip; write it like 80ms, 0ms or 1.5s")
+        raise MisuseError(f"{what}: '{text}' is not a round trip; write it like 80ms, 0ms or 1.5s")
     seconds = float(match[1]) * _TIMES[match[2].lower()]
     if seconds > MAX_RTT_S:
         raise MisuseError(f"{what}: a round trip of {text.strip()} is more than a minute")
@@ -62,7 +62,7 @@ def parse_duration(what: str, text: str) -> float:
     """Parses a duration such as 6h, 3min, 1.5s or 1y into seconds. Raises MisuseError."""
     match = _DURATION.fullmatch(text.strip())
     if match is None:
-        raise MisuseError(f"{what}: '{text}' is no time; write it like 6h, 3min or 20s")
+        raise MisuseError(f"{what}: '{text}' is not a time; write it like 6h, 3min or 20s")
     seconds = float(match[1]) * _DURATIONS[match[2].lower()]
     if seconds > MAX_DURATION_S:
         raise MisuseError(f"{what}: {text.strip()} is more than a thousand years")
@@ -74,8 +74,8 @@ def parse_line(what: str, text: str) -> tuple[float, float, float]:
     rates, comma, rtt = text.rpartition(",")
     if not comma:
         raise MisuseError(
-            f"{what}: '{text}' is no link; write rate and round trip, like 1gbit,80ms "
-            "or 100mbit/1gbit,80ms for another rate up than down"
+            f"{what}: '{text}' is not a link; write rate and round trip, like 1gbit,80ms or "
+            "100mbit/1gbit,80ms for another rate up than down"
         )
     directions = re.split(r"(?<=bit)/(?!s(?:$|/))|(?<=bit/s)/", rates.strip(), flags=re.IGNORECASE)
     if len(directions) > 2:
@@ -92,7 +92,7 @@ def parse_count(what: str, text: str) -> int:
     """Parses a count such as 10e9, 2.5B or 125M. Raises MisuseError."""
     match = _COUNT.fullmatch(text.strip())
     if match is None:
-        raise MisuseError(f"{what}: '{text}' is no number; write it like 10e9, 2.5B or 125M")
+        raise MisuseError(f"{what}: '{text}' is not a number; write it like 10e9, 2.5B or 125M")
     # Decimal is exact; as a float, 1.1B might not be a whole number.
     number = Decimal(match[1]) * _COUNTS[match[2].lower()]
     if number > MAX_COUNT or number != int(number):
@@ -113,7 +113,8 @@ def parse_deadline(what: str, text: str, now: datetime) -> float:
             seconds = _parse_datetime(text, now).timestamp() - now.timestamp()
     except (ValueError, OverflowError):
         raise MisuseError(
-            f"{what}: '{text}' is no deadline; write it like 36h, monday, 'mon 9:00' or 2027-03-01"
+            f"{what}: '{text}' is not a deadline; write it like 36h, monday, 'mon 9:00' or "
+            "2027-03-01"
         ) from None
     if seconds <= 0:
         raise MisuseError(f"{what}: {text} is not in the future")

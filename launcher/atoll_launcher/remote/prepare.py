@@ -83,7 +83,7 @@ async def _check_host(name: str, machine: MachineTable, script: str) -> str:
             f"without a password: {up_commands.ssh_try(machine)}"
         )
     if code == NO_SCRIPT:
-        where = machine.dir or "the folder where ssh arrives"
+        where = machine.dir or "the login directory"
         return f"{name}: no script {script} in {where}; copy it there, or set dir"
     if code:
         table = "coordinator" if isinstance(machine, CoordinatorTable) else f"hosts.{name}"

@@ -93,7 +93,7 @@ def fail_if_late(verdict: sv.Finish, late: Sequence[str]) -> sv.Finish:
     """Turns a success into TERMINATED if the `late` hosts had to kill their islands."""
     if not late or verdict.code:
         return verdict
-    text = f"islands on {' and '.join(sorted(late))} were not gone in time and were killed"
+    text = f"islands on {' and '.join(sorted(late))} did not exit in time and were killed"
     return sv.Finish(code=exit_codes.TERMINATED, message=text)
 
 
@@ -108,8 +108,8 @@ def notes(request: UpRequest) -> list[str]:
     """Returns warnings about defaults that the file's author may not have meant."""
     local = [name for name, host in request.hosts.items() if not host.ssh]
     warnings = [
-        f"{name} runs on this machine, for [hosts.{name}] has no ssh; elsewhere: "
-        f'ssh = "{name}"; to say so: ssh = "local"'
+        f'{name} runs on this machine, because [hosts.{name}] has no ssh; set ssh = "{name}" to '
+        'run it there, or ssh = "local" to confirm'
         for name in local
     ]
     remote = [

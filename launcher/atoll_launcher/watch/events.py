@@ -154,7 +154,7 @@ class EventsFile:
         unread = self._queue.qsize()
         if self._dropped or self._thread.is_alive():
             logger.warning(
-                "%s: nobody has read the last %d events or more, %d of them were left out",
+                "%s: its reader is at least %d events behind; %d events were dropped",
                 self._path,
                 unread + self._dropped,
                 self._dropped,

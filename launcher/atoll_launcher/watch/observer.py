@@ -177,7 +177,7 @@ async def connection_error(
         why = await asyncio.to_thread(explain_refusal, address, identity, now=datetime.now(UTC))
         if why is not None:
             return LauncherError(
-                f"not let in by the coordinator at {address}: {why}", exit_codes.CANNOT_JOIN
+                f"the coordinator at {address} refused this client: {why}", exit_codes.CANNOT_JOIN
             )
     return unreachable(addresses, error)
 
@@ -213,7 +213,11 @@ async def find_leader(
             else:
                 if not reply.standby:
                     return address, reply
-                text = f"it is said to be {reply.leader}" if reply.leader else "etcd may be down"
+                text = (
+                    f"the last known leader is {reply.leader}"
+                    if reply.leader
+                    else "etcd may be down"
+                )
                 standby = LauncherError(
                     f"no leader at {addresses}: {address} stands by; {text}",
                     exit_codes.CANNOT_JOIN,

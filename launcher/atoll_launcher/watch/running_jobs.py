@@ -62,8 +62,8 @@ def find(address: str | None, env: Mapping[str, str]) -> RunningJob:
     jobs = _running()
     if not jobs:
         raise NoJob(
-            "no job was started in this folder that still runs; name its coordinator: HOST:PORT, "
-            "or set ATOLL_COORDINATOR"
+            "no running job was started in this folder; name its coordinator: HOST:PORT, or set "
+            "ATOLL_COORDINATOR"
         )
     if len(jobs) > 1:
         names = ", ".join(job.address for job in jobs)

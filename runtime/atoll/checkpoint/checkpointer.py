@@ -193,7 +193,8 @@ class Checkpointer:
     def _skip(self, round_: int) -> None:
         if not self._skipped:  # Warn once per write, since steps may be short.
             logger.warning(
-                "%s %d: no checkpoint, the one before has been under way for %.0f s",
+                "%s %d: checkpoint skipped, because the previous one is still being written "
+                "after %.0f s; raise ATOLL_CHECKPOINT_EVERY or use faster storage",
                 self.counts,
                 round_,
                 time.monotonic() - self._started_s,

@@ -78,17 +78,17 @@ def decompress(data: bytes | bytearray | memoryview) -> bytearray:
         raise ValueError("a compressed file is shorter than its header")
     magic, width, nbytes, packed = _HEADER.unpack(view[: _HEADER.size])
     if magic != _MAGIC or width not in (2, 4, 8):
-        raise ValueError("this is not a file that was compressed here")
+        raise ValueError("the file is not in atoll's compressed format")
     count = nbytes // width
     if len(view) - _HEADER.size - packed != nbytes - count:
-        raise ValueError("a compressed file has another length than it says")
+        raise ValueError("a compressed file's length differs from its header")
     begin, raw_bytes = _HEADER.size + packed, count * (width - 1)
     try:
         high = zstandard.ZstdDecompressor().decompress(view[_HEADER.size : begin], count)
     except zstandard.ZstdError as error:
         raise ValueError(f"a compressed file cannot be read: {error}") from None
     if len(high) != count:
-        raise ValueError("a compressed file has another length than it says")
+        raise ValueError("a compressed file's length differs from its header")
     planes = np.empty(count * width, dtype=np.uint8)
     planes[:raw_bytes] = np.frombuffer(view[begin : begin + raw_bytes], dtype=np.uint8)
     planes[raw_bytes:] = np.frombuffer(high, dtype=np.uint8)

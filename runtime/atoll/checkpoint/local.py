@@ -111,7 +111,7 @@ class LocalStorage:
         for path in self.root.glob(f"{TEMPORARY}*"):
             with contextlib.suppress(OSError):  # It may be gone already, or another user's.
                 if _is_abandoned(path, time.time() - path.stat().st_mtime):
-                    logger.info("removing %s, which a writer that died has left", path)
+                    logger.info("removing %s, an unfinished checkpoint whose writer has died", path)
                     shutil.rmtree(path, ignore_errors=True)
 
 

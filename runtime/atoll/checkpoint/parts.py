@@ -120,8 +120,8 @@ def choose(listings: Sequence[Listing]) -> RestoreChoice:
         return RestoreChoice()  # The job ended before its first checkpoint was whole.
     round_, absent = missing[0]
     return RestoreChoice(
-        problem=f"of none of {len(missing)} checkpoints the parts of all shards are there (of the "
-        f"newest, round {round_}, {_shards_have(absent)} none)"
+        problem=f"none of {len(missing)} checkpoints has the parts of all shards (in the newest, "
+        f"round {round_}, {_shards_have(absent)} none)"
     )
 
 

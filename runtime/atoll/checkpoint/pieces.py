@@ -128,7 +128,7 @@ def assembled(
     for name, known in boxes.items():
         covered, expected = sum(math.prod(shape) for _, shape in known), result[name].numel()
         if covered != expected:
-            raise ValueError(f"of {name} there are {covered} of {expected} elements")
+            raise ValueError(f"{name} has {covered} of {expected} elements")
     return result
 
 

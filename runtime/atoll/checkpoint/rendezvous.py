@@ -88,9 +88,9 @@ class Rendezvous:
                     raise ended
                 if self._clock() > deadline:
                     raise errors.CheckpointError(
-                        f"shard {shard} of this island has not said within {self._timeout_s:g} s "
-                        "from which checkpoint it can begin; all shards must make the same method "
-                        "or optimizer, and begin together; see that shard's log"
+                        f"shard {shard} of this island did not report its checkpoints within "
+                        f"{self._timeout_s:g} s; all shards must make the same method or "
+                        "optimizer, and begin together; see that shard's log"
                     )
                 time.sleep(_POLL_INTERVAL_S)
             return bytes(store.get(key))

@@ -119,7 +119,7 @@ def tensors_in(data: bytes | bytearray | memoryview) -> dict[str, torch.Tensor]:
 def _format_name(dtype: torch.dtype) -> str:
     name = str(dtype).removeprefix("torch.")
     if name not in _DTYPE_NAMES:
-        raise ValueError(f"a tensor of {name} cannot be in a file of safetensors")
+        raise ValueError(f"safetensors cannot store a tensor of {name}")
     return _DTYPE_NAMES[name]
 
 

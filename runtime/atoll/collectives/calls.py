@@ -468,7 +468,9 @@ class CollectiveCalls(ABC):
         if not isinstance(root, bytes):
             bound_epoch, ids, _ = self._resolve_view(epoch)
             if not isinstance(root, int) or not 0 <= root < len(ids):
-                raise errors.MisuseError(f"root {root} is no rank of a view of {len(ids)}")
+                raise errors.MisuseError(
+                    f"root {root} is outside [0, {len(ids)}), the ranks of the view"
+                )
             root = ids[root]
         peer = root
         dtype, width = wire_dtype(tensor)
@@ -620,7 +622,7 @@ class CollectiveCalls(ABC):
             ids = self.members_of(epoch)
         if self.peer_id not in ids:
             raise self._explain(
-                errors.SessionClosed(f"this island is no member of view {epoch} of the job")
+                errors.SessionClosed(f"this island is not a member of view {epoch} of the job")
             )
         return epoch, ids, ids.index(self.peer_id)
 
@@ -677,7 +679,9 @@ class CollectiveCalls(ABC):
         ids = self.view.ids
         if not isinstance(partner, bytes):
             if not isinstance(partner, int) or not 0 <= partner < len(ids):
-                raise errors.MisuseError(f"{name} {partner!r} is no rank of a view of {len(ids)}")
+                raise errors.MisuseError(
+                    f"{name} {partner!r} is outside [0, {len(ids)}), the ranks of the view"
+                )
             partner = ids[partner]
         if partner == self.peer_id:
             raise errors.MisuseError(f"{name} is this island itself")

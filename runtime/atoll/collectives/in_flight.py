@@ -275,7 +275,10 @@ class Collectives:
                 previous_size = 0 if was_current else self._members_of(bound_to)
                 return errors.ViewChanged(what, previous_size, self._members_of(outcome.epoch))
             case "deadline":
-                return errors.DeadlineExceeded(f"{what}: not committed by its deadline")
+                return errors.DeadlineExceeded(
+                    f"{what}: timed out on this or another member; check that all members make "
+                    "this call, or raise its timeout"
+                )
             case "aborted":
                 return errors.OpAborted(f"{what}: aborted, on all members")
             case "closed":

@@ -97,7 +97,7 @@ def reduction(
 ) -> dict[str, Any]:
     """Returns the engine's keywords for a reduction. Raises MisuseError."""
     if not isinstance(weight, int | float) or not math.isfinite(weight) or weight < 0:
-        raise errors.MisuseError(f"weight must be a number from 0 on, not {weight!r}")
+        raise errors.MisuseError(f"weight must be a number of at least 0, not {weight!r}")
     return {
         "reduction": one_of("op", op, OPS),
         "codec": codec_name(codec),

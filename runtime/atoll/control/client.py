@@ -185,8 +185,9 @@ class ControlClient:
         job, limit_s = self._job, self._connect_timeout_s
         if self._machine.turned_away:
             return errors.CannotJoin(
-                f"no coordinator of job '{job}' leads within {limit_s:g} s "
-                f"({self._machine.turned_away}); look at what they log: does their store answer?"
+                f"no coordinator of job '{job}' became the leader within {limit_s:g} s "
+                f"({self._machine.turned_away}); check their logs, and that their store is "
+                "reachable"
             )
         for address in parse_addresses(self._coordinator):
             why = explain_refusal(address, self._identity, now=datetime.now(UTC))

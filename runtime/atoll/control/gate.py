@@ -337,9 +337,9 @@ async def _peek(accepted: socket.socket) -> bytes:
 def _require_tls(first: bytes) -> None:
     """Raises _Refused unless the bytes begin a TLS handshake."""
     if not first:
-        raise _Refused("silent", "it hung up without a word")
+        raise _Refused("silent", "it closed the connection without sending anything")
     if first.startswith(GRPC_BEGINS):
-        raise _Refused("no_certificate", "it calls in the clear")
+        raise _Refused("no_certificate", "it connected without TLS")
     if not first.startswith(TLS_BEGINS):
         raise _Refused("plaintext", "it speaks no TLS")
 

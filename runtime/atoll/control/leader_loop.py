@@ -73,7 +73,9 @@ class LeaderLoop:
             except ConfigError:
                 raise
             except Exception:
-                logger.exception("the term ended by a bug; beginning again from the store")
+                logger.exception(
+                    "internal error in the coordinator; reloading its state from the store"
+                )
                 await asyncio.sleep(RETRY_S)
             finally:
                 self.term = None

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from atoll.watching.facts import SupervisedIsland
     from atoll.watching.health import Health
 
-_GONE = "{} was gone already; nobody waits for it any more, and it is not started again"
+_GONE = "{} had already left; the job no longer waits for it, and it is not restarted"
 
 MAX_LAUNCHERS = 4096
 MAX_ISLANDS = 1024
@@ -130,7 +130,7 @@ class Operators:
             await context.abort(
                 grpc.StatusCode.ABORTED,
                 f"{request.island} alone has the job's model: without it the job goes back to its "
-                "last checkpoint, or begins anew",
+                "last checkpoint, or starts from scratch",
             )
         action = "has put it out"
         if request.restart:

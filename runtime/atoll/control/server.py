@@ -249,8 +249,8 @@ class CoordinatorServer:
                 raise ConfigError(f"advertised address {advertised!r}: {error}") from None
         elif self._store.shared and host in ("0.0.0.0", "::"):
             raise ConfigError(
-                f"listens on {host}, which is no address to find it at: advertise one, for "
-                f"example {socket.gethostname()}:PORT"
+                f"the coordinator listens on {host}, which others cannot dial; advertise an "
+                f"address, for example --advertise {socket.gethostname()}:PORT"
             )
 
     # --- the machine's actions and status ---------------------------------------------------------
@@ -365,7 +365,7 @@ class CoordinatorServer:
             if reader in done and isinstance(error := reader.exception(), MalformedMessage):
                 problem = error
             elif stuck in done:
-                logger.warning("a peer took nothing for too long; its stream is ended")
+                logger.warning("closed the connection of a process that had stopped reading")
         finally:
             # Report the loss before any await, where gRPC may cancel this call. A machine that
             # missed the loss would trust this dead peer's reports over a living one's.
@@ -444,7 +444,7 @@ class CoordinatorServer:
 
 
 def _standby_message(leader: str) -> str:
-    hint = f"the leader is at {leader}" if leader else "nobody leads at the moment"
+    hint = f"the leader is at {leader}" if leader else "there is no leader at the moment"
     return f"this coordinator stands by; {hint}"
 
 

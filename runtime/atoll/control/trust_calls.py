@@ -123,9 +123,9 @@ class AccessControl:
             return ""
         self._on_refused("name")
         if caller.holder is None:
-            return "joining takes a certificate; get one with a token: atoll certs enroll TOKEN"
+            return "joining needs a certificate; get one with a token: atoll certs enroll TOKEN"
         return (
-            f"the certificate is that of {caller.holder}, it does not speak for island '{island}'; "
+            f"the certificate belongs to {caller.holder} and is not valid for island '{island}'; "
             f"name the island '{caller.holder.name}', or have one made for it"
         )
 
@@ -138,7 +138,7 @@ class AccessControl:
         wanted = " or ".join(role.value for role in roles)
         await context.abort(
             grpc.StatusCode.PERMISSION_DENIED,
-            f"this takes the certificate of an {wanted}; the caller is {caller.holder or 'nobody'}",
+            f"this needs the certificate of an {wanted}; the caller is {caller.holder or 'nobody'}",
         )
 
     async def enroll(self, request: pb.EnrollRequest, context: Any) -> pb.EnrollReply:
@@ -168,7 +168,9 @@ class AccessControl:
             )
             if self._term() is not term:
                 await self._term_or_abort(context)
-                await context.abort(grpc.StatusCode.UNAVAILABLE, "ask again: the lead has changed")
+                await context.abort(
+                    grpc.StatusCode.UNAVAILABLE, "the leading coordinator has changed; try again"
+                )
             self._refuse_used(term.machine.redeemed_by(token.id) or "", key)
             self._enrolled |= {request.island, token.island} - {""}
             self._record.use(token.id, key, expires_s=token.expires_s, now_s=now.timestamp())
@@ -192,9 +194,9 @@ class AccessControl:
         if request.name in (Role.OPERATOR.value, Role.COORDINATOR.value):
             await context.abort(
                 grpc.StatusCode.INVALID_ARGUMENT,
-                f"'{request.name}' is no island, and without it nobody could operate the job any "
-                "more. If its key has leaked, make a new authority (atoll certs init, in a new "
-                "folder) and start the job with that",
+                f"'{request.name}' is not an island, and without it nobody could operate the job "
+                "any more. If its key has leaked, make a new authority (atoll certs init, in a "
+                "new folder) and start the job with that",
             )
         known = self._known_names(term)
         if not request.anyway and request.name not in known:

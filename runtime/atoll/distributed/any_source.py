@@ -37,7 +37,7 @@ class AnySourceReceive(DeferredHandle):
         self.begin(lambda: [self._receive(rank, number)])
 
     def _timeout_message(self, timeout_s: float | None) -> str:
-        return f"nobody has sent anything after {timeout_s} s"
+        return f"no rank has sent anything within {timeout_s} s"
 
 
 class AnySourceMatcher:

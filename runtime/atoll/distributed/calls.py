@@ -410,7 +410,7 @@ class TorchCalls(GroupMetadata):
     def _check_root(self, rank: int) -> int:
         size = self.size()
         if not 0 <= rank < size:
-            raise errors.MisuseError(f"root {rank} is no rank of a group of {size}")
+            raise errors.MisuseError(f"root {rank} is outside [0, {size})")
         return rank
 
     def _check_parts(self, tensors: Sequence[torch.Tensor]) -> None:

@@ -94,7 +94,7 @@ class FixedGroup:
         Raises DeadlineExceeded or CannotJoin, naming the members at fault.
         """
         if not 0 <= rank < size:
-            raise errors.MisuseError(f"rank {rank} is none of a group of {size}")
+            raise errors.MisuseError(f"rank {rank} is outside [0, {size})")
         identity = trusted_identity(settings)
         rendezvous = Rendezvous(store, rank=rank, size=size, timeout_s=timeout_s)
         peer, secret = new_identity()

@@ -98,7 +98,7 @@ class PointToPoint:
             expired = self._matcher.take_late(now_s if fault is None else math.inf)
         for receive in expired:
             receive.fail(
-                fault or errors.DeadlineExceeded("a receipt from anybody: nobody sent in time")
+                fault or errors.DeadlineExceeded("recv from any rank timed out: no rank has sent")
             )
 
     # --- internals --------------------------------------------------------------------------------
@@ -142,10 +142,10 @@ class PointToPoint:
         """Raises MisuseError for an invalid rank or tag, and the group's error if it has ended."""
         if rank == self._group.rank or not 0 <= (rank or 0) < self._group.size:
             raise errors.MisuseError(
-                f"rank {rank} is no other member of this group of {self._group.size}"
+                f"rank {rank} must be in [0, {self._group.size}) and differ from this rank"
             )
         if not 0 <= tag < 1 << 32:
-            raise errors.MisuseError(f"tag {tag} is no number of 32 bits")
+            raise errors.MisuseError(f"tag {tag} does not fit in 32 bits")
         self._group.check_with(rank)
 
     @staticmethod

@@ -122,7 +122,7 @@ def _rule(kind: ReduceOp.RedOpType, dtype: torch.dtype) -> Reduction:
             return Reduction(op=_BOOL_OPS[kind], seen_as=torch.uint8)
         if kind == ReduceOp.BXOR:
             return Reduction(op="", seen_as=torch.uint8, fold=_BITWISE[kind])
-        raise unsupported("a truth value has none; convert it with .to(torch.float32)")
+        raise unsupported("bool does not support it; convert it with .to(torch.float32)")
     if kind in _BITWISE:
         if dtype.is_floating_point or dtype.is_complex:
             raise unsupported("bitwise reductions take integers and bool")
@@ -131,9 +131,7 @@ def _rule(kind: ReduceOp.RedOpType, dtype: torch.dtype) -> Reduction:
         raise unsupported("this reduction is not known")
     if dtype.is_complex:
         if kind not in (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM):
-            raise unsupported(
-                "complex numbers have no order, and their product is no product of parts"
-            )
+            raise unsupported("complex tensors support only sums and averages")
         return Reduction(op=_ENGINE_OPS[kind], seen_as=_REAL[dtype])
     if kind == ReduceOp.PREMUL_SUM and not dtype.is_floating_point:
         raise unsupported("only floating-point numbers are scaled")

@@ -129,7 +129,7 @@ class Rendezvous:
                 return
             absent = ", ".join(names).replace("rank secret", "rank 0")
             raise errors.DeadlineExceeded(
-                f"rank {self._rank} met not all {self._size} members within "
-                f"{1e3 * self._timeout_s:g} ms: {absent} did not come (who forms a group anew with "
-                "other members needs a store with another prefix)"
+                f"rank {self._rank} timed out after {1e3 * self._timeout_s:g} ms waiting for "
+                f"{self._size} members: {absent} did not come (a new group with other members "
+                "needs a store with another prefix)"
             ) from None

@@ -97,7 +97,7 @@ class Work(dist.Work):
         """Waits for a receive, and returns the sender's rank."""
         self.wait()
         if self._source is None:
-            raise errors.MisuseError("only receipts come from somebody")
+            raise errors.MisuseError("source_rank() needs a recv operation")
         return self._source()
 
     _source_rank = source_rank

@@ -261,16 +261,17 @@ class WorkerCheckpoints:
                 values = entry.manifest.values
                 if values.get("spine") != spec:
                     raise MismatchError(
-                        f"{storage.url}/{entry.name} is of another task (seed, layers, "
-                        "micro-batches or vshards): name another checkpoint_url to begin anew"
+                        f"{storage.url}/{entry.name} belongs to another task (seed, layers, "
+                        "micro-batches or vshards): name another checkpoint_url to start from "
+                        "scratch"
                     )
                 if _without_island_names(values.get("outer")) != _without_island_names(
                     self._outer_text
                 ):
                     raise MismatchError(
                         f"{storage.url}/{entry.name} was written with another outer method, or "
-                        "other settings of it: take those, or name another checkpoint_url to begin "
-                        "anew"
+                        "other settings of it: take those, or name another checkpoint_url to "
+                        "start from scratch"
                     )
 
         try:
@@ -278,7 +279,7 @@ class WorkerCheckpoints:
         except OSError as error:
             raise CheckpointError(
                 f"{self.url}: the checkpoints cannot be listed: {error.strerror or error}; "
-                "nothing was started, so that the run does not begin anew by mistake"
+                "nothing was started, so that the run does not start from scratch by mistake"
             ) from error
         self._checkpoints = {
             checkpoint.key: checkpoint for checkpoint in listed if checkpoint.is_sound
@@ -288,8 +289,8 @@ class WorkerCheckpoints:
             checkpoint.whole_before or checkpoint.is_whole for checkpoint in torn
         ):
             raise CheckpointError(
-                f"{self.url}: of none of {len(torn)} checkpoints all parts are there; bring them "
-                "back from a backup, or name another URL to begin anew"
+                f"{self.url}: none of {len(torn)} checkpoints has all its parts; restore them "
+                "from a backup, or name another URL to start from scratch"
             )
         if not self._checkpoints and torn:
             logger.warning("%s: no checkpoint was whole when the last run ended", self.url)
@@ -381,7 +382,8 @@ def resume(
     if problems and not intact:
         raise CheckpointError(
             f"{durable.url}: none of the {len(common)} checkpoints is whole (the newest: "
-            f"{problems[0]}); bring one back from a backup, or name another URL to begin anew"
+            f"{problems[0]}); bring one back from a backup, or name another URL to start from "
+            "scratch"
         )
     at_round = 0
     if outer is not None:

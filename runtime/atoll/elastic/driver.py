@@ -297,7 +297,8 @@ class SessionDriver:
                 raise self._await_next_view() from error
             return key
         raise errors.DeadlineExceeded(
-            f"nothing arrived within {self._timeout_s:g} s of {len(self._handles)} tensors"
+            f"timed out after {self._timeout_s:g} s waiting for {len(self._handles)} tensors from "
+            "other workers; see their logs, or raise timeout_s"
         )
 
     def _gather(self, request: Gather) -> dict[Worker, bytes]:

@@ -55,7 +55,7 @@ def load_layers(url: str, layers: Sequence[nn.Module]) -> int:
     torn = sum(not checkpoint.is_sound for checkpoint in checkpoints)
     problem = "there is no checkpoint of an elastic island"
     if torn:
-        problem = f"of none of {torn} checkpoints all parts are there"
+        problem = f"none of {torn} checkpoints has all its parts"
     for checkpoint in checkpoints:
         step, _ = checkpoint.key
         if not checkpoint.is_sound:

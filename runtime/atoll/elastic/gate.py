@@ -134,5 +134,5 @@ def compatible_members(
     expected = {fact: said[by_age[0]][fact] for fact in FACTS}
     for fact, complaint in FACTS.items():
         if said[own][fact] != expected[fact]:
-            raise MismatchError(f"this worker {complaint} than {by_age[0]}, who was there before")
+            raise MismatchError(f"this worker {complaint} than {by_age[0]}, which joined earlier")
     return tuple(w for w, facts in said.items() if all(facts[f] == expected[f] for f in FACTS))

@@ -54,7 +54,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MIXED_ARITHMETIC_NOTICE = (
-    "workers compute different numbers: from here on the trajectory depends on who computes what"
+    "workers compute different numbers: results now depend on which worker computes which layer; "
+    "use the same hardware, torch and thread count on all"
 )
 
 REPORT_EVERY_S = 0.5
@@ -400,7 +401,7 @@ def _check_stages(pipeline: int, chunks: int, layers: int) -> None:
             "a layer at least"
         )
     if chunks > 1 and pipeline == 1:
-        raise MisuseError(f"{chunks} chunks need a pipeline of 2 at least to take turns in")
+        raise MisuseError(f"{chunks} chunks need a pipeline of at least 2 stages")
 
 
 def _costs(task: Task, given: Costs | None, memory_bytes: int | None) -> tuple[Costs, list[Tensor]]:

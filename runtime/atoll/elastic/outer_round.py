@@ -118,7 +118,7 @@ class OuterRound:
         with suppress(OuterViewChanged):
             yield from in_outer_job(self._collect_early())
         if self._worker.rounds == LATE:
-            logger.warning("this island waits for the next round of a running one, to copy it")
+            logger.warning("waiting for a running island's next round, to copy its state")
         checks = [state.p.sum().isfinite() for state in self._worker.owned.values()]
         finite = all(map(bool, checks))
         for _ in range(MAX_RENDEZVOUS_ATTEMPTS):

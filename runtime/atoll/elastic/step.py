@@ -152,7 +152,10 @@ class StepCommitter:
             agreed = yield from self._agree(layout)
             if (yield from self._protect(layout, also)):
                 return agreed
-        raise MismatchError("gradients arrive damaged at their backups, time and again")
+        raise MismatchError(
+            "gradients repeatedly arrive damaged at their backups; check the machines' memory "
+            "and set ATOLL_LINK_CRC=1"
+        )
 
     def _exchange(
         self,

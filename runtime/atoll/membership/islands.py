@@ -30,8 +30,9 @@ def _check_island(state: State, island: IslandRecord) -> bool:
             return True
         missing = ", ".join(str(s) for s in range(state.shards) if s not in island.peers)
         explanation = (
-            f"shards {missing} of the {state.shards} of island '{island.name}' have not come "
-            f"within {options.shards_timeout_s:g} s; start them all, and see what these say"
+            f"shards {missing} of the {state.shards} of island '{island.name}' did not call "
+            f"atoll.join() within {options.shards_timeout_s:g} s; start them all, and see their "
+            "logs"
         )
         for peer in list(island.peers.values()):
             state.depart(peer, Departure.INCOMPLETE, explanation, expel=True)

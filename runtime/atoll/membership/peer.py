@@ -364,7 +364,9 @@ class PeerMachine:
 
     def _on_welcome(self, message: Welcome) -> None:
         if self._secret and message.secret != self._secret:
-            self._end(CannotJoin("the coordinator was started anew without its store; start again"))
+            self._end(
+                CannotJoin("the coordinator was restarted without its store; restart this island")
+            )
             return
         self.connected = True
         self.turned_away = ""

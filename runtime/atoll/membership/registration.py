@@ -123,7 +123,10 @@ def _check_registration(state: State, message: Register, known: Peer | None) -> 
             f"{message.protocol_version}; install the same release of atoll everywhere"
         )
     if message.job != job:
-        return f"this coordinator runs job '{job}', not '{message.job}'; check the job's name"
+        return (
+            f"this coordinator runs job '{job}', not '{message.job}'; set ATOLL_JOB or --job to "
+            "its name"
+        )
     if state.job.stopping:
         return f"the job was stopped: {state.job.stopping}"
     if message.installed_epoch > epoch:

@@ -29,7 +29,7 @@ def revoke(state: State, event: Revoke) -> None:
         state.trust.revoked[event.name] = event.unix_s
         state.dirty = True
     message = f"its certificate ('{event.name}') was revoked"
-    state.publish("revoked", f"certificates and tokens of '{event.name}' made until now are void")
+    state.publish("revoked", f"all existing certificates and tokens of '{event.name}' are revoked")
     for peer in list(state.peers.values()):
         if peer.id in state.peers and peer.info.island in event.islands:
             state.lose(peer, Departure.REVOKED, message)

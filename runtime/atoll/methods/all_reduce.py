@@ -38,7 +38,7 @@ class AllReduce(Exchange[Mean]):
         super().__init__({} if codec is None else {"codec": codec_name(codec)})
         one_of("plan", plan, PLANS)
         if error_feedback and codec is None:
-            raise MisuseError("error_feedback is for a codec: without one nothing is lost")
+            raise MisuseError('error_feedback needs a codec, such as codec="int8"')
         if adaptive_batch is not None:
             if codec is not None:
                 raise MisuseError(

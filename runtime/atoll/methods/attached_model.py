@@ -106,7 +106,7 @@ class AttachedModel:
             exchanged.memos, parts = zip(*map(_split, exchanged.memos), strict=True)
             self.buffers.merge(parts, exchanged.weights, _split(staged.memo)[1])
         elif self.buffers and staged.memo:
-            logger.warning("%s sends no memos, so buffers stay each island's own", self._method)
+            logger.warning("%s cannot share buffers, so each island keeps its own", self._method)
             self.buffers = SharedBuffers(torch.nn.Module())
 
     # --- the shared state -------------------------------------------------------------------------

@@ -78,9 +78,11 @@ class AdaptiveBatchSize:
         """Marks the features that the exchange cannot support while it carries the test."""
         exchange.identity["adaptive_batch"] = list(astuple(self))
         exchange.why_on_host = "adaptive_batch needs norms that all compute alike"
-        exchange.why_blocking = "adaptive_batch is for rounds that wait for their exchange"
+        exchange.why_blocking = (
+            "adaptive_batch cannot be combined with overlap, delay_steps or quorum"
+        )
         exchange.why_no_stream = (
-            "adaptive_batch is for data with a length; a stream's batches stay as they are"
+            "adaptive_batch needs a map-style data set; leave it out with a stream"
         )
 
     def decide(

@@ -141,9 +141,12 @@ class DiLoCo(Method):
         elif overlap not in ("delayed", "eager"):
             raise MisuseError(f'overlap must be None, "delayed" or "eager", not {overlap!r}')
         elif straggler_s is not None:
-            raise MisuseError("straggler_s is for rounds that wait for their exchange")
+            raise MisuseError("straggler_s cannot be combined with overlap; use quorum=1")
         elif delay_steps or quorum is not None:
-            raise MisuseError("delay_steps and quorum overlap by themselves; leave `overlap` out")
+            raise MisuseError(
+                "overlap cannot be combined with delay_steps or quorum, which already overlap "
+                "exchanges; leave it out"
+            )
         else:
             schedule = RoundLate(sync_every, every=every, eager=eager)
 

@@ -329,13 +329,16 @@ class Rounds:
     def _wait_for_oldest(self) -> tuple[Staged, Exchanged]:
         oldest = self.in_flight.popleft()
         oldest.staged.is_oldest.set()
-        if not oldest.flight.done():
+        if waits := not oldest.flight.done():
             self.session.report(phase="exchanging")
         try:
             return oldest.staged, oldest.flight.result()
         except (errors.MismatchError, errors.OpAborted, errors.DeadlineExceeded):
             self._handle_failed_op(oldest.staged)
             raise
+        finally:
+            if waits and not closes(oldest.staged.index, self.fragments):
+                self.session.report(phase="training")  # The end of a round reports it otherwise.
 
     def _handle_failed_op(self, staged: Staged) -> None:
         """Cleans up after an op that failed on all members and left the state unchanged.

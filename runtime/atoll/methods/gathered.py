@@ -52,7 +52,9 @@ class Gather(Exchange[Mean]):
     """
 
     why_on_host = "ef21, econtrol and allocation are computed there"
-    why_blocking = "ef21, econtrol and allocation are for rounds without an overlap"
+    why_blocking = (
+        "ef21, econtrol and allocation cannot be combined with overlap, delay_steps or quorum"
+    )
 
     def __init__(
         self,
@@ -250,7 +252,7 @@ class Gather(Exchange[Mean]):
 
 def _check(codec: str | None, eta: float, allocation: int | None) -> None:
     if codec is None:
-        raise errors.MisuseError("error_feedback and allocation are for a codec; name one")
+        raise errors.MisuseError('error_feedback and allocation need a codec, such as codec="int8"')
     if allocation is not None and allocation < 1:
         raise errors.MisuseError(f"allocation must be at least 1 round, not {allocation}")
     if allocation is not None and codec not in CANDIDATES:

@@ -119,7 +119,10 @@ class Nesterov(OuterStep[Mean]):
             inverse_weight=result.scale,
         )
         if not info.finite:
-            logger.error("the mean of all members is not finite; no outer step is taken")
+            logger.error(
+                "the islands' mean update is not finite, so this outer step is skipped; if it "
+                "recurs, lower the learning rate"
+            )
         out.digests, out.momentum_before = info.digests, info.momentum
         return info.finite
 
@@ -221,7 +224,10 @@ class Eager(OuterStep[Mean]):
         self._total_weight = result.weight
         self._mean = result.total.clone() if is_finite(result.total) else None
         if self._mean is None:
-            logger.error("the mean of all members is not finite; it is left out")
+            logger.error(
+                "the islands' mean update is not finite and is discarded; if it recurs, lower "
+                "the learning rate"
+            )
         if self._first is None:
             return self._take_back(current, out)
         (staged, delta), self._first = self._first, None

@@ -64,8 +64,8 @@ class Pairs(Exchange[GroupData]):
     is_collective = False
     why_on_host = "NoLoCo sends it whole in every round"
     why_no_stream = (
-        "NoLoCo has no rounds in common, by which islands could agree on who has read what of "
-        "a stream: take atoll.DiLoCo, or data with a length"
+        "NoLoCo cannot read a stream, because its islands share no rounds; use atoll.DiLoCo, or "
+        "a map-style data set"
     )
 
     def __init__(self, seed: int, deadline_s: float) -> None:

@@ -81,7 +81,9 @@ class Guard:
         if not staged.are_replicas_equal():
             refused = refused or "differed between processes that must hold the same"
         if refused:
-            logger.error("round %d: this island's parameters %s; left out", round_, refused)
+            logger.error(
+                "round %d: this island's parameters %s, so its update is left out", round_, refused
+            )
         # Bit 0: the state is usable. Bit 1: the parameters were refused.
         flags = island.gather(Topic.CONTRIBUTION, (refused != "") << 1 | is_usable)
         if any(bits >> 1 for bits in flags):
@@ -111,7 +113,11 @@ class Guard:
         winners = holders(votes, exchanged.members, shared.session.peer_id)
         fetched = shared.session.heal(shared.op_number, winners)
         if fetched is None:
-            logger.error("round %d: nobody is left to mend this island's state from", shared.round)
+            logger.error(
+                "round %d: no healthy island remains to restore this island's state from; resume "
+                "from a checkpoint",
+                shared.round,
+            )
         else:
             self._healed = self._healed or f"after round {shared.round}: {describe_repair(fetched)}"
 
@@ -141,7 +147,7 @@ class Guard:
                 "trained is wrapped in DistributedDataParallel or fully_shard"
             )
         if refused and self._shared.session.sibling.is_first and clear_if_broken(self._inner):
-            logger.error("the inner optimizer's state was not finite; it begins anew")
+            logger.error("the inner optimizer's state was not finite and was reset")
         return bool(refused)
 
     def _is_corrupt(self, exchanged: Exchanged) -> bool:

@@ -226,7 +226,9 @@ def replay_missed_steps(
             try:
                 result = unpacked(fetched[1], past.codec)
             except (ValueError, RuntimeError) as error:
-                logger.warning("a member serves a step that cannot be taken: %s", error)
+                logger.warning(
+                    "cannot replay a missed outer step, so the state is fetched instead: %s", error
+                )
                 return replayed, nbytes
             step(past.fragment, result, past.changed)
             replayed, nbytes = replayed + 1, nbytes + past.nbytes

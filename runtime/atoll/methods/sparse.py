@@ -215,8 +215,8 @@ def checked_norm(payload: Bytes, layout: SparseLayout) -> float:
     ):
         if section_square is None:
             raise MisuseError(
-                "a sparse payload names places that its tensor does not have, or twice, or holds "
-                "numbers that are not finite"
+                "a sparse payload has indices that are out of range or repeated, or values that "
+                "are not finite"
             )
         square += section_square
     return math.sqrt(square)

@@ -208,7 +208,7 @@ class SparseGather(Exchange[Mean]):
                     hats.append((hat, sparse.checked_norm(hat, self._layout)))
                     weights[rank] = 1.0
                 except errors.MisuseError as error:
-                    logger.error("member %d's payload is left out by all: %s", rank, error)
+                    logger.error("all islands discard member %d's update: %s", rank, error)
         break_even = sparse.break_even_members(self._layout.k)
         if len(notes) > break_even and not self._warned:
             self._warned = True

@@ -240,6 +240,6 @@ def check(batch: object, *, replicas: Any, micro_batches: Any) -> None:
         ("micro_batches", micro_batches, "fixed"),
     ):
         if (batch == mode) != (value is not None):
-            raise MisuseError(f'{name} goes with batch="{mode}", and that with it')
+            raise MisuseError(f'{name} and batch="{mode}" must be given together')
         if value is not None and (not isinstance(value, int) or value < 1):
             raise MisuseError(f"{name} must be at least 1, not {value!r}")

@@ -236,7 +236,10 @@ class Joiner:
             step = exchange.position.step if self._tracker.restore() else self._initial_step
             position = replace(position, step=step)
             if is_late and step == self._initial_step:
-                logger.error("no holder of the state is left; starting from what this replica has")
+                logger.error(
+                    "no holder of the state is left and no newer checkpoint was found; "
+                    "continuing from this replica's own weights"
+                )
         exchange.seek(op_number, position)
         exchange.joiner_note = None
         self.is_done = True
@@ -246,4 +249,6 @@ def _parse_position(values: dict[str, Any]) -> Position:
     try:
         return from_json(values["position"])
     except (KeyError, TypeError, ValueError) as error:
-        raise errors.MismatchError(f"the job is not one of replicas: {error!r}") from None
+        raise errors.MismatchError(
+            f"the job does not use FaultTolerantDDP ({error!r}); run the same script on all islands"
+        ) from None

@@ -146,7 +146,7 @@ class FaultTolerantOptimizer:
         replicas take.
         """
         raise errors.MisuseError(
-            "the groups are optimizer.inner's; make a scheduler of that and pass it as "
+            "param_groups belong to optimizer.inner; make the scheduler for that and pass it as "
             "scheduler=. A GradScaler is not supported: train in bf16, which needs none"
         )
 
@@ -179,7 +179,8 @@ class FaultTolerantOptimizer:
             )
         except (KeyError, IndexError, TypeError, ValueError) as error:
             raise errors.MismatchError(
-                f"the job's shared state is not that of replicas: {error!r}"
+                f"the job does not use FaultTolerantDDP ({error!r}); run the same script on all "
+                "islands"
             ) from None
         self._exchange.line = str(values.get("line", ""))
         self._reducer.edits.seen = values["state"].get("edits")
@@ -224,7 +225,9 @@ class FaultTolerantOptimizer:
             self._gathered.free()  # An evaluation may have gathered the old values.
         else:
             self.skipped += 1
-            logger.error("step %d: the gradient is not finite; left out by all", self._ddp.step)
+            logger.error(
+                "step %d: the gradient is not finite, so all replicas skip the step", self._ddp.step
+            )
         if self._scheduler is not None:  # skipped steps count, too
             self._scheduler.step()
 

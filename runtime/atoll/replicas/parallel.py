@@ -98,8 +98,8 @@ class FaultTolerantDDP(torch.nn.Module):
         combining.check(batch, replicas=replicas, micro_batches=micro_batches)
         if batch == "fixed" and session.shards > 1:
             raise errors.MisuseError(
-                'batch="fixed" is for islands of one process: after a loss the shards of one might '
-                "disagree whether a step is to be done again"
+                'batch="fixed" needs islands of one process: after a loss the shards of one '
+                "might disagree whether a step is to be done again"
             )
         if not bucket_mib > 0:
             raise errors.MisuseError(f"bucket_mib must be above 0, not {bucket_mib}")

@@ -134,7 +134,10 @@ class Reducer:
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         if self._micro_batches is not None:
-            raise errors.MisuseError('batch="fixed" needs every micro-batch\'s gradient by itself')
+            raise errors.MisuseError(
+                'no_sync() cannot be combined with batch="fixed", which needs each micro-batch\'s '
+                "gradient separately"
+            )
         before, self.is_synchronized = self.is_synchronized, False
         try:
             yield

@@ -111,7 +111,9 @@ def check(manifest: Manifest, values: Mapping[str, Any], model: torch.nn.Module)
             for name, kind, shape in values["tensors"]
         }
     except (KeyError, TypeError, ValueError) as error:
-        raise MismatchError(f"the job's shared state is not that of replicas: {error!r}") from None
+        raise MismatchError(
+            f"the job does not use FaultTolerantDDP ({error!r}); run the same script on all islands"
+        ) from None
     own_tensors = model_tensors(model)
     for name, tensor in own_tensors.items():
         if sizes.get(name) != tensor.nbytes:

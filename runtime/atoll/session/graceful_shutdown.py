@@ -228,6 +228,9 @@ def _exit_by_signal() -> None:
 
 def _exit_immediately() -> None:
     """Exits from the timer thread, which cannot reset a signal handler."""
-    sys.stderr.write("atoll: SIGTERM came ATOLL_LEAVE_S ago and the program goes on; ended\n")
+    sys.stderr.write(
+        "atoll: the script was still running ATOLL_LEAVE_S after SIGTERM and was ended; check "
+        "session.leaving in its loop, or raise that limit\n"
+    )
     sys.stderr.flush()
     os._exit(128 + signal.SIGTERM)

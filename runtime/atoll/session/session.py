@@ -206,7 +206,7 @@ class Session(CollectiveCalls):
         view = membership.history.get(epoch)
         if view is None:
             raise errors.MisuseError(
-                f"view {epoch} is not one of the last that were installed here"
+                f"view {epoch} is unknown here or too old; the current one is session.view.epoch"
             )
         return view.ids
 
@@ -393,6 +393,8 @@ class Session(CollectiveCalls):
         Thread: any. Raises MisuseError for an unknown field.
         """
         self.activity.alive()
+        if "round" in fields:
+            self.activity.trains()
         if not fields:
             return
         report = self._reporter.update(**fields)
@@ -493,7 +495,6 @@ class Session(CollectiveCalls):
                 round.
             read: The parts of a stream that each island has read.
         """
-        self.activity.trains()
         stats = self.engine.stats()
         round_s = self.progress.take_round_s()
         # Each process counts the tokens of its whole island, but monitors sum over processes.

@@ -94,7 +94,7 @@ class StandaloneClient:
     def wait(self, predicate: Callable[[Membership], bool], timeout_s: float) -> Membership:
         if predicate(self._membership):
             return self._membership
-        raise errors.DeadlineExceeded("nothing changes in a job of one")
+        raise errors.DeadlineExceeded("the members of a job without a coordinator never change")
 
     def close(self) -> None:
         if self._thread is not None:

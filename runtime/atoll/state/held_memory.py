@@ -156,7 +156,12 @@ def open_held(
         text = json.dumps(of, sort_keys=True, separators=(",", ":"))
         return HeldMemory(file, xxhash.xxh3_128_hexdigest(text.encode()), sizes, pinned=pinned)
     except (OSError, ValueError, KeyError, TypeError) as error:
-        logger.warning("%s: the state of this process will not outlive it: %s", path, error)
+        logger.warning(
+            "%s: cannot keep the state in memory across restarts, so a restart will fetch all of "
+            "it: %s",
+            path,
+            error,
+        )
         with contextlib.suppress(OSError):
             os.close(file)
         return None

@@ -189,7 +189,10 @@ class StateSync:
         if held is not None and held.op_number == needed:
             return held
         if not restore() and (needed > 0 or held is not None):
-            logger.error("no holder of the state is left; starting from what this island has")
+            logger.error(
+                "no holder of the state is left and no newer checkpoint was found; continuing "
+                "from this island's own weights"
+            )
         self._shared.seed(needed, membership.view.ids)
         return HeldState(op_number=needed, manifest=b"")
 
@@ -310,8 +313,8 @@ def wait_for_view(
     except errors.DeadlineExceeded:
         seen = len(client.membership().peers)
         raise errors.CannotJoin(
-            f"not in the view in time; the coordinator sees {seen} islands, perhaps fewer than "
-            "min_islands, or islands that cannot reach one another"
+            f"timed out joining the job, which has {seen} islands; start as many as min_islands, "
+            "check with `atoll doctor` that they reach one another, or raise ATOLL_FORM_TIMEOUT_S"
         ) from None
 
 

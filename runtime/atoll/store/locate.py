@@ -66,7 +66,7 @@ def _open_etcd(text: str, job: str, login: tuple[str, str] | None) -> Store:
     scheme, _, rest = text.partition("://")
     rest, question, files = rest.partition("?")
     if question and scheme == "etcd":
-        raise ConfigError(f"store {text!r}: files are for TLS; write etcds://")
+        raise ConfigError(f"store {text!r}: certificate files need TLS; write etcds://")
     credentials = _credentials(text, files) if scheme == "etcds" else None
     # People paste the endpoints that they give to etcdctl, each with a scheme.
     web = "https" if scheme == "etcds" else "http"

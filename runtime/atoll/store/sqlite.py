@@ -107,7 +107,9 @@ class SqliteStore:
         (version,) = execute("PRAGMA user_version").fetchone()
         if application != APPLICATION_ID and tables:
             self._connection.close()
-            raise ConfigError(f"{self._path}: a database of something else; name another file")
+            raise ConfigError(
+                f"{self._path}: this database is not a store of atoll; name another file"
+            )
         if application == APPLICATION_ID and version != FORMAT:
             self._connection.close()
             raise ConfigError(

@@ -86,8 +86,8 @@ def raw_layout(name: str, size: int, dtype: np.dtype[Any]) -> ArrayLayout:
     """Returns the layout of a headerless file. Raises DataError if it ends within a token."""
     if size % dtype.itemsize:
         raise DataError(
-            f"{name}: {size:,} bytes are no whole number of {dtype.name} tokens: it was cut off, "
-            "or has another dtype"
+            f"{name}: {size:,} bytes are not a whole number of {dtype.name} tokens: it was cut "
+            "off, or has another dtype"
         )
     return ArrayLayout(offset=0, dtype=dtype, tokens=size // dtype.itemsize)
 
@@ -129,13 +129,13 @@ def npy_layout(name: str, head: bytes, size: int) -> ArrayLayout:
         )
         shape, is_fortran, dtype = read(file)
     except ValueError as error:
-        raise DataError(f"{name}: no whole .npy file: {error}") from None
+        raise DataError(f"{name}: not a whole .npy file: {error}") from None
     if dtype.kind not in "ui":
         raise DataError(f"{name}: holds {dtype}, and tokens are integers")
     if is_fortran and len(shape) > 1:
         raise DataError(
-            f"{name}: lies in Fortran's order, column by column, so no sequence is in one piece; "
-            "save numpy.ascontiguousarray(tokens)"
+            f"{name}: is stored in Fortran order, column by column, so no sequence is in one "
+            "piece; save numpy.ascontiguousarray(tokens)"
         )
     tokens, offset = int(np.prod(shape, dtype=np.int64)), file.tell()
     if size - offset != tokens * dtype.itemsize:

@@ -70,7 +70,7 @@ class Mixture:
     def __getitem__(self, index: int) -> Any:
         """Returns sample `index` of the concatenated sources."""
         if not 0 <= index < len(self):
-            raise IndexError(f"a sample outside of the {len(self):,} that there are")
+            raise IndexError(f"the sample index is outside [0, {len(self):,})")
         source = int(np.searchsorted(self._offsets, index, side="right")) - 1
         return self._sources[source][index - int(self._offsets[source])]
 

@@ -53,7 +53,7 @@ class RowGroups:
             import pyarrow.parquet  # noqa: F401
         except ImportError:
             raise MisuseError(
-                "Parquet files need pyarrow; install it with: pip install 'atoll[parquet]'"
+                "Parquet files need pyarrow; install it with: pip install pyarrow"
             ) from None
         self._files = files
         by_file = map_files(files, lambda file: _row_groups(files, file, column))
@@ -100,8 +100,8 @@ class RowGroups:
                     self._files.check(group.file)
                     return
         raise DataError(
-            f"{name}: row group {group.index} has not the {group.tokens:,} tokens that the file's "
-            "footer promises; it has empty places among its tokens, or was written without "
+            f"{name}: row group {group.index} does not have the {group.tokens:,} tokens that the "
+            "file's footer promises; it has nulls among its tokens, or was written without "
             "statistics"
         )
 
@@ -193,7 +193,7 @@ def _as_data_error(name: str) -> Iterator[None]:
         yield
     except (pyarrow.ArrowException, OSError) as error:
         reason = str(error).strip().partition("\n")[0]
-        raise DataError(f"{name}: no whole Parquet file, or a damaged one: {reason}") from None
+        raise DataError(f"{name}: the Parquet file is incomplete or damaged: {reason}") from None
 
 
 def _open(files: Files, file: DataFile, buffer_bytes: int, *, cached: bool = False) -> Any:

@@ -90,7 +90,8 @@ class RemoteFiles:
         if (int(info["size"]), _version(info)) != (file.size, file.version):
             raise DataError(
                 f"{self.url(file)}: has changed since this process began (it has "
-                f"{int(info['size']):,} bytes, and had {file.size:,}); a job's files must not"
+                f"{int(info['size']):,} bytes, and had {file.size:,}); a job's files must not "
+                "change"
             )
 
     def beside(self, file: DataFile, suffix: str, nbytes: int) -> bytes:
@@ -114,7 +115,7 @@ class RemoteFiles:
             from fsspec.core import url_to_fs
         except ImportError:
             raise MisuseError(
-                f"{self._url}: URLs need fsspec; install it with: pip install 'atoll[remote]'"
+                f"{self._url}: URLs need fsspec; install it with: pip install fsspec"
             ) from None
         try:
             # A cached listing must not hide that a file has changed.

@@ -44,5 +44,5 @@ def copy_checked(name: str, stored: Tokens, out: Tokens) -> None:
     if len(stored) and not np.can_cast(stored.dtype, out.dtype):
         low, high = int(stored.min()), int(stored.max())
         if low < 0 or high > np.iinfo(out.dtype).max:
-            raise DataError(f"{name}: holds {low if low < 0 else high}, which is no token")
+            raise DataError(f"{name}: holds {low if low < 0 else high}, which is not a valid token")
     np.copyto(out, stored, casting="unsafe")

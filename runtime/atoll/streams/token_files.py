@@ -177,7 +177,7 @@ class TokenFiles:
         """Returns several samples in one call, for torch's DataLoader."""
         samples = np.asarray(indices, dtype=np.int64)
         if len(samples) and not (-len(self) <= samples.min() and samples.max() < len(self)):
-            raise IndexError(f"a sample outside of the {len(self):,} that there are")
+            raise IndexError(f"the sample index is outside [0, {len(self):,})")
         batch = self._tensors(self._reader().rows(samples % max(1, len(self))), pinned=False)
         return [*zip(*batch, strict=True)] if isinstance(batch, tuple) else [*batch]
 

@@ -43,8 +43,8 @@ class AuthorityRecord:
                 raise ConfigError(f"{self._path}: {error.strerror}") from None
             except (ValueError, KeyError, TypeError, AttributeError, IndexError):
                 raise ConfigError(
-                    f"{self._path}: damaged; it says whose certificates are void. Bring it back "
-                    "from a backup; or make a new authority (atoll certs init) and new tokens"
+                    f"{self._path}: the list of revoked certificates is damaged; restore it from "
+                    "a backup, or make a new authority (atoll certs init) and new tokens"
                 ) from None
 
     @property
@@ -90,7 +90,8 @@ class AuthorityRecord:
             with contextlib.suppress(OSError):
                 draft.unlink()
             logger.warning(
-                "%s: %s; a job with another store would take what was revoked or used until now",
+                "cannot write %s: %s; a job with another store would accept revoked certificates "
+                "and used tokens again",
                 self._path,
                 error.strerror,
             )

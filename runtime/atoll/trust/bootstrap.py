@@ -35,8 +35,8 @@ def fetch_authority(token: Token, *, timeout_s: float) -> tuple[str, bytes]:
         trusted = _find_by_fingerprint(pem, token.authority)
         if trusted is None:
             raise CannotJoin(
-                f"{address} is not the coordinator of the token: its authority is another one; "
-                "ask the operator for a token of this job, and look who answers there"
+                f"{address} is not the coordinator of the token: it has a different authority; "
+                "ask the operator for a token of this job, and check the address"
             )
         return address, trusted
     raise CannotJoin(

@@ -30,9 +30,9 @@ def check_coordinator(*, listen: str, advertise: str, trusted: bool, insecure: b
             continue  # the server reports invalid addresses
         if not is_loopback(host):
             raise ConfigError(
-                f"the coordinator {option} {address}, where strangers reach it, without "
+                f"the coordinator {option} {address}, where other machines reach it, without "
                 "certificates: make them with atoll certs init and give --tls and --authority "
-                f"(atoll run: --authority), or say {INSECURE_HINT}"
+                f"(atoll run: --authority), or use {INSECURE_HINT}"
             )
 
 
@@ -47,7 +47,7 @@ def check_island(
     for variable, host in named:
         if not is_loopback(host):
             raise ConfigError(
-                f"{variable}={host} is where strangers reach this island, and it has no "
-                "certificate: get one with a token (ATOLL_TOKEN or --token-file for atoll run, or "
-                f"atoll certs enroll), name one with ATOLL_TLS_DIR, or say {INSECURE_HINT}"
+                f"{variable}={host} exposes this island to other machines, and it has no "
+                "certificate: get one with a token (ATOLL_TOKEN or --token-file for atoll run, "
+                f"or atoll certs enroll), name one with ATOLL_TLS_DIR, or use {INSECURE_HINT}"
             )

@@ -31,8 +31,8 @@ NEW_CERTIFICATE_ADVICE = (
 )
 PLAIN = ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "HTTP_REQUEST")
 _ALERTS = {
-    "TLSV1_ALERT_UNKNOWN_CA": "your certificate is not of the job's authority",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "your certificate is not of the job's authority",
+    "TLSV1_ALERT_UNKNOWN_CA": "your certificate was not signed by the job's authority",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "your certificate was not signed by the job's authority",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "your certificate is not valid by the coordinator's clock",
 }
 
@@ -92,7 +92,7 @@ def _ask_coordinator(plain: socket.socket, identity: Identity | None) -> Refusal
             objection = wrapped.recv(MAX_REPLY_BYTES).decode("utf-8", errors="replace").strip()
     except ssl.SSLCertVerificationError as error:
         return Refusal(
-            text="who answers there is not the coordinator of your certificate's job "
+            text="the server there is not the coordinator of your certificate's job "
             f"({error.verify_message})",
             step="is it the right address? The job may have another authority by now: "
             + NEW_CERTIFICATE_ADVICE,
@@ -109,7 +109,7 @@ def _explain_handshake_failure(reason: str, identity: Identity | None) -> Refusa
         return None
     if reason in PLAIN:
         return Refusal(
-            text="a certificate was shown, and what listens there speaks no TLS",
+            text="this client has a certificate, but the server does not use TLS",
             step="if the job has no certificates, leave yours out (--tls, ATOLL_TLS_DIR)",
         )
     text = _ALERTS.get(reason, f"the handshake failed ({reason.lower() or 'no reason given'})")

@@ -105,7 +105,7 @@ def check_life(seconds: float) -> float:
     """Returns a token's lifetime, or raises ConfigError if it is not in (0, MAX_LIFE_S]."""
     if not 0 < seconds <= MAX_LIFE_S:
         raise ConfigError(
-            f"a token lives for more than 0 s and at most {MAX_LIFE_S / 86400:g} days, "
+            f"a token must be valid for more than 0 s and at most {MAX_LIFE_S / 86400:g} days, "
             f"not {seconds:g} s"
         )
     return seconds

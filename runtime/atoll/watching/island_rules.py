@@ -155,7 +155,7 @@ def too_few(facts: JobFacts) -> Iterator[Finding]:
     needed = f"{plural(facts.min_islands, 'island')}, {are}"
     since = time_tag(facts.began_s)
     if facts.round:
-        text = f"Nobody trains since {since}: waits for {needed}"
+        text = f"No island has trained since {since}: the job waits for {needed}"
     else:
         text = f"Waits for {needed}, since {since}"
     names = {island.name for island in present}

@@ -32,7 +32,7 @@ def state_lost(facts: JobFacts) -> Iterator[Finding]:
         since_s=lost.at_s,
         advice=""
         if facts.checkpoint or lost.text
-        else "set ATOLL_CHECKPOINT_URL, and the next time less is lost",
+        else "set ATOLL_CHECKPOINT_URL, so that the job can resume from a checkpoint",
     )
 
 
@@ -81,7 +81,7 @@ def checkpoints(facts: JobFacts) -> Iterator[Finding]:
             level=Level.WARNING,
             text=f"No checkpoint since {time_tag(failed.at_s)}: {failed.text}; training goes on",
             since_s=failed.at_s,
-            advice="make room there; the next one is due by itself"
+            advice="make room there; the next checkpoint is tried automatically"
             if is_full
             else f"atoll logs {JOB}{quote(failed.island)}",
             island=failed.island,

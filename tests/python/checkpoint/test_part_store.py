@@ -167,7 +167,7 @@ def test_a_lost_shard_folder_is_an_error(url):
         storage.delete(name)
     for error in Island(url).errors:
         assert isinstance(error, CheckpointError)
-        assert "of none of 2 checkpoints the parts of all shards are there" in str(error)
+        assert "none of 2 checkpoints has the parts of all shards" in str(error)
         assert "shard 1 has none" in str(error)
     assert parts[0].name in island.rounds(0)
 
@@ -265,7 +265,7 @@ def test_an_error_in_one_shard_reaches_the_others():
 
 
 def test_a_gather_ends_on_timeout_or_with_the_session():
-    with pytest.raises(CheckpointError, match="shard 1 of this island has not said"):
+    with pytest.raises(CheckpointError, match="shard 1 of this island did not report"):
         rendezvous(0, timeout_s=0.05).gather(lambda: 1)
     with pytest.raises(Expelled, match="shard 1 was lost"):
         rendezvous(0, ended=Expelled("shard_lost", "shard 1 was lost")).gather(lambda: 1)

@@ -107,7 +107,7 @@ def test_a_job_killed_during_its_first_checkpoint_starts_fresh():
 def test_a_lost_folder_is_a_problem():
     result = choose([listing(part(20), part(30), whole=20), listing(), listing(part(30))])
     assert result.versions == ()
-    assert "of none of 2 checkpoints the parts of all shards are there" in result.problem
+    assert "none of 2 checkpoints has the parts of all shards" in result.problem
     assert "round 30, shard 1 has none" in result.problem
     result = choose([listing(part(30), whole=20), listing(), listing()])
     assert "shards 1, 2 have none" in result.problem

@@ -213,7 +213,7 @@ def test_a_caller_that_never_puts_its_piece_times_out_on_all_members(islands):
             summing.put(piece)
         never_put = stalling.next_piece()
         for handle in (stalling, summing, plain):
-            with pytest.raises(atoll.errors.DeadlineExceeded, match="by its deadline"):
+            with pytest.raises(atoll.errors.DeadlineExceeded, match="timed out on this or another"):
                 handle.wait(WAIT_S)
         return piece is not None and never_put is not None
 

@@ -188,11 +188,11 @@ def test_abort_fails_the_op_on_all_members(islands):
 
 def test_a_deadline_fails_the_op_on_all_members(islands):
     first = islands.sessions[0].all_reduce(torch.ones(3), channel=6, timeout_s=0.05)
-    with pytest.raises(atoll.errors.DeadlineExceeded, match="not committed by its deadline"):
+    with pytest.raises(atoll.errors.DeadlineExceeded, match="timed out on this or another"):
         first.wait(WAIT_S)
     rest = start_others(islands, channel=6)
     for handle in rest:
-        with pytest.raises(atoll.errors.DeadlineExceeded, match="not committed by its deadline"):
+        with pytest.raises(atoll.errors.DeadlineExceeded, match="timed out on this or another"):
             handle.wait(WAIT_S)
 
 

@@ -77,8 +77,8 @@ ONES = torch.ones(4)
         (MisuseError, "plan 'rings' is not known; did you mean 'ring'?", {"plan": "rings"}),
         (MisuseError, "codec 'int8-minmax' is not known; did you mean", {"codec": "int8-minmax"}),
         (MisuseError, "rounding 'up' is not known", {"rounding": "up"}),
-        (MisuseError, "weight must be a number from 0 on, not -1", {"weight": -1}),
-        (MisuseError, "weight must be a number from 0 on, not nan", {"weight": math.nan}),
+        (MisuseError, "weight must be a number of at least 0, not -1", {"weight": -1}),
+        (MisuseError, "weight must be a number of at least 0, not nan", {"weight": math.nan}),
         (MisuseError, "only averages of floating-point numbers have weights", {"weight": 2.0}),
         (MisuseError, "channel 4096 is not in", {"channel": 4096}),
         (MisuseError, "priority 2147483648 is not in", {"priority": 1 << 31}),
@@ -125,15 +125,15 @@ def test_other_ops_reject_invalid_arguments(session):
         session.all_gather_list(ONES, sizes=[4, 4])
     with pytest.raises(TensorError, match="must be a multiple of the 1 members"):
         session.all_to_all(torch.tensor(1.0))
-    with pytest.raises(MisuseError, match="root 1 is no rank of a view of 1"):
+    with pytest.raises(MisuseError, match="root 1 is outside"):
         session.broadcast(ONES, root=1)
     with pytest.raises(MisuseError, match="dst is this island itself"):
         session.send(ONES, 0)
-    with pytest.raises(MisuseError, match="src 3 is no rank of a view of 1"):
+    with pytest.raises(MisuseError, match="src 3 is outside"):
         session.recv(ONES, 3)
     with pytest.raises(MisuseError, match="tag -1 is not in"):
         session.exchange(ONES, partner=bytes(16), tag=-1)
-    with pytest.raises(MisuseError, match="view 9 is not one of the last"):
+    with pytest.raises(MisuseError, match="view 9 is unknown here"):
         session.all_gather(ONES, epoch=9)
     with pytest.raises(TensorError, match="tensor is a lazy view"):
         session.broadcast(torch.ones(3, dtype=torch.complex64).conj(), root=0)

@@ -96,7 +96,7 @@ def test_a_foreign_file_is_refused(tmp_path):
     connection.close()
     with pytest.raises(ConfigError, match=r"notes\.txt: cannot be used as a store"):
         SqliteStore(text)
-    with pytest.raises(ConfigError, match=r"other\.db: a database of something else"):
+    with pytest.raises(ConfigError, match=r"other\.db: this database is not a store"):
         SqliteStore(other)
     with pytest.raises(ConfigError, match="cannot be used as a store"):
         SqliteStore(tmp_path / "nowhere" / "job.db")

@@ -105,7 +105,7 @@ def test_streams_are_audited_by_shard():
     assert twice.problems == ("pass 0: the shard at place 0: sample 4 was used twice",)
     half = audit({"a": good[:1]}, shards=3, passes=1)
     assert half.problems == (
-        "pass 0: the shard at place 0: nobody came to its end",
+        "pass 0: the shard at place 0: it was not read to its end",
         "pass 0: 1 shards were never read",
     )
     assert parse(line_of(good[1])) == good[1]

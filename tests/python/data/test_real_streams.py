@@ -75,7 +75,7 @@ def test_hugging_face_streams_yield_each_sample_once(parquet, change, has_state,
     assert source.count == SHARDS
     samples = read_all(source, [30, 93, 150, 7])
     assert sorted(row["text"] for row in samples) == ALL_ROWS
-    assert ("is no use here" in caplog.text) != has_state
+    assert ("cannot resume shard" in caplog.text) != has_state
 
 
 def test_hugging_face_streams_are_reshuffled_every_pass(parquet):

@@ -202,7 +202,7 @@ def test_another_reader_resumes_from_the_state_and_verifies_it(wrong, caplog):
     assert second.take(1)[0].samples == [(0, 95)]
     second.close()
     assert starts == ([0, 90] if not wrong else [0, 93, 0])
-    assert ("is no use here" in caplog.text) == bool(wrong)
+    assert ("cannot resume shard" in caplog.text) == bool(wrong)
 
 
 def test_a_shard_with_changed_content_is_refused():
@@ -234,4 +234,4 @@ def test_a_large_or_non_json_state_is_not_sent(state, caplog):
         assert mark is not None
         assert (mark.at, mark.state) == (90, "")
     feed.close()
-    assert caplog.text.count("is not told to other islands") == 1
+    assert caplog.text.count("cannot be shared") == 1

@@ -154,7 +154,7 @@ def test_invalid_arguments_are_refused(job):
     with pytest.raises(atoll.errors.MisuseError, match="2 sources cannot have 1 weights"):
         atoll.ShardMixture([stream_of([1]), stream_of([1])], weights=[1])
     job.train(stream_of(LENGTHS))
-    with pytest.raises(atoll.errors.MisuseError, match="data are a stream"):
+    with pytest.raises(atoll.errors.MisuseError, match="began with a stream"):
         job.train([1, 2, 3])
 
 
@@ -162,7 +162,7 @@ def test_a_method_without_streams_names_an_alternative(tmp_path):
     with atoll.join() as session:
         model = torch.nn.Linear(1, 1)
         atoll.NoLoCo(session, model, torch.optim.SGD(model.parameters(), lr=0.1))
-        with pytest.raises(atoll.errors.MisuseError, match=r"take atoll\.DiLoCo"):
+        with pytest.raises(atoll.errors.MisuseError, match=r"use atoll\.DiLoCo"):
             next(session.batches(stream_of(LENGTHS), batch_size=4))
 
 

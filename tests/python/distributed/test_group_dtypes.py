@@ -115,7 +115,7 @@ def test_premul_sum_scales_each_input(members):
     ("op", "dtype", "message"),
     [
         (dist.ReduceOp.BAND, torch.float32, "BAND of float32: bitwise reductions take integers"),
-        (dist.ReduceOp.MAX, torch.complex64, "MAX of complex64: complex numbers have no order"),
+        (dist.ReduceOp.MAX, torch.complex64, "MAX of complex64: complex tensors support only"),
         (dist.ReduceOp.AVG, torch.bool, "AVG of bool"),
         (dist.ReduceOp.MAX, torch.uint64, "MAX of uint64"),
         (dist.ReduceOp.SUM, torch.float8_e4m3fn, "SUM of float8_e4m3fn: reductions take float32"),

@@ -228,9 +228,7 @@ def test_a_group_can_be_formed_again_from_the_same_store():
 def test_a_rendezvous_timeout_names_the_missing_ranks():
     store = dist.HashStore()
     early = ProcessGroup(timeout=timedelta(milliseconds=300))
-    with pytest.raises(
-        DeadlineExceeded, match="not all 3 members within 300 ms: rank 1, rank 2 did"
-    ):
+    with pytest.raises(DeadlineExceeded, match="300 ms waiting for 3 members: rank 1, rank 2 did"):
         early.configure(store, 0, 3)
     late = ProcessGroup(timeout=timedelta(milliseconds=100))
     with pytest.raises(DeadlineExceeded, match=": rank 0 did not come"):

@@ -196,9 +196,9 @@ def test_an_any_source_receive_fails_on_timeout_or_without_senders(form):
 
 
 def test_ranks_and_tags_are_checked(members):
-    with pytest.raises(MisuseError, match="rank 0 is no other member"):
+    with pytest.raises(MisuseError, match="rank 0 must be in"):
         members.groups[0].send([torch.ones(1)], 0)
-    with pytest.raises(MisuseError, match="rank 3 is no other member"):
+    with pytest.raises(MisuseError, match="rank 3 must be in"):
         members.groups[0].recv([torch.ones(1)], 3)
     with pytest.raises(MisuseError, match="tag -1"):
         members.groups[0].recv([torch.ones(1)], 1, -1)

@@ -115,7 +115,7 @@ def test_a_run_never_starts_from_scratch_by_mistake(trained, tmp_path):
     for path in (here / "shard-1-of-2").rglob("*"):
         if path.is_file():
             path.unlink()
-    with pytest.raises(CheckpointError, match="all parts"):
+    with pytest.raises(CheckpointError, match="all its parts"):
         checkpointed_run(trained, "ab", here, steps=2).run()
 
 
@@ -130,7 +130,7 @@ def test_a_run_without_a_complete_checkpoint_starts_from_scratch(trained, tmp_pa
         for path in (tmp_path / f"shard-{part}-of-3").glob("round-*"):
             if part == 1 or int(path.name.split("-")[1]) < STEPS:
                 shutil.rmtree(path)
-    with pytest.raises(CheckpointError, match="of none of 1 checkpoints all parts are there"):
+    with pytest.raises(CheckpointError, match="none of 1 checkpoints has all its parts"):
         checkpointed_run(trained, "ab", tmp_path, steps=STEPS).run()
 
 
@@ -138,7 +138,7 @@ def test_damaged_manifests_are_an_error(trained, tmp_path):
     checkpointed_run(trained, "ab", tmp_path, steps=1).run()
     for path in tmp_path.rglob("manifest.json"):
         path.write_text("")
-    with pytest.raises(CheckpointError, match="of none of 1 checkpoints all parts are there"):
+    with pytest.raises(CheckpointError, match="none of 1 checkpoints has all its parts"):
         checkpointed_run(trained, "ab", tmp_path, steps=STEPS).run()
 
 

@@ -118,7 +118,7 @@ def fingerprint_of(capability: str) -> str:
     ("wrong", "words"),
     [
         ({"chunks": 3}, "2 stages of 3 chunks for 5 layers: each chunk needs a layer"),
-        ({"pipeline": 1, "chunks": 2}, "2 chunks need a pipeline of 2 at least"),
+        ({"pipeline": 1, "chunks": 2}, "2 chunks need a pipeline of at least 2"),
         ({"micro_batches": 5}, "84 tokens does not divide into 5 micro-batches"),
         ({"layers": None}, "either a model or layers"),
         ({"device": "gpu"}, "'gpu' is unknown"),

@@ -92,7 +92,7 @@ def test_a_failed_load_leaves_the_layers_unchanged(tmp_path):
     with pytest.raises(CheckpointError, match="no checkpoint of an elastic island"):
         atoll.load_layers(str(tmp_path / "nothing"), trained.layers)
     shutil.rmtree(tmp_path / "run" / "shard-1-of-2")
-    with pytest.raises(CheckpointError, match="of none of 1 checkpoints all parts are there"):
+    with pytest.raises(CheckpointError, match="none of 1 checkpoints has all its parts"):
         atoll.load_layers(str(tmp_path / "run"), trained.layers)
 
 

@@ -40,7 +40,7 @@ def script(tmp_path, monkeypatch):
         (["script.py"], "give either --standalone"),
         (["--standalone", "--join", "a:1", "script.py"], "give either --standalone"),
         (["--join", "nowhere", "script.py"], "--join nowhere: expected HOST:PORT"),
-        (["--join", "a:1", "--store", "x", "script.py"], "--store is for the coordinator"),
+        (["--join", "a:1", "--store", "x", "script.py"], "--store configures the coordinator"),
         (["--standalone", "none.py"], "script not found: none.py; check the path"),
         (["--standalone", "-m", "nopack.train"], "module not found: nopack"),
         (["--standalone", "-m", "script.py"], "a file needs no -m"),
@@ -63,11 +63,11 @@ def script(tmp_path, monkeypatch):
         (["--join", "a:1", "--master-addr", "b:2", "script.py"], "one address without a port"),
         (
             ["--standalone", "--nnodes", "2", "--master-addr", "b", "script.py"],
-            "--nnodes is for --join: start the coordinator by itself",
+            "--nnodes needs --join: start the coordinator by itself",
         ),
         (
             ["--join", "a:1", "--nnodes=2", "--islands=2", "--master-addr=b", "script.py"],
-            "of an island over several machines, a launcher runs one",
+            "needs a launcher of its own",
         ),
     ],
 )

@@ -174,7 +174,7 @@ def test_session_settings(caplog):
         ),
         (
             {"SHARDS": "2", "COORDINATOR": "h:1"},
-            "island = None (from default) and shards = 2 (from ATOLL_SHARDS): the shards of an",
+            "island = None (from default) and shards = 2 (from ATOLL_SHARDS): an island of",
         ),
         ({"HEARTBEAT_S": "0"}, "heartbeat_s = '0' (from ATOLL_HEARTBEAT_S): must be at least 0.01"),
         ({"HEARTBEAT_S": "nan"}, "expected a finite number"),

@@ -46,7 +46,7 @@ def test_a_coordinator_serves_status_until_sigterm(tmp_path):
         (["--advertise", "me"], "advertised address 'me': expected HOST:PORT"),
         (
             ["--listen", "0.0.0.0:0", "--insecure", "--store", "etcd://127.0.0.1:1/x"],
-            "listens on 0.0.0.0, which is no address to find it at: advertise one",
+            "listens on 0.0.0.0, which others cannot dial; advertise",
         ),
     ],
 )

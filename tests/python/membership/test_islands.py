@@ -46,7 +46,9 @@ def test_an_incomplete_island_is_expelled_with_the_missing_shards_named():
     bench.beat(0.2, ["a0", "a1", "b1"])
     expulsion = bench.expelled("b1")
     assert expulsion.reason is Departure.INCOMPLETE
-    assert "shards 0 of the 2 of island 'b' have not come within 3 s" in expulsion.message
+    assert (
+        "shards 0 of the 2 of island 'b' did not call atoll.join() within 3 s" in expulsion.message
+    )
 
 
 def test_all_islands_must_have_the_same_number_of_shards():

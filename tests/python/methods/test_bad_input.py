@@ -21,16 +21,20 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("DiLoCo", {"outer_momentum": 1.0}, r"outer_momentum must be in \[0, 1\), not 1\.0"),
     ("DiLoCo", {"overlap": "eagerly"}, 'must be None, "delayed" or "eager", not \'eagerly\''),
     ("DiLoCo", {"codec": "int9"}, "codec 'int9' is not known; did you mean 'int8'"),
-    ("DiLoCo", {"error_feedback": True}, "error_feedback is for a codec"),
+    ("DiLoCo", {"error_feedback": True}, "error_feedback needs a codec"),
     ("DiLoCo", {"error_feedback": "ef22", "codec": "int8"}, "'ef22' is not known; did you mean"),
-    ("DiLoCo", {"error_feedback": "ef21"}, "are for a codec; name one"),
+    ("DiLoCo", {"error_feedback": "ef21"}, "need a codec"),
     (
         "DiLoCo",
         {"error_feedback": "ef21", "codec": "int8", "overlap": "eager"},
-        "rounds without an overlap",
+        "cannot be combined with overlap",
     ),
     ("DiLoCo", {"adaptive_batch": GROWING, "codec": "int8"}, "needs exact norms"),
-    ("DiLoCo", {"adaptive_batch": GROWING, "overlap": "delayed"}, "wait for their exchange"),
+    (
+        "DiLoCo",
+        {"adaptive_batch": GROWING, "overlap": "delayed"},
+        "cannot be combined with overlap",
+    ),
     ("DiLoCo", {"allocation": 0, "codec": "int8"}, "at least 1 round, not 0"),
     ("DiLoCo", {"allocation": 5, "codec": "fp8"}, "chooses among .*; codec is 'fp8'"),
     (
@@ -41,7 +45,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("DiLoCo", {"weights": "token"}, "weights 'token' is not known; did you mean 'tokens'"),
     ("DiLoCo", {"every": "60"}, "every must be a time like .*, not '60'"),
     ("DiLoCo", {"straggler_s": -1.0}, r"straggler_s must be above 0, not -1\.0"),
-    ("DiLoCo", {"straggler_s": 1.0, "overlap": "eager"}, "rounds that wait for their exchange"),
+    ("DiLoCo", {"straggler_s": 1.0, "overlap": "eager"}, "cannot be combined with overlap"),
     ("StreamingDiLoCo", {"fragments": 4}, "4 fragments .* need 4 blocks, the model has 3"),
     ("StreamingDiLoCo", {"fragments": 3, "sync_every": 3}, "must be at least 4"),
     (

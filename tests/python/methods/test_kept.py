@@ -205,7 +205,7 @@ def test_bad_objects_are_refused_by_name():
     inner = optimizer()
     with pytest.raises(atoll.errors.MisuseError, match="keep: data is a list, which has no state"):
         KeptObjects({"data": [1]}, inner)
-    with pytest.raises(atoll.errors.MisuseError, match="name what is kept"):
+    with pytest.raises(atoll.errors.MisuseError, match="each object needs a name"):
         KeptObjects({"": inner}, inner)
     with pytest.raises(atoll.errors.MisuseError, match="keep is a list; give each object a name"):
         KeptObjects(cast(Any, [inner]), inner)
@@ -224,7 +224,9 @@ def test_a_state_that_does_not_fit_is_refused_by_name(caplog):
     inner = optimizer()
     two = [torch.nn.Linear(3, 2), torch.nn.Linear(4, 2)]
     kept = KeptObjects({"average": two[0]}, inner).capture(1, "a", large=False)
-    with pytest.raises(atoll.errors.MismatchError, match="keep: average does not take the state"):
+    with pytest.raises(
+        atoll.errors.MismatchError, match="keep: average cannot load the job's state"
+    ):
         KeptObjects({"average": two[1]}, inner).load(kept, "b")
     KeptObjects({"mean": two[1]}, inner).load(kept, "b")
-    assert "the job keeps nothing by the name of mean" in caplog.text
+    assert "the job has no state named mean" in caplog.text

@@ -269,12 +269,12 @@ def test_payloads_that_are_wrong_are_refused():
         sparse.decode(infinite, layout)
     twice = good.copy()
     twice[16:19] = [0x05, 0x50, 0x00]  # place 5, and once more
-    with pytest.raises(MisuseError, match="or twice"):
+    with pytest.raises(MisuseError, match="or repeated"):
         sparse.decode(twice, layout)
     beyond = good.copy()
     second = layout.parts[1]
     beyond[second.begin + 16 : second.begin + 19] = [0x03, 0x40, 0x06]  # 3 and 100
-    with pytest.raises(MisuseError, match="does not have"):
+    with pytest.raises(MisuseError, match="out of range"):
         sparse.decode(beyond, layout)
 
 

@@ -146,9 +146,9 @@ def test_a_snapshot_is_not_changed_by_later_steps(tmp_path, monkeypatch, caplog)
             optimizer.step()
             states[ddp.step] = [p.detach().clone() for p in model.parameters()]
         go.set()
-    warnings = [r.getMessage() for r in caplog.records if "under way" in r.getMessage()]
+    warnings = [r.getMessage() for r in caplog.records if "still being written" in r.getMessage()]
     assert len(warnings) == 1
-    assert warnings[0].startswith("step 8: no checkpoint")
+    assert warnings[0].startswith("step 8: checkpoint skipped")
     assert steps_at(url) == [3 * CHECKPOINT_EVERY, CHECKPOINT_EVERY]
     for entry in survey(open_storage(str(url))):
         loaded = safetensors.torch.load_file(url / entry.name / "parameters-00000.safetensors")

@@ -139,8 +139,8 @@ def test_misuse_raises_a_helpful_error():
     with atoll.join(STANDALONE) as session:
         for options, message in (
             ({"batch": "fixd"}, "did you mean 'fixed'"),
-            ({"batch": "fixed"}, 'micro_batches goes with batch="fixed"'),
-            ({"replicas": 3}, 'replicas goes with batch="scaled"'),
+            ({"batch": "fixed"}, 'micro_batches and batch="fixed"'),
+            ({"replicas": 3}, 'replicas and batch="scaled"'),
             ({"batch": "scaled", "replicas": 0}, "replicas must be at least 1, not 0"),
             ({"bucket_mib": 0.0}, r"bucket_mib must be above 0, not 0\.0"),
         ):
@@ -162,5 +162,5 @@ def test_misuse_raises_a_helpful_error():
         atoll.FaultTolerantOptimizer(ddp, torch.optim.SGD(ddp.parameters(), lr=0.1))
         with pytest.raises(MisuseError, match=r"iterate over ddp\.micro_batches"):
             loss_of(ddp, 0, 0).backward()
-        with pytest.raises(MisuseError, match="by itself"), ddp.no_sync():
+        with pytest.raises(MisuseError, match="separately"), ddp.no_sync():
             pass

@@ -80,7 +80,7 @@ def test_the_process_ends_at_the_deadline(start):
     process.send_signal(signal.SIGTERM)
     _, err = process.communicate(timeout=30)
     assert process.returncode == 143
-    assert "ATOLL_LEAVE_S ago" in err
+    assert "ATOLL_LEAVE_S after" in err
 
 
 def test_the_first_signal_ends_a_forked_child(start):

@@ -69,7 +69,7 @@ def test_a_torn_header_falls_back_to_the_older_one(tmp_path):
 
 def test_an_unusable_path_is_logged_and_ignored(tmp_path, caplog):
     assert open_held(tmp_path / "no" / "folder", "a", SIZES, pinned=False) is None
-    assert "will not outlive it" in caplog.text
+    assert "a restart will fetch all" in caplog.text
 
 
 def state(path: Path) -> OuterState:
@@ -116,4 +116,4 @@ def test_a_failure_to_pin_falls_back_to_ordinary_memory(tmp_path, monkeypatch, c
     second = state(tmp_path / "held")
     second.adopt_inherited()
     assert second.acquire(0).theta.numel() == 10
-    assert "will not outlive it" in caplog.text
+    assert "a restart will fetch all" in caplog.text

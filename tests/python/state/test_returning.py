@@ -32,7 +32,7 @@ def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path):
     """It recovers its earlier state from memory, and fetches only the int8 means since then."""
     run_job(tmp_path, 8)
     log = logs_of_islands(tmp_path)
-    ((steps, nbytes),) = re.findall(r"took (\d+) steps again that were missed, of (\d+) bytes", log)
+    ((steps, nbytes),) = re.findall(r"replayed (\d+) missed outer steps from (\d+) bytes", log)
     assert int(nbytes) < 1.03 * PARAMETERS * int(steps)
     assert re.findall(r"revision [1-9]\d*: fetched (\d+) bytes", log) == ["0"]
 
@@ -42,7 +42,7 @@ def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path):
 def test_a_fetch_that_outlasts_a_round_is_followed_by_a_replay(tmp_path):
     """The whole state changes in every round, so the joiner must finish an outdated version."""
     assert run_job(tmp_path, 23, "slow") < 21
-    assert re.search(r"took \d+ steps again that were missed", logs_of_islands(tmp_path))
+    assert re.search(r"replayed \d+ missed outer steps", logs_of_islands(tmp_path))
 
 
 def link(fragment: int, before: str, after: str, nbytes: int = 10) -> PastStep:

@@ -204,7 +204,7 @@ def test_a_file_that_is_cut_off_is_named(tmp_path):
     make(tmp_path, ".bin")
     whole = (tmp_path / "part-3.bin").read_bytes()
     (tmp_path / "part-3.bin").write_bytes(whole[:-1])
-    assert "part-3.bin: 5,997 bytes are no whole number of uint16 tokens" in refused(tmp_path)
+    assert "part-3.bin: 5,997 bytes are not a whole number of uint16 tokens" in refused(tmp_path)
 
 
 @pytest.mark.parametrize("left", [0, 5, 100, 1000])
@@ -220,7 +220,7 @@ def test_a_file_with_a_header_that_is_cut_off_is_named(tmp_path, suffix, left):
     ("array", "reason"),
     [
         (np.zeros(9), "holds float64, and tokens are integers"),
-        (np.zeros((9, 9), dtype=np.int32).T, "Fortran's order"),
+        (np.zeros((9, 9), dtype=np.int32).T, "Fortran order"),
         (np.array([1, "a"], dtype=object), "holds object"),
     ],
 )

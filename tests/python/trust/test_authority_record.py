@@ -33,7 +33,7 @@ def test_long_expired_tokens_are_forgotten(tmp_path):
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"revoked": {"palm": "x"}, "used": {}}'])
 def test_a_damaged_file_is_a_config_error(tmp_path, text):
     (tmp_path / FILE).write_text(text)
-    with pytest.raises(ConfigError, match="whose certificates are void"):
+    with pytest.raises(ConfigError, match="list of revoked certificates"):
         AuthorityRecord(tmp_path)
 
 
@@ -42,4 +42,4 @@ def test_an_unwritable_record_lasts_in_memory(tmp_path, caplog):
         with caplog.at_level(logging.WARNING):
             record.revoke("palm", NOW_S)
         assert record.revoked == {"palm": NOW_S}
-    assert "a job with another store would take what was revoked" in caplog.text
+    assert "a job with another store would accept revoked" in caplog.text

@@ -215,7 +215,7 @@ async def test_a_plain_server_or_a_closed_port_is_diagnosed():
     async with server:
         for own in (None, identity("palm")):
             diagnosis = await asyncio.to_thread(explain_refusal, f"127.0.0.1:{port}", own, now=NOW)
-            assert ("speaks no TLS" in str(diagnosis)) is (own is not None)
+            assert ("does not use TLS" in str(diagnosis)) is (own is not None)
     assert explain_refusal(f"127.0.0.1:{port}", None, now=NOW) is None
 
 
@@ -272,7 +272,7 @@ async def test_the_authority_is_trusted_only_if_it_matches_the_token():
             assert await fetch(AUTHORITY, dead, gated.address) == (gated.address, AUTHORITY.pem)
             with pytest.raises(CannotJoin, match="Connection refused"):
                 await fetch(AUTHORITY, dead)
-        with pytest.raises(CannotJoin, match="its authority is another one"):
+        with pytest.raises(CannotJoin, match="it has a different authority"):
             await fetch(OTHER_AUTHORITY, gated.address)
         with pytest.raises(CannotJoin, match="signs no certificates"):
             await fetch(AUTHORITY, closed.address)

@@ -52,7 +52,7 @@ def test_the_doctor_finds_a_healthy_job(coordinator, capsys):
     for about in ("name", "port", "coordinator", "mtu", "round trip", "large packets"):
         assert findings[about]["level"] == "ok"
     assert findings["version"]["level"] == "ok"
-    assert re.search(r"bit/s there and .*bit/s back with 1 .* with 8", findings["rate"]["text"])
+    assert re.search(r"bit/s up and .*bit/s down with 1 .* with 8", findings["rate"]["text"])
     assert findings["reached from outside"]["text"] == "yes, as 127.0.0.1"
     assert findings["clock"]["level"] == "ok"
     assert {"congestion", "buffers", "islands", "open files", "certificate"} <= set(findings)
@@ -205,7 +205,7 @@ def test_chaos_refuses_another_users_job(job, capsys, monkeypatch):
     until(lambda: members(job), "members")
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     assert main(["chaos", job.address, "--faults", "kill", "--mtbf", "1s"]) == 2
-    assert "not of your processes" in capsys.readouterr().err
+    assert "not among your processes" in capsys.readouterr().err
 
 
 def test_chaos_here_targets_only_local_islands(tmp_path, capsys):
@@ -219,7 +219,7 @@ def test_chaos_here_targets_only_local_islands(tmp_path, capsys):
         job.join("near", light=True)
         until(lambda: members(job) == {"far", "near"}, "both")
         assert main(["chaos", job.address, "--faults", "kill"]) == 2
-        assert "far is not of your processes on this machine" in capsys.readouterr().err
+        assert "far is not among your processes on this machine" in capsys.readouterr().err
         chaos = Chaos(job, "--here", "--faults", "kill", "--mtbf", "1s", "--spare", "0")
         assert chaos.read().startswith("killed")
         assert chaos.reports[0]["island"] == "near"

@@ -171,7 +171,7 @@ FAULTS: dict[str, tuple[Callable[[ServedJob], None], str]] = {
     ),
     "nobody": (
         all_lost,
-        "Nobody trains since",
+        "No island has trained since",
     ),
     "finished": (lambda served: served.job.end(served.overview), "Finished at"),
 }

@@ -107,7 +107,7 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
     "the state lost": (
         {"state_lost": Incident(at_s=NOW_S - 60, rounds=59)},
         "Began anew at 03:13, 59 rounds lost: all islands that held the model were gone at once",
-        "set ATOLL_CHECKPOINT_URL, and the next time less is lost",
+        "set ATOLL_CHECKPOINT_URL, so that the job can resume from a checkpoint",
     ),
     "a full disk": (
         {
@@ -116,7 +116,7 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
             )
         },
         "No checkpoint since 03:09: /data: No space left on device; training goes on",
-        "make room there; the next one is due by itself",
+        "make room there; the next checkpoint is tried automatically",
     ),
     "a certificate that ends": (
         {"expiries": {"island-1": NOW_S + 7200, COORDINATOR: NOW_S + 1e9}},
@@ -140,7 +140,7 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
     ),
     "nobody left": (
         {"stage": Stage.WAITING, "islands": (), "began_s": NOW_S - 40},
-        "Nobody trains since 03:13: waits for 3 islands, 0 are here",
+        "No island has trained since 03:13: the job waits for 3 islands, 0 are here",
         "atoll run --join coord:7000 SCRIPT",
     ),
 }

@@ -39,7 +39,7 @@ def audit_source(
         if length is not None and count > length:
             problems.append(f"{label}: {count} samples were used of {length}")
         if epoch < passes and length is None:
-            problems.append(f"{label}: nobody came to its end")
+            problems.append(f"{label}: it was not read to its end")
         elif epoch < passes and length is not None:
             lost[epoch] += max(0, length - count)
     for epoch, count in lost.items():

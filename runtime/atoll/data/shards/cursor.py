@@ -49,8 +49,8 @@ class StreamWarnings:
         """Stops sending shard states to other islands, with a warning."""
         self.state_disabled = True
         self.once(
-            "the state of this stream is not JSON of some hundred bytes, so it is not told to "
-            "other islands: whoever goes on in the middle of a shard reads it from its beginning"
+            "this stream's state is not JSON of a few hundred bytes and cannot be shared, so an "
+            "island that takes over a shard reads it again from its start to find its place"
         )
 
     def once(self, text: str, *values: object) -> None:
@@ -125,13 +125,12 @@ class ShardCursor:
         if self._digest_at(mark.at) != digest:
             self._warnings.nondeterministic = True
             self._warnings.once(
-                "this stream gives other samples every time it is opened; what counts is their "
-                "number"
+                "this stream yields different samples each time it is opened, so only their "
+                "number is tracked; seed it to use each sample once"
             )
             return
         raise errors.DataError(
-            f"shard {self.number} has another sample number {mark.at} here than where it was read "
-            "before"
+            f"sample {mark.at} of shard {self.number} differs from the one that was read before"
         )
 
     def _try_load_state(self, mark: ResumeMark) -> bool:
@@ -145,8 +144,7 @@ class ShardCursor:
         except (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError) as error:
             reason = repr(error)
         self._warnings.once(
-            "the state of shard %d that another process had taken is no use here (%s); it is read "
-            "from its beginning",
+            "cannot resume shard %d from another process's state (%s); reading it from its start",
             self.number,
             reason,
         )

@@ -73,7 +73,7 @@ class StreamPosition:
             try:
                 parts = memos.decode(memo)
             except ValueError as error:
-                logger.error("what an island has read counts for nothing: %s", error)
+                logger.error("ignoring an island's invalid report of what it has read: %s", error)
                 continue
             if weights.get(peer, 0.0) <= 0:
                 # Its samples were not used, but its shard lengths and failures still count.
@@ -113,7 +113,7 @@ class StreamPosition:
             self.sources = tuple(ledgers.ledger_from_json(value) for value in values)
         except (KeyError, TypeError, ValueError) as error:
             raise errors.MismatchError(
-                f"the job's shared state has no place in a stream: {error!r}"
+                f"the job's shared state has no valid stream position: {error!r}"
             ) from None
 
 

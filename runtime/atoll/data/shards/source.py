@@ -74,7 +74,7 @@ class ShardMixture:
         converted = [shards_of(source) for source in given]
         for source, shards in zip(given, converted, strict=True):
             if shards is None:
-                raise errors.MisuseError(f"a {type(source).__name__} is no stream of shards")
+                raise errors.MisuseError(f"a {type(source).__name__} is not a stream of shards")
         self.sources = tuple(shards for shards in converted if shards is not None)
         """The streams, each converted to `Shards`, in the order given."""
         self.weights = tuple(weight / math.fsum(parts) for weight in parts)

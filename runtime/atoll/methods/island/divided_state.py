@@ -59,9 +59,7 @@ class DividedState:
         try:
             self._inner.load(unpacked(self._json, filled), None)
         except LOAD_ERRORS as error:
-            raise ValueError(
-                f"the optimizer does not take the state that was saved: {error}"
-            ) from None
+            raise ValueError(f"the optimizer cannot load the saved state: {error}") from None
 
     def _range(self, number: int, nbytes: int) -> tuple[int, int]:
         size = -(-nbytes // self._count // _ALIGNMENT) * _ALIGNMENT

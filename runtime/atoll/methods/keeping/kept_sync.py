@@ -125,18 +125,20 @@ class KeptSync:
         still_missing: tuple[str, ...] = ()
         if kept is None:
             logger.warning(
-                "no other island has what the job keeps; here it begins anew in round %d: %s",
+                "keep: no other island could supply these objects, so they start fresh in round "
+                "%d: %s",
                 round_,
                 ", ".join(self._missing),
             )
         else:
             load = partial(self._keep.load, kept, self._session.island, self._missing)
             self._session.sibling.once(load)
-            logger.info("round %d: goes on with what %s keeps", round_, kept.island)
+            logger.info("round %d: copied the objects in keep= from %s", round_, kept.island)
             still_missing = tuple(name for name in self._missing if name in kept.left_out)
         if still_missing and self._is_second_try:
             logger.warning(
-                "no other island served %s, which begins anew here", ", ".join(still_missing)
+                "keep: no other island supplied %s, so it starts fresh here",
+                ", ".join(still_missing),
             )
             still_missing = ()
         self._missing, self._is_second_try = still_missing, True
@@ -147,7 +149,9 @@ class KeptSync:
             kept = self._wait_for(round_) or self._newest() or self._latest
             if self._processes_agree(kept):
                 return kept
-        logger.warning("the processes of this island found nothing that one other island keeps")
+        logger.warning(
+            "keep: this island's processes could not all fetch the state of the same other island"
+        )
         return None
 
     def _processes_agree(self, kept: KeptSnapshot | None) -> bool:

@@ -25,7 +25,9 @@ def choose_schedule(
     if quorum is None and not delay_steps:
         return Blocking(sync_every, every=every, straggler_s=straggler_s)
     if straggler_s is not None:
-        raise MisuseError("straggler_s is for rounds that wait for their exchange")
+        raise MisuseError(
+            "straggler_s cannot be combined with overlap, delay_steps or quorum; use quorum=1 alone"
+        )
     if quorum is None:
         return Overlapped(sync_every, delay_steps=delay_steps or 0, merge=KeepWork(), every=every)
     if every is not None:

@@ -71,7 +71,7 @@ def read(path: str, island: str) -> deque[Entry]:
         lines = map(json.loads, filter(str.strip, decode_text(file.read_bytes()).splitlines()))
         return deque((int(moment), Action(action), int(op)) for moment, action, op in lines)
     except (OSError, ValueError, TypeError) as error:
-        raise MisuseError(f"{file} is no record of exchanges: {error}") from None
+        raise MisuseError(f"{file} is not a record of exchanges: {error}") from None
 
 
 def _path_of(path: str, island: str) -> Path:

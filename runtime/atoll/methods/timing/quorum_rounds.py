@@ -353,7 +353,7 @@ class QuorumRounds(Schedule):
                     self._advance_overdue_op()
                 except errors.AtollError as error:
                     # The user's thread gets the same error at its next exchange.
-                    logger.warning("this island takes part in no exchange any more: %s", error)
+                    logger.warning("this island has stopped taking part in exchanges: %s", error)
                     return
 
     def _wait_until_overdue(self) -> int | None:

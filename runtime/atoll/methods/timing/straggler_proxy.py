@@ -82,7 +82,11 @@ class StragglerProxy:
                 if self._stopped:
                     return
                 # The user's thread gets the same error at its next op, if it is still running.
-                logger.warning("nobody stands in for this island any more: %s", error)
+                logger.warning(
+                    "straggler_s has stopped working on this island, so the others will wait for "
+                    "it: %s",
+                    error,
+                )
                 return
             with self._changed:
                 if self._watched is not None and self._watched[0] == op:

@@ -74,6 +74,6 @@ def test_rates_say_when_several_connections_pay():
     pays = rules.rates((10 * MB, 10 * MB), (40 * MB, 11 * MB), 250 * MB)
     most = rules.rates((200 * MB, 10 * MB), (240 * MB, 11 * MB), 250 * MB)
     assert "pay" not in alike.text
-    assert "several connections pay" in pays.text
-    assert "as a coordinator answers" in most.text
-    assert "80 Mbit/s there and 80 Mbit/s back with 1 connection" in alike.text
+    assert "several connections are faster" in pays.text
+    assert "the limit of this test" in most.text
+    assert "80 Mbit/s up and 80 Mbit/s down with 1 connection" in alike.text

@@ -124,8 +124,11 @@ KINDS = ("layout", "recovery", "throughput")
     ("arguments", "text"),
     [
         (["--elastic"], "--elastic needs --workers N"),
-        (["--standalone", "--workers", "3"], "--workers is for --elastic"),
-        (["--elastic", "--workers", "3", "--islands", "3"], "--islands is not for --elastic"),
+        (["--standalone", "--workers", "3"], "--workers needs --elastic"),
+        (
+            ["--elastic", "--workers", "3", "--islands", "3"],
+            "--islands cannot be combined with --elastic",
+        ),
     ],
 )
 def test_wrong_usage_is_one_line(arguments, text, usage_error):

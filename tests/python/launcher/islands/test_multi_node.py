@@ -187,7 +187,7 @@ def test_mismatched_options_are_reported(launch, script, tmp_path):
     first = job.node(0)
     code, _, err = job.node(1, "--nproc-per-node=2").end()
     assert code != 0
-    assert "--nproc-per-node is 2 here and 1 on node 0; give all the same" in err.splitlines()[-1]
+    assert "--nproc-per-node is 2 here and 1 on node 0; use the same value" in err.splitlines()[-1]
     for launcher in (first, job.first):
         launcher.process.send_signal(signal.SIGINT)
         launcher.end()

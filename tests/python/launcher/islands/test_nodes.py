@@ -79,7 +79,7 @@ def test_the_island_cannot_restart_after_a_node_quits():
     nodes = started(2)
     assert nodes.handle(1, Gone(why="stopped by the user")) == [(0, Stop())]
     nodes.handle(0, ended("a.0", signal=9))
-    why = "node 1 does not go on: stopped by the user"
+    why = "node 1 has stopped: stopped by the user"
     assert nodes.handle(0, Ready()) == [(0, Gone(why=why))]
 
 

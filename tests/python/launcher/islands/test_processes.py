@@ -112,7 +112,7 @@ def test_a_script_that_cannot_start_is_explained_once(script, join):
     assert code == 5
     assert out.count("Traceback (most recent call last)") == 1
     assert "ModuleNotFoundError: No module named 'nonexistent_module'" in out
-    assert err.startswith("atoll: all islands failed in the same way while they started")
+    assert err.startswith("atoll: all islands failed in the same way at startup")
     assert err.count("\n") == 1
     assert ".log" in err
 

@@ -154,12 +154,10 @@ def test_a_script_that_cannot_start_is_not_tried_again():
         (action,) = machine.handle(ChildExited(island=island, code=1, error=failure), 0.5)
         assert isinstance(action, Restarting)
     assert machine.handle(ChildExited(island="c", code=1, error=failure), 0.6) == [
-        AnnounceStop(
-            message="all islands failed in the same way while they started; not tried again"
-        ),
+        AnnounceStop(message="all islands failed in the same way at startup, so none is restarted"),
         Finish(
             code=5,
-            message="all islands failed in the same way while they started; not tried again",
+            message="all islands failed in the same way at startup, so none is restarted",
             shown="c",
         ),
     ]
@@ -171,7 +169,7 @@ def test_a_late_traceback_is_a_startup_failure_but_a_late_exit_code_is_not():
         machine.handle(ChildExited(island=island, code=1, error="E: x"), 20.0)
     assert machine.handle(ChildExited(island="c", code=1, error="E: x"), 20.0)[-1] == Finish(
         code=5,
-        message="all islands failed in the same way while they started; not tried again",
+        message="all islands failed in the same way at startup, so none is restarted",
         shown="c",
     )
     machine = started(joined=False)

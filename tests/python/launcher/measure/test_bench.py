@@ -58,7 +58,10 @@ def test_invalid_sizes_are_refused(text):
     ("arguments", "message"),
     [
         (["--standalone", "--size", "big"], "--size big: expected bytes, for example 1KiB"),
-        (["--standalone", "--size", "6"], "--size 6: no whole number of float32 values, 4 bytes"),
+        (
+            ["--standalone", "--size", "6"],
+            "--size 6: not a whole number of float32 values, 4 bytes",
+        ),
         (["--standalone", "--plan", "rong"], "--plan rong: not known, did you mean 'ring'?"),
         (["--standalone", "--plan", "x"], "--plan x: not known, known are: auto, ring, direct, d"),
         (["--standalone", "--codec", "morse"], "--codec morse: not known, known are: fp32, bf16"),
@@ -67,7 +70,7 @@ def test_invalid_sizes_are_refused(text):
         (["--standalone", "--islands", "0"], "islands = 0 (from --islands): must be at least 1"),
         (["--standalone", "--transport", "mail"], "'mail' is not one of 'auto', 'tcp', 'shm'"),
         (["--standalone", "--islands", "1000", "--size", "60GiB"], "choose a smaller --size"),
-        (["--islands", "2"], "--islands is for --standalone"),
+        (["--islands", "2"], "--islands needs --standalone"),
         ([], "not inside a job (ATOLL_COORDINATOR is not set); give --standalone"),
     ],
 )
@@ -215,7 +218,7 @@ def test_a_new_view_with_the_same_members_is_no_error():
 
 
 def test_the_size_must_be_a_multiple_of_the_dtype():
-    with pytest.raises(MisuseError, match="no whole number of float32"):
+    with pytest.raises(MisuseError, match="not a whole number of float32"):
         measure_all_reduce(FakeSession(), AllReduceSpec(nbytes=6))
 
 

@@ -67,5 +67,5 @@ def test_a_dry_run_warns_of_local_hosts_and_quotes_names(tmp_path):
     path = tmp_path / "job.toml"
     path.write_text('[job]\nname = "night run"\nscript = "train.py"\n[hosts.palm]\n')
     first, *commands = dry_run(read(path))
-    assert first.startswith("# palm runs on this machine, for [hosts.palm] has no ssh")
+    assert first.startswith("# palm runs on this machine, because [hosts.palm] has no ssh")
     assert "--job 'night run' --dir '.atoll/up-night run/certs'" in commands[0]

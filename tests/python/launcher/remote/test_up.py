@@ -310,7 +310,7 @@ def test_a_host_that_does_not_leave_in_time_is_named(launch, sshd, tmp_path):
     job.process.send_signal(signal.SIGTERM)
     code, _, err = job.end()
     assert code == 143
-    assert "islands on palm were not gone in time and were killed" in err
+    assert "islands on palm did not exit in time and were killed" in err
     assert connections(tmp_path) == []
 
 

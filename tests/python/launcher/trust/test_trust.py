@@ -67,7 +67,7 @@ def test_a_job_that_asks_for_certificates(launch, certs, tmp_path, monkeypatch):
     wrong = atoll("token", "--dir", tmp_path / "other", "--enroll", address).stdout.strip()
     stranger = atoll("certs", "enroll", wrong, "--out", tmp_path / "stranger")
     assert stranger.returncode == 3
-    assert "its authority is another one" in stranger.stderr
+    assert "it has a different authority" in stranger.stderr
     (tmp_path / "guest").mkdir()
     (tmp_path / "token").write_text(f"{token}\n")
     guest = launch(
@@ -89,11 +89,11 @@ def test_a_job_that_asks_for_certificates(launch, certs, tmp_path, monkeypatch):
     assert {peer["island"] for peer in seen["peers"]} == {"island-0", "island-1", "palm"}
     theirs = atoll("revoke", "--tls", palm, address, "island-0")
     assert theirs.returncode == 3
-    assert "takes the certificate of an operator or coordinator" in theirs.stderr
+    assert "needs the certificate of an operator or coordinator" in theirs.stderr
     for order in (["drain"], ["kill"], ["logs"]):
         theirs = atoll(*order, "--tls", palm, address, "island-0")
         assert (theirs.returncode, theirs.stdout) == (3, ""), order
-        assert "takes the certificate of" in theirs.stderr
+        assert "needs the certificate of" in theirs.stderr
     # The launcher can use that certificate to send its log to the operator.
     log = atoll("logs", "--tls", certs / "operator", address, "palm")
     assert (log.returncode, log.stderr) == (0, "")
@@ -101,7 +101,7 @@ def test_a_job_that_asks_for_certificates(launch, certs, tmp_path, monkeypatch):
     env = {**os.environ, "ATOLL_COORDINATOR": address, "ATOLL_JOB": "reef"}
     env |= {"ATOLL_ISLAND": "island-9", "ATOLL_TLS_DIR": str(palm)}
     posing = forked.run([script, 1, 1], timeout=60, env=env)
-    assert "it does not speak for island 'island-9'" in posing.stderr
+    assert "is not valid for island 'island-9'" in posing.stderr
 
     assert refusals(metrics).keys() == {"no_certificate", "authority", "used", "role", "name"}
 

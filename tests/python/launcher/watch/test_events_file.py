@@ -85,7 +85,7 @@ def test_dropped_events_are_logged(pipe, monkeypatch, caplog):
     with caplog.at_level(logging.WARNING):
         file.close()
     (message,) = caplog.messages
-    assert "nobody has read the last" in message
+    assert "its reader is at least" in message
     os.close(reader)
 
 

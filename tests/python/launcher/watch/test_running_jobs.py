@@ -31,7 +31,7 @@ def test_a_job_is_known_while_it_runs():
         expected = RunningJob(address=ADDRESS, tls=Path("certs").resolve(), operates=True)
         assert find(None, {}) == find(ADDRESS, {}) == expected
         assert find("other:1", {}) == RunningJob(address="other:1")
-    with pytest.raises(LauncherError, match="no job was started in this folder"):
+    with pytest.raises(LauncherError, match="no running job was started in this folder"):
         find(None, {})
 
 
