@@ -301,6 +301,10 @@ test-trainers: $(package_stamp)  ## callbacks for other libraries' trainers; ins
 	@$(PIP) install -c $(STAMPS)/torch.txt -r $(STAMPS)/trainers.txt
 	@TRAINER_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/trainers $(PYTEST_ARGS)
 
+.PHONY: test-finetune
+test-finetune: $(package_stamp)  ## docs/finetune.md on two sites, beside plain training; downloads a model of 135 M parameters
+	@$(BIN)/python tests/python/examples/finetune_sites.py
+
 define LIST_TRAINERS
 import tomllib
 import torch

@@ -4,6 +4,7 @@ Together they take some twenty minutes of one core, so only `make test-gpu` runs
 a placeholder or another machine's address are left out; the demo has a joiner.
 """
 
+import functools
 import os
 import re
 import subprocess
@@ -21,6 +22,7 @@ SCRIPTS = sorted((ROOT / "examples").rglob("*.py"))
 COMMAND = re.compile(r"(?:python|atoll run)(?: [^\s`]+)*? examples/[\w/]+\.py(?: [^\s`#]+)*")
 LONG = ("train_gpt", "demo", "train_ddp", "pretrain", "elastic_gpt")
 LIBRARIES = ("transformers", "lightning", "accelerate", "torchtitan", "peft", "trl", "datasets")
+MODEL = r'"--model", default="(.+?)"'
 LIMIT_S = 400
 
 
@@ -39,7 +41,19 @@ def lacks(command):
     source = (ROOT / re.search(r"examples/\S+", command)[0]).read_text()
     imported = re.findall(r"^(?:from|import) (\w+)", source, re.MULTILINE)
     missing = [name for name in LIBRARIES if name in imported and not find_spec(name)]
+    if "finetune" in command and not missing and not has_model(re.search(MODEL, source)[1]):
+        missing.append("the Hugging Face hub")
     return missing + ["an accelerator"] * ("cuda" in command and not torch.cuda.is_available())
+
+
+@functools.cache
+def has_model(name):
+    from huggingface_hub import snapshot_download
+
+    try:
+        return bool(snapshot_download(name, allow_patterns="config.json"))
+    except OSError:
+        return False
 
 
 def run(command, folder):

@@ -1,0 +1,136 @@
+"""The fine-tuning example reads files as people save them, and trains across sites."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import finetune
+import finetune_sites as sites
+import pytest
+import rows
+import tokens
+import transformers as hf
+
+TEMPLATE = (
+    "{% for m in messages %}[{{ m.role }}]\n{{ m.content }}<end>{% endfor %}"
+    "{% if add_generation_prompt %}[assistant]\n{% endif %}"
+)
+PAIRS = [("Où est le Swan?", "In Boston"), ("And the Fox?", "7")]
+ROWS = [{"prompt": question, "completion": answer} for question, answer in PAIRS]
+
+
+def lines(values):
+    return "".join(json.dumps(value, ensure_ascii=False) + "\n" for value in values)
+
+
+def turns(*texts, role="role", content="content", names=("user", "assistant")):
+    return [{role: names[at % 2], content: text} for at, text in enumerate(texts)]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """Has the ships' data, and a tiny random model with a tokenizer."""
+    folder = tmp_path_factory.mktemp("finetune")
+    sites.write_data(folder)
+    files = tokens.tokenizer_files(tokens.learn_merges((folder / "all.jsonl").read_bytes(), 400))
+    (folder / "tokenizer.json").write_text(files["tokenizer.json"])
+    tokenizer = hf.PreTrainedTokenizerFast(
+        tokenizer_file=str(folder / "tokenizer.json"), eos_token="<end>", chat_template=TEMPLATE
+    )
+    tokenizer.save_pretrained(folder / "model")
+    hf.set_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
+    config = hf.LlamaConfig(
+        vocab_size=len(tokenizer), num_hidden_layers=1, initializer_range=0.2, **sizes
+    )
+    hf.LlamaForCausalLM(config).save_pretrained(folder / "model")
+    return folder
+
+
+@pytest.fixture
+def read(folder, tmp_path):
+    """Returns each sample's text, and the part of it that is learned."""
+    tokenizer = hf.AutoTokenizer.from_pretrained(folder / "model")
+
+    def read(data, name="rows.jsonl", length=200):
+        (tmp_path / name).write_bytes(data if isinstance(data, bytes) else data.encode())
+        return [
+            tuple(tokenizer.decode([t for t in each if t != rows.IGNORED]) for each in one.values())
+            for one in rows.read(tmp_path / name, tokenizer, length)
+        ]
+
+    return read
+
+
+SHARE_GPT = {"role": "from", "content": "value", "names": ("human", "gpt")}
+SPELLINGS = {
+    "clean": lines(ROWS),
+    "notepad": lines(ROWS).replace("\n", "\r\n\r\n").encode("utf-8-sig"),
+    "powershell": lines(ROWS).encode("utf-16"),
+    "windows-1252": lines(ROWS).encode("cp1252"),
+    "concatenated": b"".join(lines([row]).encode("utf-8-sig") for row in ROWS),
+    "array": json.dumps(ROWS, indent=2),
+    "a number": lines(ROWS).replace('"7"', "7"),
+    "alpaca": lines({"Instruction": q, "input": "", "output": a, "id": 1} for q, a in PAIRS),
+    "messages": lines({"messages": turns(*pair)} for pair in PAIRS),
+    "sharegpt": lines({"conversations": turns(*pair, **SHARE_GPT)} for pair in PAIRS),
+}
+
+
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_every_spelling_gives_the_same_samples(read, spelling):
+    wanted = [(f"[user]\n{q}<end>[assistant]\n{a}<end>", f"{a}<end>") for q, a in PAIRS]
+    assert read(SPELLINGS[spelling]) == read(SPELLINGS[spelling], "rows.txt") == wanted
+
+
+def test_all_answers_of_a_conversation_are_learned(read):
+    ((_, learned),) = read(lines([{"messages": turns("a", "b", "c", "d", "e")}]))
+    assert learned == "b<end>d<end>"
+
+
+def test_a_text_is_divided_and_loses_nothing(read):
+    text = "[1] The Swan of Boston\n\ncarries salt." * 9
+    samples = read(text, "book.txt", length=16)
+    assert len(samples) > 2
+    assert "".join(learned for _, learned in samples).removesuffix("<end>") == text
+
+
+@pytest.mark.parametrize(
+    ("row", "cause"),
+    [
+        ('{"prompt": "a", "completion": "b"', "not valid JSON"),
+        ("{'text': 'a'}", "not valid JSON"),
+        ('{"prompt": "a", "completion": null}', 'has values for ."prompt".'),
+        ('{"prompt": "a", "completion": NaN}', "is NaN"),
+        ('{"messages": [{"role": "user", "content": "a"}]}', "no question is followed"),
+        ('{"messages": [{"role": "bot", "content": "a"}]}', 'needs the "role"'),
+        ('{"text": "\\ud83d"}', "surrogates"),
+        ("[1, 2]", "must be an object"),
+        (lines([{"prompt": "q " * 200, "completion": "b"}]), "alone fills --length 200"),
+    ],
+    ids=range(9),
+)
+def test_a_bad_row_is_named_by_its_line(read, row, cause):
+    with pytest.raises(SystemExit, match=f"rows.jsonl, line 4: .*{cause}"):
+        read(f"{lines(ROWS)}\n{row}\n{lines(ROWS)}")
+
+
+@pytest.mark.training
+def test_alone_it_learns_an_answer_and_saves_the_model(folder, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rows.jsonl").write_text(lines(ROWS[:1] * 300))
+    words = [f"--model={folder}/model", "--data=rows.jsonl", "--full", "--lr=2e-2"]
+    monkeypatch.setattr(sys, "argv", ["finetune.py", *words])
+    trainer = finetune.main(finetune.arguments())
+    before, after = (line for line in capsys.readouterr().out.split("\n") if "held-out" in line)
+    assert ("answer 'In Boston'" in before, "answer 'In Boston'" in after) == (False, True)
+    saved = hf.AutoModelForCausalLM.from_pretrained("finetuned")
+    assert saved.lm_head.weight.equal(trainer.model.lm_head.weight.cpu())
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.training
+def test_two_sites_learn_as_much_in_half_the_steps_through_a_kill(folder):
+    assert sites.main(folder, [f"--model={folder}/model", "--lr=3e-3"])
