@@ -57,7 +57,8 @@ class Checkpointable(Protocol):
     """A state that can be saved to and restored from checkpoints. Used on the user's thread.
 
     With a method `hold() -> Held` it is also saved when the job is stopped. An attribute
-    `checkpoint_bytes` estimates the sizes of its shared and its own part.
+    `checkpoint_bytes` estimates the sizes of its shared and its own part. With the methods
+    `relayout` and `relayout_own` it resumes from checkpoints of other layouts.
     """
 
     line: str
@@ -189,12 +190,13 @@ class IslandCheckpoints:
             begin=saved.restoring,
             on_damaged=place.checkpointer.damaged,
             gatherer=self._gatherer,
+            relayout=getattr(saved, "relayout", None),
         )
         if restored is not None:
             saved.restored(restored.manifest.values)
             place.checkpointer.restored(
                 restored.manifest.round,
-                f"{shared.url}/{restored.name}",
+                restored.url_in(shared.root.url),
                 is_news=shared.number == 0,  # One event per island is enough.
             )
             assert place.own is not None  # set by `Site`
@@ -248,8 +250,10 @@ class IslandCheckpoints:
         names = self._gatherer.gather(lambda: found and found[1])
         if found is None or len(set(names)) > 1:
             return False
-        own, name = found
-        problem = own.restore(replace(beginning, heirs={peer: name}), peer, saved.restoring_own)
+        (own, name), relayout = found, getattr(saved, "relayout_own", None)
+        problem = own.restore(
+            replace(beginning, heirs={peer: name}), peer, saved.restoring_own, relayout
+        )
         if any(self._gatherer.gather(lambda: problem)):
             problem = problem or "another of its processes cannot read it"
         else:

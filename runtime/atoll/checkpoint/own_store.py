@@ -7,19 +7,22 @@ Reading runs on the user's thread, writing on the checkpoint thread.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from atoll.checkpoint import catalog
 from atoll.checkpoint import read as reading
 from atoll.checkpoint.folders import join_url, own_folder_of, own_name_of, owner_of
 from atoll.checkpoint.manifest import Part
+from atoll.checkpoint.other_layout import OtherLayout, StoredPart
 from atoll.checkpoint.part_store import MakeTargets, delete, problem_with
 from atoll.checkpoint.parts import key_of, obsolete_own_parts, stamp_of
 from atoll.checkpoint.read import PartEntry
-from atoll.checkpoint.rules import round_of
 from atoll.checkpoint.storage import open_storage
 from atoll.checkpoint.write import write
 from atoll.errors import CheckpointError, MismatchError
@@ -32,6 +35,9 @@ if TYPE_CHECKING:
     from atoll.checkpoint.write import Origin, Snapshot, WrittenPart
 
 logger = logging.getLogger(__name__)
+
+OwnRelayout = Callable[[Sequence[StoredPart], Sequence[StoredPart]], None]
+"""Reads an own state of another layout, given its parts and those of the shared state."""
 
 _DIGITS = re.compile(r"([0-9]+)")
 
@@ -131,47 +137,75 @@ class OwnStore:
         heirs = assign_heirs(members, self.islands_of(round_, stamp))
         return ResumePoint(round=round_, stamp=stamp, heirs=heirs)
 
-    def islands_of(self, round_: int, stamp: str) -> list[str]:
-        """Returns the islands whose own state of that checkpoint is here. Raises OSError."""
-        part_counts: dict[str, int] = {}
-        root = open_storage(self._shared.job_url)
-        for folder in root.folders() if stamp else ():
-            parsed = owner_of(folder)
-            if parsed is not None and parsed[2] == self._count:
+    def islands_of(self, round_: int, stamp: str) -> dict[str, int]:
+        """Returns the islands whose own state of that checkpoint is here, with its number of parts.
+        Raises OSError."""
+        found = Counter[tuple[str, int]]()
+        for folder in open_storage(self._shared.job_url).folders() if stamp else ():
+            if (parsed := owner_of(folder)) is not None:
                 names = open_storage(join_url(self._shared.job_url, folder)).names()
-                has_part = any((round_of(one), stamp_of(one)) == (round_, stamp) for one in names)
-                part_counts[parsed[0]] = part_counts.get(parsed[0], 0) + has_part
-        return [owner for owner, parts in part_counts.items() if parts >= len(self._shared.present)]
+                found[parsed[0], parsed[2]] += (round_, stamp) in map(key_of, names)
+        return {
+            owner: count
+            for (owner, count), parts in found.items()
+            if parts >= (len(self._shared.present) if count == self._count else count)
+        }
 
-    def restore(self, beginning: ResumePoint, peer: str, begin: MakeTargets) -> str:
-        """Loads the own state assigned to `peer` into the tensors that `begin` returns.
+    def restore(
+        self,
+        beginning: ResumePoint,
+        peer: str,
+        begin: MakeTargets,
+        relayout: OwnRelayout | None = None,
+    ) -> str:
+        """Loads the own state assigned to `peer` into the tensors that `begin` returns, or through
+        `relayout` if it has another layout.
 
         Returns a description of the problem, or "" on success or if no state is assigned.
         """
         name = beginning.heirs.get(peer)
         if name is None:
             return ""
+        try:
+            count = self.islands_of(beginning.round, beginning.stamp).get(name, self._count)
+            with contextlib.suppress(OtherLayout):
+                if count == self._count:
+                    return self._load(beginning, name, begin)
+            if relayout is None:
+                return "it was saved by another number of processes"
+            own = [self._shared.progress.of(self._storage_of(name, n, count)) for n in range(count)]
+            parts = [StoredPart(storage, _find_entry(storage, beginning)) for storage in own]
+            relayout(parts, self._shared_parts(beginning))
+        except (OSError, CheckpointError, MismatchError, reading.Damaged) as error:
+            return str(error)
+        return ""
+
+    def _shared_parts(self, beginning: ResumePoint) -> list[StoredPart]:
+        key = beginning.round, beginning.stamp
+        for checkpoint in catalog.survey(self._shared.job_url):
+            if checkpoint.is_sound and key_of(checkpoint.in_order[0].entry.name) == key:
+                return [StoredPart(part.storage, part.entry) for part in checkpoint.in_order]
+        return []
+
+    def _load(self, beginning: ResumePoint, name: str, begin: MakeTargets) -> str:
         # State that is replicated across processes was saved in slices, one per process.
         numbers = [self._number, *(n for n in range(self._count) if n != self._number)]
         missing: dict[str, dict[str, torch.Tensor]] = {}
-        try:
-            for number in numbers:
-                storage = self._shared.progress.of(self._storage_of(name, number))
-                entry = _find_entry(storage, beginning)
-                if number == self._number:
-                    assert entry.manifest is not None  # checked by `_find_entry`
-                    missing = {group: {**t} for group, t in begin(entry.manifest.values).items()}
-                for group, key in reading.load_some(storage, entry, missing):
-                    del missing[group][key]
-                if not any(missing.values()):
-                    return ""
-        except (OSError, CheckpointError, MismatchError) as error:
-            return str(error)
+        for number in numbers:
+            storage = self._shared.progress.of(self._storage_of(name, number))
+            entry = _find_entry(storage, beginning)
+            if number == self._number:
+                assert entry.manifest is not None  # checked by `_find_entry`
+                missing = {group: {**t} for group, t in begin(entry.manifest.values).items()}
+            for group, key in reading.load_some(storage, entry, missing):
+                del missing[group][key]
+            if not any(missing.values()):
+                return ""
         return f"{name}: {min(key for tensors in missing.values() for key in tensors)} is missing"
 
-    def _storage_of(self, name: str, number: int) -> Storage:
+    def _storage_of(self, name: str, number: int, count: int = 0) -> Storage:
         return open_storage(
-            join_url(self._shared.job_url, own_folder_of(name, number, self._count))
+            join_url(self._shared.job_url, own_folder_of(name, number, count or self._count))
         )
 
 

@@ -14,15 +14,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
-from atoll.checkpoint import marks, parts
+from atoll.checkpoint import catalog, marks, parts
 from atoll.checkpoint import read as reading
 from atoll.checkpoint.checkpointer import Unreadable
 from atoll.checkpoint.compression import CompressionPolicy, Mode
 from atoll.checkpoint.folders import folder_of, join_url, owner_of, shard_of, worker_of
 from atoll.checkpoint.manifest import Manifest, Part
+from atoll.checkpoint.other_layout import OtherLayout, StoredPart
 from atoll.checkpoint.progress import Progress
 from atoll.checkpoint.read import Damaged, PartEntry, Targets
-from atoll.checkpoint.rules import PartInfo, round_of
+from atoll.checkpoint.rules import PartInfo, name_of, round_of
 from atoll.checkpoint.storage import Storage, open_storage
 from atoll.checkpoint.write import Origin, Snapshot, WrittenPart, write
 from atoll.errors import CheckpointError, ConfigError
@@ -31,6 +32,10 @@ logger = logging.getLogger(__name__)
 
 MakeTargets = Callable[[dict[str, Any]], Targets]
 """Returns the tensors that a restore should fill, given the `values` of a manifest."""
+
+Relayout = Callable[[Sequence[StoredPart]], dict[str, Any]]
+"""Reads this process's state from all parts of a checkpoint of another layout, and returns the
+`values` that go with it. Raises MismatchError or Damaged."""
 
 
 class Gatherer(Protocol):
@@ -55,6 +60,11 @@ class RestoredPart:
     name: str
     manifest: Manifest
     damaged: tuple[tuple[str, str], ...]
+
+    def url_in(self, job_url: str) -> str:
+        part = self.manifest.part
+        folder = "" if part is None else folder_of(part.shard, part.shards)
+        return join_url(join_url(job_url, folder), self.name)
 
 
 class PartStore:
@@ -212,7 +222,7 @@ class PartStore:
         """
         own, shard, worker = owner_of(folder), shard_of(folder), worker_of(folder)
         if own is not None:
-            return own[1:] == (self.number, self.count)
+            return own[1] % self.count == self.number
         if shard is not None:
             number, count = shard
             return count != self.count and number % self.count == self.number
@@ -224,7 +234,14 @@ class PartStore:
         """Returns the newest whole checkpoint whose manifest is sound. Raises like `restore`."""
         sound = {entry.name for entry in self._survey(job) if entry.manifest is not None}
         whole = reading.listed(self.root, self.whole)
-        return next((version for version in whole if version.names[self.number] in sound), None)
+        versions = [version for version in whole if version.names[self.number] in sound]
+        for name, checkpoint in _usable(self._of_other_sizes(job)).items():
+            if checkpoint.is_sound:
+                round_, stamp = parts.key_of(name)
+                versions.append(
+                    parts.Version(round=round_, stamp=stamp, names=(name,) * self.count)
+                )
+        return max(versions, key=lambda version: version.round, default=None)
 
     def restore(
         self,
@@ -234,6 +251,7 @@ class PartStore:
         begin: MakeTargets,
         on_damaged: Callable[[str, str], None],
         gatherer: Gatherer | None = None,
+        relayout: Relayout | None = None,
     ) -> RestoredPart | None:
         """Loads this part of the newest checkpoint that all processes can read, and sets `line`.
 
@@ -245,20 +263,39 @@ class PartStore:
             begin: Returns the tensors to fill, given a manifest's values. Its errors propagate.
             on_damaged: Called with (name, problem) for each damaged part of this process.
             gatherer: Connects the processes; None for a single process.
+            relayout: Reads a checkpoint that has another number of parts, or for which `begin`
+                raises OtherLayout.
 
         Returns:
             The restored part, or None if there is no newer checkpoint.
 
         Raises:
-            ConfigError: Another job, or islands of another size, wrote to this URL.
+            ConfigError: Another job wrote to this URL, or islands of another size whose parts
+                cannot be put together.
             CheckpointError: The URL cannot be listed, or no checkpoint is whole.
         """
         gatherer = gatherer or LocalGatherer()
         entries: dict[str, PartEntry] = {}
+        resized: dict[str, catalog.Checkpoint] = {}
 
         def list_parts() -> dict[str, Any]:
             entries.update((entry.name, entry) for entry in self._survey(job))
+            others = self._of_other_sizes(job)
+            resized.update(_usable(others) if relayout else {})
+            for name, checkpoint in resized.items():
+                entries[name] = replace(checkpoint.in_order[0].entry, name=name)
+            self._require_newest(others, max([newer_than, *(e.round for e in entries.values())]))
             return _listing_to_json(list(entries.values()), newer_than)
+
+        def try_load(version: parts.Version) -> str:
+            name = version.names[self.number]
+            try:
+                entries[name] = self._load(
+                    version, entries[name], resized.get(name), begin, relayout
+                )
+            except Damaged as error:
+                return str(error)
+            return ""
 
         reports = gatherer.gather(list_parts)
         self.line = parts.line_of(report["token"] for report in reports)
@@ -276,8 +313,8 @@ class PartStore:
                 logger.warning("round %d: no part of shard %s; passed over", round_, lacking)
         damaged: list[tuple[str, str]] = []
         for version in choice.versions:
+            problems = gatherer.gather(partial(try_load, version))
             entry = entries[version.names[self.number]]
-            problems = gatherer.gather(partial(self._try_load, entry, begin))
             failures = [(number, problem) for number, problem in enumerate(problems) if problem]
             if not failures:
                 assert entry.manifest is not None  # it was loaded
@@ -300,24 +337,33 @@ class PartStore:
         )
 
     def _survey(self, job: str) -> list[PartEntry]:
-        self._require_count()
         entries = reading.listed(self.storage, lambda: reading.survey(self.storage))
         reading.require_job(self.storage, entries, job)
         return [self._check_part_number(entry) for entry in entries]
 
-    def _require_count(self) -> None:
-        """Raises ConfigError when islands of another number of processes wrote here."""
+    def _of_other_sizes(self, job: str) -> list[catalog.Checkpoint]:
+        """Returns the checkpoints with another number of parts, newest first."""
         shards = map(shard_of, reading.listed(self.root, self.root.folders))
-        others = {shard[1] for shard in shards if shard is not None} - {self.count}
-        if self.count > 1 and reading.listed(self.root, self.root.names):
-            others.add(1)
-        for other in sorted(others):
-            raise ConfigError(
-                f"{self.root.url} holds checkpoints of islands of {_processes(other)}, those of "
-                f"this job have {_processes(self.count)}; start it with --nproc-per-node {other}, "
-                "or name another checkpoint_url to begin anew; smaller islands go on from them "
-                f"with ATOLL_SHARD_GROUPS={other}"
-            )
+        has_others = any(shard is not None and shard[1] != self.count for shard in shards)
+        if not has_others and not (self.count > 1 and reading.listed(self.root, self.root.names)):
+            return []
+        check = partial(reading.require_job, job=job)
+        stored = reading.listed(self.root, lambda: catalog.survey(self.job_url, check))
+        return [checkpoint for checkpoint in stored if checkpoint.count != self.count]
+
+    def _require_newest(self, others: Sequence[catalog.Checkpoint], newest: int) -> None:
+        """Raises ConfigError if islands of another size got further than the `newest` usable round,
+        as when their parts are on several machines' disks."""
+        for other in others:
+            if not newest or newest < (other.key[0] if other.is_whole else other.whole_before):
+                lacks = f" (only {len(other.parts)} of their parts are here)" * (not other.is_whole)
+                raise ConfigError(
+                    f"{self.root.url} holds checkpoints of islands of {_processes(other.count)}"
+                    f"{lacks}, those of this job have {_processes(self.count)}; start it with "
+                    f"--nproc-per-node {other.count}, or name another checkpoint_url to begin anew"
+                    + ", or copy all parts here"
+                    * (not other.is_whole)
+                )
 
     def _check_part_number(self, entry: PartEntry) -> PartEntry:
         """Returns the entry, marked as damaged if it was copied from another part's folder."""
@@ -329,13 +375,29 @@ class PartStore:
         whose = "of no shard" if part is None else f"of shard {part.shard} of {part.shards}"
         return PartEntry(name=entry.name, manifest=None, problem=f"the manifest is {whose}")
 
-    def _try_load(self, entry: PartEntry, begin: MakeTargets) -> str:
-        """Loads a part. Returns "" on success, or else a description of the damage."""
-        try:
-            reading.load(self.progress.of(self.storage), entry, begin)
-        except Damaged as error:
-            return str(error)
-        return ""
+    def _load(
+        self,
+        version: parts.Version,
+        entry: PartEntry,
+        resized: catalog.Checkpoint | None,
+        begin: MakeTargets,
+        relayout: Relayout | None,
+    ) -> PartEntry:
+        """Loads this process's state, and returns the entry with its values. Raises Damaged."""
+        if resized is not None:
+            located = [(part.storage, part.entry) for part in resized.in_order]
+        else:
+            try:
+                reading.load(self.progress.of(self.storage), entry, begin)
+                return entry
+            except OtherLayout:
+                if relayout is None or self.is_split:
+                    raise
+            names = zip(self._storages, version.names, strict=True)
+            located = [(storage, reading.entry_of(storage, name)) for storage, name in names]
+        assert relayout is not None  # Otherwise nothing is `resized`.
+        stored = [StoredPart(self.progress.of(storage), one) for storage, one in located]
+        return replace(entry, manifest=replace(stored[0].manifest, values=relayout(stored)))
 
 
 def problem_with(storage: Storage, written: WrittenPart) -> str | None:
@@ -353,6 +415,16 @@ def delete(storage: Storage, names: Sequence[str]) -> None:
             storage.delete(name)
         except FileNotFoundError:
             logger.info("%s was deleted by somebody else", name)
+
+
+def _usable(checkpoints: Sequence[catalog.Checkpoint]) -> dict[str, catalog.Checkpoint]:
+    """Returns the whole checkpoints of islands, each under one name for all its parts."""
+    usable = {}
+    for checkpoint in checkpoints:
+        if checkpoint.is_whole and not checkpoint.by_workers:
+            round_, token = checkpoint.key[0], checkpoint.in_order[0].entry.name.rpartition("-")[2]
+            usable[name_of(round_, token.zfill(24))] = checkpoint  # The oldest have no stamp.
+    return usable
 
 
 def _processes(number: int) -> str:

@@ -156,16 +156,7 @@ def _copy(
         is_optional = skip_unknown or entry.group == manifests.DESCRIPTION
         if is_optional and not targets.get(entry.group, {}).keys() & entry.tensors.keys():
             continue
-        try:
-            data: bytes | bytearray = _read_verified(storage, name, entry)
-            if entry.name.endswith(SUFFIX):
-                data = decompress(data)
-            tensors = tensors_in(data)
-        except OSError as error:
-            raise Damaged(f"{entry.name}: {_reason(error)}") from error
-        except ValueError as error:
-            raise Damaged(f"{entry.name}: {error}") from error
-        for key, tensor in tensors.items():
+        for key, tensor in tensors_of(storage, name, entry).items():
             target = targets.get(entry.group, {}).get(key)
             if target is None and skip_unknown:
                 continue
@@ -174,6 +165,17 @@ def _copy(
             target.copy_(tensor)
             loaded.add((entry.group, key))
     return loaded
+
+
+def tensors_of(storage: Storage, name: str, entry: FileEntry) -> dict[str, torch.Tensor]:
+    """Reads one file of a part. Do not write to its tensors. Raises Damaged."""
+    try:
+        data = _read_verified(storage, name, entry)
+        return tensors_in(decompress(data) if entry.name.endswith(SUFFIX) else data)
+    except OSError as error:
+        raise Damaged(f"{entry.name}: {_reason(error)}") from error
+    except ValueError as error:
+        raise Damaged(f"{entry.name}: {error}") from error
 
 
 def _read_verified(storage: Storage, name: str, entry: FileEntry) -> bytes:

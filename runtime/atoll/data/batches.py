@@ -9,7 +9,7 @@ never sees this case.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -20,7 +20,7 @@ from atoll.data import ledger as ledgers
 from atoll.data.agreement import AgreedShare, Gather, agree_on_share, local_gather
 from atoll.data.loading import Loader
 from atoll.data.order import order_of, permuted
-from atoll.data.plan import Plan, part
+from atoll.data.plan import Plan, micro_batches, part
 from atoll.data.ranks import WHOLE, DataRank
 from atoll.data.sampling import Pass, next_positions, sample_lists
 from atoll.data.tokens import TokenCounter, tokens_of
@@ -128,8 +128,9 @@ class Source:
     is_leaving: Callable[[], bool] = lambda: False
     """Returns whether this process has been asked to leave the job."""
     leave: Callable[[], None] = lambda: None
-    compare: Callable[[Plan, Plan | None], None] = lambda plan, before: None
-    """Checks a newly opened plan against other islands'. Takes the new and the previous plan."""
+    compare: Callable[[Plan, Plan | None], Plan | None] = lambda plan, before: None
+    """Checks a newly opened plan against other islands'. Takes the new and the previous plan, and
+    returns the oldest island's if it has got that."""
 
     def begin(self) -> None:
         """Raises MisuseError if the data set is too small."""
@@ -225,14 +226,20 @@ def _open_ledger(source: Source) -> None:
     source.begin()
     job_plan = method.ledger.plan
     if job_plan is not None:
-        if not (_is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)):
+        is_rebatched = method.ledger.is_resized and differ_in_batches_only(
+            arguments_of(mine), arguments_of(job_plan)
+        )
+        if not (
+            is_rebatched or _is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)
+        ):
             check_plan(mine, job_plan)
             method.open_ledger(job_plan)  # Another shard group of this process may not have it yet.
             return
         if mine.batch_size == job_plan.batch_size:
             mine = replace(mine, grown=job_plan.grown)
     method.open_ledger(mine)
-    source.compare(mine, job_plan)
+    # The oldest island's plan is the job's. It may split a step differently.
+    method.open_ledger(source.compare(mine, job_plan) or mine)
 
 
 def _is_legacy_plan(mine: Plan, job_plan: Plan) -> bool:
@@ -254,8 +261,8 @@ def _switches_data(source: Source, job_plan: Plan) -> bool:
     method, before = source.method, source.cursor.plan
     if (
         before is None
-        or arguments_of(before) != arguments_of(job_plan)
-        or arguments_of(source.plan) == arguments_of(job_plan)
+        or differences(arguments_of(before), arguments_of(job_plan))
+        or not differences(arguments_of(source.plan), arguments_of(job_plan))
     ):
         return False
     # NoLoCo counts passes outside the ledger, so its data cannot change.
@@ -264,15 +271,32 @@ def _switches_data(source: Source, job_plan: Plan) -> bool:
 
 def check_plan(mine: Plan, theirs: Plan, whose: str = "the job's") -> None:
     """Raises MismatchError naming the first argument in which the plans differ."""
-    others = arguments_of(theirs)
-    for name, value in arguments_of(mine).items():
-        if value != others[name]:
-            raise _PlansDiffer(
-                f"this island's data has {name} = {value}, {whose} {others[name]}; start all "
-                "islands with the same data set, and the same arguments of session.batches"
-                + (", or pass private=True on all" if name == "samples" else ""),
-                theirs,
-            )
+    for name, (value, other) in differences(arguments_of(mine), arguments_of(theirs)).items():
+        raise _PlansDiffer(
+            f"this island's data has {name} = {value}, {whose} {other}; start all "
+            "islands with the same data set, and the same arguments of session.batches"
+            + ADVICE.get(name, ""),
+            theirs,
+        )
+
+
+ADVICE = {
+    "samples": ", or pass private=True on all",
+    **dict.fromkeys(("batch_size", "accumulate"), ", or at least the same batch_size * accumulate"),
+}
+
+
+def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
+    """Returns the arguments in which two islands differ and must not. Each may split a step into
+    batches in its own way."""
+    is_same_step = len({one["batch_size"] * one["accumulate"] for one in (mine, theirs)}) == 1
+    free = ("batch_size", "accumulate") if is_same_step else ()
+    return {k: (mine[k], theirs[k]) for k in mine if mine[k] != theirs[k] and k not in free}
+
+
+def differ_in_batches_only(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
+    """Returns whether the steps have another size, and all else is equal."""
+    return set() < differences(mine, theirs).keys() <= {"batch_size", "accumulate", "processes"}
 
 
 def arguments_of(plan: Plan) -> dict[str, object]:
@@ -307,8 +331,8 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan) -> Iterator[An
     samples = ledgers.count(share.spans)
     even = [part(0, samples, step, share.steps) for step in range(share.steps)]
     steps = even or list(plan.cut(samples))
-    micro_batches = range(plan.accumulate)
-    batches = [part(*step, index, plan.accumulate) for step in steps for index in micro_batches]
+    count = source.plan.accumulate  # The job's plan may split a step differently.
+    batches = [batch for step in steps for batch in micro_batches(*step, count, least=rank.count)]
     cursor.begin(turn)
     method.begin_share(len(steps))
     remaining = batches[cursor.drawn :]
@@ -324,14 +348,15 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan) -> Iterator[An
     lists = sample_lists(pass_, share.spans, own)
     loaded = source.loader.batches(lists, following) if remaining else ()
     for (begin, end), (first, last), batch in zip(remaining, own, loaded, strict=True):
+        is_new = (begin, end) not in batches[max(0, cursor.drawn - count) : cursor.drawn]
         cursor.drawn += 1
         tokens = cursor.tokens.drew(
-            tokens_of(batch, last - first),
-            end - begin,
+            tokens_of(batch, last - first) * is_new,
+            (end - begin) * is_new,
             parts=rank.count,
             last=cursor.drawn == len(batches),
         )
-        method.drew(end - begin, tokens)
+        method.drew((end - begin) * is_new, tokens)
         yield batch
         if method.turn != turn:
             return

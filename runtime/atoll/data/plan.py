@@ -141,6 +141,16 @@ class Plan:
             begin = end
 
 
+def micro_batches(begin: int, end: int, count: int, *, least: int = 1) -> list[tuple[int, int]]:
+    """Splits a step into `count` batches of at least `least` samples.
+
+    The last step of a pass may be too small for an island that accumulates more batches than the
+    job's plan. Its batches then repeat, so that their mean is still that of the step's samples.
+    """
+    distinct = max(1, min(count, (end - begin) // least))
+    return [part(begin, end, index % distinct, distinct) for index in range(count)]
+
+
 def part(begin: int, end: int, index: int, parts: int) -> tuple[int, int]:
     """Returns part `index` of [begin, end) split `parts` ways. The first parts get the
     remainder."""

@@ -35,6 +35,12 @@ def block_after(first: Fraction, members: tuple[PeerId, ...], plan: Plan | None)
     return first
 
 
+def resized_block(first: Fraction, before: Plan, after: Plan) -> Fraction:
+    """Returns the block of the plan `after` that begins at the same sample."""
+    passes, block = divmod(first, _blocks_per_pass(before))
+    return passes * _blocks_per_pass(after) + block * Fraction(before.batch_size, after.batch_size)
+
+
 class BlockShares:
     """Implements `Shares` by counting blocks."""
 

@@ -53,7 +53,8 @@ class Layout:
         ]
         self.pieces = pieces
         """Locates this process's part of each sharded parameter in the whole tensor."""
-        groups = [list(trained)] if split is None else split(list(trained))
+        self.groups = groups = [list(trained)] if split is None else split(list(trained))
+        """The names of each fragment's parameters."""
         self.fragments: tuple[Fragment, ...] = ()
         self.sliced: tuple[SlicedFragment, ...] = ()
         """The fragments, if the processes of the island divide them; otherwise empty."""

@@ -343,7 +343,7 @@ class OuterState:
 
     def with_own_parameters(self, values: dict[str, Any]) -> dict[str, Any]:
         """Returns the values with this state's digest of the parameter names substituted."""
-        own = {**values["identity"], "parameters": self._identity["parameters"]}
+        own = {**values.get("identity", {}), "parameters": self._identity["parameters"]}
         return {**values, "identity": own}
 
     def lend(self) -> object:

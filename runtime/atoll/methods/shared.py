@@ -10,17 +10,20 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from fractions import Fraction
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.accelerator.host_memory import copied, pinned
 from atoll.checkpoint.island_checkpoints import Held
+from atoll.checkpoint.other_layout import OtherLayout, StoredPart
 from atoll.checkpoint.own_store import ResumePoint, resume_point_from_json
 from atoll.data import ledger as ledgers
 from atoll.data.shards.position import StreamPosition
 from atoll.data.sites.roster import restarted
 from atoll.export.description import Description
+from atoll.methods import relayout
 from atoll.methods.attached_model import AttachedModel
 from atoll.methods.course import state as courses
 from atoll.methods.exchange import Mean
@@ -29,6 +32,7 @@ from atoll.methods.island.vote import IslandVote
 from atoll.methods.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
 from atoll.methods.keeping.kept_sync import KeptSync
 from atoll.methods.keeping.own_state import OwnState
+from atoll.methods.keeping.stored_objects import saved_in
 from atoll.methods.layout import Layout
 from atoll.methods.outer_state import OuterState, StateBuffer
 from atoll.methods.past_steps import PastSteps, replay_missed_steps
@@ -153,9 +157,8 @@ class SharedOuter:
             self.layout.resharded.check_kept(keep)
         if keep:
             after = 1 + self.state.buffers
-            self.kept_sync = KeptSync(
-                self.session, self._attachments, KeptObjects(keep, inner), after=after
-            )
+            self._keep = KeptObjects(keep, inner)
+            self.kept_sync = KeptSync(self.session, self._attachments, self._keep, after=after)
         if self.session.settings.checkpoint_urls:
             replicas = self.layout.replica_shards
             number = replicas.index(self.session.shard) if replicas else 0
@@ -399,6 +402,12 @@ class SharedOuter:
         is_wrapped = is_wrapped or self.state.has_parameters(
             values, [*map(former, self.layout.names)]
         )
+        fits = is_whole or is_wrapped or self.state.has_parameters(values, self.layout.names)
+        if not fits and "parameters" in values.get("identity", ()):
+            raise OtherLayout(
+                "the checkpoint is of another model, or sharded in another way; start with the "
+                "same model, and give every process all parts if fully_shard is used differently"
+            )
         is_undivided = is_whole and bool(self.layout.sliced)
         self.state.check_identity(
             self.state.with_own_parameters(values) if is_whole or is_wrapped else values
@@ -416,6 +425,41 @@ class SharedOuter:
         if self._restored is not None:
             targets = {**targets, _KEPT: self._restored.tensors()}
         return targets
+
+    def relayout(self, parts: Sequence[StoredPart]) -> dict[str, Any]:
+        """Reads a checkpoint of another layout, and returns the values to pass to `restored`."""
+        values = self.state.with_own_parameters(parts[0].manifest.values)
+        self._adopt_defaults(values)
+        self.state.check_identity(values)
+        self.attached.check_values({"frozen": relayout.comparable_frozen(parts, self._model)})
+        self._parse_position(values)
+        self.state.end_receive()
+        targets = self._groups(self._receive_buffers())
+        relayout.fill_groups(targets, parts, self.layout, self.attached.wrapped)
+        self._undivided = self._restored = None
+        if self.kept_sync is not None and _KEPT in values:
+            saved = saved_in(parts, _KEPT, lambda values: values[_KEPT], first=self._nearest(parts))
+            self._restored = self._keep.rebuilt(values[_KEPT], saved)
+        if "layer_codecs" in values:  # They were chosen for other pieces.
+            values |= self._exchange.values()
+        size = Fraction(self.session.shards, len(parts))
+        return values if size == 1 else values | relayout.resized_data(values, size)
+
+    def relayout_own(self, parts: Sequence[StoredPart], shared: Sequence[StoredPart]) -> None:
+        """Reads an own state of another layout. Call `restored_own` next."""
+        assert self._own is not None  # set by `register_own_state`
+        vectors = {}
+        for name, tensor in self._exchange.own_tensors().items():
+            suffix = name.rpartition(".")[2]
+            fragment = int(suffix) if suffix.isdecimal() and len(self.layout.fragments) > 1 else 0
+            if tensor.shape == (self.layout.fragments[fragment].numel,):
+                vectors[name] = partial(
+                    relayout.flat_vector, shared=shared, layout=self.layout, fragment=fragment
+                )
+        self._own.relayout(parts, self._nearest(parts), vectors)
+
+    def _nearest(self, parts: Sequence[StoredPart]) -> int:
+        return self.session.shard * len(parts) // self.session.shards
 
     def restored(self, values: dict[str, Any]) -> None:
         """Adopts the filled targets as the current state. The caller calls `seed` next."""

@@ -69,6 +69,12 @@ def stepped_by(inner: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [tensor for group in getattr(inner, "param_groups", ()) for tensor in group["params"]]
 
 
+def positions_of(inner: torch.optim.Optimizer) -> list[int]:
+    """Returns the numbers that the whole optimizer gives the tensors of `local_optimizer`."""
+    positions = {id(tensor): position for position, tensor in enumerate(stepped_by(inner))}
+    return [positions[id(tensor)] for tensor in stepped_by(local_optimizer(inner))]
+
+
 def state_of(inner: torch.optim.Optimizer) -> dict[torch.Tensor, Any]:
     """Returns this process's state by parameter. It is empty for a container of optimizers."""
     return getattr(local_optimizer(inner), "state", {})

@@ -9,17 +9,21 @@ Thread: the user's. A snapshot may be released on any thread.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from atoll.checkpoint.island_checkpoints import Held
+from atoll.checkpoint.other_layout import OtherLayout, StoredPart, by_name, fill
 from atoll.checkpoint.pieces import pieces_of
 from atoll.checkpoint.write import Snapshot
 from atoll.errors import MismatchError
 from atoll.export.description import Description
 from atoll.methods.keeping.own_state import OwnState
+from atoll.model.optimizers import stepped_by
 from atoll.model.tensors import local_of, parameters_of, wrapped_names
 from atoll.replicas import state as states
 from atoll.replicas.position import start_of_step
@@ -141,7 +145,8 @@ class DurableReplicas:
             raise MismatchError(f"the checkpoint is not one of replicas: {error!r}") from None
         for name, tensor in model_tensors.items():
             if layouts.get(name) != (tensor.dtype, list(tensor.shape)):
-                raise MismatchError(
+                is_cut = layouts.get(name, (None,))[0] == tensor.dtype
+                raise (OtherLayout if is_cut else MismatchError)(
                     f"{name} is {tensor.dtype} {list(tensor.shape)} here, and not in the "
                     "checkpoint; start with the same model, or name another checkpoint_url"
                 )
@@ -150,6 +155,41 @@ class DurableReplicas:
             for name, (dtype, shape) in layouts.items()
         }
         return _split_by_group(self._receiving)
+
+    def relayout(self, parts: Sequence[StoredPart]) -> dict[str, Any]:
+        """Reads a checkpoint of another layout, and returns the values to pass to `restored`."""
+        values = parts[0].manifest.values
+        stored = by_name(
+            {f"{prefix}.{name}": piece for name, piece in part.pieces(group).items()}
+            for prefix, group in _GROUPS.items()
+            for part in parts
+        )
+        own = self._tensors_named_as(values)
+        names = {id(p): name for name, p in parameters_of(self._ddp.module).items()}
+        stepped = {str(n): names.get(id(p)) for n, p in enumerate(stepped_by(self._inner))}
+        like, tensors = {}, []  # A moment is sharded like its parameter.
+        for name, dtype, shape in values.get("tensors", ()):
+            prefix, index, *_ = name.split(".")
+            is_moment = prefix == "optimizer" and shape
+            like[name] = f"parameter.{stepped.get(index)}" if is_moment else name
+            theirs = stored.get(like[name], [])
+            if like[name] in own and [p.shape for p in stored[name]] == [p.shape for p in theirs]:
+                pairs = zip(stored[name], theirs, strict=True)
+                stored[name] = [replace(one, piece=other.piece) for one, other in pairs]
+                shape = own[like[name]].shape
+            elif any(one.piece for one in theirs):
+                raise MismatchError(f"{name} cannot be sharded anew; resume with the same layout")
+            tensors.append([name, dtype, shape])
+        self.restoring(values | {"tensors": tensors})
+        for name, target in self._receiving.items():
+            piece = self._pieces.get(like[name].removeprefix("parameter."))
+            fill(name, target, piece, stored[name])
+        return values
+
+    def relayout_own(self, parts: Sequence[StoredPart], shared: Sequence[StoredPart]) -> None:
+        assert self._own is not None  # checkpoints are enabled
+        session = self._ddp.exchange.session
+        self._own.relayout(parts, session.shard * len(parts) // session.shards, {})
 
     def restored(self, values: dict[str, Any]) -> None:
         """Loads the filled targets into the model, the optimizer and the scheduler."""

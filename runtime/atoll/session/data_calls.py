@@ -223,8 +223,9 @@ class DataCalls:
         check: Callable[[Any, Any, str], None],
         own_plan: object,
         previous_plan: object,
-    ) -> None:
-        """Raises MismatchError if the oldest island's data plan differs from `own_plan`.
+    ) -> Any:
+        """Returns the oldest island's data plan, if it is another island's and arrives in time.
+        Raises MismatchError if it does not fit `own_plan`.
 
         The oldest island may still publish the job's `previous_plan`, which is ignored.
         """
@@ -233,11 +234,12 @@ class DataCalls:
             their_plan = read(session.collectives, oldest.id, timeout_s=_OPEN_TIMEOUT_S)
             if their_plan not in (None, previous_plan):
                 check(own_plan, their_plan, f"that of {oldest.island}")
-                return
+                return their_plan
             if time.monotonic() >= deadline:
                 logger.warning("%s has no data set yet; not compared with its", oldest.island)
-                return
+                break
             time.sleep(_POLL_INTERVAL_S)
+        return None
 
     def _leave(self) -> None:
         self._has_left = True

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data.agreement import Topic
+from atoll.data.batches import ADVICE, differ_in_batches_only, differences
 from atoll.data.shards import ledger as ledgers
 from atoll.data.shards.reader import StreamReader
 from atoll.data.tokens import tokens_of
@@ -62,8 +63,9 @@ class StreamSource:
     collate: Callable[[Any], Any]
     is_leaving: Callable[[], bool]
     leave: Callable[[], None]
-    compare: Callable[[Plans, Plans], None]
-    """Checks newly opened plans against other islands'. Takes the new and the previous plans."""
+    compare: Callable[[Plans, Plans], Plans | None]
+    """Checks newly opened plans against other islands'. Takes the new and the previous plans, and
+    returns the oldest island's if it has got them."""
 
     def begin(self) -> None:
         """Lets the method tell the other islands what this one has read."""
@@ -118,20 +120,29 @@ def open_stream(source: StreamSource) -> None:
     if method.ledger.plan is not None:
         raise errors.MisuseError("this job's data have a length; it cannot go on with a stream")
     job_plans = tuple(ledger.plan for ledger in method.stream.sources if ledger.plan is not None)
-    if job_plans == mine:
+    if _fit(mine, job_plans):
         method.open_stream(job_plans)  # Another shard group of this process may not have them yet.
         return
-    if job_plans and not (
-        all(map(ledgers.at_start, method.stream.sources)) and _switches_stream(source, job_plans)
-    ):
+    is_rebatched = (
+        method.ledger.is_resized
+        and len(mine) == len(job_plans)
+        and all(map(differ_in_batches_only, map(arguments_of, mine), map(arguments_of, job_plans)))
+    )
+    at_start = all(map(ledgers.at_start, method.stream.sources))
+    if job_plans and not (is_rebatched or (at_start and _switches_stream(source, job_plans))):
         check_plans(mine, job_plans)
     method.open_stream(mine)
-    source.compare(mine, job_plans)
+    method.open_stream(source.compare(mine, job_plans) or mine)
+
+
+def _fit(mine: Plans, theirs: Plans) -> bool:
+    differing = map(differences, map(arguments_of, mine), map(arguments_of, theirs))
+    return len(mine) == len(theirs) and not any(differing)
 
 
 def _switches_stream(source: StreamSource, job_plans: Plans) -> bool:
     """Returns whether this script was reading the job's stream before it asked for another."""
-    return source.before == job_plans
+    return _fit(source.before, job_plans)
 
 
 def check_plans(mine: Plans, job_plans: Plans, whose: str = "the job's") -> None:
@@ -141,13 +152,12 @@ def check_plans(mine: Plans, job_plans: Plans, whose: str = "the job's") -> None
             f"this island's stream has {len(mine)} sources, {whose} {len(job_plans)}"
         )
     for own, other in zip(mine, job_plans, strict=True):
-        for name, value in arguments_of(own).items():
-            theirs = arguments_of(other)[name]
-            if value != theirs:
-                raise errors.MismatchError(
-                    f"this island's stream has {name} = {value}, {whose} {theirs}; start all "
-                    "islands with the same stream, and the same arguments of session.batches"
-                )
+        for name, (value, theirs) in differences(arguments_of(own), arguments_of(other)).items():
+            raise errors.MismatchError(
+                f"this island's stream has {name} = {value}, {whose} {theirs}; start all "
+                "islands with the same stream, and the same arguments of session.batches"
+                + ADVICE.get(name, "")
+            )
 
 
 def arguments_of(plan: ShardPlan) -> dict[str, object]:
@@ -183,7 +193,10 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
             batch = source.collate(samples)
             is_last = reader.steps == steps and number == len(batches)
             tokens = cursor.tokens.drew(
-                tokens_of(batch, len(samples)), count, parts=reader.part.count, last=is_last
+                tokens_of(batch, len(samples)) if count else 0,
+                count,
+                parts=reader.part.count,
+                last=is_last,
             )
             method.drew(count, tokens)
             yield batch

@@ -44,7 +44,7 @@ class StreamCalls:
         session: StreamSession,
         cursor: Cursor,
         leave: Callable[[], None],
-        compare: Callable[[Plans, Plans], None],
+        compare: Callable[[Plans, Plans], Plans | None],
     ) -> None:
         """`leave` and `compare` are passed on to `StreamSource`."""
         self._session, self._cursor = session, cursor

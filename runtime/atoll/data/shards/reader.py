@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.data.plan import part as part_of_range
+from atoll.data.plan import micro_batches
 from atoll.data.shards import memo as memos
 from atoll.data.shards.feed import ShardFeed
 from atoll.data.shards.interleaver import Interleaver
@@ -70,6 +70,7 @@ class StreamReader:
         self._used: list[list[ShardPiece]] = [[] for _ in sources]
         self._unsettled: dict[int, memos.PiecesBySource] = {}
         self._turn = -1
+        self._fewest = self.plan.accumulate
         self.is_closed = False
         self.steps = 0
         """The number of steps yielded in the current round."""
@@ -91,6 +92,8 @@ class StreamReader:
         if self._turn >= 0 and self._may_have_next_step():
             self._island.abandon_step()
         self._turn, self.steps = turn, 0
+        # The pass would never end if this island refused a step that the job's plan allows.
+        self._fewest = min(self.plan.accumulate, (ledgers[0].plan or self.plan).accumulate)
         self._used = [[] for _ in self._feeds]
         self._unsettled = {at: read for at, read in self._unsettled.items() if at >= settled}
         for index, (feed, ledger) in enumerate(zip(self._feeds, ledgers, strict=True)):
@@ -133,7 +136,7 @@ class StreamReader:
                     self._island.announce(ready)
         counts = [0] * self.plan.accumulate
         for count in by_part.values():
-            for index, (begin, end) in enumerate(self._batch_ranges(count)):
+            for index, (begin, end) in enumerate(self._batch_ranges(count)[:count]):
                 counts[index] += end - begin
         return [samples[begin:end] for begin, end in self._batch_ranges(len(samples))], counts
 
@@ -179,12 +182,11 @@ class StreamReader:
     @property
     def _min_step_size(self) -> int:
         is_full = self.plan.drop_last or self.plan.endless
-        return self.step_size if is_full else self.plan.accumulate
+        return self.step_size if is_full else self._fewest
 
     def _batch_ranges(self, samples: int) -> list[tuple[int, int]]:
         """Splits one process's step of `samples` samples into its accumulated batches."""
-        batches = self.plan.accumulate
-        return [part_of_range(0, samples, index, batches) for index in range(batches)]
+        return micro_batches(0, samples, self.plan.accumulate)
 
     def _may_have_next_step(self) -> bool:
         """Returns whether the round may have another step, which others may have announced."""

@@ -9,7 +9,7 @@ Thread: the user's, between two steps.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,8 @@ from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
     import torch
+
+    from atoll.methods.keeping.stored_objects import Saved
 
 logger = logging.getLogger(__name__)
 
@@ -106,7 +108,7 @@ class KeptObjects:
                 f"keep is a {type(objects).__name__}; give each object a name: "
                 'keep={"schedule": schedule}'
             )
-        self._inner = inner
+        self._inner, self._given = inner, objects
         self._objects = {name: stateful_of(name, obj) for name, obj in objects.items()}
         sizes = {name: self._pack(name).nbytes for name in self._objects}
         self._large = {name for name, obj in self._objects.items() if obj.grows}
@@ -141,13 +143,7 @@ class KeptObjects:
                 parts[name] = _Copied(before, name)
             elif large or name not in self._large:
                 self._add(parts, name)
-        data = (allocate or _allocate)(sum(map(_padded_size, parts.values())))
-        begin = 0
-        entries = {}
-        for name, part in parts.items():
-            part.copy_into(data[begin : begin + part.nbytes])
-            entries[name] = {"at": begin, "nbytes": part.nbytes, "state": part.json}
-            begin += _padded_size(part)
+        entries, data = _joined(parts, allocate or _allocate)
         numbers = Packed([_numbers(group) for group in self._inner.param_groups]).json
         return KeptSnapshot(
             round=round_,
@@ -157,6 +153,26 @@ class KeptObjects:
             left_out=tuple(name for name in self._objects if name not in entries),
             data=data,
         )
+
+    def rebuilt(
+        self, values: Mapping[str, Any], saved: Mapping[str, Sequence[Saved]], **states: Any
+    ) -> KeptSnapshot:
+        """Makes this process's snapshot from those of another layout, one of which has `values`.
+        `states` are rebuilt already. Raises MismatchError."""
+        import torch
+
+        from atoll.methods.keeping.stored_objects import rebuilt, rebuilt_optimizer
+
+        for name in [name for name in self._objects if name in saved and name not in states]:
+            try:
+                if isinstance(obj := self._given[name], torch.optim.Optimizer):
+                    states[name] = rebuilt_optimizer(name, saved[name], obj)
+                else:
+                    states[name] = rebuilt(name, saved[name], self._objects[name].state())
+            except LOAD_ERRORS as error:
+                raise errors.MismatchError(f"{name} does not fit this layout: {error}") from None
+        entries, data = _joined({name: Packed(state) for name, state in states.items()}, _allocate)
+        return snapshot_from({**values, "objects": entries}, data)
 
     def load(self, kept: KeptSnapshot, island: str, names: Collection[str] | None = None) -> None:
         """Loads a snapshot into the objects in `names`, or into all objects.
@@ -218,6 +234,18 @@ class _Copied:
 
     def copy_into(self, flat: torch.Tensor) -> None:
         flat.copy_(self._data)
+
+
+def _joined(
+    parts: Mapping[str, Packed | _Copied], allocate: Allocator
+) -> tuple[dict[str, Any], torch.Tensor]:
+    """Returns a snapshot's `objects` and `data`."""
+    data, begin, entries = allocate(sum(map(_padded_size, parts.values()))), 0, {}
+    for name, part in parts.items():
+        part.copy_into(data[begin : begin + part.nbytes])
+        entries[name] = {"at": begin, "nbytes": part.nbytes, "state": part.json}
+        begin += _padded_size(part)
+    return entries, data
 
 
 def _allocate(nbytes: int) -> torch.Tensor:

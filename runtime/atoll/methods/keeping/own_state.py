@@ -11,19 +11,31 @@ from __future__ import annotations
 import logging
 import random
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll.accelerator import host_memory
+from atoll.checkpoint import rules
+from atoll.checkpoint.other_layout import OtherLayout, StoredPart
 from atoll.checkpoint.write import Snapshot
 from atoll.errors import MismatchError, MisuseError
 from atoll.methods.island.divided_state import DividedState
 from atoll.methods.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
 from atoll.methods.keeping.stateful import Stateful
-from atoll.model.optimizers import is_plain
-from atoll.model.tensors import buffers_of, local_of
+from atoll.methods.keeping.stored_objects import (
+    Saved,
+    StoredBytes,
+    children_of,
+    in_chunks,
+    rebuilt,
+    saved_in,
+)
+from atoll.model.optimizers import is_plain, positions_of
+from atoll.model.tensors import buffers_of, local_of, parameters_of
 from atoll.state.lease import Lease
+from atoll.state.manifest import digest
 
 if TYPE_CHECKING:
     import torch
@@ -47,6 +59,15 @@ _PROCESSES = "processes"
 
 _MID_ROUND = "mid_round"
 """Marks a snapshot that was taken some steps after its round."""
+
+_LAYOUT = "layout"
+"""A digest of what this process holds of the model and the optimizer."""
+
+_CHUNK_BYTES = "chunk_bytes"
+"""The size of the tensors into which an object's bytes are cut. Older releases left them whole."""
+
+Vectors = Mapping[str, Callable[[Sequence[Saved]], "torch.Tensor"]]
+"""Rebuilds each of the method's tensors that is laid out like a fragment."""
 
 OwnTensors = Callable[[], Mapping[str, "torch.Tensor"]]
 """Returns tensors of this process that are saved, and restored in place."""
@@ -82,7 +103,9 @@ class OwnState:
         self._is_first = sibling is None or sibling.is_first
         is_small = sibling is not None and sibling.threads is not None
         self._processes = sibling.processes if sibling and is_small else None
-        self._model = model
+        self._model, self._own_tensors = model, own_tensors
+        shapes = [list(local_of(parameter).shape) for parameter in parameters_of(model).values()]
+        self._layout = digest(f"{shapes} {positions_of(inner)}".encode())
         self._buffer_targets: dict[str, torch.Tensor] = {}
         self._divided = DividedState(inner, number, replicas) if replicas > 1 else None
         # Other optimizers may keep different state in processes with the same parameters.
@@ -99,7 +122,9 @@ class OwnState:
             **({"masters": _Tensors(lambda: masters)} if masters else {}),
             "method": _Tensors(own_tensors),
         }
-        self._keep = KeptObjects(_sendable(objects, inner), inner)
+        objects = _sendable(objects, inner)
+        self._keep = self._loading = KeptObjects(objects, inner)
+        self._with_inner = partial(KeptObjects, {"inner": inner, **objects}, inner)
         self._objects_memory, self._slice_memory = _ReusableBuffer(), _ReusableBuffer()
         self._receiving: KeptSnapshot | None = None
         self.is_of_mid_round = False
@@ -127,7 +152,9 @@ class OwnState:
         snapshot.values[_MID_ROUND] = True
         if not has_method and snapshot.values["objects"].pop("method", None):
             snapshot.values["left_out"].append("method")
-            snapshot.groups[_GROUP].pop("method", None)
+            tensors = snapshot.groups[_GROUP]
+            for name in [name for name in tensors if name.partition("+")[0] == "method"]:
+                del tensors[name]
         return snapshot
 
     def snapshot(
@@ -150,21 +177,24 @@ class OwnState:
             values[_OPTIMIZER], groups[_OPTIMIZER] = self._divided.slice(
                 lambda nbytes: self._slice_memory.take(nbytes, lease)
             )
+        values |= {_LAYOUT: self._layout, _CHUNK_BYTES: rules.FILE_BYTES}
+        groups = _cut(groups, values)
         return Snapshot(
             round=round_, op_number=op_number, values=values, groups=groups, lease=lease
         )
 
     def restoring(self, values: dict[str, Any]) -> Targets:
         """Returns the tensors to read a snapshot into, including other processes' slices. Raises
-        MismatchError if the snapshot does not fit this process."""
+        MismatchError, or OtherLayout if the snapshot needs `relayout`."""
         import torch
 
-        # A smaller island can load a full-size island's replicated optimizer, but not a sharded
-        # one. A small island's own snapshots fit no other size, because its siblings all save the
-        # same random generators.
-        before, self._loads_slices = values.get(_PROCESSES), _OPTIMIZER in values
-        if before != self._processes and (before is not None or not self._loads_slices):
-            raise MismatchError("it was saved by another number of processes")
+        self._loading, self._loads_slices = self._keep, _OPTIMIZER in values
+        before = values.get(_PROCESSES), values.get(_LAYOUT, self._layout)
+        is_sliced_alike = (
+            self._divided is not None if self._loads_slices else not self._saves_slices
+        )
+        if before != (self._processes, self._layout) or not is_sliced_alike:
+            raise OtherLayout("it was saved by processes that held other parts of the model")
         self._receiving = snapshot_from(values)
         self.is_of_mid_round = _MID_ROUND in values
         self._buffer_targets = {
@@ -174,17 +204,36 @@ class OwnState:
             _GROUP: self._receiving.tensors(),
             BUFFERS: self._buffer_targets,
         }
-        if self._divided is None if self._loads_slices else self._saves_slices:
-            raise MismatchError(
-                "the processes of an island held the same parameters before, or do so now, and not "
-                "both: its optimizer begins anew"
-            )
         if self._divided is not None and self._loads_slices and self._is_first:
             try:
                 targets[_OPTIMIZER] = self._divided.targets(values[_OPTIMIZER])
             except (KeyError, TypeError, ValueError) as error:
                 raise MismatchError(f"this is not an optimizer's state: {error!r}") from None
-        return targets
+        return _cut(targets, values)
+
+    def relayout(self, parts: Sequence[StoredPart], first: int, vectors: Vectors) -> None:
+        """Reads the snapshots of an island of another layout, in place of `restoring`. What is not
+        sharded, such as the generators, comes from part `first`. Raises MismatchError."""
+        values = parts[first].manifest.values
+        saved = saved_in(parts, _GROUP, lambda values: values, first=first)
+        states = {}
+        if "method" in saved:
+            own, stored = self._own_tensors(), children_of(saved["method"])
+            states["method"] = {
+                name: vectors[name](one) if name in vectors else rebuilt(name, one, own.get(name))
+                for name, one in stored.items()
+            }
+        if slices := _joined_slices(parts):
+            saved["inner"] = [*saved.get("inner", ()), *slices]
+        self._loading = self._with_inner() if self._saves_slices else self._keep
+        self._receiving = self._loading.rebuilt(values, saved if self._is_first else {}, **states)
+        self._loads_slices, self.is_of_mid_round = False, _MID_ROUND in values
+        buffers = parts[first].pieces(BUFFERS)
+        self._buffer_targets = {
+            name: buffers[name].read().clone()
+            for name, buffer in buffers_of(self._model).items()
+            if name in buffers and buffers[name].shape == local_of(buffer).shape == buffer.shape
+        }
 
     def restored(self, island: str) -> None:
         """Loads the filled targets. Random generators are reseeded unless `island` itself saved
@@ -201,14 +250,40 @@ class OwnState:
                 self._divided.load()
             except ValueError as error:
                 raise MismatchError(str(error)) from None
-        self._keep.load(kept, island)
+        self._loading.load(kept, island)
         with torch.no_grad():
             for name, buffer in self._buffers():
-                buffer.copy_(self._buffer_targets[name])
+                buffer.copy_(self._buffer_targets.get(name, buffer))
         self._buffer_targets = {}
 
     def _buffers(self) -> Iterable[tuple[str, torch.Tensor]]:
         return [(name, local_of(buffer)) for name, buffer in buffers_of(self._model).items()]
+
+
+def _cut(
+    groups: dict[str, dict[str, torch.Tensor]], values: Mapping[str, Any]
+) -> dict[str, dict[str, torch.Tensor]]:
+    nbytes = values.get(_CHUNK_BYTES)
+    return {
+        group: in_chunks(named, nbytes) if nbytes and group != BUFFERS else named
+        for group, named in groups.items()
+    }
+
+
+def _joined_slices(parts: Sequence[StoredPart]) -> list[Saved]:
+    """Returns the optimizer of each set of processes that saved one in slices."""
+    by_replicas: dict[str, list[int]] = {}
+    for number, part in enumerate(parts):
+        if _OPTIMIZER in part.manifest.values:  # Its description locates the shards.
+            by_replicas.setdefault(str(part.manifest.values[_OPTIMIZER]), []).append(number)
+    joined = []
+    for numbers in by_replicas.values():
+        named = [item for number in numbers for item in parts[number].pieces(_OPTIMIZER).items()]
+        if len(dict(named)) < len(named):
+            raise MismatchError("an older release saved it without saying where its shards lie")
+        state = parts[numbers[0]].manifest.values[_OPTIMIZER]["state"]
+        joined.append(Saved(numbers[0], state, StoredBytes([chunk for _, chunk in named])))
+    return joined
 
 
 class _Tensors(Stateful):

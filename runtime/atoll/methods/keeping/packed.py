@@ -10,8 +10,10 @@ import math
 import sys
 from collections import Counter, deque
 from collections.abc import Mapping
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from atoll.checkpoint.pieces import pieces_of
 from atoll.model.tensors import inner_tensors, is_wrapper, local_of
 
 if TYPE_CHECKING:
@@ -68,7 +70,8 @@ class Packed:
             case bytes():
                 return _marked("bytes", value.hex())
             case torch.Tensor():
-                return self._tensor(value, path)
+                pieces = pieces_of([("piece", value)])  # for a reader that shards differently
+                return self._tensor(value, path) | {k: asdict(v) for k, v in pieces.items()}
             case np.ndarray() if value.dtype.kind in "biuf":
                 return _marked("array", self._tensor(torch.from_numpy(value.copy()), path))
             case Mapping():

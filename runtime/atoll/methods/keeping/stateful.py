@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.methods.keeping.packed import Packed, shard_like
-from atoll.model.optimizers import local_optimizer, stepped_by, undo_casts
+from atoll.model.optimizers import local_optimizer, positions_of, stepped_by, undo_casts
 from atoll.model.tensors import local_of
 
 if TYPE_CHECKING:
@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 LOAD_ERRORS = (KeyError, TypeError, ValueError, AttributeError, IndexError, RuntimeError)
 """The errors that objects raise when given a state that does not fit them."""
 
-_UNCAST = "atoll.uncast"
+POSITIONS = "atoll.positions"
+"""Lists which of a divided optimizer's parameters a process has."""
+
+UNCAST = "atoll.uncast"
 """Lists the tensors of an optimizer's state whose dtype is not their parameter's."""
 
 
@@ -84,10 +87,13 @@ class _Optimizer(_WithStateDict):
             for key, value in entries.items()
             if torch.is_tensor(value) and key != "step" and value.dtype != parameters[index].dtype
         ]
-        return {**state, _UNCAST: uncast} if uncast else state
+        if self._obj is not self._whole:
+            state[POSITIONS] = positions_of(self._whole)
+        return {**state, UNCAST: uncast} if uncast else state
 
     def load(self, state: Any, stream: str | None) -> None:
-        parameters, uncast = stepped_by(self._obj), state.pop(_UNCAST, ())
+        parameters, uncast = stepped_by(self._obj), state.pop(UNCAST, ())
+        state.pop(POSITIONS, None)
         for index, entries in _by_parameter(state).items():
             for key, value in entries.items():
                 if getattr(value, "shape", None) == local_of(parameters[index]).shape:
