@@ -36,6 +36,7 @@ from atoll_launcher.settings import (
     load_settings,
     option_name,
 )
+from atoll_launcher.storage.audit_command import audit
 from atoll_launcher.storage.export_command import export
 from atoll_launcher.trust.commands import TLS, TOKEN_FILE, certs, token, token_of
 from atoll_launcher.watch.commands import COMMANDS as WATCHING
@@ -355,29 +356,32 @@ def _format_value(value: object) -> str:
     return f'"{value}"' if isinstance(value, (str, Path)) else str(value)
 
 
-for command in (bench, plan, export, certs, token, up, completion, *ORDERS, *STEERING, *WATCHING):
+for command in (
+    bench,
+    plan,
+    export,
+    audit,
+    certs,
+    token,
+    up,
+    completion,
+    *ORDERS,
+    *STEERING,
+    *WATCHING,
+):
     cli.add_command(command)
 bench.add_command(links)
 add_examples(cli)
 
 
-def _print_any_text() -> None:
-    """Keeps a name that the locale lacks from ending the command.
-
-    An ASCII locale is one that nobody has set up, so it gets UTF-8, as in PEP 538.
-    """
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            if stream.encoding in ("ascii", "utf-8"):
-                stream.reconfigure(encoding="utf-8", errors="surrogateescape")
-            else:
-                stream.reconfigure(errors="backslashreplace")
-
-
 def main(arguments: list[str] | None = None) -> int:
     """Runs the command line and returns the exit code. Prints any error as one line on stderr."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Keep gRPC's own logs off stderr.
-    _print_any_text()
+    if arguments is None and sys.getfilesystemencoding() == "ascii" and "utf8" not in sys._xoptions:
+        # Python could neither print, open nor pass on a name with an accent (PEP 540).
+        os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         code = cli.main(arguments, prog_name="atoll", standalone_mode=False)
         return code if isinstance(code, int) else exit_codes.OK

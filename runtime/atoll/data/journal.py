@@ -13,10 +13,11 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from atoll.data.extent import Extent
 from atoll.data.ledger import Span, count, union
 from atoll.data.shards.audit import audit_source
 from atoll.data.shards.items import ShardPiece, piece_from_json, piece_to_json
@@ -41,6 +42,7 @@ class Entry:
     shard: int = 0
     read: dict[str, tuple[tuple[ShardPiece, ...], ...]] = field(default_factory=dict)
     """For streams: maps each contributor to the pieces it read, by source."""
+    extent: Extent | None = None
 
     @property
     def spans(self) -> list[Span]:
@@ -85,6 +87,8 @@ def line_of(entry: Entry | Restart) -> str:
         "digest": entry.digest,
         "used": {peer: [list(span) for span in spans] for peer, spans in entry.used.items()},
     }
+    if entry.extent is not None:
+        value["extent"] = {key: one for key, one in asdict(entry.extent).items() if one}
     if entry.read:
         value["read"] = {
             peer: [[piece_to_json(piece) for piece in pieces] for pieces in sources]
@@ -106,12 +110,18 @@ def parse(line: str) -> Entry:
             peer: tuple((int(begin), int(end)) for begin, end in spans)
             for peer, spans in value["used"].items()
         },
+        extent=_parse_extent(**value["extent"]) if "extent" in value else None,
         shard=int(value.get("shard", 0)),
         read={
             peer: tuple(tuple(map(piece_from_json, pieces)) for pieces in sources)
             for peer, sources in value.get("read", {}).items()
         },
     )
+
+
+def _parse_extent(shards: Sequence[int] = (), by_site: bool = False, **counts: int) -> Extent:
+    numbers = {key: int(number) for key, number in counts.items()}
+    return Extent(shards=tuple(map(int, shards)), by_site=bool(by_site), **numbers)
 
 
 def append(folder: Path, island: str, entry: Entry | Restart, shard: int = 0) -> None:

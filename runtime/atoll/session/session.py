@@ -19,6 +19,7 @@ from atoll.collectives.calls import CollectiveCalls
 from atoll.collectives.in_flight import Collectives
 from atoll.config import SessionSettings, session_settings
 from atoll.data.batches import Limits
+from atoll.data.extent import extent_of
 from atoll.data.journal import Entry, Restart, append
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
@@ -527,6 +528,7 @@ class Session(CollectiveCalls):
             self._metrics.set_if_known("agreement", agreement)
             trained = tokens - previous_tokens
             self._metrics.round_over(round_, loss, trained, round_s=round_s, sync_s=sync_s)
+        method = self._method
         self._journal(
             Entry(
                 time_s=time.time(),
@@ -537,6 +539,7 @@ class Session(CollectiveCalls):
                 used={share.peer.hex(): share.spans for share in used},
                 read={peer.hex(): pieces for peer, pieces in (read or {}).items()},
                 shard=self.shard,
+                extent=None if method is None else extent_of(method.ledger, method.stream.sources),
             )
         )
         self._checkpoints.round_over(epoch)

@@ -1,6 +1,7 @@
 """`atoll plan --prices`: costs that can be checked by hand, and tables as people save them."""
 
 import json
+import os
 import random
 from dataclasses import replace
 from datetime import datetime
@@ -13,6 +14,7 @@ from atoll.planning.job import Job, MethodChoice
 from atoll_launcher.main import main
 from atoll_launcher.planning.offers import parse_offers
 from atoll_launcher.planning.units import parse_deadline
+from launched import atoll
 
 TABLE = """name,price,step_s,rate,rtt,count
 fast,10,1,1gbit,20ms,2
@@ -118,3 +120,27 @@ def test_deadlines():
         "2 d": 48,
     }
     assert {text: parse_deadline("", text, friday_noon) / 3600 for text in hours} == hours
+
+
+@pytest.mark.parametrize(
+    "price", ["1,250.50", "$1,250.50", "1.250,50 €", "1 250,5", "1'250.50", "1250,500"]
+)
+def test_separators_of_thousands(price):
+    table = TABLE.replace("fast,10", f'fast,"{price}"')
+    assert parse_offers("prices", table.encode())[0].price_per_h == 1250.5
+
+
+def test_an_ambiguous_comma_gets_its_two_readings():
+    with pytest.raises(MisuseError, match=r"write 3400 or 3\.400"):
+        parse_offers("prices", TABLE.replace("fast,10", 'fast,"3,400"').encode())
+
+
+@pytest.mark.parametrize(
+    "words", ["plan --params 1M --layers 3 --steps 9 --prices p.csv", "up --dry-run job.toml"]
+)
+def test_accents_in_an_ascii_locale(words, tmp_path):
+    (tmp_path / "p.csv").write_text(TABLE)
+    (tmp_path / "job.toml").write_text('[job]\nscript = "München.py"\n[hosts.a]\nssh = "local"')
+    env = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    done = atoll(*words.split(), cwd=tmp_path, env=env, imported=None)
+    assert (done.returncode, "München" in done.stdout) == (0, True), done.stderr
