@@ -25,6 +25,10 @@ Targets = Mapping[str, Mapping[str, "torch.Tensor"]]
 """Maps group and name to the tensor that is to be filled."""
 
 
+class SomeTargets(dict[str, Any]):
+    """`Targets` that leave out some of a part's groups on purpose."""
+
+
 class Damaged(Exception):
     """A part does not match its manifest. The message is a clause to embed in other messages."""
 
@@ -128,7 +132,9 @@ def load(
         raise Damaged(entry.problem)
     targets = begin(entry.manifest.values)
     missing = {(group, key) for group, tensors in targets.items() for key in tensors}
-    missing -= _copy(storage, entry.name, entry.manifest, targets, skip_unknown=False)
+    missing -= _copy(
+        storage, entry.name, entry.manifest, targets, skip_unknown=isinstance(targets, SomeTargets)
+    )
     if missing:
         raise Damaged(f"{min(missing)[1]} is in none of its files")
     return entry.manifest

@@ -242,6 +242,13 @@ def _open_ledger(source: Source) -> None:
     method.open_ledger(source.compare(mine, job_plan) or mine)
 
 
+def log_changes(stored: Mapping[str, object], own: Mapping[str, object]) -> None:
+    """Names the arguments of `Session.batches` that a resumed script has changed."""
+    for name, value in own.items():
+        if value != stored[name] and name != "sync_every":  # The method names that.
+            logger.warning("the job resumes with %s=%s (was %s)", name, value, stored[name])
+
+
 def _is_legacy_plan(mine: Plan, job_plan: Plan) -> bool:
     """Returns whether the plans differ only because an older atoll wrote the job's plan.
 

@@ -374,6 +374,11 @@ def grown(ledger: Ledger, size: int) -> Ledger:
     return replace(ledger, plan=replace(plan, grown=even))
 
 
+def with_lead(ledger: Ledger, lead: bool) -> Ledger:
+    """Returns all unsettled shares to the pool, for a job that goes on with or without `lead`."""
+    return replace(ledger, pool=_unused(ledger), shares=(), ahead=(), late=(), lead=lead)
+
+
 def reassigned(ledger: Ledger, members: Sequence[bytes]) -> Ledger:
     """Returns all unsettled shares to the pool and assigns new ones to `members`."""
     while ledger.shares:

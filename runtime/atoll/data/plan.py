@@ -35,6 +35,8 @@ class Plan:
     """Batches per process and optimizer step."""
     drop_last: bool = False
     """Whether all batches must be full. Leftover samples then carry over to the next pass."""
+    is_stored: bool = False
+    """Whether it comes from a checkpoint, so that the script may still change its batches."""
 
     @property
     def size(self) -> int:

@@ -24,7 +24,7 @@ The files, by topic:
     methods        diloco, streaming, local_sgd, sparse_loco, noloco, muloco, des_loc
     exchanges      all_reduce, gathered, pairs; exchange_thread runs them in the background
     formulas       outer, schedule, gossip, sparse, error_feedback, allocation, batch_size, traffic
-    shared state   shared, outer_state, parity, past_steps, keeping/
+    shared state   shared, outer_state, parity, past_steps, resuming, screening/, keeping/
     data           shares, block_shares, work
     the model      layout, attached_model, frozen, vectors/, island/
 """

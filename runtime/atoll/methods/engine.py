@@ -27,7 +27,9 @@ from atoll.methods.course.pilot import Pilot
 from atoll.methods.exchange import Exchanged, PendingOp, Staged
 from atoll.methods.exchange_thread import Background, Inline
 from atoll.methods.keeping.following import FollowingSchedules
+from atoll.methods.keeping.inner_settings import InnerSettings
 from atoll.methods.parity import Guard
+from atoll.methods.resuming import changed_on_resume
 from atoll.methods.schedule import closes, fragment_of, round_of
 from atoll.methods.screening.screen import Screen
 from atoll.methods.shared import SharedOuter
@@ -118,6 +120,8 @@ class Rounds:
         self._following = FollowingSchedules(keep if self.session.sibling.is_first else {})
         masters = self.copies.masters.outside if self.session.sibling.is_first else {}
         shared.register_own_state(keep, self.inner, self.own_tensors, masters)
+        made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
+        shared.inner_settings = made.described
         if resume_from is not None:
             shared.resume_from(resume_from)
         self.session.attach(self, shared)
@@ -125,6 +129,9 @@ class Rounds:
         self.reset_model()
         if self.session.restore_own(shared):
             self.tally.restore(shared.round)
+        if shared.beginning is not None and self.session.sibling.is_first:
+            changed = changed_on_resume(shared.course, shared.round)
+            made.after_resume(shared.course.inner, changed, is_known=shared.knew_inner)
         self.session.sibling.once(self.copies.after_write)
         self.launched = shared.index
         self._room = DeviceRoom(self)

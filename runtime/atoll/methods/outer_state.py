@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.accelerator.host_memory import pinned, zeros
 from atoll.errors import MismatchError
+from atoll.methods.resuming import is_same_method
 from atoll.methods.vectors import passes
 from atoll.state.device_state import DeviceReceiver, DeviceVersion, OnDemandPublisher
 from atoll.state.held_memory import CurrentRegion, HeldMemory, open_held
@@ -288,6 +289,11 @@ class OuterState:
         if digests.keys() >= buffer.tensors.keys():
             buffer.entries = self.described(fragment, buffer, digests)
 
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The identity without the model."""
+        return {key: value for key, value in self._identity.items() if key != "parameters"}
+
     def values(self, values: dict[str, Any]) -> dict[str, Any]:
         """Returns `values` with the state's identity added."""
         return {**values, "identity": self._identity}
@@ -322,8 +328,8 @@ class OuterState:
         theirs = values.get("identity")
         if not isinstance(theirs, dict):
             raise MismatchError("the job's shared state does not say what it belongs to")
-        for key, mine in self._identity.items():
-            if theirs.get(key) != mine:
+        for key in self._identity | theirs:
+            if theirs.get(key) != (mine := self._identity.get(key)):
                 raise MismatchError(
                     f"this island has {key} = {mine}, the job has {theirs.get(key)}; "
                     "start it with the same model and settings"
@@ -332,7 +338,9 @@ class OuterState:
     def adopt_identity(self, values: Mapping[str, Any], keys: Sequence[str]) -> dict[str, Any]:
         """Takes these keys of the identity from a manifest's values, and returns what it took."""
         theirs = values.get("identity")
-        taken = {key: theirs[key] for key in keys if isinstance(theirs, dict) and key in theirs}
+        if not (isinstance(theirs, dict) and is_same_method(theirs, self._identity)):
+            return {}
+        taken = {key: theirs[key] for key in keys if key in theirs}
         self._identity |= taken
         return taken
 

@@ -23,7 +23,7 @@ from atoll.data import ledger as ledgers
 from atoll.data.shards.position import StreamPosition
 from atoll.data.sites.roster import restarted
 from atoll.export.description import Description
-from atoll.methods import relayout
+from atoll.methods import relayout, resuming
 from atoll.methods.attached_model import AttachedModel
 from atoll.methods.course import state as courses
 from atoll.methods.exchange import Mean
@@ -128,6 +128,8 @@ class SharedOuter:
         self.script_steps = schedule.period
         """The script's `sync_every`, which holds unless the course changes it."""
         self.op_number = self.index = 0
+        self.inner_settings: Settings = {}
+        self.knew_inner = True  # false after restoring a checkpoint that lacks them
         self.digest = ""
         self.attached = AttachedModel(
             model, name, is_collective=exchange.is_collective, rows_of=division.rows_of
@@ -178,7 +180,8 @@ class SharedOuter:
         """Whether the job reads its data through `Session.batches`."""
         if self.ledger.roster is not None:
             return self.ledger.roster.is_called
-        return self.ledger.plan is not None or self.stream.is_open
+        plans = (self.ledger.plan, *(source.plan for source in self.stream.sources))
+        return any(plan is not None and not plan.is_stored for plan in plans)
 
     def by_fragment(self) -> list[tuple[Fragment, StateBuffer]]:
         """Returns each fragment of the model with its current state."""
@@ -289,6 +292,7 @@ class SharedOuter:
 
     def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
         self.op_number = op_number
+        self.course = replace(self.course, inner=self.course.inner or self.inner_settings)
         ledger = replace(self.ledger, at_once=self._schedule.counts_partial_rounds)
         if ledger.roster is None:
             self.stream.reassign(members)
@@ -415,7 +419,11 @@ class SharedOuter:
         self.attached.check_values(values)
         self._parse_position(values)
         self.state.end_receive()  # discards anything fetched earlier
-        targets: Targets = self._groups(self._receive_buffers())
+        groups = self._groups(self._receive_buffers())
+        for kind in set(self._kinds) - set(resumed.kinds):
+            for tensor in groups.pop(kind).values():
+                tensor.zero_()
+        targets: Targets = groups
         undivided = self.layout.undivided
         self._undivided = {group: undivided() for group in targets} if is_undivided else None
         targets = self._undivided or targets
@@ -424,7 +432,7 @@ class SharedOuter:
         self._restored = snapshot_from(values[_KEPT]) if _KEPT in values else None
         if self._restored is not None:
             targets = {**targets, _KEPT: self._restored.tensors()}
-        return targets
+        return SomeTargets(targets) if resumed.notes else targets
 
     def relayout(self, parts: Sequence[StoredPart]) -> dict[str, Any]:
         """Reads a checkpoint of another layout, and returns the values to pass to `restored`."""
@@ -467,9 +475,13 @@ class SharedOuter:
             logger.warning("the checkpoint has nothing of what is kept, which begins anew")
         if self._undivided is not None:
             for group, targets in self._groups(self._receive_buffers()).items():
-                self.layout.divide(self._undivided[group], targets)
+                if group in self._undivided:
+                    self.layout.divide(self._undivided[group], targets)
             self._undivided = None
-        self._load_position(values)
+        resumed, self.knew_inner = self._resumed(values), "inner" in values.get("course", {})
+        for note in resumed.notes:
+            logger.warning("%s", note)
+        self._load_position(resumed.values)
         self._adopt_received()
 
     def own_snapshot(self) -> Snapshot | None:
@@ -499,6 +511,26 @@ class SharedOuter:
             self.kept_sync.mark_loaded()
 
     # --- internals --------------------------------------------------------------------------------
+
+    def _resumed(self, values: Mapping[str, Any]) -> resuming.Resumed:
+        script = resuming.Script(
+            identity=self.state.settings,
+            inner=self.inner_settings,
+            adjustable={*self._schedule.settings, *self._exchange.settings, *self._step.settings},
+            kinds=self._kinds,
+            fragments=len(self.layout.fragments),
+            overlaps=self._schedule.overlaps,
+            is_collective=self._exchange.is_collective,
+            exchange=self._exchange.values(),
+        )
+        try:
+            return resuming.resumed(values, script)
+        except errors.MismatchError:
+            raise
+        except (KeyError, TypeError, ValueError, IndexError) as error:
+            raise errors.MismatchError(
+                f"the checkpoint is not of a method with rounds, such as {self._name}: {error!r}"
+            ) from None
 
     def _adopt_defaults(self, values: Mapping[str, Any]) -> None:
         self._step.adjust(self.state.adopt_identity(values, self._step.defaults))

@@ -104,13 +104,13 @@ def _healthy_headline(facts: JobFacts, progress: str) -> str:
         case Stage.WAITING:
             return f"Starting: {progress}"
         case _ if facts.is_paused:
-            return f"Paused until atoll resume: {progress}"
+            return progress[0].upper() + progress[1:]
         case _:
             return f"Healthy: {progress}"
 
 
 def _progress(facts: JobFacts, until_s: float) -> str:
-    parts = []
+    parts = ["paused until atoll resume"] if facts.is_paused else []
     if facts.round:
         of = f" of {facts.rounds_due}" if facts.rounds_due else ""
         parts.append(f"round {facts.round}{of}")

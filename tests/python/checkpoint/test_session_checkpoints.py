@@ -122,10 +122,8 @@ def test_a_failing_script_stores_its_last_round_without_its_optimizer(tmp_path):
     assert not list(tmp_path.glob("own-*"))
 
 
-def test_other_settings_are_refused(tmp_path):
+def test_another_job_or_an_unknown_store_is_refused(tmp_path):
     train(settings_of(tmp_path), 2)
-    with pytest.raises(atoll.errors.MismatchError, match=r"outer_lr = 0.5, the job has 0.7"):
-        train(settings_of(tmp_path), 4, outer_lr=0.5)
     with pytest.raises(atoll.errors.ConfigError, match="checkpoints of job 'reef'"):
         train(settings_of(tmp_path, job="lagoon"), 4)
     with pytest.raises(atoll.errors.ConfigError, match="nosuch"):

@@ -26,6 +26,27 @@ from atoll.membership.peer_events import (
     SendMessage,
     Tick,
 )
+from atoll.membership.steering import CourseNews, Order, Orders
+from atoll.store import encode
+
+
+def test_a_pause_outlasts_the_coordinator_and_follows_the_orders_of_an_earlier_run():
+    first = Bench().form("ab")
+    first.send("a", CourseNews(settings={}, obeyed=7))
+    first.drive(Order(kind="pause", author="ann"))
+    second = Bench(encode.from_json(encode.to_json(first.saved)))
+    second.register("b", installed_epoch=1)
+    assert [orders.pause for orders in second.received("b", Orders)] == [8]
+    second.drive(Order(kind="resume", author="ann"))
+    assert (second.last("b").pause, second.last("b").orders[-1].number) == (0, 9)
+
+
+def test_a_change_is_published_once_although_members_lag():
+    bench, before = Bench().form("ab"), CourseNews(settings={}, round=3)
+    after = CourseNews(settings={}, round=4, log=(Order(author="ann", number=1, round=5),))
+    for name, news in zip("aabb", (before, after) * 2, strict=True):
+        bench.send(name, news)
+    assert bench.kinds().count("steered") == 1
 
 
 def test_a_drain_order_notifies_the_island_without_changing_the_view():

@@ -140,6 +140,10 @@ def _fit(mine: Plans, theirs: Plans) -> bool:
     return len(mine) == len(theirs) and not any(differing)
 
 
+def _may_replace(own: ShardPlan, stored: ShardPlan) -> bool:
+    return stored.is_stored and own.same_order(stored) and own.processes == stored.processes
+
+
 def _switches_stream(source: StreamSource, job_plans: Plans) -> bool:
     """Returns whether this script was reading the job's stream before it asked for another."""
     return _fit(source.before, job_plans)

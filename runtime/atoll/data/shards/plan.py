@@ -28,6 +28,8 @@ class ShardPlan:
     """Whether the next pass starts before this one ends, as the sources of a mixture require."""
     weight: float = 1.0
     """The fraction of all samples that this source provides."""
+    is_stored: bool = False
+    """Whether it comes from a checkpoint, so that the script may still change its batches."""
 
     @property
     def round_size(self) -> int:

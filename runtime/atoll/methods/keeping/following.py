@@ -24,14 +24,7 @@ class FollowingSchedules:
     """Advances the schedules that count inner steps, when they are behind the job."""
 
     def __init__(self, keep: Mapping[str, object]) -> None:
-        # Accelerate wraps a schedule, and torchtitan holds several.
-        parts = (getattr(obj, "scheduler", obj) for obj in keep.values())
-        self._counts: dict[Any, list[int]] = {
-            one: []
-            for obj in parts
-            for one in ([obj] if isinstance(obj, LRScheduler) else getattr(obj, "schedulers", ()))
-            if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau)
-        }
+        self._counts: dict[Any, list[int]] = {one: [] for one in schedules_in(keep)}
         self._lag: dict[Any, int] = {}
 
     def after_step(self, own_steps: int) -> None:
@@ -50,6 +43,18 @@ class FollowingSchedules:
                 warnings.filterwarnings("ignore", r".*optimizer\.step\(\)")
                 for _ in range(int(min(steps - lag, last)) - count_of(schedule)):
                     schedule.step()
+
+
+def schedules_in(keep: Mapping[str, object]) -> list[LRScheduler]:
+    """Returns the kept schedules that count steps."""
+    # Accelerate wraps a schedule, and torchtitan holds several.
+    parts = (getattr(obj, "scheduler", obj) for obj in keep.values())
+    return [
+        one
+        for obj in parts
+        for one in ([obj] if isinstance(obj, LRScheduler) else getattr(obj, "schedulers", ()))
+        if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau)
+    ]
 
 
 def count_of(schedule: Any) -> int:

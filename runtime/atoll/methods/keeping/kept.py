@@ -144,7 +144,7 @@ class KeptObjects:
             elif large or name not in self._large:
                 self._add(parts, name)
         entries, data = _joined(parts, allocate or _allocate)
-        numbers = Packed([_numbers(group) for group in self._inner.param_groups]).json
+        numbers = Packed([numbers_of(group) for group in self._inner.param_groups]).json
         return KeptSnapshot(
             round=round_,
             island=island,
@@ -201,7 +201,7 @@ class KeptObjects:
         if any(self._objects[name].sets_rate and name in kept.objects for name in chosen):
             numbers = unpacked(kept.numbers, kept.data)
             for group, own in zip(self._inner.param_groups, numbers, strict=False):
-                _load_numbers(group, own)
+                load_numbers(group, own)
 
     def _add(self, parts: dict[str, Packed | _Copied], name: str) -> None:
         """Packs an object into `parts`. If it is no longer serializable, logs that once and skips
@@ -268,7 +268,7 @@ def _padded_size(part: Packed | _Copied) -> int:
     return -(-part.nbytes // 64) * 64
 
 
-def _numbers(group: Mapping[str, Any]) -> dict[str, Any]:
+def numbers_of(group: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a group's numeric settings, without machine-specific switches such as `fused`."""
     return {
         key: _plain(value) for key, value in group.items() if key != "params" and _is_number(value)
@@ -293,7 +293,7 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _load_numbers(group: dict[str, Any], numbers: Mapping[str, Any]) -> None:
+def load_numbers(group: dict[str, Any], numbers: Mapping[str, Any]) -> None:
     import torch
 
     for key, value in numbers.items():

@@ -120,7 +120,7 @@ class OwnState:
             **{f"keep.{name}": obj for name, obj in kept.items() if obj is not inner},
             **_generators(model),
             **({"masters": _Tensors(lambda: masters)} if masters else {}),
-            "method": _Tensors(own_tensors),
+            "method": _MethodTensors(own_tensors),
         }
         objects = _sendable(objects, inner)
         self._keep = self._loading = KeptObjects(objects, inner)
@@ -304,6 +304,19 @@ class _Tensors(Stateful):
         with torch.no_grad():
             for name, tensor in mine.items():
                 local_of(tensor).copy_(state[name])
+
+
+class _MethodTensors(_Tensors):
+    """A method's private tensors, which a job that resumes with other settings does without."""
+
+    def load(self, state: Any, stream: str | None) -> None:
+        shapes = {name: local_of(tensor).shape for name, tensor in self._get_tensors().items()}
+        if shapes == {name: tensor.shape for name, tensor in state.items()}:
+            super().load(state, stream)
+        elif state:
+            logger.warning(
+                "this island's unsent work does not suit the new settings; it is dropped"
+            )
 
 
 class _ReusableBuffer:
