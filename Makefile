@@ -31,9 +31,12 @@ core_sources := $(sort $(shell find csrc -type f 2>/dev/null))
 packages := $(wildcard runtime/*/__init__.py launcher/*/__init__.py)
 
 deps_stamp := $(STAMPS)/dependencies-$(call hash,pyproject.toml)
-package_stamp := $(STAMPS)/package-$(shell { printf '%s\n' $(packages); } | sha256sum | cut -c1-8)-$(call hash,pyproject.toml CMakeLists.txt $(core_sources))
+base_stamp := $(STAMPS)/base-$(call hash,pyproject.toml)
+core_stamp := $(STAMPS)/package-$(shell { printf '%s\n' $(packages); } | sha256sum | cut -c1-8)-$(call hash,pyproject.toml CMakeLists.txt $(core_sources))
+# The demo needs only the core; everything else also needs the tools.
+package_stamp := $(core_stamp) $(deps_stamp)
 
-.PHONY: docs bench-links bench-shards bench-outer bench-peers bench-backend bench-join bench-elastic-step bench-ddp bench-scale bench-elastic bench-tokens test-elastic test-reach test-page test-streams test-trainers wan bench bench-recovery kills kill-processes kill-streams long-run soak help install demo test test-native test-python test-rest test-sanitize lint proto clean gtest openssl etcd prometheus sshd
+.PHONY: wheel docs bench-links bench-shards bench-outer bench-peers bench-backend bench-join bench-elastic-step bench-ddp bench-scale bench-elastic bench-tokens test-elastic test-reach test-page test-streams test-trainers wan bench bench-recovery kills kill-processes kill-streams long-run soak help install demo test test-native test-python test-rest test-sanitize lint proto clean gtest openssl etcd prometheus sshd
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -55,28 +58,52 @@ $(BIN)/python:
 	    echo "error: '$$python -m venv' failed; on Debian: apt-get install python3-venv" >&2; exit 1; }
 
 # torch comes first and by itself, so that no later requirement picks another build of it.
-$(deps_stamp): | $(BIN)/python
+$(base_stamp): | $(BIN)/python
 	@mkdir -p $(STAMPS)
 	@$(BIN)/python -c 'import torch' 2>/dev/null || { \
 	    echo "==> installing $(TORCH)"; $(PIP) install '$(TORCH)'; }
 	@echo "==> installing dependencies and build tools"
-	@$(BIN)/python -c "$$LIST_REQUIREMENTS" > $(STAMPS)/requirements.txt
+	@$(BIN)/python -c "$$LIST_REQUIREMENTS" demo > $(STAMPS)/requirements.txt
+	@$(PIP) install -r $(STAMPS)/requirements.txt
+	@rm -f $(STAMPS)/base-* && touch $@
+
+$(deps_stamp): $(base_stamp)
+	@echo "==> installing the tools and libraries of the tests"
+	@$(BIN)/python -c "$$LIST_REQUIREMENTS" test > $(STAMPS)/requirements.txt
 	@$(PIP) install -r $(STAMPS)/requirements.txt
 	@rm -f $(STAMPS)/dependencies-* && touch $@
 
 define LIST_REQUIREMENTS
-import tomllib
+import sys, tomllib
 data = tomllib.load(open("pyproject.toml", "rb"))
 extras = data["project"]["optional-dependencies"]
 wanted = data["build-system"]["requires"] + data["project"]["dependencies"]
-print(*wanted, *extras["test"], *extras["demo"], "cmake>=3.24", "ninja", sep="\n")
+print(*wanted, *extras[sys.argv[1]], "cmake>=3.24", "ninja", sep="\n")
 endef
 export LIST_REQUIREMENTS
 
-$(package_stamp): $(deps_stamp) | openssl
+$(core_stamp): $(base_stamp) | openssl
 	@echo "==> building and installing atoll (editable)"
 	@$(PIP) install --no-deps --no-build-isolation --editable .
 	@rm -f $(STAMPS)/package-* && touch $@
+
+# auditwheel puts OpenSSL into the wheel, and names the oldest glibc that it runs on.
+wheel: | openssl  ## dist/: a portable wheel and its dependencies but torch (PYTHON=python3.12)
+	@$(or $(PYTHON),python3) -m venv --clear build-wheel/env
+	@$(WHEEL_PIP) install auditwheel patchelf
+	@echo "==> building the wheel"
+	@$(WHEEL_PIP) wheel --no-deps --config-settings build-dir=build-wheel/cmake -w build-wheel/env/raw .
+	@PATH="$$PWD/build-wheel/env/bin:$$PATH" auditwheel repair -w dist build-wheel/env/raw/*.whl
+	@build-wheel/env/bin/python -c "$$LIST_DEPENDENCIES" > build-wheel/requirements.txt
+	@$(WHEEL_PIP) download --only-binary :all: -d dist/dependencies -r build-wheel/requirements.txt
+
+WHEEL_PIP := build-wheel/env/bin/python -m pip --disable-pip-version-check -qq
+define LIST_DEPENDENCIES
+import tomllib
+needs = tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"]
+print("pip", *(need for need in needs if not need.startswith("torch")), sep="\n")
+endef
+export LIST_DEPENDENCIES
 
 # $(call apt_install,packages) fails without root or apt-get. RUNLEVEL=1 keeps servers from starting.
 apt_install = { [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && echo "==> installing $(1)" && \
@@ -106,7 +133,7 @@ sshd:
 
 # ---- use -----------------------------------------------------------------------------------------
 
-demo: install  ## run examples/demo.py
+demo: $(core_stamp)  ## run examples/demo.py; installs only what it needs
 	@$(BIN)/python examples/demo.py
 
 bench: install build-bench/floor  ## all-reduce beside gloo's and the kernel's (BENCH_ARGS="--members 2 --sizes 1MiB")

@@ -1,6 +1,6 @@
 """Train on three islands, kill one, add another, and print the measured effects.
 
-    make demo        or        .venv/bin/python examples/demo.py
+    atoll demo        or        python examples/demo.py
 
 All processes are real, and started as a user would start them. The exit status is 0 only if the
 validation loss fell, all islands' outer parameters stayed equal, every sample was used exactly once
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib.util
 import os
 import random
 import secrets
@@ -29,8 +30,8 @@ from types import FrameType
 from demo_summary import Event, Run, of_kind, parse_event, summarize, table, validation
 
 HERE = Path(__file__).resolve().parent
-# Use the `atoll` next to this interpreter, regardless of PATH.
-ATOLL = [str(Path(sys.executable).with_name("atoll"))]
+# Use the atoll of this interpreter, regardless of PATH.
+ATOLL = [sys.executable, "-m", "atoll_launcher"]
 POLL_S = 0.02
 STOP_S = 5.0  # from SIGTERM to SIGKILL
 
@@ -313,14 +314,17 @@ def main() -> int:
     finally:
         demo.stop()
 
-    from demo_plot import plot
-
     run = observed(demo)
     summary = summarize(run)
     print(f"\n{table(run, summary)}")
-    picture = args.out / "demo.png"
-    plot(run, BLOCK, picture)
-    print(f"  {'plot, logs':<18}{os.path.relpath(picture)}, {os.path.relpath(demo.out)}/")
+    if importlib.util.find_spec("matplotlib"):
+        from demo_plot import plot
+
+        picture = args.out / "demo.png"
+        plot(run, BLOCK, picture)
+        print(f"  {'plot, logs':<18}{os.path.relpath(picture)}, {os.path.relpath(demo.out)}/")
+    else:
+        print(f"  {'logs':<18}{os.path.relpath(demo.out)}/ (for a plot: pip install matplotlib)")
     for failure in summary.failures:
         print(f"FAILED: {failure}", file=sys.stderr)
     return 1 if summary.failures else 0

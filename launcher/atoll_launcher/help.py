@@ -6,6 +6,7 @@ import click
 
 PURPOSES = {
     "Start a job": {
+        "demo": "See a small job survive a kill.",
         "run": "Run islands on this machine.",
         "up": "Start a whole job over ssh.",
         "coordinator": "Run a coordinator by itself.",
@@ -44,6 +45,7 @@ PURPOSES = {
 EXAMPLES = (
     "run --standalone --islands 3 train.py --lr 3e-4",
     "run --join coord:7000 -m mypackage.train",
+    "demo --rounds 30",
     "up job.toml",
     "coordinator --job run7 --store sqlite:run7.db",
     "status coord:7000 --tls certs/operator",

@@ -27,13 +27,18 @@ def up(
     resume: str | None,
 ) -> int:
     """Start a whole job over ssh: coordinator, certificates and islands, until it has ended."""
+    import asyncio
+
     from atoll_launcher.remote import up as implementation
     from atoll_launcher.remote.request import read
+    from atoll_launcher.remote.supplies import Supplies
 
-    request = read(file)
+    supplies = Supplies(read(file))
+    request = supplies.request
     if dry_run:
-        print("\n".join(implementation.dry_run(request)))
+        print("\n".join(supplies.describe() + implementation.dry_run(request)))
         return exit_codes.OK
+    asyncio.run(supplies.send())
     return implementation.up(
         implementation.UpPlan(
             request=request, log_dir=log_dir, events=events, quiet=quiet, file=file, resume=resume

@@ -57,6 +57,13 @@ def load_or_create_authority(request: UpRequest) -> JobAuthority:
     )
 
 
+def require_ssh(request: UpRequest) -> None:
+    """Raises LauncherError if the job needs ssh and this machine has none."""
+    machines = (request.coordinator, *request.hosts.values())
+    if not shutil.which("ssh") and not all(machine.is_local for machine in machines):
+        raise LauncherError("ssh is not installed here; on Debian: apt-get install openssh-client")
+
+
 async def check_hosts(request: UpRequest) -> None:
     """Checks that every host is reachable and has the script and this release of atoll.
 
@@ -65,8 +72,7 @@ async def check_hosts(request: UpRequest) -> None:
     script = request.job.script
     checks: list[tuple[str, MachineTable, str]] = [("coordinator", request.coordinator, "")]
     checks += [(name, host, script) for name, host in request.hosts.items()]
-    if not shutil.which("ssh") and not all(machine.is_local for _, machine, _ in checks):
-        raise LauncherError("ssh is not installed here; on Debian: apt-get install openssh-client")
+    require_ssh(request)
     results = await asyncio.gather(*(_check_host(*args) for args in checks))
     problems = [problem for problem in results if problem]
     if problems:
@@ -75,7 +81,7 @@ async def check_hosts(request: UpRequest) -> None:
 
 async def _check_host(name: str, machine: MachineTable, script: str) -> str:
     """Returns a description of a host's problem, or an empty string if it has none."""
-    code, output = await _run(up_commands.check(machine, script), b"")
+    code, output = await run_command(up_commands.check(machine, script), b"")
     lines = [line for line in output.splitlines() if line.strip()] or ["it said nothing"]
     if code == UNREACHABLE and not machine.is_local:
         return (
@@ -84,12 +90,12 @@ async def _check_host(name: str, machine: MachineTable, script: str) -> str:
         )
     if code == NO_SCRIPT:
         where = machine.dir or "the login directory"
-        return f"{name}: no script {script} in {where}; copy it there, or set dir"
+        return f"{name}: no script {script} in {where}; copy it there, or set dir or [job] copy"
     if code:
         table = "coordinator" if isinstance(machine, CoordinatorTable) else f"hosts.{name}"
         return (
             f"{name}: {machine.interpreter} has no atoll ({lines[-1].strip()}); install it there, "
-            f"or name the right interpreter: [{table}] python = ..."
+            f"set [job] wheels, or name the right interpreter: [{table}] python = ..."
         )
     own = f"atoll {atoll.__version__}"
     if own not in lines:
@@ -107,7 +113,7 @@ async def send_authority(request: UpRequest, trust: JobAuthority) -> None:
         for part in COPIED_ENTRIES:
             tar.add(trust.folder / part, arcname=part)
     argv = up_commands.send_folder(request.coordinator, trust.remote_folder)
-    code, output = await _run(argv, data.getvalue())
+    code, output = await run_command(argv, data.getvalue())
     if code:
         raise LauncherError(
             f"coordinator: the authority could not be copied to {request.coordinator.ssh}: "
@@ -116,7 +122,9 @@ async def send_authority(request: UpRequest, trust: JobAuthority) -> None:
         )
 
 
-async def _run(argv: tuple[str, ...], data: bytes) -> tuple[int, str]:
+async def run_command(
+    argv: tuple[str, ...], data: bytes, timeout_s: float | None = COMMAND_TIMEOUT_S
+) -> tuple[int, str]:
     """Runs a command with `data` on stdin, and returns its exit code and output."""
     process = await asyncio.create_subprocess_exec(
         *argv,
@@ -126,9 +134,9 @@ async def _run(argv: tuple[str, ...], data: bytes) -> tuple[int, str]:
         start_new_session=True,
     )
     try:
-        output, _ = await asyncio.wait_for(process.communicate(data), COMMAND_TIMEOUT_S)
+        output, _ = await asyncio.wait_for(process.communicate(data), timeout_s)
     except TimeoutError:
         process.kill()
         await process.wait()
-        return UNREACHABLE, f"no answer within {COMMAND_TIMEOUT_S:.0f} s"
+        return UNREACHABLE, f"no answer within {timeout_s:.0f} s"
     return process.returncode or 0, output.decode("utf-8", errors="replace")

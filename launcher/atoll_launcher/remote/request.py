@@ -84,6 +84,10 @@ class JobTable:
     script: str = setting("", "The script, as a path on every host.", check=_check_not_empty)
     module: str = setting("", "A module to run in place of a script, as with python -m.")
     args: str = setting("", "Its arguments, as in a shell.", check=_check_shell_words)
+    copy: str = setting(
+        "", "Files and folders to copy from here into each host's dir.", check=_check_shell_words
+    )
+    wheels: str = setting("", "Folder that `make wheel` has filled, for hosts without atoll.")
     min_islands: int | None = setting(
         None, "Islands needed to start the job; not set: all of them.", minimum=1
     )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from atoll_launcher.remote.request import (
     CoordinatorTable,
@@ -77,6 +77,11 @@ def coordinator(request: UpRequest, store: str, certs: str) -> Command:
         *([] if place.metrics_port < 0 else ["--metrics-port", str(place.metrics_port)]),
     ]  # fmt: skip
     return Command(words=on_machine(place, words), env=assignments(place.env))
+
+
+def make_dir(place: MachineTable) -> tuple[str, ...]:
+    """Returns the command that creates a machine's working directory."""
+    return _shell(replace(place, dir=""), f"mkdir -p -- {_quote_path(place.dir or '.')}")
 
 
 def send_folder(place: MachineTable, folder: str) -> tuple[str, ...]:

@@ -203,7 +203,11 @@ class IslandCheckpoints:
             try:
                 saved.beginning = place.own.beginning(restored.name, self._mates_in_view())
             except OSError as error:
-                logger.warning("%s: what the islands had for themselves: %s", shared.job_url, error)
+                logger.warning(
+                    "%s: cannot list the islands' optimizer states, which start fresh: %s",
+                    shared.job_url,
+                    error,
+                )
         saved.line = shared.line
         return restored is not None
 
@@ -263,7 +267,8 @@ class IslandCheckpoints:
                 problem = str(error)
         if problem:
             logger.error(
-                "%s %d: this island begins without its own optimizer's state and the like: %s",
+                "%s %d: this island's optimizer, schedules and random generators could not be "
+                "restored and start fresh: %s",
                 saved.counts,
                 saved.round,
                 problem,

@@ -215,4 +215,4 @@ def _find_entry(storage: Storage, beginning: ResumePoint) -> PartEntry:
         matches = (entry.round, stamp_of(entry.name)) == (beginning.round, beginning.stamp)
         if matches and entry.manifest is not None:
             return entry
-    raise CheckpointError(f"{storage.url} has nothing whole of round {beginning.round}")
+    raise CheckpointError(f"{storage.url} has no complete checkpoint of round {beginning.round}")

@@ -310,7 +310,11 @@ class PartStore:
         for round_, missing in parts.torn([listing.parts for listing in listings]):
             if round_ > newest:
                 lacking = ", ".join(map(str, missing))
-                logger.warning("round %d: no part of shard %s; passed over", round_, lacking)
+                logger.warning(
+                    "skipping the checkpoint of round %d: it has no part of shard %s",
+                    round_,
+                    lacking,
+                )
         damaged: list[tuple[str, str]] = []
         for version in choice.versions:
             problems = gatherer.gather(partial(try_load, version))

@@ -142,7 +142,10 @@ class DurableReplicas:
                 for name, kind, shape in values["tensors"]
             }
         except (KeyError, TypeError, ValueError) as error:
-            raise MismatchError(f"the checkpoint is not one of replicas: {error!r}") from None
+            raise MismatchError(
+                f"the checkpoint was not written by FaultTolerantDDP ({error!r}); name another "
+                "checkpoint_url"
+            ) from None
         for name, tensor in model_tensors.items():
             if layouts.get(name) != (tensor.dtype, list(tensor.shape)):
                 is_cut = layouts.get(name, (None,))[0] == tensor.dtype
@@ -199,7 +202,8 @@ class DurableReplicas:
             states.load(received, values, model_tensors, self._inner, self._scheduler)
         except (KeyError, IndexError, TypeError, ValueError) as error:
             raise MismatchError(
-                f"the checkpoint's optimizer is another than this one: {error!r}"
+                f"the checkpoint was written with a different optimizer ({error!r}); use that "
+                "one, or name another checkpoint_url"
             ) from None
         exchange = self._ddp.exchange
         members = (exchange.session.peer_id,)

@@ -142,8 +142,9 @@ class DataCalls:
         processes, remainder = divmod(part.count, size)
         if remainder:
             raise errors.MisuseError(
-                f"data_parallel has {part.count} ranks, which is not {size} of a whole number, "
-                "as this island is of the largest; let as many processes share a sample everywhere"
+                f"data_parallel has {part.count} ranks, which does not fit an island of {size} "
+                "the size of the largest; use the same number of processes per sample on all "
+                "islands"
             )
         common: dict[str, Any] = {
             "steps": method.script_steps,
@@ -163,7 +164,9 @@ class DataCalls:
             run = partial(self._iterate, method, make, plan, data, stream[0])
             return {"the stream, or arguments of session.batches": plans}, run
         if method.stream.is_open:
-            raise errors.MisuseError("this job's data are a stream; it cannot go on with others")
+            raise errors.MisuseError(
+                "this job began with a stream and cannot continue with a map-style data set"
+            )
         source = Source(
             method=method,
             loader=Loader(data, collate, workers=request.num_workers, options=request.loader),
@@ -236,7 +239,11 @@ class DataCalls:
                 check(own_plan, their_plan, f"that of {oldest.island}")
                 return their_plan
             if time.monotonic() >= deadline:
-                logger.warning("%s has no data set yet; not compared with its", oldest.island)
+                logger.warning(
+                    "could not compare this island's data set with that of %s, which has not "
+                    "opened one yet",
+                    oldest.island,
+                )
                 break
             time.sleep(_POLL_INTERVAL_S)
         return None

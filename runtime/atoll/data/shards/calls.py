@@ -123,7 +123,7 @@ def check_options(workers: int, options: Mapping[str, Any]) -> None:
     """Raises MisuseError if DataLoader options are given; they apply only to map-style data."""
     if workers or options:
         raise errors.MisuseError(
-            "num_workers and loader are for data with a length; a stream is read ahead by a "
+            "num_workers and loader need a map-style data set; a stream is read ahead by a "
             "thread, and its shards may have workers of their own: let open_shard return a "
             "DataLoader with batch_size=None"
         )

@@ -120,8 +120,8 @@ class StreamReader:
         for index, count in zip(self._parts, sizes, strict=True):
             if by_part.setdefault(index, count) != count and min(count, by_part[index]):
                 raise errors.DataError(
-                    "processes that get the same samples read another number of them; the stream "
-                    "must give the same samples every time"
+                    "processes that get the same samples read different numbers of them; the "
+                    "stream must give the same samples every time"
                 )
             by_part[index] = min(count, by_part[index])
         if min(by_part.values()) < self._min_step_size:
@@ -156,8 +156,8 @@ class StreamReader:
         )
         if len(memos.encode_part(own)) > self._max_memo_bytes:
             raise errors.MisuseError(
-                f"a step has samples of {sum(map(len, own))} shards, more than others can be told "
-                "of; make larger ones"
+                f"a step has samples of {sum(map(len, own))} shards, too many to report to the "
+                "other islands; use larger shards"
             )
         self._unsettled[round_] = own
         if self._island.is_single_process:

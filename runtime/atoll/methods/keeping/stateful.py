@@ -201,7 +201,7 @@ def stateful_of(name: object, obj: Any) -> Stateful:
 
     if not isinstance(name, str) or not name:
         raise errors.MisuseError(
-            f'keep: name what is kept, as in {{"schedule": ...}}, not {name!r}'
+            f'keep: each object needs a name, as in {{"schedule": ...}}, not {name!r}'
         )
     if isinstance(obj, Stateful):
         return obj

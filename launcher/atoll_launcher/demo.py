@@ -1,0 +1,30 @@
+"""`atoll demo` runs examples/demo.py, which a wheel carries inside this package."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import click
+
+_PACKAGE = Path(__file__).resolve().parent
+
+
+@click.command()
+@click.option(
+    "--rounds", type=click.IntRange(min=9), default=60, show_default=True, help="Rounds to train."
+)
+@click.option(
+    "--out",
+    default=".atoll/demo",
+    show_default=True,
+    metavar="DIR",
+    help="Folder for the logs and the plot.",
+)
+def demo(rounds: int, out: str) -> None:
+    """Train a small GPT on three islands here, kill one, add another, and check the result."""
+    script = _PACKAGE / "examples" / "demo.py"
+    if not script.exists():  # an editable install
+        script = _PACKAGE.parents[1] / "examples" / "demo.py"
+    os.execv(sys.executable, [sys.executable, str(script), f"--rounds={rounds}", f"--out={out}"])
