@@ -18,6 +18,7 @@ from atoll.config import describe
 from atoll.errors import AtollError, MisuseError
 from atoll_launcher import exit_codes
 from atoll_launcher.completion import completion
+from atoll_launcher.demo import demo
 from atoll_launcher.exit_codes import LauncherError, NoJob
 from atoll_launcher.help import GroupedCommands, add_examples
 from atoll_launcher.islands.elastic import with_workers
@@ -361,6 +362,7 @@ for command in (
     plan,
     export,
     audit,
+    demo,
     certs,
     token,
     up,

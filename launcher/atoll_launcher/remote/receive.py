@@ -67,8 +67,8 @@ def install(env: Path, wheels: Path) -> None:
     if error := pip("--no-index", "--no-deps", "--ignore-installed", "atoll"):
         names = ", ".join(wheel.name for wheel in wheels.glob("atoll-*.whl"))
         sys.exit(
-            f"its Python {sys.version.split()[0]} cannot install {names} ({error}); run `make wheel` "
-            "with that Python, on a system that is no newer than the host's"
+            f"its Python {sys.version.split()[0]} cannot install {names} ({error}); run "
+            "`make wheel` with that Python, on a system that is no newer than the host's"
         )
     needs = requirements(next(wheels.glob("atoll-*.whl")))
     if needs and pip("--no-index", *needs) and (error := pip(*needs)):
