@@ -1,0 +1,160 @@
+"""The models, token budgets and methods that `study.py` compares."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Arm:
+    """One way to train: a class of atoll with its arguments.
+
+    Attributes:
+        churn: An island is killed after every tenth of the run, and one runs at half speed.
+    """
+
+    method: str
+    options: dict[str, Any] = field(default_factory=dict)
+    islands: int = 4
+    inner: str = "adamw"
+    churn: bool = False
+
+
+def _paper(method: str, **options: Any) -> Arm:
+    return Arm(method=method, options={"sync_every": 30, **options})
+
+
+_AUTO = Arm(method="Auto", options={"budget": 1 / 30})
+# One island with the whole batch computes what synchronous data parallelism does.
+_DATA_PARALLEL = replace(_paper("LocalSGD"), islands=1)
+ARMS = {
+    "data-parallel": _DATA_PARALLEL,
+    "auto-2": replace(_AUTO, islands=2),
+    "auto": _AUTO,
+    "auto-churn": replace(_AUTO, churn=True),
+    "auto-thrifty": Arm(method="Auto", options={"budget": 1 / 200}),
+    "diloco": _paper("DiLoCo"),
+    "localsgd": _paper("LocalSGD"),
+    "streaming": _paper("StreamingDiLoCo", fragments=2),
+    "quorum": _paper("DiLoCo", quorum=2),
+    "noloco": _paper("NoLoCo"),
+    "sparseloco": _paper("SparseLoCo"),
+    "sparseloco-often": _paper("SparseLoCo", sync_every=4, k=256),
+    "delayed": _paper("DiLoCo", overlap="delayed"),
+    "eager": _paper("DiLoCo", overlap="eager"),
+    "ef": _paper("DiLoCo", codec="two_bit", error_feedback="ef"),
+    "ef21": _paper("DiLoCo", codec="two_bit", error_feedback="ef21"),
+    "econtrol": _paper("DiLoCo", codec="two_bit", error_feedback="econtrol"),
+    "lgreco": _paper("DiLoCo", codec="int4", allocation=5),
+    "desloc": _paper("DesLoc"),
+    "data-parallel-muon": replace(_DATA_PARALLEL, inner="muon"),
+    "auto-muon": replace(_AUTO, inner="muon"),
+    "muloco": replace(_paper("MuLoCo"), inner="muon"),
+}
+HEADLINE = ("data-parallel", "auto-2", "auto")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scale:
+    """A model and the length of its run.
+
+    Attributes:
+        model: Options of examples/pretrain.py, or "full" or "lora" to fine-tune `pretrained`.
+        batch: Sequences in one step of all islands together.
+    """
+
+    model: str
+    vocabulary: int = 0
+    pretrained: str = ""
+    length: int
+    batch: int
+    steps: int
+    held_out: int = 256
+    evaluations: int = 8
+    text_mb: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Study:
+    """Data parallelism runs at all `rates`, and other arms at the first. `HEADLINE` runs with all
+    `seeds`."""
+
+    scale: Scale
+    rates: tuple[float, ...]
+    arms: tuple[str, ...] = HEADLINE
+    seeds: tuple[int, ...] = (0,)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trial:
+    """One job."""
+
+    scale: Scale
+    label: str
+    arm: Arm
+    lr: float
+    seed: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.label}-lr{self.lr:g}-seed{self.seed}"
+
+
+_SMALL = Scale(
+    model="--width 64 --layers 2 --hidden 192",
+    vocabulary=512,
+    length=64,
+    batch=32,
+    steps=800,
+    held_out=512,
+    text_mb=12,
+)
+_MEDIUM = Scale(
+    model="--width 512 --layers 8 --heads 8 --key-heads 4 --hidden 1408 --compile",
+    vocabulary=8192,
+    length=1024,
+    batch=64,
+    steps=1500,
+    text_mb=430,
+)
+_LARGE = replace(_MEDIUM, model="--size 125m --layers 15 --compile", steps=3100, text_mb=900)
+_FINE = Scale(
+    model="full",
+    pretrained="distilbert/distilgpt2",
+    length=32,
+    batch=4,
+    steps=200,
+    held_out=128,
+    evaluations=1,
+    text_mb=2,
+)
+_SMOKE = Scale(
+    model="--width 16 --layers 2 --heads 2 --key-heads 1 --hidden 32",
+    vocabulary=256,
+    length=16,
+    batch=16,
+    steps=60,
+    held_out=32,
+    evaluations=2,
+    text_mb=1,
+)
+STUDIES = {
+    "small": Study(scale=_SMALL, rates=(8e-3, 4e-3, 16e-3), arms=(*ARMS,), seeds=(0, 1)),
+    "medium": Study(scale=_MEDIUM, rates=(2e-3, 1e-3, 4e-3), arms=(*ARMS,), seeds=(0, 1)),
+    "large": Study(scale=_LARGE, rates=(1.5e-3, 7.5e-4, 3e-3), arms=("data-parallel", "auto")),
+    "full": Study(scale=_FINE, rates=(2e-4, 1e-4, 4e-4)),
+    "lora": Study(scale=replace(_FINE, model="lora"), rates=(3e-3, 1.5e-3, 6e-3)),
+    "smoke": Study(scale=_SMOKE, rates=(1e-2,), arms=("data-parallel", "auto-2")),
+}
+
+
+def trials_of(study: Study) -> list[Trial]:
+    """Lists the study's jobs, ordered by seed."""
+    return [
+        Trial(scale=study.scale, label=name, arm=ARMS[name], lr=lr, seed=seed)
+        for seed in study.seeds
+        for name in study.arms
+        for lr in study.rates[: None if (name, seed) == ("data-parallel", study.seeds[0]) else 1]
+        if seed == study.seeds[0] or name in HEADLINE
+    ]

@@ -1,0 +1,108 @@
+"""One island of a trial: the model, optimizer and schedule of examples/pretrain.py, with a record.
+
+Island 0 is never killed. It evaluates, and writes the result.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import statistics
+import time
+from dataclasses import asdict
+from pathlib import Path
+
+import pretrain
+import torch
+from studies import Scale, Trial
+from tokens import HELD_OUT, sample_evenly
+
+import atoll
+
+
+class Pretrained(torch.nn.Module):
+    """A model of transformers with the interface of the example's."""
+
+    def __init__(self, scale: Scale) -> None:
+        from transformers import AutoModelForCausalLM
+
+        super().__init__()
+        self.model = AutoModelForCausalLM.from_pretrained(scale.pretrained)  # without dropout
+        if scale.model == "lora":
+            import peft
+
+            config = peft.LoraConfig(lora_alpha=16, target_modules="all-linear", fan_in_fan_out=True)
+            self.model = peft.get_peft_model(self.model, config).eval()
+
+    def forward(self, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        return torch.nn.functional.cross_entropy(self.model(x).logits.flatten(0, 1), y.flatten())
+
+
+def make_model(scale: Scale, device: torch.device) -> torch.nn.Module:
+    if scale.pretrained:
+        return Pretrained(scale).to(device)
+    words = f"{scale.model} --vocabulary {scale.vocabulary} --length {scale.length}".split()
+    return pretrain.make_model(pretrain.arguments(words), device)
+
+
+def main(trial: Trial, tokens: Path, result: Path, address: str, number: int) -> None:
+    scale, arm = trial.scale, trial.arm
+    os.environ["LOCAL_RANK"] = str(number)
+    device = pretrain.join_processes()
+    data, validation = atoll.TokenFiles(tokens, scale.length, targets=True).split(HELD_OUT)
+    held_out = [part.to(device) for part in sample_evenly(validation, scale.held_out)]
+    torch.manual_seed(trial.seed)
+    model = make_model(scale, device)
+    inner = pretrain.make_optimizer(model, arm.inner, trial.lr)
+    batch_size, curve, steps_s, kill_at = scale.batch // arm.islands, [], [], None
+    settings = {"coordinator": address, "job": "study", "island": f"island-{number}"}
+    with atoll.join({**settings, "metrics_port": -1, "probe": False}) as session:
+        placed = {} if arm.method in ("Auto", "NoLoCo", "DesLoc") else {"outer_device": device}
+        outer = getattr(atoll, arm.method)(session, model, inner, **arm.options, **placed)
+
+        def evaluate() -> None:
+            stats = session.engine.stats()
+            with outer.shared_weights(), torch.compiler.set_stance("force_eager"):
+                loss = pretrain.evaluate(model, *held_out, 16)
+            sent = sum(stats.payload_bytes.values()) + stats.donated_bytes
+            curve.append((outer.progress.tokens, sent, round(loss, 5)))
+
+        total = scale.steps * scale.batch
+        for x, y in session.batches(data, batch_size=batch_size, samples=total, seed=trial.seed):
+            if number == 0 and len(curve) <= outer.progress.fraction * scale.evaluations:
+                evaluate()
+            began_s, fraction = time.monotonic(), outer.position.fraction
+            rate = pretrain.warm_up_and_cosine(fraction * scale.steps, scale.steps // 10, scale.steps)
+            for group in inner.param_groups:
+                group["lr"] = trial.lr * rate
+            loss = model(x.to(device), y.to(device))
+            loss.backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            inner.step()
+            inner.zero_grad()
+            value = loss.item()
+            steps_s.append(time.monotonic() - began_s)
+            if arm.churn and number == arm.islands - 1:
+                time.sleep(statistics.median(steps_s[-9:]) * (len(steps_s) > 2))
+            if arm.churn and number:  # The other islands die in turn.
+                turns = (n / 10 for n in range(number, 10, arm.islands - 1))
+                kill_at = kill_at or next((at for at in turns if at > fraction), 2)
+                if fraction >= kill_at:
+                    os.kill(os.getpid(), signal.SIGKILL)
+            outer.step(value)
+        if number == 0:
+            evaluate()
+            record = {
+                "trial": asdict(trial),
+                "tokens": tokens.name,
+                "passes": round(total / len(data), 2),
+                "parameters": sum(one.numel() for one in model.parameters() if one.requires_grad),
+                "device": torch.cuda.get_device_name() if device.type == "cuda" else "CPU",
+                "torch": torch.__version__,
+                "steps": outer.progress.steps,
+                "rounds": outer.round,
+                "step_s": round(statistics.median(steps_s), 5),
+                "curve": curve,
+            }
+            result.write_text(json.dumps(record))
