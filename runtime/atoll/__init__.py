@@ -3,7 +3,7 @@
     import atoll
 
     session = atoll.join()
-    outer = atoll.DiLoCo(session, model, inner, sync_every=50)
+    outer = atoll.Auto(session, model, inner)
     for batch in session.batches(dataset, batch_size=16):
         ...
         outer.step(loss)
@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from atoll.elastic.island import ElasticIsland
     from atoll.elastic.split import split_layers
     from atoll.export.description import export_with
+    from atoll.methods.auto.method import Auto
     from atoll.methods.batch_size import AdaptiveBatchSize
+    from atoll.methods.course.progress import Progress
     from atoll.methods.des_loc import DesLoc
     from atoll.methods.diloco import DiLoCo
     from atoll.methods.local_sgd import LocalSGD
@@ -63,6 +65,7 @@ __version__ = "0.1.0"
 __all__ = [
     "LAMB",
     "AdaptiveBatchSize",
+    "Auto",
     "DesLoc",
     "DiLoCo",
     "ElasticIsland",
@@ -76,6 +79,7 @@ __all__ = [
     "MuonAdamW",
     "NoLoCo",
     "Private",
+    "Progress",
     "Quorum",
     "Session",
     "ShardMixture",
@@ -94,6 +98,7 @@ __all__ = [
 
 _LAZY_MODULES = {
     "AdaptiveBatchSize": "atoll.methods.batch_size",
+    "Auto": "atoll.methods.auto.method",
     "DesLoc": "atoll.methods.des_loc",
     "DiLoCo": "atoll.methods.diloco",
     "ElasticIsland": "atoll.elastic.island",
@@ -108,6 +113,7 @@ _LAZY_MODULES = {
     "MuonAdamW": "atoll.optim.muon",
     "NoLoCo": "atoll.methods.noloco",
     "Private": "atoll.data.sites.private",
+    "Progress": "atoll.methods.course.progress",
     "Quorum": "atoll.methods.timing.quorum",
     "Session": "atoll.session.session",
     "ShardMixture": "atoll.data.shards.source",

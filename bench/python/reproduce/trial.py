@@ -32,7 +32,9 @@ class Pretrained(torch.nn.Module):
         if scale.model == "lora":
             import peft
 
-            config = peft.LoraConfig(lora_alpha=16, target_modules="all-linear", fan_in_fan_out=True)
+            config = peft.LoraConfig(
+                lora_alpha=16, target_modules="all-linear", fan_in_fan_out=True
+            )
             self.model = peft.get_peft_model(self.model, config).eval()
 
     def forward(self, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
@@ -73,7 +75,9 @@ def main(trial: Trial, tokens: Path, result: Path, address: str, number: int) ->
             if number == 0 and len(curve) <= outer.progress.fraction * scale.evaluations:
                 evaluate()
             began_s, fraction = time.monotonic(), outer.position.fraction
-            rate = pretrain.warm_up_and_cosine(fraction * scale.steps, scale.steps // 10, scale.steps)
+            rate = pretrain.warm_up_and_cosine(
+                fraction * scale.steps, scale.steps // 10, scale.steps
+            )
             for group in inner.param_groups:
                 group["lr"] = trial.lr * rate
             loss = model(x.to(device), y.to(device))

@@ -46,6 +46,7 @@ class Kind(enum.StrEnum):
     PARITY = "parity"  # round, message: members' parameters differ
     HEALED = "healed"  # round, message: an island's corrupt state was repaired
     OUTLIER = "outlier"  # message: an island's Delta was far too large, and was left out
+    CHOICE = "choice"  # message: the settings that atoll.Auto has chosen
     STEERED = "steered"  # round, message: an order or a changed setting takes effect
     STATE_LOST = "state_lost"  # message
     RESUMING = "resuming"  # message: new processes take up a stored job

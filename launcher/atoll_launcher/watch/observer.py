@@ -59,6 +59,7 @@ _KINDS = {
         Kind.PARITY,
         Kind.HEALED,
         Kind.OUTLIER,
+        Kind.CHOICE,
         Kind.STEERED,
         Kind.STATE_LOST,
         Kind.RESUMING,

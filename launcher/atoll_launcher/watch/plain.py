@@ -148,6 +148,8 @@ def plain_line(event: Event) -> str | None:
             return f"PARITY BROKEN: {event.text('message')}"
         case Kind.HEALED:
             return f"{name}: STATE HEALED: {event.text('message')}"
+        case Kind.CHOICE:
+            return f"Auto, {event.text('message')}"
         case Kind.OUTLIER:
             return f"{name}: LEFT OUT: {event.text('message')}"
         case Kind.STATE_LOST:

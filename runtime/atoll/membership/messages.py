@@ -219,6 +219,7 @@ NOTICES = (
     "restored",
     "healed",
     "outlier",
+    "choice",
     "layout",
     "recovery",
     "throughput",

@@ -90,7 +90,7 @@ class AllReduce(Exchange[Mean]):
             )
 
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Mean]:
-        residual = self.residuals[staged.fragment] if self.residuals and staged.weight else None
+        residual = self.residual_for(staged)
         if residual is not None:
             residual.fed(staged.delta, staged.weight, out=staged.delta)
         mean, extra = staged.spare.theta, self.extra_payload(staged)
@@ -108,6 +108,10 @@ class AllReduce(Exchange[Mean]):
         if residual is not None and staged.weight > 0:
             residual.delivered()
         return exchanged, Mean(total=mean, weight=outcome.total_weight)
+
+    def residual_for(self, staged: Staged) -> Residual | None:
+        """Returns the residual to feed into this contribution, if any."""
+        return self.residuals[staged.fragment] if self.residuals and staged.weight else None
 
     def extra_payload(self, staged: Staged) -> torch.Tensor | None:
         """Returns a vector to average in the same op as Delta, or None. Its length must be the same

@@ -3,6 +3,7 @@ bits."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -47,6 +48,13 @@ def is_plain(inner: torch.optim.Optimizer) -> bool:
     """Returns whether the optimizer is known to keep no copy of the weights, and to have the same
     state in all processes that have the same parameters."""
     return type(unwrapped(inner)).__module__.startswith(_PLAIN + _LOW_BIT)
+
+
+def is_normalized(inner: torch.optim.Optimizer) -> bool:
+    """Returns whether the optimizer is known to take steps whose length the rate alone decides."""
+    first = getattr(unwrapped(inner), "optimizers", [inner])[0]  # as in torchtitan
+    name = name_of(getattr(unwrapped(first), "optim", first))
+    return re.search(r"^(?!DAdapt).*(Adam|Muon|Lion|LAMB)(?!.*ScheduleFree)", name) is not None
 
 
 def require_whole_state(inner: torch.optim.Optimizer, owner: str) -> None:

@@ -422,6 +422,10 @@ class Session(CollectiveCalls):
         """The operators' latest orders. Used by training methods."""
         return self._client.membership().orders
 
+    def notice(self, kind: str, message: str) -> None:
+        """Sends a message that launchers show as an event. Used by training methods."""
+        self._reporter.notice(kind, message)
+
     def tell(self, news: CourseNews) -> None:
         """Sends the job's course to the coordinator. Used by training methods."""
         self._client.report(news)

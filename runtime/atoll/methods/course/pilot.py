@@ -105,6 +105,8 @@ class Pilot:
     def most_steps(self) -> float:
         """Returns a bound on this island's steps in the running round, or infinity."""
         own: float = self.changed.get(settings.SLOW, {}).get(self._shared.session.island, math.inf)
+        if (roster := self._ledger.roster) is not None and len(roster.sites) > 1:
+            own = math.inf  # No other island could make up for this site's data.
         return min(own, self.steps_left()) if self.may_end_by(self._running) else own
 
     def _limit(self) -> Work:
@@ -150,7 +152,7 @@ class Pilot:
         course = obeyed(course, shared.course.pinned, received, open_rounds[-1])
         chosen: Settings = {}
         if self._policy is not None and self.stopwatch is not None:
-            self.stopwatch.exchange_s = exchanged.seconds
+            self.stopwatch.note(exchanged)
             chosen, memory = self._policy.choose(
                 course, received, round_=open_rounds[-1], islands=len(exchanged.members)
             )

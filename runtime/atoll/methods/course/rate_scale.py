@@ -1,4 +1,4 @@
-"""The setting `lr_scale`, a factor on the inner learning rate.
+"""Factors on the inner learning rate: `lr_scale`, and `inner_gain`, which spares weight decay.
 
 The rate is scaled only while the optimizer steps. Schedules, scripts and checkpoints see their own
 value, so the factor applies exactly once however the rate is computed.
@@ -28,26 +28,34 @@ class RateScale(Adjustable):
         )
         self._unhooked = list(optimizers) if acts and self._is_possible else []
         self._scale = 1.0
-        self._own: list[tuple[dict[str, Any], Any]] = []
+        self._gain: float | None = None
+        self._own: list[tuple[dict[str, Any], str, Any]] = []
 
     @property
     def settings(self) -> Settings:
-        return {"lr_scale": self._scale} if self._is_possible else {}
+        gain = {} if self._gain is None else {"inner_gain": self._gain}
+        return {"lr_scale": self._scale, **gain} if self._is_possible else {}
 
     def adjust(self, changed: Settings) -> None:
         self._scale = changed.get("lr_scale", self._scale)
-        while self._scale != 1 and self._unhooked:
+        self._gain = changed.get("inner_gain")
+        while (self._scale, self._gain or 1) != (1, 1) and self._unhooked:
             optimizer = self._unhooked.pop()
             optimizer.register_step_pre_hook(self._apply)
             optimizer.register_step_post_hook(self._restore)
 
     def _apply(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._restore()  # A step may have raised, or may call its base class's.
-        self._own = [(group, group["lr"]) for group in optimizer.param_groups]
-        for group, rate in self._own:
-            group["lr"] = rate * self._scale
+        gain = self._gain or 1.0
+        for group in optimizer.param_groups:
+            factors = {"lr": self._scale * gain}
+            if group.get("weight_decay") and group.get("decoupled_weight_decay", True):
+                factors["weight_decay"] = 1 / gain
+            for key, factor in factors.items():
+                self._own.append((group, key, group[key]))
+                group[key] = group[key] * factor
 
     def _restore(self, *_: object) -> None:
         while self._own:
-            group, rate = self._own.pop()
-            group["lr"] = rate
+            group, key, value = self._own.pop()
+            group[key] = value

@@ -20,6 +20,8 @@ class Timing:
     island: str
     step_s: float
     exchange_s: float
+    agreement: float = 0.0
+    """The cosine between its Delta and the mean in that exchange."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

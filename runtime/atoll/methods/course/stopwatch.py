@@ -5,6 +5,7 @@ Thread: the user's.
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from typing import TYPE_CHECKING
@@ -15,6 +16,7 @@ from atoll.methods.island.vote import Topic
 if TYPE_CHECKING:
     import torch
 
+    from atoll.methods.exchange import Exchanged
     from atoll.methods.island.vote import IslandVote
 
 _MAX_MICROS = (1 << 32) - 1  # 71 minutes
@@ -28,7 +30,12 @@ class Stopwatch:
         self._island, self._vote, self._device = island, vote, device
         self._steps_s: list[float] = []
         self._resumed_s = 0.0
-        self.exchange_s = 0.0
+        self._exchange_s = self._agreement = 0.0
+
+    def note(self, exchanged: Exchanged) -> None:
+        """Keeps the measurements of an exchange for the next report. Any thread may call it."""
+        self._exchange_s = exchanged.seconds
+        self._agreement = 0.0 if math.isnan(exchanged.agreement) else round(exchanged.agreement, 3)
 
     def pause(self, *, may_wait: bool) -> None:
         """Ends a step. If an exchange may follow, the kernels still queued count for the step."""
@@ -45,10 +52,11 @@ class Stopwatch:
     def take(self) -> Timing:
         """Returns the times of the island's slowest processes. All of them must call it."""
         step_s, self._steps_s = statistics.fmean(self._steps_s or [0.0]), []
-        step, exchange = (min(_MAX_MICROS, int(s * 1e6)) for s in (step_s, self.exchange_s))
+        step, exchange = (min(_MAX_MICROS, int(s * 1e6)) for s in (step_s, self._exchange_s))
         words = self._vote.gather(Topic.SPEED, step << 32 | exchange)
         return Timing(
             self._island,
             max(word >> 32 for word in words) / 1e6,
             max(word & _MAX_MICROS for word in words) / 1e6,
+            self._agreement,
         )

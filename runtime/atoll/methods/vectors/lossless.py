@@ -134,7 +134,9 @@ def _encoded(values: torch.Tensor, codec: str) -> torch.Tensor:
     from atoll import _core
 
     wire = torch.empty(_wire_bytes(values.numel(), codec), dtype=torch.uint8, device="cpu")
-    _core.encode(codec, values, values.numel(), wire)
+    # Only stochastic rounding takes a 2-bit block's largest value as its scale, which it was.
+    rounding = "stochastic" if codec == "two_bit" else "nearest"
+    _core.encode(codec, values, values.numel(), wire, rounding=rounding)
     return wire
 
 

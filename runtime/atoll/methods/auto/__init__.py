@@ -1,0 +1,1 @@
+"""`atoll.Auto`: `recipe` has its rules, `policy` feeds them, and `method` assembles the parts."""

@@ -1,0 +1,56 @@
+"""Records the settings that `Auto` chooses, reads such records, and describes a choice."""
+
+from __future__ import annotations
+
+import json
+import logging
+from pathlib import Path
+from urllib.parse import quote
+
+from atoll.errors import MisuseError
+from atoll.methods.course.settings import SLOW, Settings, check
+from atoll.methods.course.state import RoundPlan
+
+logger = logging.getLogger(__name__)
+
+NAMES = ("sync_every", "delay_steps", "codec", "outer_lr", "outer_momentum", "inner_gain")
+
+
+def append(folder: Path, island: str, plans: list[RoundPlan]) -> None:
+    """Adds a line for each round to the island's file. A full disk does not end training."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / f"decisions-{quote(island, safe='')}.jsonl").open("a") as file:
+            file.writelines(json.dumps({"round": one.round, **one.changed}) + "\n" for one in plans)
+    except OSError as error:
+        logger.debug("a decision is not recorded: %s", error)
+
+
+def read(path: Path) -> dict[int, Settings]:
+    """Returns the settings by round, from a file or all of a folder's. Raises MisuseError."""
+    found: dict[int, Settings] = {}
+    for file in sorted(path.glob("decisions-*.jsonl")) if path.is_dir() else [path]:
+        try:
+            for line in filter(str.strip, file.read_text("utf-8-sig").splitlines()):
+                settings = json.loads(line)
+                found[int(settings.pop("round"))] = settings
+                check({name: settings[name] for name in NAMES}, NAMES)
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise MisuseError(f"replay: {file} is not a record of decisions: {error}") from None
+    if not found:
+        raise MisuseError(f"replay: {path} has no decisions; name the log folder of an earlier run")
+    return found
+
+
+def describe(chosen: Settings) -> str:
+    """Returns the settings in words."""
+    steps, delay = chosen["sync_every"], min(chosen["delay_steps"], chosen["sync_every"] - 1)
+    parts = [
+        f"{chosen['codec'] or 'fp32'} every {f'{steps} steps' if steps > 1 else 'step'}",
+        f"overlapping {delay}" if delay else "blocking",
+        f"outer rate {chosen['outer_lr']:g}",
+        f"momentum {chosen['outer_momentum']:g}",
+        f"inner rate x {chosen['inner_gain']:g}",
+        *(f"{name} takes {own}" for name, own in chosen.get(SLOW, {}).items() if own < steps),
+    ]
+    return ", ".join(parts)

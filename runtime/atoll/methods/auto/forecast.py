@@ -1,0 +1,33 @@
+"""Runs `Auto`'s policy through a job whose steps and exchanges take known times. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import count
+
+from atoll.methods.auto.policy import AutoPolicy
+from atoll.methods.course import state
+from atoll.methods.course.report import RoundReport, Timing
+from atoll.methods.course.settings import Settings
+from atoll.methods.work import Work
+
+
+def rehearse(
+    policy: AutoPolicy, steps: int, steps_s: Sequence[float], exchange_s: Callable[[str], float]
+) -> Iterator[Settings]:
+    """Yields each round's settings. `steps_s` is by island, and `exchange_s` by codec."""
+    course, last_s = state.Course(plans=(state.RoundPlan(round=0, changed=policy.first),)), 0.0
+    for round_ in count():
+        if course.done.steps >= steps:
+            return
+        yield (now := course.plan_of(round_).changed)
+        report = RoundReport(work=Work(now["sync_every"]), goal=Work(steps))
+        reports = [
+            replace(report, timing=Timing(f"island-{n}", step_s, last_s, len(steps_s) ** -0.5))
+            for n, step_s in enumerate(steps_s)
+        ]
+        course, last_s = state.counted(course, reports), exchange_s(now["codec"])
+        chosen, memory = policy.choose(course, reports, round_=round_ + 2, islands=len(steps_s))
+        rounds = range(round_ + 1, round_ + 3)
+        course = state.planned(replace(course, memory=memory), rounds, chosen, default_steps=1)

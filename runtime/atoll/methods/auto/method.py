@@ -1,0 +1,192 @@
+"""`Auto`: DiLoCo's parts, with settings that follow the job and its lines.
+
+schedule     Overlapped, or QuorumRounds     steps and delay by round
+exchange     AllReduce                       codec by round, error feedback for two bits
+outer step   Nesterov                        rate and momentum by round
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from atoll.errors import MisuseError
+from atoll.methods.all_reduce import AllReduce
+from atoll.methods.auto import decisions, recipe
+from atoll.methods.auto.policy import AutoPolicy, exchange_steps
+from atoll.methods.course.settings import Settings, check
+from atoll.methods.course.state import Course, RoundPlan
+from atoll.methods.engine import Rounds
+from atoll.methods.island.vote import Topic
+from atoll.methods.method import Method, job_setting
+from atoll.methods.outer import Nesterov
+from atoll.methods.timing.merge import KeepWork
+from atoll.methods.timing.quorum_rounds import QuorumRounds
+from atoll.methods.timing.scheduling import Overlapped, Schedule
+from atoll.model.optimizers import is_normalized
+from atoll.state.manifest import digest
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    import torch
+
+    from atoll.methods.error_feedback import Residual
+    from atoll.methods.exchange import Staged
+    from atoll.methods.timing.quorum import Quorum
+    from atoll.session.host import MethodHost
+
+_NOMINAL_STEPS = 100
+"""A stream's readers are kept supplied for rounds of this length."""
+_ROUNDS_BETWEEN_LINES = 8
+
+
+class Auto(Method):
+    """Exchanges as often as the lines carry for free, and chooses all other settings to match.
+
+    Give the inner optimizer the learning rate that data parallelism would have with the batches of
+    all islands together. All members hold the same outer state, and churn is handled as in
+    `DiLoCo`. docs/auto.md explains the choices.
+    """
+
+    outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
+    outer_momentum: float = job_setting("outer_momentum", "rounds.outer_step.momentum")
+    codec: str | None = job_setting("codec", "rounds.exchange.codec")
+
+    def __init__(
+        self,
+        session: MethodHost,
+        model: torch.nn.Module,
+        inner: torch.optim.Optimizer,
+        *,
+        budget: float | None = None,
+        steps: int | None = None,
+        sync_every: int | None = None,
+        delay_steps: int | None = None,
+        codec: str | None = None,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
+        inner_gain: float | None = None,
+        quorum: Quorum | int | None = None,
+        replay: str | Path | None = None,
+        weights: str = "samples",
+        channel: int = 1,
+        outer_device: str | torch.device | None = None,
+        keep: Mapping[str, object] | None = None,
+        resume_from: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Joins the job and loads its state. A setting that is given stays fixed, and the others
+        suit it. See `DiLoCo` for further arguments and errors.
+
+        Args:
+            budget: The bytes that an island's exchanges may send in the whole run, such as 500e9.
+                A value up to 1 is a part of what data parallelism would send in bf16.
+            steps: The run's length, if the loop does not use `Session.batches`.
+            codec: "fp32" turns compression off.
+            inner_gain: A factor on the inner learning rate, but not on its weight decay. 1 leaves
+                the inner optimizer alone.
+            replay: An earlier run's log folder, whose decisions this run repeats.
+            outer_device: Defaults to the model's accelerator, if the state fits there.
+        """
+        values = (sync_every, delay_steps, codec, outer_lr, outer_momentum, inner_gain)
+        named = dict(zip(decisions.NAMES, values, strict=True))
+        given = {name: value for name, value in named.items() if value is not None}
+        check(given, decisions.NAMES)
+        for name, amount in (("budget", budget), ("steps", steps)):
+            if not (amount is None or (isinstance(amount, int | float) and 0 < amount < math.inf)):
+                raise MisuseError(f"{name} must be a number above 0, not {amount!r}")
+        if budget is not None and sync_every is not None:
+            raise MisuseError("budget works by choosing sync_every; give only one of them")
+        policy = AutoPolicy(
+            given=given,
+            budget=budget,
+            is_normalized=is_normalized(inner),
+            has_quorum=quorum is not None,
+            replayed={} if replay is None else decisions.read(Path(replay)),
+        )
+        schedule: Schedule = Overlapped(_NOMINAL_STEPS, delay_steps=0, merge=KeepWork())
+        if quorum is not None:
+            schedule = QuorumRounds(_NOMINAL_STEPS, quorum, delay_steps=delay_steps)
+        step, exchange = Nesterov(1.0, 0.0), _CoarseFeedback(codec or recipe.COARSE)
+        step.identity, exchange.identity = {}, {}
+        record = json.dumps(policy.replayed, sort_keys=True).encode()
+        schedule.identity = named | {
+            "budget": budget,
+            "quorum": policy.has_quorum,
+            "normalized inner steps": policy.is_normalized,
+            "replay": None if replay is None else digest(record),
+        }
+        rounds = Rounds(
+            session,
+            model,
+            inner,
+            name="Auto",
+            schedule=schedule,
+            exchange=exchange,
+            step=step,
+            weights=weights,
+            channel=channel,
+            outer_device=outer_device or _accelerator_of(model),
+            policy=policy,
+        )
+        shared, rounds.pilot.total_steps = rounds.shared, int(steps or 0)
+        policy.numel = sum(shared.island.gather(Topic.SPEED, shared.layout.numel))
+        shared.course = Course(plans=(RoundPlan(round=0, changed=policy.first),))
+        shared.ledger = replace(shared.ledger, steps=(policy.first["sync_every"],) * 2)
+        self._recorded = -1
+        self._told: tuple[int, float, object] = (0, math.inf, None)  # round, steps, the rest
+        super().__init__(rounds, keep=keep, resume_from=resume_from)
+
+    @property
+    def choice(self) -> str:
+        """The running round's settings and their cause, in one line."""
+        rounds = self.rounds
+        chosen = {"delay_steps": 0, "inner_gain": 1, **rounds.settings, **rounds.pilot.changed}
+        cost = exchange_steps(rounds.pilot.course.memory, chosen.get("codec"))
+        facts = f"{len(self.ledger.shares)} islands, an exchange takes {cost:.2g} steps"
+        return (
+            f"{facts if len(self.ledger.shares) > 1 else 'one island'}: "
+            f"{decisions.describe(chosen)}, state on {rounds.shared.device or 'the host'}"
+        )
+
+    def step(self, loss: torch.Tensor | float | None = None) -> None:
+        super().step(loss)
+        session, plans = self.rounds.session, self.rounds.pilot.course.plans
+        if session.shard == 0 and (new := [one for one in plans if one.round > self._recorded]):
+            self._recorded = new[-1].round
+            if session.settings.log_dir is not None:
+                decisions.append(session.settings.log_dir, session.island, new)
+            self._tell()
+
+    def _tell(self) -> None:
+        """Lets the oldest island announce the choice, and again whenever it has changed much."""
+        session, (round_, steps, rest) = self.rounds.session, self._told
+        now = (len(self.ledger.shares), self.codec)
+        is_news = now != rest or not steps / 3 < self.sync_every < steps * 3
+        if is_news and self.round >= round_ + _ROUNDS_BETWEEN_LINES + round_ // 10:
+            self._told = self.round, self.sync_every, now
+            if session.view.ids[:1] == (session.peer_id,):
+                session.notice("choice", self.choice)
+
+
+class _CoarseFeedback(AllReduce):
+    """Uses error feedback only while the codec has two bits, so that the codec may change."""
+
+    def __init__(self, codec: str) -> None:
+        super().__init__(codec, error_feedback=codec == recipe.COARSE)
+
+    @property
+    def settings(self) -> Settings:
+        return {"codec": self.codec}
+
+    def residual_for(self, staged: Staged) -> Residual | None:
+        is_rounded = self.codec == recipe.COARSE and len(self.shared.session.view.ids) > 1
+        return super().residual_for(staged) if is_rounded else None
+
+
+def _accelerator_of(model: torch.nn.Module) -> torch.device | None:
+    devices = {parameter.device for parameter in model.parameters() if parameter.requires_grad}
+    return next((device for device in devices if device.type == "cuda" and len(devices) == 1), None)

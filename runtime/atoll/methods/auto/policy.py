@@ -1,0 +1,130 @@
+"""Turns the members' reports into the facts of `recipe`, and keeps the budget's account. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median_low
+from typing import Any
+
+from atoll.collectives.options import codec_name
+from atoll.methods.auto import recipe
+from atoll.methods.course.progress import progress_of
+from atoll.methods.course.report import RoundReport, Timing
+from atoll.methods.course.settings import SLOW, Settings
+from atoll.methods.course.state import Course
+from atoll.methods.traffic import all_reduce_bytes
+from atoll.planning.job import codec_bits
+
+_HISTORY = 7
+"""Measurements are medians over this many rounds, which hides evaluations and joins."""
+_SLOWER = 1.4
+"""An island takes fewer steps if its steps last this many times as long as the fastest's."""
+_FIRST_ROUNDS = 2
+"""These rounds are planned before any report."""
+
+
+@dataclass(slots=True, kw_only=True)
+class AutoPolicy:
+    """Implements `Policy`. See `Auto` for the attributes; `numel` counts an island's parameters."""
+
+    numel: int = 1
+    given: Settings = field(default_factory=dict)
+    budget: float | None = None
+    is_normalized: bool = True
+    has_quorum: bool = False
+    replayed: Mapping[int, Settings] = field(default_factory=dict)
+
+    @property
+    def first(self) -> Settings:
+        """The settings of the first rounds."""
+        plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "inner_gain": 1.0}
+        return {"sync_every": 1, "delay_steps": 0, "codec": recipe.COARSE, **plain, **self.given}
+
+    def choose(
+        self, course: Course, reports: Sequence[RoundReport], *, round_: int, islands: int
+    ) -> tuple[Settings, Mapping[str, Any]]:
+        # These reports close round_ - 2, and time the exchange before that.
+        timed = course.plan_of(round_ - 3).changed.get("codec", recipe.COARSE)
+        memory = _remembered(course.memory, [r.timing for r in reports if r.timing], _bits(timed))
+        memory.setdefault("sent", _FIRST_ROUNDS * self._bytes(self.first["codec"], islands))
+        given = {**self.given, **course.pinned}
+        step = course.done.steps + course.steps_of(round_ - 1, 1)
+        total = progress_of(course.done, course.goal).total_steps
+        now = recipe.Situation(
+            islands=islands,
+            step=step,
+            total_steps=total and max(total, step + 1),
+            exchange_steps=0.0,
+            agreement=median_low(memory["agreement"] or [1.0]),
+            is_normalized=self.is_normalized,
+        )
+        is_roomy = recipe.affords_every_step(self._with_codec(now, memory, recipe.FINE))
+        is_known = islands > 1 and len(memory["exchanges"]) == _HISTORY
+        codec = given.get("codec", recipe.FINE if is_roomy and is_known else recipe.COARSE)
+        chosen = {**recipe.choose(self._with_codec(now, memory, codec), given), "codec": codec}
+        if not self.has_quorum and (slow := _slow_steps(memory["steps"], chosen["sync_every"])):
+            chosen[SLOW] = slow
+        memory["sent"] += self._bytes(codec, islands)
+        return self.replayed.get(round_, chosen), memory
+
+    def _with_codec(
+        self, now: recipe.Situation, memory: Mapping[str, Any], codec: str | None
+    ) -> recipe.Situation:
+        """Adds what an exchange in this codec costs in time, and in budget."""
+        now = replace(now, exchange_steps=exchange_steps(memory, codec))
+        if self.budget is None or now.islands == 1:
+            return now
+        each, each_step = self._bytes(codec, now.islands), self._bytes("bf16", now.islands)
+        if self.budget <= 1 and now.total_steps is None:
+            return replace(now, least_steps=math.ceil(each / (self.budget * each_step)))
+        allowed = self.budget if self.budget > 1 else self.budget * each_step * now.length
+        # A pass over the data ends with an empty round.
+        return replace(now, exchanges_left=(allowed - memory["sent"]) / each - 1)
+
+    def _bytes(self, codec: str | None, islands: int) -> int:
+        return math.ceil(all_reduce_bytes(math.ceil(self.numel * _bits(codec) / 8), islands))
+
+
+def exchange_steps(memory: Mapping[str, Any], codec: str | None) -> float:
+    """Returns the duration of an exchange in the fastest island's steps, or 0 if unknown.
+
+    More bits are assumed to take longer in proportion, and fewer bits just as long.
+    """
+    steps_s = [median_low(recent) for recent in memory.get("steps", {}).values() if recent]
+    seconds = [s * max(1.0, _bits(codec) / bits) for s, bits in memory.get("exchanges", ())]
+    return float(median_low(seconds) / min(steps_s)) if seconds and steps_s else 0.0
+
+
+def _remembered(
+    memory: Mapping[str, Any], timings: Sequence[Timing], bits: float
+) -> dict[str, Any]:
+    def added(recent: Sequence[Any], value: object) -> list[Any]:
+        return [*recent, value][-_HISTORY:] if value else [*recent]
+
+    # The island that came last has waited for no other.
+    exchange_s = min((one.exchange_s for one in timings if one.exchange_s), default=0)
+    cosines = [one.agreement for one in timings if one.agreement]
+    steps = memory.get("steps", {})
+    return {
+        **memory,
+        "steps": {one.island: added(steps.get(one.island, ()), one.step_s) for one in timings},
+        "exchanges": added(memory.get("exchanges", ()), exchange_s and [exchange_s, bits]),
+        "agreement": added(memory.get("agreement", ()), cosines and median_low(cosines)),
+    }
+
+
+def _slow_steps(steps_s: Mapping[str, Sequence[float]], steps: int) -> dict[str, int]:
+    """Returns the steps that each slow island takes while the fastest takes `steps`."""
+    known = {name: recent for name, recent in steps_s.items() if len(recent) == _HISTORY}
+    fastest_s = min(map(median_low, known.values()), default=0.0)
+    return {
+        name: max(1, round(steps * fastest_s / median_low(recent)))
+        for name, recent in known.items()
+        if sorted(recent)[1] > _SLOWER * fastest_s
+    }
+
+
+def _bits(codec: str | None) -> float:
+    return codec_bits(codec_name(codec))

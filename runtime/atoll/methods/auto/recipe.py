@@ -1,0 +1,141 @@
+"""The rules by which `Auto` chooses a round's settings. docs/auto.md gives their evidence. Pure.
+
+Every member evaluates them, so they use only arithmetic and square roots, which give the same bits
+on every machine.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from atoll.methods.course.settings import Settings
+
+COARSE, FINE = "two_bit", "int8"
+"""Twice as many exchanges gain more than twice as many bits, until every step has one."""
+
+_WAITING = 1 / 6
+"""An exchange blocks if it takes at most this part of a round. Its result arriving late would cost
+about as much training as the wait does."""
+_OVERLAPPED = 1 / 3
+"""Otherwise it overlaps at most this part of the next round."""
+_START = 0.1
+"""In this first part of a run islands drift apart fastest, so rounds are shorter than the line
+carries for free. They grow with the root of the time, which adds about 7 % to the run."""
+_FEWEST_ROUNDS = 20
+_MOST_STEPS = 500
+"""DiLoCo's loss rises beyond this (arXiv 2311.08105)."""
+_LONE_STEPS = 20
+_ASSUMED_STEPS = 1000
+"""A run of unknown length is taken to have this many steps, or to be half done."""
+_SHORT, _LONG = 8, 30
+"""Adam's momentum spans 10 steps. Over rounds that short, an outer momentum would only add lag."""
+_MOST_HORIZON = 10  # a momentum of 0.9
+_MOST_GAIN = 2.0
+"""This is the gain of four islands. Larger ones are not measured."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    """The facts from which a round is planned.
+
+    Attributes:
+        step: The job's steps before the round.
+        total_steps: The run's length, above `step`, or None if it is unknown.
+        exchange_steps: The duration of an exchange, in inner steps.
+        exchanges_left: How many more exchanges the budget allows in the run.
+        least_steps: The budget's bound on a round, where the run's length is unknown.
+        agreement: The cosine between an island's Delta and the mean.
+        is_normalized: Whether the inner optimizer takes steps of a fixed length, as Adam does.
+    """
+
+    islands: int
+    step: int
+    total_steps: float | None
+    exchange_steps: float
+    exchanges_left: float = math.inf
+    least_steps: int = 1
+    agreement: float = 0.0
+    is_normalized: bool = True
+
+    @property
+    def length(self) -> float:
+        return self.total_steps or max(_ASSUMED_STEPS, 2 * self.step)
+
+
+def choose(now: Situation, given: Settings) -> dict[str, Any]:
+    """Returns the settings of a round, apart from its codec. They suit those that are `given`."""
+    steps = given.get("sync_every") or round_steps(now, may_overlap=given.get("delay_steps") != 0)
+    momentum = given.get("outer_momentum", round(1 - 1 / horizon(now, steps), 2))
+    # A rate of 1 solves the sharpest directions in one round. Above a momentum of 0.6 it
+    # overshoots.
+    rate = given.get("outer_lr", round(min(1.0, math.sqrt(2.5 * (1 - momentum))), 2))
+    return {
+        "sync_every": steps,
+        "delay_steps": delay_steps(now, steps),
+        "outer_lr": rate,
+        "outer_momentum": momentum,
+        "inner_gain": round(max(1.0, missing_gain(now) * (1 - momentum) / rate), 1),
+        **given,
+    }
+
+
+def affords_every_step(now: Situation) -> bool:
+    """Returns whether line and budget carry an exchange after every step."""
+    is_in_budget = now.least_steps == 1 and now.exchanges_left >= now.length - now.step
+    return is_in_budget and now.exchange_steps <= _WAITING
+
+
+def round_steps(now: Situation, *, may_overlap: bool = True) -> int:
+    """Returns the fewest steps of a round that the line and the budget allow."""
+    free = now.exchange_steps / _WAITING
+    if may_overlap:  # A delay is a whole number of steps.
+        free = min(free, max(2, math.ceil(now.exchange_steps)) / _OVERLAPPED)
+    free *= math.sqrt(min(1.0, now.step / (_START * now.length)))
+    if now.islands == 1:
+        free = max(_LONE_STEPS, _LONE_STEPS * now.exchange_steps)
+    # The first timings include warm-ups, so no round is longer than all before it.
+    most = min(now.step, now.length / _FEWEST_ROUNDS, _MOST_STEPS)
+    return max(math.ceil(min(free, most)), _budgeted_steps(now), now.least_steps)
+
+
+def _budgeted_steps(now: Situation) -> int:
+    """Spreads the exchanges that are left so that rounds grow with f^(3/8), at a fraction f."""
+    left, f = now.length - now.step, now.step / now.length
+    if now.exchanges_left < 2:
+        return math.ceil(left)
+    root = math.sqrt(math.sqrt(math.sqrt(f)))
+    return round(now.length * (root * root * root - f) / (5 / 8 * now.exchanges_left))
+
+
+def delay_steps(now: Situation, steps: int) -> int:
+    """Returns for how many steps of a round training overlaps an exchange."""
+    is_brief = now.exchange_steps <= max(1.0, _WAITING * steps)
+    if is_brief or now.islands == 1 or now.step < _START * now.length:
+        return 0
+    return min(math.ceil(now.exchange_steps), round(steps * _OVERLAPPED))
+
+
+def horizon(now: Situation, steps: int) -> float:
+    """Returns 1 / (1 - momentum), the rounds over which the outer step averages.
+
+    Its lag costs horizon / rounds of the run, and the noise left falls with 1 / horizon, so it
+    grows with the root of the rounds: 2.5 for 50. It never exceeds the rounds that are left.
+    """
+    if now.islands == 1:
+        return 1.0
+    best = min(math.sqrt(now.length / steps / 8), (now.length - now.step) / steps, _MOST_HORIZON)
+    weight = min(1.0, max(0.0, (steps - _SHORT) / (_LONG - _SHORT)))
+    return 1 + weight * max(0.0, best - 1)
+
+
+def missing_gain(now: Situation) -> float:
+    """Returns by what factor the mean of the islands' steps is shorter than data parallelism's.
+
+    Adam's steps have one length whatever the batch. Their mean has that length times the agreement,
+    which is 1 for equal gradients and 1 / sqrt(islands) for noise. SGD's mean lacks nothing.
+    """
+    if not now.is_normalized:
+        return 1.0
+    return min(_MOST_GAIN, 1 / max(now.agreement, 1 / math.sqrt(now.islands)))

@@ -1,0 +1,139 @@
+"""`Auto`: its rules on simulated lines, and real jobs that follow them."""
+
+import copy
+import json
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+from churn import Model, churn_at, run_job
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import atoll
+from atoll.errors import MisuseError
+from atoll.methods.auto import decisions, recipe
+from atoll.methods.auto.forecast import rehearse
+from atoll.methods.auto.policy import AutoPolicy
+from atoll.methods.course.settings import check
+from atoll.methods.stability import largest_stable_lr
+from atoll.methods.vectors import encoded, lossless
+from atoll.planning.job import codec_bits
+
+
+def rounds_of(steps, cost, *, speeds=(1, 1, 1, 1), **options):
+    policy = AutoPolicy(numel=1 << 20, **options)
+    return list(rehearse(policy, steps, speeds, lambda codec: cost * codec_bits(codec) / 2.125))
+
+
+@settings(derandomize=True, max_examples=30, deadline=None)
+@given(st.integers(200, 1500), st.floats(1e-3, 300), st.floats(0.005, 0.3), st.integers(2, 9))
+def test_choices_are_valid_stable_and_within_the_budget(steps, cost, budget, islands):
+    rounds = rounds_of(steps, cost, speeds=[1] * islands, budget=budget)
+    assert sum(codec_bits(one["codec"]) for one in rounds) <= budget * 16 * steps
+    for one in rounds:
+        check(one, decisions.NAMES)
+        assert one["outer_lr"] < largest_stable_lr(one["outer_momentum"], is_late=False)
+
+
+def test_a_budget_is_used_up_and_spent_early():
+    lengths = [one["sync_every"] for one in rounds_of(1500, 0.1, budget=1 / 30)]
+    assert 365 <= len(lengths) <= 376
+    assert lengths[5] == 1 < lengths[100] < lengths[300]
+    assert len(rounds_of(1500, 0.1, budget=100 * 1.5 * 2.125 / 8 * 2**20)) in range(97, 101)
+
+
+@pytest.mark.parametrize("cost", [2, 16, 80])
+def test_a_slow_line_is_hidden_after_the_start(cost):
+    rounds = rounds_of(20_000, cost)
+    assert sum(max(0, cost - one["delay_steps"]) for one in rounds) < 0.1 * 20_000
+    middle = rounds[len(rounds) // 2]
+    assert (middle["sync_every"], middle["delay_steps"]) == (3 * cost, cost)
+    assert (middle["outer_momentum"] > 0.6) == (cost > 2)
+    assert rounds[-1]["outer_momentum"] == 0
+
+
+def test_a_fast_line_gets_a_finer_codec_and_a_slow_island_fewer_steps():
+    assert rounds_of(100, 0.01)[-1]["codec"] == "int8"
+    assert rounds_of(2000, 4, speeds=(1, 1.1, 2))[-9]["slow"] == {"island-2": 6}
+
+
+def test_the_inner_rate_rises_only_where_averaging_shortens_the_step():
+    now = recipe.Situation(islands=4, step=50, total_steps=100, exchange_steps=0, agreement=0.625)
+    cases = [{}, {"agreement": -0.2}, {"agreement": 1}, {"islands": 1}, {"is_normalized": False}]
+    gains = [recipe.choose(replace(now, **case), {})["inner_gain"] for case in cases]
+    assert gains == [1.6, 2, 1, 1, 1]
+
+
+@pytest.mark.parametrize("gain", [None, 2])
+def test_alone_it_trains_like_a_plain_loop(gain):
+    plain = copy.deepcopy(model := Model())
+    inner = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=1)
+    twin = torch.optim.AdamW(plain.parameters(), 0.01 * (gain or 1), weight_decay=1 / (gain or 1))
+    with atoll.join({"metrics_port": -1}) as session:
+        outer = atoll.Auto(session, model, inner, inner_gain=gain)
+        for _ in session.batches(range(999), batch_size=1, steps=45):
+            for one, optimizer in ((model, inner), (plain, twin)):
+                optimizer.zero_grad()
+                sum((p - 9).square().sum() for p in one.parameters()).backward()
+                optimizer.step()
+            outer.step()
+    torch.testing.assert_close(outer.named_outer_parameters(), dict(plain.named_parameters()))
+    assert inner.param_groups[0]["lr"] == 0.01
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("options", [{}, {"quorum": 2}, {"sync_every": 4, "delay_steps": 2}])
+def test_islands_stay_equal_through_a_death_and_a_join(options):
+    on_step, make = churn_at(death=(5, 1), joins=[(8, 1)]), partial(atoll.Auto, **options)
+    job = run_job(make, rounds=None, samples=2000, founders=3, on_step=on_step)
+    assert not job.unequal()
+    assert job.islands[0].method.progress.samples == 2000
+
+
+@pytest.mark.processes
+def test_a_record_repeats_a_run_to_the_bit(tmp_path):
+    def run(folder, **options):
+        more = {"limits": {"steps": 90}, "settings": {"log_dir": tmp_path / folder}}
+        job = run_job(partial(atoll.Auto, **options), rounds=None, founders=2, **more)
+        return job.islands[0].method.outer_parameters()
+
+    first = run("first", budget=0.02)
+    assert torch.equal(first, run("again", replay=tmp_path / "first"))
+    assert not torch.equal(first, run("other"))
+
+
+@pytest.mark.processes
+def test_no_step_is_lost_while_the_delay_comes_and_goes(tmp_path):
+    plans = [{"round": n, "sync_every": 1 + n % 5, "delay_steps": n % 3} for n in range(40)]
+    lines = (json.dumps({**AutoPolicy().first, **plan}) for plan in plans)
+    (tmp_path / "record").write_text("\n".join(lines))
+    model = torch.nn.Linear(1, 1, bias=False)
+    model.weight.data.zero_()
+    with atoll.join({"metrics_port": -1}) as session:
+        inner = torch.optim.SGD(model.parameters())
+        outer = atoll.Auto(session, model, inner, replay=tmp_path / "record")
+        for _ in session.batches(range(999), batch_size=1, steps=77):
+            model.weight.data += 1
+            outer.step()
+    assert outer.outer_parameters().item() == model.weight.item() == 77
+
+
+def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():
+    mean, wire = torch.randn(1 << 16), torch.empty(68 << 8, dtype=torch.uint8)
+    encoded.encode("two_bit", mean, wire)
+    encoded.decode("two_bit", wire, mean)
+    data = lossless.packed(mean, "two_bit")
+    assert torch.equal(lossless.unpacked(data, "two_bit"), mean)
+    assert len(data) < 1.2 * len(wire)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"budget": 0}, {"budget": "9GB"}, {"budget": 1, "sync_every": 2}, {"replay": "absent"}],
+)
+def test_bad_arguments_are_named(options):
+    model = Model()
+    with pytest.raises(MisuseError, match=next(iter(options))):
+        atoll.Auto(None, model, torch.optim.SGD(model.parameters()), **options)
